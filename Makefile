@@ -14,7 +14,7 @@ VERSION := $(RELEASE)$(if $(filter v$(RELEASE),$(COMMIT)),,+$(COMMIT))
 LDFLAGS := -s -w -X main.stamp=$(VERSION)
 
 # cgo is off: one static binary that runs wherever the kernel does. The race
-# detector is the exception and needs a C compiler (see internal/testsum).
+# detector is the exception and needs a C compiler (see internal/testing/testsum).
 export CGO_ENABLED := 0
 
 # What a user's environment may hold must not change the build: no workspace of
@@ -118,7 +118,7 @@ quickstart: $(BIN)/distorch ## one picture on three agents, then on one; NETNS=1
 # Four packages and four tests run at a time even on two cores, because many tests wait for I/O.
 # Tests allocate and drop large buffers, so they run faster with less garbage collection.
 # Linking takes about a second per package, so $(call testsum,NAME) keeps the binaries in .cache/tests/NAME.
-testsum = GOGC=400 $(GO) run ./internal/testsum -binaries '$(CACHE)/tests/$1' -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m
+testsum = GOGC=400 $(GO) run ./internal/testing/testsum -binaries '$(CACHE)/tests/$1' -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
 # The slowest packages start first, so that no core is idle at the end.
@@ -216,7 +216,7 @@ $(BIN)/distorch-chaos: # always asked, as above
 # WEED=FILE names a SeaweedFS program that is installed already.
 WEED ?= $(CACHE)/seaweedfs/bin/weed
 test-s3: $(BIN)/distorch $(WEED) ## the blob store and three coordinators against a real S3 server on loopback
-	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) run ./test/s3 -weed '$(WEED)' $(GO) test -tags s3 -count=1 -p 1 ./internal/blobstore ./test/s3
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) run ./test/s3 -weed '$(WEED)' $(GO) test -tags s3 -count=1 -p 1 ./internal/farm/blobstore ./test/s3
 
 $(CACHE)/seaweedfs/bin/weed:
 	@command -v micromamba >/dev/null || { echo 'make test-s3 needs SeaweedFS: WEED=FILE names its program, or put micromamba on the PATH and it is installed' >&2; exit 2; }

@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/gpumemory"
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

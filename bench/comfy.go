@@ -19,8 +19,8 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/distorch/distorch/bench/comfystack"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 // comfyGraph is a picture as stock workflows make it; SEED and STEPS are put in.

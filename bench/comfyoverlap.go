@@ -22,8 +22,8 @@ import (
 
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/bench/comfystack"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/transport/identity"

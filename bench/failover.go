@@ -16,7 +16,7 @@ import (
 
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/bench/weights"
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"

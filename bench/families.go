@@ -20,7 +20,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/bench/weights"
-	"github.com/distorch/distorch/internal/cputime"
+	"github.com/distorch/distorch/internal/base/cputime"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/internal/farmsim"
-	"github.com/distorch/distorch/internal/cputime"
+	"github.com/distorch/distorch/internal/base/cputime"
 )
 
 // farmFigures compares the scheduler with its baseline in a simulation, and times its decisions.

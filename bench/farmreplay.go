@@ -18,9 +18,9 @@ import (
 
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/bench/internal/farmsim"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/comfyworker"
-	"github.com/distorch/distorch/internal/queueview"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 const (

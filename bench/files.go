@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/weights"
-	"github.com/distorch/distorch/internal/cputime"
+	"github.com/distorch/distorch/internal/base/cputime"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/catalog"
-	"github.com/distorch/distorch/internal/cputime"
+	"github.com/distorch/distorch/internal/base/cputime"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )

@@ -17,8 +17,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/netns"
 )
 
 const (

@@ -13,7 +13,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/bench/peak"
-	"github.com/distorch/distorch/internal/cputime"
+	"github.com/distorch/distorch/internal/base/cputime"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -28,7 +28,7 @@ import (
 	"syscall"
 
 	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/netns"
 )
 
 // options of a run.

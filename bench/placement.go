@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/clusters"
-	"github.com/distorch/distorch/internal/cputime"
+	"github.com/distorch/distorch/internal/base/cputime"
 	"github.com/distorch/distorch/placement"
 )
 

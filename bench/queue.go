@@ -17,8 +17,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 const queueClients = 16

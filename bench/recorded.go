@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/internal/models/recording"
 )
 
 // recordedScript runs ComfyUI's side. Like comfyForwardScript, it is not embedded.

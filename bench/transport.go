@@ -8,7 +8,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/linkbench"
 )

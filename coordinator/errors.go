@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/records"
-	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/base/edits"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )

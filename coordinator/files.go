@@ -14,7 +14,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/fileheaders"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
-	"github.com/distorch/distorch/internal/comfyfolders"
+	"github.com/distorch/distorch/internal/base/comfyfolders"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"

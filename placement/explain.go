@@ -9,7 +9,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // PerStep formats seconds per step with three digits: "1.24 s/it".

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/bytesize"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/bytesize"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // InfeasibleError says that no cut fits, by how much, and what would make it fit.

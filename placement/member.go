@@ -10,7 +10,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Split selects the parallelism: pipeline (layers), sequence (tokens) or tensor. It decides how machines divide

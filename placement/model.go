@@ -6,7 +6,7 @@ package placement
 import (
 	"fmt"
 
-	"github.com/distorch/distorch/internal/bytesize"
+	"github.com/distorch/distorch/internal/base/bytesize"
 )
 
 // Bytes is a size in bytes. Texts show decimal units: 1 GB is 1e9 bytes.

@@ -8,7 +8,7 @@ import (
 	"math"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Problem is everything that a placement depends on.

@@ -19,8 +19,8 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/network"
 )
 
 // GateConfig configures a Gate.

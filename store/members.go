@@ -23,8 +23,8 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	etcderrors "go.etcd.io/etcd/server/v3/etcdserver/errors"
 
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/transport/identity"
 )
 

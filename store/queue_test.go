@@ -12,7 +12,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/records"
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 const (

@@ -6,7 +6,7 @@ package transport
 import (
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 const (

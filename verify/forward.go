@@ -14,7 +14,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/internal/linear"
+	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/families"

@@ -14,7 +14,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/agent/internal/smallfile"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 // Bounds of what is carried from one folder to another.

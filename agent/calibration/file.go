@@ -12,7 +12,7 @@ import (
 
 	"github.com/distorch/distorch/agent/feedback"
 	"github.com/distorch/distorch/agent/internal/smallfile"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/model/tensor"
 )
 

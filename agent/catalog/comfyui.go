@@ -18,9 +18,9 @@ import (
 	"go.yaml.in/yaml/v4"
 
 	"github.com/distorch/distorch/agent/internal/smallfile"
-	"github.com/distorch/distorch/internal/comfyfolders"
-	"github.com/distorch/distorch/internal/home"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/comfyfolders"
+	"github.com/distorch/distorch/internal/base/home"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Folder is one to look through.

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/comfyfolders"
+	"github.com/distorch/distorch/internal/base/comfyfolders"
 )
 
 // addRoot records that the files below a folder that has been read are of a kind. The empty kind

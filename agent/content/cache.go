@@ -18,7 +18,7 @@ import (
 	"github.com/zeebo/blake3"
 
 	"github.com/distorch/distorch/agent/internal/smallfile"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/model/checkpoint"
 )
 

@@ -12,7 +12,7 @@ import (
 	"github.com/zeebo/blake3"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/internal/longlock"
+	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/model/checkpoint"
 )
 

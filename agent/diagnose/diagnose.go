@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/device"
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -15,7 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/distorch/distorch/agent/device"
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/nodename"
 )
 
 // base is a machine in order; a case of testdata says what is otherwise.

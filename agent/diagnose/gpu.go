@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/device"
-	"github.com/distorch/distorch/internal/bytesize"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/model/tensor"
 )
 

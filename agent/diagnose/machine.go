@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/bytesize"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -30,8 +30,8 @@ import (
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/diagnose"
-	"github.com/distorch/distorch/internal/diskspace"
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/diskspace"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/model/tensor"
 )

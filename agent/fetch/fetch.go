@@ -17,7 +17,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/store"
 )

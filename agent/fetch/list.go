@@ -14,7 +14,7 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 
 	"github.com/distorch/distorch/model/checkpoint"
 )

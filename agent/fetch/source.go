@@ -17,7 +17,7 @@ import (
 
 	"golang.org/x/net/http/httpproxy"
 
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 )
 
 // silence is how long a server may send nothing before the connection counts as broken.

@@ -6,7 +6,7 @@ package members
 import (
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 // chunkTuner chooses the number of chunks in which members finish each block. With several chunks

@@ -17,7 +17,7 @@ import (
 
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/model/graph/shares"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"

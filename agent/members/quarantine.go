@@ -7,7 +7,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 // successesToHalve is the number of good forwards with a member after which its backoff is halved.

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 // A member is done without for longer each time that it is lost, and for less again after

@@ -21,9 +21,9 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/digestdir"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/digestdir"
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/digestdir"
+	"github.com/distorch/distorch/internal/base/digestdir"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/recordedtest"
+	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"

@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
 )
 

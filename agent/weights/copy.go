@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/distorch/distorch/agent/content"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/source"
 	"github.com/distorch/distorch/transport"

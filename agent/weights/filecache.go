@@ -21,7 +21,7 @@ import (
 
 	"github.com/distorch/distorch/agent/content"
 	"github.com/distorch/distorch/agent/disk"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/model/checkpoint"
 )
 

@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/content"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 // fileListName is the file that describes a copy's files, so that cached pieces can be read

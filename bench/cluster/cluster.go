@@ -23,7 +23,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/child"
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/child"
+	"github.com/distorch/distorch/internal/base/netns"
 )
 
 const stopWithin = 20 * time.Second

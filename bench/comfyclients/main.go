@@ -27,8 +27,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/comfystack"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 //go:embed *.mjs *.py graph.json

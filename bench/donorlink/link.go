@@ -23,7 +23,7 @@ import (
 
 	"github.com/distorch/distorch/agent/donor"
 	"github.com/distorch/distorch/agent/offload"
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"

@@ -13,7 +13,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/model/tensor"
 )
 

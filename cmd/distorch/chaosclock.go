@@ -5,6 +5,6 @@
 
 package main
 
-import "github.com/distorch/distorch/internal/wallclock"
+import "github.com/distorch/distorch/internal/base/wallclock"
 
 var _ = wallclock.Listen() // `make chaos` moves the wall clock

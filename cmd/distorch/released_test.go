@@ -18,7 +18,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/child"
+	"github.com/distorch/distorch/internal/base/child"
 )
 
 // releasedDigest is the digest that every release gave for the image of checkStoredCluster.

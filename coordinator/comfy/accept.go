@@ -14,9 +14,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/internal/blobstore"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 // maxRecordBytes bounds the record of a new prompt, which holds ids that the client chooses.

@@ -13,8 +13,8 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 
-	"github.com/distorch/distorch/internal/batch"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 // batchDefinition is a validated batch. It is immutable, and its exported fields are stored as one blob.

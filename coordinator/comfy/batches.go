@@ -16,10 +16,10 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/batchstore"
-	"github.com/distorch/distorch/internal/batch"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/plaintext"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 const (

@@ -9,9 +9,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/batch"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 const (

@@ -9,7 +9,7 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 
-	"github.com/distorch/distorch/internal/batch"
+	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 // batchPin returns the entry under which a batch pins its files. It is never queued.

@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 // parallelReads is the number of blobs that one request reads at a time.

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 // Orders of the queue, for Config.Order.

@@ -21,7 +21,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 )
 
 // script plays a worker's part in one run.

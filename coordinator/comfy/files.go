@@ -17,7 +17,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 // view is GET /view.

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/queueview"
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 const (

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 // storedOutcome is the small record of a history entry.

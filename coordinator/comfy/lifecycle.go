@@ -10,7 +10,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 // begin runs a pending entry on a reserved worker. It does not block. s.mu is held.

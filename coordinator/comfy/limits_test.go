@@ -24,8 +24,8 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/distorch/distorch/internal/memnet"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/testing/memnet"
 )
 
 // endless is a body of n bytes that is made as it is read.

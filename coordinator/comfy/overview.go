@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/queueview"
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 // Limits of GET /v1/queue.

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 const (

@@ -17,9 +17,9 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/records"
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 // Keys of the queue's records. The prefixes are followed by a sequence number.

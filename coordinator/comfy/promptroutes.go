@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/distorch/distorch/internal/queueview"
+	"github.com/distorch/distorch/internal/farm/queueview"
 )
 
 // Sizes of a page of GET /v1/prompts.

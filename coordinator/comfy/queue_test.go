@@ -13,7 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 // TestQueueAgainstAList drives the queue with random operations beside a list that is

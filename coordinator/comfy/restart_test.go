@@ -14,8 +14,8 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 // documents returns the decompressed blobs under a prefix, by key.

@@ -23,9 +23,9 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
-	"github.com/distorch/distorch/internal/blobstore"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 // Config is what a Server is made of. Zero values of the bounds stand for the defaults.

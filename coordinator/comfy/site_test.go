@@ -22,9 +22,9 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/comfyworker"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 const testTimeout = 60 * time.Second

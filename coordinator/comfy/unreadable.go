@@ -9,8 +9,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/queueview"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/queueview"
 )
 
 // readPrompt returns a waiting entry's prompt. While the blob store is unreachable it retries until

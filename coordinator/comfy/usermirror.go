@@ -16,7 +16,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 // userMirror keeps settings and user data in a shared blob store, so that they follow a change of dispatcher.

@@ -23,9 +23,9 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
+	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/recording"
-	"github.com/distorch/distorch/internal/spool"
+	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"

@@ -14,9 +14,9 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/runcore"
+	"github.com/distorch/distorch/internal/base/nodename"
+	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/nodename"
-	"github.com/distorch/distorch/internal/spool"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -11,7 +11,7 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/runcore"
-	"github.com/distorch/distorch/internal/spool"
+	"github.com/distorch/distorch/internal/base/spool"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )

@@ -15,8 +15,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/numerics"
 	"github.com/distorch/distorch/coordinator/runcore"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/digestdir"
+	"github.com/distorch/distorch/internal/base/digestdir"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/lora"

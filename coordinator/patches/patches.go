@@ -17,7 +17,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/internal/digestdir"
+	"github.com/distorch/distorch/internal/base/digestdir"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

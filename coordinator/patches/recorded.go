@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/digestdir"
+	"github.com/distorch/distorch/internal/base/digestdir"
 )
 
 // Keep stores a file that a deployment's recorded graphs read, so that agents can fetch it, and returns

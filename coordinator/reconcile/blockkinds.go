@@ -4,8 +4,8 @@
 package reconcile
 
 import (
+	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
 )

@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 )
 

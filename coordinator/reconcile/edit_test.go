@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/recordedtest"
+	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -7,7 +7,7 @@ import (
 	"fmt"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/linear"
+	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/columns"

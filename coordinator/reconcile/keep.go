@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
 )

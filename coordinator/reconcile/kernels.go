@@ -10,7 +10,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/linear"
+	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/placement"
 )

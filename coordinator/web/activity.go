@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/internal/live"
-	"github.com/distorch/distorch/internal/timeline"
+	"github.com/distorch/distorch/coordinator/internal/timeline"
 )
 
 // Headers of a forward that describe its run. They are not metadata, because older coordinators

@@ -14,8 +14,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/digestdir"
-	"github.com/distorch/distorch/internal/filecache"
+	"github.com/distorch/distorch/internal/base/digestdir"
+	"github.com/distorch/distorch/internal/base/filecache"
 	"github.com/distorch/distorch/model/safetensors"
 )
 

@@ -16,7 +16,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/internal/spool"
+	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )

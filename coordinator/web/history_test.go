@@ -14,7 +14,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/history"
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/qualitystore"
-	"github.com/distorch/distorch/internal/quality"
+	"github.com/distorch/distorch/internal/models/quality"
 	"github.com/distorch/distorch/model/compare"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -18,7 +18,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/internal/sameorigin"
+	"github.com/distorch/distorch/internal/base/sameorigin"
 )
 
 // contentSecurityPolicy allows the page only its own scripts, styles and API.

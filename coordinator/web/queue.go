@@ -15,7 +15,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/live"
-	"github.com/distorch/distorch/internal/queueview"
+	"github.com/distorch/distorch/internal/farm/queueview"
 )
 
 const (

@@ -17,8 +17,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
-	"github.com/distorch/distorch/internal/comfyworker"
-	"github.com/distorch/distorch/internal/queueview"
+	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 // localFarm passes requests to a server in this process. Without one, no dispatcher is reachable.

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator"
-	"github.com/distorch/distorch/internal/recordedtest"
+	"github.com/distorch/distorch/internal/testing/recordedtest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )

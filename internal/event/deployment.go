@@ -8,8 +8,8 @@ import (
 	"log/slog"
 	"strings"
 
-	"github.com/distorch/distorch/internal/bytesize"
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/bytesize"
+	"github.com/distorch/distorch/internal/base/nodename"
 )
 
 // Cause is the class of reasons for which a plan changed: few, for metrics.

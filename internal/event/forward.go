@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/nodename"
 )
 
 // Outcome of a forward or a prompt.

@@ -19,37 +19,37 @@ var arrows = map[string][]string{
 	"bench":                       {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
 	"test/chaos":                  {"bench", "internal", "model"},
 	"test":                        {"internal"},
-	"verify":                      {"agent", "model"},
-	"coordinator":                 {"internal/event/wire", "internal/planner", "internal/quality", "internal/queueview", "internal/schedule", "internal/timeline", "model", "placement", "proto", "store", "transport"},
-	"coordinator/reconcile":       {"internal/planner", "model", "placement"},
+	"verify":                      {"agent", "internal/models", "model"},
+	"coordinator":                 {"internal/event", "internal/farm", "internal/models", "internal/planner", "model", "placement", "proto", "store", "transport"},
+	"coordinator/reconcile":       {"internal/event", "internal/models", "internal/planner", "model", "placement"},
 	"coordinator/runcore":         {},
 	"coordinator/internal/health": {},
-	"agent":                       {"internal/event/wire", "internal/trial", "model", "proto", "store", "transport"},
-	"agent/engine":                {"agent/device", "model"},
+	"agent":                       {"internal/event", "internal/models", "internal/trial", "model", "proto", "store", "transport"},
+	"agent/engine":                {"agent/device", "agent/internal/pyinstall", "internal/models", "model"},
 	"agent/stagecore":             {},
 	"transport":                   {"proto"},
-	"transport/linkbench":         {"internal/cputime", "transport"},
-	"store":                       {"proto", "transport/identity"}, // who wrote a key is told by its certificate
+	"store":                       {"internal/farm", "proto", "transport/identity"}, // who wrote a key is told by its certificate
 	"placement":                   {"model"},
 	"model":                       {},
 	"model/graph/wire":            {"model", "proto"},
 	"proto":                       {},
-	"internal":                    {},
-	"internal/event/wire":         {"internal/event", "proto"},
-	"internal/linear":             {"model"},
-	"internal/quality":            {"model"},
-	"internal/recordedtest":       {"model"},
-	"internal/recording":          {"model"},
-	"internal/timeline":           {"placement"},
-	"internal/trial":              {"agent/calibration", "agent/device", "agent/engine", "model"},
-	"internal/planner":            {"model", "placement"},
+	"internal/base":               {},
+	"internal/event":              {"proto"},
+	"internal/farm":               {},
+	"internal/house":              {},
+	"internal/kernels":            {},
+	"internal/models":             {"model"},
+	"internal/page":               {},
+	"internal/planner":            {"internal/models", "model", "placement"},
+	"internal/testing":            {"internal/models", "model"},
+	"internal/trial":              {"agent/calibration", "agent/device", "agent/engine", "internal/models", "model"},
 }
 
-// everywhere may be imported by any package.
-var everywhere = []string{"internal/backoff", "internal/batch", "internal/blobstore", "internal/bytesize", "internal/comfyfolders", "internal/comfyinstall", "internal/digestdir", "internal/diskspace", "internal/edits", "internal/event", "internal/filecache", "internal/home", "internal/joinline", "internal/kernels", "internal/linear", "internal/longlock", "internal/network", "internal/nodename", "internal/plaintext", "internal/pyinstall", "internal/recording", "internal/records", "internal/sameorigin", "internal/spool", "internal/svg", "internal/wholefile"}
+// everywhere lists the folders that any package may import.
+var everywhere = []string{"internal/base", "internal/kernels"}
 
-// inTests may be imported by tests besides.
-var inTests = []string{"bench/cluster", "bench/clusters", "internal/comfyworker", "internal/memnet", "internal/netns", "internal/recordedtest"}
+// inTests lists the folders that tests may import in addition.
+var inTests = []string{"bench/cluster", "bench/clusters", "internal/testing"}
 
 // adapters are the libraries that one folder alone may import.
 var adapters = map[string]string{
@@ -58,7 +58,7 @@ var adapters = map[string]string{
 	"github.com/spf13/viper":          "cmd/internal/config",
 	"github.com/NVIDIA/go-nvml":       "agent/device",
 	"github.com/klauspost/compress":   "model/planes",
-	"github.com/minio":                "internal/blobstore",
+	"github.com/minio":                "internal/farm/blobstore",
 	"github.com/prometheus":           "cmd/internal/metrics",
 }
 
@@ -78,16 +78,9 @@ func ruleOf(pkg string) (rule string) {
 
 func allowed(pkg, imported string, test bool) bool {
 	rule := ruleOf(pkg)
-	own, _, _ := strings.Cut(pkg, "/")
-	if slices.Contains(everywhere, imported) || rule == own && within(imported, own) || within(imported, rule) {
-		return true
-	}
-	for _, folder := range arrows[rule] {
-		if within(imported, folder) {
-			return true
-		}
-	}
-	return test && slices.ContainsFunc(inTests, func(folder string) bool { return within(imported, folder) })
+	holds := func(folder string) bool { return within(imported, folder) }
+	return holds(rule) || slices.ContainsFunc(everywhere, holds) || slices.ContainsFunc(arrows[rule], holds) ||
+		test && slices.ContainsFunc(inTests, holds)
 }
 
 // violations lists what pkg imports and must not.
@@ -145,11 +138,11 @@ func TestArrowsRefuse(t *testing.T) {
 		{"transport", "github.com/hashicorp/memberlist", false, true},
 		{"cmd/distorch", "github.com/spf13/viper", false, true},
 		{"agent", "github.com/NVIDIA/go-nvml/pkg/nvml", false, true},
-		{"agent", m + "internal/netns", false, true},
+		{"agent", m + "internal/testing/memnet", false, true},
 		{"verify", m + "coordinator", false, true},
 		{"agent/stage", m + "verify", true, true},
 
-		{"agent", m + "internal/netns", true, false},
+		{"agent", m + "internal/testing/memnet", true, false},
 		{"model/graph/wire", m + "proto/distorch/v1", false, false},
 		{"model/graph/wire", m + "model/graph", false, false},
 		{"model/arch", m + "model/graph", false, false},

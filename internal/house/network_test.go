@@ -13,14 +13,14 @@ import (
 	"testing"
 )
 
-// opensSockets matches the names that listen or dial without internal/network.
+// opensSockets matches the names that listen or dial without internal/base/network.
 var opensSockets = regexp.MustCompile(`^((net|tls)\.(Dial\w*|Listen|Listen[A-Z]\w*)|grpc\.(NewClient|Dial|DialContext)|` +
 	`http\.(DefaultClient|Get|Head|Post|PostForm|ListenAndServe\w*)|transport\.NewListener\w*)$`)
 
 // outsideTheProduct are the folders of programs for developers and of test doubles.
-var outsideTheProduct = []string{"bench", "test", "tools", "internal/comfyworker", "internal/netns"}
+var outsideTheProduct = []string{"bench", "test", "tools", "internal/testing/comfyworker", "internal/base/netns"}
 
-// socketExceptions lists the uses outside internal/network, with the reason. It may only shrink.
+// socketExceptions lists the uses outside internal/base/network, with the reason. It may only shrink.
 var socketExceptions = map[string]string{
 	"agent/engine/torch net.Listen":         "the worker is a child process",
 	"agent/fetch http.DefaultClient":        "only if the program has replaced http.DefaultTransport",
@@ -32,7 +32,7 @@ var socketExceptions = map[string]string{
 	"transport/mdns net.ListenMulticastUDP": "multicast DNS is UDP",
 }
 
-// socketUses returns the names in a file that bypass internal/network. An HTTP client counts
+// socketUses returns the names in a file that bypass internal/base/network. An HTTP client counts
 // unless its file uses network.Dialer, or tunnel.Dial, which opens a stream on a gRPC connection.
 func socketUses(f *ast.File) (uses []string) {
 	name := func(n ast.Node) string {
@@ -60,12 +60,12 @@ func socketUses(f *ast.File) (uses []string) {
 	return uses
 }
 
-// TestNetworkSeam checks that the product listens and dials through internal/network, so that
+// TestNetworkSeam checks that the product listens and dials through internal/base/network, so that
 // tests can run it on an in-memory network.
 func TestNetworkSeam(t *testing.T) {
 	used := map[string]bool{}
 	for _, p := range packages(t) {
-		if p.ImportPath == "internal/network" || slices.ContainsFunc(outsideTheProduct, func(folder string) bool { return within(p.ImportPath, folder) }) {
+		if p.ImportPath == "internal/base/network" || slices.ContainsFunc(outsideTheProduct, func(folder string) bool { return within(p.ImportPath, folder) }) {
 			continue
 		}
 		for _, file := range p.files {
@@ -76,7 +76,7 @@ func TestNetworkSeam(t *testing.T) {
 			for _, use := range socketUses(f) {
 				key := p.ImportPath + " " + use
 				if used[key] = true; socketExceptions[key] == "" {
-					t.Errorf("%s uses %s: listen and dial through internal/network", file, use)
+					t.Errorf("%s uses %s: listen and dial through internal/base/network", file, use)
 				}
 			}
 		}

@@ -94,7 +94,7 @@ func TestStandardTermsLeadToTheirPackage(t *testing.T) {
 		"prefetch":             "agent/offload",
 		"quarantine":           "coordinator/internal/health",
 		"quorum":               "cmd/internal/ha",
-		"backoff":              "internal/backoff",
+		"backoff":              "internal/base/backoff",
 	} {
 		i := slices.IndexFunc(all, func(p *goPackage) bool { return p.ImportPath == dir })
 		if i < 0 {

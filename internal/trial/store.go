@@ -20,8 +20,8 @@ import (
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/wholefile"
 	"github.com/distorch/distorch/model/tensor"
 )
 

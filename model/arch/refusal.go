@@ -7,7 +7,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // ErrNotSupported is in every refusal of a file that may be sound, but not of

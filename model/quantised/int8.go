@@ -6,7 +6,7 @@ package quantised
 import (
 	"math"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 

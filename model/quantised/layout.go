@@ -8,7 +8,7 @@ import (
 	"math"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 

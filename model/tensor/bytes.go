@@ -3,7 +3,7 @@
 
 package tensor
 
-import "github.com/distorch/distorch/internal/bytesize"
+import "github.com/distorch/distorch/internal/base/bytesize"
 
 // Bytes is a number of bytes.
 type Bytes int64

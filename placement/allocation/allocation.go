@@ -20,7 +20,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/distorch/distorch/internal/bytesize"
+	"github.com/distorch/distorch/internal/base/bytesize"
 )
 
 // Mode is by whose rules a string is read and assigned.

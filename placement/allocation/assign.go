@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Result says which blocks lie where, and why.

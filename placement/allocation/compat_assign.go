@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // quota is what a device may still take. Its key is the device as written.

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // explain says why a device got its blocks, and warns where that may surprise.

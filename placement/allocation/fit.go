@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/distorch/distorch/internal/edits"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/edits"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // FitError says what does not fit. Its Nearest string does, on the same devices.

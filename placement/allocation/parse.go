@@ -10,7 +10,7 @@ import (
 	"strings"
 	"unicode"
 
-	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/base/edits"
 )
 
 // Bounds of a string.

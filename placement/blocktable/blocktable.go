@@ -13,7 +13,7 @@ import (
 	"maps"
 	"strings"
 
-	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/base/edits"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"

@@ -8,7 +8,7 @@ import (
 	"maps"
 	"strings"
 
-	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/base/edits"
 	"github.com/distorch/distorch/placement"
 )
 

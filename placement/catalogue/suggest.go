@@ -7,7 +7,7 @@ import (
 	"regexp"
 	"slices"
 
-	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/base/edits"
 	"github.com/distorch/distorch/placement"
 )
 

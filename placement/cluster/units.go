@@ -10,9 +10,9 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/distorch/distorch/internal/bytesize"
-	"github.com/distorch/distorch/internal/edits"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/bytesize"
+	"github.com/distorch/distorch/internal/base/edits"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 )
 

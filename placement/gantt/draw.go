@@ -8,7 +8,7 @@ import (
 	"math"
 	"strings"
 
-	"github.com/distorch/distorch/internal/svg"
+	"github.com/distorch/distorch/internal/base/svg"
 	"github.com/distorch/distorch/placement"
 )
 

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 )
 

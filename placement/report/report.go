@@ -19,7 +19,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/rivals"
 	"github.com/distorch/distorch/placement/whatif"

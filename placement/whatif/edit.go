@@ -32,8 +32,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/edits"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/edits"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
 )

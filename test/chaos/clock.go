@@ -13,7 +13,7 @@ import (
 	"syscall"
 )
 
-// clockFile says by how many seconds the wall clocks are ahead (internal/wallclock).
+// clockFile says by how many seconds the wall clocks are ahead (internal/base/wallclock).
 func clockFile(dir string) string { return filepath.Join(dir, "clock") }
 
 // jump sets a process's wall clock ahead, or back with 0.

@@ -11,7 +11,7 @@ import (
 	"net/netip"
 	"syscall"
 
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/netns"
 )
 
 // fault is one way to break a process or its host.

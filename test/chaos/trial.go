@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 // Bounds of what may be waited for. They are for a machine that is busy.

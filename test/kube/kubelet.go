@@ -15,8 +15,8 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/distorch/distorch/internal/child"
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/child"
+	"github.com/distorch/distorch/internal/base/netns"
 )
 
 const domain = "cluster.local"

@@ -25,7 +25,7 @@ import (
 	"regexp"
 	"syscall"
 
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/netns"
 )
 
 func main() {

@@ -22,7 +22,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 // coordinator is one process of the program, with its ports on loopback.

@@ -17,7 +17,7 @@ import (
 
 	"google.golang.org/grpc/credentials"
 
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/identity"
 	"github.com/distorch/distorch/transport/node"

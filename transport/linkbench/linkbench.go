@@ -13,7 +13,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/cputime"
+	"github.com/distorch/distorch/internal/base/cputime"
 	"github.com/distorch/distorch/transport"
 )
 

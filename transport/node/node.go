@@ -30,7 +30,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/address"
 	"github.com/distorch/distorch/transport/gossip"

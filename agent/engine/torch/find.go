@@ -16,8 +16,8 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/internal/comfyinstall"
-	"github.com/distorch/distorch/internal/pyinstall"
+	"github.com/distorch/distorch/agent/internal/pyinstall"
+	"github.com/distorch/distorch/internal/base/comfyinstall"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -17,8 +17,8 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/longlock"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/internal/trial"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

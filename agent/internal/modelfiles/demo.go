@@ -9,7 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/model/naming"
 )
 

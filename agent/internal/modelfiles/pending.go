@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/catalog"
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/store"
 )
 

@@ -18,7 +18,7 @@ import (
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/weights"
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/quantised"

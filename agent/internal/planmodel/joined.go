@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/tensor"
 )

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/recordedtest"
-	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/safetensors"
 )

@@ -20,7 +20,7 @@ import (
 	"github.com/distorch/distorch/agent/internal/copyrates"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/serve"
-	"github.com/distorch/distorch/internal/longlock"
+	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

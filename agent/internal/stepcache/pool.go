@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/internal/longlock"
+	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/model/tensor"
 )
 

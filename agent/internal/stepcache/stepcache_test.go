@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/agent/engine/native"
-	"github.com/distorch/distorch/internal/longlock"
+	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/model/tensor"
 )
 

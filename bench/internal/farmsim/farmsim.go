@@ -19,7 +19,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 // Large is a state with 300 workers and 100,000 waiting prompts, for timing a decision.

@@ -7,7 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 
-	"github.com/distorch/distorch/internal/schedule"
+	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 // Replay is the case "home, 4 at once" as a script for real workers, with the simulation's result

@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/hostport"
 	"github.com/distorch/distorch/cmd/internal/machine"
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/transport/mdns"
 )
 

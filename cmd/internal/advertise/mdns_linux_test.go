@@ -20,7 +20,7 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/netns"
 )
 
 // TestAnnounced has a coordinator tell a network of the test's own where it is,

@@ -18,8 +18,8 @@ import (
 
 	"github.com/distorch/distorch/agent"
 	"github.com/distorch/distorch/cmd/internal/hostport"
-	"github.com/distorch/distorch/internal/network"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/identity"

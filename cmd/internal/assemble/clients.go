@@ -13,8 +13,8 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/metrics"
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/identity"

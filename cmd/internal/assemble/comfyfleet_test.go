@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -33,7 +33,7 @@ import (
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/patches"
 	"github.com/distorch/distorch/coordinator/web"
-	"github.com/distorch/distorch/internal/spool"
+	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"

@@ -14,7 +14,7 @@ import (
 
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/agent/engine/torch"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )

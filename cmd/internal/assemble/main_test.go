@@ -16,8 +16,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
-	"github.com/distorch/distorch/internal/memnet"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/testing/memnet"
 )
 
 // suite is the PyTorch worker that the rigs of TestScenariosOnPyTorch share.

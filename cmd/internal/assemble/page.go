@@ -8,7 +8,7 @@ import (
 	"fmt"
 
 	"github.com/distorch/distorch/coordinator/web"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/page"
 )
 

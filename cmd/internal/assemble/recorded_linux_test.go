@@ -20,7 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
-	"github.com/distorch/distorch/internal/recordedtest"
+	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"

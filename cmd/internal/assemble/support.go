@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/cmd/internal/ha"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )

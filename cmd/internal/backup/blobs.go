@@ -15,7 +15,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/blobs"
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/transport/identity"
 )
 

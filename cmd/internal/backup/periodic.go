@@ -15,8 +15,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/cmd/internal/machine"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )

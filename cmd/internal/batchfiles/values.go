@@ -22,8 +22,8 @@ import (
 
 	"golang.org/x/text/encoding/charmap"
 
-	"github.com/distorch/distorch/internal/batch"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 // Value is a value as the user wrote it. Line counts from 1, and is 0 for a value on the command line.

@@ -19,8 +19,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 // Folder is the folder of the data directory that holds the folder store. It also holds caches and a secret.

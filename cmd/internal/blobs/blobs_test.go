@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 // fakeBucket is a folder that acts as a shared store and refuses one key.

@@ -6,7 +6,7 @@ package chart
 import (
 	"fmt"
 
-	"github.com/distorch/distorch/internal/svg"
+	"github.com/distorch/distorch/internal/base/svg"
 	"github.com/distorch/distorch/placement/forecast"
 )
 

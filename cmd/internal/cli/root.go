@@ -26,7 +26,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/run"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/home"
+	"github.com/distorch/distorch/internal/base/home"
 )
 
 // NewRoot returns the command tree.

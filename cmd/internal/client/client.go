@@ -28,7 +28,7 @@ import (
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
 
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/identity"

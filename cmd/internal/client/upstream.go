@@ -17,8 +17,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/cmd/internal/hostport"
-	"github.com/distorch/distorch/internal/network"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/transport/identity"
 )
 

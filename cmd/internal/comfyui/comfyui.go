@@ -21,7 +21,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 )
 
 const (

@@ -3,7 +3,7 @@
 
 package config
 
-import "github.com/distorch/distorch/internal/bytesize"
+import "github.com/distorch/distorch/internal/base/bytesize"
 
 // Bytes is an amount of memory, written as 6GB or 6G (decimal) or 6GiB or 6Gi
 // (binary), with decimals if wanted, or as a plain number of bytes.

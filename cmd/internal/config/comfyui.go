@@ -6,7 +6,7 @@ package config
 import (
 	"slices"
 
-	"github.com/distorch/distorch/internal/comfyinstall"
+	"github.com/distorch/distorch/internal/base/comfyinstall"
 )
 
 // SourceFound is the Origin.Source of a value that was found on this machine.

@@ -18,9 +18,9 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/spf13/viper"
 
-	"github.com/distorch/distorch/internal/comfyinstall"
-	"github.com/distorch/distorch/internal/home"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/comfyinstall"
+	"github.com/distorch/distorch/internal/base/home"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 const (

@@ -6,7 +6,7 @@ package config
 import (
 	"strings"
 
-	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/base/edits"
 )
 
 // nearest is the candidate with the fewest edits from word, comparing the last

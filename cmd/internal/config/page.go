@@ -3,7 +3,7 @@
 
 package config
 
-import "github.com/distorch/distorch/internal/sameorigin"
+import "github.com/distorch/distorch/internal/base/sameorigin"
 
 // NormalOrigins returns the valid origins as browsers write them.
 func (p *Page) NormalOrigins() (origins []string) {

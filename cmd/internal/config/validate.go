@@ -15,7 +15,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/base/edits"
 	"github.com/distorch/distorch/internal/kernels"
 )
 

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/cmd/internal/blobs"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

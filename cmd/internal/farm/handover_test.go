@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 func TestHandOverQueue(t *testing.T) {

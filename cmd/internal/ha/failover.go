@@ -14,8 +14,8 @@ import (
 
 	"google.golang.org/grpc/connectivity"
 
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/transport/gossip"
 	"github.com/distorch/distorch/transport/gossip/opinion"
 	"github.com/distorch/distorch/transport/identity"

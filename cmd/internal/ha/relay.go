@@ -19,8 +19,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/spool"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/spool"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/distorch/distorch/internal/spool"
+	"github.com/distorch/distorch/internal/base/spool"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

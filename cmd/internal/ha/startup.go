@@ -9,7 +9,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/store"
 )
 

@@ -20,8 +20,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/ha"
 	"github.com/distorch/distorch/cmd/internal/hostport"
 	"github.com/distorch/distorch/cmd/internal/machine"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/transport/identity"
 )
 

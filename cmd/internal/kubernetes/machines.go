@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )

@@ -4,7 +4,7 @@
 // Package output formats the results of commands as tables, JSON or YAML. It shows
 // progress as a bar on a terminal and as plain lines elsewhere.
 //
-// The commands import it; of distorch it imports internal/edits alone.
+// The commands import it; of distorch it imports internal/base/edits alone.
 package output
 
 import (
@@ -18,7 +18,7 @@ import (
 	"time"
 	"unicode"
 
-	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/base/edits"
 )
 
 // Format is how a result is printed. It is a flag value.

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	server "github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

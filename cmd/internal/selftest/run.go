@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/diagnose"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 const (

@@ -20,8 +20,8 @@ import (
 
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/tensor"
 )
 

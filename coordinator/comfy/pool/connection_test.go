@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 func TestUnconnectedWorkers(t *testing.T) {

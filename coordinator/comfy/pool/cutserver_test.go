@@ -17,9 +17,9 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/comfyworker"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 // recordMap is a records.Store that outlives a server.

@@ -18,8 +18,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 // collect gives each file of a node's output the coordinator's own name and copies

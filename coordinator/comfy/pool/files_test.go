@@ -20,8 +20,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 func uploaded(t *testing.T, p *Pool, f file, overwrite bool, content string) file {

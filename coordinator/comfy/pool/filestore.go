@@ -17,7 +17,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 const maxCounters = 100_000

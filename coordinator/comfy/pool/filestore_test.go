@@ -16,8 +16,8 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 // sharedFolder is a folder that acts as a shared store, with conditional writes and injected faults.

@@ -19,8 +19,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/blobstore"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 // Defaults of Config.

@@ -20,8 +20,8 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/filecache"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/filecache"
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 const (

@@ -14,7 +14,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/timeline"
+	"github.com/distorch/distorch/coordinator/internal/timeline"
 )
 
 // farSlower is the ratio of a measured step to its forecast from which the forecast's gain is misleading.

@@ -15,8 +15,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/coordinator/internal/timeline"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/timeline"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/timeline"
+	"github.com/distorch/distorch/coordinator/internal/timeline"
 	"github.com/distorch/distorch/placement"
 )
 

@@ -6,7 +6,7 @@ package activity
 import (
 	"cmp"
 
-	"github.com/distorch/distorch/internal/timeline"
+	"github.com/distorch/distorch/coordinator/internal/timeline"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/gantt"
 	pb "github.com/distorch/distorch/proto/distorch/v1"

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/timeline"
+	"github.com/distorch/distorch/coordinator/internal/timeline"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

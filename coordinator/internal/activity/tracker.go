@@ -9,9 +9,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/timeline"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/plaintext"
-	"github.com/distorch/distorch/internal/timeline"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

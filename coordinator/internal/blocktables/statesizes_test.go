@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/recordedtest"
-	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/internal/testing/recordedtest"
 )
 
 func TestFitBindsAGraphOnce(t *testing.T) {

@@ -20,10 +20,10 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/timeline"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
-	"github.com/distorch/distorch/internal/plaintext"
-	"github.com/distorch/distorch/internal/timeline"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

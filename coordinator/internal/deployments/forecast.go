@@ -11,8 +11,8 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/internal/records"
-	"github.com/distorch/distorch/internal/bytesize"
-	"github.com/distorch/distorch/internal/timeline"
+	"github.com/distorch/distorch/coordinator/internal/timeline"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
 	"github.com/distorch/distorch/placement/report"

@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/internal/records"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"

@@ -11,7 +11,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/view"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // OverviewKind is the kind and the id of the one live object that sums up all deployments.

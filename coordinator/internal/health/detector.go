@@ -7,7 +7,7 @@ import (
 	"maps"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 // Detector is the state machine. The zero value is not usable: call New.

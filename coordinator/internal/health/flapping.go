@@ -6,7 +6,7 @@ package health
 import (
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 // Flap damping: a node that keeps failing must stay up for a while before deployments return to it.

@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/nodename"
 )
 
 // removalTitles has the end of the title for each cause that leaves a deployment without stages.

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Category groups entries for people.

@@ -21,8 +21,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 const (

@@ -18,8 +18,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

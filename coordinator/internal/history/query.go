@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/live"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 const (

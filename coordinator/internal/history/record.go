@@ -12,8 +12,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/eventstream"
-	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

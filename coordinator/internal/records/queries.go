@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/view"
-	"github.com/distorch/distorch/internal/nodename"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/nodename"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"

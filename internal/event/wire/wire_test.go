@@ -6,8 +6,8 @@ package wire
 import (
 	"testing"
 
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/linear"
+	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/placement"
 )
 

@@ -6,7 +6,7 @@ package arithmetic_test
 import (
 	"testing"
 
-	"github.com/distorch/distorch/internal/linear"
+	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/model/arch"
 	fluxarch "github.com/distorch/distorch/model/arch/flux"

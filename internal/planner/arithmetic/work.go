@@ -14,7 +14,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/linear"
+	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"

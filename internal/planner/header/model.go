@@ -11,7 +11,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/distorch/distorch/internal/linear"
+	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/model/arch"

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // MinSpeedup is the smallest speed-up that counts as one.

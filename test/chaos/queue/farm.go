@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 const (

@@ -17,8 +17,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator"
-	"github.com/distorch/distorch/internal/bytesize"
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/bytesize"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/placement/cluster"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -14,7 +14,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/joinline"
+	"github.com/distorch/distorch/internal/base/joinline"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/placement"

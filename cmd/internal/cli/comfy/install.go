@@ -19,7 +19,7 @@ import (
 	carried "github.com/distorch/distorch"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
-	"github.com/distorch/distorch/internal/comfyinstall"
+	"github.com/distorch/distorch/internal/base/comfyinstall"
 )
 
 // packName is what the node pack is called in custom_nodes.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/queueview"
+	"github.com/distorch/distorch/internal/farm/queueview"
 )
 
 func TestQueueTableUsesTheDispatchersClock(t *testing.T) {

@@ -23,8 +23,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
-	"github.com/distorch/distorch/internal/plaintext"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )

@@ -23,7 +23,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/health"
 	"github.com/distorch/distorch/cmd/internal/metrics"
 	"github.com/distorch/distorch/cmd/internal/service"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )

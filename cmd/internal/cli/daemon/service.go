@@ -23,7 +23,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/health"
 	"github.com/distorch/distorch/cmd/internal/service"
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 )
 
 func newService(env *cmdutil.Env) *cobra.Command {

@@ -28,7 +28,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/service"
 	"github.com/distorch/distorch/cmd/internal/serviceagent"
-	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/transport/identity"
 )
 

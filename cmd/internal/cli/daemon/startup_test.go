@@ -24,8 +24,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/open"
 	"github.com/distorch/distorch/cmd/internal/cli/run"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/nodename"
 )
 
 func TestAfterJoiningFitsATerminal(t *testing.T) {

@@ -4,7 +4,7 @@
 package deploy
 
 import (
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/internal/home"
+	"github.com/distorch/distorch/internal/base/home"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"

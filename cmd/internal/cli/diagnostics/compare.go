@@ -19,7 +19,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/quality"
+	"github.com/distorch/distorch/internal/models/quality"
 	"github.com/distorch/distorch/model/compare"
 	byposition "github.com/distorch/distorch/model/source"
 )

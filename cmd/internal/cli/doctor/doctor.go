@@ -24,9 +24,9 @@ import (
 	"github.com/distorch/distorch/cmd/internal/clusterdoctor"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/network"
-	"github.com/distorch/distorch/internal/nodename"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/nodename"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )

@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator"
-	"github.com/distorch/distorch/internal/sameorigin"
+	"github.com/distorch/distorch/internal/base/sameorigin"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

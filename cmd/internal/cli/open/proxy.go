@@ -12,7 +12,7 @@ import (
 	"net/http/httputil"
 
 	"github.com/distorch/distorch/cmd/internal/client"
-	"github.com/distorch/distorch/internal/sameorigin"
+	"github.com/distorch/distorch/internal/base/sameorigin"
 	"github.com/distorch/distorch/transport/identity"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/bytesize"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/catalogue"
 )

@@ -14,7 +14,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/view"
-	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/report"
 	pb "github.com/distorch/distorch/proto/distorch/v1"

@@ -25,8 +25,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/internal/child"
-	"github.com/distorch/distorch/internal/netns"
+	"github.com/distorch/distorch/internal/base/child"
+	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/model/demo"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/internal/home"
+	"github.com/distorch/distorch/internal/base/home"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"

@@ -11,9 +11,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/batch"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 // Limits of the finished batches that are kept.

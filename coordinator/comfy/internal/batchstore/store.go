@@ -22,9 +22,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/internal/batch"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 // ErrNotFound means that no batch has the id.

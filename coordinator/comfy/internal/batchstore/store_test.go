@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/batch"
-	"github.com/distorch/distorch/internal/blobstore"
-	"github.com/distorch/distorch/internal/records"
+	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/records"
 )
 
 func check(t *testing.T, err error) {

@@ -7,7 +7,7 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 func TestSweepAndDamage(t *testing.T) {

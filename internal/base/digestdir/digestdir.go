@@ -18,7 +18,7 @@ import (
 	"os"
 	"strings"
 
-	"github.com/distorch/distorch/internal/filecache"
+	"github.com/distorch/distorch/internal/base/filecache"
 )
 
 // Errors that callers distinguish.

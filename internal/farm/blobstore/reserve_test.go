@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/diskspace"
+	"github.com/distorch/distorch/internal/base/diskspace"
 )
 
 func TestFolderLeavesSpaceForEtcd(t *testing.T) {

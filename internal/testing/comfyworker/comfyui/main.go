@@ -17,8 +17,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/distorch/distorch/internal/backoff"
-	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 func main() {

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Verdict classifies a point or a whole measurement.

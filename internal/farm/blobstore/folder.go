@@ -19,7 +19,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/distorch/distorch/internal/diskspace"
+	"github.com/distorch/distorch/internal/base/diskspace"
 )
 
 // partialSuffix ends the name of a file that is being written.

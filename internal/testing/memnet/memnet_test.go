@@ -17,7 +17,7 @@ import (
 
 	"golang.org/x/net/nettest"
 
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 )
 
 func connect(ctx context.Context, t *testing.T) (client, server net.Conn) {

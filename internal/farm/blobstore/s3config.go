@@ -18,8 +18,8 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
-	"github.com/distorch/distorch/internal/network"
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // S3Config describes a bucket. Error messages name its fields as the settings below comfy.s3.

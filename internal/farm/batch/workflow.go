@@ -12,7 +12,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Node is a node of a workflow in ComfyUI's API format.

@@ -14,7 +14,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // prefixes are the unit prefixes for the powers 1 to 6 of 1000 or 1024.

@@ -19,7 +19,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/distorch/distorch/internal/network"
+	"github.com/distorch/distorch/internal/base/network"
 )
 
 // ProbeBytesPerSecond is the rate of a connection that is dialed for a bandwidth probe. All other

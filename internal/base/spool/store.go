@@ -15,7 +15,7 @@ import (
 	"os"
 	"sync"
 
-	"github.com/distorch/distorch/internal/diskspace"
+	"github.com/distorch/distorch/internal/base/diskspace"
 )
 
 const (
