@@ -14,7 +14,6 @@ import (
 	"os"
 	"slices"
 	"strconv"
-	"sync"
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
@@ -219,7 +218,7 @@ func (s *Server) readBytesBlob(digest, name string, limit int64) ([]byte, error)
 
 // readGraph returns the recorded graph in a blob, parsed and checked.
 func (s *Server) readGraph(digest string) (*endpoint.RecordedGraph, error) {
-	if g := s.graphs.find(digest); g != nil {
+	if g, ok := s.graphs.Get(digest); ok {
 		_, _, _ = s.blobs.Use(digest) // marks it as used
 		return g, nil
 	}
@@ -231,47 +230,8 @@ func (s *Server) readGraph(digest string) (*endpoint.RecordedGraph, error) {
 	if err != nil {
 		return nil, fail(CodeBadRequest, "blob %s: %v", digest, err)
 	}
-	s.graphs.add(cachedGraph{digest, g, len(text)})
+	s.graphs.Add(digest, g, len(text))
 	return g, nil
-}
-
-// graphCache is an LRU cache of parsed graphs, by the digest of their blob.
-type graphCache struct {
-	mu  sync.Mutex
-	all []cachedGraph // the most recently used last
-}
-
-type cachedGraph struct {
-	digest string
-	graph  *endpoint.RecordedGraph
-	bytes  int
-}
-
-// find returns a graph and marks it as used, or returns nil.
-func (c *graphCache) find(digest string) *endpoint.RecordedGraph {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	i := slices.IndexFunc(c.all, func(g cachedGraph) bool { return g.digest == digest })
-	if i < 0 {
-		return nil
-	}
-	found := c.all[i]
-	c.all = append(slices.Delete(c.all, i, i+1), found)
-	return found.graph
-}
-
-func (c *graphCache) add(g cachedGraph) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.all = append(c.all, g)
-	bytes := 0
-	for _, cached := range c.all {
-		bytes += cached.bytes
-	}
-	for len(c.all) > maxCachedGraphs || bytes > maxCachedGraphBytes && len(c.all) > 1 {
-		bytes -= c.all[0].bytes
-		c.all = slices.Delete(c.all, 0, 1)
-	}
 }
 
 // outputs splits an answer into U8 tensors that are named by their index.

@@ -6,7 +6,6 @@ package web
 import (
 	"bytes"
 	"context"
-	"fmt"
 	"maps"
 	"net/http"
 	"runtime"
@@ -165,20 +164,6 @@ func TestHugeGraphIsRefusedUnread(t *testing.T) {
 	}
 	if e := r.do("all", "POST", recordedPath, body).failure(t); e.Code != CodeTooLarge || !strings.Contains(e.Message, "has 100000000 bytes; the limit is") {
 		t.Errorf("the answer is %v", e)
-	}
-}
-
-func TestGraphCacheEvictsTheLeastRecentlyUsed(t *testing.T) {
-	var c graphCache
-	for i := range maxCachedGraphs + 1 {
-		c.add(cachedGraph{fmt.Sprint(i), &endpoint.RecordedGraph{}, 1})
-		c.find("0")
-	}
-	if c.find("0") == nil || c.find("1") != nil || c.find("2") == nil {
-		t.Errorf("the cache has %v", c.all)
-	}
-	if c.add(cachedGraph{"large", &endpoint.RecordedGraph{}, maxCachedGraphBytes}); len(c.all) != 1 {
-		t.Errorf("beside a large graph the cache has %v", c.all)
 	}
 }
 

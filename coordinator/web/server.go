@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/live"
+	"github.com/distorch/distorch/coordinator/internal/lru"
 	"github.com/distorch/distorch/coordinator/internal/sessions"
 	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/model/arch"
@@ -136,7 +137,7 @@ type Server struct {
 	blobs  *Blobs
 	memory *budget
 	cache  modelCache
-	graphs graphCache
+	graphs *lru.Cache[string, *endpoint.RecordedGraph] // by the digest of their blob
 	mux    *http.ServeMux
 
 	mu       sync.Mutex
@@ -174,6 +175,7 @@ func New(cfg Config) (*Server, error) {
 	if s.blobs, err = OpenBlobs(cfg.BlobDir, s.limits.StoreBytes); err != nil {
 		return nil, err
 	}
+	s.graphs = lru.New[string, *endpoint.RecordedGraph](maxCachedGraphs, maxCachedGraphBytes)
 	s.memory = newBudget(s.limits.MemoryBytes)
 	s.memory.shared = cfg.Results
 	s.conns = connections{most: s.limits.Connections, perHost: map[string]int{}, isProxied: len(cfg.Dashboard.Page.Origins) > 0}
