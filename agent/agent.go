@@ -46,7 +46,6 @@ import (
 	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/trial"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -108,7 +107,7 @@ type Config struct {
 	// Measure measures a device's rates. Nil selects a benchmark that takes a few seconds.
 	Measure func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error)
 	// Kernels enables the trials of fused kernels on PyTorch's devices. If it is nil, the node offers none.
-	Kernels *trial.Settings
+	Kernels *KernelTrials
 	// Examine configures the inspection for `distorch doctor`. The agent adds its own details.
 	Examine examine.Config
 	// Measuring reports the progress of a device's calibration at startup. It may be nil.

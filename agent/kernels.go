@@ -5,11 +5,20 @@ package agent
 
 import (
 	"context"
+	"log/slog"
 
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/internal/kerneltrials"
-	"github.com/distorch/distorch/internal/trial"
 )
+
+// KernelTrials connects an agent to the code that tries fused kernels.
+type KernelTrials struct {
+	// Results returns a result for every candidate kernel in every dtype of the session's device.
+	Results func(ctx context.Context, s torch.KernelSession, log *slog.Logger) []KernelResult
+}
+
+// KernelResult is the outcome of one kernel's trial in one dtype.
+type KernelResult = kerneltrials.Result
 
 // newKernelTrials returns the owner of the trial results of all devices.
 func (a *Agent) newKernelTrials() *kerneltrials.Manager {
@@ -18,10 +27,9 @@ func (a *Agent) newKernelTrials() *kerneltrials.Manager {
 		Idle: func() (bool, <-chan struct{}) { return a.serve.Idle() },
 	}
 	if a.cfg.Kernels != nil {
-		cache := trial.Cache{Dir: a.cfg.Calibrations, Build: a.cfg.Version, Settings: *a.cfg.Kernels, Log: a.log}
-		cfg.Results = func(ctx context.Context, s torch.KernelSession) []trial.Result {
+		cfg.Results = func(ctx context.Context, s torch.KernelSession) []KernelResult {
 			defer a.files.PauseHashing()() // Reading files would disturb the timing.
-			return cache.Results(ctx, s, false).Results
+			return a.cfg.Kernels.Results(ctx, s, a.log)
 		}
 	}
 	return kerneltrials.New(cfg)

@@ -17,14 +17,14 @@ var arrows = map[string][]string{
 	".":                           {}, // what the command carries of the root's files
 	"cmd":                         {".", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
 	"bench":                       {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
-	"test/chaos":                  {"bench", "internal", "model"},
-	"test":                        {"internal"},
+	"test/chaos":                  {"bench", "internal/farm", "internal/testing", "model"},
+	"test":                        {"internal/farm", "internal/testing"},
 	"verify":                      {"agent", "internal/models", "model"},
 	"coordinator":                 {"internal/event", "internal/farm", "internal/models", "internal/planner", "model", "placement", "proto", "store", "transport"},
 	"coordinator/reconcile":       {"internal/event", "internal/models", "internal/planner", "model", "placement"},
 	"coordinator/runcore":         {},
 	"coordinator/internal/health": {},
-	"agent":                       {"internal/event", "internal/models", "internal/trial", "model", "proto", "store", "transport"},
+	"agent":                       {"internal/event", "internal/models", "model", "proto", "store", "transport"},
 	"agent/engine":                {"agent/device", "agent/internal/pyinstall", "internal/models", "model"},
 	"agent/stagecore":             {},
 	"transport":                   {"proto"},
@@ -50,6 +50,13 @@ var everywhere = []string{"internal/base", "internal/kernels"}
 
 // inTests lists the folders that tests may import in addition.
 var inTests = []string{"bench/cluster", "bench/clusters", "internal/testing"}
+
+// restricted lists, for a folder below one of everywhere, the only folders whose code may import it.
+// Tests may import it anywhere.
+var restricted = map[string][]string{
+	"internal/base/netns":     {"bench", "cmd/internal/cli/quickstart", "test"},
+	"internal/base/wallclock": {"cmd/distorch"},
+}
 
 // adapters are the libraries that one folder alone may import.
 var adapters = map[string]string{
@@ -77,6 +84,9 @@ func ruleOf(pkg string) (rule string) {
 }
 
 func allowed(pkg, imported string, test bool) bool {
+	if users, ok := restricted[imported]; ok && !test {
+		return slices.ContainsFunc(users, func(folder string) bool { return within(pkg, folder) })
+	}
 	rule := ruleOf(pkg)
 	holds := func(folder string) bool { return within(imported, folder) }
 	return holds(rule) || slices.ContainsFunc(everywhere, holds) || slices.ContainsFunc(arrows[rule], holds) ||
@@ -139,6 +149,8 @@ func TestArrowsRefuse(t *testing.T) {
 		{"cmd/distorch", "github.com/spf13/viper", false, true},
 		{"agent", "github.com/NVIDIA/go-nvml/pkg/nvml", false, true},
 		{"agent", m + "internal/testing/memnet", false, true},
+		{"agent", m + "internal/trial", false, true},
+		{"transport", m + "internal/base/netns", false, true},
 		{"verify", m + "coordinator", false, true},
 		{"agent/stage", m + "verify", true, true},
 
@@ -162,7 +174,58 @@ func TestArrowsRefuse(t *testing.T) {
 	}
 }
 
-// TestArrowsHaveNoCycle: folders that import each other would be one folder.
+// topFolder returns the top-level folder of a package. Each folder directly below internal counts as
+// one, because Go allows no other place for private packages that several folders share.
+func topFolder(pkg string) string {
+	parts := strings.Split(pkg, "/")
+	if parts[0] == "internal" && len(parts) > 1 {
+		return "internal/" + parts[1]
+	}
+	return parts[0]
+}
+
+// findCycle returns a path that ends at a folder which it has visited before, or nil. It is a
+// depth-first search that continues the given path.
+func findCycle(imports map[string]map[string]bool, path ...string) []string {
+	for _, next := range slices.Sorted(maps.Keys(imports[path[len(path)-1]])) {
+		longer := append(slices.Clip(path), next)
+		if slices.Contains(path, next) {
+			return longer
+		}
+		if cycle := findCycle(imports, longer...); cycle != nil {
+			return cycle
+		}
+	}
+	return nil
+}
+
+// TestFoldersHaveNoCycle checks that no top-level folder imports one that imports it, directly or
+// through others. The imports of tests do not count.
+func TestFoldersHaveNoCycle(t *testing.T) {
+	imports := map[string]map[string]bool{}
+	for _, p := range packages(t) {
+		from := topFolder(p.ImportPath)
+		if imports[from] == nil {
+			imports[from] = map[string]bool{}
+		}
+		for _, imported := range p.imports {
+			if ours := relative(imported); ours != imported && topFolder(ours) != from {
+				imports[from][topFolder(ours)] = true
+			}
+		}
+	}
+	for _, folder := range slices.Sorted(maps.Keys(imports)) {
+		if cycle := findCycle(imports, folder); cycle != nil {
+			t.Fatalf("folders import each other: %s", strings.Join(cycle, " -> "))
+		}
+	}
+	imports["proto"]["cmd"] = true
+	if findCycle(imports, "cmd") == nil {
+		t.Error("an import of cmd by proto is not found to be a cycle")
+	}
+}
+
+// TestArrowsHaveNoCycle checks that the rules let no two folders import each other.
 func TestArrowsHaveNoCycle(t *testing.T) {
 	for _, from := range slices.Sorted(maps.Keys(arrows)) {
 		for _, to := range arrows[from] {

@@ -5,8 +5,8 @@
 // reference arithmetic in a disposable worker process, checks its error, row independence and peak
 // memory, and times it. Results are cached on disk for each GPU, driver and library version.
 //
-// The agent, the commands and the benchmarks import this package. It must not import the wire types
-// or placement. No process or goroutine outlives a call.
+// The commands and the benchmarks import this package, and the commands pass its results to the agent.
+// It must not import the wire types or placement. No process or goroutine outlives a call.
 package trial
 
 import (

@@ -19,14 +19,21 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/longlock"
-	"github.com/distorch/distorch/internal/trial"
+	"github.com/distorch/distorch/internal/kernels"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
+
+// Result is the outcome of one kernel's trial in one dtype.
+type Result struct {
+	kernels.Trial
+	// Transient is set if the trial must be repeated, because it did not run or was disturbed.
+	Transient bool
+}
 
 // Config configures a Manager.
 type Config struct {
 	// Results returns the results of a device, as trial.Cache.Results does. Nil disables the trials.
-	Results func(ctx context.Context, s torch.KernelSession) []trial.Result
+	Results func(ctx context.Context, s torch.KernelSession) []Result
 	// Session returns the session in which a device's stages run.
 	Session func(device string) (engine.Session, error)
 	// Idle reports whether no run is open and nothing loads, and signals the next change.
@@ -42,13 +49,13 @@ type Manager struct {
 	running longlock.RWMutex // held while a trial's worker may hold device memory
 
 	mu      sync.Mutex
-	results map[string][]trial.Result // by device
-	pending []string                  // devices whose results are incomplete or outdated
+	results map[string][]Result // by device
+	pending []string            // devices whose results are incomplete or outdated
 }
 
 // New returns a Manager without results.
 func New(cfg Config) *Manager {
-	return &Manager{cfg: cfg, wake: make(chan struct{}, 1), results: map[string][]trial.Result{}}
+	return &Manager{cfg: cfg, wake: make(chan struct{}, 1), results: map[string][]Result{}}
 }
 
 // startupBudget limits how long the trials of one device delay its registration. They normally end
@@ -90,7 +97,7 @@ func (m *Manager) update(ctx context.Context, device string) {
 	m.running.Lock()
 	results := m.cfg.Results(ctx, session)
 	m.running.Unlock()
-	incomplete := slices.ContainsFunc(results, func(r trial.Result) bool { return r.Transient })
+	incomplete := slices.ContainsFunc(results, func(r Result) bool { return r.Transient })
 	m.mu.Lock()
 	m.results[device] = keepMeasured(results, m.results[device])
 	m.pending = slices.DeleteFunc(m.pending, func(name string) bool { return name == device })
@@ -102,9 +109,9 @@ func (m *Manager) update(ctx context.Context, device string) {
 
 // keepMeasured returns the new results, but keeps an old one whose trial could not be repeated. A
 // deployment may be using that kernel.
-func keepMeasured(results, old []trial.Result) []trial.Result {
+func keepMeasured(results, old []Result) []Result {
 	for i, r := range results {
-		j := slices.IndexFunc(old, func(o trial.Result) bool { return o.Kernel == r.Kernel && o.DType == r.DType })
+		j := slices.IndexFunc(old, func(o Result) bool { return o.Kernel == r.Kernel && o.DType == r.DType })
 		if r.Transient && r.Speedup == 0 && j >= 0 && old[j].Speedup > 0 {
 			results[i] = old[j]
 		}

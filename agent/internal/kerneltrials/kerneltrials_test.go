@@ -14,7 +14,6 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/trial"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -43,19 +42,19 @@ func (n *node) Device() engine.Device {
 	return engine.Device{DTypes: []tensor.DType{tensor.BF16}, Class: func(tensor.DType) string { return "torch/2.9+cu130/bf16" }}
 }
 
-func (n *node) results(ctx context.Context, _ torch.KernelSession) []trial.Result {
+func (n *node) results(ctx context.Context, _ torch.KernelSession) []Result {
 	n.mu.Lock()
 	n.trials++
 	library, took := n.library, n.trialTime
 	n.mu.Unlock()
-	int8 := trial.Result{Trial: kernels.Trial{Kernel: kernels.Kernel{Role: kernels.Int8, Name: "kitchen"}, DType: "bf16"}}
+	int8 := Result{Trial: kernels.Trial{Kernel: kernels.Kernel{Role: kernels.Int8, Name: "kitchen"}, DType: "bf16"}}
 	select {
 	case <-time.After(took):
 		int8.Library, int8.Speedup = library, 2
 	case <-ctx.Done():
 		int8.Reason, int8.Pending, int8.Transient = "not tried yet", true, true
 	}
-	return []trial.Result{int8, {Trial: kernels.Trial{Kernel: kernels.Kernel{Role: kernels.Attention, Name: "int8"}, DType: "bf16", Reason: "NaN"}}}
+	return []Result{int8, {Trial: kernels.Trial{Kernel: kernels.Kernel{Role: kernels.Attention, Name: "int8"}, DType: "bf16", Reason: "NaN"}}}
 }
 
 // change runs f under the lock, after all background work has blocked.

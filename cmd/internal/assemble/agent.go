@@ -332,7 +332,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 		return cfg, err
 	}
 	if a.Measure == nil || a.TryKernels {
-		if cfg.Kernels, err = kernelSettings(a.Config); err != nil {
+		if cfg.Kernels, err = kernelTrials(a.Config, cfg.Calibrations, cfg.Version); err != nil {
 			return cfg, err
 		}
 	}

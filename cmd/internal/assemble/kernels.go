@@ -11,6 +11,8 @@ import (
 	"log/slog"
 	"slices"
 
+	"github.com/distorch/distorch/agent"
+	"github.com/distorch/distorch/agent/calibration"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/cmd/internal/config"
@@ -21,6 +23,21 @@ import (
 func kernelSettings(cfg *config.Config) (*trial.Settings, error) {
 	force, exclude, err := cfg.Agent.Torch.KernelLists()
 	return &trial.Settings{Force: force, Exclude: exclude}, err
+}
+
+// kernelTrials returns an agent's source of trial results, which caches them in dir.
+func kernelTrials(cfg *config.Config, dir calibration.Dir, version string) (*agent.KernelTrials, error) {
+	settings, err := kernelSettings(cfg)
+	if err != nil {
+		return nil, err
+	}
+	return &agent.KernelTrials{Results: func(ctx context.Context, s torch.KernelSession, log *slog.Logger) (results []agent.KernelResult) {
+		cache := trial.Cache{Dir: dir, Build: version, Settings: *settings, Log: log}
+		for _, r := range cache.Results(ctx, s, false).Results {
+			results = append(results, agent.KernelResult{Trial: r.Trial, Transient: r.Transient})
+		}
+		return results
+	}}, nil
 }
 
 // TryKernels returns the kernel trials of the devices on which an agent with this configuration would
