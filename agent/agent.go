@@ -33,7 +33,6 @@ import (
 	"github.com/distorch/distorch/agent/donor"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/examine"
-	"github.com/distorch/distorch/agent/internal/fileservice"
 	"github.com/distorch/distorch/agent/internal/kerneltrials"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/internal/planmodel"
@@ -227,7 +226,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	}
 	pb.RegisterStageServiceServer(a.node.Server(), a.serve)
 	pb.RegisterNodeServiceServer(a.node.Server(), &nodeService{agent: a})
-	pb.RegisterFilesServer(a.node.Server(), &fileservice.Service{Path: a.files.LocalPath, Authorize: authorize})
+	pb.RegisterFilesServer(a.node.Server(), &fileService{Path: a.files.LocalPath, Authorize: authorize})
 	if cfg.Support != nil {
 		pb.RegisterSupportServer(a.node.Server(), cfg.Support)
 	}

@@ -17,7 +17,6 @@ import (
 
 	"github.com/distorch/distorch/agent/calibration"
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/agent/internal/copyrates"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/internal/base/longlock"
@@ -54,7 +53,7 @@ type Meter struct {
 	cfg       Config
 	log       *slog.Logger
 	devices   []*device // in the engine's order; fixed after Calibrate
-	copies    copyrates.Table
+	copies    copyRates
 	started   progress
 	measuring longlock.RWMutex // held while a device is recalibrated
 }
@@ -69,7 +68,7 @@ type device struct {
 
 // New returns a Meter for the devices. Call Calibrate before any stage is served.
 func New(cfg Config, devices []engine.Device) *Meter {
-	m := &Meter{cfg: cfg, log: cfg.Log, copies: copyrates.Table{Engine: cfg.Engine, Log: cfg.Log}, started: progress{callback: cfg.Progress}}
+	m := &Meter{cfg: cfg, log: cfg.Log, copies: copyRates{Engine: cfg.Engine, Log: cfg.Log}, started: progress{callback: cfg.Progress}}
 	if cfg.Measure == nil {
 		m.cfg.Measure = func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error) {
 			return measure.Briefly(ctx, s, d, m.started.step)

@@ -27,7 +27,6 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/service"
-	"github.com/distorch/distorch/cmd/internal/serviceagent"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -119,7 +118,7 @@ func (i *installer) run(cmd *cobra.Command) error {
 	}
 	hasAgent := i.command != componentCoordinator && !slices.Contains(spec.Args, "--no-agent=true")
 	if hasAgent && runtime.GOOS == "windows" { // elsewhere the service has the user's own rights
-		if err := serviceagent.AddAccess(cmd.Context(), &spec, i.cfg); err != nil {
+		if err := addServiceAccess(cmd.Context(), &spec, i.cfg); err != nil {
 			return err
 		}
 	}
@@ -153,7 +152,7 @@ func (i *installer) run(cmd *cobra.Command) error {
 		return err
 	}
 	if hasAgent {
-		if err := serviceagent.CheckGPU(cmd.Context(), i.cfg); err != nil {
+		if err := checkServiceGPU(cmd.Context(), i.cfg); err != nil {
 			return err
 		}
 	}

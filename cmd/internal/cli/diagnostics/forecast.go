@@ -13,7 +13,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/distorch/distorch/cmd/internal/chart"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/placement/forecast"
@@ -120,7 +119,7 @@ func plotForecasts(ctx context.Context, dir string, r *forecast.Report) error {
 		return err
 	}
 	for _, t := range r.Tables {
-		drawing := chart.Forecast(t)
+		drawing := drawForecast(t)
 		f, err := cmdutil.ReserveFile(ctx, filepath.Join(dir, t.Name+".svg"), len(drawing), 0o666)
 		if err != nil {
 			return err
@@ -142,9 +141,9 @@ func writeForecasts(env *cmdutil.Env, r *forecast.Report) error {
 			if c.GBPerSecond > 0 {
 				rate = fmt.Sprintf("%.3g", c.GBPerSecond)
 			}
-			links = append(links, []string{c.Name, fmt.Sprintf("%.2f", c.BaseSeconds), fmt.Sprintf("%.4f", c.SecondsPerGB), rate, fmt.Sprint(c.Compared), chart.Percent(c.Mean), chart.Percent(c.Worst)})
+			links = append(links, []string{c.Name, fmt.Sprintf("%.2f", c.BaseSeconds), fmt.Sprintf("%.4f", c.SecondsPerGB), rate, fmt.Sprint(c.Compared), formatPercent(c.Mean), formatPercent(c.Worst)})
 			for _, x := range c.Rows {
-				predicted, sure, off := fmt.Sprintf("%.2f", x.Predicted), fmt.Sprintf("%.2f to %.2f", x.Low, x.High), chart.SignedPercent(x.Error)
+				predicted, sure, off := fmt.Sprintf("%.2f", x.Predicted), fmt.Sprintf("%.2f to %.2f", x.Low, x.High), formatSignedPercent(x.Error)
 				if x.Fitted {
 					predicted, sure, off = "fitted", "", ""
 				}
@@ -159,7 +158,7 @@ func writeForecasts(env *cmdutil.Env, r *forecast.Report) error {
 	p.Table([]string{"RULE", "ROWS", "MEAN ERROR", "WORST"}, forecastRules(r))
 	p.Line("")
 	p.Line("overlapping transfers with computation would save %s of the measured time on average, %s at best",
-		chart.Percent(r.Overlap.MeanSaving), chart.Percent(r.Overlap.BestSaving))
+		formatPercent(r.Overlap.MeanSaving), formatPercent(r.Overlap.BestSaving))
 	return p.Err
 }
 
@@ -167,7 +166,7 @@ func writeForecasts(env *cmdutil.Env, r *forecast.Report) error {
 // baselines.
 func forecastRules(r *forecast.Report) (rows [][]string) {
 	add := func(rule string, e forecast.Errors) {
-		rows = append(rows, []string{rule, fmt.Sprint(e.Compared), chart.Percent(e.Mean), chart.Percent(e.Worst)})
+		rows = append(rows, []string{rule, fmt.Sprint(e.Compared), formatPercent(e.Mean), formatPercent(e.Worst)})
 	}
 	add("two smallest offloads", r.Errors)
 	add("all smaller offloads", r.InTurn)

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package fileservice
+package agent
 
 import (
 	"bytes"
@@ -22,8 +22,8 @@ import (
 )
 
 // serviceFor returns a service whose model ids are paths.
-func serviceFor(caller identity.Role) *Service {
-	return &Service{
+func serviceFor(caller identity.Role) *fileService {
+	return &fileService{
 		Path: func(_ context.Context, model string) (string, error) { return model, nil },
 		Authorize: func(_ context.Context, role identity.Role, _ string) (string, error) {
 			if role != caller {

@@ -1,11 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package serviceagent prepares and checks an agent that runs as a system service: it resolves the
-// folders that the agent needs, and verifies that the running agent can use a GPU.
-//
-// The command `service install` imports it. It must not import the commands.
-package serviceagent
+package daemon
 
 import (
 	"context"
@@ -23,9 +19,9 @@ import (
 // pythonPaths prints a Python's program, its environment, and the installation behind that environment.
 const pythonPaths = "import json, sys; print(json.dumps([sys.executable, sys.prefix, sys.base_prefix]))"
 
-// AddAccess adds the models and the Python that this user's agent would use to a service that runs
+// addServiceAccess adds the models and the Python that this user's agent would use to a service that runs
 // under another account. A Python that the account would not find is recorded in cfg.
-func AddAccess(ctx context.Context, s *service.Spec, cfg *config.Config) error {
+func addServiceAccess(ctx context.Context, s *service.Spec, cfg *config.Config) error {
 	folders := assemble.Folders(cfg)
 	s.Models = folders.Paths()
 	s.Reads = []string{cfg.Models.ComfyUI}
@@ -39,7 +35,7 @@ func AddAccess(ctx context.Context, s *service.Spec, cfg *config.Config) error {
 	search := assemble.TorchSearch(cfg)
 	e, info, err := torch.First(ctx, search, torch.Config{})
 	if err != nil {
-		return ctx.Err() // a machine without a GPU needs no Python, and CheckGPU reports the others
+		return ctx.Err() // a machine without a GPU needs no Python, and checkServiceGPU reports the others
 	}
 	_ = e.Close() // it has computed nothing
 	var paths [3]string

@@ -1,11 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package copyrates measures and stores the rates of copies between a node's RAM and its devices,
-// and between the devices. Each measurement uses sessions of its own.
-//
-// Only package rates imports this package.
-package copyrates
+package rates
 
 import (
 	"context"
@@ -20,17 +16,18 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Table holds the measured rates, in bytes/s. Its methods may be called concurrently.
-type Table struct {
+// copyRates measures and holds the rates of copies between RAM and the devices, and between devices,
+// in bytes/s. Each measurement uses sessions of its own. Its methods may be called concurrently.
+type copyRates struct {
 	Engine engine.Engine
 	Log    *slog.Logger
 
 	mu      sync.Mutex
-	devices []*deviceRates // in the order of measurement
+	devices []*deviceCopyRates // in the order of measurement
 	shared  float64
 }
 
-type deviceRates struct {
+type deviceCopyRates struct {
 	info     engine.Device
 	bus      measure.Bus
 	pageable float64          // from RAM that is not pinned; 0: not measured
@@ -38,7 +35,7 @@ type deviceRates struct {
 }
 
 // withSessions opens a session on each device for the duration of use.
-func (t *Table) withSessions(ctx context.Context, use func([]engine.Session) error, devices ...*deviceRates) (err error) {
+func (t *copyRates) withSessions(ctx context.Context, use func([]engine.Session) error, devices ...*deviceCopyRates) (err error) {
 	var sessions []engine.Session
 	defer func() {
 		for _, s := range sessions {
@@ -57,11 +54,11 @@ func (t *Table) withSessions(ctx context.Context, use func([]engine.Session) err
 
 // Add measures copies between a device and RAM, and between it and every device that was added
 // before. It does nothing for a device that computes in RAM.
-func (t *Table) Add(ctx context.Context, info engine.Device) error {
+func (t *copyRates) Add(ctx context.Context, info engine.Device) error {
 	if info.Unified {
 		return nil
 	}
-	d := &deviceRates{info: info}
+	d := &deviceCopyRates{info: info}
 	err := t.withSessions(ctx, func(s []engine.Session) (err error) {
 		if d.bus, err = measure.Copies(ctx, s[0]); err == nil {
 			d.pageable, err = measure.PageableCopies(ctx, s[0])
@@ -81,13 +78,13 @@ func (t *Table) Add(ctx context.Context, info engine.Device) error {
 	return nil
 }
 
-func (t *Table) measured() []*deviceRates {
+func (t *copyRates) measured() []*deviceCopyRates {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return slices.Clone(t.devices)
 }
 
-func (t *Table) measurePeer(ctx context.Context, to, from *deviceRates) {
+func (t *copyRates) measurePeer(ctx context.Context, to, from *deviceCopyRates) {
 	var rate float64
 	err := t.withSessions(ctx, func(s []engine.Session) (err error) {
 		rate, err = measure.Peer(ctx, s[0], s[1])
@@ -104,8 +101,8 @@ func (t *Table) measurePeer(ctx context.Context, to, from *deviceRates) {
 
 // MeasureSharedBus measures the rate from RAM to all GPUs at once. It records the result only if
 // that is over 10 % below the sum of the single rates.
-func (t *Table) MeasureSharedBus(ctx context.Context) error {
-	gpus := slices.DeleteFunc(t.measured(), func(d *deviceRates) bool { return d.info.InRAM() || d.info.Simulated })
+func (t *copyRates) MeasureSharedBus(ctx context.Context) error {
+	gpus := slices.DeleteFunc(t.measured(), func(d *deviceCopyRates) bool { return d.info.InRAM() || d.info.Simulated })
 	if len(gpus) < 2 {
 		return nil
 	}
@@ -125,14 +122,14 @@ func (t *Table) MeasureSharedBus(ctx context.Context) error {
 }
 
 // SharedBus returns the rate from RAM to all GPUs together, or 0 if they share no bottleneck.
-func (t *Table) SharedBus() float64 {
+func (t *copyRates) SharedBus() float64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.shared
 }
 
 // Describe sets the copy rates in a device's record, if they were measured.
-func (t *Table) Describe(record *pb.Device) {
+func (t *copyRates) Describe(record *pb.Device) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, d := range t.devices {

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package serviceagent
+package daemon
 
 import (
 	"os"
@@ -80,7 +80,7 @@ func TestServiceGetsTheFoldersOfPyTorch(t *testing.T) {
 	t.Setenv("PATH", home+"/bin")
 	cfg := loadWithModelFlags(t)
 	var s service.Spec
-	if err := AddAccess(t.Context(), &s, cfg); err != nil {
+	if err := addServiceAccess(t.Context(), &s, cfg); err != nil {
 		t.Fatal(err)
 	}
 	got := cfg.Agent.Torch.Python

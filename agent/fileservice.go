@@ -1,11 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package fileservice implements the Files service, which gives coordinators the headers and small
-// tensors of a node's model files. With these, ComfyUI builds a model without having its file.
-//
-// Only package agent imports this package.
-package fileservice
+package agent
 
 import (
 	"context"
@@ -33,8 +29,9 @@ const (
 	quantisationKey = "_quantization_metadata"
 )
 
-// Service implements pb.FilesServer.
-type Service struct {
+// fileService implements pb.FilesServer. It gives coordinators the headers and small tensors of this
+// node's model files. With these, ComfyUI builds a model without having its file.
+type fileService struct {
 	pb.UnimplementedFilesServer
 	// Path returns the path of the node's file of a model, or "" if it has none.
 	Path func(ctx context.Context, model string) (string, error)
@@ -44,7 +41,7 @@ type Service struct {
 
 // Header returns the metadata and the tensors of a file, by the file's own names. A quantised
 // tensor has its plain shape, and its scales are left out.
-func (s *Service) Header(ctx context.Context, req *pb.FileHeaderRequest) (*pb.FileHeaderResponse, error) {
+func (s *fileService) Header(ctx context.Context, req *pb.FileHeaderRequest) (*pb.FileHeaderResponse, error) {
 	f, err := s.open(ctx, req.GetModel())
 	if err != nil {
 		return nil, err
@@ -53,7 +50,7 @@ func (s *Service) Header(ctx context.Context, req *pb.FileHeaderRequest) (*pb.Fi
 	h := &pb.FileHeaderResponse{Format: "safetensors", Metadata: map[string]string{}}
 	var magic [4]byte
 	if err := f.ReadPart(magic[:], 0, 0); err != nil {
-		return nil, unreadable(err)
+		return nil, unreadableFile(err)
 	}
 	if string(magic[:]) == "GGUF" {
 		h.Format = "gguf"
@@ -66,7 +63,7 @@ func (s *Service) Header(ctx context.Context, req *pb.FileHeaderRequest) (*pb.Fi
 	for _, t := range f.Tensors() {
 		out := &pb.FileTensor{Name: validUTF8(t.Name), Dtype: t.DType.String(), Shape: t.Shape, Product: string(t.Product)}
 		if n, err := t.Shape.Elements(); err == nil && n <= maxInlineElements && isPlain(t) {
-			if out.Data, err = read(f, t); err != nil {
+			if out.Data, err = readWholeTensor(f, t); err != nil {
 				return nil, err
 			}
 		}
@@ -76,7 +73,7 @@ func (s *Service) Header(ctx context.Context, req *pb.FileHeaderRequest) (*pb.Fi
 }
 
 // ReadTensor streams the bytes of a tensor that is not quantised.
-func (s *Service) ReadTensor(req *pb.ReadTensorRequest, stream grpc.ServerStreamingServer[pb.ReadTensorResponse]) error {
+func (s *fileService) ReadTensor(req *pb.ReadTensorRequest, stream grpc.ServerStreamingServer[pb.ReadTensorResponse]) error {
 	data, err := s.readTensor(stream.Context(), req)
 	if err != nil {
 		return err
@@ -89,7 +86,7 @@ func (s *Service) ReadTensor(req *pb.ReadTensorRequest, stream grpc.ServerStream
 	return nil
 }
 
-func (s *Service) readTensor(ctx context.Context, req *pb.ReadTensorRequest) ([]byte, error) {
+func (s *fileService) readTensor(ctx context.Context, req *pb.ReadTensorRequest) ([]byte, error) {
 	f, err := s.open(ctx, req.GetModel())
 	if err != nil {
 		return nil, err
@@ -104,24 +101,24 @@ func (s *Service) readTensor(ctx context.Context, req *pb.ReadTensorRequest) ([]
 	case t.Size > maxTensorBytes:
 		return nil, status.Errorf(codes.InvalidArgument, "tensor %.200q has %v, and the limit is %d MiB; use it as a weight of a recorded graph", t.Name, t.Size, maxTensorBytes>>20)
 	}
-	return read(f, t)
+	return readWholeTensor(f, t)
 }
 
 // open checks the caller and opens the node's file of a model. Its errors are gRPC status errors.
-func (s *Service) open(ctx context.Context, model string) (checkpoint.File, error) {
+func (s *fileService) open(ctx context.Context, model string) (checkpoint.File, error) {
 	if _, err := s.Authorize(ctx, identity.RoleCoordinator, "read model files"); err != nil {
 		return nil, err
 	}
 	path, err := s.Path(ctx, model)
 	if err != nil {
-		return nil, unreadable(err)
+		return nil, unreadableFile(err)
 	}
 	if path == "" {
 		return nil, status.Error(codes.NotFound, "the file is no longer in the node's model folders")
 	}
 	f, err := checkpoint.Open(path)
 	if err != nil {
-		return nil, unreadable(err)
+		return nil, unreadableFile(err)
 	}
 	return f, nil
 }
@@ -129,15 +126,15 @@ func (s *Service) open(ctx context.Context, model string) (checkpoint.File, erro
 // isPlain reports whether a tensor's bytes are its values.
 func isPlain(t checkpoint.Tensor) bool { return !t.DType.Blocked() && t.Scale == 0 && t.Refused == nil }
 
-func read(f checkpoint.File, t checkpoint.Tensor) ([]byte, error) {
+func readWholeTensor(f checkpoint.File, t checkpoint.Tensor) ([]byte, error) {
 	data := make([]byte, t.Size)
 	if err := f.ReadAt(data, t, 0); err != nil {
-		return nil, unreadable(err)
+		return nil, unreadableFile(err)
 	}
 	return data, nil
 }
 
-func unreadable(err error) error { return status.Error(codes.Unavailable, validUTF8(err.Error())) }
+func unreadableFile(err error) error { return status.Error(codes.Unavailable, validUTF8(err.Error())) }
 
 // validUTF8 replaces the bytes that a protobuf string cannot hold.
 func validUTF8(s string) string { return strings.ToValidUTF8(s, "\ufffd") }

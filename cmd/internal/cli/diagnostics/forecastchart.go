@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package chart
+package diagnostics
 
 import (
 	"fmt"
@@ -34,14 +34,14 @@ var (
 
 const radius = 4 // of a measurement
 
-// Forecast draws a table's measurements and lines, a panel for each link: seconds
+// drawForecast draws a table's measurements and lines, a panel for each link: seconds
 // per iteration over GB offloaded.
-func Forecast(t forecast.TableReport) []byte {
+func drawForecast(t forecast.TableReport) []byte {
 	columns := min(across, len(t.Columns))
 	rows := (len(t.Columns) + across - 1) / across
 	width := float64(max(narrowest, columns*panelWidth))
 	d := svg.New(width, float64(header+rows*panelHeight), fmt.Sprintf("%s: seconds per iteration over GB offloaded, measured and forecast", t.Name))
-	worth := fmt.Sprintf("mean error %s, worst %s", Percent(t.Mean), Percent(t.Worst))
+	worth := fmt.Sprintf("mean error %s, worst %s", formatPercent(t.Mean), formatPercent(t.Worst))
 	room := width - svg.TextWidth(worth, 12) - 3*right
 	d.Text(right, 20, shortened(t.Name, 14, room), svg.TextStyle{Size: 14, Bold: true})
 	d.Text(width-right, 20, worth, svg.TextStyle{Anchor: svg.End})
@@ -99,7 +99,7 @@ func panel(d *svg.Document, x, y float64, c forecast.ColumnReport) {
 	d.Polyline([]svg.Point{f.At(0, l.At(0)), f.At(last, l.At(last))}, lineStyle)
 	for _, r := range c.Rows {
 		at, s := f.At(r.OffloadGB, r.Measured), predictedStyle
-		s.Tooltip = fmt.Sprintf("%g GB: measured %g s, forecast %.3g s (%s)", r.OffloadGB, r.Measured, r.Predicted, SignedPercent(r.Error))
+		s.Tooltip = fmt.Sprintf("%g GB: measured %g s, forecast %.3g s (%s)", r.OffloadGB, r.Measured, r.Predicted, formatSignedPercent(r.Error))
 		if r.Fitted {
 			s = fittedStyle
 			s.Tooltip = fmt.Sprintf("%g GB: measured %g s, fitted", r.OffloadGB, r.Measured)
@@ -118,11 +118,11 @@ func shortened(text string, size, width float64) string {
 	return text
 }
 
-// Percent formats a fraction: "2.0 %".
-func Percent(v float64) string { return fmt.Sprintf("%.1f %%", v*100) }
+// formatPercent formats a fraction: "2.0 %".
+func formatPercent(v float64) string { return fmt.Sprintf("%.1f %%", v*100) }
 
-// SignedPercent shows a difference: "+0.4 %", "-2.0 %", "0.0 %".
-func SignedPercent(v float64) string {
+// formatSignedPercent shows a difference: "+0.4 %", "-2.0 %", "0.0 %".
+func formatSignedPercent(v float64) string {
 	s := fmt.Sprintf("%+.1f %%", v*100)
 	if s == "-0.0 %" || s == "+0.0 %" {
 		return "0.0 %"

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package chart
+package diagnostics
 
 import (
 	"bytes"
@@ -23,9 +23,9 @@ import (
 var update = flag.Bool("update", false, "write the generated parts of docs")
 
 const (
-	docs   = "../../../docs"
-	tables = "../../../placement/forecast/testdata"
-	begin  = "<!-- generated: go test ./cmd/internal/chart -update -->\n"
+	docs   = "../../../../docs"
+	tables = "../../../../placement/forecast/testdata"
+	begin  = "<!-- generated: go test ./cmd/internal/cli/diagnostics -update -->\n"
 	end    = "<!-- end of generated -->\n"
 )
 
@@ -68,7 +68,7 @@ func compare(t *testing.T, name, want string) {
 		t.Fatal(err)
 	}
 	if diff := cmp.Diff(want, string(got)); diff != "" {
-		t.Errorf("docs/%s is not what the code makes; go test ./cmd/internal/chart -update writes it (-want +got):\n%s", name, diff)
+		t.Errorf("docs/%s is not what the code makes; go test ./cmd/internal/cli/diagnostics -update writes it (-want +got):\n%s", name, diff)
 	}
 }
 
@@ -76,7 +76,7 @@ func compare(t *testing.T, name, want string) {
 func TestDocumentedForecast(t *testing.T) {
 	r := report(t)
 	for _, table := range r.Tables {
-		compare(t, "img/forecast-"+strings.TrimPrefix(table.Name, "distorch-published-")+".svg", string(Forecast(table)))
+		compare(t, "img/forecast-"+strings.TrimPrefix(table.Name, "distorch-published-")+".svg", string(drawForecast(table)))
 	}
 	page, err := os.ReadFile(filepath.Join(docs, "reference/forecast-validation.md"))
 	if err != nil {
@@ -99,12 +99,12 @@ func markdown(r *forecast.Report) string {
 		for _, c := range t.Columns {
 			last := c.Rows[len(c.Rows)-1]
 			fmt.Fprintf(&b, "| %s | %.2f | %.3f | %.1f | %g | %.2f | %.2f | %.2f | %s | %s |\n", c.Name, c.BaseSeconds, c.SecondsPerGB, c.GBPerSecond,
-				last.OffloadGB, last.Measured, last.Predicted, last.Overlapped, Percent(c.Mean), Percent(c.Worst))
+				last.OffloadGB, last.Measured, last.Predicted, last.Overlapped, formatPercent(c.Mean), formatPercent(c.Worst))
 		}
 	}
 	b.WriteString("\n| rule | rows | mean error | worst |\n|---|--:|--:|--:|\n")
 	row := func(rule string, e forecast.Errors) {
-		fmt.Fprintf(&b, "| %s | %d | %s | %s |\n", rule, e.Compared, Percent(e.Mean), Percent(e.Worst))
+		fmt.Fprintf(&b, "| %s | %d | %s | %s |\n", rule, e.Compared, formatPercent(e.Mean), formatPercent(e.Worst))
 	}
 	row("two smallest offloads of each link", r.Errors)
 	row("all smaller offloads of the link", r.InTurn)
@@ -112,7 +112,7 @@ func markdown(r *forecast.Report) string {
 	row("FLUX's seconds per GB on QWEN", r.Baselines.OtherTable.Errors)
 	row("the same, on the rows of the first rule", r.Baselines.OtherTable.SameRows)
 	fmt.Fprintf(&b, "\nCopies that run under compute would save %s of the measured time of the first rule's rows in the mean, %s at best.\n\n",
-		Percent(r.Overlap.MeanSaving), Percent(r.Overlap.BestSaving))
+		formatPercent(r.Overlap.MeanSaving), formatPercent(r.Overlap.BestSaving))
 	return b.String()
 }
 
@@ -132,7 +132,7 @@ func TestForecastTakesAnyTable(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		drawing := Forecast(r.Tables[0])
+		drawing := drawForecast(r.Tables[0])
 		for dec := xml.NewDecoder(bytes.NewReader(drawing)); ; {
 			if _, err := dec.Token(); errors.Is(err, io.EOF) {
 				break
@@ -150,7 +150,7 @@ func TestForecastTakesAnyTable(t *testing.T) {
 
 func TestPercent(t *testing.T) {
 	for got, want := range map[string]string{
-		Percent(0.0204): "2.0 %", SignedPercent(0.0041): "+0.4 %", SignedPercent(-0.02): "-2.0 %", SignedPercent(-1e-9): "0.0 %", SignedPercent(1e-9): "0.0 %",
+		formatPercent(0.0204): "2.0 %", formatSignedPercent(0.0041): "+0.4 %", formatSignedPercent(-0.02): "-2.0 %", formatSignedPercent(-1e-9): "0.0 %", formatSignedPercent(1e-9): "0.0 %",
 	} {
 		if got != want {
 			t.Errorf("got %q, want %q", got, want)

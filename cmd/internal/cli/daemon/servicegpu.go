@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package serviceagent
+package daemon
 
 import (
 	"context"
@@ -23,9 +23,9 @@ import (
 // diagnosisTimeout covers the start of PyTorch from a cold disk.
 const diagnosisTimeout = 2 * time.Minute
 
-// CheckGPU returns an error if this machine has a GPU and the running service can use none. It
+// checkServiceGPU returns an error if this machine has a GPU and the running service can use none. It
 // asks the service's agent, because that has another account or environment than this process.
-func CheckGPU(ctx context.Context, cfg *config.Config) error {
+func checkServiceGPU(ctx context.Context, cfg *config.Config) error {
 	if !expectsGPU(cfg, device.Discover(ctx, device.Options{}).GPUs) {
 		return nil
 	}
