@@ -82,7 +82,7 @@ func awaitWorkers(ctx context.Context, timeout time.Duration, isListed func() bo
 func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err error) {
 	t, settings := &term{done: ctx.Done(), isListed: new(atomic.Bool)}, f.cfg.Settings.Comfy
 	workers := pool.Config{
-		Workers: pool.Registered(f.cfg.Store), Models: f.models, Records: f.runsRecordedModels, Free: f.free, Precision: settings.Precision,
+		Workers: pool.Registered(f.cfg.Store), Models: f.models, RunsRecordedModels: f.runsRecordedModels, Free: f.free, Precision: settings.Precision,
 		Blobs: f.blobs, Storage: int64(settings.Storage), Connection: f.connection, ConnectRegistered: true, Events: f.cfg.Events, Log: f.cfg.Log,
 	}
 	workers.Dir = filepath.Join(f.cfg.Dir, "values")
@@ -188,7 +188,7 @@ func (f *Farm) models() (out []pool.Model) {
 	return out
 }
 
-// runsRecordedModels implements pool.Config.Records.
+// runsRecordedModels implements pool.Config.RunsRecordedModels.
 func (f *Farm) runsRecordedModels() bool {
 	co := f.cluster.Load()
 	return co != nil && co.RunsRecordedModels()

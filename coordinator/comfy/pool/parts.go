@@ -67,7 +67,7 @@ func (l partLoader) ourInput(name string) string {
 // canRecord reports whether a worker's node pack and the cluster both run recorded models. The lock is held.
 func (p *Pool) canRecord(w *worker) bool {
 	_, ok := w.classes[ourCheckpoint]
-	return ok && p.records
+	return ok && p.runsRecorded
 }
 
 // placePart decides where the files of a part's loader are loaded. The lock is held.
@@ -83,7 +83,7 @@ func (p *Pool) placePart(v *view, id string, l partLoader) (out place) {
 			break
 		}
 	}
-	if !v.records || v.how == none || l.ours == ourCheckpoint && v.refused(id) != "" {
+	if !v.runsRecorded || v.how == none || l.ours == ourCheckpoint && v.refused(id) != "" {
 		return out
 	}
 	inputs := object{{compareInput, quoted(true)}}

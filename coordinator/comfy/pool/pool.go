@@ -52,7 +52,9 @@ type Config struct {
 	Workers func(ctx context.Context, fn func([]Registration)) error
 	// Models are the cluster's models; nil: no loader is replaced.
 	Models func() []Model
-	// Records reports whether a device of the cluster runs recorded models; nil: none does.
+	// RunsRecordedModels reports whether a device of the cluster runs recorded models; nil: none does.
+	RunsRecordedModels func() bool
+	// Records is the former name of RunsRecordedModels, and is used if that is nil.
 	Records func() bool
 	// Precision is given to the loaders that replace others. Empty means exact.
 	Precision string
@@ -100,18 +102,18 @@ type Pool struct {
 	store  *fileStore
 	memory *workerCache // nil without Config.Memory
 
-	mu      sync.Mutex
-	workers map[string]*worker // by name
-	absent  *worker            // stands for the scaled ones while none answers; nil: nothing is known of them
-	changed chan struct{}      // closed when a worker comes, goes or gets free
-	info    map[string]json.RawMessage
-	stale   chan struct{} // closed when info is no longer what workers offer
-	models  []Model       // as in info
-	records bool          // the last result of Config.Records
-	offers  []offered     // the same, named; nil: to be named
-	leases  int64         // given out so far: the order of use
-	origins map[file]origin
-	cuts    cutState
+	mu           sync.Mutex
+	workers      map[string]*worker // by name
+	absent       *worker            // stands for the scaled ones while none answers; nil: nothing is known of them
+	changed      chan struct{}      // closed when a worker comes, goes or gets free
+	info         map[string]json.RawMessage
+	stale        chan struct{} // closed when info is no longer what workers offer
+	models       []Model       // as in info
+	runsRecorded bool          // the last result of Config.RunsRecordedModels
+	offers       []offered     // the same, named; nil: to be named
+	leases       int64         // given out so far: the order of use
+	origins      map[file]origin
+	cuts         cutState
 	// adoptions counts the unreleased leases of Adopt, by worker.
 	adoptions map[string]int
 
@@ -245,10 +247,10 @@ func (p *Pool) followModels(ctx context.Context) error {
 	for {
 		models := slices.Clone(p.cfg.Models())
 		slices.SortFunc(models, compareModels)
-		records := p.cfg.Records != nil && p.cfg.Records()
+		runsRecorded := p.cfg.runsRecordedModels()
 		p.mu.Lock()
-		if !slices.EqualFunc(models, p.models, Model.equal) || records != p.records {
-			p.models, p.records = models, records
+		if !slices.EqualFunc(models, p.models, Model.equal) || runsRecorded != p.runsRecorded {
+			p.models, p.runsRecorded = models, runsRecorded
 			p.offer()
 			p.notify()
 		}
@@ -380,4 +382,12 @@ func (p *Pool) State() (out []WorkerState) {
 		})
 	}
 	return out
+}
+
+// runsRecordedModels calls RunsRecordedModels, or else the field with its former name.
+func (c *Config) runsRecordedModels() bool {
+	if c.RunsRecordedModels != nil {
+		return c.RunsRecordedModels()
+	}
+	return c.Records != nil && c.Records()
 }

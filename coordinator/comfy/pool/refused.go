@@ -39,7 +39,7 @@ func refusalOf(class string) string {
 
 // refuses reports whether the worker's node pack refuses a class on this cluster.
 func (v *view) refuses(class string) bool {
-	if v.records {
+	if v.runsRecorded {
 		return findClass(refusals().Always, class) != ""
 	}
 	return refusalOf(class) != ""
@@ -83,19 +83,19 @@ type edge struct {
 
 // view is a prompt as one worker would run it, its links read once.
 type view struct {
-	worker  *worker
-	graph   graph
-	ours    *ourLoader
-	records bool // the worker and the cluster run recorded models
-	how     replacing
-	to      map[string][]edge // who takes a node's outputs
-	from    map[string][]edge // whose outputs a node takes
-	fed     map[string]string // by node: the class that is refused at it or above it
-	meets   map[string]string // by node: the same of all that get its MODEL
+	worker       *worker
+	graph        graph
+	ours         *ourLoader
+	runsRecorded bool // the worker and the cluster run recorded models
+	how          replacing
+	to           map[string][]edge // who takes a node's outputs
+	from         map[string][]edge // whose outputs a node takes
+	fed          map[string]string // by node: the class that is refused at it or above it
+	meets        map[string]string // by node: the same of all that get its MODEL
 }
 
 func (p *Pool) view(w *worker, g graph) *view {
-	v := &view{worker: w, graph: g, ours: p.ourLoader(w), records: p.canRecord(w), to: map[string][]edge{}, from: map[string][]edge{}, fed: map[string]string{}, meets: map[string]string{}}
+	v := &view{worker: w, graph: g, ours: p.ourLoader(w), runsRecorded: p.canRecord(w), to: map[string][]edge{}, from: map[string][]edge{}, fed: map[string]string{}, meets: map[string]string{}}
 	for _, id := range g.ids {
 		for _, m := range g.nodes[id].inputs {
 			if from, slot, ok := link(m.value); ok {

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -121,5 +120,3 @@ func (l *layout) size(fromEnd int) int64 {
 	}
 	return l.shape[len(l.shape)-1-fromEnd]
 }
-
-func aligned(n tensor.Bytes) tensor.Bytes { return (n + graph.Align - 1) / graph.Align * graph.Align }

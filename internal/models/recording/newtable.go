@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -285,12 +286,14 @@ func (b *tableBuilder) measure(headroom float64) error {
 		}
 		b.Activation = max(b.Activation, g.activation())
 	}
-	grow := func(n tensor.Bytes) tensor.Bytes { return aligned(tensor.Bytes(float64(max(n, 1)) * headroom)) }
+	grow := func(n tensor.Bytes) tensor.Bytes {
+		return footprint.Aligned(tensor.Bytes(float64(max(n, 1)) * headroom))
+	}
 	l := b.Limits
 	b.Limits = limits{grow(l.Inputs), grow(l.State), grow(l.Arena), grow(l.Output)}
 	for i := range b.Weights {
 		if r := b.Weights[i].Recipe; r != nil {
-			b.Limits.Arena = max(b.Limits.Arena, aligned(r.Piece.Peak))
+			b.Limits.Arena = max(b.Limits.Arena, footprint.Aligned(r.Piece.Peak))
 		}
 	}
 	return nil

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"slices"
 
+	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -32,7 +33,7 @@ type slot struct {
 func (g *Graph) arrange(memories []int) (slots []slot, size tensor.Bytes) {
 	for _, m := range memories {
 		slots = append(slots, slot{m, size})
-		size += aligned(g.memory(m))
+		size += footprint.Aligned(g.memory(m))
 	}
 	return slots, size
 }
