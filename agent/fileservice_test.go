@@ -60,7 +60,7 @@ func TestHeader(t *testing.T) {
 			t.Errorf("tensor %v", got)
 		}
 	}
-	h, err = s.Header(t.Context(), &pb.FileHeaderRequest{Model: "../../../model/arch/testdata/golden/gguf/flux-k/model.gguf"})
+	h, err = s.Header(t.Context(), &pb.FileHeaderRequest{Model: "../model/arch/testdata/golden/gguf/flux-k/model.gguf"})
 	isQuantised := func(t *pb.FileTensor) bool { return t.Dtype == "Q4_K" && len(t.Shape) == 2 && t.Shape[1]%256 == 0 }
 	if err != nil || h.Format != "gguf" || !slices.ContainsFunc(h.Tensors, isQuantised) {
 		t.Errorf("GGUF: %.300v, %v", h, err)

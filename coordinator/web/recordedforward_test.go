@@ -6,6 +6,7 @@ package web
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"maps"
 	"net/http"
 	"runtime"

@@ -50,8 +50,8 @@ func report(t *testing.T) *forecast.Report {
 	return r
 }
 
-// compare holds a file of docs against what the code makes, or writes it.
-func compare(t *testing.T, name, want string) {
+// compareGenerated compares a file of docs with the generated text. With -update, it writes the file.
+func compareGenerated(t *testing.T, name, want string) {
 	t.Helper()
 	path := filepath.Join(docs, name)
 	if *update {
@@ -76,7 +76,7 @@ func compare(t *testing.T, name, want string) {
 func TestDocumentedForecast(t *testing.T) {
 	r := report(t)
 	for _, table := range r.Tables {
-		compare(t, "img/forecast-"+strings.TrimPrefix(table.Name, "distorch-published-")+".svg", string(drawForecast(table)))
+		compareGenerated(t, "img/forecast-"+strings.TrimPrefix(table.Name, "distorch-published-")+".svg", string(drawForecast(table)))
 	}
 	page, err := os.ReadFile(filepath.Join(docs, "reference/forecast-validation.md"))
 	if err != nil {
@@ -87,7 +87,7 @@ func TestDocumentedForecast(t *testing.T) {
 	if !ok || !closed {
 		t.Fatalf("docs/reference/forecast-validation.md lacks the lines\n%s%s", begin, end)
 	}
-	compare(t, "reference/forecast-validation.md", before+begin+markdown(r)+end+after)
+	compareGenerated(t, "reference/forecast-validation.md", before+begin+markdown(r)+end+after)
 }
 
 func markdown(r *forecast.Report) string {
