@@ -333,15 +333,15 @@ func (s *Segment) countConcat(st *Step, c *Cost) error {
 	return nil
 }
 
-// fewRows is the number of rows below which a product waits for its weights
+// FewRows is the number of rows below which a product waits for its weights
 // rather than for arithmetic.
-const fewRows = 16
+const FewRows = 16
 
 // countFewRows adds the weights of a product of few rows, such as a modulation,
 // to the traffic: reading them is what it costs.
 func (s *Segment) countFewRows(x Tensor, w Weight, c *Cost) error {
 	rows, err := product(1, x.Shape[:len(x.Shape)-1])
-	if err != nil || rows >= fewRows {
+	if err != nil || rows >= FewRows {
 		return err
 	}
 	n, err := w.Shape.Bytes(s.Compute)

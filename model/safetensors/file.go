@@ -4,7 +4,6 @@
 package safetensors
 
 import (
-	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -29,23 +28,11 @@ type reader = tensorfile.Reader[Tensor]
 
 // Open reads and checks the header of the file at path. Close it after use.
 // Errors of the format are *FormatError.
-func Open(path string) (*File, error) {
-	src, err := source.Open(path)
-	if err != nil {
-		return nil, fmt.Errorf("open safetensors file: %w", err)
-	}
-	return From(path, src)
-}
+func Open(path string) (*File, error) { return tensorfile.Open("safetensors", path, parse) }
 
 // From is Open of bytes that path is the name of. The File owns src, which is
 // closed too when it cannot be used.
-func From(path string, src source.Opened) (*File, error) {
-	f, err := parse(path, src, src)
-	if err != nil {
-		return nil, fmt.Errorf("open %s: %w", path, errors.Join(err, src.Close()))
-	}
-	return f, nil
-}
+func From(path string, src source.Opened) (*File, error) { return tensorfile.From(path, src, parse) }
 
 // Parse reads and checks the header of src, which must not change while the
 // File is in use.

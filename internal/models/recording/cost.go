@@ -22,9 +22,6 @@ func (w work) cost() graph.Cost {
 	return graph.Cost{LinearFLOPs: bounded(w.linear), AttentionFLOPs: bounded(w.attention), MovedBytes: bounded(w.moved)}
 }
 
-// fewRows is the number of rows below which a product waits for its matrix instead of arithmetic.
-const fewRows = 16
-
 // work estimates one operation. Operations that are no products cost what they read and write.
 func (g *Graph) work(n int) work {
 	o := &g.ops[n]
@@ -65,7 +62,7 @@ func productWork(name string, c *call, in []*layout) (w work, ok bool) {
 	switch name {
 	case "linear", "matmul", "mm", "bmm":
 		w.linear = perElement(out, in[0].size(0))
-		if out.elements < fewRows*out.size(0) {
+		if out.elements < graph.FewRows*out.size(0) {
 			w.moved = float64(in[1].bytes())
 		}
 	case "addmm", "baddbmm":

@@ -45,6 +45,27 @@ func New[T ~entry](path string, src source.Source, closer io.Closer, read func(d
 	return r
 }
 
+// Parser reads and checks the header of src, and returns a format's File. Its arguments are those of New.
+type Parser[F any] func(path string, src source.Source, closer io.Closer) (*F, error)
+
+// Open opens and parses the file at path. format names the file's format in errors.
+func Open[F any](format, path string, parse Parser[F]) (*F, error) {
+	src, err := source.Open(path)
+	if err != nil {
+		return nil, fmt.Errorf("open %s file: %w", format, err)
+	}
+	return From(path, src, parse)
+}
+
+// From parses an open file. The result owns src. If parsing fails, From closes src.
+func From[F any](path string, src source.Opened, parse Parser[F]) (*F, error) {
+	f, err := parse(path, src, src)
+	if err != nil {
+		return nil, fmt.Errorf("open %s: %w", path, errors.Join(err, src.Close()))
+	}
+	return f, nil
+}
+
 // Close closes the file that Open opened.
 func (r *Reader[T]) Close() error {
 	if r.closer == nil {
