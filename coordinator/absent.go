@@ -10,7 +10,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/coordinator/internal/presence"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/nodename"
@@ -31,7 +30,7 @@ func absentError(st *store.State, name string) error {
 			return &UnknownError{Kind: kindNode, Name: name, Advice: "it is missing; start its agent again, or try again in a few seconds if the agent has just started"}
 		default:
 			gone, starting := time.Since(time.Unix(n.SinceUnix, 0)).Round(time.Second), ""
-			if gone < presence.CalibrationTime { // an agent opens its devices before it says that it comes
+			if gone < calibrationTime { // an agent opens its devices before it announces its start
 				starting = ", or try again in a few seconds if the agent has just started"
 			}
 			return &UnknownError{Kind: kindNode, Name: name, Advice: fmt.Sprintf("it is missing for %v; start its agent again%s", max(gone, 0), starting)}
@@ -40,17 +39,25 @@ func absentError(st *store.State, name string) error {
 	return nil
 }
 
-// recordDepartures records which nodes have left and which have returned.
-func (c *Coordinator) recordDepartures(ctx context.Context, st *store.State) error {
-	for id, left := range c.presence.Changes(st) {
+// departureRecorder writes the records of nodes that have left.
+type departureRecorder struct {
+	store    *store.Store
+	presence *presenceTracker
+	gossip   func(node string) string // may be nil
+	events   event.Sink
+}
+
+// record records which nodes have left and which have returned.
+func (d *departureRecorder) record(ctx context.Context, st *store.State) error {
+	for id, left := range d.presence.changes(st) {
 		var err error
 		if left == nil {
-			err = store.Delete(ctx, c.cfg.Store, store.LeftKey(id), 0)
+			err = store.Delete(ctx, d.store, store.LeftKey(id), 0)
 		} else {
 			if left.Address != "" { // it was seen here
-				c.cfg.Events.Emit(c.nodeLeft(id, left))
+				d.events.Emit(d.nodeLeft(id, left))
 			}
-			_, err = store.Put(ctx, c.cfg.Store, store.LeftKey(id), left)
+			_, err = store.Put(ctx, d.store, store.LeftKey(id), left)
 		}
 		if err != nil {
 			return fmt.Errorf("node %s: %w", id, err)
@@ -62,8 +69,8 @@ func (c *Coordinator) recordDepartures(ctx context.Context, st *store.State) err
 // nodeLeft returns the event for a node whose record is gone. A stopped agent ends its lease
 // before gossip could find it failed, and that is no warning. A crashed agent whose lease the
 // coordinator ends early has had its warning as an unreachable node.
-func (c *Coordinator) nodeLeft(id string, left *pb.LeftRecord) event.NodeChanged {
-	expected := c.cfg.Gossip != nil && c.cfg.Gossip(id) != "failed"
+func (d *departureRecorder) nodeLeft(id string, left *pb.LeftRecord) event.NodeChanged {
+	expected := d.gossip != nil && d.gossip(id) != "failed"
 	return event.NodeChanged{On: nodename.Of(left.Name, id), Change: event.NodeLeft, Address: left.Address, Expected: expected}
 }
 

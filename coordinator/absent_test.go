@@ -93,7 +93,7 @@ func testNodeThatIsAway(t *testing.T) {
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
 	co, op, journal := c.new("one:1"), c.as(identity.RoleOperator), &event.Journal{}
-	co.cfg.Events = journal.Emit
+	co.nodes.events = journal.Emit
 	creds, err := c.ca.Issue(identity.Subject{Role: identity.RoleAgent, Name: "t"}, time.Now())
 	if err != nil {
 		t.Fatal(err)
@@ -120,7 +120,7 @@ func testNodeThatIsAway(t *testing.T) {
 func TestStoppedNodeIsNoWarning(t *testing.T) {
 	t.Parallel()
 	for gossip, want := range map[string]slog.Level{"left": slog.LevelInfo, "alive": slog.LevelInfo, "failed": slog.LevelWarn} {
-		co := &Coordinator{cfg: Config{Gossip: func(string) string { return gossip }}}
+		co := &departureRecorder{gossip: func(string) string { return gossip }}
 		if got := co.nodeLeft("n-b", &pb.LeftRecord{Name: "b"}).Level(); got != want {
 			t.Errorf("a node that gossip knows as %s leaves at level %v, want %v", gossip, got, want)
 		}
@@ -131,7 +131,7 @@ func TestMissingFileNamesAbsentNodes(t *testing.T) {
 	t.Parallel()
 	st, _ := attended(t, "den")
 	st.Models = map[string]store.Entry[*pb.ModelRecord]{"id1": {Value: &pb.ModelRecord{Id: "id1", Name: "sdxl.safetensors"}}}
-	index := new(Coordinator).files.Index(st)
+	index := newOffline(Config{}).catalog.indexer.Index(st)
 	for name, want := range map[string]string{
 		"sdxl.safetensors": "no running node has it any more; missing: den",
 		"other":            "missing: den",

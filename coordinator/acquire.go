@@ -6,7 +6,9 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
@@ -16,8 +18,11 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/distorch/distorch/coordinator/internal/burden"
+	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
+	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/internal/sizing"
@@ -60,49 +65,64 @@ type acquisition struct {
 	model sizing.Model
 }
 
-// Acquire returns the name of a client's deployment that has a model's current weights and takes
-// a request. Clients with equal settings share one. It is created, resized or reloaded if need be,
-// and may not be ready yet. Errors are gRPC's.
-func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, error) {
-	st, err := c.read(ctx)
+// acquirer finds, creates and resizes the deployments that clients share.
+type acquirer struct {
+	reader       *stateReader
+	snapshots    *snapshotter
+	statuses     *statusReporter
+	proposer     *proposer
+	deployer     *deployer
+	agents       callbacks
+	graphs       *convert.ModelCache
+	tables       *blocktables.Cache
+	indexer      *modelfiles.Indexer
+	headers      *headerReader
+	cache        *modelcache.Cache
+	coordinators func() []*pb.CoordinatorRecord // nil if this one is alone
+	log          *slog.Logger
+}
+
+// acquire implements [Coordinator.Acquire].
+func (ac *acquirer) acquire(ctx context.Context, req AcquireRequest) (string, error) {
+	st, err := ac.reader.read(ctx)
 	if err != nil {
 		return "", err
 	}
 	if req.Spec.GetRecorded() != nil {
-		name, err := c.acquireRecorded(ctx, st, req)
+		name, err := ac.acquireRecorded(ctx, st, req)
 		return name, toStatus(err)
 	}
-	a, err := c.resolveAcquisition(st, req)
+	a, err := ac.resolveAcquisition(st, req)
 	if err != nil {
 		return "", toStatus(err)
 	}
-	c.hashChangedFiles(ctx, st, a.models()...)
+	ac.hashChangedFiles(ctx, st, a.models()...)
 
 	req.Lock.Lock()
 	defer req.Lock.Unlock()
-	if a.st, err = c.read(ctx); err != nil {
+	if a.st, err = ac.reader.read(ctx); err != nil {
 		return "", err
 	}
-	if err := c.files.Index(a.st).CheckNamedCopies(a.want.Model, req.File); err != nil {
+	if err := ac.indexer.Index(a.st).CheckNamedCopies(a.want.Model, req.File); err != nil {
 		return "", err
 	}
 	shared := a.findShared()
-	reload, err := c.needsReload(a, shared)
+	reload, err := ac.needsReload(a, shared)
 	switch {
 	case err != nil:
 		return "", err
 	case shared == nil:
-		a.want = cmp.Or(c.regrouped(ctx, a, a.want), a.want)
-		return a.want.Name, c.deployAcquired(ctx, a)
+		a.want = cmp.Or(ac.regrouped(ctx, a, a.want), a.want)
+		return a.want.Name, ac.deployAcquired(ctx, a)
 	}
 	// A switch only gains speed, so it does not wait for other runs.
-	if other := c.regrouped(ctx, a, shared); other != nil && a.Enter([]string{shared.Name}, true) == nil {
+	if other := ac.regrouped(ctx, a, shared); other != nil && a.Enter([]string{shared.Name}, true) == nil {
 		shared, reload = other, true
 	}
-	return shared.Name, c.resize(ctx, a, shared, reload)
+	return shared.Name, ac.resize(ctx, a, shared, reload)
 }
 
-func (c *Coordinator) resolveAcquisition(st *store.State, req AcquireRequest) (*acquisition, error) {
+func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*acquisition, error) {
 	if req.Spec.GetWorkload() == nil {
 		return nil, invalid("the request has no deployment with a workload")
 	}
@@ -132,7 +152,7 @@ func (c *Coordinator) resolveAcquisition(st *store.State, req AcquireRequest) (*
 	for node := range st.Nodes {
 		a.model.ByCost = a.model.ByCost && records.AdmitsByCost(st, node)
 	}
-	if a.model.Graph, err = c.deployedGraph(st, nil, id); err != nil || a.model.Graph == nil {
+	if a.model.Graph, err = deployedGraph(ac.graphs, st, nil, id); err != nil || a.model.Graph == nil {
 		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelfiles.Names(st)[id])
 	}
 	var covered sizing.Words
@@ -199,12 +219,12 @@ func (a *acquisition) settings(s *pb.DeploymentSpec) *pb.DeploymentSpec {
 
 // needsReload reports whether a shared deployment, which may be nil, has other weights than its
 // files. A prompt that began before the files changed gets an error instead: it must not mix both.
-func (c *Coordinator) needsReload(a *acquisition, shared *pb.DeploymentSpec) (bool, error) {
+func (ac *acquirer) needsReload(a *acquisition, shared *pb.DeploymentSpec) (bool, error) {
 	began, err := fileversion.Parse(a.Version)
 	if err != nil {
 		return false, toStatus(&InvalidError{err})
 	}
-	files := c.files.Index(a.st).Originals
+	files := ac.indexer.Index(a.st).Originals
 	now := files.Version(a.models()...)
 	if len(began.Models) > 0 {
 		began.Models = now.Models // the client names the models by id, and may use one of a pair alone
@@ -213,30 +233,30 @@ func (c *Coordinator) needsReload(a *acquisition, shared *pb.DeploymentSpec) (bo
 		return false, status.Errorf(codes.FailedPrecondition, "the file %s was replaced while this prompt ran; queue the prompt again", modelfiles.Names(a.st)[a.want.Model])
 	}
 	return slices.ContainsFunc(nonEmpty(shared.GetName(), shared.GetSecond()), func(name string) bool {
-		return a.st.Specs[name].Value != nil && files.HasStaleWeights(c.statusOf(a.st, name))
+		return a.st.Specs[name].Value != nil && files.HasStaleWeights(ac.statuses.statusOf(a.st, name))
 	}), nil
 }
 
-// deployAcquired deploys the model under the client's name, in the place of what has that name.
-func (c *Coordinator) deployAcquired(ctx context.Context, a *acquisition) error {
+// deployAcquired deploys the model under the client's name, replacing any deployment of that name.
+func (ac *acquirer) deployAcquired(ctx context.Context, a *acquisition) error {
 	if err := a.Enter(nonEmpty(a.want.Name, a.st.Specs[a.want.Name].Value.GetSecond()), true); err != nil {
 		return err
 	}
-	p, err := c.proposeWorkload(ctx, a.st, a.want, a.want.Workload)
+	p, err := ac.proposer.proposeWorkload(ctx, a.st, a.want, a.want.Workload)
 	if err = cmp.Or(err, p.refusal(a.want.Name)); err != nil {
 		return err
 	}
-	_, err = c.Deploy(ctx, &pb.DeployRequest{Spec: a.want})
+	_, err = ac.deployer.deploy(ctx, &pb.DeployRequest{Spec: a.want})
 	return err
 }
 
 // resize makes a shared deployment take the request. It keeps room for earlier requests too,
 // unless the plan for that is worse than the plan for this request alone.
-func (c *Coordinator) resize(ctx context.Context, a *acquisition, shared *pb.DeploymentSpec, reload bool) error {
+func (ac *acquirer) resize(ctx context.Context, a *acquisition, shared *pb.DeploymentSpec, reload bool) error {
 	have, want := shared.GetWorkload(), a.want.Workload
 	names := nonEmpty(shared.Name, shared.Second)
 	fits := a.model.Admit(have.GetDims(), want.Dims) == nil && have.GetInFlight() >= want.InFlight && !reload
-	if fits && (isUnburdened(a.st.Plans[shared.Name].Value) || !a.model.IsOversized(have.GetDims(), want.Dims)) {
+	if fits && (isFullyResident(a.st.Plans[shared.Name].Value) || !a.model.IsOversized(have.GetDims(), want.Dims)) {
 		return a.Enter(names, false)
 	}
 	if !fits {
@@ -245,9 +265,9 @@ func (c *Coordinator) resize(ctx context.Context, a *acquisition, shared *pb.Dep
 		}
 	}
 	both := &pb.Workload{Dims: a.model.Cover(have.GetDims(), want.Dims), InFlight: max(have.GetInFlight(), want.InFlight)}
-	best, err := c.proposeWorkload(ctx, a.st, shared, both)
+	best, err := ac.proposer.proposeWorkload(ctx, a.st, shared, both)
 	if !proto.Equal(both, want) {
-		alone, aloneErr := c.proposeWorkload(ctx, a.st, shared, want)
+		alone, aloneErr := ac.proposer.proposeWorkload(ctx, a.st, shared, want)
 		if err != nil || aloneErr == nil && best.isWorseThan(alone) {
 			best, err = alone, aloneErr
 		}
@@ -259,14 +279,7 @@ func (c *Coordinator) resize(ctx context.Context, a *acquisition, shared *pb.Dep
 	if fits && (proto.Equal(best.spec.Workload, have) || a.Enter(names, true) != nil) {
 		return a.Enter(names, false)
 	}
-	return c.writeResized(ctx, a.st, best)
-}
-
-// isUnburdened reports whether a plan keeps all blocks on the devices that compute them.
-func isUnburdened(p *pb.Plan) bool {
-	return len(p.GetStages()) > 0 && !slices.ContainsFunc(p.GetStages(), func(s *pb.Stage) bool {
-		return slices.ContainsFunc(s.GetTiers(), func(t *pb.BlockTier) bool { return t.GetKind() != pb.BlockTier_DEVICE })
-	})
+	return ac.deployer.writeResized(ctx, a.st, best)
 }
 
 // sized is a deployment planned for a workload. second is that of a pair, or nil.
@@ -275,17 +288,17 @@ type sized struct {
 	proposals    []*reconcile.Proposal
 }
 
-func (c *Coordinator) proposeWorkload(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, w *pb.Workload) (out sized, err error) {
+func (pr *proposer) proposeWorkload(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, w *pb.Workload) (out sized, err error) {
 	asked := operatorSpec(st, spec)
 	asked.Workload = w
 	if second := st.Specs[spec.GetSecond()].Value; second != nil {
 		asked.Loras = append(specs.AssignLoRAs(asked.Loras, "@high"), specs.AssignLoRAs(second.GetLoras(), "@low")...)
 	}
 	var p, q *reconcile.Proposal
-	if out.spec, p, err = c.proposeWithScan(ctx, st, asked); err != nil {
+	if out.spec, p, err = pr.proposeWithScan(ctx, st, asked); err != nil {
 		return sized{}, toStatus(err)
 	}
-	if out.second, q, err = c.proposeSecond(ctx, asked, out.spec, p); err != nil {
+	if out.second, q, err = pr.proposeSecond(ctx, asked, out.spec, p); err != nil {
 		return sized{}, toStatus(err)
 	}
 	if out.proposals = []*reconcile.Proposal{p}; q != nil {
@@ -317,15 +330,9 @@ func (s sized) refusal(name string) error {
 	return nil
 }
 
-// isWorseThan reports whether s would run a request more slowly than other. Forecasts cannot tell,
-// because each is for its own workload. The causes of a slowdown are compared instead.
-func (s sized) isWorseThan(other sized) bool {
-	return slices.Compare(burden.Count(s.proposals), burden.Count(other.proposals)) > 0
-}
-
 // writeResized writes the next generation of a deployment under its present id, so that agents
 // keep the weights that they have loaded. Any client may do that, since the settings stay.
-func (c *Coordinator) writeResized(ctx context.Context, st *store.State, s sized) error {
+func (d *deployer) writeResized(ctx context.Context, st *store.State, s sized) error {
 	var writes []store.Write[*pb.DeploymentSpec]
 	for _, spec := range []*pb.DeploymentSpec{s.spec, s.second} {
 		if spec == nil {
@@ -335,9 +342,38 @@ func (c *Coordinator) writeResized(ctx context.Context, st *store.State, s sized
 		spec.Id, spec.Generation = old.Value.GetId(), old.Value.GetGeneration()+1
 		writes = append(writes, store.Write[*pb.DeploymentSpec]{Key: store.SpecKey(spec.Name), Value: spec, Revision: old.Revision})
 	}
-	if _, err := store.UpdateAll(ctx, c.cfg.Store, writes...); err != nil {
+	if _, err := store.UpdateAll(ctx, d.store, writes...); err != nil {
 		return toStatus(fmt.Errorf("resize deployment %s: %w", s.spec.Name, err))
 	}
-	c.log.Info("deployment placed again for a request", "deployment", s.spec.Name, "generation", s.spec.Generation, "workload", s.spec.Workload.GetDims())
+	d.log.Info("deployment placed again for a request", "deployment", s.spec.Name, "generation", s.spec.Generation, "workload", s.spec.Workload.GetDims())
 	return nil
+}
+
+// hashChangedFiles has nodes hash those originals of the models that may differ from a cached copy,
+// from another file with the same id or from loaded weights. Without the hashes a plan could mix the old file and the new one.
+func (ac *acquirer) hashChangedFiles(ctx context.Context, st *store.State, models ...string) {
+	files := ac.indexer.Index(st)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for _, id := range models {
+		isStale := func(name string) bool {
+			return st.Specs[name].Value.GetModel() == id && files.Originals.HasStaleWeights(ac.statuses.statusOf(st, name))
+		}
+		hasCachedCopy := len(files.Holders[id]) > len(files.Originals.ByModel[id])
+		for _, h := range files.Originals.ByModel[id] {
+			n := st.Nodes[h.GetNode()].Value
+			if n == nil || h.GetVerified() || h.GetProblem() != "" {
+				continue
+			}
+			if !hasCachedCopy && len(h.GetPaths()) < 2 && !slices.ContainsFunc(slices.Collect(maps.Keys(st.Specs)), isStale) {
+				continue
+			}
+			wg.Go(func() {
+				err := ac.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, func(*pb.HashProgress) error { return nil })
+				if err != nil && ctx.Err() == nil && !errors.Is(err, agents.ErrUnconfigured) {
+					ac.log.Warn("cannot hash a changed model file", "node", n.GetName(), "path", h.GetPath(), "error", err)
+				}
+			})
+		}
+	}
 }

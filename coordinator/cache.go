@@ -6,13 +6,8 @@ package coordinator
 import (
 	"context"
 	"errors"
-	"time"
-
-	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/coordinator/reconcile"
-	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // FreeRequest has the fields of ComfyUI's POST /free.
@@ -50,33 +45,6 @@ func (c *Coordinator) Hold(ctx context.Context, deployment, run string, begun bo
 		err = toStatus(err)
 	}
 	return release, err
-}
-
-// Replicas returns a deployment's status without asking its agents. Unless demand is nil, it first
-// records the independent work of the client of OnBehalf, for which a cache entry may gain replicas.
-// The compute times of its stages follow the devices' present speeds. Errors are gRPC's.
-func (c *Coordinator) Replicas(ctx context.Context, deployment string, demand *pb.Demand) (*pb.DeploymentStatus, error) {
-	st, _, err := c.State(ctx)
-	if err != nil {
-		return nil, err
-	}
-	spec := st.Specs[deployment].Value
-	if spec == nil {
-		return nil, toStatus(unknownDeployment(st, deployment))
-	}
-	if demand != nil {
-		c.cache.SetDemand(spec, clientOf(ctx), demand, time.Now())
-	}
-	d := c.statusOf(st, deployment)
-	d.Plan = proto.CloneOf(d.Plan)
-	if seconds := reconcile.CurrentComputeSeconds(c.snapshot(st), deployment); len(seconds) == len(d.Plan.GetStages()) {
-		for i, s := range d.Plan.GetStages() {
-			if s.Forecast != nil {
-				s.Forecast.ComputeSeconds = seconds[i]
-			}
-		}
-	}
-	return d, nil
 }
 
 // EndRun releases the cache entries that a client's run holds.

@@ -142,13 +142,13 @@ func TestEvictionLosesToANewClaim(t *testing.T) {
 	read := func() *store.State { return c.until("the state", func(*store.State) bool { return true }) }
 	claim := &pb.ClaimRecord{Clients: []string{"den"}}
 	put(c, store.ClaimKey("x", "other"), claim)
-	if err := errors.Join(co.reconcile(t.Context(), l, read()), store.Delete(t.Context(), c.store, store.ClaimKey("x", "other"), 0)); err != nil {
+	if err := errors.Join(co.leader.reconcile(t.Context(), l, read()), store.Delete(t.Context(), c.store, store.ClaimKey("x", "other"), 0)); err != nil {
 		t.Fatal(err)
 	}
 	put(c, store.ClaimKey("y", "other"), claim)
 	decided := read() // x is idle, so it is evicted for y
 	put(c, store.ClaimKey("x", "other"), claim)
-	if err := co.reconcile(t.Context(), l, decided); !errors.Is(err, store.ErrConflict) {
+	if err := co.leader.reconcile(t.Context(), l, decided); !errors.Is(err, store.ErrConflict) {
 		t.Errorf("the eviction of an entry that was claimed meanwhile: %v", err)
 	}
 	if st := read(); modelcache.LocationOf(st, "x") != view.OnGPU || modelcache.LocationOf(st, "y") != view.Unloaded {

@@ -14,6 +14,10 @@ import (
 // callbacks implements agents.Client by the callbacks of a Config.
 type callbacks struct{ cfg *Config }
 
+func (c callbacks) canProbe() bool { return c.cfg.Stats != nil }
+func (c callbacks) canScan() bool  { return c.cfg.Look != nil }
+func (c callbacks) canHash() bool  { return c.cfg.Hash != nil }
+
 func (c callbacks) MeasureLink(ctx context.Context, address, node, peer string) (*pb.PeerLink, error) {
 	return callIfSet(ctx, c.cfg.Link, address, node, peer)
 }

@@ -5,7 +5,6 @@ package coordinator
 
 import (
 	"context"
-	"errors"
 	"net"
 	"slices"
 
@@ -16,14 +15,21 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// SetClientMachine records which nodes run on the machine of the calling client. No nodes means that its machine has
-// no agent. The record affects later plans, and moves no running deployment. Errors are gRPC's.
-func (c *Coordinator) SetClientMachine(ctx context.Context, nodes []string) error {
+// clientMachines records which nodes run on the machines of clients.
+type clientMachines struct {
+	reader    *stateReader
+	store     *store.Store
+	addresses func() []string
+	localNode string // id of the node whose agent starts in this process, or empty
+}
+
+// set implements [Coordinator.SetClientMachine].
+func (c *clientMachines) set(ctx context.Context, nodes []string) error {
 	client, isClient := Client(ctx)
 	if !isClient {
 		return toStatus(invalid("only a client can report its machine; use a token from `distorch token create --client NAME`"))
 	}
-	st, err := c.read(ctx)
+	st, err := c.reader.read(ctx)
 	if err != nil {
 		return err
 	}
@@ -38,30 +44,18 @@ func (c *Coordinator) SetClientMachine(ctx context.Context, nodes []string) erro
 	if before := st.ClientMachines[client].Value; before != nil && proto.Equal(before, m) {
 		return nil
 	}
-	_, err = store.Put(ctx, c.cfg.Store, store.ClientMachineKey(client), m)
+	_, err = store.Put(ctx, c.store, store.ClientMachineKey(client), m)
 	return toStatus(err)
 }
 
 // isOnThisMachine reports whether a node's agent runs in this process, or at one of this coordinator's hosts.
-func (c *Coordinator) isOnThisMachine(node *pb.NodeRecord) bool {
+func (c *clientMachines) isOnThisMachine(node *pb.NodeRecord) bool {
 	hostOf := func(address string) string {
 		host, _, _ := net.SplitHostPort(address) //nolint:errcheck // a malformed address has no host
 		return host
 	}
 	host := hostOf(node.GetAddress())
-	return node.GetId() == c.cfg.Beside || host != "" && slices.ContainsFunc(c.cfg.Addresses(), func(own string) bool { return hostOf(own) == host })
-}
-
-// forgetClientMachine removes the record of a client whose token is revoked.
-func (c *Coordinator) forgetClientMachine(ctx context.Context, client string) error {
-	e, err := store.Get(ctx, c.cfg.Store, store.ClientMachineKey(client))
-	if err == nil {
-		err = store.Delete(ctx, c.cfg.Store, store.ClientMachineKey(client), e.Revision)
-	}
-	if errors.Is(err, store.ErrNotFound) {
-		return nil
-	}
-	return err
+	return node.GetId() == c.localNode || host != "" && slices.ContainsFunc(c.addresses(), func(own string) bool { return hostOf(own) == host })
 }
 
 // clientMachine returns the machine of a client's ComfyUI, or nil if it has reported none. Operators have no machine,

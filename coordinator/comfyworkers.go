@@ -4,11 +4,11 @@
 package coordinator
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/url"
 	"regexp"
 	"slices"
@@ -43,15 +43,22 @@ const (
 
 var errNoComfy = &InvalidError{errors.New("this coordinator has no support for ComfyUI workers")}
 
-// AddComfyWorker registers a ComfyUI, after a look whether there is one.
-func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorkerRequest) (*pb.AddComfyWorkerResponse, error) {
+// comfyRegistry maintains the list of ComfyUI workers.
+type comfyRegistry struct {
+	store   *store.Store
+	workers ComfyWorkers // nil if ComfyUI workers are not supported
+	log     *slog.Logger
+}
+
+// add implements [Coordinator.AddComfyWorker].
+func (r *comfyRegistry) add(ctx context.Context, req *pb.AddComfyWorkerRequest) (*pb.AddComfyWorkerResponse, error) {
 	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
 	}
-	if c.cfg.Comfy == nil {
+	if r.workers == nil {
 		return nil, toStatus(errNoComfy)
 	}
-	address, err := c.cfg.Comfy.Parse(req.GetUrl())
+	address, err := r.workers.Parse(req.GetUrl())
 	if err != nil {
 		return nil, toStatus(&InvalidError{err})
 	}
@@ -59,7 +66,7 @@ func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorker
 	if err := identity.ValidName(name); err != nil {
 		return nil, toStatus(invalid("name of a ComfyUI worker: %w; give one with --name", err))
 	}
-	all, err := store.List(ctx, c.cfg.Store, store.ComfyWorkers())
+	all, err := store.List(ctx, r.store, store.ComfyWorkers())
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -77,8 +84,8 @@ func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorker
 	w := &pb.ComfyWorker{Record: &pb.ComfyWorkerRecord{Name: name, Url: address, AddedUnix: time.Now().Unix()}}
 	if !req.GetUnchecked() {
 		pctx, cancel := context.WithTimeout(ctx, probeTimeout)
-		version, err := c.cfg.Comfy.Probe(pctx, address)
-		if packs, ok := c.cfg.Comfy.(packProber); ok && err == nil {
+		version, err := r.workers.Probe(pctx, address)
+		if packs, ok := r.workers.(packProber); ok && err == nil {
 			w.Problem = packs.ProbePack(pctx, name, address)
 		}
 		cancel()
@@ -87,10 +94,10 @@ func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorker
 		}
 		w.Live, w.Version = true, version
 	}
-	if _, err := store.Create(ctx, c.cfg.Store, store.ComfyWorkerKey(name), w.Record); err != nil {
+	if _, err := store.Create(ctx, r.store, store.ComfyWorkerKey(name), w.Record); err != nil {
 		return nil, toStatus(fmt.Errorf("add ComfyUI worker %s: %w", name, err))
 	}
-	c.log.Info("comfyui worker added", "name", name, "url", address)
+	r.log.Info("comfyui worker added", "name", name, "url", address)
 	return &pb.AddComfyWorkerResponse{Worker: w}, nil
 }
 
@@ -104,19 +111,19 @@ func nameOfURL(address string) string {
 	return regexp.MustCompile(`^[._-]+|[._-]+$`).ReplaceAllString(name, "")
 }
 
-// ListComfyWorkers lists the registered workers by name.
-func (c *Coordinator) ListComfyWorkers(ctx context.Context, _ *pb.ListComfyWorkersRequest) (*pb.ListComfyWorkersResponse, error) {
+// list implements [Coordinator.ListComfyWorkers].
+func (r *comfyRegistry) list(ctx context.Context, _ *pb.ListComfyWorkersRequest) (*pb.ListComfyWorkersResponse, error) {
 	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
 	}
-	all, err := store.List(ctx, c.cfg.Store, store.ComfyWorkers())
+	all, err := store.List(ctx, r.store, store.ComfyWorkers())
 	if err != nil {
 		return nil, toStatus(err)
 	}
 	out := &pb.ListComfyWorkersResponse{}
 	var known map[string]*pb.ComfyWorker
-	if c.cfg.Comfy != nil {
-		known, out.Listen = c.cfg.Comfy.States()
+	if r.workers != nil {
+		known, out.Listen = r.workers.States()
 	}
 	for _, e := range all.Entries {
 		w := known[e.Value.GetName()]
@@ -135,12 +142,12 @@ func (c *Coordinator) ListComfyWorkers(ctx context.Context, _ *pb.ListComfyWorke
 	return out, nil
 }
 
-// RemoveComfyWorker takes a worker off the list. What it runs is queued again.
-func (c *Coordinator) RemoveComfyWorker(ctx context.Context, req *pb.RemoveComfyWorkerRequest) (*pb.RemoveComfyWorkerResponse, error) {
+// remove implements [Coordinator.RemoveComfyWorker].
+func (r *comfyRegistry) remove(ctx context.Context, req *pb.RemoveComfyWorkerRequest) (*pb.RemoveComfyWorkerResponse, error) {
 	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
 	}
-	all, err := store.List(ctx, c.cfg.Store, store.ComfyWorkers())
+	all, err := store.List(ctx, r.store, store.ComfyWorkers())
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -149,56 +156,20 @@ func (c *Coordinator) RemoveComfyWorker(ctx context.Context, req *pb.RemoveComfy
 		names = append(names, e.Value.GetName())
 	}
 	name := req.GetName()
-	if c.cfg.Comfy != nil && !slices.Contains(names, name) {
-		if known, _ := c.cfg.Comfy.States(); known[name].GetScaled() {
+	if r.workers != nil && !slices.Contains(names, name) {
+		if known, _ := r.workers.States(); known[name].GetScaled() {
 			return nil, toStatus(invalid("ComfyUI worker %s is an autoscaled pod and cannot be removed; comfy.scale.max limits the number of such workers", name))
 		}
 	}
 	if !slices.Contains(names, name) {
 		return nil, toStatus(&UnknownError{Kind: kindComfyWorker, Name: name, Nearest: nearest(name, names), Advice: "none is registered; `distorch comfy add URL` adds one"})
 	}
-	if err := store.Delete(ctx, c.cfg.Store, store.ComfyWorkerKey(name), 0); err != nil {
+	if err := store.Delete(ctx, r.store, store.ComfyWorkerKey(name), 0); err != nil {
 		return nil, toStatus(fmt.Errorf("remove ComfyUI worker %s: %w", name, err))
 	}
-	c.log.Info("comfyui worker removed", "name", name)
+	r.log.Info("comfyui worker removed", "name", name)
 	return &pb.RemoveComfyWorkerResponse{}, nil
 }
 
 // renewClient is how long before its end a client's token is replaced.
 const renewClient = 30 * 24 * time.Hour
-
-// ComfyConnection returns the connection string with which the coordinator's own ComfyUI workers
-// reach the cluster. They act as one client, so that they share deployments. It reuses the secret
-// of kept while that is valid, with the current addresses.
-func (c *Coordinator) ComfyConnection(ctx context.Context, client, kept string) (string, error) {
-	all, err := store.List(ctx, c.cfg.Store, store.Clients())
-	if err != nil {
-		return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
-	}
-	for _, e := range all.Entries {
-		if e.Value.GetName() != client {
-			continue
-		}
-		old, err := identity.ParseConnection(kept)
-		hash := identity.SecretHash(old.Secret)
-		if err == nil && bytes.Equal(hash[:], e.Value.GetSecretHash()) && time.Until(time.Unix(e.Value.GetExpiresUnix(), 0)) > renewClient {
-			line, err := c.cfg.Credentials.NewConnection(c.cfg.Addresses())
-			if err != nil {
-				return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
-			}
-			if err := c.grantAllScopes(ctx, e); err != nil {
-				return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
-			}
-			line.Secret = old.Secret
-			return line.Text()
-		}
-		if err := store.Delete(ctx, c.cfg.Store, store.ClientKey(client), e.Revision); err != nil && !errors.Is(err, store.ErrNotFound) {
-			return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
-		}
-	}
-	made, err := c.createClient(ctx, &pb.CreateTokenRequest{Client: client})
-	if err != nil {
-		return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
-	}
-	return made.GetToken(), nil
-}

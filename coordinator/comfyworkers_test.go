@@ -50,7 +50,7 @@ func testComfyWorkers(t *testing.T) {
 	if _, err := co.AddComfyWorker(op, &pb.AddComfyWorkerRequest{Url: "http://den:8188"}); status.Code(err) != codes.InvalidArgument {
 		t.Errorf("without ComfyUI: %v", err)
 	}
-	co.cfg.Comfy = fakeComfy{}
+	co.comfy.workers = fakeComfy{}
 	for i, step := range []struct {
 		name, url string
 		unchecked bool

@@ -4,72 +4,12 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
-	"slices"
-	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 
-	"github.com/distorch/distorch/coordinator/internal/history"
-	"github.com/distorch/distorch/coordinator/internal/modelfiles"
-	"github.com/distorch/distorch/coordinator/internal/records"
-	"github.com/distorch/distorch/internal/base/nodename"
-	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
-	"github.com/distorch/distorch/store"
-	"github.com/distorch/distorch/transport/identity"
 )
-
-// maxTokenTTL is the longest lifetime of a join token.
-const maxTokenTTL = 30 * 24 * time.Hour
-
-// requireOperatorOrClient refuses every caller except an operator and a client that the HTTPS
-// endpoint has admitted.
-func requireOperatorOrClient(ctx context.Context) error {
-	if _, ok := Client(ctx); ok {
-		return nil
-	}
-	return requireOperator(ctx)
-}
-
-// requireOperator refuses every caller except an operator.
-func requireOperator(ctx context.Context) error {
-	if name, ok := Client(ctx); ok {
-		return fmt.Errorf("client %s: %w: this call requires an operator's certificate", name, errForbidden)
-	}
-	if ctx.Value(operatorKey{}) != nil {
-		return nil
-	}
-	p, err := identity.PeerFromContext(ctx)
-	if err != nil {
-		return err
-	}
-	if p.Role != identity.RoleOperator {
-		return fmt.Errorf("%s: %w: this call requires an operator's certificate", p, errForbidden)
-	}
-	return nil
-}
-
-// NoteHeader is the gRPC header that carries a warning together with a successful response.
-const NoteHeader = "distorch-note"
-
-// read authorises the caller and returns the state by a linearizable read. Without a quorum it
-// returns the last known state and adds a note to the response.
-func (c *Coordinator) read(ctx context.Context) (*store.State, error) {
-	if err := requireOperatorOrClient(ctx); err != nil {
-		return nil, toStatus(err)
-	}
-	st, err := c.cfg.Store.ReadState(ctx)
-	if _, lost := errors.AsType[*store.LostError](err); lost && c.state.Latest() != nil {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(NoteHeader, err.Error())) //nolint:errcheck // HTTPS has none
-		return c.state.Latest(), nil
-	}
-	return st, toStatus(err)
-}
 
 // Version returns the coordinator's version and protocol range.
 func (c *Coordinator) Version(ctx context.Context, _ *pb.VersionRequest) (*pb.VersionResponse, error) {
@@ -81,193 +21,106 @@ func (c *Coordinator) Version(ctx context.Context, _ *pb.VersionRequest) (*pb.Ve
 	}, nil
 }
 
+// AddComfyWorker registers a ComfyUI, after probing it unless the request disables that.
+func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorkerRequest) (*pb.AddComfyWorkerResponse, error) {
+	return c.comfy.add(ctx, req)
+}
+
+// ListComfyWorkers lists the registered workers by name.
+func (c *Coordinator) ListComfyWorkers(ctx context.Context, req *pb.ListComfyWorkersRequest) (*pb.ListComfyWorkersResponse, error) {
+	return c.comfy.list(ctx, req)
+}
+
+// RemoveComfyWorker removes a worker. Its running prompts are queued again.
+func (c *Coordinator) RemoveComfyWorker(ctx context.Context, req *pb.RemoveComfyWorkerRequest) (*pb.RemoveComfyWorkerResponse, error) {
+	return c.comfy.remove(ctx, req)
+}
+
 // CreateToken makes a join token, for 24 h unless the request says otherwise,
 // or the token of a client of the HTTPS endpoint, for a year.
 func (c *Coordinator) CreateToken(ctx context.Context, req *pb.CreateTokenRequest) (*pb.CreateTokenResponse, error) {
-	if err := requireOperator(ctx); err != nil {
-		return nil, toStatus(err)
-	}
-	if req.GetClient() != "" {
-		made, err := c.createClient(ctx, req)
-		return made, toStatus(err)
-	}
-	ttl := identity.DefaultTokenTTL
-	if req.GetTtl() != nil {
-		ttl = req.GetTtl().AsDuration()
-	}
-	if ttl < time.Second || ttl > maxTokenTTL {
-		return nil, toStatus(invalid("token lifetime (--ttl) is out of range: use 1s to %.0fd", maxTokenTTL.Hours()/24))
-	}
-	token, err := c.cfg.Credentials.NewToken(c.cfg.Addresses())
-	if err != nil {
-		return nil, toStatus(fmt.Errorf("create token: %w", err))
-	}
-	text, err := token.Text()
-	if err != nil {
-		return nil, toStatus(fmt.Errorf("create token: %w", err))
-	}
-	uses := max(1, int(req.GetUses()))
-	if uses > store.MaxTokenUses {
-		return nil, toStatus(invalid("a token for %d machines: at most %d", uses, store.MaxTokenUses))
-	}
-	create, role := c.cfg.Store.CreateToken, "agent"
-	if req.GetCoordinator() {
-		create, role = c.cfg.Store.CreateCoordinatorToken, "coordinator"
-	}
-	if err := create(ctx, token.ID, token.SecretHash(), ttl, uses); err != nil {
-		return nil, toStatus(err)
-	}
-	c.log.Info("token created", "token_id", token.ID, "ttl", ttl, "uses", uses, "coordinator", req.GetCoordinator())
-	c.cfg.Events.Emit(history.TokenChanged{Role: role})
-	return &pb.CreateTokenResponse{Token: text, Caution: c.cfg.Caution(true)}, nil
+	return c.tokens.createToken(ctx, req)
 }
 
 // ListNodes lists the registered nodes, sorted by name, and the absent ones.
 func (c *Coordinator) ListNodes(ctx context.Context, req *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
-	st, err := c.read(ctx)
-	if err != nil {
-		return nil, err
-	}
-	models, names := map[string][]string{}, modelfiles.Names(st)
-	for of := range st.Holders {
-		if !modelfiles.HasNoGraph(st.Models[of.Of].Value) {
-			models[of.Node] = append(models[of.Node], cmp.Or(names[of.Of], of.Of))
-		}
-	}
-	out, comfyUI := &pb.ListNodesResponse{Absent: records.Absent(st)}, clientMachine(st, "")
-	for id, e := range st.Nodes {
-		slices.Sort(models[id])
-		out.Nodes = append(out.Nodes, &pb.NodeStatus{
-			Record: e.Value, Link: st.Links[id].Value, Models: models[id], Cordoned: st.Cordons[id].Value != nil, Draining: records.IsDraining(st, id),
-			RunsComfyui: comfyUI.Has(e.Value.GetName()),
-		})
-	}
-	if req.GetSigns() {
-		c.monitor.AddHealth(ctx, out.Nodes, c.cfg.Stats != nil)
-	}
-	slices.SortFunc(out.Nodes, func(a, b *pb.NodeStatus) int {
-		return cmp.Or(cmp.Compare(a.Record.Name, b.Record.Name), cmp.Compare(a.Record.Id, b.Record.Id))
-	})
-	return out, nil
+	return c.nodes.listNodes(ctx, req)
 }
 
 // MeasureLink has one node measure its link to another.
 func (c *Coordinator) MeasureLink(ctx context.Context, req *pb.MeasureLinkRequest) (*pb.PeerLink, error) {
-	st, err := c.read(ctx)
-	if err != nil {
-		return nil, err
-	}
-	var ends [2]*pb.NodeRecord
-	for i, name := range []string{req.GetNode(), req.GetPeer()} {
-		if ends[i], err = findNode(st, name); err != nil {
-			return nil, toStatus(err)
-		}
-	}
-	if ends[0].Id == ends[1].Id {
-		return nil, toStatus(invalid("cannot measure the link of node %s to itself; name two different nodes", ends[0].Name))
-	}
-	link, err := c.agents.MeasureLink(ctx, ends[0].Address, ends[0].Id, ends[1].Id)
-	return link, agentError(err)
-}
-
-// findNode returns the record of a registered node by name or id.
-func findNode(st *store.State, name string) (*pb.NodeRecord, error) {
-	var found *pb.NodeRecord
-	for id, e := range st.Nodes {
-		if id == name || e.Value.GetName() == name {
-			found = e.Value
-		}
-	}
-	if found == nil {
-		if err := absentError(st, name); err != nil {
-			return nil, err
-		}
-		return nil, &UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, records.NodeNames(st)), Advice: "its agent is not running, cannot reach the coordinator, or never joined; run `distorch doctor` on that machine"}
-	}
-	return found, nil
+	return c.nodes.measureLink(ctx, req)
 }
 
 // Lend has a node leave memory of a device to other programs, or take it back.
 func (c *Coordinator) Lend(ctx context.Context, req *pb.LendRequest) (*pb.LendResponse, error) {
-	st, err := c.read(ctx)
-	if err != nil {
-		return nil, err
-	}
-	n, err := findNode(st, req.GetNode())
-	if err != nil {
-		return nil, toStatus(err)
-	}
-	out, err := c.agents.Lend(ctx, n.Address, n.Id, req)
-	if out != nil {
-		out.NodeId = n.Id
-	}
-	return out, agentError(err)
+	return c.nodes.lend(ctx, req)
 }
 
 // Diagnose returns a node's diagnosis of its machine.
 func (c *Coordinator) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error) {
-	st, err := c.read(ctx)
-	if err != nil {
-		return nil, err
-	}
-	n, err := findNode(st, req.GetNode())
-	if err != nil {
-		return nil, toStatus(err)
-	}
-	ask := &pb.DiagnoseRequest{Node: n.Id}
-	if req.GetReach() != "" {
-		peer, err := findNode(st, req.GetReach())
-		if err != nil {
-			return nil, toStatus(err)
-		}
-		ask.Reach = peer.Id
-	}
-	out, err := c.agents.Diagnose(ctx, n.Address, n.Id, ask)
-	if out != nil {
-		out.NodeId = n.Id
-	}
-	return out, agentError(err)
+	return c.nodes.diagnose(ctx, req)
 }
 
-// nodeID returns the id of the node with a name, registered or not, or "".
-func nodeID(st *store.State, name string) string {
-	id, _, _ := findMember(st, name) //nolint:errcheck // then it is empty
-	return id
-}
-
-// RemoveNode takes a node's name and records away; its certificate is of no
-// use afterwards. An agent may remove itself.
+// RemoveNode deletes a node's name and records, which revokes its certificate.
+// An agent may remove itself.
 func (c *Coordinator) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*pb.RemoveNodeResponse, error) {
-	name := req.GetName()
-	p, err := identity.PeerFromContext(ctx)
-	if itself := err == nil && p.Role == identity.RoleAgent && p.Name == name; itself {
-		return c.removeSelf(ctx, p)
-	}
-	if err := requireOperator(ctx); err != nil {
-		return nil, toStatus(err)
-	}
-	st, err := c.read(ctx)
-	if err != nil {
-		return nil, err
-	}
-	if err := identity.ValidName(name); err != nil {
-		return nil, toStatus(invalid("node: %w", err))
-	}
-	err = c.cfg.Store.RemoveNode(ctx, name)
-	if status := toStatus(err); isNotFound(status) {
-		return nil, toStatus(&UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, records.NodeNames(st))})
-	} else if err != nil {
-		return nil, status
-	}
-	c.cfg.Events.Emit(event.NodeChanged{On: nodename.Of(name, nodeID(st, name)), Change: event.NodeRemoved})
-	return &pb.RemoveNodeResponse{}, nil
+	return c.nodes.removeNode(ctx, req)
 }
 
-// removeSelf removes an agent's own node, unless its name belongs to another key by now.
-func (c *Coordinator) removeSelf(ctx context.Context, p identity.Peer) (*pb.RemoveNodeResponse, error) {
-	if err := c.cfg.Store.RemoveNodeOf(ctx, p.Name, p.KeyHash); err != nil && !isNotFound(toStatus(err)) {
-		return nil, toStatus(err)
-	}
-	c.cfg.Events.Emit(event.NodeChanged{On: nodename.Of(p.Name, p.ID), Change: event.NodeRemoved, Why: "at its own request"})
-	return &pb.RemoveNodeResponse{}, nil
+// Cordon cordons, drains or uncordons a node, and returns the deployments that are still on it.
+func (c *Coordinator) Cordon(ctx context.Context, req *pb.CordonRequest) (*pb.CordonResponse, error) {
+	return c.cordons.cordon(ctx, req)
+}
+
+// Plan plans a deployment without changing anything. If the model fits nowhere, the plan gives the
+// reason.
+func (c *Coordinator) Plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanResponse, error) {
+	return c.proposer.plan(ctx, req)
+}
+
+// Deploy stores a new deployment, or the next generation of one. The leader then places it.
+func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.DeployResponse, error) {
+	return c.deployer.deploy(ctx, req)
+}
+
+// Undeploy removes a deployment; its plan follows and agents free its memory.
+func (c *Coordinator) Undeploy(ctx context.Context, req *pb.UndeployRequest) (*pb.UndeployResponse, error) {
+	return c.deployer.undeploy(ctx, req)
+}
+
+// Events streams the cluster's past events and, on request, new ones.
+func (c *Coordinator) Events(req *pb.EventsRequest, stream grpc.ServerStreamingServer[pb.EventsResponse]) error {
+	return c.eventLog.streamEvents(req, stream)
+}
+
+// ListModels lists the known checkpoints by name, without graph and weights. It includes files of no
+// known family only on request, because older clients would offer them as models.
+func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
+	return c.catalog.listModels(ctx, req)
+}
+
+// Fetch has a node copy models from other nodes, one after another, and streams the progress.
+func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[pb.FetchProgress]) error {
+	return c.nodeFiles.fetch(req, stream)
+}
+
+// Hash has every node that holds a model hash its whole file, and streams the progress.
+func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[pb.HashProgress]) error {
+	return c.nodeFiles.hash(req, stream)
+}
+
+// Status returns the status of one deployment, or of all.
+func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
+	return c.statuses.status(ctx, req)
+}
+
+// ListTokens lists the clients of the HTTPS endpoint by name, without secrets.
+func (c *Coordinator) ListTokens(ctx context.Context, req *pb.ListTokensRequest) (*pb.ListTokensResponse, error) {
+	return c.tokens.listTokens(ctx, req)
+}
+
+// RevokeToken revokes a client's token at once.
+func (c *Coordinator) RevokeToken(ctx context.Context, req *pb.RevokeTokenRequest) (*pb.RevokeTokenResponse, error) {
+	return c.tokens.revokeToken(ctx, req)
 }

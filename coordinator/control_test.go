@@ -343,8 +343,8 @@ func FuzzDeploymentSpec(f *testing.F) {
 		if proto.Unmarshal(raw, &s) != nil {
 			return
 		}
-		co := newCoordinator(Config{ProtocolMin: 1, ProtocolMax: 1})
-		_, p, err := co.propose(st, &s)
+		co := newOffline(Config{ProtocolMin: 1, ProtocolMax: 1})
+		_, p, err := co.proposer.propose(st, &s)
 		if err != nil {
 			return
 		}

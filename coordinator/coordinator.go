@@ -8,25 +8,17 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
-	"github.com/distorch/distorch/coordinator/internal/convert"
-	"github.com/distorch/distorch/coordinator/internal/fileheaders"
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/history"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
-	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
-	"github.com/distorch/distorch/coordinator/internal/presence"
 	"github.com/distorch/distorch/coordinator/internal/records"
-	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -97,26 +89,37 @@ type Config struct {
 	Tell func(ctx context.Context, t Teller, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error
 }
 
-// Coordinator implements distorchv1.ControlServer and endpoint.Plans.
+// Coordinator implements distorchv1.ControlServer and endpoint.Plans. It starts and stops its
+// subsystems and passes calls on to them. They own the mutable state and the locks.
 type Coordinator struct {
 	pb.UnimplementedControlServer
-	cfg    Config
-	log    *slog.Logger
-	agents agents.Client
+	cfg Config // constant after New
 
-	state    *records.Follower
-	changed  chan struct{} // holds one token when the state is newer than the one that the leader saw
-	graphs   convert.ModelCache
-	tables   blocktables.Cache
-	files    modelfiles.Indexer
-	headers  fileheaders.Reader
-	presence presence.Tracker
-	monitor  *monitor.Monitor
-	cache    *modelcache.Cache
-	history  *history.Log
+	// Shared by the subsystems.
+	state     *records.Follower
+	reader    *stateReader
+	agents    callbacks
+	tables    *blocktables.Cache
+	headers   *headerReader
+	presence  *presenceTracker
+	monitor   *monitor.Monitor
+	cache     *modelcache.Cache
+	snapshots *snapshotter
 
-	drains     unfinishedDrains // owned by the goroutine of reign
-	explaining sync.Mutex       // held while a plan is explained
+	statuses  *statusReporter
+	nodeFiles *nodeFiles
+	catalog   *modelCatalog
+	proposer  *proposer
+	deployer  *deployer
+	loras     *clientLoRAs
+	acquirer  *acquirer
+	cordons   *cordonService
+	nodes     *nodeService
+	machines  *clientMachines
+	tokens    *tokenService
+	comfy     *comfyRegistry
+	eventLog  *eventService
+	leader    *leaderLoop
 }
 
 var (
@@ -140,43 +143,22 @@ func New(cfg Config) (*Coordinator, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	c := newCoordinator(cfg)
-	c.monitor.Address, c.monitor.Self = c.address(), cfg.Credentials.Self().ID
-	var err error
-	c.cache, err = modelcache.New(modelcache.Config{Store: cfg.Store, State: c.state, Self: c.monitor.Self, Coordinators: cfg.Coordinators, Log: cfg.Log})
+	state, self := records.NewFollower(), cfg.Credentials.Self().ID
+	cache, err := modelcache.New(modelcache.Config{Store: cfg.Store, State: state, Self: self, Coordinators: cfg.Coordinators, Log: cfg.Log})
 	if err != nil {
 		return nil, fmt.Errorf("coordinator: %w", err)
 	}
+	c := newCoordinator(cfg, state, cache)
+	c.monitor.Address, c.monitor.Self = cfg.Addresses()[0], self
 	return c, nil
 }
-
-// newCoordinator connects the subsystems that need neither credentials nor a lease.
-func newCoordinator(cfg Config) *Coordinator {
-	c := &Coordinator{cfg: cfg, log: cfg.Log, state: records.NewFollower(), changed: make(chan struct{}, 1), history: history.New()}
-	c.agents, c.presence.Local = callbacks{&c.cfg}, cfg.Beside
-	c.headers.Agents = c.agents
-	c.monitor = monitor.New(monitor.Config{
-		Store: cfg.Store, State: c.state, Agents: c.agents, Events: cfg.Events, Log: cfg.Log, Now: time.Now,
-		Ask: cfg.Ask, Gossip: cfg.Gossip, Coordinators: cfg.Coordinators, RefusesConnections: cfg.Deserted,
-	})
-	return c
-}
-
-// allCoordinators reports whether every coordinator has a capability.
-func (c *Coordinator) allCoordinators(has func(*pb.CoordinatorRecord) bool) bool {
-	return c.cfg.Coordinators == nil || !slices.ContainsFunc(c.cfg.Coordinators(), func(r *pb.CoordinatorRecord) bool { return !has(r) })
-}
-
-// address returns the address at which other machines reach this coordinator and by which they know
-// it.
-func (c *Coordinator) address() string { return c.cfg.Addresses()[0] }
 
 // Run follows the cluster's records and takes part in the leader election, until ctx ends.
 func (c *Coordinator) Run(ctx context.Context) error {
 	g, gctx := errgroup.WithContext(ctx)
 	if c.cfg.HistoryDir != "" {
-		file := history.Load(c.history, c.cfg.HistoryDir, c.log)
-		g.Go(func() error { file.Record(gctx, c.eventCollector()); return nil })
+		file := history.Load(c.eventLog.history, c.cfg.HistoryDir, c.cfg.Log)
+		g.Go(func() error { file.Record(gctx, c.eventLog.collector()); return nil })
 	}
 	g.Go(func() error {
 		if err := c.cfg.Store.WatchState(gctx, c.observe); err != nil {
@@ -184,7 +166,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 		}
 		return nil
 	})
-	g.Go(func() error { return c.campaign(gctx) })
+	g.Go(func() error { return c.leader.campaign(gctx) })
 	g.Go(func() error { return c.cache.Run(gctx) })
 	g.Go(func() error { return c.monitor.Run(gctx) })
 	return g.Wait()
@@ -192,8 +174,8 @@ func (c *Coordinator) Run(ctx context.Context) error {
 
 // observe passes a new state to the subsystems and wakes the leader.
 func (c *Coordinator) observe(st *store.State) error {
-	c.state.Set(st, c.cache.Observe, c.monitor.Observe, c.tables.Prune, func(st *store.State) { c.presence.Observe(st, time.Now()) })
-	c.wakeLeader()
+	c.state.Set(st, c.cache.Observe, c.monitor.Observe, c.tables.Prune, func(st *store.State) { c.presence.observe(st, time.Now()) })
+	c.leader.wake()
 	return nil
 }
 
@@ -203,22 +185,9 @@ func (c *Coordinator) Loaded() <-chan struct{} { return c.state.Loaded() }
 // Changed returns a channel that is closed when any record of the cluster has changed.
 func (c *Coordinator) Changed() <-chan struct{} { return c.state.Changed() }
 
-// wakeLeader makes the leader reconcile the newest state.
-func (c *Coordinator) wakeLeader() {
-	select {
-	case c.changed <- struct{}{}:
-	default:
-	}
-}
-
-func (c *Coordinator) protocol() reconcile.Versions {
-	return reconcile.Versions{Min: c.cfg.ProtocolMin, Max: c.cfg.ProtocolMax}
-}
-
 // State returns the newest state and a channel that is closed when there is a newer one.
 func (c *Coordinator) State(ctx context.Context) (*store.State, <-chan struct{}, error) {
-	st, newer, err := c.state.Wait(ctx)
-	return st, newer, toStatus(err)
+	return c.reader.waitForState(ctx)
 }
 
 // Blame reports a node or link that stopped forwards. Plans exclude it for a while. Blame

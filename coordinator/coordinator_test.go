@@ -167,14 +167,14 @@ func testLostTransaction(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := co.reconcile(t.Context(), l, old); !errors.Is(err, store.ErrConflict) {
+	if err := co.leader.reconcile(t.Context(), l, old); !errors.Is(err, store.ErrConflict) {
 		t.Errorf("an old state: %v", err)
 	}
 	now, err := c.store.ReadState(t.Context())
 	if err != nil || len(now.Plans) != 0 {
 		t.Fatalf("plans %v, %v", now.Plans, err)
 	}
-	if err := co.reconcile(t.Context(), l, now); err != nil {
+	if err := co.leader.reconcile(t.Context(), l, now); err != nil {
 		t.Fatal(err)
 	}
 	l.Resign(t.Context())
@@ -184,7 +184,7 @@ func testLostTransaction(t *testing.T) {
 	if now, err = c.store.ReadState(t.Context()); err != nil || now.Plans["demo"].Value.GetGeneration() != 2 {
 		t.Fatalf("plans %v, %v", now.Plans, err)
 	}
-	if err := co.reconcile(t.Context(), l, now); !errors.Is(err, store.ErrNotLeader) {
+	if err := co.leader.reconcile(t.Context(), l, now); !errors.Is(err, store.ErrNotLeader) {
 		t.Errorf("a leader that resigned: %v", err)
 	}
 	// One that runs refreshes and tries again by itself.
@@ -291,7 +291,7 @@ func testFailedNode(t *testing.T) {
 	}
 	key := health.Key{Node: p.Stages[0].Node, Subject: p.DeploymentId}
 	st := c.until("a refusal", planned("demo", 3))
-	d := co.statusOf(st, "demo")
+	d := co.statuses.statusOf(st, "demo")
 	if len(d.Quarantines) != 1 || d.Quarantines[0].Kind != "load" || !strings.HasSuffix(d.Quarantines[0].Reason, "failed: input/output error") || !strings.Contains(d.Message, "; next try in ") {
 		t.Errorf("status says %q, with the quarantines %v", d.Message, d.Quarantines)
 	}

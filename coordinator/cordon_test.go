@@ -21,7 +21,7 @@ func TestDrivenSilently(t *testing.T) {
 	stats := func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
 		return nil, wrong
 	}
-	c := newCoordinator(Config{Stats: stats})
+	c := newOffline(Config{Stats: stats})
 	st := &store.State{
 		Nodes:  map[string]store.Entry[*pb.NodeRecord]{"n-a": {Value: &pb.NodeRecord{Id: "n-a", Incarnation: "a1"}}},
 		Plans:  map[string]store.Entry[*pb.Plan]{"demo": {Value: &pb.Plan{Relieves: 1, Stages: []*pb.Stage{{Node: "n-b"}}}}},
@@ -29,7 +29,7 @@ func TestDrivenSilently(t *testing.T) {
 	}
 	driven := func(what string, want ...string) {
 		t.Helper()
-		if got := c.supersededInUse(t.Context(), st, "n-a"); !slices.Equal(got, want) {
+		if got := c.statuses.stats.supersededInUse(t.Context(), st, "n-a"); !slices.Equal(got, want) {
 			t.Errorf("%s: %v, want %v", what, got, want)
 		}
 	}

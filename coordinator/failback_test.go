@@ -66,7 +66,7 @@ func testReturnWaitsForIdle(t *testing.T) {
 
 	leader := c.new("two:1")
 	local, remote := false, uint32(0)
-	leader.cfg.InUse = func(string, time.Duration) bool { return local }
+	leader.leader.inUse = func(string, time.Duration) bool { return local }
 	leader.cfg.Stats = func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
 		return &pb.StageStatsResponse{Stages: []*pb.StageStats{{Node: "n-a", Device: "cpu", Blocks: 8, OpenRuns: remote}}}, nil
 	}
@@ -75,7 +75,7 @@ func testReturnWaitsForIdle(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Resign(t.Context())
-	m := leader.mover(l)
+	m := leader.leader.mover(l)
 	check := func() *pb.Plan {
 		m.ReturnToFormer(t.Context(), c.until("the state", planned("demo", 1)))
 		return c.until("the state", planned("demo", 1)).Plans["demo"].Value
@@ -103,7 +103,7 @@ func testReturnAndHold(t *testing.T) {
 
 	// The detector is fed directly, with times of its own, so that the test depends on no clock.
 	st := co.state.Latest()
-	held := newCoordinator(Config{})
+	held := newOffline(Config{})
 	for i, incarnation := range []string{"1", "2", "3", "4"} {
 		cluster := quarantine.Cluster(st)
 		cluster.Nodes["n-b"] = incarnation
@@ -111,7 +111,7 @@ func testReturnAndHold(t *testing.T) {
 		held.monitor.Detect(t.Context(), cluster)
 	}
 	held.monitor.Now = time.Now
-	d := held.statusOf(st, "demo")
+	d := held.statuses.statusOf(st, "demo")
 	if len(d.Quarantines) != 1 || d.Quarantines[0].Kind != "flapping" || !strings.HasPrefix(d.Quarantines[0].Reason, "node b ") || !held.monitor.FlappingSet()["n-b"] {
 		t.Errorf("status has the quarantines %v", d.Quarantines)
 	}

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/coordinator/internal/fileheaders"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/internal/base/comfyfolders"
 	"github.com/distorch/distorch/model/lora"
@@ -31,9 +30,8 @@ type File struct {
 	Paths        []string // on the nodes that have it
 }
 
-// Files returns the files of a kind of folder in the newest state, sorted by name. The empty kind
-// selects all kinds. Its errors are gRPC status errors.
-func (c *Coordinator) Files(folder string) ([]File, error) {
+// files implements [Coordinator.Files].
+func (c *modelCatalog) files(folder string) ([]File, error) {
 	kinds := comfyfolders.Kinds()
 	if folder != "" {
 		kind, err := folderKind(folder)
@@ -47,7 +45,7 @@ func (c *Coordinator) Files(folder string) ([]File, error) {
 		return nil, nil
 	}
 	var out []File
-	index := c.files.Index(st)
+	index := c.indexer.Index(st)
 	for _, kind := range kinds {
 		// Outside ComfyUI's folders, a LoRA is recognised by its content and is offered only as a LoRA.
 		out = append(out, slices.DeleteFunc(describeFiles(st, index.InFolder(kind), kind), func(f File) bool {
@@ -58,22 +56,21 @@ func (c *Coordinator) Files(folder string) ([]File, error) {
 	return out, nil
 }
 
-// FindFile has the nodes scan their folders, and returns the file of a kind that a name or id means
-// now. Its errors are gRPC status errors.
-func (c *Coordinator) FindFile(ctx context.Context, folder, name string) (File, error) {
+// findFile implements [Coordinator.FindFile].
+func (c *modelCatalog) findFile(ctx context.Context, folder, name string) (File, error) {
 	kind, err := folderKind(folder)
 	if err != nil {
 		return File{}, err
 	}
-	st, err := c.read(ctx)
+	st, err := c.reader.read(ctx)
 	if err != nil {
 		return File{}, err
 	}
-	unused := c.scanFolders(ctx, st, []string{name})
-	if st, err = c.read(ctx); err != nil {
+	unused := c.nodeFiles.scanFolders(ctx, st, []string{name})
+	if st, err = c.reader.read(ctx); err != nil {
 		return File{}, err
 	}
-	index := c.files.Index(st)
+	index := c.indexer.Index(st)
 	all := index.InFolder(kind)
 	switch found := naming.Find(all, name); len(found) {
 	case 0:
@@ -86,37 +83,17 @@ func (c *Coordinator) FindFile(ctx context.Context, folder, name string) (File, 
 	}
 }
 
-// FileByID returns the file with an id, without its folder and paths. Its errors are gRPC status errors.
-func (c *Coordinator) FileByID(ctx context.Context, id string) (File, error) {
-	st, err := c.read(ctx)
+// fileByID implements [Coordinator.FileByID].
+func (c *modelCatalog) fileByID(ctx context.Context, id string) (File, error) {
+	st, err := c.reader.read(ctx)
 	if err != nil {
 		return File{}, err
 	}
 	r := st.Models[id].Value
 	if r == nil {
-		return File{}, fileheaders.UnknownID(id)
+		return File{}, unknownFileID(id)
 	}
 	return File{ID: id, Name: modelfiles.Names(st)[id], Architecture: r.GetArchitecture(), Bytes: r.GetFileBytes()}, nil
-}
-
-// FileHeader returns the header of the file with an id, from the cache or from a node that has the
-// file. The caller must not modify it. Its errors are gRPC status errors.
-func (c *Coordinator) FileHeader(ctx context.Context, id string) (*pb.FileHeaderResponse, error) {
-	st, err := c.read(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return c.headers.Header(ctx, st, id)
-}
-
-// FileTensor returns the bytes of a tensor of the file with an id. The tensor must not be quantised
-// or larger than 32 MiB. Its errors are gRPC status errors.
-func (c *Coordinator) FileTensor(ctx context.Context, id, name string) ([]byte, error) {
-	st, err := c.read(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return c.headers.Tensor(ctx, st, id, name)
 }
 
 // folderKind returns the kind of a folder name, which may be a legacy name.

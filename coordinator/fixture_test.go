@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/testing/memnet"
 	"github.com/distorch/distorch/model/arch"
@@ -175,6 +176,9 @@ func (c *cluster) new(address string) *Coordinator {
 	}
 	return co
 }
+
+// newOffline returns a coordinator without a store, credentials or a model cache.
+func newOffline(cfg Config) *Coordinator { return newCoordinator(cfg, records.NewFollower(), nil) }
 
 // run runs a coordinator until the test ends or the result is called.
 func (c *cluster) run(address string) (*Coordinator, func()) {

@@ -30,19 +30,9 @@ type DeploymentLevel struct {
 	Forward  float64 // seconds of a forward, as a mean over the plan's pipelines
 }
 
-// Has reports whether a deployment with a name exists.
-func (c *Coordinator) Has(name string) bool {
-	st := c.state.Latest()
-	if st == nil {
-		return false
-	}
-	_, ok := st.Specs[name]
-	return ok
-}
-
-// Levels returns the gauges of the newest state.
-func (c *Coordinator) Levels() Levels {
-	st := c.state.Latest()
+// levels implements [Coordinator.Levels].
+func (r *statusReporter) levels() Levels {
+	st := r.state.Latest()
 	if st == nil {
 		return Levels{}
 	}
@@ -57,7 +47,7 @@ func (c *Coordinator) Levels() Levels {
 	for _, name := range slices.Sorted(maps.Keys(st.Specs)) {
 		plan := st.Plans[name].Value
 		d := &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: plan}
-		if c.cache.Describe(st, d); view.CacheState(d) != "" {
+		if r.cache.Describe(st, d); view.CacheState(d) != "" {
 			continue // an alert on deployments that are not ready must not fire for it
 		}
 		ready, _, _ := readiness.Check(st, d)

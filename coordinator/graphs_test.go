@@ -135,7 +135,7 @@ func testOtherGraphIsNotReady(t *testing.T) {
 		p.Graph = graph
 		put(c, store.PlanKey("d"), p)
 		st := c.until("the plan", func(st *store.State) bool { return st.Plans["d"].Value.GetGraph() == graph })
-		if d := co.statusOf(st, "d"); d.Ready != want || want == strings.Contains(d.Message, "was corrected") {
+		if d := co.statuses.statusOf(st, "d"); d.Ready != want || want == strings.Contains(d.Message, "was corrected") {
 			t.Errorf("graph %q: ready %v, %q", graph, d.Ready, d.Message)
 		}
 	}
@@ -143,7 +143,7 @@ func testOtherGraphIsNotReady(t *testing.T) {
 	put(c, store.PlanKey("d"), p)
 	put(c, store.ModelKey("m"), formerRecord(t, "m"))
 	st := c.until("the record", func(st *store.State) bool { return len(st.Models["m"].Value.GetHyperParameters()) > 0 })
-	if d := co.statusOf(st, "d"); d.Ready {
+	if d := co.statuses.statusOf(st, "d"); d.Ready {
 		t.Error("a plan without a digest is ready, though its model's graph was changed after it was made")
 	}
 }

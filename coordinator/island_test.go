@@ -27,11 +27,11 @@ func TestIslandsInRecords(t *testing.T) {
 		t.Error("an older agent knows islands")
 	}
 	for _, knows := range []bool{true, false} {
-		c := &Coordinator{cfg: Config{Coordinators: func() []*pb.CoordinatorRecord {
+		list := func() []*pb.CoordinatorRecord {
 			return []*pb.CoordinatorRecord{{Pipelines: true, Islands: true}, {Pipelines: true, Islands: knows}}
-		}}}
-		if c.allCoordinators((*pb.CoordinatorRecord).GetIslands) != knows {
-			t.Errorf("the other one knows islands: %v; all do: %v", knows, c.allCoordinators((*pb.CoordinatorRecord).GetIslands))
+		}
+		if allCoordinators(list, (*pb.CoordinatorRecord).GetIslands) != knows {
+			t.Errorf("the other one knows islands: %v; all do: %v", knows, allCoordinators(list, (*pb.CoordinatorRecord).GetIslands))
 		}
 	}
 }

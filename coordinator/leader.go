@@ -6,20 +6,20 @@ package coordinator
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
-	"github.com/distorch/distorch/coordinator/internal/presence"
+	"github.com/distorch/distorch/coordinator/internal/monitor"
+	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/internal/rebalance"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/event"
-	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
 
@@ -28,11 +28,34 @@ const (
 	maxRetry   = 5 * time.Second
 )
 
+// leaderLoop takes part in the leader election, and writes plans while it leads.
+type leaderLoop struct {
+	snapshots  *snapshotter
+	stats      *statsReader
+	statuses   *statusReporter
+	kubernetes *kubernetesCordons
+	departures *departureRecorder
+	writer     *planWriter
+	store      *store.Store
+	state      *records.Follower
+	presence   *presenceTracker
+	monitor    *monitor.Monitor
+	cache      *modelcache.Cache
+	address    func() string
+	leaseTTL   time.Duration
+	inUse      func(deployment string, timeout time.Duration) bool // may be nil
+	events     event.Sink
+	log        *slog.Logger
+
+	changed chan struct{}    // holds one token when the state is newer than the one that the leader saw
+	drains  unfinishedDrains // owned by the goroutine of campaign
+}
+
 // campaign takes part in the leader election until ctx ends, and leads whenever it wins.
-func (c *Coordinator) campaign(ctx context.Context) error {
+func (ld *leaderLoop) campaign(ctx context.Context) error {
 	delay := backoff.Retry{First: firstRetry, Max: maxRetry}
 	for {
-		l, err := c.cfg.Store.Campaign(ctx, c.address(), c.cfg.LeaseTTL)
+		l, err := ld.store.Campaign(ctx, ld.address(), ld.leaseTTL)
 		if ctx.Err() != nil {
 			if err == nil {
 				l.Resign(ctx)
@@ -43,39 +66,39 @@ func (c *Coordinator) campaign(ctx context.Context) error {
 			if errors.Is(err, store.ErrDenied) {
 				return err
 			}
-			c.log.Warn("election interrupted", "error", err)
+			ld.log.Warn("election interrupted", "error", err)
 			if !delay.Wait(ctx) {
 				return nil
 			}
 			continue
 		}
 		delay.Reset()
-		c.cfg.Events.Emit(event.Leading{Coordinator: c.address(), Leads: true})
+		ld.events.Emit(event.Leading{Coordinator: ld.address(), Leads: true})
 		term, stop := context.WithCancel(ctx)
 		var moves sync.WaitGroup
-		moves.Go(func() { c.mover(l).Run(term) })
-		moves.Go(func() { c.followKubernetesCordons(term) })
-		moves.Go(func() { c.monitor.WatchLoaders(term) })
-		c.lead(ctx, l)
+		moves.Go(func() { ld.mover(l).Run(term) })
+		moves.Go(func() { ld.kubernetes.follow(term) })
+		moves.Go(func() { ld.monitor.WatchLoaders(term) })
+		ld.lead(ctx, l)
 		stop()
 		moves.Wait()
 		l.Resign(ctx)
-		c.cfg.Events.Emit(event.Leading{Coordinator: c.address()})
+		ld.events.Emit(event.Leading{Coordinator: ld.address()})
 	}
 }
 
 // mover returns the rebalancer for one term of leadership.
-func (c *Coordinator) mover(l *store.Leadership) *rebalance.Mover {
+func (ld *leaderLoop) mover(l *store.Leadership) *rebalance.Mover {
 	return rebalance.New(rebalance.Config{
-		Leadership: l, Store: c.cfg.Store, State: c.state, Monitor: c.monitor, Events: c.cfg.Events, Log: c.log,
-		Snapshot: c.snapshot, Status: c.statusOf, Stats: c.stageStats, Apply: c.apply, InUse: c.cfg.InUse,
+		Leadership: l, Store: ld.store, State: ld.state, Monitor: ld.monitor, Events: ld.events, Log: ld.log,
+		Snapshot: ld.snapshots.snapshot, Status: ld.statuses.statusOf, Stats: ld.stats.stageStats, Apply: ld.writer.apply, InUse: ld.inUse,
 	})
 }
 
 // lead reconciles every new state until the leadership or ctx ends.
-func (c *Coordinator) lead(ctx context.Context, l *store.Leadership) {
-	c.wakeLeader()
-	c.drains = nil // another leader may have finished them
+func (ld *leaderLoop) lead(ctx context.Context, l *store.Leadership) {
+	ld.wake()
+	ld.drains = nil // another leader may have finished them
 	var retry <-chan time.Time
 	delay := backoff.Retry{First: firstRetry, Max: maxRetry}
 	for {
@@ -85,15 +108,15 @@ func (c *Coordinator) lead(ctx context.Context, l *store.Leadership) {
 		case <-l.Done():
 			return
 		case <-retry:
-		case <-c.changed:
+		case <-ld.changed:
 		}
 		retry = nil
-		st := c.state.Latest()
+		st := ld.state.Latest()
 		if st == nil {
 			continue
 		}
-		pending := len(c.presence.Pending(st, time.Now())) > 0 // checked first, because reconciling may outlast the wait
-		err := c.reconcile(ctx, l, st)
+		pending := len(ld.presence.pending(st, time.Now())) > 0 // checked first, because reconciling may outlast the wait
+		err := ld.reconcile(ctx, l, st)
 		switch {
 		case err == nil:
 			delay.Reset()
@@ -101,17 +124,17 @@ func (c *Coordinator) lead(ctx context.Context, l *store.Leadership) {
 			return
 		case errors.Is(err, store.ErrConflict):
 			// A concurrent write changed the state, which triggers the next round.
-			c.log.Debug("plan overtaken", "error", err)
+			ld.log.Debug("plan overtaken", "error", err)
 		default:
-			c.log.Warn("cannot write plans", "error", err)
+			ld.log.Warn("cannot write plans", "error", err)
 			retry = time.After(delay.Next())
 		}
 		if retry == nil && pending {
-			retry = time.After(presence.RecheckInterval) // a pending node may never register
+			retry = time.After(pendingRecheckInterval) // a pending node may never register
 		}
 		// These records only inform people, so they come after the plans that runs wait for.
-		if err := c.recordDepartures(ctx, st); err != nil && ctx.Err() == nil {
-			c.log.Warn("cannot record departed nodes", "error", err)
+		if err := ld.departures.record(ctx, st); err != nil && ctx.Err() == nil {
+			ld.log.Warn("cannot record departed nodes", "error", err)
 			if retry == nil {
 				retry = time.After(delay.Next())
 			}
@@ -124,13 +147,13 @@ const maxConcurrentWrites = 16
 
 // reconcile writes the plans that a state lacks. Effects that free memory go first (see
 // reconcile.Effect). A failed write does not stop those of other deployments.
-func (c *Coordinator) reconcile(ctx context.Context, l *store.Leadership, st *store.State) error {
-	c.drains = c.drains.next(st)
-	snapshot, ok := c.snapshotForReconcile(ctx, st)
+func (ld *leaderLoop) reconcile(ctx context.Context, l *store.Leadership, st *store.State) error {
+	ld.drains = ld.drains.next(st)
+	snapshot, ok := ld.snapshotForReconcile(ctx, st)
 	if !ok {
 		return nil
 	}
-	snapshot.Draining = c.drains
+	snapshot.Draining = ld.drains
 	effects := reconcile.Step(snapshot)
 	var mu sync.Mutex
 	var errs []error
@@ -144,7 +167,7 @@ func (c *Coordinator) reconcile(ctx context.Context, l *store.Leadership, st *st
 		group.SetLimit(maxConcurrentWrites)
 		for _, e := range effects[:n] {
 			group.Go(func() error {
-				err := c.apply(ctx, l, st, e)
+				err := ld.writer.apply(ctx, l, st, e)
 				mu.Lock()
 				defer mu.Unlock()
 				errs = append(errs, err)
@@ -155,42 +178,34 @@ func (c *Coordinator) reconcile(ctx context.Context, l *store.Leadership, st *st
 		_ = group.Wait() // errs has them all
 		effects = effects[n:]
 	}
-	return errors.Join(append(errs, c.cache.Prune(ctx, l, st))...)
+	return errors.Join(append(errs, ld.cache.Prune(ctx, l, st))...)
 }
 
-func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.State, e reconcile.Effect) error {
-	if e.Model != "" {
-		return c.writeCorrectedGraph(ctx, l, st.Models[e.Model], e.Graph, e.Why)
+// wake makes the leader reconcile the newest state.
+func (ld *leaderLoop) wake() {
+	select {
+	case ld.changed <- struct{}{}:
+	default:
 	}
-	if e.Plan == nil {
-		if err := store.DeletePlan(ctx, l, st.Plans[e.Deployment]); err != nil {
-			return err
-		}
-		c.cfg.Events.Emit(event.PlanChanged{Deployment: e.Deployment, Cause: e.Cause, Why: e.Why})
-		return nil
-	}
-	if e.Amends {
-		err := store.AmendReplicas(ctx, l, records.Before(st, e.Deployment), convert.PlanToProto(e.Plan))
-		if err == nil {
-			c.log.Info("replicas changed", "deployment", e.Deployment, "epoch", e.Plan.Epoch, "reason", e.Why)
-		}
-		return err
-	}
-	model := store.Unchanged(store.ModelKey(e.Plan.Model), st.Models[e.Plan.Model].Revision) // whose graph the plan names
-	conditions := []store.Condition{model}
-	if eviction := e.Plan.Eviction; eviction != nil && !eviction.Waiting {
-		conditions = append(conditions, store.NotClaimedSince(modelcache.EntryName(st.Specs[e.Deployment].Value), st.Revision))
-	}
-	written, err := store.Replace(ctx, l, records.Before(st, e.Deployment), convert.PlanToProto(e.Plan), conditions...)
-	if err != nil {
-		return err
-	}
-	c.cfg.Events.Emit(planChanged(written.Value, e))
-	return nil
 }
 
-func planChanged(p *pb.Plan, e reconcile.Effect) event.PlanChanged {
-	out := convert.PlanEvent(p)
-	out.Cause, out.Trigger, out.Why, out.NoRoom = e.Cause, e.Trigger, e.Why, p.GetInfeasible()
-	return out
+// snapshotForReconcile quarantines new failures and returns the snapshot to write plans from. It
+// returns false after it has written a record: the state with that record is settled next.
+func (ld *leaderLoop) snapshotForReconcile(ctx context.Context, st *store.State) (s reconcile.Snapshot, ok bool) {
+	wrote, recorded := false, true
+	for _, p := range st.Plans {
+		w, err := ld.monitor.QuarantineFailures(ctx, st, p.Value)
+		wrote, recorded = wrote || w, recorded && err == nil
+	}
+	if wrote {
+		return s, false
+	}
+	s = ld.snapshots.snapshot(st)
+	for i := range s.Observed {
+		// Every failure has had its quarantine by now, so a failure without one is over.
+		o := &s.Observed[i]
+		key, _ := quarantine.FailureKey(o.Node, o.DeploymentID, o.Donor, o.File)
+		o.Lifted = o.Failed && recorded && !quarantine.InForce(st, key)
+	}
+	return s, true
 }

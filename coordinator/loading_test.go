@@ -58,7 +58,7 @@ func TestCutOffWhileNodesLoad(t *testing.T) {
 	}
 	st := c.until("a plan", planned("demo", 1))
 	synctest.Test(t, func(t *testing.T) {
-		watcher, l := newCoordinator(Config{}), newLine().cut("n-a").cut("n-b")
+		watcher, l := newOffline(Config{}), newLine().cut("n-a").cut("n-b")
 		watcher.state.Set(st)
 		l.serve(watcher)
 		go watcher.monitor.WatchLoaders(t.Context())

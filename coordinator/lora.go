@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math"
 	"slices"
 
@@ -61,9 +62,9 @@ func completeLoRAs(st *store.State, spec *pb.DeploymentSpec) error {
 	return nil
 }
 
-// deployedGraph is the graph that a deployment's stages run.
-func (c *Coordinator) deployedGraph(st *store.State, p *pb.Plan, model string) (*graph.Model, error) {
-	all := c.graphs.Models(st.Models)
+// deployedGraph returns the graph that a deployment's stages run.
+func deployedGraph(graphs *convert.ModelCache, st *store.State, p *pb.Plan, model string) (*graph.Model, error) {
+	all := graphs.Models(st.Models)
 	find := func(id string) *reconcile.Model {
 		for i := range all {
 			if all[i].ID == id {
@@ -86,22 +87,16 @@ func (c *Coordinator) deployedGraph(st *store.State, p *pb.Plan, model string) (
 	return with.Graph, nil
 }
 
-// Readiness reports whether a deployment's plan matches its spec and is loaded. The message says
-// what is missing. The error is NOT_FOUND for an unknown deployment.
-func (c *Coordinator) Readiness(st *store.State, deployment string) (ready bool, message string, err error) {
-	if _, ok := st.Specs[deployment]; !ok {
-		return false, "", toStatus(unknownDeployment(st, deployment))
-	}
-	d := c.statusOf(st, deployment)
-	return d.GetReady(), d.GetMessage(), nil
+// clientLoRAs adds the LoRAs that clients upload to deployments, and removes them.
+type clientLoRAs struct {
+	proposer *proposer
+	store    *store.Store
+	log      *slog.Logger
 }
 
-// Bring sets the client LoRAs of a deployment to exactly those with the given file digests, whose
-// records must exist. The operator's LoRAs stay. It returns the spec's new revision. The error is
-// ABORTED unless the spec has the given revision. If the model rejects the LoRAs or they do not
-// fit, nothing changes.
-func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []string, revision int64) (int64, error) {
-	st, err := c.cfg.Store.ReadState(ctx)
+// set implements [Coordinator.Bring].
+func (c *clientLoRAs) set(ctx context.Context, deployment string, digests []string, revision int64) (int64, error) {
+	st, err := c.store.ReadState(ctx)
 	if err != nil {
 		return 0, toStatus(err)
 	}
@@ -112,7 +107,7 @@ func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []st
 	case e.Revision != revision:
 		return 0, toStatus(fmt.Errorf("LoRAs of deployment %s: %w", deployment, store.ErrConflict))
 	}
-	spec, p, err := c.propose(st, withClientLoRAs(e.Value, digests))
+	spec, p, err := c.proposer.propose(st, withClientLoRAs(e.Value, digests))
 	switch {
 	case err != nil:
 		return 0, toStatus(err)
@@ -121,7 +116,7 @@ func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []st
 	}
 	// The same id: agents keep what they have loaded of the deployment.
 	spec.Generation++
-	at, err := store.Update(ctx, c.cfg.Store, store.SpecKey(deployment), spec, e.Revision)
+	at, err := store.Update(ctx, c.store, store.SpecKey(deployment), spec, e.Revision)
 	if err != nil {
 		return 0, toStatus(fmt.Errorf("LoRAs of deployment %s: %w", deployment, err))
 	}
@@ -140,10 +135,9 @@ func withClientLoRAs(spec *pb.DeploymentSpec, digests []string) *pb.DeploymentSp
 	return out
 }
 
-// ForecastLoRAs returns the seconds of a forward if a deployment had exactly these LoRAs of
-// clients, or +Inf if it would not fit. It changes nothing.
-func (c *Coordinator) ForecastLoRAs(ctx context.Context, deployment string, digests []string) (float64, error) {
-	st, err := c.cfg.Store.ReadState(ctx)
+// forecast implements [Coordinator.ForecastLoRAs].
+func (c *clientLoRAs) forecast(ctx context.Context, deployment string, digests []string) (float64, error) {
+	st, err := c.store.ReadState(ctx)
 	if err != nil {
 		return 0, toStatus(err)
 	}
@@ -151,7 +145,7 @@ func (c *Coordinator) ForecastLoRAs(ctx context.Context, deployment string, dige
 	if !ok {
 		return 0, toStatus(unknownDeployment(st, deployment))
 	}
-	_, p, err := c.propose(st, withClientLoRAs(e.Value, digests))
+	_, p, err := c.proposer.propose(st, withClientLoRAs(e.Value, digests))
 	switch {
 	case err != nil:
 		return 0, toStatus(err)
@@ -161,18 +155,18 @@ func (c *Coordinator) ForecastLoRAs(ctx context.Context, deployment string, dige
 	return p.Plan.Forecast.Step, nil
 }
 
-// Announce writes the record of a client's LoRA where there is none.
-func (c *Coordinator) Announce(ctx context.Context, r *pb.ModelRecord) error {
-	_, err := store.Create(ctx, c.cfg.Store, store.ModelKey(r.GetId()), r)
+// register implements [Coordinator.Announce].
+func (c *clientLoRAs) register(ctx context.Context, r *pb.ModelRecord) error {
+	_, err := store.Create(ctx, c.store, store.ModelKey(r.GetId()), r)
 	if errors.Is(err, store.ErrExists) {
 		return nil
 	}
 	return toStatus(err)
 }
 
-// Forget removes the record of a client's LoRA, if it is still of the revision.
-func (c *Coordinator) Forget(ctx context.Context, id string, revision int64) error {
-	err := store.Delete(ctx, c.cfg.Store, store.ModelKey(id), revision)
+// unregister implements [Coordinator.Forget].
+func (c *clientLoRAs) unregister(ctx context.Context, id string, revision int64) error {
+	err := store.Delete(ctx, c.store, store.ModelKey(id), revision)
 	if errors.Is(err, store.ErrConflict) {
 		return nil
 	}

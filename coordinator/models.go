@@ -6,27 +6,22 @@ package coordinator
 import (
 	"cmp"
 	"context"
-	"errors"
 	"maps"
 	"slices"
-	"sync"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/model/graph"
-	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
-	"github.com/distorch/distorch/store"
 )
 
 // ModelFile is a model of the cluster, with the name of its file and the operator's deployment that
@@ -38,14 +33,23 @@ type ModelFile struct {
 	Bytes            int64
 }
 
-// ModelFiles returns the models of known families in the newest state, sorted by file name, with deployed ones first.
-func (c *Coordinator) ModelFiles() []ModelFile {
+// modelCatalog lists and finds the model files of all nodes.
+type modelCatalog struct {
+	reader    *stateReader
+	nodeFiles *nodeFiles
+	state     *records.Follower
+	graphs    *convert.ModelCache
+	indexer   *modelfiles.Indexer
+}
+
+// modelFiles implements [Coordinator.ModelFiles].
+func (c *modelCatalog) modelFiles() []ModelFile {
 	st := c.state.Latest()
 	if st == nil {
 		return nil
 	}
 	var out []ModelFile
-	originals := c.files.Index(st).Originals
+	originals := c.indexer.Index(st).Originals
 	for id, e := range st.Models {
 		if checkKind(e.Value, kindModel) != nil || originals.Successor(id, e.Value.GetName()) != "" {
 			continue
@@ -70,21 +74,20 @@ func (c *Coordinator) ModelFiles() []ModelFile {
 	return out
 }
 
-// ListModels lists the known checkpoints by name, without graph and weights. It includes files of no
-// known family only on request, because older clients would offer them as models.
-func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
-	st, err := c.read(ctx)
+// listModels implements [Coordinator.ListModels].
+func (c *modelCatalog) listModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
+	st, err := c.reader.read(ctx)
 	if err != nil {
 		return nil, err
 	}
 	out := &pb.ListModelsResponse{}
 	if req.GetLook() {
-		out.Unused = c.scanFolders(ctx, st, []string{req.GetLookFor()})
-		if st, err = c.read(ctx); err != nil {
+		out.Unused = c.nodeFiles.scanFolders(ctx, st, []string{req.GetLookFor()})
+		if st, err = c.reader.read(ctx); err != nil {
 			return nil, err
 		}
 	}
-	compared, names := c.files.Index(st), modelfiles.Names(st)
+	compared, names := c.indexer.Index(st), modelfiles.Names(st)
 	made := map[string]*reconcile.Model{}
 	all := c.graphs.Models(st.Models)
 	for i := range all {
@@ -153,14 +156,13 @@ type ModelCheck struct {
 	Warning string // names copies of the file that differ; empty: there are none
 }
 
-// CheckModel has the nodes scan their folders, and returns which weights a name means now. since
-// is the version of an earlier result, or empty. Errors are gRPC's.
-func (c *Coordinator) CheckModel(ctx context.Context, name, since string) (ModelCheck, error) {
+// checkModel implements [Coordinator.CheckModel].
+func (c *modelCatalog) checkModel(ctx context.Context, name, since string) (ModelCheck, error) {
 	before, err := fileversion.Parse(since)
 	if err != nil {
 		return ModelCheck{}, toStatus(&InvalidError{err})
 	}
-	all, err := c.ListModels(ctx, &pb.ListModelsRequest{Look: true, LookFor: name, AllFiles: true})
+	all, err := c.listModels(ctx, &pb.ListModelsRequest{Look: true, LookFor: name, AllFiles: true})
 	if err != nil {
 		return ModelCheck{}, err
 	}
@@ -168,11 +170,11 @@ func (c *Coordinator) CheckModel(ctx context.Context, name, since string) (Model
 	if err != nil {
 		return ModelCheck{}, err
 	}
-	st, err := c.read(ctx)
+	st, err := c.reader.read(ctx)
 	if err != nil {
 		return ModelCheck{}, err
 	}
-	files := c.files.Index(st)
+	files := c.indexer.Index(st)
 	if why, _ := describeUnused(all.Unused, name); why != "" && len(files.Originals.ByModel[id]) == 0 {
 		// The name still resolves to the file that is being overwritten.
 		return ModelCheck{}, status.Errorf(codes.FailedPrecondition, "model %s cannot be used: %s", name, why)
@@ -183,57 +185,4 @@ func (c *Coordinator) CheckModel(ctx context.Context, name, since string) (Model
 	}
 	now := files.Originals.Version(models...)
 	return ModelCheck{ID: id, Version: now.String(), Changed: before.Differs(now), Warning: modelfiles.Difference(name, files.Copies(id))}, nil
-}
-
-// hashChangedFiles has nodes hash those originals of the models that may differ from a cached copy,
-// from another file with the same id or from loaded weights. Without the hashes a plan could mix the old file and the new one.
-func (c *Coordinator) hashChangedFiles(ctx context.Context, st *store.State, models ...string) {
-	files := c.files.Index(st)
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	for _, id := range models {
-		isStale := func(name string) bool {
-			return st.Specs[name].Value.GetModel() == id && files.Originals.HasStaleWeights(c.statusOf(st, name))
-		}
-		hasCachedCopy := len(files.Holders[id]) > len(files.Originals.ByModel[id])
-		for _, h := range files.Originals.ByModel[id] {
-			n := st.Nodes[h.GetNode()].Value
-			if n == nil || h.GetVerified() || h.GetProblem() != "" {
-				continue
-			}
-			if !hasCachedCopy && len(h.GetPaths()) < 2 && !slices.ContainsFunc(slices.Collect(maps.Keys(st.Specs)), isStale) {
-				continue
-			}
-			wg.Go(func() {
-				err := c.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, func(*pb.HashProgress) error { return nil })
-				if err != nil && ctx.Err() == nil && !errors.Is(err, agents.ErrUnconfigured) {
-					c.log.Warn("cannot hash a changed model file", "node", n.GetName(), "path", h.GetPath(), "error", err)
-				}
-			})
-		}
-	}
-}
-
-// writeCorrectedGraph stores the graph that this version builds for a model.
-func (c *Coordinator) writeCorrectedGraph(ctx context.Context, l *store.Leadership, e store.Entry[*pb.ModelRecord], g *graph.Model, why string) error {
-	r := proto.CloneOf(e.Value)
-	r.Graph = wire.ToProto(g)
-	key := store.ModelKey(r.GetId())
-	if _, err := store.Fenced(ctx, l, key, r, store.Unchanged(key, e.Revision)); err != nil {
-		return err
-	}
-	c.log.Info("graph of a model corrected", "model", r.GetId(), "name", r.GetName(), "reason", why)
-	return nil
-}
-
-// hasOutdatedGraph reports whether a deployment's plan was made for another graph than the one in
-// its model's record.
-func (c *Coordinator) hasOutdatedGraph(st *store.State, deployment string) bool {
-	plan := st.Plans[deployment]
-	for _, m := range c.graphs.Models(st.Models) {
-		if m.ID == plan.Value.GetModel() {
-			return m.Graph != nil && convert.PlanGraph(st, plan, m.Digest) != m.Digest
-		}
-	}
-	return false
 }

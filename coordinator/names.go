@@ -5,17 +5,11 @@ package coordinator
 
 import (
 	"cmp"
-	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
-	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
-	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
@@ -122,43 +116,6 @@ func checkKind(r *pb.ModelRecord, kind string) error {
 	return nil
 }
 
-// proposeWithScan is propose, except that the nodes scan their folders first if a file is unknown
-// or nothing fits. The file may have arrived a moment ago, or may be unusable.
-func (c *Coordinator) proposeWithScan(ctx context.Context, st *store.State, in *pb.DeploymentSpec, beside ...plannedNeighbour) (spec *pb.DeploymentSpec, p *reconcile.Proposal, err error) {
-	defer func() { err = mentionAbsent(st, p, err) }()
-	spec, p, err = c.propose(st, in, beside...)
-	unknown, ok := errors.AsType[*UnknownError](err)
-	missing := errors.Is(err, errNoSecondFile) || ok && (unknown.Kind == kindModel || unknown.Kind == kindLoRA)
-	if c.cfg.Look == nil || (err != nil || p.Err == nil) && !missing {
-		return spec, p, err
-	}
-	names := []string{cmp.Or(in.GetModel(), in.GetModelName())}
-	for _, l := range in.GetLoras() {
-		name, _ := arch.CutExpert(l.GetName())
-		names = append(names, cmp.Or(l.GetId(), name))
-	}
-	if in.GetWith() != "" {
-		names = append(names, in.GetWith())
-	}
-	unused := c.scanFolders(ctx, st, names)
-	now, err := c.cfg.Store.ReadState(ctx)
-	if err != nil {
-		return nil, nil, err
-	}
-	st = now
-	spec, p, err = c.propose(st, in, beside...)
-	if unknown, ok := errors.AsType[*UnknownError](err); ok {
-		unknown.Unused, unknown.Unsupported = describeUnused(unused, unknown.Name)
-	}
-	if err == nil && p.Err != nil && !modelfiles.IsHeld(st, spec.GetModel()) {
-		if why, _ := describeUnused(unused, names[0]); why != "" { // it was of use before
-			p.Err = fmt.Errorf("%w; %s", p.Err, why)
-			p.Plan.Infeasible = p.Err.Error()
-		}
-	}
-	return spec, p, err
-}
-
 // describeUnused explains why the files that best match a name are not used. With unsupported, all
 // of them are intact files of unsupported models.
 func describeUnused(unused []*pb.UnusedFile, name string) (text string, unsupported bool) {
@@ -183,39 +140,3 @@ func describeUnused(unused []*pb.UnusedFile, name string) (text string, unsuppor
 
 // maxDescribed bounds how many files of one name an error describes.
 const maxDescribed = 4
-
-const (
-	scanTimeout        = 5 * time.Second
-	maxConcurrentScans = 16 // nodes at one time
-)
-
-// scanFolders has the nodes scan their folders and register new files. It returns the files of the
-// given names that are unusable or still being written. Nodes that do not answer in time are left
-// out.
-func (c *Coordinator) scanFolders(ctx context.Context, st *store.State, names []string) []*pb.UnusedFile {
-	ctx, cancel := context.WithTimeout(ctx, scanTimeout)
-	defer cancel()
-	var mu sync.Mutex
-	var out []*pb.UnusedFile
-	var group sync.WaitGroup
-	turn := make(chan struct{}, maxConcurrentScans)
-	for id, e := range st.Nodes {
-		group.Go(func() {
-			turn <- struct{}{}
-			defer func() { <-turn }()
-			res, err := c.agents.Scan(ctx, e.Value.GetAddress(), id, &pb.LookRequest{Names: names})
-			if err != nil {
-				c.log.Debug("cannot scan the model folders of a node", "node", e.Value.GetName(), "error", err)
-				return
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			out = append(out, res.GetUnused()...)
-		})
-	}
-	group.Wait()
-	slices.SortFunc(out, func(a, b *pb.UnusedFile) int {
-		return cmp.Or(cmp.Compare(a.GetNode(), b.GetNode()), cmp.Compare(a.GetPath(), b.GetPath()))
-	})
-	return out
-}

@@ -144,13 +144,13 @@ func (b plannedNeighbour) addTo(s *reconcile.Snapshot) {
 
 // proposeSecond plans the second model of a pair beside the first. It returns nil if there is none.
 // The spec asked has the LoRAs of both models.
-func (c *Coordinator) proposeSecond(ctx context.Context, asked, first *pb.DeploymentSpec, p *reconcile.Proposal) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
+func (pr *proposer) proposeSecond(ctx context.Context, asked, first *pb.DeploymentSpec, p *reconcile.Proposal) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
 	if first.GetSecond() == "" {
 		return nil, nil, nil
 	}
 	// Placing the first model may have made the nodes find the files, so the caller's
 	// state may lack them.
-	st, err := c.read(ctx)
+	st, err := pr.reader.read(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -167,7 +167,7 @@ func (c *Coordinator) proposeSecond(ctx context.Context, asked, first *pb.Deploy
 	in.Name, in.Model, in.ModelName, in.With, in.Second = first.GetSecond(), first.GetWith(), "", "", ""
 	in.First = cmp.Or(first.GetName(), "plan") // of a plan that is only asked for
 	in.Loras = specs.LoRAsOfModel(both.Loras, experts, 1)
-	return c.proposeWithScan(ctx, st, in, plannedNeighbour{first, p.Plan})
+	return pr.proposeWithScan(ctx, st, in, plannedNeighbour{first, p.Plan})
 }
 
 // pairWrites returns the writes of a spec and of its second model, with new ids and generations. A

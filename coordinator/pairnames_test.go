@@ -111,7 +111,7 @@ func testAssignedLoRAsOfAStoredPair(t *testing.T) {
 	if got := describeLoRAs(specs["wan"].Value.GetLoras(), specs["wan.low"].Value.GetLoras()); got != "orbit_i2vLow:1 | speed:2" {
 		t.Errorf("the models have %q", got)
 	}
-	resized, err := co.proposeWorkload(op, state(), specs["wan"].Value, specs["wan"].Value.GetWorkload())
+	resized, err := co.proposer.proposeWorkload(op, state(), specs["wan"].Value, specs["wan"].Value.GetWorkload())
 	if got := describeLoRAs(resized.spec.GetLoras(), resized.second.GetLoras()); err != nil || got != "orbit_i2vLow:1 | speed:2" {
 		t.Errorf("planned for another workload, the models have %q: %v", got, err)
 	}

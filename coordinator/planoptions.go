@@ -19,11 +19,11 @@ import (
 //
 // Explanations and changes can take minutes of CPU time on many nodes, so they run for one caller at a time, and not
 // for a caller that has left.
-func (c *Coordinator) askPlanner(ctx context.Context, req *pb.PlanRequest, p *reconcile.Proposal, first bool) (*reconcile.Proposal, error) {
+func (pr *proposer) askPlanner(ctx context.Context, req *pb.PlanRequest, p *reconcile.Proposal, first bool) (*reconcile.Proposal, error) {
 	o := req.GetOptions()
 	if req.GetExplain() || len(o.GetChanges()) > 0 {
-		c.explaining.Lock()
-		defer c.explaining.Unlock()
+		pr.explaining.Lock()
+		defer pr.explaining.Unlock()
 		if ctx.Err() != nil {
 			return nil, context.Cause(ctx)
 		}

@@ -79,7 +79,7 @@ func testRebalance(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Resign(t.Context())
-	m := leader.mover(l)
+	m := leader.leader.mover(l)
 	now := func() *store.State {
 		t.Helper()
 		st, err := leader.cfg.Store.ReadState(t.Context())
@@ -158,7 +158,7 @@ func testRebalance(t *testing.T) {
 	if p := st.Plans["demo"].Value; p.Epoch != 5 || p.Beside || p.Relieves != 1 || st.Nexts["demo"].Value != nil {
 		t.Errorf("the plan that was loaded: %v", p)
 	}
-	if d := leader.statusOf(st, "demo"); !d.Ready {
+	if d := leader.statuses.statusOf(st, "demo"); !d.Ready {
 		t.Errorf("not ready at once: %s", d.Message)
 	}
 
@@ -171,7 +171,7 @@ func testRebalance(t *testing.T) {
 			w.RetryAt = time.Time{} // as if it had rested
 			forgive("n-a")
 		}
-		if f := rebalance.DescribeFaster(leader.snapshot, now(), leader.statusOf(now(), "demo")); f == nil || f.Text != "another plan is available: node b is drained, on a; the deployment switches to it as soon as it is loaded" {
+		if f := rebalance.DescribeFaster(leader.snapshots.snapshot, now(), leader.statuses.statusOf(now(), "demo")); f == nil || f.Text != "another plan is available: node b is drained, on a; the deployment switches to it as soon as it is loaded" {
 			t.Errorf("status says %v", f)
 		}
 		m.Evacuate(t.Context(), now())
@@ -222,7 +222,7 @@ func testNotWorthIt(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Resign(t.Context())
-	m := leader.mover(l)
+	m := leader.leader.mover(l)
 	look := func() *pb.Plan {
 		t.Helper()
 		st, err := leader.cfg.Store.ReadState(t.Context())
@@ -253,10 +253,10 @@ func testNotWorthIt(t *testing.T) {
 // A node may report stages of the previous plan, whose steps must not count.
 func TestStatsOfAnotherPlanAreLeftOut(t *testing.T) {
 	t.Parallel()
-	co := newCoordinator(Config{Stats: func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
+	co := newOffline(Config{Stats: func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
 		return &pb.StageStatsResponse{Stages: []*pb.StageStats{{Node: "n-a", Forwards: 3}, {Node: "n-a", Blocks: 2, Forwards: 9}}}, nil
 	}})
-	if got := co.stageStats(t.Context(), &pb.Plan{Stages: []*pb.Stage{{Node: "n-a"}}}); len(got) != 1 || got[0].Forwards != 3 {
+	if got := co.statuses.stats.stageStats(t.Context(), &pb.Plan{Stages: []*pb.Stage{{Node: "n-a"}}}); len(got) != 1 || got[0].Forwards != 3 {
 		t.Errorf("got the statistics %v", got)
 	}
 }

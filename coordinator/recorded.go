@@ -6,7 +6,6 @@ package coordinator
 import (
 	"cmp"
 	"context"
-	"errors"
 	"maps"
 	"slices"
 
@@ -14,11 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
-	"github.com/distorch/distorch/coordinator/internal/burden"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
-	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/internal/models/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -32,15 +28,14 @@ type Recordings struct {
 	Blobs  map[string]string // paths of the uploaded files that the graphs read, by SHA-256
 }
 
-// RecordSpec returns a copy of a spec with the block table of the graphs, for Plan and Deploy. The spec
-// names the part. Errors are gRPC's.
-func (c *Coordinator) RecordSpec(ctx context.Context, spec *pb.DeploymentSpec, r Recordings) (*pb.DeploymentSpec, error) {
-	st, err := c.read(ctx)
+// recordSpec implements [Coordinator.RecordSpec].
+func (ac *acquirer) recordSpec(ctx context.Context, spec *pb.DeploymentSpec, r Recordings) (*pb.DeploymentSpec, error) {
+	st, err := ac.reader.read(ctx)
 	if err != nil {
 		return nil, err
 	}
 	spec = proto.CloneOf(spec)
-	headers, err := c.readHeaders(ctx, st, spec, r)
+	headers, err := ac.readHeaders(ctx, st, spec, r)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -52,8 +47,8 @@ func (c *Coordinator) RecordSpec(ctx context.Context, spec *pb.DeploymentSpec, r
 }
 
 // readHeaders validates and completes a recorded spec, and returns the headers of its graphs' files.
-func (c *Coordinator) readHeaders(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, r Recordings) (blocktables.Headers, error) {
-	if !c.allCoordinators((*pb.CoordinatorRecord).GetRecorded) {
+func (ac *acquirer) readHeaders(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, r Recordings) (blocktables.Headers, error) {
+	if !allCoordinators(ac.coordinators, (*pb.CoordinatorRecord).GetRecorded) {
 		return nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for recorded models; install this version of distorch on all that `distorch coordinators` lists")
 	}
 	if err := cmp.Or(checkSpec(spec), blocktables.CompleteSpec(spec)); err != nil {
@@ -61,7 +56,7 @@ func (c *Coordinator) readHeaders(ctx context.Context, st *store.State, spec *pb
 	}
 	held, uploaded := blocktables.Files(r.Graphs)
 	headers, err := blocktables.ReadHeaders(ctx, held, func(ctx context.Context, id string) (*pb.FileHeaderResponse, error) {
-		return c.headers.Header(ctx, st, id)
+		return ac.headers.header(ctx, st, id)
 	})
 	if err != nil {
 		return nil, err
@@ -73,8 +68,8 @@ func (c *Coordinator) readHeaders(ctx context.Context, st *store.State, spec *pb
 }
 
 // completeRecorded validates a spec with a block table, and fills in its defaults.
-func (c *Coordinator) completeRecorded(st *store.State, spec *pb.DeploymentSpec) error {
-	if err := c.tables.Resolve(spec, st.Specs[spec.GetName()].Value, modelfiles.Names(st)); err != nil {
+func (pr *proposer) completeRecorded(st *store.State, spec *pb.DeploymentSpec) error {
+	if err := pr.tables.Resolve(spec, st.Specs[spec.GetName()].Value, modelfiles.Names(st)); err != nil {
 		return &InvalidError{err}
 	}
 	spec.Objective = specs.Objective(st.Models[spec.Model].Value, spec)
@@ -82,44 +77,44 @@ func (c *Coordinator) completeRecorded(st *store.State, spec *pb.DeploymentSpec)
 }
 
 // acquireRecorded is Acquire for recorded graphs.
-func (c *Coordinator) acquireRecorded(ctx context.Context, st *store.State, req AcquireRequest) (string, error) {
+func (ac *acquirer) acquireRecorded(ctx context.Context, st *store.State, req AcquireRequest) (string, error) {
 	if err := identity.ValidName(req.Spec.Name); err != nil {
 		return "", invalid("deployment: %w", err)
 	}
 	a := &acquisition{AcquireRequest: req, want: operatorSpec(st, req.Spec)}
 	a.Version = "" // graphs name their files by id
-	headers, err := c.readHeaders(ctx, st, a.want, req.Recordings)
+	headers, err := ac.readHeaders(ctx, st, a.want, req.Recordings)
 	if err != nil {
 		return "", err
 	}
 	held, _ := blocktables.Files(req.Recordings.Graphs)
-	c.hashChangedFiles(ctx, st, held...)
+	ac.hashChangedFiles(ctx, st, held...)
 
 	req.Lock.Lock()
 	defer req.Lock.Unlock()
-	if a.st, err = c.read(ctx); err != nil {
+	if a.st, err = ac.reader.read(ctx); err != nil {
 		return "", err
 	}
 	for _, id := range held {
-		if err := c.files.Index(a.st).CheckNamedCopies(id, req.File); err != nil {
+		if err := ac.indexer.Index(a.st).CheckNamedCopies(id, req.File); err != nil {
 			return "", err
 		}
 	}
 	candidates := a.recordedWithSettings()
 	for _, s := range candidates {
-		fit, err := c.tables.Get(s.Recorded).Fit(s.Recorded.Part, req.Recordings.Graphs)
+		fit, err := ac.tables.Get(s.Recorded).Fit(s.Recorded.Part, req.Recordings.Graphs)
 		if err != nil {
 			return "", &InvalidError{err}
 		}
-		if fit == blocktables.Unplaced || s.GetWorkload().GetInFlight() < a.want.Workload.InFlight || c.files.Index(a.st).Originals.HasStaleWeights(c.statusOf(a.st, s.Name)) {
+		if fit == blocktables.Unplaced || s.GetWorkload().GetInFlight() < a.want.Workload.InFlight || ac.indexer.Index(a.st).Originals.HasStaleWeights(ac.statuses.statusOf(a.st, s.Name)) {
 			continue
 		}
-		if p := a.st.Plans[s.Name].Value; fit == blocktables.Oversized && !isUnburdened(p) || p.GetInfeasible() != "" && p.GetEviction() == nil {
-			return s.Name, c.shrinkRecorded(ctx, a, headers, s)
+		if p := a.st.Plans[s.Name].Value; fit == blocktables.Oversized && !isFullyResident(p) || p.GetInfeasible() != "" && p.GetEviction() == nil {
+			return s.Name, ac.shrinkRecorded(ctx, a, headers, s)
 		}
 		return s.Name, a.Enter([]string{s.Name}, false)
 	}
-	return c.placeRecorded(ctx, a, headers, candidates)
+	return ac.placeRecorded(ctx, a, headers, candidates)
 }
 
 // recordedWithSettings returns the clients' deployments of the wanted part and settings. That of the
@@ -141,7 +136,7 @@ func (a *acquisition) recordedWithSettings() (out []*pb.DeploymentSpec) {
 
 // placeRecorded changes the candidate with the same model so that it admits the graphs, or else creates
 // a deployment. It returns the name. A changed one keeps its id, so that agents keep its unchanged blocks.
-func (c *Coordinator) placeRecorded(ctx context.Context, a *acquisition, headers blocktables.Headers, candidates []*pb.DeploymentSpec) (string, error) {
+func (ac *acquirer) placeRecorded(ctx context.Context, a *acquisition, headers blocktables.Headers, candidates []*pb.DeploymentSpec) (string, error) {
 	table, err := headers.Roomy(a.want.Recorded.Part, a.Recordings.Graphs)
 	if err != nil {
 		return "", &InvalidError{err}
@@ -150,20 +145,20 @@ func (c *Coordinator) placeRecorded(ctx context.Context, a *acquisition, headers
 	if i >= 0 {
 		shared := candidates[i]
 		a.share(shared)
-		table = table.Cover(c.tables.Get(shared.Recorded).Table)
+		table = table.Cover(ac.tables.Get(shared.Recorded).Table)
 	}
 	name := a.want.Name
 	if err := a.Enter(nonEmpty(name, a.st.Specs[name].Value.GetSecond()), true); err != nil {
 		return "", err
 	}
-	best, err := c.proposeTable(ctx, a, headers, table)
+	best, err := ac.proposeTable(ctx, a, headers, table)
 	if err = cmp.Or(err, best.refusal(name)); err != nil {
 		return "", err
 	}
 	if i >= 0 {
-		return name, c.writeResized(ctx, a.st, best)
+		return name, ac.deployer.writeResized(ctx, a.st, best)
 	}
-	_, err = c.Deploy(ctx, &pb.DeployRequest{Spec: best.spec})
+	_, err = ac.deployer.deploy(ctx, &pb.DeployRequest{Spec: best.spec})
 	return name, err
 }
 
@@ -174,20 +169,20 @@ func (a *acquisition) share(s *pb.DeploymentSpec) {
 }
 
 // shrinkRecorded replaces a table that admits the graphs by a smaller one, if that has a better plan.
-func (c *Coordinator) shrinkRecorded(ctx context.Context, a *acquisition, headers blocktables.Headers, s *pb.DeploymentSpec) error {
+func (ac *acquirer) shrinkRecorded(ctx context.Context, a *acquisition, headers blocktables.Headers, s *pb.DeploymentSpec) error {
 	a.share(s)
 	table, err := headers.Roomy(s.Recorded.Part, a.Recordings.Graphs)
 	if err != nil {
 		return &InvalidError{err}
 	}
-	best, err := c.proposeTable(ctx, a, headers, table)
-	now, nowErr := c.proposeWorkload(ctx, a.st, s, s.Workload)
+	best, err := ac.proposeTable(ctx, a, headers, table)
+	now, nowErr := ac.proposer.proposeWorkload(ctx, a.st, s, s.Workload)
 	if err = cmp.Or(err, nowErr); err != nil {
 		return err
 	}
 	if now.isWorseThan(best) && best.refusal(s.Name) == nil {
 		if err = a.Enter([]string{s.Name}, true); err == nil {
-			return c.writeResized(ctx, a.st, best)
+			return ac.deployer.writeResized(ctx, a.st, best)
 		}
 	}
 	if refusal := now.refusal(s.Name); refusal != nil {
@@ -197,16 +192,16 @@ func (c *Coordinator) shrinkRecorded(ctx context.Context, a *acquisition, header
 }
 
 // proposeTable plans a table with headroom, or one for exactly the wanted graphs if that plan is better.
-func (c *Coordinator) proposeTable(ctx context.Context, a *acquisition, headers blocktables.Headers, roomy *recording.Table) (sized, error) {
+func (ac *acquirer) proposeTable(ctx context.Context, a *acquisition, headers blocktables.Headers, roomy *recording.Table) (sized, error) {
 	propose := func(t *recording.Table) (sized, error) {
 		spec := blocktables.WithTable(a.want, t)
 		if a.Spec.GetWorkload().GetInFlight() == 0 {
 			blocktables.SetDefaultInFlight(spec, t)
 		}
-		return c.proposeWorkload(ctx, a.st, spec, spec.Workload)
+		return ac.proposer.proposeWorkload(ctx, a.st, spec, spec.Workload)
 	}
 	best, err := propose(roomy)
-	if err != nil || slices.Equal(burden.Count(best.proposals), []int{0, 0, 0, 1}) { // one stage that has all blocks
+	if err != nil || slices.Equal(countSlowdowns(best.proposals), []int{0, 0, 0, 1}) { // one stage that has all blocks
 		return best, err
 	}
 	table, err := headers.Tight(a.want.Recorded.Part, a.Recordings.Graphs)
@@ -218,18 +213,4 @@ func (c *Coordinator) proposeTable(ctx context.Context, a *acquisition, headers 
 		return tight, err
 	}
 	return best, nil
-}
-
-// withTable adds the block table to a recorded deployment. It is that of the spec, so a deployment
-// whose plan is older gets no graph, and its forwards wait for the new plan.
-func (c *Coordinator) withTable(st *store.State, d endpoint.Deployment, s *pb.DeploymentStatus) (endpoint.Deployment, error) {
-	table := c.tables.Get(s.Spec.Recorded)
-	isCurrent := s.Plan.GetDeploymentId() == s.Spec.GetId() && s.Plan.GetGeneration() == s.Spec.GetGeneration()
-	if why := readiness.Refusal(st, s.Plan); isCurrent && why != "" || table.Table == nil {
-		return d, toStatus(&InvalidError{errors.New("deployment " + s.Spec.Name + ": " + cmp.Or(table.Model.Problem, why))})
-	}
-	if d.Recorded = table.Table; len(s.Plan.GetStages()) == 0 || s.Plan.GetGraph() == table.Model.Digest {
-		d.Graph = table.Model.Graph
-	}
-	return d, nil
 }

@@ -213,7 +213,7 @@ func testRecordedRefusals(t *testing.T) {
 	}
 
 	old := c.new("two:2")
-	old.cfg.Coordinators = func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Id: "old"}} }
+	old.acquirer.coordinators = func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Id: "old"}} }
 	c.co = old
 	_, err = c.acquire("one", "vae", recordedtest.Chain{Rows: 8})
 	expect(err, codes.FailedPrecondition, "too old for recorded models")

@@ -17,12 +17,12 @@ import (
 
 // regrouped returns a copy of a client's spec that switches between a group of devices and a replica
 // on each, or nil if the spec suits the run that begins. It searches for plans only if it might switch.
-func (c *Coordinator) regrouped(ctx context.Context, a *acquisition, spec *pb.DeploymentSpec) *pb.DeploymentSpec {
-	isShared := c.cache.RecordUse(a.st, spec, clientOf(ctx), time.Now())
+func (ac *acquirer) regrouped(ctx context.Context, a *acquisition, spec *pb.DeploymentSpec) *pb.DeploymentSpec {
+	isShared := ac.cache.RecordUse(a.st, spec, clientOf(ctx), time.Now())
 	if a.Demand == nil || spec.GetSplit() != "" || spec.GetKv() != "" || spec.GetWith() != "" || spec.GetRebalance() == reconcile.RebalanceNever {
 		return nil
 	}
-	d := c.cache.LargestDemand(spec, a.Demand, time.Now())
+	d := ac.cache.LargestDemand(spec, a.Demand, time.Now())
 	stored := a.st.Plans[spec.Name].Value
 	plan := convert.PlanFromProto(spec.Name, stored)
 	hasNoGroup := plan.DeploymentID == spec.Id && (len(plan.Stages) > 0 && !plan.IsGrouped() || stored.GetEviction().GetInRam() != nil)
@@ -31,7 +31,7 @@ func (c *Coordinator) regrouped(ctx context.Context, a *acquisition, spec *pb.De
 	}
 	out := proto.CloneOf(spec)
 	out.Objective = specs.Objective(a.st.Models[spec.Model].Value, spec)
-	out.PrefersReplicas = reconcile.PrefersReplicas(c.snapshot(a.st), c.specForPlanning(a.st, spec.Name, out), d, int(a.Demand.GetReady()), isShared)
+	out.PrefersReplicas = reconcile.PrefersReplicas(ac.snapshots.snapshot(a.st), ac.snapshots.specForPlanning(a.st, spec.Name, out), d, int(a.Demand.GetReady()), isShared)
 	if out.PrefersReplicas == spec.PrefersReplicas {
 		return nil
 	}

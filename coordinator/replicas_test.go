@@ -63,7 +63,7 @@ func testFasterPlanGivesWayToReplicas(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Resign(t.Context())
-	m := leader.mover(l)
+	m := leader.leader.mover(l)
 	now := func() *store.State {
 		st, err := leader.cfg.Store.ReadState(t.Context())
 		if err != nil {
@@ -95,7 +95,7 @@ func testFasterPlanGivesWayToReplicas(t *testing.T) {
 	if hasNextWith(longQueue()) {
 		t.Error("the move holds node b during the next queue")
 	}
-	if effects := reconcile.Step(leader.snapshot(now())); len(effects) != 1 || len(effects[0].Plan.Replicas) != 1 {
+	if effects := reconcile.Step(leader.snapshots.snapshot(now())); len(effects) != 1 || len(effects[0].Plan.Replicas) != 1 {
 		t.Errorf("node b gets no replica: %+v", effects)
 	}
 }

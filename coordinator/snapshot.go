@@ -4,11 +4,14 @@
 package coordinator
 
 import (
-	"context"
+	"slices"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/blocktables"
 	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
@@ -16,12 +19,23 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
+// snapshotter converts states into the input of package reconcile.
+type snapshotter struct {
+	graphs       *convert.ModelCache
+	tables       *blocktables.Cache
+	presence     *presenceTracker
+	monitor      *monitor.Monitor
+	cache        *modelcache.Cache
+	protocol     reconcile.Versions
+	coordinators func() []*pb.CoordinatorRecord // nil if this one is alone
+}
+
 // snapshot converts the records that decisions are made from.
-func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
+func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 	s := reconcile.Snapshot{
-		Protocol: c.protocol(), Models: c.graphs.ForPlanning(st), Blames: quarantine.ForPlanning(st),
-		Pipelines: c.allCoordinators((*pb.CoordinatorRecord).GetPipelines), Islands: c.allCoordinators((*pb.CoordinatorRecord).GetIslands),
-		Replicas: c.allCoordinators((*pb.CoordinatorRecord).GetReplicas),
+		Protocol: sn.protocol, Models: sn.graphs.ForPlanning(st), Blames: quarantine.ForPlanning(st),
+		Pipelines: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetPipelines), Islands: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetIslands),
+		Replicas: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetReplicas),
 	}
 	names, digests := modelfiles.Names(st), map[string]string{}
 	for i := range s.Models {
@@ -36,8 +50,8 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	}
 	s.Holders = modelfiles.Holders(st)
 	for name, e := range st.Specs {
-		spec := c.specForPlanning(st, name, e.Value)
-		spec.Cache = c.cache.Use(st, e.Value)
+		spec := sn.specForPlanning(st, name, e.Value)
+		spec.Cache = sn.cache.Use(st, e.Value)
 		s.Specs = append(s.Specs, spec)
 	}
 	for name, e := range st.Plans {
@@ -49,7 +63,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	for name, e := range st.Nexts {
 		s.Nexts = append(s.Nexts, convert.PlanFromProto(name, e.Value))
 	}
-	s.Coming, s.Flapping = c.presence.Pending(st, time.Now()), c.monitor.FlappingSet()
+	s.Coming, s.Flapping = sn.presence.pending(st, time.Now()), sn.monitor.FlappingSet()
 	for _, n := range records.Absent(st) {
 		s.Absent = append(s.Absent, reconcile.Barred{Node: n.GetId(), Name: n.GetName()})
 	}
@@ -66,32 +80,17 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 }
 
 // specForPlanning converts a spec, with the model that its block table describes if it has one.
-func (c *Coordinator) specForPlanning(st *store.State, name string, p *pb.DeploymentSpec) reconcile.Spec {
+func (sn *snapshotter) specForPlanning(st *store.State, name string, p *pb.DeploymentSpec) reconcile.Spec {
 	spec := convert.SpecFromProto(name, p)
 	spec.ComfyUI = clientMachine(st, p.GetClient())
 	if spec.Recorded != nil {
-		spec.Recorded.Model = c.tables.Get(p.GetRecorded()).Model
+		spec.Recorded.Model = sn.tables.Get(p.GetRecorded()).Model
 	}
 	return spec
 }
 
-// snapshotForReconcile quarantines new failures and returns the snapshot to write plans from. It
-// returns false after it has written a record: the state with that record is settled next.
-func (c *Coordinator) snapshotForReconcile(ctx context.Context, st *store.State) (s reconcile.Snapshot, ok bool) {
-	wrote, recorded := false, true
-	for _, p := range st.Plans {
-		w, err := c.monitor.QuarantineFailures(ctx, st, p.Value)
-		wrote, recorded = wrote || w, recorded && err == nil
-	}
-	if wrote {
-		return s, false
-	}
-	s = c.snapshot(st)
-	for i := range s.Observed {
-		// Every failure has had its quarantine by now, so a failure without one is over.
-		o := &s.Observed[i]
-		key, _ := quarantine.FailureKey(o.Node, o.DeploymentID, o.Donor, o.File)
-		o.Lifted = o.Failed && recorded && !quarantine.InForce(st, key)
-	}
-	return s, true
+// allCoordinators reports whether every coordinator has a capability. A nil list means that
+// this coordinator is alone.
+func allCoordinators(list func() []*pb.CoordinatorRecord, has func(*pb.CoordinatorRecord) bool) bool {
+	return list == nil || !slices.ContainsFunc(list(), func(r *pb.CoordinatorRecord) bool { return !has(r) })
 }

@@ -9,24 +9,42 @@ import (
 	"errors"
 	"maps"
 	"slices"
-	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/coordinator/internal/rebalance"
 	"github.com/distorch/distorch/coordinator/internal/records"
-	"github.com/distorch/distorch/coordinator/numerics"
+	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
 
-// Status shows one deployment, or all.
-func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
-	st, err := c.read(ctx)
+// statusReporter reports the status of deployments to operators, the endpoint and metrics.
+type statusReporter struct {
+	reader    *stateReader
+	snapshots *snapshotter
+	stats     *statsReader
+	store     *store.Store
+	state     *records.Follower
+	graphs    *convert.ModelCache
+	tables    *blocktables.Cache
+	indexer   *modelfiles.Indexer
+	monitor   *monitor.Monitor
+	cache     *modelcache.Cache
+}
+
+// status implements [Coordinator.Status].
+func (r *statusReporter) status(ctx context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
+	st, err := r.reader.read(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -35,22 +53,22 @@ func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.St
 		if _, ok := st.Specs[name]; !ok {
 			return nil, toStatus(unknownDeployment(st, name))
 		}
-		if req.GetLoad() && c.cache.Reserve(ctx, clientOf(ctx), st, st.Specs[name].Value) {
-			return c.Status(ctx, &pb.StatusRequest{Name: name}) // it may have been evicted since st
+		if req.GetLoad() && r.cache.Reserve(ctx, clientOf(ctx), st, st.Specs[name].Value) {
+			return r.status(ctx, &pb.StatusRequest{Name: name}) // it may have been evicted since st
 		}
 		names = []string{name}
 	}
 	out := &pb.StatusResponse{}
 	for _, name := range names {
-		d := c.statusOf(st, name)
-		c.cache.DescribeQueue(st, d, clientOf(ctx))
+		d := r.statusOf(st, name)
+		r.cache.DescribeQueue(st, d, clientOf(ctx))
 		if req.GetName() != "" {
-			c.addDetails(ctx, st, d)
+			r.addDetails(ctx, st, d)
 		}
-		c.tables.DescribeStatus(d, req.GetName() != "")
+		r.tables.DescribeStatus(d, req.GetName() != "")
 		out.Deployments = append(out.Deployments, d)
 	}
-	out.Leader, err = c.cfg.Store.Leader(ctx)
+	out.Leader, err = r.store.Leader(ctx)
 	if err != nil && !errors.Is(err, store.ErrNotFound) && !errors.Is(err, store.ErrUnavailable) {
 		return nil, toStatus(err)
 	}
@@ -58,83 +76,27 @@ func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.St
 }
 
 // addDetails adds the agents' statistics, better plans and the second model of a pair to a status.
-func (c *Coordinator) addDetails(ctx context.Context, st *store.State, d *pb.DeploymentStatus) {
+func (r *statusReporter) addDetails(ctx context.Context, st *store.State, d *pb.DeploymentStatus) {
 	if d.Ready {
-		d.Stages = readiness.AddMemberProblems(st, d.Plan, c.stageStats(ctx, d.Plan))
+		d.Stages = readiness.AddMemberProblems(st, d.Plan, r.stats.stageStats(ctx, d.Plan))
 	}
-	d.Former = rebalance.DescribeFormer(c.snapshot, st, d.Spec.GetName(), true)
+	d.Former = rebalance.DescribeFormer(r.snapshots.snapshot, st, d.Spec.GetName(), true)
 	if _, overHTTPS := Client(ctx); !overHTTPS { // clients are not shown the result, and the search would delay their runs
-		d.Faster = rebalance.DescribeFaster(c.snapshot, st, d)
+		d.Faster = rebalance.DescribeFaster(r.snapshots.snapshot, st, d)
 	}
 	second := d.Spec.GetSecond()
 	if _, ok := st.Specs[second]; !ok {
 		return
 	}
-	d.Second = c.statusOf(st, second)
-	d.Second.Former = rebalance.DescribeFormer(c.snapshot, st, second, true)
+	d.Second = r.statusOf(st, second)
+	d.Second.Former = rebalance.DescribeFormer(r.snapshots.snapshot, st, second, true)
 	if d.Second.Ready {
-		d.Second.Stages = readiness.AddMemberProblems(st, d.Second.Plan, c.stageStats(ctx, d.Second.Plan))
+		d.Second.Stages = readiness.AddMemberProblems(st, d.Second.Plan, r.stats.stageStats(ctx, d.Second.Plan))
 	}
-}
-
-// statsTimeout bounds how long a status waits for an agent.
-const statsTimeout = 2 * time.Second
-
-// stageStats asks the agents of a plan for the statistics of its stages. Agents that do not answer
-// in time are left out.
-func (c *Coordinator) stageStats(ctx context.Context, p *pb.Plan) []*pb.StageStats {
-	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
-	defer cancel()
-	asked := map[string]bool{}
-	_, overHTTPS := Client(ctx)
-	var mu sync.Mutex
-	var all []*pb.StageStats
-	var wg sync.WaitGroup
-	for _, s := range p.GetStages() {
-		if asked[s.GetNode()] || overHTTPS && s.GetOnDemand() { // a frozen replica must not delay a client's run
-			continue
-		}
-		asked[s.GetNode()] = true
-		wg.Go(func() {
-			res, err := c.agents.Stats(ctx, s.GetAddress(), s.GetNode(), &pb.StageStatsRequest{DeploymentId: p.GetDeploymentId()})
-			if errors.Is(err, agents.ErrUnconfigured) {
-				return
-			}
-			if err != nil {
-				c.log.Info("cannot read stage statistics", "node_id", s.GetNode(), "error", err)
-				c.Suspect(s.GetNode())
-				return
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			for _, x := range res.GetStages() {
-				if isOfPlan(x, p) {
-					x.NumericsClass = numerics.Last(p.Stages[x.Stage], x.Members)
-					all = append(all, x)
-				}
-			}
-		})
-	}
-	wg.Wait()
-	slices.SortFunc(all, func(a, b *pb.StageStats) int {
-		return cmp.Or(cmp.Compare(a.GetStage(), b.GetStage()), cmp.Compare(a.GetNode(), b.GetNode()))
-	})
-	return all
-}
-
-// isOfPlan reports whether statistics belong to a stage of a plan. A node may also report stages of
-// the previous or the next plan.
-func isOfPlan(x *pb.StageStats, p *pb.Plan) bool {
-	i := int(x.GetStage())
-	if i >= len(p.GetStages()) {
-		return false
-	}
-	s := p.GetStages()[i]
-	return s.GetNode() == x.GetNode() && s.GetDevice() == x.GetDevice() && s.GetFirstBlock() == x.GetFirstBlock() && s.GetBlocks() == x.GetBlocks()
 }
 
 // statusOf returns the status of a deployment that has a spec.
-func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatus {
+func (r *statusReporter) statusOf(st *store.State, name string) *pb.DeploymentStatus {
 	d := &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: st.Plans[name].Value}
 	for of, e := range st.Observed {
 		if of.Of == name {
@@ -142,17 +104,17 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 		}
 	}
 	slices.SortFunc(d.Observed, func(a, b *pb.Observed) int { return cmp.Compare(a.GetNode(), b.GetNode()) })
-	compared := c.files.Index(st)
+	compared := r.indexer.Index(st)
 	for _, n := range compared.Holders[d.Spec.GetModel()] {
 		d.Holders = append(d.Holders, records.NodeName(st, n))
 	}
 	slices.Sort(d.Holders)
-	if d.Ready, d.Message, d.Loading = readiness.Check(st, d); d.Ready && d.Spec.GetRecorded() == nil && c.hasOutdatedGraph(st, name) {
+	if d.Ready, d.Message, d.Loading = readiness.Check(st, d); d.Ready && d.Spec.GetRecorded() == nil && r.hasOutdatedGraph(st, name) {
 		d.Ready, d.Message = false, "the graph of "+d.Plan.GetModelName()+" was corrected; the leader has not placed it again yet"
 	}
-	quarantine.AddToStatus(st, d, c.monitor.Flapping())
-	d.Former = rebalance.DescribeFormer(c.snapshot, st, name, false)
-	c.cache.Describe(st, d)
+	quarantine.AddToStatus(st, d, r.monitor.Flapping())
+	d.Former = rebalance.DescribeFormer(r.snapshots.snapshot, st, name, false)
+	r.cache.Describe(st, d)
 	compared.Originals.AddReplacements(st, d)
 	d.Plan = withSwitchTime(st, d)
 	if len(d.Plan.GetStages()) > 0 {
@@ -162,29 +124,29 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 	return d
 }
 
-// Deployment implements endpoint.Plans.
-func (c *Coordinator) Deployment(ctx context.Context, name string) (endpoint.Deployment, error) {
-	st, _, err := c.State(ctx)
+// forEndpoint implements [Coordinator.Deployment].
+func (r *statusReporter) forEndpoint(ctx context.Context, name string) (endpoint.Deployment, error) {
+	st, _, err := r.reader.waitForState(ctx)
 	if err != nil {
 		return endpoint.Deployment{}, err
 	}
-	d, err := c.deployment(st, name)
+	d, err := r.deployment(st, name)
 	if err == nil && d.Ready {
 		return d, nil
 	}
 	// Another coordinator may have answered from a newer state already.
-	if st, err = c.cfg.Store.ReadState(ctx); err != nil {
+	if st, err = r.store.ReadState(ctx); err != nil {
 		return endpoint.Deployment{}, toStatus(err)
 	}
-	d, err = c.deployment(st, name)
+	d, err = r.deployment(st, name)
 	return d, toStatus(err)
 }
 
-func (c *Coordinator) deployment(st *store.State, name string) (endpoint.Deployment, error) {
+func (r *statusReporter) deployment(st *store.State, name string) (endpoint.Deployment, error) {
 	if _, ok := st.Specs[name]; !ok {
 		return endpoint.Deployment{}, unknownDeployment(st, name)
 	}
-	s := c.statusOf(st, name)
+	s := r.statusOf(st, name)
 	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message, Cached: s.Cache != nil}
 	d.Weights, d.Replaced = modelfiles.LoadedVersion(s), len(s.Replacements) > 0
 	d.ByCost = !slices.ContainsFunc(store.Seats(s.Plan), func(seat store.Seat) bool { return !records.AdmitsByCost(st, seat.GetNode()) })
@@ -192,9 +154,69 @@ func (c *Coordinator) deployment(st *store.State, name string) (endpoint.Deploym
 		d.Loading = append(d.Loading, int(n))
 	}
 	if s.Spec.GetRecorded() != nil {
-		return c.withTable(st, d, s)
+		return r.withTable(st, d, s)
 	}
-	g, err := c.deployedGraph(st, s.Plan, s.Spec.GetModel())
+	g, err := deployedGraph(r.graphs, st, s.Plan, s.Spec.GetModel())
 	d.Graph = g
 	return d, err
+}
+
+// replicas implements [Coordinator.Replicas].
+func (r *statusReporter) replicas(ctx context.Context, deployment string, demand *pb.Demand) (*pb.DeploymentStatus, error) {
+	st, _, err := r.reader.waitForState(ctx)
+	if err != nil {
+		return nil, err
+	}
+	spec := st.Specs[deployment].Value
+	if spec == nil {
+		return nil, toStatus(unknownDeployment(st, deployment))
+	}
+	if demand != nil {
+		r.cache.SetDemand(spec, clientOf(ctx), demand, time.Now())
+	}
+	d := r.statusOf(st, deployment)
+	d.Plan = proto.CloneOf(d.Plan)
+	if seconds := reconcile.CurrentComputeSeconds(r.snapshots.snapshot(st), deployment); len(seconds) == len(d.Plan.GetStages()) {
+		for i, s := range d.Plan.GetStages() {
+			if s.Forecast != nil {
+				s.Forecast.ComputeSeconds = seconds[i]
+			}
+		}
+	}
+	return d, nil
+}
+
+// readiness implements [Coordinator.Readiness].
+func (r *statusReporter) readiness(st *store.State, deployment string) (ready bool, message string, err error) {
+	if _, ok := st.Specs[deployment]; !ok {
+		return false, "", toStatus(unknownDeployment(st, deployment))
+	}
+	d := r.statusOf(st, deployment)
+	return d.GetReady(), d.GetMessage(), nil
+}
+
+// hasOutdatedGraph reports whether a deployment's plan was made for another graph than the one in
+// its model's record.
+func (r *statusReporter) hasOutdatedGraph(st *store.State, deployment string) bool {
+	plan := st.Plans[deployment]
+	for _, m := range r.graphs.Models(st.Models) {
+		if m.ID == plan.Value.GetModel() {
+			return m.Graph != nil && convert.PlanGraph(st, plan, m.Digest) != m.Digest
+		}
+	}
+	return false
+}
+
+// withTable adds the block table to a recorded deployment. It is that of the spec, so a deployment
+// whose plan is older gets no graph, and its forwards wait for the new plan.
+func (r *statusReporter) withTable(st *store.State, d endpoint.Deployment, s *pb.DeploymentStatus) (endpoint.Deployment, error) {
+	table := r.tables.Get(s.Spec.Recorded)
+	isCurrent := s.Plan.GetDeploymentId() == s.Spec.GetId() && s.Plan.GetGeneration() == s.Spec.GetGeneration()
+	if why := readiness.Refusal(st, s.Plan); isCurrent && why != "" || table.Table == nil {
+		return d, toStatus(&InvalidError{errors.New("deployment " + s.Spec.Name + ": " + cmp.Or(table.Model.Problem, why))})
+	}
+	if d.Recorded = table.Table; len(s.Plan.GetStages()) == 0 || s.Plan.GetGraph() == table.Model.Digest {
+		d.Graph = table.Model.Graph
+	}
+	return d, nil
 }

@@ -1,11 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package presence tracks the nodes that have left the cluster and the pending nodes that are about
-// to register, so that the leader can wait briefly instead of placing a deployment twice.
-//
-// The coordinator imports it. It has no clock and does no I/O.
-package presence
+package coordinator
 
 import (
 	"maps"
@@ -26,18 +22,19 @@ type sighting struct {
 	calibrating time.Time      // when calibration began, by this coordinator's clock; zero otherwise
 }
 
-// Tracker remembers when nodes left and when they began to start. It is safe for concurrent use,
-// and its zero value is ready.
-type Tracker struct {
-	// Local is the id of the node whose agent starts in this process, or empty.
-	Local string
+// presenceTracker remembers when nodes left and when they began to start, so that the leader can
+// wait briefly instead of placing a deployment twice. It has no clock and does no I/O. It is safe for
+// concurrent use, and its zero value is ready.
+type presenceTracker struct {
+	// local is the id of the node whose agent starts in this process, or empty.
+	local string
 
 	mu   sync.Mutex
 	seen map[string]sighting // by node id, for all nodes that have joined
 }
 
-// Observe takes in a new state. It must see every state, including those that the leader skips.
-func (t *Tracker) Observe(st *store.State, now time.Time) {
+// observe records a new state. It must see every state, including those that the leader skips.
+func (t *presenceTracker) observe(st *store.State, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.seen == nil {
@@ -70,9 +67,9 @@ func (t *Tracker) Observe(st *store.State, now time.Time) {
 	maps.DeleteFunc(t.seen, func(id string, _ sighting) bool { return named[id] == "" })
 }
 
-// Changes returns the records of departed nodes that st lacks, by node id. A nil record is to be
+// changes returns the records of departed nodes that st lacks, by node id. A nil record is to be
 // deleted.
-func (t *Tracker) Changes(st *store.State) map[string]*pb.LeftRecord {
+func (t *presenceTracker) changes(st *store.State) map[string]*pb.LeftRecord {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	out, named := map[string]*pb.LeftRecord{}, records.NodeNamesByID(st)
@@ -95,32 +92,32 @@ const (
 	// restartGrace is how long a node that left is expected back. A restart takes little longer.
 	restartGrace = 3 * time.Second
 	// A started agent registers after it has measured its links, which takes registerTime, or after
-	// a full calibration, which takes CalibrationTime. After twice that time it is no longer
+	// a full calibration, which takes calibrationTime. After twice that time it is no longer
 	// expected.
 	registerTime = 2 * time.Second
-	// CalibrationTime is how long a full calibration is expected to take.
-	CalibrationTime = 30 * time.Second
-	// RecheckInterval is how often the leader checks whether a pending node is overdue.
-	RecheckInterval = time.Second
+	// calibrationTime is how long a full calibration is expected to take.
+	calibrationTime = 30 * time.Second
+	// pendingRecheckInterval is how often the leader checks whether a pending node is overdue.
+	pendingRecheckInterval = time.Second
 )
 
-// Pending returns the nodes that are not registered and may be soon.
-func (t *Tracker) Pending(st *store.State, now time.Time) (out []reconcile.Coming) {
+// pending returns the nodes that are not registered and may be soon.
+func (t *presenceTracker) pending(st *store.State, now time.Time) (out []reconcile.Coming) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for id, seen := range t.seen {
-		own := id == t.Local && seen.record.GetIncarnation() == "" // it has not registered since this process started
+		own := id == t.local && seen.record.GetIncarnation() == "" // it has not registered since this process started
 		if seen.gone.IsZero() || seen.record.GetIncarnation() == "" && !own {
 			continue
 		}
-		takes := CalibrationTime
+		takes := calibrationTime
 		if st.Links[id].Value.GetNicBytesPerSecond() > 0 {
 			takes = registerTime // it has measured before
 		}
 		switch away, measures := now.Sub(seen.gone), !seen.calibrating.IsZero(); {
 		case measures && now.Sub(seen.calibrating) < 2*takes:
 			out = append(out, reconcile.Coming{Node: id, Sure: true, Own: own, Seconds: max(takes-now.Sub(seen.calibrating), time.Second).Seconds()})
-		case own && !measures && away < CalibrationTime:
+		case own && !measures && away < calibrationTime:
 			out = append(out, reconcile.Coming{Node: id, Sure: true, Own: own, Seconds: max(takes-away, time.Second).Seconds()})
 		case !own && !measures && away < restartGrace:
 			out = append(out, reconcile.Coming{Node: id, Seconds: (restartGrace - away).Seconds()})

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package presence
+package coordinator
 
 import (
 	"fmt"
@@ -21,45 +21,45 @@ import (
 // and forgotten when it is back or its name is taken away.
 func TestAttendance(t *testing.T) {
 	st, ids := joined(t, "a", "b", "c")
-	seen, now := &Tracker{}, time.Unix(1000, 0)
+	seen, now := &presenceTracker{}, time.Unix(1000, 0)
 	for name, id := range ids {
 		register(st, id, name)
 	}
-	seen.Observe(st, now)
-	if got := seen.Changes(st); len(got) != 0 {
+	seen.observe(st, now)
+	if got := seen.changes(st); len(got) != 0 {
 		t.Errorf("all are there, and yet %v", got)
 	}
 	delete(st.Nodes, ids["b"])
-	seen.Observe(st, now)
-	seen.Observe(st, now.Add(time.Hour)) // before anybody leads
+	seen.observe(st, now)
+	seen.observe(st, now.Add(time.Hour)) // before anybody leads
 	want := map[string]*pb.LeftRecord{ids["b"]: {Name: "b", Address: "b:7800", SinceUnix: 1000}}
-	if diff := cmp.Diff(want, seen.Changes(st), protocmp.Transform()); diff != "" {
+	if diff := cmp.Diff(want, seen.changes(st), protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 	st.Left[ids["b"]] = store.Entry[*pb.LeftRecord]{Value: want[ids["b"]]}
-	if got := seen.Changes(st); len(got) != 0 {
+	if got := seen.changes(st); len(got) != 0 {
 		t.Errorf("written again: %v", got)
 	}
 	register(st, ids["b"], "b")
-	seen.Observe(st, now)
-	if got := seen.Changes(st); len(got) != 1 || got[ids["b"]] != nil {
+	seen.observe(st, now)
+	if got := seen.changes(st); len(got) != 1 || got[ids["b"]] != nil {
 		t.Errorf("b is back: %v", got)
 	}
 	delete(st.Nodes, ids["b"])
 	delete(st.Left, ids["b"])
-	again := &Tracker{} // another coordinator, which never saw b
-	again.Observe(st, now)
-	if diff := cmp.Diff(map[string]*pb.LeftRecord{ids["b"]: {Name: "b", SinceUnix: 1000}}, again.Changes(st), protocmp.Transform()); diff != "" {
+	again := &presenceTracker{} // another coordinator, which never saw b
+	again.observe(st, now)
+	if diff := cmp.Diff(map[string]*pb.LeftRecord{ids["b"]: {Name: "b", SinceUnix: 1000}}, again.changes(st), protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 	st.Links[ids["b"]] = store.Entry[*pb.LinkRecord]{Value: &pb.LinkRecord{MeasuringUnix: 1}}
-	if got := again.Changes(st); len(got) != 0 {
+	if got := again.changes(st); len(got) != 0 {
 		t.Errorf("b is about to come: %v", got)
 	}
 	st.Left[ids["b"]] = store.Entry[*pb.LeftRecord]{Value: want[ids["b"]]}
 	delete(st.Names, "b")
-	seen.Observe(st, now)
-	if got := seen.Changes(st); len(got) != 1 || got[ids["b"]] != nil || len(seen.seen) != 2 {
+	seen.observe(st, now)
+	if got := seen.changes(st); len(got) != 1 || got[ids["b"]] != nil || len(seen.seen) != 2 {
 		t.Errorf("b was removed: %v", got)
 	}
 }
@@ -67,27 +67,27 @@ func TestAttendance(t *testing.T) {
 // A node that starts again is waited for, whatever its clock says, and not for ever.
 func TestComing(t *testing.T) {
 	st, ids := joined(t, "b")
-	co, now := &Tracker{}, time.Unix(100_000, 0)
+	co, now := &presenceTracker{}, time.Unix(100_000, 0)
 	st.Nodes[ids["b"]] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Name: "b", Incarnation: "b1"}}
-	co.Observe(st, now)
+	co.observe(st, now)
 	delete(st.Nodes, ids["b"])
-	co.Observe(st, now)
-	if got := co.Pending(st, now.Add(time.Second)); len(got) != 1 || got[0].Sure {
+	co.observe(st, now)
+	if got := co.pending(st, now.Add(time.Second)); len(got) != 1 || got[0].Sure {
 		t.Errorf("just gone: %+v", got)
 	}
-	if got := co.Pending(st, now.Add(restartGrace)); len(got) != 0 {
+	if got := co.pending(st, now.Add(restartGrace)); len(got) != 0 {
 		t.Errorf("gone for long: %+v", got)
 	}
 	for _, clock := range []int64{1, 1 << 40} { // far behind, far ahead
 		delete(st.Links, ids["b"])
-		co.Observe(st, now)
+		co.observe(st, now)
 		now = now.Add(time.Hour)
 		st.Links[ids["b"]] = store.Entry[*pb.LinkRecord]{Value: &pb.LinkRecord{MeasuringUnix: clock}}
-		co.Observe(st, now)
-		if got := co.Pending(st, now.Add(time.Second)); len(got) != 1 || !got[0].Sure || got[0].Seconds != (CalibrationTime-time.Second).Seconds() {
+		co.observe(st, now)
+		if got := co.pending(st, now.Add(time.Second)); len(got) != 1 || !got[0].Sure || got[0].Seconds != (calibrationTime-time.Second).Seconds() {
 			t.Errorf("it has started, its clock says %d: %+v", clock, got)
 		}
-		if got := co.Pending(st, now.Add(2*CalibrationTime)); len(got) != 0 {
+		if got := co.pending(st, now.Add(2*calibrationTime)); len(got) != 0 {
 			t.Errorf("it does not get ready: %+v", got)
 		}
 	}
@@ -96,19 +96,19 @@ func TestComing(t *testing.T) {
 // A coordinator that begins knows that the agent of its own process comes.
 func TestComingBeside(t *testing.T) {
 	st, ids := joined(t, "a", "b")
-	co, now := &Tracker{Local: ids["a"]}, time.Unix(100_000, 0)
-	co.Observe(st, now)
-	if got := co.Pending(st, now.Add(time.Second)); len(got) != 1 || got[0].Node != ids["a"] || !got[0].Sure || !got[0].Own {
+	co, now := &presenceTracker{local: ids["a"]}, time.Unix(100_000, 0)
+	co.observe(st, now)
+	if got := co.pending(st, now.Add(time.Second)); len(got) != 1 || got[0].Node != ids["a"] || !got[0].Sure || !got[0].Own {
 		t.Errorf("just begun: %+v", got)
 	}
-	if got := co.Pending(st, now.Add(CalibrationTime)); len(got) != 0 {
+	if got := co.pending(st, now.Add(calibrationTime)); len(got) != 0 {
 		t.Errorf("it does not get ready: %+v", got)
 	}
 	st.Nodes[ids["a"]] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Name: "a", Incarnation: "a1"}}
-	co.Observe(st, now)
+	co.observe(st, now)
 	delete(st.Nodes, ids["a"])
-	co.Observe(st, now)
-	if got := co.Pending(st, now.Add(time.Second)); len(got) != 1 || got[0].Sure {
+	co.observe(st, now)
+	if got := co.pending(st, now.Add(time.Second)); len(got) != 1 || got[0].Sure {
 		t.Errorf("it was there, and is gone: %+v", got)
 	}
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package fileheaders
+package coordinator
 
 import (
 	"context"
@@ -44,9 +44,9 @@ func stateWith(holders map[string]codes.Code) *store.State {
 
 func TestHeaderTriesTheNextHolderAndIsCached(t *testing.T) {
 	nodes := &fakeAgents{codes: map[string]codes.Code{"a": codes.Unimplemented, "b": codes.Unavailable, "c": codes.OK, "d": codes.OK}}
-	r := &Reader{Agents: nodes}
+	r := newHeaderReader(nodes)
 	for range 2 {
-		if h, err := r.Header(t.Context(), stateWith(nodes.codes), "m"); err != nil || h.GetFormat() != "c" {
+		if h, err := r.header(t.Context(), stateWith(nodes.codes), "m"); err != nil || h.GetFormat() != "c" {
 			t.Fatalf("got %v, %v", h, err)
 		}
 	}
@@ -68,20 +68,9 @@ func TestHeaderErrors(t *testing.T) {
 		{"m", map[string]codes.Code{"a": codes.Unimplemented, "b": codes.NotFound}, codes.Unavailable, "b: no disk"},
 		{"m", map[string]codes.Code{"a": codes.InvalidArgument, "b": codes.OK}, codes.InvalidArgument, "ae.safetensors: no disk"},
 	} {
-		r := &Reader{Agents: &fakeAgents{codes: c.holders}}
-		if _, err := r.Header(t.Context(), stateWith(c.holders), c.id); status.Code(err) != c.code || !strings.Contains(err.Error(), c.text) {
+		r := newHeaderReader(&fakeAgents{codes: c.holders})
+		if _, err := r.header(t.Context(), stateWith(c.holders), c.id); status.Code(err) != c.code || !strings.Contains(err.Error(), c.text) {
 			t.Errorf("%v: got %v, want %v %q", c.holders, err, c.code, c.text)
 		}
-	}
-}
-
-func TestCacheEvictsTheLeastRecentlyUsed(t *testing.T) {
-	r := &Reader{}
-	for _, id := range []string{"a", "b", "c"} {
-		r.add(entry{id, &pb.FileHeaderResponse{}, cacheBytes / 2})
-		r.lookup("a")
-	}
-	if r.lookup("a") == nil || r.lookup("b") != nil || r.lookup("c") == nil {
-		t.Errorf("cached: %v", r.cached)
 	}
 }

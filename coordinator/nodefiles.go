@@ -4,11 +4,14 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"log/slog"
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -23,10 +26,17 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// Fetch has a node copy models from other nodes, one after another, and streams the progress.
-func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[pb.FetchProgress]) error {
+// nodeFiles has agents scan, copy and hash their model files.
+type nodeFiles struct {
+	reader *stateReader
+	agents callbacks
+	log    *slog.Logger
+}
+
+// fetch implements [Coordinator.Fetch].
+func (f *nodeFiles) fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[pb.FetchProgress]) error {
 	ctx := stream.Context()
-	st, err := c.read(ctx)
+	st, err := f.reader.read(ctx)
 	if err != nil {
 		return err
 	}
@@ -40,7 +50,7 @@ func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 	}
 	names := modelfiles.Names(st)
 	for _, id := range models {
-		err := c.agents.Fetch(ctx, n.GetAddress(), n.GetId(), &pb.FetchRequest{Model: id}, func(p *pb.FetchProgress) error {
+		err := f.agents.Fetch(ctx, n.GetAddress(), n.GetId(), &pb.FetchRequest{Model: id}, func(p *pb.FetchProgress) error {
 			p.Model, p.NodeId = names[id], n.GetId()
 			return stream.Send(p)
 		})
@@ -92,10 +102,10 @@ func modelsToFetch(st *store.State, n *pb.NodeRecord, ref string) ([]string, err
 	return slices.Sorted(maps.Keys(wanted)), nil
 }
 
-// Hash has every node that holds a model hash its whole file, and streams the progress.
-func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[pb.HashProgress]) error {
+// hash implements [Coordinator.Hash].
+func (f *nodeFiles) hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[pb.HashProgress]) error {
 	ctx := stream.Context()
-	st, err := c.read(ctx)
+	st, err := f.reader.read(ctx)
 	if err != nil {
 		return err
 	}
@@ -105,7 +115,7 @@ func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 			return toStatus(err)
 		}
 	}
-	if c.cfg.Hash == nil {
+	if !f.agents.canHash() {
 		return toStatus(&InvalidError{agents.ErrUnconfigured})
 	}
 	var mu sync.Mutex // of the stream
@@ -121,7 +131,7 @@ func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 			continue
 		}
 		wg.Go(func() {
-			err := c.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, send)
+			err := f.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, send)
 			if status.Code(err) == codes.Unimplemented {
 				err = errors.New("the node runs an older version of distorch, which cannot hash whole files; upgrade it")
 			}
@@ -132,4 +142,40 @@ func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 	}
 	wg.Wait()
 	return toStatus(context.Cause(ctx))
+}
+
+const (
+	scanTimeout        = 5 * time.Second
+	maxConcurrentScans = 16 // nodes at one time
+)
+
+// scanFolders has the nodes scan their folders and register new files. It returns the files of the
+// given names that are unusable or still being written. Nodes that do not answer in time are left
+// out.
+func (f *nodeFiles) scanFolders(ctx context.Context, st *store.State, names []string) []*pb.UnusedFile {
+	ctx, cancel := context.WithTimeout(ctx, scanTimeout)
+	defer cancel()
+	var mu sync.Mutex
+	var out []*pb.UnusedFile
+	var group sync.WaitGroup
+	turn := make(chan struct{}, maxConcurrentScans)
+	for id, e := range st.Nodes {
+		group.Go(func() {
+			turn <- struct{}{}
+			defer func() { <-turn }()
+			res, err := f.agents.Scan(ctx, e.Value.GetAddress(), id, &pb.LookRequest{Names: names})
+			if err != nil {
+				f.log.Debug("cannot scan the model folders of a node", "node", e.Value.GetName(), "error", err)
+				return
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			out = append(out, res.GetUnused()...)
+		})
+	}
+	group.Wait()
+	slices.SortFunc(out, func(a, b *pb.UnusedFile) int {
+		return cmp.Or(cmp.Compare(a.GetNode(), b.GetNode()), cmp.Compare(a.GetPath(), b.GetPath()))
+	})
+	return out
 }

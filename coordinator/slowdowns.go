@@ -1,0 +1,51 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"slices"
+
+	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/placement"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// countSlowdowns counts, from the costliest on: plans that fit nowhere, offloaded blocks, blocks that are
+// dequantised at every use, and stages of a pipeline.
+func countSlowdowns(proposals []*reconcile.Proposal) []int {
+	var refused, offloaded, stored, stages int
+	for _, p := range proposals {
+		if p.Err != nil {
+			refused++
+		}
+		for _, stage := range p.Plan.Stages {
+			if stage.Pipeline > 0 {
+				continue
+			}
+			stages++
+			if stage.Stored {
+				stored += stage.Blocks
+			}
+			for _, t := range stage.Tiers {
+				if t.Kind != placement.TierDevice {
+					offloaded += t.Blocks
+				}
+			}
+		}
+	}
+	return []int{refused, offloaded, stored, stages}
+}
+
+// isFullyResident reports whether a plan keeps all blocks on the devices that compute them.
+func isFullyResident(p *pb.Plan) bool {
+	return len(p.GetStages()) > 0 && !slices.ContainsFunc(p.GetStages(), func(s *pb.Stage) bool {
+		return slices.ContainsFunc(s.GetTiers(), func(t *pb.BlockTier) bool { return t.GetKind() != pb.BlockTier_DEVICE })
+	})
+}
+
+// isWorseThan reports whether s would run a request more slowly than other. Forecasts cannot tell,
+// because each is for its own workload. The causes of a slowdown are compared instead.
+func (s sized) isWorseThan(other sized) bool {
+	return slices.Compare(countSlowdowns(s.proposals), countSlowdowns(other.proposals)) > 0
+}
