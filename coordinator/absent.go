@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
@@ -21,7 +21,7 @@ import (
 // absentError returns the error for a node that has joined and is not registered, and nil for any
 // other name.
 func absentError(st *store.State, name string) error {
-	for _, n := range records.Absent(st) {
+	for _, n := range clusterstate.Absent(st) {
 		switch {
 		case n.Name != name && n.Id != name:
 		case n.Measuring:
@@ -77,7 +77,7 @@ func (d *departureRecorder) nodeLeft(id string, left *pb.LeftRecord) event.NodeC
 // describeAbsent describes the nodes that are not registered. It returns "" if there are none.
 func describeAbsent(st *store.State) string {
 	var measuring, missing []string
-	for _, n := range records.Absent(st) {
+	for _, n := range clusterstate.Absent(st) {
 		if n.Measuring {
 			measuring = append(measuring, n.Name)
 		} else {

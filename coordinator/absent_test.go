@@ -15,7 +15,7 @@ import (
 	"google.golang.org/protobuf/testing/protocmp"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/model/tensor"
@@ -57,7 +57,7 @@ func TestAbsent(t *testing.T) {
 	want := []*pb.AbsentNode{
 		{Name: "b", Id: ids["b"], Address: "b:7800", SinceUnix: 1000}, {Name: "c", Id: ids["c"], SinceUnix: 2000, Measuring: true}, {Name: "d", Id: ids["d"]},
 	}
-	if diff := cmp.Diff(want, records.Absent(st), protocmp.Transform()); diff != "" {
+	if diff := cmp.Diff(want, clusterstate.Absent(st), protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 	for name, text := range map[string]string{"a": "", "b": `no node "b" here: it is missing for `, "c": "still calibrating the machine", "d": "it is missing; start", "e": `no node "e" here`} {

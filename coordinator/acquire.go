@@ -20,11 +20,11 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/internal/sizing"
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
@@ -150,7 +150,7 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 	a := &acquisition{AcquireRequest: req, st: st, want: want}
 	a.model = sizing.Model{DType: cmp.Or(want.Dtype, record.GetDefaultDtype()), ByCost: true}
 	for node := range st.Nodes {
-		a.model.ByCost = a.model.ByCost && records.AdmitsByCost(st, node)
+		a.model.ByCost = a.model.ByCost && clusterstate.AdmitsByCost(st, node)
 	}
 	if a.model.Graph, err = deployedGraph(ac.graphs, st, nil, id); err != nil || a.model.Graph == nil {
 		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelfiles.Names(st)[id])

@@ -14,11 +14,11 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/history"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -96,7 +96,7 @@ type Coordinator struct {
 	cfg Config // constant after New
 
 	// Shared by the subsystems.
-	state     *records.Follower
+	state     *clusterstate.Follower
 	reader    *stateReader
 	agents    callbacks
 	tables    *blocktables.Cache
@@ -143,7 +143,7 @@ func New(cfg Config) (*Coordinator, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	state, self := records.NewFollower(), cfg.Credentials.Self().ID
+	state, self := clusterstate.NewFollower(), cfg.Credentials.Self().ID
 	cache, err := modelcache.New(modelcache.Config{Store: cfg.Store, State: state, Self: self, Coordinators: cfg.Coordinators, Log: cfg.Log})
 	if err != nil {
 		return nil, fmt.Errorf("coordinator: %w", err)

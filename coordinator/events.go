@@ -10,9 +10,9 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/eventstream"
 	"github.com/distorch/distorch/coordinator/internal/history"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/event/wire"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -29,7 +29,7 @@ type Teller struct {
 // eventService collects and streams the events of the cluster's processes.
 type eventService struct {
 	store      *store.Store
-	state      *records.Follower
+	state      *clusterstate.Follower
 	history    *history.Log
 	journal    *event.Journal // may be nil
 	address    func() string

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -45,7 +45,7 @@ func (c *cluster) remove(node string) {
 
 func placedOnNode(name string) func(*store.State) bool {
 	return func(st *store.State) bool {
-		return slices.Equal(records.PlanNodes(st.Plans["demo"].Value), []string{name})
+		return slices.Equal(clusterstate.PlanNodes(st.Plans["demo"].Value), []string{name})
 	}
 }
 
@@ -89,7 +89,7 @@ func testReturnWaitsForIdle(t *testing.T) {
 		}
 	}
 	if p := check(); p.GetEpoch() != 3 || p.Stages[0].Incarnation != "b2" || p.Former != nil {
-		t.Errorf("idle at two checks, it has epoch %d on %v", p.GetEpoch(), records.PlanNodes(p))
+		t.Errorf("idle at two checks, it has epoch %d on %v", p.GetEpoch(), clusterstate.PlanNodes(p))
 	}
 }
 

@@ -20,7 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/testing/memnet"
 	"github.com/distorch/distorch/model/arch"
@@ -178,7 +178,7 @@ func (c *cluster) new(address string) *Coordinator {
 }
 
 // newOffline returns a coordinator without a store, credentials or a model cache.
-func newOffline(cfg Config) *Coordinator { return newCoordinator(cfg, records.NewFollower(), nil) }
+func newOffline(cfg Config) *Coordinator { return newCoordinator(cfg, clusterstate.NewFollower(), nil) }
 
 // run runs a coordinator until the test ends or the result is called.
 func (c *cluster) run(address string) (*Coordinator, func()) {

@@ -8,8 +8,8 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -36,8 +36,8 @@ func (r *statusReporter) levels() Levels {
 	if st == nil {
 		return Levels{}
 	}
-	l := Levels{Ready: len(st.Nodes), Names: records.NodeNamesByID(st)}
-	for _, n := range records.Absent(st) {
+	l := Levels{Ready: len(st.Nodes), Names: clusterstate.NodeNamesByID(st)}
+	for _, n := range clusterstate.Absent(st) {
 		if n.Measuring {
 			l.Measuring++
 		} else {

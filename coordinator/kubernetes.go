@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
@@ -23,7 +23,7 @@ const kubernetesPollInterval = 3 * time.Second
 // kubernetesCordons copies the cordons of Kubernetes into the store.
 type kubernetesCordons struct {
 	store        *store.Store
-	state        *records.Follower
+	state        *clusterstate.Follower
 	outOfService func(context.Context) ([]string, error) // nil outside Kubernetes
 	events       event.Sink
 	log          *slog.Logger

@@ -12,11 +12,11 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/internal/rebalance"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/event"
@@ -37,7 +37,7 @@ type leaderLoop struct {
 	departures *departureRecorder
 	writer     *planWriter
 	store      *store.Store
-	state      *records.Follower
+	state      *clusterstate.Follower
 	presence   *presenceTracker
 	monitor    *monitor.Monitor
 	cache      *modelcache.Cache

@@ -9,8 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -34,13 +34,13 @@ func testNodeLostWhileItLoads(t *testing.T) {
 	st := c.until("a plan", planned("demo", 1))
 	first := st.Plans["demo"].Value
 	if got := monitor.Loaders(st); len(got) != len(store.Seats(first)) {
-		t.Errorf("%d nodes are called, the plan has %v", len(got), records.PlanNodes(first))
+		t.Errorf("%d nodes are called, the plan has %v", len(got), clusterstate.PlanNodes(first))
 	}
 	lost := first.Stages[0]
 	l.cut(lost.Node)
 	next := c.until("the next plan", planned("demo", 2)).Plans["demo"].Value
-	if len(next.Stages) == 0 || slices.Contains(records.PlanNodes(next), lost.NodeName) {
-		t.Errorf("node %s is lost, and the plan has %v", lost.NodeName, records.PlanNodes(next))
+	if len(next.Stages) == 0 || slices.Contains(clusterstate.PlanNodes(next), lost.NodeName) {
+		t.Errorf("node %s is lost, and the plan has %v", lost.NodeName, clusterstate.PlanNodes(next))
 	}
 	c.loads(next, pb.Observed_READY, "")
 	c.until("nobody to call", func(st *store.State) bool { return len(monitor.Loaders(st)) == 0 })

@@ -14,10 +14,10 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
@@ -37,7 +37,7 @@ type ModelFile struct {
 type modelCatalog struct {
 	reader    *stateReader
 	nodeFiles *nodeFiles
-	state     *records.Follower
+	state     *clusterstate.Follower
 	graphs    *convert.ModelCache
 	indexer   *modelfiles.Indexer
 }

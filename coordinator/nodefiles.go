@@ -18,9 +18,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
@@ -64,7 +64,7 @@ func (f *nodeFiles) fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServe
 			return status.FromContextError(ctx.Err()).Err()
 		}
 		if err != nil {
-			err = stream.Send(&pb.FetchProgress{Model: names[id], Node: n.GetName(), NodeId: n.GetId(), Error: records.Truncate(transport.Reason(err), records.MaxMessage)})
+			err = stream.Send(&pb.FetchProgress{Model: names[id], Node: n.GetName(), NodeId: n.GetId(), Error: clusterstate.Truncate(transport.Reason(err), clusterstate.MaxMessage)})
 		}
 		if err != nil {
 			return err
@@ -136,7 +136,7 @@ func (f *nodeFiles) hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[
 				err = errors.New("the node runs an older version of distorch, which cannot hash whole files; upgrade it")
 			}
 			if err != nil && ctx.Err() == nil {
-				_ = send(&pb.HashProgress{Model: id, Node: n.GetName(), Path: st.Holders[of].Value.GetPath(), Error: records.Truncate(err.Error(), records.MaxMessage)}) // the stream's end says so too
+				_ = send(&pb.HashProgress{Model: id, Node: n.GetName(), Path: st.Holders[of].Value.GetPath(), Error: clusterstate.Truncate(err.Error(), clusterstate.MaxMessage)}) // the stream's end says so too
 			}
 		})
 	}

@@ -8,9 +8,9 @@ import (
 	"context"
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -39,11 +39,11 @@ func (s *nodeService) listNodes(ctx context.Context, req *pb.ListNodesRequest) (
 			models[of.Node] = append(models[of.Node], cmp.Or(names[of.Of], of.Of))
 		}
 	}
-	out, comfyUI := &pb.ListNodesResponse{Absent: records.Absent(st)}, clientMachine(st, "")
+	out, comfyUI := &pb.ListNodesResponse{Absent: clusterstate.Absent(st)}, clientMachine(st, "")
 	for id, e := range st.Nodes {
 		slices.Sort(models[id])
 		out.Nodes = append(out.Nodes, &pb.NodeStatus{
-			Record: e.Value, Link: st.Links[id].Value, Models: models[id], Cordoned: st.Cordons[id].Value != nil, Draining: records.IsDraining(st, id),
+			Record: e.Value, Link: st.Links[id].Value, Models: models[id], Cordoned: st.Cordons[id].Value != nil, Draining: clusterstate.IsDraining(st, id),
 			RunsComfyui: comfyUI.Has(e.Value.GetName()),
 		})
 	}
@@ -87,7 +87,7 @@ func findNode(st *store.State, name string) (*pb.NodeRecord, error) {
 		if err := absentError(st, name); err != nil {
 			return nil, err
 		}
-		return nil, &UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, records.NodeNames(st)), Advice: "its agent is not running, cannot reach the coordinator, or never joined; run `distorch doctor` on that machine"}
+		return nil, &UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, clusterstate.NodeNames(st)), Advice: "its agent is not running, cannot reach the coordinator, or never joined; run `distorch doctor` on that machine"}
 	}
 	return found, nil
 }
@@ -159,7 +159,7 @@ func (s *nodeService) removeNode(ctx context.Context, req *pb.RemoveNodeRequest)
 	}
 	err = s.store.RemoveNode(ctx, name)
 	if status := toStatus(err); isNotFound(status) {
-		return nil, toStatus(&UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, records.NodeNames(st))})
+		return nil, toStatus(&UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, clusterstate.NodeNames(st))})
 	} else if err != nil {
 		return nil, status
 	}
@@ -191,7 +191,7 @@ func knownNode(st *store.State, ref string) error {
 	if _, ok := st.Nodes[ref]; ok {
 		return nil
 	}
-	names := records.NodeNames(st)
+	names := clusterstate.NodeNames(st)
 	if slices.Contains(names, ref) {
 		return nil
 	}

@@ -9,9 +9,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/model/graph"
@@ -38,7 +38,7 @@ func (w *planWriter) apply(ctx context.Context, l *store.Leadership, st *store.S
 		return nil
 	}
 	if e.Amends {
-		err := store.AmendReplicas(ctx, l, records.Before(st, e.Deployment), convert.PlanToProto(e.Plan))
+		err := store.AmendReplicas(ctx, l, clusterstate.Before(st, e.Deployment), convert.PlanToProto(e.Plan))
 		if err == nil {
 			w.log.Info("replicas changed", "deployment", e.Deployment, "epoch", e.Plan.Epoch, "reason", e.Why)
 		}
@@ -49,7 +49,7 @@ func (w *planWriter) apply(ctx context.Context, l *store.Leadership, st *store.S
 	if eviction := e.Plan.Eviction; eviction != nil && !eviction.Waiting {
 		conditions = append(conditions, store.NotClaimedSince(modelcache.EntryName(st.Specs[e.Deployment].Value), st.Revision))
 	}
-	written, err := store.Replace(ctx, l, records.Before(st, e.Deployment), convert.PlanToProto(e.Plan), conditions...)
+	written, err := store.Replace(ctx, l, clusterstate.Before(st, e.Deployment), convert.PlanToProto(e.Plan), conditions...)
 	if err != nil {
 		return err
 	}

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -43,7 +43,7 @@ func (t *presenceTracker) observe(st *store.State, now time.Time) {
 	for id, e := range st.Nodes {
 		t.seen[id] = sighting{record: e.Value}
 	}
-	named := records.NodeNamesByID(st)
+	named := clusterstate.NodeNamesByID(st)
 	for id, name := range named {
 		_, here := st.Nodes[id]
 		if here {
@@ -72,7 +72,7 @@ func (t *presenceTracker) observe(st *store.State, now time.Time) {
 func (t *presenceTracker) changes(st *store.State) map[string]*pb.LeftRecord {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	out, named := map[string]*pb.LeftRecord{}, records.NodeNamesByID(st)
+	out, named := map[string]*pb.LeftRecord{}, clusterstate.NodeNamesByID(st)
 	for id := range st.Left {
 		if _, here := st.Nodes[id]; here || named[id] == "" {
 			out[id] = nil

@@ -8,12 +8,12 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -44,7 +44,7 @@ func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 	}
 	for id, e := range st.Nodes {
 		n := convert.NodeFromProto(id, e, st.Links[id].Value)
-		n.Cordoned, n.Drained, n.Stopping = st.Cordons[id].Value != nil, records.IsDraining(st, id), e.Value.GetStopping()
+		n.Cordoned, n.Drained, n.Stopping = st.Cordons[id].Value != nil, clusterstate.IsDraining(st, id), e.Value.GetStopping()
 		n.Kubernetes = st.Cordons[id].Value.GetKubernetes()
 		s.Nodes = append(s.Nodes, n)
 	}
@@ -64,7 +64,7 @@ func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 		s.Nexts = append(s.Nexts, convert.PlanFromProto(name, e.Value))
 	}
 	s.Coming, s.Flapping = sn.presence.pending(st, time.Now()), sn.monitor.FlappingSet()
-	for _, n := range records.Absent(st) {
+	for _, n := range clusterstate.Absent(st) {
 		s.Absent = append(s.Absent, reconcile.Barred{Node: n.GetId(), Name: n.GetName()})
 	}
 	for of, e := range st.Observed {
@@ -72,7 +72,7 @@ func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 		ungiven, _ := store.CopiedID(o.GetFile())
 		s.Observed = append(s.Observed, reconcile.Observed{
 			Deployment: of.Of, DeploymentID: o.GetDeploymentId(), Node: of.Node, Incarnation: o.GetIncarnation(),
-			Epoch: o.GetEpoch(), Failed: o.GetState() == pb.Observed_FAILED && !o.GetRefused(), Refused: o.GetRefused(), Message: records.Truncate(o.GetMessage(), records.MaxMessage),
+			Epoch: o.GetEpoch(), Failed: o.GetState() == pb.Observed_FAILED && !o.GetRefused(), Refused: o.GetRefused(), Message: clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage),
 			Device: o.GetDevice(), Donor: o.GetDonor(), File: o.GetFile(), Ungiven: ungiven, Unlike: o.GetUnlike(),
 		})
 	}

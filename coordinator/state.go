@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/store"
 )
 
@@ -20,7 +20,7 @@ const NoteHeader = "distorch-note"
 // stateReader reads the cluster's state for API calls.
 type stateReader struct {
 	store *store.Store
-	state *records.Follower
+	state *clusterstate.Follower
 }
 
 // read authorises the caller and returns the state by a linearizable read. Without a quorum it

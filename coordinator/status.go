@@ -15,6 +15,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
@@ -22,7 +23,6 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/coordinator/internal/rebalance"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -34,7 +34,7 @@ type statusReporter struct {
 	snapshots *snapshotter
 	stats     *statsReader
 	store     *store.Store
-	state     *records.Follower
+	state     *clusterstate.Follower
 	graphs    *convert.ModelCache
 	tables    *blocktables.Cache
 	indexer   *modelfiles.Indexer
@@ -106,7 +106,7 @@ func (r *statusReporter) statusOf(st *store.State, name string) *pb.DeploymentSt
 	slices.SortFunc(d.Observed, func(a, b *pb.Observed) int { return cmp.Compare(a.GetNode(), b.GetNode()) })
 	compared := r.indexer.Index(st)
 	for _, n := range compared.Holders[d.Spec.GetModel()] {
-		d.Holders = append(d.Holders, records.NodeName(st, n))
+		d.Holders = append(d.Holders, clusterstate.NodeName(st, n))
 	}
 	slices.Sort(d.Holders)
 	if d.Ready, d.Message, d.Loading = readiness.Check(st, d); d.Ready && d.Spec.GetRecorded() == nil && r.hasOutdatedGraph(st, name) {
@@ -149,7 +149,7 @@ func (r *statusReporter) deployment(st *store.State, name string) (endpoint.Depl
 	s := r.statusOf(st, name)
 	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message, Cached: s.Cache != nil}
 	d.Weights, d.Replaced = modelfiles.LoadedVersion(s), len(s.Replacements) > 0
-	d.ByCost = !slices.ContainsFunc(store.Seats(s.Plan), func(seat store.Seat) bool { return !records.AdmitsByCost(st, seat.GetNode()) })
+	d.ByCost = !slices.ContainsFunc(store.Seats(s.Plan), func(seat store.Seat) bool { return !clusterstate.AdmitsByCost(st, seat.GetNode()) })
 	for _, n := range s.Loading {
 		d.Loading = append(d.Loading, int(n))
 	}

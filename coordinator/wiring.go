@@ -7,17 +7,17 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/history"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 )
 
 // newCoordinator connects the subsystems, each after those that it uses. It starts no goroutine.
-func newCoordinator(cfg Config, state *records.Follower, cache *modelcache.Cache) *Coordinator {
+func newCoordinator(cfg Config, state *clusterstate.Follower, cache *modelcache.Cache) *Coordinator {
 	c := &Coordinator{cfg: cfg, state: state, cache: cache, tables: &blocktables.Cache{}, presence: &presenceTracker{local: cfg.Beside}}
 	c.agents = callbacks{&c.cfg}
 	c.headers = newHeaderReader(c.agents)

@@ -6,7 +6,7 @@ package convert
 import (
 	"cmp"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/kernels"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -31,7 +31,7 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 	}
 	n.Rack, n.Island, n.Islands = rackOf(r.GetLabels()), r.GetLabels()[IslandLabel], r.GetIslands()
 	for _, d := range r.GetLost() {
-		n.Lost = append(n.Lost, reconcile.Lost{Name: d.GetName(), Reason: records.Truncate(d.GetReason(), records.MaxMessage)})
+		n.Lost = append(n.Lost, reconcile.Lost{Name: d.GetName(), Reason: clusterstate.Truncate(d.GetReason(), clusterstate.MaxMessage)})
 	}
 	for _, d := range r.GetDevices() {
 		device := reconcile.Device{
@@ -42,7 +42,7 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 		}
 		device.Members, device.Trials, device.RecordingVersion = d.GetMemberClasses(), trialsFromProto(d.GetKernels()), d.GetRecordingVersion()
 		for _, u := range d.GetUnlikeRows() {
-			device.Unlike = append(device.Unlike, reconcile.Unlike{Model: u.GetModel(), Class: u.GetNumericsClass(), Reason: records.Truncate(u.GetReason(), records.MaxMessage), Exchange: u.GetExchange(), Untried: u.GetUntried()})
+			device.Unlike = append(device.Unlike, reconcile.Unlike{Model: u.GetModel(), Class: u.GetNumericsClass(), Reason: clusterstate.Truncate(u.GetReason(), clusterstate.MaxMessage), Exchange: u.GetExchange(), Untried: u.GetUntried()})
 		}
 		for _, p := range d.GetPeers() {
 			if r := p.GetBytesPerSecond(); device.Peer == 0 || r < device.Peer {
@@ -76,7 +76,7 @@ func trialsFromProto(all []*pb.KernelTrial) map[string]kernels.Trials {
 	for _, t := range all {
 		out[t.GetDtype()] = append(out[t.GetDtype()], kernels.Trial{
 			Kernel: kernels.Kernel{Role: kernels.Role(t.GetRole()), Name: t.GetName()}, DType: t.GetDtype(), Library: t.GetLibrary(),
-			Reason: records.Truncate(t.GetReason(), records.MaxMessage), Slower: t.GetSlower(), Pending: t.GetPending(),
+			Reason: clusterstate.Truncate(t.GetReason(), clusterstate.MaxMessage), Slower: t.GetSlower(), Pending: t.GetPending(),
 			Speedup: t.GetSpeedup(), Rate: t.GetRate(), RowAlignment: int(t.GetRowAlignment()),
 		})
 	}

@@ -6,7 +6,7 @@ package convert
 import (
 	"cmp"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/event"
@@ -25,7 +25,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		Model: p.Model, ModelName: p.ModelName, Dtype: p.DType, Workload: workloadToProto(p.Workload),
 		Numerics: p.Numerics, InputDigest: p.InputDigest, Infeasible: p.Infeasible,
 		Loras: lorasToProto(p.LoRAs),
-		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: records.Truncate(p.Cause, records.MaxMessage),
+		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: clusterstate.Truncate(p.Cause, clusterstate.MaxMessage),
 		Objective: p.Objective, Kv: p.KV, Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels, AwaitsTrials: p.AwaitsTrials,
 		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes, PrefersReplicas: p.PrefersReplicas, Recorded: recordedToProto(p),
 	}
@@ -255,7 +255,7 @@ func evictionFromProto(name string, e *pb.Eviction) *reconcile.Eviction {
 
 // PlanEvent returns the event that describes where a plan has its stages.
 func PlanEvent(p *pb.Plan) event.PlanChanged {
-	out := event.PlanChanged{Deployment: p.GetDeployment(), Epoch: p.GetEpoch(), Nodes: records.PlanNodes(p), PlacedOn: view.Nodes(p)}
+	out := event.PlanChanged{Deployment: p.GetDeployment(), Epoch: p.GetEpoch(), Nodes: clusterstate.PlanNodes(p), PlacedOn: view.Nodes(p)}
 	for _, s := range p.GetStages() {
 		out.Pipelines = max(out.Pipelines, int(s.Pipeline)+1)
 		switch {

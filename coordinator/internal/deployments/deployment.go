@@ -18,8 +18,8 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/internal/activity"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/live"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/internal/timeline"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
@@ -118,7 +118,7 @@ func describe(st *store.State, d *pb.DeploymentStatus, found findings) *Deployme
 		v.State = recovering
 	}
 	if hasStages(d) {
-		v.Machines, v.Layout, v.Progress = records.PlanNodes(p), layoutOf(st, p), progressOf(st, p)
+		v.Machines, v.Layout, v.Progress = clusterstate.PlanNodes(p), layoutOf(st, p), progressOf(st, p)
 		v.MachinesText = listAnd(v.Machines, maxNamed)
 		v.Forecast, v.ForecastTimeline = forecastOf(st, p, found), new(activity.Forecast(p))
 		v.Alone, v.Numerics = aloneOf(p, v.Forecast.StepSeconds, found), describeNumerics(p.GetNumerics())

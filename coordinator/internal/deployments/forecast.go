@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/timeline"
 	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/placement"
@@ -63,7 +63,7 @@ func aloneOf(p *pb.Plan, stepSeconds float64, found findings) *Alone {
 	switch objective := placement.ObjectiveKind(p.GetObjective()); {
 	case s == nil || stepSeconds <= 0:
 		return nil
-	case slices.Equal(records.PlanNodes(p), []string{a.Machine}):
+	case slices.Equal(clusterstate.PlanNodes(p), []string{a.Machine}):
 		return nil
 	case a.Machine == "":
 		return &Alone{Text: "The model needs several machines"}

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -194,7 +194,7 @@ func summarise(p *pb.Plan, replicas int) string {
 		ways = append(ways, "split by weights")
 	}
 	if len(ways) == 0 {
-		return "The whole model runs on " + listAnd(records.PlanNodes(p), maxNamed) + "."
+		return "The whole model runs on " + listAnd(clusterstate.PlanNodes(p), maxNamed) + "."
 	}
 	return "The model is " + listAnd(ways, len(ways)) + "."
 }

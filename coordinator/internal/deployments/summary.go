@@ -4,7 +4,7 @@
 package deployments
 
 import (
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/view"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -29,7 +29,7 @@ func LoadedModels(all []*pb.DeploymentStatus) []Model {
 		}
 		m := Model{d.GetSpec().GetName(), titleOf(d.GetSpec()), describeState(state, d), describeRole(d.GetSpec()), d.GetCache() != nil, labelOf(d.GetSpec())}
 		if hasStages(d) {
-			m.Text += " on " + listAnd(records.PlanNodes(d.GetPlan()), maxNamed)
+			m.Text += " on " + listAnd(clusterstate.PlanNodes(d.GetPlan()), maxNamed)
 		}
 		if !m.IsCached {
 			m.Text += ". Kept loaded by an operator."

@@ -8,9 +8,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -76,12 +76,12 @@ func infeasibleTrouble(spec *pb.DeploymentSpec, p *pb.Plan) live.Trouble {
 func machineTroubles(st *store.State, d *pb.DeploymentStatus) (all []live.Trouble) {
 	p := d.GetPlan()
 	for _, s := range seatPerMachine(p) {
-		o := records.Observation(st, p, s)
+		o := clusterstate.Observation(st, p, s)
 		if o.GetState() != pb.Observed_FAILED {
 			continue
 		}
 		t := live.Trouble{
-			Level: live.Error, What: sentence("loading failed on " + s.GetNodeName() + ": " + records.Truncate(o.GetMessage(), records.MaxMessage)),
+			Level: live.Error, What: sentence("loading failed on " + s.GetNodeName() + ": " + clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage)),
 			Fix: "Check that machine. The coordinator retries, and plans without it meanwhile.", Command: "distorch doctor",
 		}
 		if o.GetRefused() {
@@ -144,7 +144,7 @@ type Progress struct {
 func progressOf(st *store.State, p *pb.Plan) []Progress {
 	all, isLoading := []Progress{}, false
 	for _, s := range seatPerMachine(p) {
-		o := records.Observation(st, p, s)
+		o := clusterstate.Observation(st, p, s)
 		v := Progress{Machine: s.GetNodeName(), Text: "Loading", DoneBytes: o.GetLoadedBytes(), TotalBytes: o.GetTotalBytes()}
 		switch c := o.GetCopy(); {
 		case isLost(st, s) || o.GetState() == pb.Observed_FAILED:

@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -41,7 +41,7 @@ type Source struct {
 // Collector merges the events of all processes.
 type Collector struct {
 	Store *store.Store
-	State *records.Follower
+	State *clusterstate.Follower
 	Log   *slog.Logger
 	// Address returns this coordinator's address.
 	Address func() string

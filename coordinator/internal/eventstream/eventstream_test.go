@@ -7,7 +7,7 @@ import (
 	"context"
 	"testing"
 
-	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/event/wire"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -19,7 +19,7 @@ import (
 func TestFollowGoesOn(t *testing.T) {
 	ctx, end := context.WithCancel(t.Context())
 	asked := make(chan uint64)
-	c := &Collector{State: records.NewFollower(), Address: func() string { return "co" }, Read: func(ctx context.Context, from Source, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
+	c := &Collector{State: clusterstate.NewFollower(), Address: func() string { return "co" }, Read: func(ctx context.Context, from Source, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
 		if from.Node == "" {
 			return wire.Tell(ctx, &event.Journal{}, "coordinator co", req, each)
 		}

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -83,7 +83,7 @@ func buildMachines(in Input) []Machine {
 		m.ModelFiles = files[id]
 		all = append(all, m)
 	}
-	for _, n := range records.Absent(st) {
+	for _, n := range clusterstate.Absent(st) {
 		m := emptyMachine(n.GetName(), n.GetId(), n.GetAddress())
 		if m.State = Missing; n.GetMeasuring() {
 			m.State = Measuring
@@ -137,7 +137,7 @@ func stateOf(in Input, r *pb.NodeRecord) string {
 	switch id := r.GetId(); {
 	case in.Samples[id].Unresponsive, quarantine.OfNode(in.State, id, r.GetIncarnation()) != nil:
 		return Unresponsive
-	case records.IsDraining(in.State, id):
+	case clusterstate.IsDraining(in.State, id):
 		return Draining
 	case in.State.Cordons[id].Value != nil:
 		return Cordoned

@@ -19,9 +19,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/holds"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -39,7 +39,7 @@ const (
 // Config configures a Cache.
 type Config struct {
 	Store *store.Store
-	State *records.Follower
+	State *clusterstate.Follower
 	Log   *slog.Logger
 	Self  string // the coordinator's id
 	// Coordinators returns the records of all coordinators. Nil means that this one is alone.

@@ -13,8 +13,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -66,7 +66,7 @@ func (c *Index) Copies(file string) []*pb.ModelCopy {
 	for _, n := range c.Holders[file] {
 		h := c.st.Holders[store.NodeOf{Of: file, Node: n}].Value
 		first := &pb.ModelCopy{
-			Node: records.NodeName(c.st, n), NodeId: n, Path: h.GetPath(), Content: h.GetContent(), HashedBytes: h.GetHashedBytes(), Problem: records.Truncate(h.GetProblem(), records.MaxMessage),
+			Node: clusterstate.NodeName(c.st, n), NodeId: n, Path: h.GetPath(), Content: h.GetContent(), HashedBytes: h.GetHashedBytes(), Problem: clusterstate.Truncate(h.GetProblem(), clusterstate.MaxMessage),
 		}
 		all := []*pb.ModelCopy{first}
 		blocks[first] = h.GetBlocks()
@@ -135,13 +135,13 @@ func Difference(name string, all []*pb.ModelCopy) string {
 	}
 	in := ""
 	if len(blocks) > 0 {
-		in = " in " + records.ListSome(blocks)
+		in = " in " + clusterstate.ListSome(blocks)
 	}
 	fix := "copy it there again"
 	if len(odd) >= len(like) {
 		fix = "it is not known which copy is correct, so download the file again"
 	}
-	return fmt.Sprintf("the copy of %s on %s differs%s from that on %s; %s", name, records.ListSome(odd), in, records.ListSome(like), fix)
+	return fmt.Sprintf("the copy of %s on %s differs%s from that on %s; %s", name, clusterstate.ListSome(odd), in, clusterstate.ListSome(like), fix)
 }
 
 // CheckPlan describes the files of a plan that are known to differ, or that several nodes read and
@@ -175,12 +175,12 @@ func (c *Index) CheckPlan(p *pb.Plan) (text string, unsure bool) {
 		for _, n := range nodes {
 			h := st.Holders[store.NodeOf{Of: f.id, Node: n}].Value // nil: it reads others' files
 			if h != nil && h.GetContent() == "" && len(nodes) > 1 {
-				unread = append(unread, records.NodeName(st, n)+hashProgress(h, st.Models[f.id].Value))
+				unread = append(unread, clusterstate.NodeName(st, n)+hashProgress(h, st.Models[f.id].Value))
 			}
 		}
 		if len(unread) > 0 {
 			unsure = true
-			say = append(say, fmt.Sprintf("the copies of %s are not compared yet because the hash is missing on %s; `distorch models verify %s` compares them now", f.name, records.ListSome(unread), f.name))
+			say = append(say, fmt.Sprintf("the copies of %s are not compared yet because the hash is missing on %s; `distorch models verify %s` compares them now", f.name, clusterstate.ListSome(unread), f.name))
 		}
 	}
 	return strings.Join(say, "; "), unsure
@@ -190,7 +190,7 @@ func (c *Index) CheckPlan(p *pb.Plan) (text string, unsure bool) {
 func hashProgress(h *pb.HolderRecord, m *pb.ModelRecord) string {
 	switch {
 	case h.GetProblem() != "":
-		return " (" + records.Truncate(h.GetProblem(), records.MaxMessage) + ")"
+		return " (" + clusterstate.Truncate(h.GetProblem(), clusterstate.MaxMessage) + ")"
 	case h.GetHashedBytes() > 0 && m.GetFileBytes() > 0:
 		return fmt.Sprintf(" (%d %% read)", 100*min(h.GetHashedBytes(), m.GetFileBytes())/m.GetFileBytes())
 	}

@@ -12,9 +12,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -169,7 +169,7 @@ func (c *Index) CheckNamedCopies(id, name string) error {
 		return nil
 	}
 	return status.Errorf(codes.FailedPrecondition, "%s have the same header and differ in a few weights, so the cluster cannot tell which is %s; "+
-		"move the unwanted ones out of the model folders, or overwrite them", records.ListSome(files), name)
+		"move the unwanted ones out of the model folders, or overwrite them", clusterstate.ListSome(files), name)
 }
 
 // IsHeld reports whether any node has a file of a model.

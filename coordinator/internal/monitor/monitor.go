@@ -15,9 +15,9 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -27,7 +27,7 @@ import (
 // Config configures a Monitor. The functions from Ask on may be nil.
 type Config struct {
 	Store  *store.Store
-	State  *records.Follower
+	State  *clusterstate.Follower
 	Agents agents.Client
 	Events event.Sink
 	Log    *slog.Logger

@@ -18,10 +18,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -287,7 +287,7 @@ func Loaders(st *store.State) (out []*pb.NodeRecord) {
 	for _, p := range slices.AppendSeq(slices.Collect(maps.Values(st.Plans)), maps.Values(st.Nexts)) {
 		for _, s := range store.Seats(p.Value) {
 			n := st.Nodes[s.GetNode()].Value
-			loaded := records.Observation(st, p.Value, s).GetState() == pb.Observed_READY || readiness.StageProblem(st, p.Value, s.Stage) == ""
+			loaded := clusterstate.Observation(st, p.Value, s).GetState() == pb.Observed_READY || readiness.StageProblem(st, p.Value, s.Stage) == ""
 			if loaded || seen[s.GetNode()] || n.GetIncarnation() != s.GetIncarnation() || quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()) != nil {
 				continue
 			}

@@ -14,9 +14,9 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -27,7 +27,7 @@ import (
 // It returns whether it wrote a record.
 func (m *Monitor) QuarantineFailures(ctx context.Context, st *store.State, p *pb.Plan) (wrote bool, err error) {
 	for _, s := range store.Seats(p) {
-		o := records.Observation(st, p, s)
+		o := clusterstate.Observation(st, p, s)
 		// The node's record rules out a repetition of Unlike, and Refused is the fault of a client's graph.
 		if o.GetState() != pb.Observed_FAILED || o.GetUnlike() || o.GetRefused() {
 			continue
@@ -64,7 +64,7 @@ func (m *Monitor) writeQuarantine(ctx context.Context, st *store.State, q health
 	n := st.Nodes[q.Node].Value
 	r := &pb.BlameRecord{
 		Node: q.Node, Incarnation: q.Incarnation, Peer: q.Subject, PeerIncarnation: q.PeerIncarnation, Donor: q.Kind == health.Donor,
-		Why: records.Truncate(strings.TrimPrefix(q.Reason, "cannot be reached at "+n.GetAddress()+": "), records.MaxMessage),
+		Why: clusterstate.Truncate(strings.TrimPrefix(q.Reason, "cannot be reached at "+n.GetAddress()+": "), clusterstate.MaxMessage),
 		By:  m.Address, SinceUnix: time.Now().Unix(), Duration: durationpb.New(q.Duration), NodeRevision: extra.GetNodeRevision(), File: extra.GetFile(),
 	}
 	if q.Probation > 0 {

@@ -14,9 +14,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/health"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/base/backoff"
@@ -98,7 +98,7 @@ func Cluster(st *store.State) health.Cluster {
 		}
 	}
 	for _, p := range st.Plans {
-		for _, l := range records.PlanLinks(p.Value) {
+		for _, l := range clusterstate.PlanLinks(p.Value) {
 			if l[0] != l[1] && st.Nodes[l[0]].Value != nil && st.Nodes[l[1]].Value != nil {
 				out.Links = append(out.Links, l)
 			}
@@ -135,7 +135,7 @@ func ofDeployment(st *store.State, spec *pb.DeploymentSpec, now time.Time) (out 
 		duration := cmp.Or(r.GetDuration().AsDuration(), backoff.First)
 		left := min(max(time.Unix(r.GetSinceUnix(), 0).Add(duration).Sub(now), 0), duration)
 		out = append(out, &pb.Quarantine{
-			Node: r.GetNode(), NodeName: records.NodeName(st, r.GetNode()), Kind: string(kind), Reason: reason(st, kind, r),
+			Node: r.GetNode(), NodeName: clusterstate.NodeName(st, r.GetNode()), Kind: string(kind), Reason: reason(st, kind, r),
 			RetrySeconds: left.Round(time.Second).Seconds(), RetryUnix: now.Add(left).Unix(),
 		})
 	}
@@ -145,12 +145,12 @@ func ofDeployment(st *store.State, spec *pb.DeploymentSpec, now time.Time) (out 
 func reason(st *store.State, kind health.Kind, r *pb.BlameRecord) string {
 	what := map[health.Kind]string{
 		health.Unreachable: "at " + st.Nodes[r.GetNode()].Value.GetAddress(),
-		health.Link:        "does not reach node " + records.NodeName(st, r.GetPeer()),
+		health.Link:        "does not reach node " + clusterstate.NodeName(st, r.GetPeer()),
 		health.Copy:        "could not copy " + st.Models[r.GetPeer()].Value.GetName(),
 		health.Load:        "failed",
 		health.Donor:       "failed as a donor of RAM",
 	}[kind]
-	return "node " + records.NodeName(st, r.GetNode()) + " " + what + ": " + r.GetWhy()
+	return "node " + clusterstate.NodeName(st, r.GetNode()) + " " + what + ": " + r.GetWhy()
 }
 
 // AddToStatus adds the quarantines to a deployment's status. The message of a deployment that

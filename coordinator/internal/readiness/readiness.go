@@ -12,8 +12,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -26,7 +26,7 @@ func Recovery(st *store.State, p *pb.Plan) string {
 	var starting []string // nodes that have nothing to read
 	for _, s := range store.Seats(p) {
 		what := StageProblem(st, p, s.Stage)
-		o := records.Observation(st, p, s)
+		o := clusterstate.Observation(st, p, s)
 		loads := o == nil || o.GetState() == pb.Observed_LOADING
 		_, here := st.Nodes[s.GetNode()]
 		switch {
@@ -54,11 +54,11 @@ func Recovery(st *store.State, p *pb.Plan) string {
 			starting = append(starting, s.GetNodeName())
 			continue
 		}
-		parts = append(parts, "loading "+records.FormatBytes(bytes)+" on "+s.GetNodeName())
+		parts = append(parts, "loading "+clusterstate.FormatBytes(bytes)+" on "+s.GetNodeName())
 		left = max(left, rest*p.GetForecast().GetLoadSeconds())
 	}
 	if len(parts) == 1 {
-		parts = append(parts, "the next plan starts on "+records.ListSome(starting))
+		parts = append(parts, "the next plan starts on "+clusterstate.ListSome(starting))
 	}
 	if left >= 1 {
 		parts = append(parts, fmt.Sprintf("about %.0f s", left))
@@ -92,7 +92,7 @@ func copyProgress(c *pb.WeightsCopy) string {
 	}
 	text := fmt.Sprintf("copied %.1f of %.1f %s", float64(c.GetCopiedBytes())/unit, float64(c.GetTotalBytes())/unit, name)
 	if len(c.GetFrom()) > 0 {
-		text += " from " + records.ListSome(c.GetFrom())
+		text += " from " + clusterstate.ListSome(c.GetFrom())
 	} else {
 		text += "; no node that has the file answers now"
 	}
@@ -100,7 +100,7 @@ func copyProgress(c *pb.WeightsCopy) string {
 		text += fmt.Sprintf(", %.0f s left", max(1, left.Seconds()))
 	}
 	if len(c.GetWrong()) > 0 {
-		text += "; " + records.ListSome(c.GetWrong()) + " sent corrupt data and is excluded"
+		text += "; " + clusterstate.ListSome(c.GetWrong()) + " sent corrupt data and is excluded"
 	}
 	return text
 }
@@ -155,8 +155,8 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 // The plan serves without an on-demand replica that refused it.
 func Refusal(st *store.State, p *pb.Plan) string {
 	for _, s := range store.Seats(p) {
-		if o := records.Observation(st, p, s); o.GetState() == pb.Observed_FAILED && o.GetRefused() && !s.GetOnDemand() {
-			return "node " + s.GetNodeName() + " refused its graph: " + records.Truncate(o.GetMessage(), records.MaxMessage)
+		if o := clusterstate.Observation(st, p, s); o.GetState() == pb.Observed_FAILED && o.GetRefused() && !s.GetOnDemand() {
+			return "node " + s.GetNodeName() + " refused its graph: " + clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage)
 		}
 	}
 	return ""
@@ -172,7 +172,7 @@ func Outage(st *store.State, p *pb.Plan) string {
 		}
 	}
 	if b := quarantine.OfPlanLink(st, p); b != nil {
-		return fmt.Sprintf("node %s does not reach node %s: %s", records.NodeName(st, b.Node), records.NodeName(st, b.Peer), b.Why) + until
+		return fmt.Sprintf("node %s does not reach node %s: %s", clusterstate.NodeName(st, b.Node), clusterstate.NodeName(st, b.Peer), b.Why) + until
 	}
 	return ""
 }
@@ -201,9 +201,9 @@ func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
 		if o.GetCopy() != nil {
 			return copyProgress(o.GetCopy())
 		}
-		return fmt.Sprintf("loading, %s of %s", records.FormatBytes(o.GetLoadedBytes()), records.FormatBytes(o.GetTotalBytes()))
+		return fmt.Sprintf("loading, %s of %s", clusterstate.FormatBytes(o.GetLoadedBytes()), clusterstate.FormatBytes(o.GetTotalBytes()))
 	case pb.Observed_FAILED:
-		return "failed: " + records.Truncate(o.GetMessage(), records.MaxMessage)
+		return "failed: " + clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage)
 	}
 	return "it freed its memory"
 }

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -123,7 +123,7 @@ func (m *Mover) isDue(ctx context.Context, st *store.State, name string, r *pend
 func (m *Mover) applyReturn(ctx context.Context, st *store.State, name string, r *pendingReturn) error {
 	r.idle = false
 	if r.Forget {
-		return store.ForgetFormer(ctx, m.Leadership, records.Before(st, name))
+		return store.ForgetFormer(ctx, m.Leadership, clusterstate.Before(st, name))
 	}
 	for _, e := range r.Effects {
 		if err := m.Apply(ctx, m.Leadership, st, e); err != nil {
@@ -159,9 +159,9 @@ func DescribeFormer(snapshot SnapshotFunc, st *store.State, name string, explain
 	if p == nil {
 		return nil
 	}
-	text := "it returns to its former plan on " + strings.Join(records.PlanNodes(p), ", ")
+	text := "it returns to its former plan on " + strings.Join(clusterstate.PlanNodes(p), ", ")
 	if p.GetGeneration() != st.Specs[name].Value.GetGeneration() {
-		text = "it is placed again for the nodes " + strings.Join(records.PlanNodes(p), ", ")
+		text = "it is placed again for the nodes " + strings.Join(clusterstate.PlanNodes(p), ", ")
 	}
 	if !explain {
 		return fasterPlan(p, text+" when that is possible and no image is in progress")

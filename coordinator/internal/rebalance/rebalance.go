@@ -17,11 +17,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
-	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/event"
@@ -50,7 +50,7 @@ type SnapshotFunc func(*store.State) reconcile.Snapshot
 type Config struct {
 	Leadership *store.Leadership
 	Store      *store.Store
-	State      *records.Follower
+	State      *clusterstate.Follower
 	Monitor    *monitor.Monitor
 	Events     event.Sink
 	Log        *slog.Logger
@@ -129,19 +129,19 @@ func (m *Mover) logFailure(name string, err error) {
 func (m *Mover) Advance(ctx context.Context, st *store.State, name string) error {
 	spec, next := st.Specs[name].Value, st.Nexts[name]
 	p := next.Value
-	leaves := records.UsesDrainingNode(st, name)
+	leaves := clusterstate.UsesDrainingNode(st, name)
 	stays := spec.GetId() == p.GetDeploymentId() && spec.GetGeneration() == p.GetGeneration() && (leaves || spec.GetRebalance() != reconcile.RebalanceNever)
 	loaded, why := true, "the deployment changed"
 	if b := quarantine.OfPlanLink(st, p); b != nil {
-		stays, why = false, "node "+records.NodeName(st, b.Node)+" does not reach node "+records.NodeName(st, b.Peer)
+		stays, why = false, "node "+clusterstate.NodeName(st, b.Node)+" does not reach node "+clusterstate.NodeName(st, b.Peer)
 	}
 	for _, s := range store.Seats(p) {
 		n := st.Nodes[s.GetNode()].Value
-		o := records.Observation(st, p, s)
+		o := clusterstate.Observation(st, p, s)
 		switch {
 		case n.GetIncarnation() != s.GetIncarnation() || quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()) != nil:
 			stays, why = false, "node "+s.GetNodeName()+" is lost"
-		case records.IsDraining(st, s.GetNode()):
+		case clusterstate.IsDraining(st, s.GetNode()):
 			stays, why = false, "node "+s.GetNodeName()+" is drained"
 		case o.GetState() == pb.Observed_FAILED:
 			stays, why = false, "node "+s.GetNodeName()+": "+o.GetMessage()
@@ -161,12 +161,12 @@ func (m *Mover) Advance(ctx context.Context, st *store.State, name string) error
 		if _, err := m.Monitor.QuarantineFailures(ctx, st, p); err != nil {
 			return err
 		}
-		return store.GiveUp(ctx, m.Leadership, name, records.Before(st, name))
+		return store.GiveUp(ctx, m.Leadership, name, clusterstate.Before(st, name))
 	}
 	if !loaded || !leaves && spec.GetRebalance() != reconcile.RebalanceLive && !m.isIdle(ctx, st, name) {
 		return nil
 	}
-	written, err := store.Promote(ctx, m.Leadership, records.Before(st, name))
+	written, err := store.Promote(ctx, m.Leadership, clusterstate.Before(st, name))
 	if err != nil {
 		return err
 	}
@@ -323,13 +323,13 @@ func (m *Mover) startMove(ctx context.Context, st *store.State, name string, b *
 	}
 	model := store.Unchanged(store.ModelKey(b.Plan.Model), st.Models[b.Plan.Model].Revision)
 	if b.Beside {
-		written, err := store.WriteNext(ctx, m.Leadership, records.Before(st, name), convert.PlanToProto(&b.Plan), model)
+		written, err := store.WriteNext(ctx, m.Leadership, clusterstate.Before(st, name), convert.PlanToProto(&b.Plan), model)
 		if err == nil {
 			m.Log.Info("faster plan is being loaded", "deployment", name, "epoch", written.Value.Epoch, "reason", b.Plan.Cause)
 		}
 		return err
 	}
-	written, err := store.Replace(ctx, m.Leadership, records.Before(st, name), convert.PlanToProto(&b.Plan), model)
+	written, err := store.Replace(ctx, m.Leadership, clusterstate.Before(st, name), convert.PlanToProto(&b.Plan), model)
 	if err != nil {
 		return err
 	}
@@ -364,11 +364,11 @@ func (m *Mover) removeDisplaced(ctx context.Context, st *store.State, p *reconci
 // if there is none.
 func DescribeFaster(snapshot SnapshotFunc, st *store.State, d *pb.DeploymentStatus) *pb.FasterPlan {
 	name, what := d.Spec.GetName(), "a faster plan"
-	if records.UsesDrainingNode(st, name) {
+	if clusterstate.UsesDrainingNode(st, name) {
 		what = "another plan" // however fast
 	}
 	if p := st.Nexts[name].Value; p != nil {
-		return fasterPlan(p, fmt.Sprintf("%s takes over soon: %s, on %s (%s)", what, p.GetCause(), strings.Join(records.PlanNodes(p), ", "), loadProgress(st, p)))
+		return fasterPlan(p, fmt.Sprintf("%s takes over soon: %s, on %s (%s)", what, p.GetCause(), strings.Join(clusterstate.PlanNodes(p), ", "), loadProgress(st, p)))
 	}
 	if !isFullyReady(d) {
 		return nil
@@ -378,7 +378,7 @@ func DescribeFaster(snapshot SnapshotFunc, st *store.State, d *pb.DeploymentStat
 		return nil
 	}
 	now, p := convert.PlanFromProto(name, d.Plan), convert.PlanToProto(&b.Plan)
-	text := fmt.Sprintf("%s is available: %s, on %s; ", what, p.GetCause(), strings.Join(records.PlanNodes(p), ", "))
+	text := fmt.Sprintf("%s is available: %s, on %s; ", what, p.GetCause(), strings.Join(clusterstate.PlanNodes(p), ", "))
 	take := "`distorch deploy " + name + " --again` switches to it"
 	switch mode := d.Spec.GetRebalance(); {
 	case b.Leaves != "":
@@ -400,7 +400,7 @@ func DescribeFaster(snapshot SnapshotFunc, st *store.State, d *pb.DeploymentStat
 }
 
 func fasterPlan(p *pb.Plan, text string) *pb.FasterPlan {
-	return &pb.FasterPlan{StepSeconds: p.GetForecast().GetStepSeconds(), Nodes: records.PlanNodes(p), Text: text}
+	return &pb.FasterPlan{StepSeconds: p.GetForecast().GetStepSeconds(), Nodes: clusterstate.PlanNodes(p), Text: text}
 }
 
 // loadProgress describes how much of a next plan is loaded.
@@ -421,7 +421,7 @@ func loadProgress(st *store.State, p *pb.Plan) string {
 	case ready == len(store.Seats(p)):
 		return "loaded"
 	case total > 0:
-		return fmt.Sprintf("%s of %s loaded", records.FormatBytes(loaded), records.FormatBytes(total))
+		return fmt.Sprintf("%s of %s loaded", clusterstate.FormatBytes(loaded), clusterstate.FormatBytes(total))
 	}
 	return "loading"
 }
@@ -431,7 +431,7 @@ func loadProgress(st *store.State, p *pb.Plan) string {
 func (m *Mover) Evacuate(ctx context.Context, st *store.State) {
 	var snapshot *reconcile.Snapshot
 	for _, name := range slices.Sorted(maps.Keys(st.Plans)) {
-		if st.Nexts[name].Value != nil || !records.UsesDrainingNode(st, name) || !m.Status(st, name).Ready {
+		if st.Nexts[name].Value != nil || !clusterstate.UsesDrainingNode(st, name) || !m.Status(st, name).Ready {
 			continue
 		}
 		w := m.usageOf(ctx, st, name, false)
@@ -449,7 +449,7 @@ func (m *Mover) Evacuate(ctx context.Context, st *store.State) {
 			continue
 		}
 		model := store.Unchanged(store.ModelKey(b.Plan.Model), st.Models[b.Plan.Model].Revision)
-		_, err := store.WriteNext(ctx, m.Leadership, records.Before(st, name), convert.PlanToProto(&b.Plan), model)
+		_, err := store.WriteNext(ctx, m.Leadership, clusterstate.Before(st, name), convert.PlanToProto(&b.Plan), model)
 		m.logFailure(name, err)
 		if err == nil {
 			snapshot.Nexts = append(snapshot.Nexts, b.Plan) // the next one finds its memory taken
