@@ -8,30 +8,36 @@ import (
 	"fmt"
 	"os"
 	"runtime"
-	"slices"
 	"strings"
 
 	"github.com/distorch/distorch/agent/device"
 )
 
-// figuresPage has one table row for each figure. It must end with a table.
+// figuresPage has one table row for each figure, below a bold source row that names the
+// command and the hardware. It must end with a table.
 const figuresPage = "docs/reference/benchmarks.md"
 
 // replaceRows returns page with rows in the place of the rows that command measured
-// before. The rows of a new command are appended to the last table.
+// before, on any hardware. The rows of a new command are appended to the last table.
 func replaceRows(page, command, hardware string, rows []string) string {
-	cell := "| `" + command + "` |"
-	isOld := func(line string) bool { return strings.Contains(line, cell) }
-	lines := slices.Collect(strings.Lines(page))
-	at := slices.IndexFunc(lines, isOld)
-	if at < 0 {
-		at = len(lines)
+	source := "| **`" + command + "`** |"
+	var block, out strings.Builder
+	fmt.Fprintf(&block, "%s | | **%s** |\n", source, hardware)
+	for _, row := range rows {
+		fmt.Fprintf(&block, "| %s |\n", row)
 	}
-	lines = slices.DeleteFunc(lines, isOld)
-	for i, row := range rows {
-		lines = slices.Insert(lines, at+i, fmt.Sprintf("| %s %s %s |\n", row, cell, hardware))
+	isOld := false
+	for line := range strings.Lines(page) {
+		if strings.HasPrefix(line, "| **") || !strings.HasPrefix(line, "|") {
+			isOld = strings.HasPrefix(line, source)
+		}
+		if isOld {
+			line = block.String()
+			block.Reset() // The new rows take the place of the first old line only.
+		}
+		out.WriteString(line)
 	}
-	return strings.Join(lines, "")
+	return out.String() + block.String()
 }
 
 // record writes the figures of one section into the page.

@@ -16,16 +16,23 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// TestEnter checks that a command's rows replace its former ones, that other rows keep
-// their hardware, and that the rows of a new command come last.
+// TestEnter checks that a command's rows replace its former ones on every hardware, that
+// other rows and the text after a table stay, and that the rows of a new command come last.
 func TestEnter(t *testing.T) {
-	page := replaceRows("# Figures\n\n|---|\n", "make files", "a CPU", []string{"cold | 0.9", "gone | 1"})
+	const head, next = "# Figures\n\n|---|\n", "\nAnother table:\n\n|---|\n"
+	const copying = "| **`make copy`** | | | **a CPU** |\n| rate | 2 |\n"
+	page := head +
+		"| **`make files`** | | | **a CPU** |\n| cold | 0.9 |\n" +
+		copying +
+		"| **`make files`** | | | **an old CPU** |\n| gone | 1 |\n" +
+		next
 	page = replaceRows(page, "make isa", "a CPU", []string{"avx2 | 1.0"})
 	page = replaceRows(page, "make files", "another CPU", []string{"cold | 0.8", "warm | 1.4"})
-	want := "# Figures\n\n|---|\n" +
-		"| cold | 0.8 | `make files` | another CPU |\n" +
-		"| warm | 1.4 | `make files` | another CPU |\n" +
-		"| avx2 | 1.0 | `make isa` | a CPU |\n"
+	want := head +
+		"| **`make files`** | | | **another CPU** |\n| cold | 0.8 |\n| warm | 1.4 |\n" +
+		copying +
+		next +
+		"| **`make isa`** | | | **a CPU** |\n| avx2 | 1.0 |\n"
 	if diff := cmp.Diff(want, page); diff != "" {
 		t.Errorf("-want +got:\n%s", diff)
 	}
@@ -53,7 +60,7 @@ func TestPageRecordsCompleteSections(t *testing.T) {
 	}
 	for rounds, want := range map[int]string{
 		8: "|---|\n",
-		9: "|---|\n| speed-up | 1.700 | ≥ 1.8 (missed) | 1 s \\| 2 s | `make bench BENCHFLAGS='-only ^whole$'` | a GPU |\n",
+		9: "|---|\n| **`make bench BENCHFLAGS='-only ^whole$'`** | | | **a GPU** |\n| speed-up | 1.700 | ≥ 1.8 (missed) | 1 s \\| 2 s |\n",
 	} {
 		if err := os.WriteFile(figuresPage, []byte("|---|\n"), 0o644); err != nil {
 			t.Fatal(err)
@@ -81,7 +88,11 @@ func TestPageNamesRealCommands(t *testing.T) {
 			known = append(known, s.command(group, false))
 		}
 	}
-	for _, m := range regexp.MustCompile("(?m)\\| `((?:make bench|go run ./bench)[^`]*)` \\|[^|]*\\|$").FindAllStringSubmatch(string(text), -1) {
+	sources := regexp.MustCompile("(?m)^\\| \\*\\*`((?:make bench|go run ./bench)[^`]*)`\\*\\* \\|").FindAllStringSubmatch(string(text), -1)
+	if len(sources) < 20 {
+		t.Errorf("found only %d benchmark commands in %s", len(sources), figuresPage)
+	}
+	for _, m := range sources {
 		if !slices.Contains(known, m[1]) {
 			t.Errorf("%s has rows of %q, which is not a benchmark", figuresPage, m[1])
 		}

@@ -16,7 +16,7 @@ import (
 // report prints figures as they are measured, and collects them as table rows.
 type report struct {
 	w    io.Writer
-	rows []string // of the current section: the cells before the command
+	rows []string // of the current section: the cells of each figure
 	gpu  string   // the model of the measured GPU, or "" for the CPU
 }
 

@@ -16,8 +16,10 @@ const benchmarksPage = "docs/reference/benchmarks.md"
 var (
 	// generatedPart matches text that a test rewrites, with the comments around it.
 	generatedPart = regexp.MustCompile(`(?s)<!-- [^>]*-update[^>]*-->.*?<!-- end of [^>]*-->`)
-	// figureRow matches a row of benchmarksPage: figure, value, details, command and hardware.
-	figureRow = regexp.MustCompile(`(?m)^\| (.+?) \| (.+?) \| .*? \| (.*) \| ([^|]*) \| ([^|]*) \|$`)
+	// sourceRow matches a row of benchmarksPage with the command and hardware of the rows below it.
+	sourceRow = regexp.MustCompile(`^\| \*\*([^|]+)\*\* \| \| \| \*\*[^|]+\*\* \|$`)
+	// figureRow matches the other rows of benchmarksPage: figure, value, target and details.
+	figureRow = regexp.MustCompile(`^\| ([^|*]+) \| ([^|]+) \|[^|]*\|(.*)\|$`)
 	// preciseTime matches a time with three or more digits that does not end in 0. Two pages
 	// are unlikely to share one by chance.
 	preciseTime = regexp.MustCompile(`\b(?:[1-9]\d*\.\d+[1-9]|0\.0*[1-9]\d+[1-9]|[1-9]\d+\.?[1-9]) m?s\b`)
@@ -45,27 +47,38 @@ func handWrittenPages(t *testing.T) map[string]string {
 	return pages
 }
 
-func checkMeasuredFigures(t *testing.T, pages map[string]string) {
+// measuredTimes returns the precise times in benchmarksPage. It checks that every figure has
+// a command and hardware, and only one row.
+func measuredTimes(t *testing.T, page string) map[string]bool {
+	t.Helper()
 	seen, times := map[string]bool{}, map[string]bool{}
-	for _, row := range figureRow.FindAllStringSubmatch(pages[benchmarksPage], -1) {
-		figure, value, details, command, hardware := row[1], row[2], row[3], row[4], row[5]
-		if figure == "figure" {
-			continue
-		}
-		if command == "" || hardware == "" {
-			t.Errorf("%s: %q lacks its command or its hardware", benchmarksPage, figure)
-		}
-		if seen[figure+command] {
-			t.Errorf("%s has two rows for %q of %s", benchmarksPage, figure, command)
-		}
-		seen[figure+command] = true
-		for _, time := range preciseTime.FindAllString(value+" "+details, -1) {
-			times[time] = true
+	command := ""
+	for line := range strings.SplitSeq(page, "\n") {
+		source, row := sourceRow.FindStringSubmatch(line), figureRow.FindStringSubmatch(line)
+		switch {
+		case !strings.HasPrefix(line, "| ") || strings.HasPrefix(line, "| figure |"):
+			command = ""
+		case source != nil:
+			command = source[1]
+		case row == nil || command == "":
+			t.Errorf("%s: %q is not a figure below a row with its command and hardware", benchmarksPage, line)
+		case seen[row[1]+command]:
+			t.Errorf("%s has two rows for %q of %s", benchmarksPage, row[1], command)
+		default:
+			seen[row[1]+command] = true
+			for _, time := range preciseTime.FindAllString(row[2]+" "+row[3], -1) {
+				times[time] = true
+			}
 		}
 	}
 	if len(seen) < 100 || len(times) < 20 {
 		t.Fatalf("found only %d figures and %d times in %s", len(seen), len(times), benchmarksPage)
 	}
+	return times
+}
+
+func checkMeasuredFigures(t *testing.T, pages map[string]string) {
+	times := measuredTimes(t, pages[benchmarksPage])
 	for name, text := range pages {
 		// README.md may quote headline figures if it links to their source.
 		if name == benchmarksPage || name == "README.md" && strings.Contains(text, benchmarksPage) {
