@@ -12,7 +12,7 @@ import (
 	. "github.com/distorch/distorch/placement"
 )
 
-// oracle enumerates every plan that docs/reference/cost-model.md allows and shares nothing with the search but its input.
+// oracle enumerates every plan that the cost model (see doc.go) allows and shares nothing with the search but its input.
 type oracle struct {
 	p      Problem
 	links  map[[2]NodeID]PeerLink

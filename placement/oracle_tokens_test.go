@@ -35,7 +35,7 @@ type crowd struct {
 	eight   float64 // of its bytes that K and V pass in, in 8 bits; 0: as they are
 }
 
-// figures are those of a block for all tokens on a member: c, a and m of docs/reference/cost-model.md.
+// figures are those of a block for all tokens on a member: c, a and m of the package comment.
 func (s *sharer) figures(c Cost) (all, attention, read float64) {
 	bytes := float64(c.Weights)
 	if c.Staging > 0 {

@@ -9,8 +9,8 @@ import (
 	"slices"
 )
 
-// Members of a sequence-parallel group may offload blocks to the RAM of other nodes: docs/reference/cost-model.md,
-// "Members that borrow". The search runs again with an unlimited quota for each member, which gives the lower
+// Members of a sequence-parallel group may offload blocks to the RAM of other nodes: see "Members with remote
+// donors" in doc.go. The search runs again with an unlimited quota for each member, which gives the lower
 // bound. Every plan that it finds is then repriced with the lenders' memory and bandwidth divided among the
 // members.
 

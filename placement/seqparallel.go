@@ -11,7 +11,7 @@ import (
 )
 
 // This file is the cost model of sequence parallelism, in which a group of nodes divides the tokens of every
-// block: docs/reference/cost-model.md, "Token parallel".
+// block: see "Cost of sequence parallelism" in doc.go.
 
 // What of a member's computing its exchange cannot hide behind: that of K and V and what comes after attention, of one of
 // the chunks in which a block ends, and the attention of one of the groups of heads that are sent one after another.

@@ -21,4 +21,14 @@
 // distorch uses, the same step takes max(c, offload*forwards/rate).
 //
 // The command line imports it. It is pure: it must not import os, net, context, sync, a logger or a clock.
+//
+// # Priors
+//
+//   - seconds per GB of a link with a known name (pcie4x16, PCIe 3.0 x8, nvlink, usb4, thunderbolt4, oculink):
+//     Log-normal around the time of a plain copy at the catalogue's rate, divided by 0.8, which is what programs
+//     reach that wait for each copy. The standard deviation is 30 %, or 60 % for NVLink, which differs by GPU.
+//   - seconds per GB of any other link: non-negative
+//   - error of a row: The same fraction of the time for all rows of a table: 1.5 %, log-normal from 0.1 % to 10 %.
+//     The rows at offload 0 measure one device, so three or more different values estimate it.
+//   - the row at offload 0: In one table of ten, up to about 15 % slower in addition, as on a nearly full GPU
 package forecast

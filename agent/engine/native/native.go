@@ -1,13 +1,6 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package native is the CPU engine, written in Go and assembly. Its numerics class is native/1:
-// the output is bit-identical for every instruction set and any number of threads
-// (docs/reference/numerics.md).
-//
-// The agent, the verify command and the benchmarks import this package. It must not import the
-// wire types, the store, the transport or placement. A Session owns its worker goroutines, its
-// compute queue and all its memory. Close joins and frees them.
 package native
 
 import (
