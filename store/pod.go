@@ -118,7 +118,7 @@ func (s *Store) shutOut(ctx context.Context, uid string) error {
 			return err
 		}
 		if last.Revision != e.Revision {
-			return ErrConflict // somebody takes the name just then
+			return ErrConflict // another node claimed the name concurrently
 		}
 		return ErrShutOut
 	}

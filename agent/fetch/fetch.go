@@ -134,8 +134,8 @@ func (f *fetching) bring(ctx context.Context) (err error) {
 	f.note.Bytes = info.Size()
 	sum := sha256.New()
 	if f.note.Bytes > 0 {
-		// Reading tens of GB is for nothing where the source does not answer, and none
-		// waits that long: it is asked before, and again for the rest.
+		// Check that the source responds before hashing the partial file, which may have tens of GB. A
+		// source would time out during that read, so the rest needs a new request.
 		in, err := f.ask(ctx)
 		if err != nil {
 			return err

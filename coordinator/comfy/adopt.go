@@ -62,7 +62,7 @@ func (j journal) Checkpoint(ctx context.Context, state json.RawMessage) error {
 }
 
 // IsDelivered implements Journal.
-func (j journal) IsDelivered(node string) bool { return j.e.told[node] != nil }
+func (j journal) IsDelivered(node string) bool { return j.e.delivered[node] != nil }
 
 // Recall implements Journal.
 func (j journal) Recall(m Message) {

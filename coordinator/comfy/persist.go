@@ -104,11 +104,11 @@ func (e *entry) change() records.Change {
 	if e.hasClient {
 		stored.Client = &e.client
 	}
-	if len(e.told) > 0 {
+	if len(e.delivered) > 0 {
 		stored.Told = map[string]jsontext.Value{}
 		free := maxToldBytes
-		for _, node := range slices.Sorted(maps.Keys(e.told)) {
-			if message := e.told[node].value(); len(message) <= free {
+		for _, node := range slices.Sorted(maps.Keys(e.delivered)) {
+			if message := e.delivered[node].value(); len(message) <= free {
 				stored.Told[node] = message
 				free -= len(message)
 			}
@@ -136,7 +136,7 @@ func decodeEntry(key string, value []byte) (*entry, error) {
 	}
 	for node, message := range stored.Told {
 		if o, err := readObject(message); err == nil {
-			e.markTold(node, o)
+			e.markDelivered(node, o)
 		}
 	}
 	return e, nil

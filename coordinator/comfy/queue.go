@@ -42,7 +42,7 @@ type entry struct {
 
 	// The remaining fields are guarded by Server.mu.
 	attempts    int                // workers lost with it
-	told        map[string]*object // executed messages that the client has, by node; only its run writes them
+	delivered   map[string]*object // executed messages that the client has, by node; only its run writes them
 	lease       Lease              // while it runs
 	worker      string             // while it runs
 	checkpoint  []byte             // see Journal.Checkpoint
@@ -59,11 +59,12 @@ type entry struct {
 // isPending reports whether the entry waits for a worker.
 func (e *entry) isPending() bool { return e.isWaiting }
 
-func (e *entry) markTold(node string, executed *object) {
-	if e.told == nil {
-		e.told = map[string]*object{}
+// markDelivered records that the client has received the "executed" message of a node.
+func (e *entry) markDelivered(node string, executed *object) {
+	if e.delivered == nil {
+		e.delivered = map[string]*object{}
 	}
-	e.told[node] = executed
+	e.delivered[node] = executed
 }
 
 func before(a, b *entry) int {

@@ -50,8 +50,8 @@ func newRun(s *Server, e *entry, b *body) *run {
 		nodes: map[string]nodeState{}, seen: map[string]bool{}, isTold: map[string]bool{},
 	}
 	if e.adopted { // the lease does not deliver these outputs again
-		for _, node := range slices.Sorted(maps.Keys(e.told)) {
-			r.keepOutput(e.told[node])
+		for _, node := range slices.Sorted(maps.Keys(e.delivered)) {
+			r.keepOutput(e.delivered[node])
 		}
 	}
 	return r
@@ -185,14 +185,14 @@ func (r *run) states(o *object) {
 func (r *run) toldBefore(o *object) bool {
 	node, _ := o.at("node")
 	id, _ := asText(node)
-	if before, ok := r.e.told[id]; ok && !r.isTold[id] {
+	if before, ok := r.e.delivered[id]; ok && !r.isTold[id] {
 		r.keepOutput(before)
 		return true
 	}
 	r.isTold[id] = true
 	r.s.mu.Lock()
 	defer r.s.mu.Unlock()
-	r.e.markTold(id, o)
+	r.e.markDelivered(id, o)
 	return false
 }
 

@@ -101,7 +101,7 @@ func Match(a, b *File, only []string) (Matched, error) {
 	case (a.Picture == nil) != (b.Picture == nil):
 		return Matched{}, fmt.Errorf("side A is %s and B %s; compare two images or two tensor files", a.Kind, b.Kind)
 	case a.Picture != nil && len(only) > 0:
-		return Matched{}, errors.New("an image has no tensors to name")
+		return Matched{}, errors.New("cannot select a tensor: the files are images")
 	case a.Picture != nil:
 		return matchPictures(a, b), nil
 	}

@@ -34,7 +34,7 @@ type Row struct {
 // other's place. The first row is the base. Errors are those of [Apply] and of [placement.Place], but for a scenario that does not fit, which is a row.
 func Compare(base Scenario, changes []string, opt Options) ([]Row, error) {
 	applied, scenarios := [][]string{nil}, []Scenario{base}
-	all, together := base, len(changes) > 1 && !rivals(changes)
+	all, together := base, len(changes) > 1 && !hasAlternatives(changes)
 	for _, c := range changes {
 		s, err := Apply(base, c, opt)
 		if err != nil {
@@ -69,8 +69,8 @@ func Compare(base Scenario, changes []string, opt Options) ([]Row, error) {
 	return rows, nil
 }
 
-// rivals reports whether two changes are of the same thing, such as two devices to choose from.
-func rivals(changes []string) bool {
+// hasAlternatives reports whether two changes set the same thing, such as two devices to choose from.
+func hasAlternatives(changes []string) bool {
 	seen := map[string]bool{}
 	for _, c := range changes {
 		for edit := range strings.SplitSeq(c, ";") {

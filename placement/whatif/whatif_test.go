@@ -165,7 +165,7 @@ nic a=10gbps;nic living-room=10gbps; memory a/cpu=24GB; remove living-room; excl
 	}
 }
 
-// TestCompareRivals: changes to choose from are not made together.
+// Alternative changes are not applied together.
 func TestCompareRivals(t *testing.T) {
 	for _, c := range []struct {
 		changes []string

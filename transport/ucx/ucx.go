@@ -129,7 +129,7 @@ func (f *Fabric) handle(data []byte) C.ucp_mem_h {
 	return nil
 }
 
-// Way leads into one Memory of a peer. One goroutine uses it.
+// Way is a handle to one registered Memory of a peer. It is not safe for concurrent use.
 type Way struct {
 	fabric *Fabric
 	peer   C.endpoint

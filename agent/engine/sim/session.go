@@ -198,7 +198,7 @@ func (s *session) refuse(after []engine.Event, what string) engine.Event {
 	})
 }
 
-// Wait is native's.
+// Wait delegates to the native engine.
 func (s *session) Wait(ctx context.Context, e engine.Event) error { return s.native.Wait(ctx, e) }
 
 // Account is of the device's arena.

@@ -8,7 +8,7 @@ import (
 	"unsafe"
 )
 
-// generic is the rule in pure Go.
+// generic returns the portable reference kernels, which are written in pure Go.
 func generic() *Kernels {
 	return &Kernels{
 		name: "generic", left: 1, columns: PanelColumns, steps: 128, excess: -1,
