@@ -5,13 +5,13 @@ package graph
 
 import "github.com/distorch/distorch/model/tensor"
 
-// Alone is Specialise for one graph that is no part of a Model, as those that
-// model/graph/shares cuts a block into. The graph must be sound.
+// Alone is like Specialise for a single graph that is not part of a Model, such as a piece of a block from
+// model/graph/shares. The graph must be valid.
 func Alone(name string, g *Graph, dims Dims, compute tensor.DType) (*Segment, error) {
-	s, err := segment(name, g, dims, compute)
+	s, err := newSegment(name, g, dims, compute)
 	if err != nil {
 		return nil, err
 	}
-	s.leaveUnread(true)
-	return s, s.place(nil, false)
+	s.markDeadSteps(true)
+	return s, s.planMemory(nil, false)
 }

@@ -9,59 +9,59 @@ import (
 	"strconv"
 )
 
-// stretch is a part of a graph in which values are joined that go through it row by
-// row: it begins with a concat and ends with splits into the same parts.
-type stretch struct {
-	axis   int
-	parts  []Expr
-	same   []bool   // by part: whether it stays the same over the steps of a run
-	within *stretch // that it has become a part of; nil: none
-	whole  bool     // something in it needs all parts together
-	shares bool     // there is a weight in it
+// concatRegion is a subgraph that processes concatenated values row by row. It begins with a concat and
+// ends with splits into the same parts.
+type concatRegion struct {
+	axis       int
+	parts      []Expr
+	invariant  []bool        // by part: whether it is step-invariant
+	mergedInto *concatRegion // the region that absorbed this one, or nil
+	mixesParts bool          // some node needs all parts together
+	hasWeights bool          // some node has a weight
 }
 
-// root is the stretch that s has become a part of, s itself or nil.
-func (s *stretch) root() *stretch {
-	for s != nil && s.within != nil {
-		s = s.within
+// root returns the region that s was merged into, or s itself, as in union-find. s may be nil.
+func (s *concatRegion) root() *concatRegion {
+	for s != nil && s.mergedInto != nil {
+		s = s.mergedInto
 	}
 	return s
 }
 
-func (s *stretch) fail() {
+func (s *concatRegion) markMixed() {
 	if s != nil {
-		s.whole = true
+		s.mixesParts = true
 	}
 }
 
-func (s *stretch) has(parts []Expr) bool {
+func (s *concatRegion) hasParts(parts []Expr) bool {
 	return slices.EqualFunc(s.parts, parts, func(a, b Expr) bool { return a.String() == b.String() })
 }
 
-// steadiness says what of a graph stays the same over the steps of a run.
-type steadiness struct {
+// invariance records which values of a graph are step-invariant.
+type invariance struct {
 	*Graph
-	same []bool     // by value
-	pure []bool     // by value: it is made of such values alone
-	of   []*stretch // by value; nil: in none
+	invariant []bool          // by value
+	pure      []bool          // by value: it is invariant, and so are all of its ancestors
+	regions   []*concatRegion // by value; nil outside all regions
 }
 
-// of follows a graph whose inputs and constants stay the same where n has them.
-func (n Steady) of(g *Graph) *steadiness {
-	s := &steadiness{Graph: g, same: make([]bool, len(g.Values)), pure: make([]bool, len(g.Values)), of: make([]*stretch, len(g.Values))}
+// analyse propagates step invariance through a graph, starting from the inputs and constants that n lists.
+func (n Steady) analyse(g *Graph) *invariance {
+	s := &invariance{Graph: g, invariant: make([]bool, len(g.Values)), pure: make([]bool, len(g.Values)), regions: make([]*concatRegion, len(g.Values))}
 	for _, ids := range [][]ValueID{g.Inputs, g.Constants} {
 		for _, id := range ids {
-			s.same[id] = n[g.Values[id].Name]
-			s.pure[id] = s.same[id]
+			s.invariant[id] = n[g.Values[id].Name]
+			s.pure[id] = s.invariant[id]
 		}
 	}
 	for i := range g.Nodes {
-		s.follow(&g.Nodes[i])
+		s.propagate(&g.Nodes[i])
 	}
 	return s
 }
 
-func (s *steadiness) extents(ids []ValueID, axis int) []Expr {
+func (s *invariance) extents(ids []ValueID, axis int) []Expr {
 	out := make([]Expr, len(ids))
 	for i, id := range ids {
 		out[i] = s.Values[id].Shape[axis]
@@ -69,66 +69,65 @@ func (s *steadiness) extents(ids []ValueID, axis int) []Expr {
 	return out
 }
 
-func (s *steadiness) follow(n *Node) {
-	in := s.joins(n)
-	same := !slices.ContainsFunc(n.In, func(id ValueID) bool { return !s.same[id] })
+func (s *invariance) propagate(n *Node) {
+	in := s.mergeRegions(n)
+	invariant := !slices.ContainsFunc(n.In, func(id ValueID) bool { return !s.invariant[id] })
 	pure := !slices.ContainsFunc(n.In, func(id ValueID) bool { return !s.pure[id] })
 	for _, id := range n.Out {
-		s.same[id], s.pure[id] = same, pure
+		s.invariant[id], s.pure[id] = invariant, pure
 	}
 	switch {
-	case in != nil && n.Op == OpSplit && n.Attrs.Axis == in.axis && in.has(s.extents(n.Out, in.axis)):
+	case in != nil && n.Op == OpSplit && n.Attrs.Axis == in.axis && in.hasParts(s.extents(n.Out, in.axis)):
 		for k, id := range n.Out {
-			s.same[id] = in.same[k]
+			s.invariant[id] = in.invariant[k]
 		}
-	case in != nil && s.rowwise(n, in):
-		in.shares = in.shares || len(n.Weights) > 0
+	case in != nil && s.isRowwise(n, in):
+		in.hasWeights = in.hasWeights || len(n.Weights) > 0
 		for _, id := range n.Out {
-			s.of[id] = in
+			s.regions[id] = in
 		}
 	default:
-		in.fail()
+		in.markMixed()
 		if n.Op == OpConcat {
-			begins := &stretch{axis: n.Attrs.Axis, parts: s.extents(n.In, n.Attrs.Axis)}
+			begins := &concatRegion{axis: n.Attrs.Axis, parts: s.extents(n.In, n.Attrs.Axis)}
 			for _, id := range n.In {
-				begins.same = append(begins.same, s.same[id])
+				begins.invariant = append(begins.invariant, s.invariant[id])
 			}
-			s.of[n.Out[0]] = begins
+			s.regions[n.Out[0]] = begins
 		}
 	}
 }
 
-// joins is the stretch that a node's inputs are in. Two become one where they have the
-// same parts.
-func (s *steadiness) joins(n *Node) (in *stretch) {
+// mergeRegions returns the region of a node's inputs, or nil. It merges regions that have the same parts,
+// and marks different ones as mixed.
+func (s *invariance) mergeRegions(n *Node) (in *concatRegion) {
 	for _, id := range n.In {
-		switch x := s.of[id].root(); {
+		switch x := s.regions[id].root(); {
 		case x == nil || x == in:
 		case in == nil:
 			in = x
-		case x.axis == in.axis && in.has(x.parts):
-			x.within, in.whole, in.shares = in, in.whole || x.whole, in.shares || x.shares
-			for k := range in.same {
-				in.same[k] = in.same[k] && x.same[k]
+		case x.axis == in.axis && in.hasParts(x.parts):
+			x.mergedInto, in.mixesParts, in.hasWeights = in, in.mixesParts || x.mixesParts, in.hasWeights || x.hasWeights
+			for k := range in.invariant {
+				in.invariant[k] = in.invariant[k] && x.invariant[k]
 			}
 		default:
-			x.fail()
-			in.fail()
+			x.markMixed()
+			in.markMixed()
 		}
 	}
 	return in
 }
 
-// rowwise says whether a node makes each part of its outputs of the same part of its
-// inputs.
-func (s *steadiness) rowwise(n *Node, in *stretch) bool {
+// isRowwise reports whether a node computes each part of its outputs from the same part of its inputs.
+func (s *invariance) isRowwise(n *Node, in *concatRegion) bool {
 	from, to := s.Values[n.In[0]].Shape, s.Values[n.Out[0]].Shape
-	if s.of[n.In[0]].root() != in {
+	if s.regions[n.In[0]].root() != in {
 		return false
 	}
 	for _, id := range n.In[1:] {
-		beside := n.Op == OpLowRank || n.Op == OpTimestepEmbedding // a strength, frequencies
-		if s.of[id].root() != in && !(beside && s.same[id]) {
+		hasSideInput := n.Op == OpLowRank || n.Op == OpTimestepEmbedding // the second input is not per row
+		if s.regions[id].root() != in && !(hasSideInput && s.invariant[id]) {
 			return false
 		}
 	}
@@ -142,66 +141,67 @@ func (s *steadiness) rowwise(n *Node, in *stretch) bool {
 	case OpSplit, OpConcat:
 		return n.Attrs.Axis > in.axis
 	default:
-		return in.axis < last && operations[n.Op].rows
+		return in.axis < last && operations[n.Op].rowwise
 	}
 }
 
-// parted says whether a value is in a stretch whose parts go by themselves: nothing
-// needs them together, they share weights, and some stay the same while others do not.
-// Items of a batch stay together: they are few rows each.
-func (s *steadiness) parted(id ValueID) bool {
-	in := s.of[id].root()
-	return in != nil && in.axis > 0 && !in.whole && in.shares && slices.Contains(in.same, true) && slices.Contains(in.same, false)
+// isSeparable reports whether a value is in a region whose parts should be computed separately. That
+// requires that no node mixes the parts, that they share weights, and that only some are step-invariant.
+// The items of a batch stay together, because each has few rows.
+func (s *invariance) isSeparable(id ValueID) bool {
+	in := s.regions[id].root()
+	return in != nil && in.axis > 0 && !in.mixesParts && in.hasWeights && slices.Contains(in.invariant, true) && slices.Contains(in.invariant, false)
 }
 
-// apart is the graph in which rows that stay the same over the steps of a run and rows
-// that do not go separate ways, where they share weights and nothing else: nodes of it
-// may have one weight, which nodes of a Model may not. Parted needs no more than that
-// to make the former once. All ids are as in g; same says it of each of its values.
-func (n Steady) apart(g *Graph) (_ *Graph, same []bool) {
-	s := n.of(g)
+// separateInvariantRows returns a graph that computes step-invariant rows apart from the other rows,
+// wherever they share only weights. The invariant rows can then be cached (see Parted). Several nodes of
+// the result may use one weight, which a Model does not allow. All ids of g stay valid. The second result
+// reports for each value of g whether it is step-invariant.
+func (n Steady) separateInvariantRows(g *Graph) (_ *Graph, invariant []bool) {
+	s := n.analyse(g)
 	for _, id := range g.Outputs {
-		s.of[id].root().fail()
+		s.regions[id].root().markMixed()
 	}
 	for i := range g.Taps {
 		for _, id := range g.Taps[i].Values {
-			s.of[id].root().fail()
+			s.regions[id].root().markMixed()
 		}
 	}
 	for id := range g.Values {
-		if s.parted(ValueID(id)) {
-			return s.rewrite(), s.same
+		if s.isSeparable(ValueID(id)) {
+			return s.splitRegions(), s.invariant
 		}
 	}
-	return g, s.same
+	return g, s.invariant
 }
 
-func (s *steadiness) rewrite() *Graph {
+// splitRegions returns a copy of the graph with one node per part for each node in a separable region.
+func (s *invariance) splitRegions() *Graph {
 	out := *s.Graph
 	out.Values, out.Nodes = slices.Clone(s.Values), make([]Node, 0, 2*len(s.Nodes))
 	parts := make([][]ValueID, len(s.Values))
-	for i := range s.Nodes { // what is joined, and what it is split into, are parts already
+	for i := range s.Nodes { // reuse a concat's inputs and a split's outputs as the parts
 		switch n := &s.Nodes[i]; {
-		case s.begins(n):
+		case s.beginsRegion(n):
 			parts[n.Out[0]] = n.In
-		case s.ends(n) && parts[n.In[0]] == nil:
+		case s.endsRegion(n) && parts[n.In[0]] == nil:
 			parts[n.In[0]] = n.Out
 		}
 	}
 	for i := range s.Nodes {
 		switch n := &s.Nodes[i]; {
-		case s.begins(n):
-		case s.ends(n):
+		case s.beginsRegion(n):
+		case s.endsRegion(n):
 			for k, id := range n.Out {
 				if from := parts[n.In[0]][k]; from != id {
 					out.Nodes = append(out.Nodes, Node{Op: OpReshape, In: []ValueID{from}, Out: []ValueID{id}})
 				}
 			}
-		case s.parted(n.Out[0]):
-			in := s.of[n.Out[0]].root()
+		case s.isSeparable(n.Out[0]):
+			in := s.regions[n.Out[0]].root()
 			for _, id := range n.Out {
 				if parts[id] == nil {
-					parts[id] = out.cut(id, in)
+					parts[id] = out.addPartValues(id, in)
 				}
 			}
 			for k := range in.parts {
@@ -223,17 +223,18 @@ func (s *steadiness) rewrite() *Graph {
 	return &out
 }
 
-// begins and ends say whether a node joins what is parted, or splits it.
-func (s *steadiness) begins(n *Node) bool {
-	return n.Op == OpConcat && s.parted(n.Out[0]) && s.of[n.In[0]].root() != s.of[n.Out[0]].root()
+// beginsRegion reports whether a node is the concat that begins a separable region.
+func (s *invariance) beginsRegion(n *Node) bool {
+	return n.Op == OpConcat && s.isSeparable(n.Out[0]) && s.regions[n.In[0]].root() != s.regions[n.Out[0]].root()
 }
 
-func (s *steadiness) ends(n *Node) bool {
-	return n.Op == OpSplit && s.parted(n.In[0]) && s.of[n.In[0]].root() != s.of[n.Out[0]].root()
+// endsRegion reports whether a node is a split that ends a separable region.
+func (s *invariance) endsRegion(n *Node) bool {
+	return n.Op == OpSplit && s.isSeparable(n.In[0]) && s.regions[n.In[0]].root() != s.regions[n.Out[0]].root()
 }
 
-// cut adds values for the parts of one.
-func (g *Graph) cut(id ValueID, by *stretch) []ValueID {
+// addPartValues adds one value for each part of value id, and returns their ids.
+func (g *Graph) addPartValues(id ValueID, by *concatRegion) []ValueID {
 	out := make([]ValueID, len(by.parts))
 	for k, rows := range by.parts {
 		v := g.Values[id]
@@ -246,13 +247,13 @@ func (g *Graph) cut(id ValueID, by *stretch) []ValueID {
 	return out
 }
 
-// every are those of n that stay the same in front of every block of a run, which hand on
-// outputs by the names of state.
-func (n Steady) every(g *Graph, state []Value) Steady {
+// invariantInAllBlocks returns the subset of n that is step-invariant before every block of a run. The
+// outputs of block g become the state of the next block, so it iterates to a fixed point.
+func (n Steady) invariantInAllBlocks(g *Graph, state []Value) Steady {
 	for {
-		same, next, fewer := n.of(g).same, maps.Clone(n), false
+		invariant, next, fewer := n.analyse(g).invariant, maps.Clone(n), false
 		for k, id := range g.Outputs {
-			if name := state[k].Name; n[name] && !same[id] {
+			if name := state[k].Name; n[name] && !invariant[id] {
 				next[name], fewer = false, true
 			}
 		}

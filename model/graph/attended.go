@@ -9,12 +9,12 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Attended are the bytes of what every token of a block's state gives its attention: Q, and K with V. K and V that come
-// of a request's conditioning alone, as in cross-attention, are not among them; heads that
-// several queries share count once.
+// Attended returns the bytes of the queries, and of the keys and values together, in one block. It omits
+// attentions whose keys depend only on the conditioning, as in cross-attention. A key or value head that
+// several query heads share counts once.
 func (r *ProgramRun) Attended() (query, keyValue tensor.Bytes) {
 	s := r.Block
-	tokens := make([]bool, len(s.Values)) // what follows from the state's tokens
+	tokens := make([]bool, len(s.Values)) // by value: it depends on the state's tokens
 	for _, id := range s.Inputs {
 		v := &s.Values[id]
 		tokens[id] = len(v.Shape) > 2 && slices.ContainsFunc(r.State, func(t Tensor) bool { return t.Name == v.Name })
@@ -27,15 +27,16 @@ func (r *ProgramRun) Attended() (query, keyValue tensor.Bytes) {
 		if st.Op == OpAttention && tokens[st.In[1]] {
 			query += s.Values[st.In[0]].Bytes
 			for _, id := range st.In[1:3] {
-				keyValue += s.Values[id].Bytes / s.repeated(id)
+				keyValue += s.Values[id].Bytes / s.headRepeats(id)
 			}
 		}
 	}
 	return query, keyValue
 }
 
-// repeated is how often the heads of keys or values are repeated for those of queries.
-func (s *Segment) repeated(id ValueID) tensor.Bytes {
+// headRepeats returns how many query heads share each head of the keys or values id (grouped-query
+// attention).
+func (s *Segment) headRepeats(id ValueID) tensor.Bytes {
 	for i := len(s.Steps) - 1; i >= 0; i-- {
 		st := &s.Steps[i]
 		if !slices.Contains(st.Out, id) {

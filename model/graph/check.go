@@ -10,67 +10,67 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// typed is a value's shape at concrete dimensions and its kind.
-type typed struct {
+// typedValue is a value's name, kind and shape at concrete dimensions.
+type typedValue struct {
 	name  string
 	shape tensor.Shape
 	kind  Kind
 }
 
-func within(n, low, high int) bool { return n >= low && (high < 0 || n <= high) }
+// inRange reports whether low ≤ n ≤ high. A negative high means no upper bound.
+func inRange(n, low, high int) bool { return n >= low && (high < 0 || n <= high) }
 
-func mismatch(a, b typed) error {
+func mismatch(a, b typedValue) error {
 	return fmt.Errorf("%s %v %v does not match %s %v %v", a.name, a.kind, a.shape, b.name, b.kind, b.shape)
 }
 
-func sameShape(a, b typed) error {
+func checkSameShape(a, b typedValue) error {
 	if !a.shape.Equal(b.shape) {
 		return mismatch(a, b)
 	}
 	return nil
 }
 
-func sameType(a, b typed) error {
+func checkSameType(a, b typedValue) error {
 	if a.kind != b.kind {
 		return mismatch(a, b)
 	}
-	return sameShape(a, b)
+	return checkSameShape(a, b)
 }
 
-func rank(v typed, n int) error {
+func checkRank(v typedValue, n int) error {
 	if len(v.shape) != n {
 		return fmt.Errorf("%s %v must have %d dimensions", v.name, v.shape, n)
 	}
 	return nil
 }
 
-func kindIs(v typed, k Kind) error {
+func checkKind(v typedValue, k Kind) error {
 	if v.kind != k {
 		return fmt.Errorf("%s is %v, must be %v", v.name, v.kind, k)
 	}
 	return nil
 }
 
-func last(s tensor.Shape) int64 { return s[len(s)-1] }
+func lastExtent(s tensor.Shape) int64 { return s[len(s)-1] }
 
-// The checks below say whether an operation takes these inputs and weights and
-// makes these outputs. Arity and parameters were checked before.
+// Each check below returns an error unless an operation accepts the given inputs, outputs and weights.
+// Arity and attributes have already been checked.
 
-func checkCast(_ Attrs, in, out []typed, _ []Weight) error { return sameShape(in[0], out[0]) }
+func checkCast(_ Attrs, in, out []typedValue, _ []Weight) error { return checkSameShape(in[0], out[0]) }
 
-// checkAlike wants all inputs and the output of one type.
-func checkAlike(_ Attrs, in, out []typed, _ []Weight) error {
+// checkUniform requires all inputs and the output to have the same kind and shape.
+func checkUniform(_ Attrs, in, out []typedValue, _ []Weight) error {
 	for _, v := range in[1:] {
-		if err := sameType(in[0], v); err != nil {
+		if err := checkSameType(in[0], v); err != nil {
 			return err
 		}
 	}
-	return sameType(in[0], out[0])
+	return checkSameType(in[0], out[0])
 }
 
-// checkPair lets the second input repeat along dimensions in which it has an
-// extent of one.
-func checkPair(_ Attrs, in, out []typed, _ []Weight) error {
+// checkBroadcast is like checkUniform, but broadcasts the second input along axes where its extent is 1.
+func checkBroadcast(_ Attrs, in, out []typedValue, _ []Weight) error {
 	a, b := in[0], in[1]
 	if a.kind != b.kind || len(a.shape) != len(b.shape) {
 		return mismatch(b, a)
@@ -80,12 +80,12 @@ func checkPair(_ Attrs, in, out []typed, _ []Weight) error {
 			return mismatch(b, a)
 		}
 	}
-	return sameType(a, out[0])
+	return checkSameType(a, out[0])
 }
 
-func checkEmbedding(_ Attrs, in, outs []typed, _ []Weight) error {
+func checkEmbedding(_ Attrs, in, outs []typedValue, _ []Weight) error {
 	v, f, out := in[0], in[1], outs[0]
-	if err := firstError(rank(v, 1), rank(f, 1), rank(out, 2), kindIs(f, F32), kindIs(out, F32)); err != nil {
+	if err := firstError(checkRank(v, 1), checkRank(f, 1), checkRank(out, 2), checkKind(f, F32), checkKind(out, F32)); err != nil {
 		return err
 	}
 	if out.shape[0] != v.shape[0] || out.shape[1] != 2*f.shape[0] {
@@ -103,14 +103,16 @@ func firstError(errs ...error) error {
 	return nil
 }
 
-func checkPatchify(a Attrs, in, out []typed, _ []Weight) error { return checkPatches(a, in[0], out[0]) }
+func checkPatchify(a Attrs, in, out []typedValue, _ []Weight) error {
+	return checkPatches(a, in[0], out[0])
+}
 
-func checkUnpatchify(a Attrs, in, out []typed, _ []Weight) error {
+func checkUnpatchify(a Attrs, in, out []typedValue, _ []Weight) error {
 	return checkPatches(a, out[0], in[0])
 }
 
-func checkPatches(a Attrs, image, tokens typed) error {
-	if err := firstError(rank(image, 4), rank(tokens, 3)); err != nil {
+func checkPatches(a Attrs, image, tokens typedValue) error {
+	if err := firstError(checkRank(image, 4), checkRank(tokens, 3)); err != nil {
 		return err
 	}
 	if image.kind != tokens.kind {
@@ -128,16 +130,16 @@ func checkPatches(a Attrs, image, tokens typed) error {
 	return nil
 }
 
-func checkLinear(_ Attrs, in, out []typed, w []Weight) error {
+func checkLinear(_ Attrs, in, out []typedValue, w []Weight) error {
 	x, y := in[0], out[0]
-	if err := firstError(kindIs(x, Compute), kindIs(y, Compute)); err != nil {
+	if err := firstError(checkKind(x, Compute), checkKind(y, Compute)); err != nil {
 		return err
 	}
 	if len(x.shape) < 2 || len(w[0].Shape) != 2 {
 		return fmt.Errorf("%s %v and weight %s %v must have at least 2 and exactly 2 dimensions", x.name, x.shape, w[0].Name, w[0].Shape)
 	}
-	if last(x.shape) != w[0].Shape[1] {
-		return fmt.Errorf("%s %v does not multiply weight %s %v", x.name, x.shape, w[0].Name, w[0].Shape)
+	if lastExtent(x.shape) != w[0].Shape[1] {
+		return fmt.Errorf("%s %v cannot be multiplied by weight %s %v", x.name, x.shape, w[0].Name, w[0].Shape)
 	}
 	want := x.shape.Clone()
 	want[len(want)-1] = w[0].Shape[0]
@@ -156,51 +158,51 @@ func checkVector(w []Weight, n int64) error {
 	return nil
 }
 
-func checkNorm(_ Attrs, in, out []typed, w []Weight) error {
+func checkNorm(_ Attrs, in, out []typedValue, w []Weight) error {
 	x, y := in[0], out[0]
-	if err := sameType(x, y); err != nil {
+	if err := checkSameType(x, y); err != nil {
 		return err
 	}
 	if len(x.shape) < 2 {
 		return fmt.Errorf("%s %v must have at least 2 dimensions", x.name, x.shape)
 	}
-	return checkVector(w, last(x.shape))
+	return checkVector(w, lastExtent(x.shape))
 }
 
-func checkRMSNorm(a Attrs, in, out []typed, w []Weight) error {
+func checkRMSNorm(a Attrs, in, out []typedValue, w []Weight) error {
 	if a.Plus1 && len(w) == 0 {
-		return fmt.Errorf("adds 1 to a scale that it does not have")
+		return fmt.Errorf("plus1 is set, but there is no scale weight")
 	}
 	return checkNorm(a, in, out, w)
 }
 
-func checkModulate(_ Attrs, in, out []typed, _ []Weight) error {
+func checkModulate(_ Attrs, in, out []typedValue, _ []Weight) error {
 	x, scale, shift := in[0], in[1], in[2]
-	if err := firstError(rank(x, 3), sameType(x, out[0]), sameType(scale, shift)); err != nil {
+	if err := firstError(checkRank(x, 3), checkSameType(x, out[0]), checkSameType(scale, shift)); err != nil {
 		return err
 	}
-	return perSample(x, scale)
+	return checkPerSample(x, scale)
 }
 
-// perSample wants v to be [B,D] of x [B,S,D].
-func perSample(x, v typed) error {
+// checkPerSample requires v to be [B,D] when x is [B,S,D].
+func checkPerSample(x, v typedValue) error {
 	if v.kind != x.kind || !v.shape.Equal(tensor.Shape{x.shape[0], x.shape[2]}) {
 		return mismatch(v, x)
 	}
 	return nil
 }
 
-func checkGatedAdd(_ Attrs, in, out []typed, _ []Weight) error {
+func checkGatedAdd(_ Attrs, in, out []typedValue, _ []Weight) error {
 	x, gate, y := in[0], in[1], in[2]
-	if err := firstError(rank(x, 3), sameType(x, y), sameType(x, out[0])); err != nil {
+	if err := firstError(checkRank(x, 3), checkSameType(x, y), checkSameType(x, out[0])); err != nil {
 		return err
 	}
-	return perSample(x, gate)
+	return checkPerSample(x, gate)
 }
 
-func checkRoPE(_ Attrs, in, out []typed, _ []Weight) error {
+func checkRoPE(_ Attrs, in, out []typedValue, _ []Weight) error {
 	x, cos, sin := in[0], in[1], in[2]
-	if err := firstError(rank(x, 4), sameType(x, out[0]), sameType(cos, sin), kindIs(cos, F32)); err != nil {
+	if err := firstError(checkRank(x, 4), checkSameType(x, out[0]), checkSameType(cos, sin), checkKind(cos, F32)); err != nil {
 		return err
 	}
 	if x.shape[3]%2 != 0 || !cos.shape.Equal(tensor.Shape{x.shape[1], x.shape[3] / 2}) {
@@ -209,9 +211,9 @@ func checkRoPE(_ Attrs, in, out []typed, _ []Weight) error {
 	return nil
 }
 
-func checkAttention(_ Attrs, in, out []typed, _ []Weight) error {
+func checkAttention(_ Attrs, in, out []typedValue, _ []Weight) error {
 	q, k, v := in[0], in[1], in[2]
-	if err := firstError(rank(q, 4), rank(k, 4), sameType(k, v), sameType(q, out[0]), kindIs(q, Compute), kindIs(k, Compute)); err != nil {
+	if err := firstError(checkRank(q, 4), checkRank(k, 4), checkSameType(k, v), checkSameType(q, out[0]), checkKind(q, Compute), checkKind(k, Compute)); err != nil {
 		return err
 	}
 	if q.shape[0] != k.shape[0] || q.shape[2] != k.shape[2] || q.shape[3] != k.shape[3] {
@@ -226,8 +228,8 @@ func checkAttention(_ Attrs, in, out []typed, _ []Weight) error {
 	return nil
 }
 
-func checkMask(mask, q, k typed) error {
-	if err := firstError(rank(mask, 3), kindIs(mask, Compute)); err != nil {
+func checkMask(mask, q, k typedValue) error {
+	if err := firstError(checkRank(mask, 3), checkKind(mask, Compute)); err != nil {
 		return err
 	}
 	m, b := mask.shape[0], q.shape[0]
@@ -237,11 +239,15 @@ func checkMask(mask, q, k typed) error {
 	return nil
 }
 
-func checkConcat(a Attrs, in, out []typed, _ []Weight) error { return checkParts(a.Axis, out[0], in) }
+func checkConcat(a Attrs, in, out []typedValue, _ []Weight) error {
+	return checkParts(a.Axis, out[0], in)
+}
 
-func checkSplit(a Attrs, in, out []typed, _ []Weight) error { return checkParts(a.Axis, in[0], out) }
+func checkSplit(a Attrs, in, out []typedValue, _ []Weight) error {
+	return checkParts(a.Axis, in[0], out)
+}
 
-func checkParts(axis int, whole typed, parts []typed) error {
+func checkParts(axis int, whole typedValue, parts []typedValue) error {
 	if axis < 0 || axis >= len(whole.shape) {
 		return fmt.Errorf("axis %d of %s %v does not exist", axis, whole.name, whole.shape)
 	}
@@ -263,7 +269,7 @@ func checkParts(axis int, whole typed, parts []typed) error {
 	return nil
 }
 
-func checkReshape(_ Attrs, in, out []typed, _ []Weight) error {
+func checkReshape(_ Attrs, in, out []typedValue, _ []Weight) error {
 	a, b := in[0], out[0]
 	n, err := a.shape.Elements()
 	if err != nil {
@@ -279,7 +285,7 @@ func checkReshape(_ Attrs, in, out []typed, _ []Weight) error {
 	return nil
 }
 
-func checkTranspose(attrs Attrs, in, out []typed, _ []Weight) error {
+func checkTranspose(attrs Attrs, in, out []typedValue, _ []Weight) error {
 	perm, a, b := attrs.Perm, in[0], out[0]
 	if a.kind != b.kind || len(perm) != len(a.shape) || len(b.shape) != len(a.shape) {
 		return mismatch(a, b)
@@ -295,20 +301,20 @@ func checkTranspose(attrs Attrs, in, out []typed, _ []Weight) error {
 	return nil
 }
 
-// maxRows is how many rows a float32 can number.
+// maxRows is the number of rows that a float32 can index exactly.
 const maxRows = 1 << 24
 
-func checkTake(_ Attrs, in, out []typed, w []Weight) error {
+func checkTake(_ Attrs, in, out []typedValue, w []Weight) error {
 	if len(in)-1+len(w) != 1 {
-		return fmt.Errorf("takes rows of one source, a value or a weight: %d are given", len(in)-1+len(w))
+		return fmt.Errorf("needs exactly one source, a value or a weight, but has %d", len(in)-1+len(w))
 	}
-	rows, source := in[0], typed{kind: Compute}
+	rows, source := in[0], typedValue{kind: Compute}
 	if len(w) == 1 {
 		source.name, source.shape = w[0].Name, w[0].Shape
 	} else {
 		source = in[1]
 	}
-	if err := firstError(rank(rows, 1), kindIs(rows, F32)); err != nil {
+	if err := firstError(checkRank(rows, 1), checkKind(rows, F32)); err != nil {
 		return err
 	}
 	if len(source.shape) == 0 || source.shape[0] > maxRows || source.shape[0] == 0 && rows.shape[0] > 0 {

@@ -18,23 +18,23 @@ const (
 	maxStep     = 1 << 12
 )
 
-// validate checks what does not depend on dimensions.
+// validate checks the properties that do not depend on dimensions.
 func (c *Constant) validate() error {
 	if len(c.Shape) == 0 || len(c.Shape) > maxRank {
 		return fmt.Errorf("has %d dimensions, must be 1 to %d", len(c.Shape), maxRank)
 	}
-	rest, err := *c, error(nil) // what the recipe uses is taken out
+	rest, err := *c, error(nil) // each case clears the fields that its recipe uses
 	switch c.Recipe {
 	case RopeCos, RopeSin:
 		err = c.validateRope()
 		rest.Theta, rest.Axes, rest.Positions, rest.RoundPositions = 0, nil, nil, false
 	case Sinusoid:
-		if !finite(c.Period) || c.Period <= 1 || c.Half < 1 || c.Half > maxHeadSize {
-			err = fmt.Errorf("period %v and half %d are not above 1 and 1 to %d", c.Period, c.Half, maxHeadSize)
+		if !isFinite(c.Period) || c.Period <= 1 || c.Half < 1 || c.Half > maxHeadSize {
+			err = fmt.Errorf("period is %v and half is %d, but period must be above 1 and half must be 1 to %d", c.Period, c.Half, maxHeadSize)
 		}
 		rest.Period, rest.Half = 0, 0
 	case Literal:
-		if len(c.Values) == 0 || len(c.Values) > maxHeadSize || slices.ContainsFunc(c.Values, func(v float32) bool { return !finite(float64(v)) }) {
+		if len(c.Values) == 0 || len(c.Values) > maxHeadSize || slices.ContainsFunc(c.Values, func(v float32) bool { return !isFinite(float64(v)) }) {
 			err = fmt.Errorf("%d values, must be 1 to %d finite numbers", len(c.Values), maxHeadSize)
 		}
 		rest.Values = nil
@@ -62,7 +62,7 @@ func (c *Constant) validate() error {
 }
 
 func (c *Constant) validateRope() error {
-	if !finite(c.Theta) || c.Theta <= 1 {
+	if !isFinite(c.Theta) || c.Theta <= 1 {
 		return fmt.Errorf("theta %v is not above 1", c.Theta)
 	}
 	if len(c.Axes) == 0 || len(c.Axes) > maxAxes {
@@ -76,23 +76,23 @@ func (c *Constant) validateRope() error {
 	return c.validatePositions(len(c.Axes))
 }
 
-// validatePositions wants positions along so many axes.
+// validatePositions checks c.Positions for the given number of axes.
 func (c *Constant) validatePositions(axes int) error {
 	if len(c.Positions) == 0 || len(c.Positions) > maxParts {
-		return fmt.Errorf("%d stretches of positions, must be 1 to %d", len(c.Positions), maxParts)
+		return fmt.Errorf("%d position grids, must be 1 to %d", len(c.Positions), maxParts)
 	}
 	for _, p := range c.Positions {
 		if len(p.Grid) == 0 || len(p.Grid) > maxAxes || len(p.Axes) != axes {
 			return fmt.Errorf("positions over %d grid dimensions along %d axes, must be 1 to %d along %d", len(p.Grid), len(p.Axes), maxAxes, axes)
 		}
 		if len(p.Start) != 0 && len(p.Start) != axes {
-			return fmt.Errorf("positions start at %d numbers, must be none or one for each of %d axes", len(p.Start), axes)
+			return fmt.Errorf("positions have %d start values, must be none or one for each of %d axes", len(p.Start), axes)
 		}
 		if len(p.Minus) != 0 && len(p.Minus) != axes {
-			return fmt.Errorf("%d numbers are taken off positions, must be none or one for each of %d axes", len(p.Minus), axes)
+			return fmt.Errorf("positions have %d offsets to subtract, must be none or one for each of %d axes", len(p.Minus), axes)
 		}
 		if p.Step < -maxStep || p.Step > maxStep || p.Per < 0 || p.Per > maxStep {
-			return fmt.Errorf("positions in steps of %d/%d, must be at most %d and not divided by less than 0", p.Step, p.Per, maxStep)
+			return fmt.Errorf("positions in steps of %d/%d, both numbers must be at most %d in magnitude and the divisor must not be negative", p.Step, p.Per, maxStep)
 		}
 		for _, a := range p.Axes {
 			if a < -1 || a >= len(p.Grid) {
@@ -103,24 +103,25 @@ func (c *Constant) validatePositions(axes int) error {
 	return nil
 }
 
-// validateAt says whether the recipe makes a tensor of the declared shape.
+// validateAt checks that the recipe produces a tensor of the declared shape.
 func (c *Constant) validateAt(dims Dims) error {
 	got, err := evalShape(c.Shape, dims)
 	if err != nil {
 		return err
 	}
-	want, err := c.makes(got, dims)
+	want, err := c.resultShape(got, dims)
 	if err != nil {
 		return err
 	}
 	if !got.Equal(want) {
-		return fmt.Errorf("recipe %s makes %v, declared is %v", c.Recipe, want, got)
+		return fmt.Errorf("recipe %s produces shape %v, but the declared shape is %v", c.Recipe, want, got)
 	}
 	return nil
 }
 
-// makes is the shape of what the recipe makes where declared is asked for.
-func (c *Constant) makes(declared tensor.Shape, dims Dims) (tensor.Shape, error) {
+// resultShape returns the shape that the recipe produces. A causal mask takes some extents from the
+// declared shape.
+func (c *Constant) resultShape(declared tensor.Shape, dims Dims) (tensor.Shape, error) {
 	switch c.Recipe {
 	case Causal:
 		if declared[1] > declared[2] {
@@ -161,8 +162,8 @@ func (c *Constant) makes(declared tensor.Shape, dims Dims) (tensor.Shape, error)
 	return tensor.Shape{tokens, half}, nil
 }
 
-// Constant computes the constant called name for this program's dimensions:
-// row-major float32, the same bits on every machine.
+// Constant computes the named constant for this program's dimensions. The result is row-major and
+// bit-identical on every machine.
 func (p *Program) Constant(name string) ([]float32, error) {
 	for i := range p.Model.Constants {
 		c := &p.Model.Constants[i]
@@ -175,17 +176,17 @@ func (p *Program) Constant(name string) ([]float32, error) {
 		case Literal:
 			return slices.Clone(c.Values), nil
 		case Numbers:
-			return c.numbers(p.Dims)
+			return c.positionValues(p.Dims)
 		case Causal:
-			return c.causal(p.Constants[i].Shape, p.Dims)
+			return c.causalMask(p.Constants[i].Shape, p.Dims)
 		}
-		return c.rotation(p.Dims, p.Compute)
+		return c.ropeTable(p.Dims, p.Compute)
 	}
 	return nil, fmt.Errorf("model %s has no constant %s", p.Model.Arch, quote(name))
 }
 
-// sinusoid is f_k = exp((-ln period)·k/half) with every step in float32, as
-// ComfyUI computes it (comfy/ldm/flux/layers.py timestep_embedding).
+// sinusoid returns f_k = exp((-ln period)·k/half), rounding to float32 after each operation as ComfyUI
+// does (timestep_embedding in comfy/ldm/flux/layers.py).
 func sinusoid(period float64, half int64) []float32 {
 	f := make([]float32, half)
 	minusLog := float32(-numeric.Log(period))
@@ -193,23 +194,23 @@ func sinusoid(period float64, half int64) []float32 {
 		f[k] = numeric.Exp32CorrectlyRounded(float32(minusLog*float32(k)) / float32(half))
 	}
 	if period == 10000 && half == 128 {
-		// PyTorch's vectorised exp is one last bit high in these two entries.
+		// PyTorch's vectorised exp is 1 ulp too high in these two entries.
 		f[12] = math.Float32frombits(0x3ed7e89b)
 		f[106] = math.Float32frombits(0x39ff4fad)
 	}
 	return f
 }
 
-// rotation fills the rope table. A table over a grid has few distinct
-// positions per axis, so each axis' cosines are computed once per position.
-func (c *Constant) rotation(dims Dims, compute tensor.DType) ([]float32, error) {
+// ropeTable returns the cosines or sines of the rotary position embedding (RoPE). A grid has few distinct
+// positions per axis, so they are computed once per axis and position.
+func (c *Constant) ropeTable(dims Dims, compute tensor.DType) ([]float32, error) {
 	shape, err := evalShape(c.Shape, dims)
 	if err != nil {
 		return nil, err
 	}
 	width := shape[1]
 	out := make([]float32, 0, shape[0]*width)
-	err = c.eachStretch(dims, func(p *Positions, grid tensor.Shape, starts []int64) {
+	err = c.eachGrid(dims, func(p *Positions, grid tensor.Shape, starts []int64) {
 		tables := make([][]float32, len(c.Axes))
 		for a, d := range c.Axes {
 			extent := int64(1)
@@ -235,16 +236,16 @@ func (c *Constant) rotation(dims Dims, compute tensor.DType) ([]float32, error) 
 	return out, err
 }
 
-// causal hides the keys behind each query's own.
-func (c *Constant) causal(s tensor.Shape, dims Dims) ([]float32, error) {
+// causalMask returns a mask that hides from each query the keys after its own.
+func (c *Constant) causalMask(s tensor.Shape, dims Dims) ([]float32, error) {
 	items, queries, keys := s[0], s[1], s[2]
-	own := make([]float32, queries) // the number of each query's own key
+	own := make([]float32, queries) // the index of each query's own key
 	for i := range own {
 		own[i] = float32(int64(i) + keys - queries)
 	}
 	if len(c.Positions) > 0 {
 		var err error
-		if own, err = c.numbers(dims); err != nil {
+		if own, err = c.positionValues(dims); err != nil {
 			return nil, err
 		}
 	}
@@ -259,16 +260,16 @@ func (c *Constant) causal(s tensor.Shape, dims Dims) ([]float32, error) {
 	return slices.Repeat(one, int(items)), nil
 }
 
-// numbers are the positions along one axis.
-func (c *Constant) numbers(dims Dims) ([]float32, error) {
+// positionValues returns the position of every token along the constant's only axis.
+func (c *Constant) positionValues(dims Dims) ([]float32, error) {
 	var out []float32
-	err := c.eachStretch(dims, func(p *Positions, grid tensor.Shape, starts []int64) {
+	err := c.eachGrid(dims, func(p *Positions, grid tensor.Shape, starts []int64) {
 		for index := make([]int64, len(grid)); ; {
 			i := int64(0)
 			if p.Axes[0] >= 0 {
 				i = index[p.Axes[0]]
 			}
-			out = append(out, float32(p.at(starts[0], i)))
+			out = append(out, float32(p.position(starts[0], i)))
 			if !advance(index, grid) {
 				return
 			}
@@ -277,8 +278,8 @@ func (c *Constant) numbers(dims Dims) ([]float32, error) {
 	return out, err
 }
 
-// eachStretch visits the stretches of positions that are not empty.
-func (c *Constant) eachStretch(dims Dims, f func(p *Positions, grid tensor.Shape, starts []int64)) error {
+// eachGrid calls f for each element of c.Positions whose grid is not empty.
+func (c *Constant) eachGrid(dims Dims, f func(p *Positions, grid tensor.Shape, starts []int64)) error {
 	for i := range c.Positions {
 		p := &c.Positions[i]
 		grid, err := evalShape(p.Grid, dims)
@@ -297,8 +298,8 @@ func (c *Constant) eachStretch(dims Dims, f func(p *Positions, grid tensor.Shape
 	return nil
 }
 
-// at is the position of index i along an axis that begins at start.
-func (p *Positions) at(start, i int64) float64 {
+// position returns the position of index i along an axis that begins at start.
+func (p *Positions) position(start, i int64) float64 {
 	step, per := p.Step, p.Per
 	if step == 0 {
 		step = 1
@@ -306,7 +307,7 @@ func (p *Positions) at(start, i int64) float64 {
 	return float64(start+step*i) / float64(max(per, 1))
 }
 
-// starts are Start less Minus along each axis.
+// starts returns Start minus Minus for each axis.
 func (p *Positions) starts(dims Dims) ([]int64, error) {
 	out := make([]int64, len(p.Axes))
 	for a, e := range p.Start {
@@ -326,7 +327,7 @@ func (p *Positions) starts(dims Dims) ([]int64, error) {
 	return out, nil
 }
 
-// advance counts index up over grid, last dimension fastest.
+// advance moves index to the next cell of grid in row-major order. It returns false after the last cell.
 func advance(index []int64, grid tensor.Shape) bool {
 	for i := len(grid) - 1; i >= 0; i-- {
 		if index[i]++; index[i] < grid[i] {
@@ -337,8 +338,7 @@ func advance(index []int64, grid tensor.Shape) bool {
 	return false
 }
 
-// axisTable is [extent, d/2]: the cosine or sine of pos·theta^(-2j/d), pos
-// counted from start.
+// axisTable returns the cosines or sines of pos·theta^(-2j/d) as [extent, d/2], for positions from start.
 func (c *Constant) axisTable(p *Positions, start, extent, d int64, compute tensor.DType) []float32 {
 	omega := make([]float64, d/2)
 	for j := range omega {
@@ -346,7 +346,7 @@ func (c *Constant) axisTable(p *Positions, start, extent, d int64, compute tenso
 	}
 	t := make([]float32, 0, extent*d/2)
 	for i := range extent {
-		at := p.at(start, i)
+		at := p.position(start, i)
 		if c.RoundPositions && compute == tensor.BF16 {
 			at = float64(tensor.F32FromBF16(tensor.BF16FromF32(float32(at))))
 		}

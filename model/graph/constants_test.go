@@ -13,8 +13,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// constant computes one beside those of a small FLUX.1 with 2 tokens of text
-// and a latent of 4×6.
+// constant adds a constant to a small FLUX.1 and computes it, for 2 text tokens and a latent of 4×6.
 func constant(t *testing.T, c graph.Constant) []float32 {
 	t.Helper()
 	m := small().Build(arch.Options{})
@@ -35,7 +34,7 @@ func constant(t *testing.T, c graph.Constant) []float32 {
 	return v
 }
 
-// A negative position turns the other way.
+// A negative position rotates in the opposite direction.
 func TestNegativePositions(t *testing.T) {
 	turn := func(r graph.Recipe, p graph.Positions) []float32 {
 		p.Grid, p.Axes = []graph.Expr{graph.Int(2)}, []int{0}

@@ -11,11 +11,11 @@ import (
 	"strings"
 )
 
-// ErrTooLarge is in every error about a request beyond a bound: that of the
-// model or of the workload a deployment was placed for.
+// ErrTooLarge matches every error about a request that exceeds a bound of the model, or of the workload
+// that a deployment was placed for.
 var ErrTooLarge = errors.New("request too large")
 
-// DimError is a dimension that is missing or out of bounds.
+// DimError reports a dimension that is missing or out of bounds.
 type DimError struct {
 	Dim      string
 	Got      int64
@@ -41,9 +41,9 @@ func (e *DimError) Is(target error) bool {
 
 func sortedNames[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }
 
-// Resolve gives every dimension its value, derived ones included. Free ones
-// that may be 0 are 0 when they are missing; others that are missing, unknown
-// or out of bounds give a *DimError.
+// Resolve returns the values of all dimensions, including derived ones. A missing free dimension is 0 if
+// its bounds allow that. It returns a *DimError for any other missing dimension and for one that is out of
+// bounds, and a plain error for an unknown one.
 func (m *Model) Resolve(free Dims) (Dims, error) {
 	dims := make(Dims, len(m.Dims))
 	taken := 0
@@ -84,10 +84,10 @@ func (m *Model) Resolve(free Dims) (Dims, error) {
 	return dims, nil
 }
 
-// Request turns a workload or request in a user's words (FLUX: width, height in
-// pixels, text_tokens, batch) into free dimensions. Words that are missing are
-// an error unless the model says what is usual, or 0 is in bounds, which they mean
-// then; unknown ones are one.
+// Request converts the parameters of a workload or request into free dimensions. The keys of words are the
+// names that users know. For FLUX they include width and height in pixels, text_tokens and batch. A
+// missing parameter takes its default (Dim.Usual), or else 0 if that is in bounds. Other missing
+// parameters and unknown ones are errors.
 func (m *Model) Request(words map[string]int64) (Dims, error) {
 	dims := Dims{}
 	known := map[string]bool{}
@@ -112,11 +112,11 @@ func (m *Model) Request(words map[string]int64) (Dims, error) {
 			return nil, fmt.Errorf("%s needs %s", m.Arch, d.Request)
 		}
 		if v < min(d.Min, 1) || v > MaxExtent {
-			return nil, &DimError{Dim: d.Request, Got: v, Min: d.least(), Max: satMul(d.Max, d.Unit)}
+			return nil, &DimError{Dim: d.Request, Got: v, Min: d.minRequest(), Max: satMul(d.Max, d.Unit)}
 		}
 		n := (v + d.Unit - 1) / d.Unit
 		if n < d.Min || n > d.Max {
-			return nil, &DimError{Dim: d.Request, Got: v, Min: d.least(), Max: satMul(d.Max, d.Unit)}
+			return nil, &DimError{Dim: d.Request, Got: v, Min: d.minRequest(), Max: satMul(d.Max, d.Unit)}
 		}
 		dims[d.Name] = n
 	}
@@ -128,9 +128,9 @@ func (m *Model) Request(words map[string]int64) (Dims, error) {
 	return dims, nil
 }
 
-// least is the smallest number that a request may say: a part of a unit is a whole one, as
-// one frame is a cell of four.
-func (d Dim) least() int64 {
+// minRequest returns the smallest value of the request parameter, for error messages. A partial unit
+// rounds up: for example, one frame fills a latent cell of four frames.
+func (d Dim) minRequest() int64 {
 	if d.Min <= 1 {
 		return d.Min
 	}
@@ -144,8 +144,8 @@ func satMul(a, b int64) int64 {
 	return a * b
 }
 
-// Within says whether a request fits a workload: every free dimension but a
-// Choice at most the workload's. The error is a *DimError that is ErrTooLarge.
+// Within checks that no free dimension of a request, except a Choice, exceeds the workload's. Its error is
+// a *DimError that matches ErrTooLarge.
 func (m *Model) Within(request, workload Dims) error {
 	for _, d := range m.Dims {
 		if d.Derived == nil && !d.Choice && request[d.Name] > workload[d.Name] {

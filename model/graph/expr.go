@@ -19,14 +19,14 @@ const (
 	ExprInvalid   ExprKind = iota
 	ExprInt                // Value
 	ExprDim                // the dimension Name
-	ExprSum                // of Args
-	ExprProduct            // of Args
+	ExprSum                // the sum of Args
+	ExprProduct            // the product of Args
 	ExprCeilDiv            // Args[0] divided by Args[1], rounded up
-	ExprIfGreater          // Args[2] where Args[0] > Args[1], else Args[3]
-	ExprDiff               // Args[0] less Args[1], which must not be more
+	ExprIfGreater          // Args[2] if Args[0] > Args[1], else Args[3]
+	ExprDiff               // Args[0] minus Args[1], which must not be negative
 )
 
-// Expr is an integer over named dimensions. The zero Expr is invalid.
+// Expr is an integer expression over named dimensions. The zero Expr is invalid.
 type Expr struct {
 	Kind  ExprKind
 	Value int64
@@ -34,34 +34,34 @@ type Expr struct {
 	Args  []Expr
 }
 
-// Int is the constant n.
+// Int returns the constant n.
 func Int(n int64) Expr { return Expr{Kind: ExprInt, Value: n} }
 
-// D is the dimension called name.
+// D returns the dimension called name.
 func D(name string) Expr { return Expr{Kind: ExprDim, Name: name} }
 
-// Sum is a + b + ….
+// Sum returns the sum of args.
 func Sum(args ...Expr) Expr { return Expr{Kind: ExprSum, Args: args} }
 
-// Product is a·b·….
+// Product returns the product of args.
 func Product(args ...Expr) Expr { return Expr{Kind: ExprProduct, Args: args} }
 
-// CeilDiv is a/b rounded up.
+// CeilDiv returns a/b rounded up.
 func CeilDiv(a, b Expr) Expr { return Expr{Kind: ExprCeilDiv, Args: []Expr{a, b}} }
 
-// Diff is a - b; it is an error where b is more than a. Shapes may grow when a
-// dimension shrinks only where they name parts of a split (Validate).
+// Diff returns a - b, which fails to evaluate if b exceeds a. A difference may grow when a dimension
+// shrinks. Validate allows that only in the shapes of a split's outputs.
 func Diff(a, b Expr) Expr { return Expr{Kind: ExprDiff, Args: []Expr{a, b}} }
 
-// IfGreater is then where a > b, else otherwise.
+// IfGreater returns an expression that equals then if a > b, and otherwise if not.
 func IfGreater(a, b, then, otherwise Expr) Expr {
 	return Expr{Kind: ExprIfGreater, Args: []Expr{a, b, then, otherwise}}
 }
 
-// Max is the greater of a and b.
+// Max returns the greater of a and b.
 func Max(a, b Expr) Expr { return IfGreater(a, b, a, b) }
 
-// Dims gives named dimensions their values.
+// Dims maps the names of dimensions to their values.
 type Dims map[string]int64
 
 // MaxExtent bounds every dimension and expression.
@@ -69,8 +69,8 @@ const MaxExtent = 1 << 40
 
 const maxExprDepth = 8
 
-// Eval is the value of e, which is at least 0 and at most MaxExtent; an error
-// names the unknown dimension or the sub-expression that overflows.
+// Eval returns the value of e, between 0 and MaxExtent. An error names the unknown dimension or the
+// sub-expression that overflows.
 func (e Expr) Eval(dims Dims) (int64, error) { return e.eval(dims, 0) }
 
 func (e Expr) eval(dims Dims, depth int) (int64, error) {
@@ -94,13 +94,13 @@ func (e Expr) eval(dims Dims, depth int) (int64, error) {
 		}
 		n = v
 	case ExprCeilDiv, ExprDiff:
-		v, err := e.pair(dims, depth)
+		v, err := e.evalBinary(dims, depth)
 		if err != nil {
 			return 0, err
 		}
 		n = v
 	case ExprIfGreater:
-		v, err := e.choose(dims, depth)
+		v, err := e.evalIfGreater(dims, depth)
 		if err != nil {
 			return 0, err
 		}
@@ -114,8 +114,8 @@ func (e Expr) eval(dims Dims, depth int) (int64, error) {
 	return n, nil
 }
 
-// pair is a quotient or difference of two arguments.
-func (e Expr) pair(dims Dims, depth int) (int64, error) {
+// evalBinary evaluates a quotient or a difference.
+func (e Expr) evalBinary(dims Dims, depth int) (int64, error) {
 	if len(e.Args) != 2 {
 		return 0, fmt.Errorf("ceildiv or diff of %d arguments, want 2", len(e.Args))
 	}
@@ -128,30 +128,30 @@ func (e Expr) pair(dims Dims, depth int) (int64, error) {
 	case err != nil:
 		return 0, err
 	case e.Kind == ExprDiff:
-		return a - b, nil // below 0 is out of range
+		return a - b, nil // eval rejects a negative result
 	case b == 0:
 		return 0, fmt.Errorf("%v: division by zero", e)
 	}
 	return (a + b - 1) / b, nil
 }
 
-// shrinks says whether a difference in e may become less when a dimension grows.
-func (e Expr) shrinks() bool {
+// mayShrink reports whether e contains a difference that may decrease when a dimension grows.
+func (e Expr) mayShrink() bool {
 	if e.Kind == ExprDiff && len(e.Args) == 2 {
 		named := false
-		e.Args[1].names(func(string) { named = true })
+		e.Args[1].eachDim(func(string) { named = true })
 		if named {
 			return true
 		}
 	}
-	return slices.ContainsFunc(e.Args, Expr.shrinks)
+	return slices.ContainsFunc(e.Args, Expr.mayShrink)
 }
 
-// differs says whether there is a difference in e.
-func (e Expr) differs() bool { return e.Kind == ExprDiff || slices.ContainsFunc(e.Args, Expr.differs) }
+// hasDiff reports whether e contains a difference.
+func (e Expr) hasDiff() bool { return e.Kind == ExprDiff || slices.ContainsFunc(e.Args, Expr.hasDiff) }
 
-// choose evaluates all four arguments, so that none hides a fault.
-func (e Expr) choose(dims Dims, depth int) (int64, error) {
+// evalIfGreater evaluates all four arguments, so that an error in the unused branch is reported too.
+func (e Expr) evalIfGreater(dims Dims, depth int) (int64, error) {
 	if len(e.Args) != 4 {
 		return 0, fmt.Errorf("ifgreater of %d arguments, want 4", len(e.Args))
 	}
@@ -169,30 +169,30 @@ func (e Expr) choose(dims Dims, depth int) (int64, error) {
 	return v[3], nil
 }
 
-// multiple is e as so many times another expression, which is e itself once unless it
-// is a product with a number.
-func (e Expr) multiple() (times int64, of Expr) {
+// splitFactor splits a product of a positive constant and an expression into the two. For any other e it
+// returns 1 and e.
+func (e Expr) splitFactor() (times int64, of Expr) {
 	if e.Kind == ExprProduct && len(e.Args) == 2 && e.Args[0].Kind == ExprInt && e.Args[0].Value > 0 {
 		return e.Args[0].Value, e.Args[1]
 	}
 	return 1, e
 }
 
-// names calls f with every dimension that e has a part of.
-func (e Expr) names(f func(string)) {
+// eachDim calls f with the name of every dimension in e.
+func (e Expr) eachDim(f func(string)) {
 	if e.Kind == ExprDim {
 		f(e.Name)
 	}
 	for _, a := range e.Args {
-		a.names(f)
+		a.eachDim(f)
 	}
 }
 
-// fold adds or multiplies the arguments. Each is at most 2^40, and so is every
-// partial result, so a sum cannot overflow and a product's high word shows it.
+// fold adds or multiplies the arguments. Each argument and each partial result is at most 2^40, so a sum
+// cannot overflow. A product is computed in 128 bits to detect overflow.
 func (e Expr) fold(dims Dims, depth int) (int64, error) {
 	if len(e.Args) == 0 {
-		return 0, fmt.Errorf("sum or product of nothing")
+		return 0, fmt.Errorf("sum or product without arguments")
 	}
 	acc := int64(0)
 	if e.Kind == ExprProduct {
@@ -219,7 +219,7 @@ func (e Expr) fold(dims Dims, depth int) (int64, error) {
 	return acc, nil
 }
 
-// String is "S_txt+S_img", "H2*W2", "ceildiv(h,2)".
+// String formats e, for example as "S_txt+S_img", "H2*W2" or "ceildiv(h,2)".
 func (e Expr) String() string {
 	var b strings.Builder
 	e.print(&b, 0)

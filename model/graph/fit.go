@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// IsExtent reports whether a workload's word is a width, a height or a number of frames. A
-// request may exceed its workload in one extent if it is smaller in another.
+// IsExtent reports whether a request parameter is a width, a height or a number of frames. A request may
+// exceed its workload in one of these if it is smaller in another.
 func IsExtent(word string) bool {
 	return word == "frames" || strings.HasSuffix(word, "width") || strings.HasSuffix(word, "height")
 }

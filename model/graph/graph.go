@@ -12,10 +12,10 @@ type Kind uint8
 const (
 	KindInvalid Kind = iota
 	Compute          // the deployment's compute dtype
-	F32              // float32 whatever the compute dtype is
+	F32              // float32, regardless of the compute dtype
 )
 
-// DType is the element type of k when computing in compute.
+// DType returns the element type of k for the given compute dtype.
 func (k Kind) DType(compute tensor.DType) tensor.DType {
 	if k == Compute {
 		return compute
@@ -23,7 +23,7 @@ func (k Kind) DType(compute tensor.DType) tensor.DType {
 	return tensor.F32
 }
 
-// String is "compute" or "f32".
+// String returns "compute" or "f32".
 func (k Kind) String() string {
 	switch k {
 	case Compute:
@@ -40,27 +40,26 @@ type ValueID int32
 // WeightID indexes Graph.Weights.
 type WeightID int32
 
-// Value is a tensor that a graph reads or makes. Names are unique within a
-// graph; an input, constant or output has the name by which it is bound.
+// Value is a tensor that a graph reads or computes. Names are unique within a graph. Inputs, constants and
+// outputs are bound by name.
 type Value struct {
 	Name  string
 	Shape []Expr
 	Kind  Kind
-	// PerStep says of an input of a Model that it comes with every step, as x,
-	// timestep and lora.strength do in every model (everyStep).
+	// PerStep marks an input of a Model that is sent with every sampling step. The inputs x, timestep and
+	// lora.strength always are, even without this flag.
 	PerStep bool
 }
 
-// Weight is a tensor of the checkpoint. Name is a template in the blocks of a
-// run: "{i}" stands for the block's number within its run, "{i+N}" for N more, N
-// being 1 or more. A file may hold the tensor in a shape of another rank
-// (tensor.Shape.ReadAs).
+// Weight is a tensor of the checkpoint. In a block, Name is a template: "{i}" stands for the block's index
+// within its run, and "{i+N}" for that index plus N, with N ≥ 1. A file may store the tensor in a shape of
+// another rank (see tensor.Shape.ReadAs).
 type Weight struct {
 	Name  string
 	Shape tensor.Shape
 }
 
-// Node makes Out from In and Weights.
+// Node is an operation that computes Out from In and Weights.
 type Node struct {
 	Op      Op
 	In      []ValueID
@@ -71,27 +70,26 @@ type Node struct {
 	Recorded *Recorded
 }
 
-// TapLayout says how a tap's elements lie compared with its values.
+// TapLayout describes how a tap rearranges the elements of its values.
 type TapLayout uint8
 
 // The tap layouts.
 const (
-	TapAsIs       TapLayout = iota // as the value
+	TapAsIs       TapLayout = iota // unchanged
 	TapHeadsFirst                  // the value [B,S,H,d] shown as [B,H,S,d]
 	TapRotation                    // values cos, sin [S,p] shown as [S,p,2,2] = [[cos,-sin],[sin,cos]]
 )
 
-// Tap names a value for comparison with other implementations. Name is a
-// template as a weight's: "double.{i}.img".
+// Tap exposes an intermediate value for comparison with other implementations. Name is a template like a
+// weight's, such as "double.{i}.img".
 type Tap struct {
 	Name   string
 	Values []ValueID
 	Layout TapLayout
 }
 
-// Graph is a program in single-assignment form. Every value is an input, a
-// constant or the output of exactly one node; nodes stand in an order in which
-// each value is made before it is used. Outputs are made by nodes.
+// Graph is a program in single-assignment form. Every value is an input, a constant or the output of
+// exactly one node. Nodes are in topological order. Every output of the graph is the output of a node.
 type Graph struct {
 	Values    []Value
 	Inputs    []ValueID // bound by name: request inputs, state, travelling values
@@ -102,24 +100,21 @@ type Graph struct {
 	Taps      []Tap
 }
 
-// Dim is a named dimension: free, between Min and Max, or derived from others
-// before it when Derived is set. A free one whose Min is 0 may be left out of a
-// request, and is 0 then.
+// Dim is a named dimension. If Derived is set, it is computed from earlier dimensions. Otherwise it is
+// free, between Min and Max. A request may omit a free dimension whose Min is 0, which makes it 0.
 type Dim struct {
 	Name    string
 	Min     int64
 	Max     int64
 	Derived *Expr
-	// Request and Unit say how a free dimension follows from a workload:
-	// ceil(workload[Request] / Unit).
+	// Request names the request parameter that sets a free dimension, to ceil(parameter / Unit).
 	Request string
 	Unit    int64
-	// Usual is what a free one is, over free ones before it, where a workload does not
-	// say. Without it that is 0, where it may be.
+	// Usual is the default of a free dimension, as an expression over earlier free dimensions. If it is
+	// nil, the default is 0, provided that Min allows it.
 	Usual *Expr
-	// Choice marks a free dimension that is no size but a choice between ways
-	// to compute: no shape but that of parts of a split depends on it, and a workload
-	// does not bound it.
+	// Choice marks a free dimension that selects between computations instead of giving a size. Only the
+	// shapes of a split's outputs may depend on it, and a workload does not bound it.
 	Choice bool
 }
 
@@ -128,31 +123,32 @@ type Recipe string
 
 // The recipes. All yield float32.
 const (
-	// RopeCos and RopeSin: [tokens, Σ Axes/2], cosine and sine of position ·
-	// Theta^(-2j/d), angles in float64, result rounded once.
+	// RopeCos and RopeSin are [tokens, Σ Axes/2]: the cosine and sine of position·Theta^(-2j/d). Angles
+	// are float64, and the result is rounded once.
 	RopeCos Recipe = "rope_cos"
 	RopeSin Recipe = "rope_sin"
-	// Sinusoid: [Half], f_k = exp((-ln Period)·k/Half): the argument rounded to
-	// float32 after each step, the exponential correctly rounded, but for
-	// Period 10000 and Half 128 the entries 12 and 106 are one last bit higher,
-	// as PyTorch's CPU exp makes them.
+	// Sinusoid is [Half]: f_k = exp((-ln Period)·k/Half). The argument is rounded to float32 after each
+	// operation, and the exponential is correctly rounded. For Period 10000 and Half 128, entries 12 and
+	// 106 are 1 ulp higher, to match PyTorch's exp on the CPU.
 	Sinusoid Recipe = "sinusoid"
-	// Literal: [n], the Values themselves.
+	// Literal is [n]: the numbers in Values.
 	Literal Recipe = "literal"
-	// Numbers: [tokens], the positions along one axis: rows for OpTake, zeros,
+	// Numbers is [tokens]: the positions along one axis. It provides row indices for OpTake, zeros or
 	// ones.
 	Numbers Recipe = "numbers"
-	// Causal: [B,n,T], a mask by which query i of the last n of T tokens sees the
-	// keys up to its own: 0 where j ≤ i+T-n, else -Inf. With Positions its own is the
-	// key of that number. Attention takes it cast.
+	// Causal is [B,n,T]: a mask for the last n of T tokens, in which each query sees the keys up to its
+	// own. The entry for query i and key j is 0 if j ≤ i+T-n, else -Inf. If Positions is set, it gives the
+	// index of each query's own key. The mask must be cast to the compute dtype for attention.
 	Causal Recipe = "causal"
 )
 
-// Positions gives position ids to a stretch of tokens laid out row-major over
-// Grid. Axis a of the rotation takes the index along Grid[Axes[a]], or 0 where
-// Axes[a] is -1, times Step, plus Start[a] where there is a Start, less Minus[a]
-// where there is a Minus, and all that divided by Per; it may be negative. A Step
-// and Per of 0 are 1. A Grid may be empty.
+// Positions assigns position ids to consecutive tokens that are laid out row-major over Grid. The position
+// along rotation axis a is
+//
+//	(index·Step + Start[a] - Minus[a]) / Per
+//
+// and may be negative. The index is the token's index along Grid[Axes[a]], or 0 if Axes[a] is -1. Start
+// and Minus are optional. A Step or Per of 0 means 1. A Grid may have no cells.
 type Positions struct {
 	Grid  []Expr
 	Axes  []int
@@ -168,8 +164,8 @@ type Constant struct {
 	Name   string
 	Shape  []Expr
 	Recipe Recipe
-	// For RopeCos and RopeSin; Positions for Numbers and Causal too. Position ids are held in the compute dtype when
-	// RoundPositions is set (bf16 rounds those above 256).
+	// The next four fields are for RopeCos and RopeSin. Numbers and Causal also use Positions.
+	// RoundPositions rounds position ids to the compute dtype, which in bf16 changes ids above 256.
 	Theta          float64
 	Axes           []int64
 	Positions      []Positions
@@ -181,10 +177,9 @@ type Constant struct {
 	Values []float32
 }
 
-// Run is a number of identical blocks. State are the names of the values that
-// one block hands to the next, in order: Block has inputs of these names, and
-// its Outputs are the new state, position by position. Entry, if there is one,
-// makes this run's first state from the state before it.
+// Run is a sequence of Count identical blocks. State lists the values that one block passes to the next.
+// Block has inputs of these names, and its Outputs are the new state, in the same order. The optional
+// Entry converts the previous run's state into this run's first state.
 type Run struct {
 	Name  string // "double_blocks"
 	Count int64
@@ -195,10 +190,9 @@ type Run struct {
 
 // Model is an architecture with its hyper-parameters, as data.
 //
-// Head reads Inputs and makes the first run's state and Travel; every Entry,
-// Block and the Tail may also read Travel and Constants; Tail reads the last
-// run's state and makes Output. State values are rounded to their kind after
-// every block, hop or no hop.
+// Head reads Inputs and computes the first run's state and Travel. Every Entry, every Block and the Tail
+// may also read Travel and Constants. Tail reads the last run's state and computes Output. State values
+// are rounded to their kind after every block, whether or not they move to another device.
 type Model struct {
 	Arch      string // "flux"
 	OpSet     uint32
@@ -212,7 +206,7 @@ type Model struct {
 	Tail      Graph
 }
 
-// Blocks is the number of blocks over all runs.
+// Blocks returns the number of blocks in all runs.
 func (m *Model) Blocks() int {
 	n := int64(0)
 	for i := range m.Runs {
@@ -221,7 +215,7 @@ func (m *Model) Blocks() int {
 	return int(n)
 }
 
-// Weights are the shapes of all weights by their resolved names.
+// Weights returns the shapes of all weights by their resolved names.
 func (m *Model) Weights() map[string]tensor.Shape {
 	out := map[string]tensor.Shape{}
 	add := func(g *Graph, count int64) {
@@ -243,8 +237,8 @@ func (m *Model) Weights() map[string]tensor.Shape {
 	return out
 }
 
-// BlockAt is the run and the number within it of a block counted over all
-// runs; ok is false when there is no such block.
+// BlockAt converts a block's index in the model into its run and its index within that run. ok is false if
+// there is no such block.
 func (m *Model) BlockAt(block int) (run, index int, ok bool) {
 	if block < 0 {
 		return 0, 0, false

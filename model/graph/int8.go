@@ -10,13 +10,12 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Int8OpSet is the first op set whose nodes multiply int8 codes as integers.
+// Int8OpSet is the first op set that multiplies int8 weights as integers.
 const Int8OpSet = 3
 
-// Int8 gives launches the steps of a model whose int8 layers are multiplied as
-// integers: every linear whose weight is stored as int8 codes says how (Step.Int8).
-// stored is how weight w of launch i is stored. Launches of one segment that
-// store alike share one; those without int8 layers keep theirs.
+// Int8 returns the launches with Step.Int8 set on every linear whose weight is stored as int8, so that
+// engines multiply it as integers. stored returns the dtype of weight w of launch i. Launches that shared
+// a segment still share one if their int8 layers match. A launch without int8 layers keeps its segment.
 func Int8(launches []Launch, stored func(i int, w WeightID) tensor.DType) []Launch {
 	type key struct {
 		of     *Segment
@@ -42,15 +41,16 @@ func Int8(launches []Launch, stored func(i int, w WeightID) tensor.DType) []Laun
 		}
 		k := key{s, string(groups)}
 		if made[k] == nil {
-			made[k] = s.int8(groups)
+			made[k] = s.withInt8Groups(groups)
 		}
 		out[i].Segment = made[k]
 	}
 	return out
 }
 
-// int8 is the segment with the steps' groups.
-func (s *Segment) int8(groups []byte) *Segment {
+// withInt8Groups returns a copy of the segment with Step.Int8 set from groups, which has one uvarint per
+// step.
+func (s *Segment) withInt8Groups(groups []byte) *Segment {
 	out := *s
 	out.Steps = slices.Clone(s.Steps)
 	for i := range out.Steps {
@@ -60,8 +60,8 @@ func (s *Segment) int8(groups []byte) *Segment {
 	return &out
 }
 
-// Int8Weights says of each weight of the segment whether it is multiplied as
-// int8 codes, by its group (Step.Int8); 0 for the others.
+// Int8Weights returns Step.Int8 for each weight of the segment. It is 0 for a weight that is not
+// multiplied as int8.
 func (s *Segment) Int8Weights() []int {
 	out := make([]int, len(s.Weights))
 	if r := s.Recorded(); r != nil {
@@ -77,7 +77,7 @@ func (s *Segment) Int8Weights() []int {
 	return out
 }
 
-// Int8FLOPs is the part of Cost.LinearFLOPs that is done in integers.
+// Int8FLOPs returns the part of Cost.LinearFLOPs that is computed in integers.
 func (s *Segment) Int8FLOPs() int64 {
 	sum := int64(0)
 	if r := s.Recorded(); r != nil {
@@ -90,16 +90,15 @@ func (s *Segment) Int8FLOPs() int64 {
 	}
 	for i := range s.Steps {
 		if st := &s.Steps[i]; st.Int8 > 0 {
-			n, _ := product(2, s.Values[st.In[0]].Shape, s.Weights[st.Weights[0]].Shape[:1]) // count has found that it fits
+			n, _ := product(2, s.Values[st.In[0]].Shape, s.Weights[st.Weights[0]].Shape[:1]) // countCost has ruled out overflow
 			sum += n
 		}
 	}
 	return sum
 }
 
-// Int8Bytes is about what a matrix of int8 codes takes when it is packed: the
-// codes, and a few words for each row.
+// Int8Bytes estimates the packed size of an int8 matrix: one byte per element and 12 bytes per row.
 func Int8Bytes(s tensor.Shape) tensor.Bytes {
-	n, _ := s.Elements() // of a weight that a graph has
+	n, _ := s.Elements() // the size of a valid graph's weight cannot overflow
 	return tensor.Bytes(n + 12*s[0])
 }

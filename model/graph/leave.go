@@ -10,26 +10,25 @@ import (
 	"strings"
 )
 
-// without begins the word of a request that leaves an input of the model out,
-// and with it all that is made of it: without_guidance.
-const without = "without_"
+// omitPrefix begins a request parameter that omits an input and all values computed from it, as in
+// without_guidance.
+const omitPrefix = "without_"
 
-// optional is the input that models with an embedding of it can do without, as
-// ComfyUI's node "Flux Disable Guidance" has it.
-const optional = "guidance"
+// optionalInput is the only input that may be omitted. ComfyUI's node "Flux Disable Guidance" does that.
+const optionalInput = "guidance"
 
-// RequestRun is Request for one run of a deployment. Beside the sizes of a
-// workload it takes words that leave an input out, such as without_guidance 1.
+// RequestRun is Request for one sampling run of a deployment. Besides the sizes of a workload, it accepts
+// parameters that omit an input, such as without_guidance = 1.
 func (m *Model) RequestRun(words map[string]int64) (Dims, error) {
 	sizes := maps.Clone(words)
 	left := Dims{}
 	for _, w := range sortedNames(words) {
-		if name, ok := strings.CutPrefix(w, without); ok {
+		if name, ok := strings.CutPrefix(w, omitPrefix); ok {
 			delete(sizes, w)
 			if words[w] != 0 {
 				left[w] = 1
 			}
-			if _, err := m.leaveOut(name); err != nil {
+			if _, err := m.omitInput(name); err != nil {
 				return nil, err
 			}
 		}
@@ -42,12 +41,11 @@ func (m *Model) RequestRun(words map[string]int64) (Dims, error) {
 	return dims, nil
 }
 
-// left is the model without the inputs that free dimensions leave out, and the
-// dimensions that remain.
-func (m *Model) left(free Dims) (*Model, Dims, error) {
+// applyOmissions returns the model without the inputs that free omits, and the remaining dimensions.
+func (m *Model) applyOmissions(free Dims) (*Model, Dims, error) {
 	rest := free
 	for _, w := range sortedNames(free) {
-		name, ok := strings.CutPrefix(w, without)
+		name, ok := strings.CutPrefix(w, omitPrefix)
 		if !ok {
 			continue
 		}
@@ -56,46 +54,45 @@ func (m *Model) left(free Dims) (*Model, Dims, error) {
 		}
 		delete(rest, w)
 		var err error
-		if m, err = m.leaveOut(name); err != nil {
+		if m, err = m.omitInput(name); err != nil {
 			return nil, nil, err
 		}
 	}
 	return m, rest, nil
 }
 
-// leaveOut is the model as it is when a request does not have an input whose
-// only part is to be added to something: what would be added is empty. The
-// values, weights and nodes keep their numbers, so that a run of it finds its
-// memory and weights where the model's own has them.
-func (m *Model) leaveOut(input string) (*Model, error) {
-	no := fmt.Errorf("%s cannot do without %s", m.Arch, quote(input))
+// omitInput returns a copy of the model in which the input is empty. The input's only effect must be a
+// term of a sum, which is dropped. Values, weights and nodes keep their ids, so that the copy can use the
+// original's memory and weights.
+func (m *Model) omitInput(input string) (*Model, error) {
+	errRequired := fmt.Errorf("%s cannot do without %s", m.Arch, quote(input))
 	at := slices.IndexFunc(m.Inputs, func(v Value) bool { return v.Name == input })
-	if at < 0 || input != optional {
-		return nil, no
+	if at < 0 || input != optionalInput {
+		return nil, errRequired
 	}
 	out := *m
 	out.Inputs = slices.Clone(m.Inputs)
-	leave(&out.Inputs[at])
-	head, ok := m.Head.without(input)
+	makeEmpty(&out.Inputs[at])
+	head, ok := m.Head.withEmptyInput(input)
 	if !ok {
-		return nil, no
+		return nil, errRequired
 	}
 	out.Head = *head
 	return &out, nil
 }
 
-// leave has a value be empty.
-func leave(v *Value) {
+// makeEmpty sets the first extent of v to 0.
+func makeEmpty(v *Value) {
 	v.Shape = slices.Clone(v.Shape)
 	v.Shape[0] = Int(0)
 }
 
-// LeftOut is a graph that does what the head of a model does, in nodes of its own, without
-// the inputs that m was left without.
+// LeftOut omits from g the inputs that are omitted in m. g must be the model's head or a rewritten form of
+// it.
 func LeftOut(g *Graph, m *Model) (*Graph, error) {
 	for i := range m.Inputs {
-		if v := &m.Inputs[i]; v.Name == optional && v.Shape[0].Kind == ExprInt && v.Shape[0].Value == 0 {
-			left, ok := g.without(v.Name)
+		if v := &m.Inputs[i]; v.Name == optionalInput && v.Shape[0].Kind == ExprInt && v.Shape[0].Value == 0 {
+			left, ok := g.withEmptyInput(v.Name)
 			if !ok {
 				return nil, fmt.Errorf("%s cannot do without %s", m.Arch, quote(v.Name))
 			}
@@ -105,48 +102,48 @@ func LeftOut(g *Graph, m *Model) (*Graph, error) {
 	return g, nil
 }
 
-// without is a graph whose input is empty, with all that is made of it; false where that
-// has a part in more than sums.
-func (g *Graph) without(input string) (*Graph, bool) {
+// withEmptyInput returns a copy of the graph in which the input and all values computed from it are empty.
+// It returns false unless these values affect the outputs only as terms of sums.
+func (g *Graph) withEmptyInput(input string) (*Graph, bool) {
 	out := *g
 	out.Values, out.Nodes = slices.Clone(g.Values), slices.Clone(g.Nodes)
 	empty := make([]bool, len(out.Values))
 	for _, id := range out.Inputs {
 		if out.Values[id].Name == input {
-			leave(&out.Values[id])
+			makeEmpty(&out.Values[id])
 			empty[id] = true
 		}
 	}
 	for i, n := range out.Nodes {
-		gone := slices.IndexFunc(n.In, func(id ValueID) bool { return empty[id] })
+		emptyInput := slices.IndexFunc(n.In, func(id ValueID) bool { return empty[id] })
 		switch {
-		case gone < 0:
+		case emptyInput < 0:
 			continue
-		case n.Op == OpAdd && !empty[n.In[1-gone]]:
-			out.Nodes[i] = Node{Op: OpReshape, In: []ValueID{n.In[1-gone]}, Out: n.Out}
+		case n.Op == OpAdd && !empty[n.In[1-emptyInput]]:
+			out.Nodes[i] = Node{Op: OpReshape, In: []ValueID{n.In[1-emptyInput]}, Out: n.Out}
 			continue
-		case !operations[n.Op].rows || gone != 0 || n.Op == OpMul && !empty[n.In[1]]:
+		case !operations[n.Op].rowwise || emptyInput != 0 || n.Op == OpMul && !empty[n.In[1]]:
 			return nil, false
 		}
 		for _, id := range n.Out {
 			if slices.Contains(out.Outputs, id) {
 				return nil, false
 			}
-			leave(&out.Values[id])
+			makeEmpty(&out.Values[id])
 			empty[id] = true
 		}
 	}
 	return &out, true
 }
 
-// placeWithin is place for a segment that does less than bound: it has offsets
-// of its own, and is refused in the case that they need more memory.
-func (s *Segment) placeWithin(bound *Segment, keep bool) error {
-	if err := s.place(nil, keep); err != nil {
+// planMemoryWithin is planMemory for a segment that does less work than bound. Its values have other
+// lifetimes, so it cannot adopt bound's offsets. It returns an error if it needs a larger arena.
+func (s *Segment) planMemoryWithin(bound *Segment, keep bool) error {
+	if err := s.planMemory(nil, keep); err != nil {
 		return err
 	}
 	if bound != nil && s.Arena > bound.Arena {
-		return fmt.Errorf("it needs %v of scratch, the workload's program has %v", s.Arena, bound.Arena)
+		return fmt.Errorf("needs %v of scratch memory, but the workload's program has only %v", s.Arena, bound.Arena)
 	}
 	return nil
 }

@@ -7,15 +7,15 @@ import (
 	"fmt"
 )
 
-// checkLowRank wants x [...,K], strength [L], down [R,K] and t [...,R] or
-// [...,R+L], with L ranks that add up to R.
-func checkLowRank(a Attrs, in, out []typed, w []Weight) error {
+// checkLowRank requires x [...,K], strength [L], down [R,K] and t [...,R] or [...,R+L], with L ranks that
+// add up to R.
+func checkLowRank(a Attrs, in, out []typedValue, w []Weight) error {
 	x, strength, t, ranks, down := in[0], in[1], out[0], a.Ranks, w[0]
-	if err := firstError(kindIs(x, Compute), kindIs(t, Compute), kindIs(strength, F32), rank(strength, 1)); err != nil {
+	if err := firstError(checkKind(x, Compute), checkKind(t, Compute), checkKind(strength, F32), checkRank(strength, 1)); err != nil {
 		return err
 	}
-	if len(x.shape) < 2 || len(down.Shape) != 2 || last(x.shape) != down.Shape[1] {
-		return fmt.Errorf("%s %v does not multiply weight %s %v", x.name, x.shape, down.Name, down.Shape)
+	if len(x.shape) < 2 || len(down.Shape) != 2 || lastExtent(x.shape) != down.Shape[1] {
+		return fmt.Errorf("%s %v cannot be multiplied by weight %s %v", x.name, x.shape, down.Name, down.Shape)
 	}
 	r, l := down.Shape[0], strength.shape[0]
 	if int64(len(ranks)) != l {
@@ -24,7 +24,7 @@ func checkLowRank(a Attrs, in, out []typed, w []Weight) error {
 	sum := int64(0)
 	for _, n := range ranks {
 		if n < 0 || int64(n) > r {
-			return fmt.Errorf("rank %d of weight %s %v", n, down.Name, down.Shape)
+			return fmt.Errorf("rank %d is out of range for weight %s %v", n, down.Name, down.Shape)
 		}
 		sum += int64(n)
 	}
@@ -41,24 +41,24 @@ func checkLowRank(a Attrs, in, out []typed, w []Weight) error {
 	return nil
 }
 
-// checkLowRankAdd wants y [...,N], t [...,R], up [M,R] and columns First to
-// First+M within N.
-func checkLowRankAdd(a Attrs, in, out []typed, w []Weight) error {
+// checkLowRankAdd requires y [...,N], t [...,R] and up [M,R], with columns First to First+M within N.
+func checkLowRankAdd(a Attrs, in, out []typedValue, w []Weight) error {
 	y, t, first, up := in[0], in[1], a.First, w[0]
-	if err := firstError(sameType(y, out[0]), kindIs(y, Compute), kindIs(t, Compute)); err != nil {
+	if err := firstError(checkSameType(y, out[0]), checkKind(y, Compute), checkKind(t, Compute)); err != nil {
 		return err
 	}
-	if len(y.shape) < 2 || len(up.Shape) != 2 || len(t.shape) != len(y.shape) || last(t.shape) != up.Shape[1] ||
+	if len(y.shape) < 2 || len(up.Shape) != 2 || len(t.shape) != len(y.shape) || lastExtent(t.shape) != up.Shape[1] ||
 		!t.shape[:len(t.shape)-1].Equal(y.shape[:len(y.shape)-1]) {
-		return fmt.Errorf("%s %v, with weight %s %v, does not add to %s %v", t.name, t.shape, up.Name, up.Shape, y.name, y.shape)
+		return fmt.Errorf("%s %v, with weight %s %v, cannot be added to %s %v", t.name, t.shape, up.Name, up.Shape, y.name, y.shape)
 	}
-	if m := up.Shape[0]; first < 0 || first > last(y.shape) || m > last(y.shape)-first {
-		return fmt.Errorf("columns %d to %d of %s %v", first, first+m, y.name, y.shape)
+	if m := up.Shape[0]; first < 0 || first > lastExtent(y.shape) || m > lastExtent(y.shape)-first {
+		return fmt.Errorf("columns %d to %d are out of range for %s %v", first, first+m, y.name, y.shape)
 	}
 	return nil
 }
 
-// countLowRank counts a product's work and, where it adds to y, y's traffic.
+// countLowRank counts the FLOPs of the matrix product. For OpLowRankAdd it also counts the memory traffic
+// of y.
 func (s *Segment) countLowRank(st *Step, c *Cost) error {
 	w := s.Weights[st.Weights[0]]
 	x := s.Values[st.In[0]]

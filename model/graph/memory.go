@@ -11,66 +11,64 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// storage is memory that one or more values share: the value that owns it, and
-// views into it.
+// storage is a buffer that holds the value that owns it and any views into it.
 type storage struct {
-	owner ValueID // root value: names the storage
-	space Space
-	index int
-	bytes tensor.Bytes
-	first int // step that first writes it
-	last  int // step that last touches it
-	at    tensor.Bytes
+	owner  ValueID // identifies the storage
+	space  Space
+	index  int
+	bytes  tensor.Bytes
+	first  int // step that first writes it
+	last   int // step that last touches it
+	offset tensor.Bytes
 }
 
-// planner gives every value of a segment its place.
+// memoryPlanner assigns a memory location to every value of a segment.
 //
-// From the last step to the first it decides which values are made in place
-// inside the concat or output that consumes them; from the first to the last
-// it makes split and reshape views where strides allow, lets an element- or
-// row-wise step write over an input that dies there, and gives everything else
-// storage of its own. Arena storages are then packed by lifetime.
-type planner struct {
-	seg      *Segment
-	keep     bool  // every value stays until the segment's end
-	producer []int // step that makes a value, -1 for inputs and constants
-	lastUse  []int // by value
-	store    []int // by value: its storage, -1 as long as unknown
-	storages []storage
+// A backward pass decides which values are written directly into the concat or output that consumes them.
+// A forward pass turns splits and reshapes into views where strides allow. It also lets an element-wise or
+// row-wise step overwrite an input that is dead afterwards. Every other value gets its own storage.
+// Finally, the storages in the arena are packed by lifetime.
+type memoryPlanner struct {
+	seg       *Segment
+	keep      bool  // all values live until the segment ends
+	producer  []int // by value: the step that computes it, or -1 for inputs and constants
+	lastUse   []int // by value
+	storageOf []int // by value: an index in storages, or -1 until assigned
+	storages  []storage
 }
 
-// place assigns memory. bound, where given, is the same segment at dimensions
-// nowhere smaller: its offsets are kept, so that the arena cannot be larger.
-// keep gives up all reuse of memory.
-func (s *Segment) place(bound *Segment, keep bool) error {
-	p := &planner{seg: s, keep: keep}
+// planMemory assigns a location to every value and counts the segment's cost. If bound is not nil, it is
+// the same segment at dimensions that are at least as large. Its offsets are used if the arena would
+// otherwise be larger than its own. keep disables all reuse of memory.
+func (s *Segment) planMemory(bound *Segment, keep bool) error {
+	p := &memoryPlanner{seg: s, keep: keep}
 	s.Kept = keep
-	p.begin()
+	p.initialise()
 	for i := range slices.Backward(s.Steps) {
 		if !s.Steps[i].Left {
-			p.pushDown(i)
+			p.placeInputsInOutput(i)
 		}
 	}
 	for i := range s.Steps {
 		if !s.Steps[i].Left {
-			p.step(i)
+			p.placeOutputs(i)
 		}
 	}
-	p.lifetimes()
+	p.computeLifetimes()
 	s.Arena = p.pack()
-	p.finish()
+	p.applyOffsets()
 	if bound != nil && s.Arena > bound.Arena {
-		return p.adopt(bound)
+		return p.adoptOffsets(bound)
 	}
-	return s.count()
+	return s.countCost()
 }
 
-func (p *planner) begin() {
+func (p *memoryPlanner) initialise() {
 	s := p.seg
 	n := len(s.Values)
-	p.producer, p.lastUse, p.store = make([]int, n), make([]int, n), make([]int, n)
+	p.producer, p.lastUse, p.storageOf = make([]int, n), make([]int, n), make([]int, n)
 	for i := range n {
-		p.producer[i], p.lastUse[i], p.store[i] = -1, -1, -1
+		p.producer[i], p.lastUse[i], p.storageOf[i] = -1, -1, -1
 	}
 	for i, st := range s.Steps {
 		if st.Left {
@@ -85,53 +83,54 @@ func (p *planner) begin() {
 		}
 	}
 	for i, id := range s.Inputs {
-		p.own(id, SpaceInput, i)
+		p.allocate(id, SpaceInput, i)
 	}
 	for i, id := range s.Constants {
-		p.own(id, SpaceConstant, i)
+		p.allocate(id, SpaceConstant, i)
 	}
 	for i, id := range s.Outputs {
-		p.own(id, SpaceOutput, i)
+		p.allocate(id, SpaceOutput, i)
 		p.lastUse[id] = len(s.Steps)
 	}
 }
 
-// own gives a value contiguous storage of its own.
-func (p *planner) own(id ValueID, space Space, index int) {
+// allocate gives a value its own contiguous storage.
+func (p *memoryPlanner) allocate(id ValueID, space Space, index int) {
 	v := &p.seg.Values[id]
-	p.store[id] = len(p.storages)
+	p.storageOf[id] = len(p.storages)
 	p.storages = append(p.storages, storage{owner: id, space: space, index: index, bytes: v.Bytes})
 	v.Place = Place{Space: space, Index: index, Strides: rowMajor(v.Shape)}
 }
 
-// share puts a value into another's storage.
-func (p *planner) share(id ValueID, store int, offset tensor.Bytes, strides []int64) {
+// alias places a value inside an existing storage.
+func (p *memoryPlanner) alias(id ValueID, store int, offset tensor.Bytes, strides []int64) {
 	st := &p.storages[store]
-	p.store[id] = store
+	p.storageOf[id] = store
 	p.seg.Values[id].Place = Place{Space: st.space, Index: st.index, Offset: offset, Strides: strides}
 }
 
-// pushDown decides, for a concat or renaming whose output has a place, that its
-// inputs are made there. Values that stay undecided get a place in step.
-func (p *planner) pushDown(i int) {
+// placeInputsInOutput lets the producers of step i's inputs write directly into its output. It applies to
+// a concat, and to a step that only renames and whose output is already placed. placeOutputs places the
+// remaining values.
+func (p *memoryPlanner) placeInputsInOutput(i int) {
 	s := p.seg
 	st := &s.Steps[i]
-	if st.Op != OpConcat && !p.renames(st) {
+	if st.Op != OpConcat && !p.onlyRenames(st) {
 		return
 	}
 	out := st.Out[0]
-	if p.store[out] < 0 {
+	if p.storageOf[out] < 0 {
 		if st.Op != OpConcat {
 			return
 		}
-		p.own(out, SpaceArena, 0)
+		p.allocate(out, SpaceArena, 0)
 	}
 	whole := s.Values[out].Place
 	if st.Op != OpConcat {
 		in := st.In[0]
 		strides, ok := viewStrides(s.Values[out].Shape, whole.Strides, s.Values[in].Shape)
-		if ok && p.movable(in, strides) {
-			p.share(in, p.store[out], whole.Offset, strides)
+		if ok && p.isMovable(in, strides) {
+			p.alias(in, p.storageOf[out], whole.Offset, strides)
 		}
 		return
 	}
@@ -139,133 +138,132 @@ func (p *planner) pushDown(i int) {
 	offset := whole.Offset
 	size := tensor.Bytes(s.Values[out].DType.Size())
 	for j, in := range st.In {
-		if p.movable(in, whole.Strides) {
-			p.share(in, p.store[out], offset, slices.Clone(whole.Strides))
+		if p.isMovable(in, whole.Strides) {
+			p.alias(in, p.storageOf[out], offset, slices.Clone(whole.Strides))
 			st.InPlace[j] = true
 		}
 		offset += tensor.Bytes(s.Values[in].Shape[st.Attrs.Axis]*whole.Strides[st.Attrs.Axis]) * size
 	}
 }
 
-// renames says whether a step gives the same elements another shape or name:
-// a reshape, or a cast to the dtype that the value has already.
-func (p *planner) renames(st *Step) bool {
+// onlyRenames reports whether a step only changes a value's shape or name. It is then a reshape, or a cast
+// to the dtype that the value already has.
+func (p *memoryPlanner) onlyRenames(st *Step) bool {
 	return st.Op == OpReshape || st.Op == OpCast && p.seg.Values[st.In[0]].DType == p.seg.Values[st.Out[0]].DType
 }
 
-// movable says whether a value may be made inside another, where it lies with
-// these strides: it has no place yet, and the step that makes it writes
-// elements rather than naming views. The steps that rearrange elements write
-// contiguous results only.
-func (p *planner) movable(id ValueID, strides []int64) bool {
-	if p.store[id] >= 0 || p.producer[id] < 0 {
+// isMovable reports whether a value can be written inside another value, with the given strides. It must
+// not be placed yet, and its producer must write elements instead of creating views. Operations that
+// rearrange elements can write only contiguous results.
+func (p *memoryPlanner) isMovable(id ValueID, strides []int64) bool {
+	if p.storageOf[id] >= 0 || p.producer[id] < 0 {
 		return false
 	}
 	by := p.seg.Steps[p.producer[id]].Op
 	return by != OpSplit && (!operations[by].contiguous || slices.Equal(strides, rowMajor(p.seg.Values[id].Shape)))
 }
 
-// step gives the outputs of a step their places where they have none.
-func (p *planner) step(i int) {
+// placeOutputs places the outputs of step i that have no location yet.
+func (p *memoryPlanner) placeOutputs(i int) {
 	st := &p.seg.Steps[i]
 	switch {
 	case st.Op == OpSplit:
-		p.split(st)
+		p.placeSplit(st)
 		return
-	case p.renames(st):
-		p.rename(st)
-		st.View = st.View || p.empty(st.Out[0])
+	case p.onlyRenames(st):
+		p.placeRename(st)
+		st.View = st.View || p.isEmpty(st.Out[0])
 		return
 	case st.Op == OpConcat:
 		for j, in := range st.In {
-			st.InPlace[j] = st.InPlace[j] || p.empty(in)
+			st.InPlace[j] = st.InPlace[j] || p.isEmpty(in)
 		}
 		st.View = !slices.Contains(st.InPlace, false)
 		return
 	}
-	st.View = p.empty(st.Out[0])
+	st.View = p.isEmpty(st.Out[0])
 	for _, out := range st.Out {
-		if p.store[out] >= 0 {
+		if p.storageOf[out] >= 0 {
 			continue
 		}
-		if in, ok := p.overwrites(i, out); ok {
+		if in, ok := p.findOverwritable(i, out); ok {
 			v := p.seg.Values[in].Place
-			p.share(out, p.store[in], v.Offset, slices.Clone(v.Strides))
+			p.alias(out, p.storageOf[in], v.Offset, slices.Clone(v.Strides))
 			continue
 		}
-		p.own(out, SpaceArena, 0)
+		p.allocate(out, SpaceArena, 0)
 	}
 }
 
-func (p *planner) empty(id ValueID) bool { return slices.Contains(p.seg.Values[id].Shape, 0) }
+func (p *memoryPlanner) isEmpty(id ValueID) bool { return slices.Contains(p.seg.Values[id].Shape, 0) }
 
-func (p *planner) split(st *Step) {
+func (p *memoryPlanner) placeSplit(st *Step) {
 	s := p.seg
 	in := st.In[0]
 	whole := s.Values[in].Place
 	offset := whole.Offset
 	st.View = true
 	for _, out := range st.Out {
-		if p.store[out] < 0 {
-			p.share(out, p.store[in], offset, slices.Clone(whole.Strides))
+		if p.storageOf[out] < 0 {
+			p.alias(out, p.storageOf[in], offset, slices.Clone(whole.Strides))
 		} else {
-			st.View = st.View && p.empty(out) // an output of the segment: copied
+			st.View = st.View && p.isEmpty(out) // an output of the segment must be copied
 		}
 		offset += tensor.Bytes(s.Values[out].Shape[st.Attrs.Axis]*whole.Strides[st.Attrs.Axis]) * tensor.Bytes(s.Values[in].DType.Size())
 	}
 }
 
-func (p *planner) rename(st *Step) {
+func (p *memoryPlanner) placeRename(st *Step) {
 	s := p.seg
 	in, out := st.In[0], st.Out[0]
-	if p.store[out] >= 0 {
-		st.View = p.store[out] == p.store[in] && s.Values[out].Place.Offset == s.Values[in].Place.Offset
+	if p.storageOf[out] >= 0 {
+		st.View = p.storageOf[out] == p.storageOf[in] && s.Values[out].Place.Offset == s.Values[in].Place.Offset
 		return
 	}
 	strides, ok := viewStrides(s.Values[in].Shape, s.Values[in].Place.Strides, s.Values[out].Shape)
 	if !ok {
-		p.own(out, SpaceArena, 0)
+		p.allocate(out, SpaceArena, 0)
 		return
 	}
 	st.View = true
-	p.share(out, p.store[in], s.Values[in].Place.Offset, strides)
+	p.alias(out, p.storageOf[in], s.Values[in].Place.Offset, strides)
 }
 
-// overwrites finds an input that step i may write its output over: it alone
-// fills arena storage, and no view of that storage is used afterwards.
-func (p *planner) overwrites(i int, out ValueID) (ValueID, bool) {
+// findOverwritable returns an input that step i may overwrite with its output. The input must fill a whole
+// storage in the arena, and no view of that storage may be used afterwards.
+func (p *memoryPlanner) findOverwritable(i int, out ValueID) (ValueID, bool) {
 	if p.keep {
 		return 0, false
 	}
 	s := p.seg
 	st := &s.Steps[i]
-	for _, at := range operations[st.Op].over {
+	for _, at := range operations[st.Op].overwrites {
 		in := st.In[at]
-		store := p.store[in]
+		store := p.storageOf[in]
 		if p.storages[store].space != SpaceArena || s.Values[in].Bytes != p.storages[store].bytes ||
 			s.Values[in].DType != s.Values[out].DType || !s.Values[in].Shape.Equal(s.Values[out].Shape) || !slices.Equal(s.Values[in].Place.Strides, rowMajor(s.Values[in].Shape)) {
 			continue
 		}
-		if p.free(store, i) {
+		if p.isFreeAfter(store, i) {
 			return in, true
 		}
 	}
 	return 0, false
 }
 
-// free says whether nothing in a storage is used after step i or is yet to be
-// written into it, and step i reads it through one operand alone.
-func (p *planner) free(store, i int) bool {
+// isFreeAfter reports whether step i reads a storage through exactly one operand, and no later step reads
+// or writes it.
+func (p *memoryPlanner) isFreeAfter(store, i int) bool {
 	reads := 0
 	for _, id := range p.seg.Steps[i].In {
-		if p.store[id] == store {
+		if p.storageOf[id] == store {
 			reads++
 		}
 	}
 	if reads != 1 {
 		return false
 	}
-	for id, at := range p.store {
+	for id, at := range p.storageOf {
 		if at == store && (p.lastUse[id] > i || p.producer[id] >= i) {
 			return false
 		}
@@ -273,16 +271,16 @@ func (p *planner) free(store, i int) bool {
 	return true
 }
 
-// lifetimes spans every storage over all values in it.
-func (p *planner) lifetimes() {
+// computeLifetimes sets each storage's lifetime to cover all values in it.
+func (p *memoryPlanner) computeLifetimes() {
 	for i := range p.storages {
 		p.storages[i].first, p.storages[i].last = len(p.seg.Steps), -1
 		if p.keep {
 			p.storages[i].first, p.storages[i].last = -1, len(p.seg.Steps)
 		}
 	}
-	for id, at := range p.store {
-		if at < 0 { // of a step that is left to another segment
+	for id, at := range p.storageOf {
+		if at < 0 { // a value of a skipped step
 			continue
 		}
 		st := &p.storages[at]
@@ -291,9 +289,9 @@ func (p *planner) lifetimes() {
 	}
 }
 
-// pack gives arena storages their offsets, largest first, each at the lowest
-// offset free over its lifetime, and returns the arena's size.
-func (p *planner) pack() tensor.Bytes {
+// pack assigns offsets to the storages in the arena, and returns the arena's size. It is first-fit
+// decreasing: the largest comes first, and each takes the lowest offset that is free during its lifetime.
+func (p *memoryPlanner) pack() tensor.Bytes {
 	order := make([]int, 0, len(p.storages))
 	for i, st := range p.storages {
 		if st.space == SpaceArena {
@@ -307,22 +305,22 @@ func (p *planner) pack() tensor.Bytes {
 	arena := tensor.Bytes(0)
 	for n, i := range order {
 		st := &p.storages[i]
-		st.at = p.lowest(st, order[:n])
-		arena = max(arena, st.at+aligned(st.bytes))
+		st.offset = p.lowestOffset(st, order[:n])
+		arena = max(arena, st.offset+aligned(st.bytes))
 	}
 	return arena
 }
 
 func aligned(n tensor.Bytes) tensor.Bytes { return (n + Align - 1) / Align * Align }
 
-// lowest is the lowest offset at which st meets none of placed that lives at
-// the same time.
-func (p *planner) lowest(st *storage, placed []int) tensor.Bytes {
+// lowestOffset returns the lowest offset at which st overlaps no placed storage that is live at the same
+// time.
+func (p *memoryPlanner) lowestOffset(st *storage, placed []int) tensor.Bytes {
 	type span struct{ from, to tensor.Bytes }
 	var taken []span
 	for _, i := range placed {
 		if o := p.storages[i]; o.first <= st.last && st.first <= o.last {
-			taken = append(taken, span{o.at, o.at + aligned(o.bytes)})
+			taken = append(taken, span{o.offset, o.offset + aligned(o.bytes)})
 		}
 	}
 	slices.SortFunc(taken, func(a, b span) int { return cmp.Compare(a.from, b.from) })
@@ -336,18 +334,17 @@ func (p *planner) lowest(st *storage, placed []int) tensor.Bytes {
 	return at
 }
 
-// finish adds the storages' offsets to their values' places.
-func (p *planner) finish() {
+// applyOffsets adds each storage's offset to the locations of its values.
+func (p *memoryPlanner) applyOffsets() {
 	for id := range p.seg.Values {
-		if at := p.store[id]; at >= 0 {
-			p.seg.Values[id].Place.Offset += p.storages[at].at
+		if at := p.storageOf[id]; at >= 0 {
+			p.seg.Values[id].Place.Offset += p.storages[at].offset
 		}
 	}
 }
 
-// adopt moves the storages to the offsets they have in bound, where every one
-// of them is at least as large.
-func (p *planner) adopt(bound *Segment) error {
+// adoptOffsets moves the storages to their offsets in bound, where each must be at least as large.
+func (p *memoryPlanner) adoptOffsets(bound *Segment) error {
 	s := p.seg
 	for i := range p.storages {
 		st := &p.storages[i]
@@ -356,24 +353,23 @@ func (p *planner) adopt(bound *Segment) error {
 		}
 		o := bound.Values[st.owner]
 		if o.Place.Space != SpaceArena || o.Bytes < st.bytes || o.Place.Offset%Align != 0 {
-			return fmt.Errorf("value %q lies otherwise than in the workload's program", o.Name)
+			return fmt.Errorf("value %q has a different memory layout than in the workload's program", o.Name)
 		}
-		delta := o.Place.Offset - st.at
-		st.at = o.Place.Offset
+		delta := o.Place.Offset - st.offset
+		st.offset = o.Place.Offset
 		for id := range s.Values {
-			if p.store[id] == i {
+			if p.storageOf[id] == i {
 				s.Values[id].Place.Offset += delta
 			}
 		}
 	}
 	s.Arena = bound.Arena
-	return s.count()
+	return s.countCost()
 }
 
-// viewStrides are the strides that show elements of shape from, lying with
-// strides, in shape to without moving them; ok is false where that is
-// impossible. Extents of one are treated like any other, so that the answer
-// does not depend on the batch.
+// viewStrides returns the strides that present a tensor of shape from, with the given strides, in shape to
+// without copying. ok is false if that is impossible. Extents of 1 get no special treatment, so that the
+// result does not depend on the batch size.
 func viewStrides(from tensor.Shape, strides []int64, to tensor.Shape) (out []int64, ok bool) {
 	out = make([]int64, len(to))
 	i, j := len(from)-1, len(to)-1
@@ -398,7 +394,7 @@ func viewStrides(from tensor.Shape, strides []int64, to tensor.Shape) (out []int
 			i--
 			continue
 		}
-		run := n // several of from become one of to
+		run := n // several dimensions of from become one of to
 		for i--; i >= 0 && run < m; i-- {
 			if strides[i] != stride*run {
 				return nil, false

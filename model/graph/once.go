@@ -10,23 +10,23 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Parted is a segment in two: Once makes what stays the same over the steps of a
-// run and is dear to make, Each the rest, which reads it. Both take the weights of
-// the whole segment, packed for it, and give its bits.
+// Parted is a segment split in two for the step cache. Once computes the values that are step-invariant
+// and expensive. Each computes the rest from them, in every sampling step. Both use the packed weights of
+// the original segment, and their output is bit-identical to its output.
 type Parted struct {
-	// Once reads inputs and constants of the segment that stay the same. Its outputs
-	// are the kept values and, behind them, outputs of the segment that Each does not
-	// make, as nobody reads them but the Once of other segments.
+	// Once reads only step-invariant inputs and constants. Its first outputs are the cached values. After
+	// them come outputs of the segment that Each omits, because only the Once of later segments reads
+	// them.
 	Once *Segment
-	// Each has the kept values behind the constants that it reads. Outputs of the
-	// segment that Once makes are not among its own. It is nil where it has nothing
-	// to do.
+	// Each receives the cached values as extra constants, after its own. It omits the outputs that Once
+	// computes. It is nil if no work remains.
 	Each *Segment
+	// Kept lists the cached values.
 	Kept []ValueID
-	Work float64 // that Each saves, as in work
+	Work float64 // saved in each sampling step, in the unit of Segment.Work
 }
 
-// Bytes is what the kept values take, one aligned after another.
+// Bytes returns the total size of the cached values, each of them aligned.
 func (p *Parted) Bytes() (n tensor.Bytes) {
 	for _, id := range p.Kept {
 		n += aligned(p.Once.Values[id].Bytes)
@@ -34,32 +34,31 @@ func (p *Parted) Bytes() (n tensor.Bytes) {
 	return n
 }
 
-// Worth is the work that a kept byte saves in each step.
+// Worth returns the work saved in each sampling step per cached byte.
 func (p *Parted) Worth() float64 { return p.Work / float64(max(p.Bytes(), 1)) }
 
-// Steady are the names of values that stay the same over the steps of a run.
+// Steady is the set of the names of step-invariant values.
 type Steady map[string]bool
 
-// given names what stays the same in front of the head: conditioning and constants.
-// The strengths of LoRAs count as conditioning, though they come with every step: who
-// keeps something keeps it for the strengths too.
-func (m *Model) given() Steady {
+// invariantInputs returns the step-invariant values that the head receives: conditioning and constants.
+// LoRA strengths count as conditioning although they are sent with every step, so a cache must include
+// them in its key.
+func (m *Model) invariantInputs() Steady {
 	names := Steady{}
 	for i := range m.Constants {
 		names[m.Constants[i].Name] = true
 	}
 	for i := range m.Inputs {
 		v := &m.Inputs[i]
-		names[v.Name] = !v.everyStep() || v.Name == LoRAStrength
+		names[v.Name] = !v.isPerStep() || v.Name == LoRAStrength
 	}
 	return names
 }
 
-// Steady names the values that stay the same over the steps of a run where a stage
-// begins that has the head, or else block number first: conditioning, constants and
-// what is made of them alone.
+// Steady returns the step-invariant values at the start of a stage: conditioning, constants, and values
+// computed only from them. The stage begins with the head if head is set, and otherwise with block first.
 func (p *Program) Steady(head bool, first int) (Steady, error) {
-	names := p.Model.given()
+	names := p.Model.invariantInputs()
 	if head {
 		return names, nil
 	}
@@ -68,45 +67,45 @@ func (p *Program) Steady(head bool, first int) (Steady, error) {
 		return nil, err
 	}
 	for i := range before {
-		names.after(&before[i], names.of(before[i].Segment.graph).same)
+		names.recordOutputs(&before[i], names.analyse(before[i].Segment.graph).invariant)
 	}
 	return names, nil
 }
 
-// after renames what a launch has made.
-func (n Steady) after(l *Launch, same []bool) {
+// recordOutputs records in n whether each output of a launch is step-invariant.
+func (n Steady) recordOutputs(l *Launch, invariant []bool) {
 	for k := range l.State {
-		n[l.State[k].Name] = same[l.Segment.Outputs[k]]
+		n[l.State[k].Name] = invariant[l.Segment.Outputs[k]]
 	}
 }
 
-// Dear are the nodes of a graph that are made of what stays the same alone, where there is a
-// linear among them.
+// Dear reports for each node of a graph whether it is worth caching. It selects the step-invariant
+// linears, the invariant nodes that depend on them, and all of their ancestors.
 func (n Steady) Dear(g *Graph) []bool {
-	same, dear := make([]bool, len(g.Values)), make([]bool, len(g.Values))
-	made := make([]int, len(g.Values))
-	for i := range made {
-		made[i] = -1
+	invariant, costly := make([]bool, len(g.Values)), make([]bool, len(g.Values))
+	producer := make([]int, len(g.Values))
+	for i := range producer {
+		producer[i] = -1
 	}
 	for _, ids := range [][]ValueID{g.Inputs, g.Constants} {
 		for _, id := range ids {
-			same[id] = n[g.Values[id].Name]
+			invariant[id] = n[g.Values[id].Name]
 		}
 	}
 	out := make([]bool, len(g.Nodes))
 	for i := range g.Nodes {
 		node := &g.Nodes[i]
-		of := len(node.In) > 0 && !slices.ContainsFunc(node.In, func(id ValueID) bool { return !same[id] })
-		costs := of && (node.Op == OpLinear || slices.ContainsFunc(node.In, func(id ValueID) bool { return dear[id] }))
+		isInvariant := len(node.In) > 0 && !slices.ContainsFunc(node.In, func(id ValueID) bool { return !invariant[id] })
+		costs := isInvariant && (node.Op == OpLinear || slices.ContainsFunc(node.In, func(id ValueID) bool { return costly[id] }))
 		for _, id := range node.Out {
-			same[id], dear[id], made[id] = of, costs, i
+			invariant[id], costly[id], producer[id] = isInvariant, costs, i
 		}
 		out[i] = costs
 	}
-	for i := range slices.Backward(g.Nodes) { // and what they are made of
+	for i := range slices.Backward(g.Nodes) { // add the ancestors
 		if out[i] {
 			for _, id := range g.Nodes[i].In {
-				if by := made[id]; by >= 0 {
+				if by := producer[id]; by >= 0 {
 					out[by] = true
 				}
 			}
@@ -115,36 +114,37 @@ func (n Steady) Dear(g *Graph) []bool {
 	return out
 }
 
-// Parts are the ways to part the launches of a stage.
+// Parts holds the analysis by which the launches of a stage are split for the step cache.
 type Parts struct {
-	launches []Launch
-	tail     bool
-	at       []*steadiness // by launch
-	bits     []string      // by launch: which inputs stay the same
-	made     map[partKey]*Parted
+	launches  []Launch
+	tail      bool
+	analyses  []*invariance // by launch
+	inputBits []string      // by launch: '1' for each step-invariant input, else '0'
+	cache     map[partKey]*Parted
 }
 
 type partKey struct {
-	of           *Segment
-	same, wanted string
+	segment           *Segment
+	invariant, wanted string
 }
 
-// Parts looks at a stage that begins where n is. tail says that it has the tail.
+// Parts analyses the launches of a stage whose step-invariant inputs are n. tail is set if the stage
+// includes the tail.
 func (n Steady) Parts(launches []Launch, tail bool) *Parts {
-	p := &Parts{launches: launches, tail: tail, made: map[partKey]*Parted{}}
-	names, known := maps.Clone(n), map[partKey]*steadiness{}
+	p := &Parts{launches: launches, tail: tail, cache: map[partKey]*Parted{}}
+	names, known := maps.Clone(n), map[partKey]*invariance{}
 	for i := range launches {
 		s := launches[i].Segment
 		bits := make([]byte, len(s.Inputs))
 		for k, id := range s.Inputs {
 			bits[k] = bit(names[s.Values[id].Name])
 		}
-		key := partKey{of: s, same: string(bits)}
+		key := partKey{segment: s, invariant: string(bits)}
 		if known[key] == nil {
-			known[key] = names.of(s.graph)
+			known[key] = names.analyse(s.graph)
 		}
-		p.at, p.bits = append(p.at, known[key]), append(p.bits, key.same)
-		names.after(&launches[i], known[key].same)
+		p.analyses, p.inputBits = append(p.analyses, known[key]), append(p.inputBits, key.invariant)
+		names.recordOutputs(&launches[i], known[key].invariant)
 	}
 	return p
 }
@@ -156,12 +156,15 @@ func bit(b bool) byte {
 	return '0'
 }
 
-// Of parts each launch of which may says so, where that saves work; nil where it does
-// not. What launches that stay whole read, and what leaves the stage, is there in every
-// step. Launches of one segment that can keep the same share a Parted.
+// Of splits each launch that may allows. An element of the result is nil if the launch stays whole, for
+// example because caching saves too little. Values that unsplit launches read, and values that leave the
+// stage, remain available in every sampling step. Launches of one segment that cache the same values share
+// a Parted.
 func (p *Parts) Of(may func(launch int) bool) []*Parted {
 	out := make([]*Parted, len(p.launches))
-	read := map[string]bool{} // behind a launch, in every step; what is not in it leaves the stage or does not
+	// read tells by name whether a later launch reads a value in every sampling step. A value that is not
+	// listed is needed only if it leaves the stage.
+	read := map[string]bool{}
 	for i, l := range slices.Backward(p.launches) {
 		s := l.Segment
 		wanted := make([]byte, len(l.State))
@@ -170,12 +173,12 @@ func (p *Parts) Of(may func(launch int) bool) []*Parted {
 			wanted[k] = bit(is || !known && (!p.tail || i == len(p.launches)-1))
 			read[l.State[k].Name] = false
 		}
-		if may(i) && !s.Kept { // of which every value is wanted
-			key := partKey{s, p.bits[i], string(wanted)}
-			parted, known := p.made[key]
+		if may(i) && !s.Kept { // a Kept segment must compute every value
+			key := partKey{s, p.inputBits[i], string(wanted)}
+			parted, known := p.cache[key]
 			if !known {
-				parted = s.part(p.at[i].pure, key.wanted)
-				p.made[key] = parted
+				parted = s.splitInvariant(p.analyses[i].pure, key.wanted)
+				p.cache[key] = parted
 			}
 			out[i] = parted
 		}
@@ -192,40 +195,41 @@ func (p *Parts) Of(may func(launch int) bool) []*Parted {
 	return out
 }
 
-// parter finds what is to be kept of a segment.
-type parter struct {
+// splitter chooses the values of a segment to cache.
+type splitter struct {
 	*Segment
-	same   []bool    // by value: it is made of what stays the same
-	made   []int     // step that makes a value, -1 for what is bound
-	work   []float64 // by step
-	wanted []ValueID // outputs that are read in every step, and those that change
-	passed []ValueID // the others
+	invariant []bool    // by value: it and all of its ancestors are step-invariant
+	producer  []int     // by value: the step that computes it, or -1 for inputs and constants
+	work      []float64 // by step
+	wanted    []ValueID // outputs that change, or that are read in every sampling step
+	passed    []ValueID // the other outputs
 }
 
 const (
-	// passWork is the arithmetic in the time in which a byte is moved, of the engines
-	// where that is dearest.
-	passWork = 8
-	// leastWork is what a kept byte must save: more than one pass over it.
-	leastWork = 3 * passWork
-	// angleWork is that of a sine or cosine.
-	angleWork = 500
+	// flopsPerByte is the number of FLOPs that take as long as moving one byte, on the engines with the
+	// slowest arithmetic.
+	flopsPerByte = 8
+	// minSavedPerByte is the work that caching a byte must save. It is more than one pass over the byte
+	// costs.
+	minSavedPerByte = 3 * flopsPerByte
+	// flopsPerAngle is the cost of a sine or cosine.
+	flopsPerAngle = 500
 )
 
 func (s *Segment) stepWork(st *Step) float64 {
 	var c Cost
-	if st.Left || s.countStep(st, &c) != nil { // it was counted before
+	if st.Left || s.countStep(st, &c) != nil { // countCost has already ruled out an error
 		return 0
 	}
-	work := float64(c.LinearFLOPs+c.AttentionFLOPs) + passWork*float64(c.MovedBytes)
+	work := float64(c.LinearFLOPs+c.AttentionFLOPs) + flopsPerByte*float64(c.MovedBytes)
 	if st.Op == OpTimestepEmbedding {
 		n, _ := s.Values[st.Out[0]].Shape.Elements()
-		work += angleWork * float64(n)
+		work += flopsPerAngle * float64(n)
 	}
 	return work
 }
 
-// Work is that of one execution, as Parted counts it.
+// Work estimates the cost of one execution in FLOPs, with memory traffic converted to FLOPs.
 func (s *Segment) Work() (sum float64) {
 	for i := range s.Steps {
 		sum += s.stepWork(&s.Steps[i])
@@ -233,42 +237,44 @@ func (s *Segment) Work() (sum float64) {
 	return sum
 }
 
-// part parts a segment of which these outputs are wanted in every step.
-func (s *Segment) part(same []bool, wanted string) *Parted {
-	p := &parter{Segment: s, same: same, made: make([]int, len(s.Values)), work: make([]float64, len(s.Steps))}
-	for i := range p.made {
-		p.made[i] = -1
+// splitInvariant splits the segment for the step cache, or returns nil if that is not worthwhile. wanted
+// has a '1' for each output that is read in every sampling step.
+func (s *Segment) splitInvariant(invariant []bool, wanted string) *Parted {
+	p := &splitter{Segment: s, invariant: invariant, producer: make([]int, len(s.Values)), work: make([]float64, len(s.Steps))}
+	for i := range p.producer {
+		p.producer[i] = -1
 	}
 	for i := range s.Steps {
 		st := &s.Steps[i]
 		for _, id := range st.Out {
-			p.made[id] = i
+			p.producer[id] = i
 		}
 		p.work[i] = s.stepWork(st)
 	}
 	for k, id := range s.Outputs {
-		if wanted[k] == '0' && same[id] {
+		if wanted[k] == '0' && invariant[id] {
 			p.passed = append(p.passed, id)
 		} else {
 			p.wanted = append(p.wanted, id)
 		}
 	}
-	return p.cut(p.prune(p.frontier()))
+	return p.buildSegments(p.prune(p.frontier()))
 }
 
-// keepable says whether a value can be kept: it is made of what stays the same, has
-// elements, and is no half of a low-rank change, whose other half has to run with it.
-func (p *parter) keepable(id ValueID) bool {
-	return p.same[id] && p.made[id] >= 0 && p.Values[id].Bytes > 0 && p.Steps[p.made[id]].Op != OpLowRank
+// isCacheable reports whether a value is step-invariant, computed in this segment and not empty. The
+// result of an OpLowRank is excluded, because that must run together with its OpLowRankAdd.
+func (p *splitter) isCacheable(id ValueID) bool {
+	return p.invariant[id] && p.producer[id] >= 0 && p.Values[id].Bytes > 0 && p.Steps[p.producer[id]].Op != OpLowRank
 }
 
-// needed are the steps that make the given values, when those of stop are there.
-func (p *parter) needed(values []ValueID, stop func(ValueID) bool) []bool {
+// neededSteps marks the steps that compute the given values. It treats a value as available if stop
+// returns true for it.
+func (p *splitter) neededSteps(values []ValueID, stop func(ValueID) bool) []bool {
 	do := make([]bool, len(p.Steps))
 	for left := slices.Clone(values); len(left) > 0; {
 		id := left[len(left)-1]
 		left = left[:len(left)-1]
-		if at := p.made[id]; at >= 0 && !do[at] && !stop(id) {
+		if at := p.producer[id]; at >= 0 && !do[at] && !stop(id) {
 			do[at] = true
 			left = append(left, p.Steps[at].In...)
 		}
@@ -276,21 +282,21 @@ func (p *parter) needed(values []ValueID, stop func(ValueID) bool) []bool {
 	return do
 }
 
-// frontier is what can be kept and is read by what changes, or leaves the segment.
-func (p *parter) frontier() (kept []ValueID) {
-	p.needed(p.wanted, func(id ValueID) bool {
-		if p.keepable(id) && !slices.Contains(kept, id) {
+// frontier returns the cacheable values that a changing value reads or that leave the segment.
+func (p *splitter) frontier() (kept []ValueID) {
+	p.neededSteps(p.wanted, func(id ValueID) bool {
+		if p.isCacheable(id) && !slices.Contains(kept, id) {
 			kept = append(kept, id)
 		}
-		return p.keepable(id)
+		return p.isCacheable(id)
 	})
 	slices.Sort(kept)
 	return kept
 }
 
-// left is the work of a step with these values kept, and what they take.
-func (p *parter) left(kept []ValueID) (work float64, bytes tensor.Bytes) {
-	for i, do := range p.needed(p.wanted, func(id ValueID) bool { return slices.Contains(kept, id) }) {
+// remainingWork returns the work per sampling step if the given values are cached, and their size.
+func (p *splitter) remainingWork(kept []ValueID) (work float64, bytes tensor.Bytes) {
+	for i, do := range p.neededSteps(p.wanted, func(id ValueID) bool { return slices.Contains(kept, id) }) {
 		if do {
 			work += p.work[i]
 		}
@@ -301,23 +307,23 @@ func (p *parter) left(kept []ValueID) (work float64, bytes tensor.Bytes) {
 	return work, bytes
 }
 
-// prune gives up values that save less than their bytes are worth, or keeps what they
-// are made of, where that is smaller.
-func (p *parter) prune(kept []ValueID) []ValueID {
+// prune shrinks the set of cached values. It drops a value, or replaces it by its inputs, if that adds at
+// most minSavedPerByte of work for each byte freed.
+func (p *splitter) prune(kept []ValueID) []ValueID {
 	for i := 0; i < len(kept); {
-		work, bytes := p.left(kept)
+		work, bytes := p.remainingWork(kept)
 		without := slices.Delete(slices.Clone(kept), i, i+1)
 		sources := slices.Clone(without)
-		for _, id := range p.Steps[p.made[kept[i]]].In {
-			if p.keepable(id) && !slices.Contains(sources, id) {
+		for _, id := range p.Steps[p.producer[kept[i]]].In {
+			if p.isCacheable(id) && !slices.Contains(sources, id) {
 				sources = append(sources, id)
 			}
 		}
 		slices.Sort(sources)
 		i++
 		for _, other := range [][]ValueID{without, sources} {
-			w, b := p.left(other)
-			if b < bytes && w-work <= leastWork*float64(bytes-b) {
+			w, b := p.remainingWork(other)
+			if b < bytes && w-work <= minSavedPerByte*float64(bytes-b) {
 				kept, i = other, 0
 				break
 			}
@@ -326,40 +332,41 @@ func (p *parter) prune(kept []ValueID) []ValueID {
 	return kept
 }
 
-// cut makes the two segments.
-func (p *parter) cut(kept []ValueID) *Parted {
+// buildSegments builds Once and Each for the given cached values. It returns nil if they save too little
+// or cannot be laid out.
+func (p *splitter) buildSegments(kept []ValueID) *Parted {
 	isKept := func(id ValueID) bool { return slices.Contains(kept, id) }
 	whole := 0.
-	for i, do := range p.needed(p.Outputs, func(ValueID) bool { return false }) {
+	for i, do := range p.neededSteps(p.Outputs, func(ValueID) bool { return false }) {
 		if do {
 			whole += p.work[i]
 		}
 	}
 	once := slices.Concat(kept, slices.DeleteFunc(slices.Clone(p.passed), isKept))
-	rest, bytes := p.left(kept)
+	rest, bytes := p.remainingWork(kept)
 	for _, id := range once[len(kept):] {
 		bytes += p.Values[id].Bytes
 	}
-	if whole-rest <= leastWork*float64(bytes) {
-		return nil // all of them together save too little
+	if whole-rest <= minSavedPerByte*float64(bytes) {
+		return nil // the cached values together save too little
 	}
 	out := &Parted{Kept: kept, Work: whole - rest}
-	if out.Once = p.only(".once", p.needed(once, func(ValueID) bool { return false }), nil, once); out.Once == nil {
+	if out.Once = p.subSegment(".once", p.neededSteps(once, func(ValueID) bool { return false }), nil, once); out.Once == nil {
 		return nil
 	}
 	outputs := slices.DeleteFunc(slices.Clone(p.wanted), isKept)
 	if len(outputs) == 0 {
 		return out
 	}
-	if out.Each = p.only(".each", p.needed(outputs, isKept), kept, outputs); out.Each == nil {
+	if out.Each = p.subSegment(".each", p.neededSteps(outputs, isKept), kept, outputs); out.Each == nil {
 		return nil
 	}
 	return out
 }
 
-// only is the segment with some of its steps; given are values that it finds behind
-// its constants. nil where it cannot be laid out.
-func (p *parter) only(suffix string, do []bool, given, outputs []ValueID) *Segment {
+// subSegment returns a copy of the segment that executes only the steps marked in do. The values in given
+// are appended to its constants. It returns nil if memory planning fails.
+func (p *splitter) subSegment(suffix string, do []bool, given, outputs []ValueID) *Segment {
 	s := *p.Segment
 	s.Name += suffix
 	s.Values, s.Steps, s.Taps = slices.Clone(s.Values), slices.Clone(s.Steps), nil
@@ -380,7 +387,7 @@ func (p *parter) only(suffix string, do []bool, given, outputs []ValueID) *Segme
 	s.Inputs = slices.DeleteFunc(slices.Clone(s.Inputs), unread)
 	s.Constants = append(slices.DeleteFunc(slices.Clone(s.Constants), unread), slices.DeleteFunc(slices.Clone(given), unread)...)
 	s.Outputs = outputs
-	if err := s.place(nil, false); err != nil {
+	if err := s.planMemory(nil, false); err != nil {
 		return nil
 	}
 	return &s

@@ -17,9 +17,9 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// What is dear and made of the conditioning alone is kept, and leaves its part of the
-// segment: projections of text and image, and their keys and values; not a norm, nor a
-// table of weights. Rows that share linears with others are kept by themselves.
+// Expensive values that depend only on the conditioning are cached and move to the Once segment. These are
+// the projections of text and image and their keys and values, but not a norm or a weight table. Invariant
+// rows that share linears with other rows are cached separately.
 func TestPart(t *testing.T) {
 	text := wan.Model{Channels: 4, Concat: 4, Hidden: 48, Heads: 2, MLP: 96, Context: 32, Blocks: 2, Image: 16, ImageRows: 7}
 	for name, c := range map[string]struct {
@@ -51,7 +51,7 @@ func TestPart(t *testing.T) {
 		}
 		var got []string
 		before, blocks := left(p), p.Model.Blocks()
-		for first := range blocks + 1 { // each block is a stage, the head one with the first
+		for first := range blocks + 1 { // one stage per block; the first also has the head
 			list, err := p.Stage(min(first, blocks), min(1, blocks-first), first == 0, first == blocks)
 			if err != nil {
 				t.Fatal(err)
@@ -87,8 +87,7 @@ func TestPart(t *testing.T) {
 	}
 }
 
-// A linear goes over its rows in parts where some of them stay the same and others do not,
-// and in one where all change.
+// A linear is split by rows if only some of them are step-invariant. It stays whole if all rows change.
 func TestSharedWeights(t *testing.T) {
 	reference := graph.Dims{"B": 1, "S_txt": 5, "h": 4, "w": 4, "ref0_h": 4, "ref0_w": 4}
 	for name, c := range map[string]struct {
@@ -119,7 +118,7 @@ func TestSharedWeights(t *testing.T) {
 	}
 }
 
-// left are the steps of a program that are not executed, as nothing but taps shows them.
+// left lists the skipped steps of a program, whose results only taps would show.
 func left(p *graph.Program) (out []string) {
 	for _, s := range p.Segments() {
 		for i := range s.Steps {

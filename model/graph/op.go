@@ -3,41 +3,37 @@
 
 package graph
 
-// OpSet numbers the set of operations and their meaning. A node that lacks the
-// op set of a model is not used for it.
+// OpSet is the version of the set of operations and of their meaning. A machine is not used for a model
+// that needs a later op set than it has. Each version added:
 //
-//	1  the first
-//	2  attention takes a mask; dimensions, and with them values, may be empty
-//	3  linears of int8 codes may be multiplied as integers (Step.Int8); LoRA files
-//	   are read as ComfyUI of 2026 reads them, for which every node of a model
-//	   with one must know its forms and rules
-//	4  take, gelu, tanh, sigmoid, relu; constants of given numbers and of
-//	   positions; the second operand of add and mul may repeat;
-//	   positions that are centred, scaled or negative; differences in
-//	   shapes, parts of a split that are always empty; rms_norm times 1+scale;
-//	   scale by a Factor that float32 does not hold; causal masks;
-//	   rope of the halves of a head; inputs that say that they come with
-//	   every step; dimensions that say what they usually are
-//	5  names of weights and taps may have the block's number plus another;
-//	   more than 16 runs of blocks
-//	6  LoRAs may patch convolution kernels, tables and the biases of norms, and a
-//	   tensor that does not fit is skipped without the rest of its layer
+//	1  The initial operations.
+//	2  Attention masks. Dimensions of 0, and therefore empty values.
+//	3  Integer multiplication of int8 weights (Step.Int8). LoRA files are read as
+//	   ComfyUI of 2026 reads them, and every machine that runs a model with a LoRA
+//	   must know these formats and rules.
+//	4  The operations take, gelu, tanh, sigmoid and relu. Literal, Numbers and Causal
+//	   constants. Broadcasting of the second operand of add and mul. Centred, scaled
+//	   and negative positions. Differences in shapes. Outputs of a split that are
+//	   always empty. Attrs.Plus1 and Attrs.Halves. A scale Factor that float32
+//	   cannot represent. Value.PerStep and Dim.Usual.
+//	5  "{i+N}" in the names of weights and taps. More than 16 runs of blocks.
+//	6  LoRAs may patch convolution kernels, tables and the biases of norms. A LoRA
+//	   tensor that does not fit is skipped, and the rest of its layer still applies.
 const OpSet = 6
 
-// Op names an operation. Every operation computes in float32 inside (linear
-// and attention as the numerics class says) and rounds its result once to the
-// kind of its output value; no other rounding exists.
+// Op names an operation. Every operation computes in float32, except that the numerics class (the kind of
+// device, dtype and kernels) defines the arithmetic of linear and attention. The result is rounded once,
+// to the kind of the output value. There is no other rounding unless the operation's comment describes it.
 type Op string
 
-// The operations. B, S, H, d are batch, sequence, heads and head size; "..."
-// stands for any leading dimensions. A value with an extent of 0 is empty: a
-// Step that makes nothing else is a view, and no Step reads one but an
-// attention its mask.
+// The operations. B, S, H and d are the batch size, sequence length, number of heads and head size. "..."
+// stands for any leading dimensions. A value with an extent of 0 is empty. A Step whose outputs are all
+// empty is a view. The only empty value that a Step reads is an attention's mask.
 const (
 	// OpCast rounds or widens In[0] to the kind of Out[0].
 	OpCast Op = "cast"
-	// OpScale is Factor·x; of float32 values the product in float64, rounded once,
-	// so that a Factor of 0.001 gives the quotient by 1000.
+	// OpScale is Factor·x. For float32 values the product is computed in float64 and rounded once, so that
+	// a Factor of 0.001 equals a division by 1000.
 	OpScale Op = "scale"
 	// OpTimestepEmbedding: In v [B] of any kind, f [n] f32 → f32 [B, 2n]:
 	// cos(v·f_k) in 0..n-1, sin(v·f_k) in n..2n-1; v·f_k is rounded to f32.
@@ -50,79 +46,72 @@ const (
 	OpUnpatchify Op = "unpatchify"
 	// OpLinear: x [...,K], Weights W [N,K] and optionally b [N] → [...,N], x·Wᵀ + b.
 	OpLinear Op = "linear"
-	// OpLowRank is the first half of a low-rank change of a linear: x [...,K],
-	// strength [L] f32, Weights down [R,K] → t [...,R] or [...,R+L]. Row j of down
-	// belongs to strength l(j): the first Ranks[0] rows to strength 0, the next
-	// Ranks[1] to strength 1, and so on; the ranks add up to R. t_j is
-	// strength_l(j) · Σ_k x_k·down_jk, sum and product in f32, rounded once.
-	// Where there are R+L, t_(R+l) is strength_l: what a change of the bias is
-	// multiplied by.
+	// OpLowRank is the first half of a low-rank update (LoRA) of a linear: x [...,K], strength [L] f32,
+	// Weights down [R,K] → t [...,R] or [...,R+L]. Row j of down belongs to strength l(j): the first
+	// Ranks[0] rows to strength 0, the next Ranks[1] to strength 1, and so on. The ranks add up to R. t_j
+	// is strength_l(j) · Σ_k x_k·down_jk, computed in f32 and rounded once. If t has R+L columns, t_(R+l)
+	// is strength_l, which scales an update of the bias.
 	OpLowRank Op = "low_rank"
-	// OpLowRankAdd is the second half: y [...,N], t [...,R], Weights up [M,R] →
-	// [...,N]. Column First+m of the result is y's + Σ_j t_j·up_mj, for m below
-	// M; the others are y's. The sum is accumulated in f32, y is added last, the
-	// result is rounded once.
+	// OpLowRankAdd is the second half: y [...,N], t [...,R], Weights up [M,R] → [...,N]. For m < M, column
+	// First+m of the result is y_(First+m) + Σ_j t_j·up_mj. The other columns are copied from y. The sum
+	// is accumulated in f32, y is added last, and the result is rounded once.
 	OpLowRankAdd Op = "low_rank_add"
-	// OpAdd is a + b. Where b has an extent of 1 and a has more, b repeats.
+	// OpAdd is a + b. b is broadcast along axes where its extent is 1.
 	OpAdd Op = "add"
-	// OpMul is a·b; b may repeat as in an addition.
+	// OpMul is a·b. b is broadcast as in OpAdd.
 	OpMul Op = "mul"
 	// OpSiLU is x·sigmoid(x).
 	OpSiLU Op = "silu"
 	// OpGELUTanh is GELU in its tanh form.
 	OpGELUTanh Op = "gelu_tanh"
-	// OpGELU is x·Φ(x), Φ being the normal distribution: GELU by erf.
+	// OpGELU is the exact GELU x·Φ(x), where Φ is the standard normal distribution function.
 	OpGELU Op = "gelu"
 	// OpTanh is tanh(x).
 	OpTanh Op = "tanh"
 	// OpSigmoid is 1/(1 + exp(-x)).
 	OpSigmoid Op = "sigmoid"
-	// OpReLU is x, or 0 where x is below it.
+	// OpReLU is max(x, 0).
 	OpReLU Op = "relu"
-	// OpLayerNorm normalises the last dimension, biased variance, Eps; optional
-	// Weights scale [D] and bias [D].
+	// OpLayerNorm normalises the last dimension, using the biased variance and Eps. The Weights scale [D]
+	// and bias [D] are optional.
 	OpLayerNorm Op = "layer_norm"
-	// OpRMSNorm: x/√(mean x² + Eps), times optional Weights scale [D], or with
-	// Plus1 times 1+scale, a sum in f32, over the last dimension.
+	// OpRMSNorm is x/√(mean x² + Eps) over the last dimension, times the optional weight scale [D]. With
+	// Plus1 the factor is 1+scale, added in f32.
 	OpRMSNorm Op = "rms_norm"
-	// OpModulate: x [B,S,D], scale [B,D], shift [B,D] → x·(1+scale)+shift:
-	// t = 1+scale is rounded to the kind, then one fused multiply-add.
+	// OpModulate: x [B,S,D], scale [B,D], shift [B,D] → x·(1+scale)+shift. 1+scale is rounded to the kind,
+	// and one fused multiply-add follows.
 	OpModulate Op = "modulate"
-	// OpGatedAdd: x [B,S,D], gate [B,D], y [B,S,D] → x + gate·y. With Fused one
-	// fused multiply-add; without, gate·y is rounded to the kind first.
+	// OpGatedAdd: x [B,S,D], gate [B,D], y [B,S,D] → x + gate·y. With Fused it is one fused multiply-add.
+	// Otherwise gate·y is first rounded to the kind.
 	OpGatedAdd Op = "gated_add"
-	// OpRoPE: x [B,S,H,d], cos [S,d/2], sin [S,d/2] f32 → adjacent pairs
-	// (a,b) → (c·a - s·b, s·a + c·b); with Halves the pairs are (i, i+d/2).
+	// OpRoPE is the rotary position embedding of x [B,S,H,d], with cos and sin [S,d/2] f32. It maps
+	// adjacent pairs (a,b) → (c·a - s·b, s·a + c·b). With Halves the pairs are (i, i+d/2).
 	OpRoPE Op = "rope"
-	// OpAttention: q [B,S,H,d], k, v [B,T,H,d] → [B,S,H,d],
-	// softmax(Scale·q·kᵀ)·v per head, softmax in f32. Optionally In[3] is an
-	// additive mask [M,S,T] of the compute kind, the same for all heads, M being
-	// 0 or B: softmax(Scale·q·kᵀ + mask)·v, the sum in f32. With M = 0 there is
-	// no mask, as without In[3]. -Inf hides a key; a row that hides every key
-	// has no meaning.
+	// OpAttention: q [B,S,H,d], k, v [B,T,H,d] → [B,S,H,d], softmax(Scale·q·kᵀ)·v per head, with the
+	// softmax in f32. The optional In[3] is a mask [M,S,T] of the compute kind, shared by all heads. It is
+	// added in f32: softmax(Scale·q·kᵀ + mask)·v. M is B, or 0 for no mask. -Inf hides a key. The result
+	// is undefined for a row that hides every key.
 	OpAttention Op = "attention"
 	// OpConcat joins its inputs along Axis.
 	OpConcat Op = "concat"
-	// OpSplit cuts In[0] along Axis into Outs whose extents there are those of
-	// their shapes.
+	// OpSplit splits In[0] along Axis. The shapes of the outputs give the sizes of the parts.
 	OpSplit Op = "split"
-	// OpReshape gives the same elements, row-major, the shape of Out[0].
+	// OpReshape gives In[0] the shape of Out[0], keeping the elements in row-major order.
 	OpReshape Op = "reshape"
-	// OpTake: rows [t] f32 and x [n,...], or rows alone and a weight W [n,...] →
-	// [t,...]: row r is row rows[r] of the source, a weight's in the compute
-	// kind. rows are whole numbers from 0 to n-1; engines take one below as 0,
-	// one above as n-1 and what is no number as 0.
+	// OpTake gathers rows: rows [t] f32 and a source [n,...] → [t,...]. The source is a second input or a
+	// weight, which is read in the compute kind. Row r of the result is row rows[r] of the source. The
+	// indices are whole numbers from 0 to n-1. Engines clamp other indices to this range, and treat NaN as
+	// 0.
 	OpTake Op = "take"
 	// OpTranspose permutes dimensions: Out dimension i is In dimension Perm[i].
 	OpTranspose Op = "transpose"
-	// OpAllReduce sums In[0] over the devices of a tensor-parallel group; valid
-	// only in graphs made by the tensor-parallel rewrite, which no engine of op
-	// set so far runs.
+	// OpAllReduce is reserved for summing In[0] over the devices of a tensor-parallel group. Validate
+	// rejects it, and no engine runs it.
 	OpAllReduce Op = "all_reduce"
 )
 
-// Attrs are the parameters of a Node; each operation uses those its
-// description names, and the others must be zero.
+// Attrs are the parameters of a Node. Each operation uses the fields that its comment names. The other
+// fields must be zero.
 type Attrs struct {
 	Eps    float64  `json:"eps,omitempty"`
 	Factor float64  `json:"factor,omitempty"`

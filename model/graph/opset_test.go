@@ -11,7 +11,7 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// FLUX.1 keeps to the op set that the first release has, whatever came later.
+// FLUX.1 needs only the op set of the first release, regardless of later additions.
 func TestLeastOpSet(t *testing.T) {
 	f := flux.Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Vector: 64, Double: 1, Single: 1, Axes: []int64{8, 12, 12}}
 	control := f

@@ -12,8 +12,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// optional is a model whose blocks double the first S rows of x [N,4], or none
-// of them where the dimension on is 0: what is worked on is a part of a split.
+// optional returns a model whose blocks double the first S rows of x [N,4], or no rows if the dimension
+// "on" is 0. The doubled rows are one output of a split.
 func optional() *graph.Model {
 	n, four := graph.D("N"), graph.Int(4)
 	worked := graph.Product(graph.D("S"), graph.D("on"))
@@ -47,8 +47,8 @@ func optional() *graph.Model {
 	return m
 }
 
-// At the largest dimensions the part that is left alone is empty; a smaller
-// request makes it grow, and must still fit the memory of the larger.
+// The unchanged part of the split is empty at the largest dimensions. It grows in a smaller request, which
+// must still fit the memory of the larger one.
 func TestPartsThatGrow(t *testing.T) {
 	m := optional()
 	if err := graph.Validate(m); err != nil || m.OpSet != 4 {

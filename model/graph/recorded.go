@@ -38,7 +38,7 @@ type RecordedWeight struct {
 	// Linear is set if the weight is quantised and is read only as the matrix of linear layers, so
 	// that it may be packed in its stored format.
 	Linear bool
-	Rows   int64 // that these layers multiply in one forward
+	Rows   int64 // the number of rows that these layers multiply in one forward
 	// Kernel and Int8 say how a Linear weight is multiplied, as the same fields of a Step do.
 	Kernel string
 	Int8   int

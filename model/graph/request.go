@@ -3,23 +3,21 @@
 
 package graph
 
-// DigestBytes is the length of a conditioning's digest.
+// DigestBytes is the length of the digest of a forward's conditioning.
 const DigestBytes = 32
 
-// everyStep says whether an input changes with every step. All others are
-// conditioning: they stay the same over the steps of one branch and are sent
-// once.
-func (v Value) everyStep() bool {
+// isPerStep reports whether an input is sent with every sampling step. All other inputs are conditioning,
+// which is sent once per branch (cond or uncond) of a sampling run.
+func (v Value) isPerStep() bool {
 	return v.PerStep || v.Name == "x" || v.Name == "timestep" || v.Name == LoRAStrength
 }
 
-// LoRAStrength is the input [L] f32 of a model whose linears L LoRAs change:
-// what each is multiplied by in this forward.
+// LoRAStrength names the input [L] f32 of a model with L LoRAs. It holds the strength of each LoRA in this
+// forward.
 const LoRAStrength = "lora.strength"
 
-// StepLayout is what a client sends to the first stage for every forward: the
-// per-step inputs and, behind them at offset digest, the digest of the
-// conditioning that the forward uses.
+// StepLayout returns the layout of the data that a client sends to the first stage for every forward. The
+// per-step inputs come first. The digest of the forward's conditioning follows, at offset digest.
 func StepLayout(p *Program) (l Layout, digest int64) {
 	l = layout(p.inputs(true))
 	digest = int64(l.Bytes)
@@ -27,13 +25,14 @@ func StepLayout(p *Program) (l Layout, digest int64) {
 	return l, digest
 }
 
-// ConditioningLayout is what a client sends once for each branch of a run.
+// ConditioningLayout returns the layout of the data that a client sends once for each branch of a sampling
+// run.
 func ConditioningLayout(p *Program) Layout { return layout(p.inputs(false)) }
 
 func (p *Program) inputs(perStep bool) []Tensor {
 	var out []Tensor
 	for i, t := range p.Inputs {
-		if p.Model.Inputs[i].everyStep() == perStep {
+		if p.Model.Inputs[i].isPerStep() == perStep {
 			out = append(out, t)
 		}
 	}

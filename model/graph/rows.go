@@ -5,14 +5,13 @@ package graph
 
 import "math"
 
-// RowNumbers are the inputs whose elements number rows for OpTake, whatever part
-// of the model takes them, and how many rows there are. A request is to be
-// refused where one lies outside (RowOf).
+// RowNumbers maps each input that holds row indices for an OpTake, anywhere in the model, to the number of
+// rows that it may index. Callers must reject a request with an index out of range (see RowOf).
 func (p *Program) RowNumbers() map[string]int64 {
 	travelling := map[string]int64{}
 	for _, s := range p.Segments()[1:] {
-		for name, n := range s.rowNumbers(nil) {
-			note(travelling, name, n)
+		for name, n := range s.rowIndexInputs(nil) {
+			keepMin(travelling, name, n)
 		}
 	}
 	made := map[ValueID]int64{}
@@ -21,12 +20,12 @@ func (p *Program) RowNumbers() map[string]int64 {
 			made[id] = n
 		}
 	}
-	return p.Head.rowNumbers(made)
+	return p.Head.rowIndexInputs(made)
 }
 
-// rowNumbers are the inputs of a segment that number rows there, or of which
-// values are made that do so elsewhere.
-func (s *Segment) rowNumbers(of map[ValueID]int64) map[string]int64 {
+// rowIndexInputs is RowNumbers for one segment. of lists values that later segments use as indices, with
+// their bounds. It may be nil, and is modified.
+func (s *Segment) rowIndexInputs(of map[ValueID]int64) map[string]int64 {
 	if of == nil {
 		of = map[ValueID]int64{}
 	}
@@ -34,12 +33,12 @@ func (s *Segment) rowNumbers(of map[ValueID]int64) map[string]int64 {
 		st := &s.Steps[i]
 		switch n, used := of[st.Out[0]]; {
 		case st.Op == OpTake && len(st.Weights) > 0:
-			note(of, st.In[0], s.Weights[st.Weights[0]].Shape[0])
+			keepMin(of, st.In[0], s.Weights[st.Weights[0]].Shape[0])
 		case st.Op == OpTake:
-			note(of, st.In[0], s.Values[st.In[1]].Shape[0])
+			keepMin(of, st.In[0], s.Values[st.In[1]].Shape[0])
 		case used && (st.Op == OpReshape || st.Op == OpCast || st.Op == OpConcat):
 			for _, id := range st.In {
-				note(of, id, n)
+				keepMin(of, id, n)
 			}
 		}
 	}
@@ -52,14 +51,14 @@ func (s *Segment) rowNumbers(of map[ValueID]int64) map[string]int64 {
 	return out
 }
 
-// note keeps the least.
-func note[K comparable](m map[K]int64, k K, n int64) {
+// keepMin sets m[k] to n unless it already holds a smaller number.
+func keepMin[K comparable](m map[K]int64, k K, n int64) {
 	if old, ok := m[k]; !ok || n < old {
 		m[k] = n
 	}
 }
 
-// RowOf says whether v numbers one of n rows.
+// RowOf reports whether v is a whole number from 0 to n-1.
 func RowOf(v float32, n int64) bool {
 	return v >= 0 && float64(v) < float64(n) && float64(v) == math.Trunc(float64(v))
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// table is a model whose head and tail take rows of tables by numbers that come
-// with the request: here of 5, there, by a value that travels, of 3.
+// table returns a model that gathers rows from two tables, by indices from the request. The input "here"
+// indexes 5 rows in the head. The input "there" travels to the tail and indexes 3 rows.
 func table() *graph.Model {
 	n := []graph.Expr{graph.D("n")}
 	value := func(name string) graph.Value { return graph.Value{Name: name, Shape: n, Kind: graph.F32} }

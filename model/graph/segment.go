@@ -7,7 +7,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Space is where a value's elements lie.
+// Space identifies the buffer that holds a value.
 type Space uint8
 
 // The spaces.
@@ -21,9 +21,8 @@ const (
 // Align is the alignment of every value that owns memory, in bytes.
 const Align tensor.Bytes = 64
 
-// Place says where a value lies. Bound tensors are row-major and contiguous;
-// values inside may be views with strides. The last dimension is always
-// contiguous (stride 1).
+// Place is the memory location of a value. Inputs, constants and outputs are row-major and contiguous.
+// Intermediate values may be strided views. The last dimension always has stride 1.
 type Place struct {
 	Space   Space
 	Index   int          // of the input, constant or output
@@ -31,7 +30,7 @@ type Place struct {
 	Strides []int64      // in elements, one per dimension
 }
 
-// Tensor is a value with everything known: name, shape, dtype and place.
+// Tensor is a value with a concrete shape, dtype and memory location.
 type Tensor struct {
 	Name  string
 	Shape tensor.Shape
@@ -40,41 +39,42 @@ type Tensor struct {
 	Place Place
 }
 
-// Step is a node to execute. Views (reshape, split, a cast to the same dtype,
-// the parts of a concat made in place, anything that makes empty values alone)
-// need no work: View is set when nothing is to be done at all, and InPlace[i]
-// when input i of a concat already lies in its output or is empty. A split,
-// reshape or cast without View copies.
+// Step is a node to execute. Reshapes, splits, casts to the same dtype, concats whose inputs were written
+// in place, and steps with only empty outputs may need no work. View is set if the step needs none.
+// InPlace[i] is set if input i of a concat is already inside the output or is empty. A split, reshape or
+// cast without View copies.
 //
-// The output of an element- or row-wise step (scale, silu and its like, norms,
-// modulate, rope, low_rank_add: In[0]; add, mul: either of the same shape; gated_add: In[0] or In[2]) may lie
-// exactly on that input. Apart from that no output overlaps an input.
-// Values may have strides in any dimension but the last; those that patchify,
-// unpatchify, timestep_embedding, take and transpose make are contiguous.
+// The output of an element-wise or row-wise step may have exactly the location of one input:
+//
+//   - In[0] of scale, activations, norms, modulate, rope and low_rank_add
+//   - either input of add and mul, if it has the output's shape
+//   - In[0] or In[2] of gated_add
+//
+// Otherwise no output overlaps an input. Values may be strided in any dimension but the last. The outputs
+// of patchify, unpatchify, timestep_embedding, take and transpose are contiguous.
 type Step struct {
 	Node
 	View    bool
 	InPlace []bool
-	// Int8 is set on a linear whose weight is int8 codes that are multiplied as
-	// such: the size of the Hadamard matrix by which its rows were rotated, 1
-	// for none. The rule is that of the numerics classes with +i8.
+	// Int8 is non-zero on a linear whose int8 weight is multiplied as integers. It is the size of the
+	// Hadamard matrix that rotated the weight's rows, or 1 without rotation. The numerics classes with +i8
+	// define the arithmetic.
 	Int8 int
 	// Kernel is set on a linear whose weight a fused kernel multiplies in its stored format. It is the
 	// kernel's role in Segment.Kernels: int8, fp8, mxfp8 or nvfp4. With int8, Int8 gives the rotation.
 	Kernel string
-	// Left is set on a step that is not executed, though its weights keep their place:
-	// another segment of the same weights does it (Parted), or no output needs it.
+	// Left marks a skipped step. Either no output needs it, or the other half of a Parted executes it. Its
+	// weights keep their location.
 	Left bool
 }
 
-// Segment is a graph at concrete dimensions: what an engine compiles. Values, their
-// ids, weights and taps are those of the Graph it came from, but that a linear over
-// parts that go separate ways may have become one for each, with values of their own
-// behind the others (Steady.apart).
+// Segment is a graph at concrete dimensions, and the unit that an engine compiles. It has the values, ids,
+// weights and taps of its Graph. A linear over concatenated rows may have been split into one linear per
+// part, whose new values follow the others (see Steady.separateInvariantRows).
 //
-// Outputs never overlap inputs, constants or the arena: the caller binds
-// separate buffers. Nodes run in order; an engine that runs them otherwise
-// must keep to the reuse of the arena that this order gives.
+// Outputs never overlap inputs, constants or the arena, so the caller must bind separate buffers. The
+// arena is reused on the assumption that the steps run in order. An engine that reorders them must respect
+// that reuse.
 type Segment struct {
 	Name      string // "head", "double_blocks", "single_blocks.entry", "tail"
 	Compute   tensor.DType
@@ -85,16 +85,16 @@ type Segment struct {
 	Weights   []Weight
 	Steps     []Step
 	Taps      []Tap
-	Arena     tensor.Bytes // liveness peak of values inside, Align-ed
-	Kept      bool         // every value is to be found at its place after a run
+	Arena     tensor.Bytes // peak size of the live intermediate values, a multiple of Align
+	Kept      bool         // every value is still intact after an execution
 	Cost      Cost
 	// Kernels names the fused kernels that the engine must use, such as
 	// "attention=int8,int8=kitchen". Empty selects the reference arithmetic.
 	Kernels string
-	graph   *Graph // whose nodes the steps are
+	graph   *Graph // the source of the steps
 }
 
-// Cost counts the work of one execution, FLOP = 2·multiply-add.
+// Cost counts the work of one execution. A multiply-add is 2 FLOPs.
 type Cost struct {
 	LinearFLOPs    int64
 	AttentionFLOPs int64
@@ -114,11 +114,10 @@ type Program struct {
 	Head      *Segment
 	Runs      []ProgramRun
 	Tail      *Segment
-	kept      bool // made by SpecialiseKept
+	kept      bool // created by SpecialiseKept
 }
 
-// ProgramRun is a Run at concrete dimensions. Entry is nil where the run has
-// none.
+// ProgramRun is a Run at concrete dimensions. Entry is nil if the run has none.
 type ProgramRun struct {
 	Name  string
 	Count int

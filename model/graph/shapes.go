@@ -9,11 +9,11 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// shapes evaluates every value's shape, each bounded.
+// shapes evaluates the shape of every value, and checks it against maxElements.
 func (g *Graph) shapes(dims Dims) ([]tensor.Shape, error) {
 	out := make([]tensor.Shape, len(g.Values))
 	for i, v := range g.Values {
-		s, err := v.at(dims)
+		s, err := v.shapeAt(dims)
 		if err != nil {
 			return nil, err
 		}
@@ -22,8 +22,8 @@ func (g *Graph) shapes(dims Dims) ([]tensor.Shape, error) {
 	return out, nil
 }
 
-// at is the shape of v at these dimensions.
-func (v Value) at(dims Dims) (tensor.Shape, error) {
+// shapeAt returns the shape of v at the given dimensions.
+func (v Value) shapeAt(dims Dims) (tensor.Shape, error) {
 	s, err := evalShape(v.Shape, dims)
 	if err != nil {
 		return nil, fmt.Errorf("value %q: %w", v.Name, err)
@@ -51,10 +51,10 @@ func evalShape(exprs []Expr, dims Dims) (tensor.Shape, error) {
 }
 
 func (g *Graph) checkShapes(shapes []tensor.Shape) error {
-	typedOf := func(ids []ValueID) []typed {
-		ts := make([]typed, len(ids))
+	typedOf := func(ids []ValueID) []typedValue {
+		ts := make([]typedValue, len(ids))
 		for i, id := range ids {
-			ts[i] = typed{g.Values[id].Name, shapes[id], g.Values[id].Kind}
+			ts[i] = typedValue{g.Values[id].Name, shapes[id], g.Values[id].Kind}
 		}
 		return ts
 	}

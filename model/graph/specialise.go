@@ -12,27 +12,25 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Specialise gives the model's free dimensions their values and its compute
-// kind a dtype (F32, BF16 or F16): concrete shapes, places, FLOPs and
-// scratch. It allocates in proportion to the model's description, never to
-// the sizes that the dimensions announce. The model must be valid.
+// Specialise computes a model's concrete shapes, memory locations, FLOPs and scratch sizes for the given
+// free dimensions and compute dtype (F32, BF16 or F16). The model must be valid. Its allocations are
+// proportional to the size of the graph, never to the dimensions.
 //
-// Dimensions that are missing or out of the model's bounds give a *DimError.
+// It returns a *DimError for a dimension that is missing or out of the model's bounds.
 func Specialise(m *Model, free Dims, compute tensor.DType) (*Program, error) {
 	return specialise(m, free, compute, nil, false)
 }
 
-// SpecialiseKept is Specialise with a place of its own for every value (views
-// apart): nothing is overwritten, so that all taps can be read when a segment
-// has run. It computes the same bits in a larger arena.
+// SpecialiseKept is like Specialise, but gives every value except views its own memory. No value is
+// overwritten, so all taps can be read after a segment has run. The output is bit-identical, and the arena
+// is larger.
 func SpecialiseKept(m *Model, free Dims, compute tensor.DType) (*Program, error) {
 	return specialise(m, free, compute, nil, true)
 }
 
-// Within specialises the same model for a request that must fit the workload
-// which p was made for: it needs no larger arena, inputs or outputs anywhere.
-// The bound is the memory that the request takes, so a portrait fits the landscape
-// of the same size. A larger request gives a *DimError that is ErrTooLarge.
+// Within specialises the same model for a request that must fit p's workload. No arena, input or output of
+// the result is larger than in p. The limit is memory, so a portrait fits a landscape workload of the same
+// area. A larger request returns a *DimError that matches ErrTooLarge.
 func (p *Program) Within(request Dims) (*Program, error) {
 	if err := p.Model.Within(request, p.Dims); err != nil {
 		if q := p.withinByCost(request); q != nil {
@@ -51,7 +49,7 @@ func specialise(m *Model, free Dims, compute tensor.DType, bound *Program, keep 
 		return specialiseRecorded(m, compute)
 	}
 	whole := m
-	m, free, err := m.left(free)
+	m, free, err := m.applyOmissions(free)
 	if err != nil {
 		return nil, err
 	}
@@ -72,30 +70,30 @@ func specialise(m *Model, free Dims, compute tensor.DType, bound *Program, keep 
 		}
 		p.Runs[i] = ProgramRun{Name: r.Name, Count: int(r.Count), State: state}
 	}
-	same := m.given() // in front of the part, and of every block of a run
-	err = m.eachGraph(func(g part) error {
+	steady := m.invariantInputs() // before the current part; in a run, before every block
+	err = m.eachGraph(func(g modelPart) error {
 		if g.blocks > 0 {
-			same = same.every(g.graph, g.outputs)
+			steady = steady.invariantInAllBlocks(g.graph, g.outputs)
 		}
-		apart, made := same.apart(g.graph)
+		separated, invariant := steady.separateInvariantRows(g.graph)
 		for k, id := range g.graph.Outputs {
-			same[g.outputs[k].Name] = made[id]
+			steady[g.outputs[k].Name] = invariant[id]
 		}
-		s, err := segment(g.name, apart, dims, compute)
+		s, err := newSegment(g.name, separated, dims, compute)
 		if err == nil && !keep {
-			s.leaveUnread(false)
+			s.markDeadSteps(false)
 		}
 		switch {
 		case err != nil:
-		case m != whole && g.name == "head": // its values live at other times
-			err = s.placeWithin(bound.segment(g.name), keep)
+		case m != whole && g.name == "head": // an omitted input changes the lifetimes
+			err = s.planMemoryWithin(bound.segment(g.name), keep)
 		default:
-			err = s.place(bound.segment(g.name), keep)
+			err = s.planMemory(bound.segment(g.name), keep)
 		}
 		if err != nil {
 			return fmt.Errorf("specialise %s: %w", g.name, err)
 		}
-		p.put(s)
+		p.setSegment(s)
 		return nil
 	})
 	if err != nil {
@@ -128,8 +126,7 @@ func (p *Program) bindInterface() error {
 	return err
 }
 
-// Segments are all segments of the program: head, entries and blocks in
-// order, tail.
+// Segments returns all segments in order: the head, each run's entry and block, and the tail.
 func (p *Program) Segments() []*Segment {
 	all := []*Segment{p.Head}
 	for _, r := range p.Runs {
@@ -141,7 +138,7 @@ func (p *Program) Segments() []*Segment {
 	return append(all, p.Tail)
 }
 
-// segment finds a segment by name; nil in a nil program.
+// segment returns the named segment, or nil if there is none or p is nil.
 func (p *Program) segment(name string) *Segment {
 	if p == nil {
 		return nil
@@ -153,7 +150,7 @@ func (p *Program) segment(name string) *Segment {
 	return nil
 }
 
-func (p *Program) put(s *Segment) {
+func (p *Program) setSegment(s *Segment) {
 	switch s.Name {
 	case "head":
 		p.Head = s
@@ -174,11 +171,11 @@ func (p *Program) put(s *Segment) {
 	}
 }
 
-// tensorsOf gives values their shapes; places are contiguous at offset 0.
+// tensorsOf evaluates the shapes of values. Each tensor is contiguous, at offset 0.
 func tensorsOf(vs []Value, dims Dims, compute tensor.DType) ([]Tensor, error) {
 	out := make([]Tensor, len(vs))
 	for i, v := range vs {
-		s, err := v.at(dims)
+		s, err := v.shapeAt(dims)
 		if err != nil {
 			return nil, err
 		}
@@ -202,9 +199,8 @@ func rowMajor(s tensor.Shape) []int64 {
 	return strides
 }
 
-// segment evaluates and checks a graph's shapes and counts its work. Places
-// are given afterwards.
-func segment(name string, g *Graph, dims Dims, compute tensor.DType) (*Segment, error) {
+// newSegment evaluates and checks a graph's shapes. planMemory then assigns locations and counts the cost.
+func newSegment(name string, g *Graph, dims Dims, compute tensor.DType) (*Segment, error) {
 	values, err := tensorsOf(g.Values, dims, compute)
 	if err != nil {
 		return nil, err
@@ -227,9 +223,9 @@ func segment(name string, g *Graph, dims Dims, compute tensor.DType) (*Segment, 
 	return s, nil
 }
 
-// leaveUnread marks the steps on which no output depends (dead code elimination). Only taps show their results.
-// With skipEmpty, it also marks the steps whose only results in use are empty.
-func (s *Segment) leaveUnread(skipEmpty bool) {
+// markDeadSteps skips the steps on which no output depends (dead code elimination). Only taps could show
+// their results. With skipEmpty, it also skips the steps whose only used results are empty.
+func (s *Segment) markDeadSteps(skipEmpty bool) {
 	read := make([]bool, len(s.Values))
 	for _, id := range s.Outputs {
 		read[id] = true
@@ -243,9 +239,8 @@ func (s *Segment) leaveUnread(skipEmpty bool) {
 	}
 }
 
-// count adds up the work of all steps; it needs places, since views cost
-// nothing.
-func (s *Segment) count() error {
+// countCost sets s.Cost. Memory must be planned first, because views cost nothing.
+func (s *Segment) countCost() error {
 	var c Cost
 	for _, w := range s.Weights {
 		n, err := w.Shape.Elements()
@@ -315,12 +310,12 @@ func (s *Segment) countAttention(st *Step, c *Cost) error {
 	return addTo(&c.AttentionFLOPs, n)
 }
 
-// countTake counts the rows that are copied, however many the source has.
+// countTake counts only the copied rows, regardless of the size of the source.
 func (s *Segment) countTake(st *Step, c *Cost) error {
 	return addTo(&c.MovedBytes, 2*int64(s.Values[st.Out[0]].Bytes))
 }
 
-// countConcat counts the inputs that were not made in place: read and written.
+// countConcat counts one read and one write of each input that is not already in place.
 func (s *Segment) countConcat(st *Step, c *Cost) error {
 	for i, id := range st.In {
 		if st.View || i < len(st.InPlace) && st.InPlace[i] {
@@ -333,12 +328,12 @@ func (s *Segment) countConcat(st *Step, c *Cost) error {
 	return nil
 }
 
-// FewRows is the number of rows below which a product waits for its weights
-// rather than for arithmetic.
+// FewRows is the number of rows below which a matrix product is limited by memory bandwidth instead of
+// arithmetic.
 const FewRows = 16
 
-// countFewRows adds the weights of a product of few rows, such as a modulation,
-// to the traffic: reading them is what it costs.
+// countFewRows adds the weight to the memory traffic if a product has few rows, as a modulation does.
+// Reading the weight is then the main cost.
 func (s *Segment) countFewRows(x Tensor, w Weight, c *Cost) error {
 	rows, err := product(1, x.Shape[:len(x.Shape)-1])
 	if err != nil || rows >= FewRows {

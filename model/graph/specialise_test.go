@@ -55,8 +55,8 @@ func storedAs(p *graph.Program, d tensor.DType) map[string]tensor.DType {
 	return out
 }
 
-// The published figures of FLUX.1 dev (block-costs of the reference, 1024² with
-// 256 text tokens).
+// The block table matches the reference implementation's block costs for FLUX.1 dev, at 1024² with 256
+// text tokens.
 func TestFluxDevFigures(t *testing.T) {
 	p := specialise(t, dev(), graph.Dims{"B": 1, "S_txt": 256, "h": 128, "w": 128}, tensor.BF16)
 	stored := storedAs(p, tensor.F8E4M3)
@@ -89,7 +89,7 @@ func TestFluxDevFigures(t *testing.T) {
 			b.Cost.LinearFLOPs != want.Cost.LinearFLOPs || b.Cost.AttentionFLOPs != want.Cost.AttentionFLOPs {
 			t.Errorf("block %d is %+v, want %+v", i, b, want)
 		}
-		// 26,738,688 bytes of state, and the modulation vector that travels along.
+		// 26,738,688 bytes of state, and the travelling modulation vector.
 		if b.Boundary != 26_738_688+2*3072 {
 			t.Errorf("block %d has a boundary of %d bytes", i, b.Boundary)
 		}
@@ -100,8 +100,8 @@ func TestFluxDevFigures(t *testing.T) {
 	}
 }
 
-// Scratch must stay near what a block cannot do without: the output of linear1
-// and the input of linear2 of a single block.
+// The arena must stay close to its lower bound: the output of linear1 plus the input of linear2 of a
+// single block.
 func TestArenaIsTight(t *testing.T) {
 	p := specialise(t, dev(), graph.Dims{"B": 1, "S_txt": 256, "h": 128, "w": 128}, tensor.BF16)
 	s := int64(4352)
@@ -117,8 +117,7 @@ func TestArenaIsTight(t *testing.T) {
 	}
 }
 
-// At no step may memory that is still needed be shared with what the step
-// writes, but for the overlaps that Step documents.
+// No step may overwrite memory that is still needed, except for the overlaps that Step documents.
 func TestPlacesDoNotOverlap(t *testing.T) {
 	for _, dims := range []graph.Dims{
 		{"B": 1, "S_txt": 7, "h": 9, "w": 7},
@@ -136,8 +135,8 @@ func TestPlacesDoNotOverlap(t *testing.T) {
 	}
 }
 
-// element names an element by the value it was first computed for and its
-// number there.
+// element identifies an element by the value for which it was first computed, and by its index in that
+// value.
 type element struct {
 	value string
 	n     int
@@ -152,7 +151,7 @@ type cell struct {
 // checkPlaces simulates which value every element of memory holds.
 func checkPlaces(t *testing.T, s *graph.Segment) { checkPlacesUntil(t, s, false) }
 
-// checkPlacesUntil wants, with kept, every value to be intact at the end.
+// checkPlacesUntil is like checkPlaces. With kept, it also requires every value to be intact at the end.
 func checkPlacesUntil(t *testing.T, s *graph.Segment, kept bool) {
 	t.Helper()
 	holds := map[cell]element{}
@@ -184,7 +183,7 @@ func checkPlacesUntil(t *testing.T, s *graph.Segment, kept bool) {
 			}
 		}
 	}
-	// Elements are named by where they were first computed, so that views keep them.
+	// An element is identified by its origin, so that it keeps its identity in a view.
 	content := map[graph.ValueID][]element{}
 	write := func(id graph.ValueID, what []element) {
 		content[id] = what
@@ -369,7 +368,7 @@ func TestStage(t *testing.T) {
 	}
 }
 
-// Whatever a request is, its program fits what was set aside for the workload.
+// The program of every request within a workload fits the workload's memory.
 func TestRequestsFitTheWorkload(t *testing.T) {
 	workload := specialise(t, small(), graph.Dims{"B": 2, "S_txt": 33, "h": 24, "w": 31}, tensor.BF16)
 	tiny, err := workload.Within(graph.Dims{"B": 1, "S_txt": 2, "h": 3, "w": 6})
@@ -419,7 +418,7 @@ func TestRequestTooLarge(t *testing.T) {
 	if !errors.Is(err, graph.ErrTooLarge) {
 		t.Errorf("%v", err)
 	}
-	m.Dims[2].Unit, m.Dims[2].Min = 4, 1 // as of frames, of which one alone is a cell
+	m.Dims[2].Unit, m.Dims[2].Min = 4, 1 // as for frames, where a single frame fills a cell
 	if _, err = m.Request(map[string]int64{"width": 64, "height": 1 << 20, "text_tokens": 256, "batch": 1}); err == nil || !strings.Contains(err.Error(), "must be 1 to 4096") {
 		t.Errorf("%v", err)
 	}

@@ -12,7 +12,7 @@ import (
 // assignment, order, arity and bindings.
 func (g *Graph) validate(reads, outputs []Value, constants []Constant) error {
 	if len(g.Values) > maxValues || len(g.Nodes) > maxNodes || len(g.Weights) > maxValues || len(g.Taps) > maxValues {
-		return fmt.Errorf("%d values, %d nodes, %d weights, %d taps: beyond the bounds", len(g.Values), len(g.Nodes), len(g.Weights), len(g.Taps))
+		return fmt.Errorf("%d values, %d nodes, %d weights, %d taps: the graph is too large", len(g.Values), len(g.Nodes), len(g.Weights), len(g.Taps))
 	}
 	seen := make(map[string]bool, len(g.Values))
 	for _, v := range g.Values {
@@ -27,20 +27,20 @@ func (g *Graph) validate(reads, outputs []Value, constants []Constant) error {
 	if err := g.validateWeights(); err != nil {
 		return err
 	}
-	made := make([]bool, len(g.Values))
-	if err := g.bindInputs(made, reads, constants); err != nil {
+	defined := make([]bool, len(g.Values))
+	if err := g.bindInputs(defined, reads, constants); err != nil {
 		return err
 	}
-	bound := slices.Clone(made)
+	bound := slices.Clone(defined)
 	used := make([]bool, len(g.Weights))
 	for i := range g.Nodes {
-		if err := g.validateNode(&g.Nodes[i], made, used); err != nil {
+		if err := g.validateNode(&g.Nodes[i], defined, used); err != nil {
 			return fmt.Errorf("node %d (%s): %w", i, quote(string(g.Nodes[i].Op)), err)
 		}
 	}
-	for i, ok := range made {
+	for i, ok := range defined {
 		if !ok {
-			return fmt.Errorf("value %q is never made", g.Values[i].Name)
+			return fmt.Errorf("value %q is never computed", g.Values[i].Name)
 		}
 	}
 	for i, ok := range used {
@@ -49,8 +49,8 @@ func (g *Graph) validate(reads, outputs []Value, constants []Constant) error {
 		}
 	}
 	for i, v := range g.Values {
-		if slices.ContainsFunc(v.Shape, Expr.shrinks) && !g.part(ValueID(i)) {
-			return fmt.Errorf("value %q is %v, %s", v.Name, v.Shape, growing)
+		if slices.ContainsFunc(v.Shape, Expr.mayShrink) && !g.isSplitOutput(ValueID(i)) {
+			return fmt.Errorf("value %q is %v, %s", v.Name, v.Shape, growthRule)
 		}
 	}
 	if err := g.validateOutputs(bound, outputs); err != nil {
@@ -59,8 +59,8 @@ func (g *Graph) validate(reads, outputs []Value, constants []Constant) error {
 	return g.validateTaps()
 }
 
-// part says whether a value is made by a split.
-func (g *Graph) part(id ValueID) bool {
+// isSplitOutput reports whether a value is an output of a split.
+func (g *Graph) isSplitOutput(id ValueID) bool {
 	return slices.ContainsFunc(g.Nodes, func(n Node) bool { return n.Op == OpSplit && slices.Contains(n.Out, id) })
 }
 
@@ -79,28 +79,28 @@ func (g *Graph) validateWeights() error {
 			return fmt.Errorf("weight %q: %w", w.Name, err)
 		}
 		if n == 0 || n > maxWeight || len(w.Shape) > maxRank {
-			return fmt.Errorf("weight %q has shape %v: empty or beyond the bounds", w.Name, w.Shape)
+			return fmt.Errorf("weight %q has shape %v: it is empty or too large", w.Name, w.Shape)
 		}
 	}
 	return nil
 }
 
-func (g *Graph) bindInputs(made []bool, reads []Value, constants []Constant) error {
+func (g *Graph) bindInputs(defined []bool, reads []Value, constants []Constant) error {
 	for _, id := range g.Inputs {
-		v, err := g.take(id, made)
+		v, err := g.define(id, defined)
 		if err != nil {
 			return fmt.Errorf("input: %w", err)
 		}
 		i := slices.IndexFunc(reads, func(r Value) bool { return r.Name == v.Name })
 		if i < 0 {
-			return fmt.Errorf("input %q is nothing that this part may read", v.Name)
+			return fmt.Errorf("input %q is not available to this part of the model", v.Name)
 		}
 		if !sameDeclared(*v, reads[i]) {
-			return fmt.Errorf("input %q has another kind or shape than where it comes from", v.Name)
+			return fmt.Errorf("input %q differs in kind or shape from its source", v.Name)
 		}
 	}
 	for _, id := range g.Constants {
-		v, err := g.take(id, made)
+		v, err := g.define(id, defined)
 		if err != nil {
 			return fmt.Errorf("constant: %w", err)
 		}
@@ -109,25 +109,25 @@ func (g *Graph) bindInputs(made []bool, reads []Value, constants []Constant) err
 			return fmt.Errorf("constant %q is unknown", v.Name)
 		}
 		if !sameDeclared(*v, Value{Name: v.Name, Shape: constants[i].Shape, Kind: F32}) {
-			return fmt.Errorf("constant %q has another kind or shape than its definition", v.Name)
+			return fmt.Errorf("constant %q differs in kind or shape from its definition", v.Name)
 		}
 	}
 	return nil
 }
 
-// take marks a value as made.
-func (g *Graph) take(id ValueID, made []bool) (*Value, error) {
+// define marks a value as defined. It returns an error if the value does not exist or is already defined.
+func (g *Graph) define(id ValueID, defined []bool) (*Value, error) {
 	if id < 0 || int(id) >= len(g.Values) {
 		return nil, fmt.Errorf("value %d does not exist", id)
 	}
-	if made[id] {
-		return nil, fmt.Errorf("value %q is made twice", g.Values[id].Name)
+	if defined[id] {
+		return nil, fmt.Errorf("value %q is assigned twice", g.Values[id].Name)
 	}
-	made[id] = true
+	defined[id] = true
 	return &g.Values[id], nil
 }
 
-func (g *Graph) validateNode(n *Node, made, used []bool) error {
+func (g *Graph) validateNode(n *Node, defined, used []bool) error {
 	a, ok := operations[n.Op]
 	if !ok {
 		return fmt.Errorf("unknown operation: op set %d does not have it", OpSet)
@@ -135,15 +135,15 @@ func (g *Graph) validateNode(n *Node, made, used []bool) error {
 	if n.Op == OpAllReduce {
 		return fmt.Errorf("reserved for tensor parallelism, which op set %d does not have", OpSet)
 	}
-	if !within(len(n.In), a.minIn, a.maxIn) || !within(len(n.Out), a.minOut, a.maxOut) || !within(len(n.Weights), a.minW, a.maxW) ||
+	if !inRange(len(n.In), a.minIn, a.maxIn) || !inRange(len(n.Out), a.minOut, a.maxOut) || !inRange(len(n.Weights), a.minW, a.maxW) ||
 		len(n.In) > maxParts || len(n.Out) > maxParts {
-		return fmt.Errorf("%d inputs, %d outputs, %d weights: not what it takes", len(n.In), len(n.Out), len(n.Weights))
+		return fmt.Errorf("wrong number of operands: %d inputs, %d outputs, %d weights", len(n.In), len(n.Out), len(n.Weights))
 	}
 	if len(n.Attrs.Ranks) > maxParts {
 		return fmt.Errorf("%d ranks, at most %d", len(n.Attrs.Ranks), maxParts)
 	}
 	if len(n.Attrs.Perm) > maxRank {
-		return fmt.Errorf("permutation of %d dimensions", len(n.Attrs.Perm))
+		return fmt.Errorf("permutation of %d dimensions is too long", len(n.Attrs.Perm))
 	}
 	if err := a.checkAttrs(n.Op, n.Attrs); err != nil {
 		return err
@@ -152,8 +152,8 @@ func (g *Graph) validateNode(n *Node, made, used []bool) error {
 		if id < 0 || int(id) >= len(g.Values) {
 			return fmt.Errorf("input value %d does not exist", id)
 		}
-		if !made[id] {
-			return fmt.Errorf("value %q is used before it is made", g.Values[id].Name)
+		if !defined[id] {
+			return fmt.Errorf("value %q is used before it is computed", g.Values[id].Name)
 		}
 	}
 	for _, id := range n.Weights {
@@ -166,7 +166,7 @@ func (g *Graph) validateNode(n *Node, made, used []bool) error {
 		used[id] = true
 	}
 	for _, id := range n.Out {
-		if _, err := g.take(id, made); err != nil {
+		if _, err := g.define(id, defined); err != nil {
 			return err
 		}
 	}
@@ -183,13 +183,13 @@ func (g *Graph) validateOutputs(bound []bool, outputs []Value) error {
 		}
 		v := g.Values[id]
 		if bound[id] {
-			return fmt.Errorf("output %q is an input or a constant, must be made by a node", v.Name)
+			return fmt.Errorf("output %q is an input or a constant, but must be computed by a node", v.Name)
 		}
 		if slices.Contains(g.Outputs[:i], id) {
-			return fmt.Errorf("output %q stands twice", v.Name)
+			return fmt.Errorf("output %q is listed twice", v.Name)
 		}
 		if !sameDeclared(v, outputs[i]) {
-			return fmt.Errorf("output %q has another kind or shape than %q, which it becomes", v.Name, outputs[i].Name)
+			return fmt.Errorf("output %q differs in kind or shape from %q, which it is bound to", v.Name, outputs[i].Name)
 		}
 	}
 	return nil

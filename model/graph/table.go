@@ -9,32 +9,32 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Part is a head, block or tail as placement sees it.
+// Part describes the size and cost of the head, a block or the tail, for placement.
 type Part struct {
 	Name   string // "head", "double_blocks.3", "tail"
 	Run    string // "" for head and tail
 	Index  int    // over all runs, -1 for head and tail
 	InRun  int    // within its run
 	Params int64
-	// Tensors is the number of weights; Stored their bytes in the file, Packed
-	// their bytes at the compute dtype.
+	// Tensors is the number of weights. Stored is their size in the file, and Packed their size in the
+	// compute dtype.
 	Tensors int
 	Stored  tensor.Bytes
 	Packed  tensor.Bytes
-	Cost    Cost // of one forward, the run's entry included in its first block
+	Cost    Cost // of one forward; a run's first block includes its entry
 	Arena   tensor.Bytes
-	// Boundary is what a cut behind this part carries to the next node: the
-	// state and the travelling values. For the tail it is the output.
+	// Boundary is the data sent to the next stage if a stage ends after this part: the state and the
+	// travelling values. For the tail it is the output.
 	Boundary tensor.Bytes
 }
 
-// Table is the block table of a program.
+// Table is the block table of a program: the size and cost of each of its parts.
 type Table struct {
 	Head, Tail Part
 	Blocks     []Part
 }
 
-// Totals adds up parameters, tensors, stored bytes and FLOPs over all parts.
+// Totals sums the parameters, tensors, stored bytes, packed bytes and FLOPs of all parts.
 func (t *Table) Totals() (params int64, tensors int, stored, packed tensor.Bytes, flops int64) {
 	add := func(p Part) {
 		params += p.Params
@@ -51,12 +51,12 @@ func (t *Table) Totals() (params int64, tensors int, stored, packed tensor.Bytes
 	return params, tensors, stored, packed, flops
 }
 
-// Table is the block table for weights stored in the given dtypes, by resolved
-// name without the checkpoint's prefix. A weight that is missing is an error.
+// Table returns the block table. stored maps each weight's resolved name, without the checkpoint's prefix,
+// to its dtype in the file. A missing weight is an error.
 func (p *Program) Table(stored map[string]tensor.DType) (*Table, error) {
 	t := &Table{Blocks: make([]Part, 0, p.Model.Blocks())}
 	var err error
-	if t.Head, err = p.part(p.Head, 0, stored); err != nil {
+	if t.Head, err = p.describePart(p.Head, 0, stored); err != nil {
 		return nil, err
 	}
 	t.Head.Name, t.Head.Index = "head", -1
@@ -66,14 +66,14 @@ func (p *Program) Table(stored map[string]tensor.DType) (*Table, error) {
 	for r := range p.Runs {
 		run := &p.Runs[r]
 		for i := range run.Count {
-			b, err := p.part(run.Block, i, stored)
+			b, err := p.describePart(run.Block, i, stored)
 			if err != nil {
 				return nil, err
 			}
 			b.Run, b.InRun, b.Index = run.Name, i, len(t.Blocks)
 			b.Name = fmt.Sprintf("%s.%d", run.Name, i)
 			if i == 0 && run.Entry != nil {
-				e, err := p.part(run.Entry, 0, stored)
+				e, err := p.describePart(run.Entry, 0, stored)
 				if err != nil {
 					return nil, err
 				}
@@ -85,7 +85,7 @@ func (p *Program) Table(stored map[string]tensor.DType) (*Table, error) {
 			t.Blocks = append(t.Blocks, b)
 		}
 	}
-	if t.Tail, err = p.part(p.Tail, 0, stored); err != nil {
+	if t.Tail, err = p.describePart(p.Tail, 0, stored); err != nil {
 		return nil, err
 	}
 	t.Tail.Name, t.Tail.Index, t.Tail.Boundary = "tail", -1, p.Output.Bytes
@@ -104,7 +104,7 @@ func (p *Part) include(e Part) {
 	p.Arena = max(p.Arena, e.Arena)
 }
 
-func (p *Program) part(s *Segment, i int, stored map[string]tensor.DType) (Part, error) {
+func (p *Program) describePart(s *Segment, i int, stored map[string]tensor.DType) (Part, error) {
 	out := Part{Params: s.Cost.WeightElements, Tensors: len(s.Weights), Cost: s.Cost, Arena: s.Arena}
 	for _, w := range s.Weights {
 		name := Resolve(w.Name, i)
@@ -138,8 +138,8 @@ func (p *Program) boundaryBytes(cut int) (tensor.Bytes, error) {
 	return n, nil
 }
 
-// Layout is several tensors in one region, each at an Align-ed offset
-// (Place.Offset), contiguous and row-major.
+// Layout arranges several contiguous row-major tensors in one memory region. Each Place.Offset is a
+// multiple of Align.
 type Layout struct {
 	Values []Tensor
 	Bytes  tensor.Bytes // of the whole region
@@ -157,13 +157,13 @@ func layout(groups ...[]Tensor) Layout {
 	return l
 }
 
-// BoundaryLayout is what crosses a cut in front of block number cut, counted
-// over all runs (cut = number of blocks: in front of the tail): the state in
-// graph order, then the travelling values. At the border of two runs it is the
-// state of the run before; who runs the next block runs its entry.
+// BoundaryLayout returns the layout of the data that crosses the split point before block cut: the state
+// in graph order, then the travelling values. cut counts over all runs, and equals the number of blocks
+// before the tail. Between two runs the state is the earlier run's, because the stage with the next block
+// executes the entry.
 func BoundaryLayout(p *Program, cut int) (Layout, error) {
 	if cut < 0 || cut > p.Model.Blocks() {
-		return Layout{}, fmt.Errorf("cut in front of block %d of %d", cut, p.Model.Blocks())
+		return Layout{}, fmt.Errorf("cannot split before block %d: the model has %d blocks", cut, p.Model.Blocks())
 	}
 	run := 0
 	if cut > 0 {
@@ -172,23 +172,22 @@ func BoundaryLayout(p *Program, cut int) (Layout, error) {
 	return layout(p.Runs[run].State, p.Travel), nil
 }
 
-// OutputLayout is what the tail gives back.
+// OutputLayout returns the layout of the tail's output.
 func OutputLayout(p *Program) Layout { return layout([]Tensor{p.Output}) }
 
 // Launch is one execution of a segment in a stage.
 type Launch struct {
 	Segment *Segment
 	Run     int // -1 for head and tail
-	Index   int // within the run: resolves the weights' templates
+	Index   int // within the run, for Resolve
 	Block   int // over all runs; -1 for head, tail and entries
-	// State names the outputs, position by position: the state after it, for
-	// the head the state and the travelling values, for the tail the output.
+	// State names the segment's outputs, in order. They are the next state. The head adds the travelling
+	// values, and the tail has only the model's output.
 	State []Tensor
 }
 
-// Stage lists what a stage of blocks first … first+count-1 executes, in order,
-// the head and the tail included if it has them. A run's entry is executed by
-// the stage that has the run's first block.
+// Stage returns the launches of a stage with count blocks from block first, in order. head and tail add
+// these parts. The stage with a run's first block also executes the run's entry.
 func (p *Program) Stage(first, count int, head, tail bool) ([]Launch, error) {
 	all := p.Model.Blocks()
 	if first < 0 || count < 0 || first+count > all || count == 0 && !head && !tail {

@@ -9,19 +9,19 @@ import (
 	"strings"
 )
 
-// Resolve puts the block's number within its run into a weight's or tap's name
-// template: i for "{i}", i+N for "{i+N}".
+// Resolve expands the name template of a weight or tap for the block with index i in its run. It replaces
+// "{i}" by i and "{i+N}" by i+N.
 func Resolve(template string, i int) string {
-	before, more, after, ok := numbered(template)
+	before, more, after, ok := parseTemplate(template)
 	if !ok {
 		return template
 	}
 	return before + strconv.Itoa(i+more) + Resolve(after, i)
 }
 
-// numbered parts a template at the first block number, which is more than that
-// within the run.
-func numbered(template string) (before string, more int, after string, ok bool) {
+// parseTemplate splits a template around its first "{i}" or "{i+N}". more is N, or 0 for "{i}". ok is
+// false if there is no valid placeholder.
+func parseTemplate(template string) (before string, more int, after string, ok bool) {
 	before, after, ok = strings.Cut(template, "{i")
 	if !ok {
 		return "", 0, "", false
@@ -31,28 +31,28 @@ func numbered(template string) (before string, more int, after string, ok bool) 
 		return before, 0, after, ok
 	}
 	more, err := strconv.Atoi(strings.TrimPrefix(n, "+"))
-	ok = err == nil && more > 0 && more <= maxBlocks && n == "+"+strconv.Itoa(more) // one way to write each
+	ok = err == nil && more > 0 && more <= maxBlocks && n == "+"+strconv.Itoa(more) // accept only the canonical spelling
 	return before, more, after, ok
 }
 
-// numbers are those that the blocks of one run put into a template.
-type numbers struct{ first, count int64 }
+// blockRange is the range of numbers that the blocks of one run substitute into a template.
+type blockRange struct{ first, count int64 }
 
-func (n numbers) overlap(o numbers) bool {
+func (n blockRange) overlaps(o blockRange) bool {
 	return n.first < o.first+o.count && o.first < n.first+n.count
 }
 
-// claimed are the weights of the parts of a model seen so far: the numbers by
-// the template without them.
-type claimed map[string][]numbers
+// weightClaims records the weights that earlier parts of a model use. It maps a template, with "{i+N}"
+// reduced to "{i}", to the ranges of numbers in use.
+type weightClaims map[string][]blockRange
 
-// claim is false where another part has a weight of this name.
-func (c claimed) claim(template string, count int64) bool {
-	key, n := template, numbers{count: 1}
-	if before, more, after, ok := numbered(template); ok {
-		key, n = before+"{i}"+after, numbers{int64(more), count}
+// claim records a weight of count blocks. It returns false if one of the resolved names is already in use.
+func (c weightClaims) claim(template string, count int64) bool {
+	key, n := template, blockRange{count: 1}
+	if before, more, after, ok := parseTemplate(template); ok {
+		key, n = before+"{i}"+after, blockRange{int64(more), count}
 	}
-	if slices.ContainsFunc(c[key], n.overlap) {
+	if slices.ContainsFunc(c[key], n.overlaps) {
 		return false
 	}
 	c[key] = append(c[key], n)

@@ -20,7 +20,7 @@ func TestResolve(t *testing.T) {
 		"blocks.{i}.weight":   "blocks.7.weight",
 		"blocks.{i+5}.weight": "blocks.12.weight",
 		"{i+1}.{i}":           "8.7",
-		"blocks.{i+05}":       "blocks.{i+05}", // no number: each has one text
+		"blocks.{i+05}":       "blocks.{i+05}", // not expanded: only the canonical spelling is valid
 		"blocks.{i+0}":        "blocks.{i+0}",
 		"blocks.{i-1}":        "blocks.{i-1}",
 		"blocks.{i+4097}":     "blocks.{i+4097}",
@@ -32,7 +32,7 @@ func TestResolve(t *testing.T) {
 	}
 }
 
-// rowwise is a model of runs of two blocks each, which add a row of their own to x.
+// rowwise returns a model with runs of two blocks each. Every block adds its own row to x.
 func rowwise(runs int) *graph.Model {
 	four := []graph.Expr{graph.D("one"), graph.Int(4)}
 	x := graph.Value{Name: "x", Shape: four, Kind: graph.Compute}
@@ -68,7 +68,7 @@ func rowwise(runs int) *graph.Model {
 	return m
 }
 
-// Blocks of several runs count on in a file that numbers them in one series.
+// Block numbers continue across runs, for a file that numbers all blocks in one series.
 func TestNumbersOfSeveralRuns(t *testing.T) {
 	m := rowwise(64)
 	if err := graph.Validate(m); err != nil {
@@ -104,7 +104,7 @@ func TestValidateRefusesNumbers(t *testing.T) {
 	}{
 		{`weight "rows.{i+1}" is used by two parts`, func(m *graph.Model) { m.Runs[1].Block.Weights[0].Name = "rows.{i+1}" }},
 		{"the block number {i} belongs", func(m *graph.Model) { m.Runs[1].Block.Weights[0].Name = "rows.{i+02}" }},
-		{"uses what came with 5", func(m *graph.Model) { m.OpSet = 4 }},
+		{"uses features of op set 5", func(m *graph.Model) { m.OpSet = 4 }},
 		{"must be 1 to 64", func(m *graph.Model) { m.Runs = append(m.Runs, rowwise(65).Runs[2:]...) }},
 	} {
 		m := rowwise(2)

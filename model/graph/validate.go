@@ -27,13 +27,16 @@ const (
 	maxWeight    = 1 << 36 // elements of one weight
 )
 
-// Validate says whether m is sound: known operations with the right arity,
-// parameters, kinds and shapes (checked at the smallest, the largest and two
-// mixed choices of the free dimensions, and again at each specialisation), no
-// value but parts of a split empty at the largest dimensions or of a shape that depends on a choice,
-// every value made once and before its use, runs that fit together, unique
-// names, bounded sizes. The error names the place and the fault. Nothing is
-// allocated by an announced size.
+// Validate checks a model from an untrusted source. It requires that:
+//
+//   - operations are known, and have the right arity, attributes, kinds and shapes
+//   - only the outputs of a split are empty at the largest dimensions, or have a shape that depends on a Choice
+//   - every value is defined once, before its use
+//   - consecutive runs fit together, names are unique, and sizes are bounded
+//
+// Shapes are checked at four samples of the free dimensions: the smallest, the largest and two mixed ones.
+// Specialise checks them again. The error names the location and the fault. No allocation depends on a
+// size that the model declares.
 func Validate(m *Model) error {
 	if m == nil {
 		return fmt.Errorf("no model")
@@ -54,12 +57,12 @@ func Validate(m *Model) error {
 		return err
 	}
 	for i, dims := range m.samplePoints() {
-		if err := m.validateAt(dims, i == largest); err != nil {
+		if err := m.validateAt(dims, i == largestPoint); err != nil {
 			return err
 		}
 	}
-	if least := m.LeastOpSet(); m.OpSet < least {
-		return fmt.Errorf("model %s says that it needs op set %d, and uses what came with %d", quote(m.Arch), m.OpSet, least)
+	if needed := m.LeastOpSet(); m.OpSet < needed {
+		return fmt.Errorf("model %s declares op set %d, but uses features of op set %d", quote(m.Arch), m.OpSet, needed)
 	}
 	return nil
 }
@@ -73,9 +76,9 @@ func checkName(what, name string) error {
 	return nil
 }
 
-// identifier keeps dimension names apart from numbers and operators, so that
-// expressions are equal when their texts are.
-func identifier(s string) bool {
+// isIdentifier reports whether s is a valid name for a dimension. Such names cannot be confused with
+// numbers or operators, so expressions can be compared by their text.
+func isIdentifier(s string) bool {
 	for i, c := range s {
 		letter := 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z'
 		if !letter && (i == 0 || c != '_' && (c < '0' || c > '9')) {
@@ -91,7 +94,7 @@ func (m *Model) validateDims() error {
 	}
 	known := Dims{}
 	for _, d := range m.Dims {
-		if !identifier(d.Name) {
+		if !isIdentifier(d.Name) {
 			return fmt.Errorf("dimension %s: a name is a letter followed by letters, digits and _", quote(d.Name))
 		}
 		if _, dup := known[d.Name]; dup {
@@ -102,8 +105,8 @@ func (m *Model) validateDims() error {
 			if err != nil {
 				return fmt.Errorf("dimension %q: %w", d.Name, err)
 			}
-			if d.Derived.shrinks() {
-				return fmt.Errorf("dimension %q is %v, %s", d.Name, d.Derived, growing)
+			if d.Derived.mayShrink() {
+				return fmt.Errorf("dimension %q is %v, %s", d.Name, d.Derived, growthRule)
 			}
 			if d.Request != "" || d.Unit != 0 || d.Choice || d.Usual != nil {
 				return fmt.Errorf("dimension %q is derived and cannot be requested", d.Name)
@@ -115,14 +118,14 @@ func (m *Model) validateDims() error {
 			return fmt.Errorf("dimension %q has bounds %d..%d", d.Name, d.Min, d.Max)
 		}
 		if len(d.Request) > maxNameBytes || d.Unit < 0 || d.Unit > MaxExtent || (d.Request == "") != (d.Unit == 0) {
-			return fmt.Errorf("dimension %q has a bad request rule", d.Name)
+			return fmt.Errorf("dimension %q has an invalid request parameter or unit", d.Name)
 		}
 		if d.Usual != nil {
 			if _, err := d.Usual.Eval(known); err != nil {
-				return fmt.Errorf("dimension %q: usual size: %w", d.Name, err)
+				return fmt.Errorf("dimension %q: default value: %w", d.Name, err)
 			}
-			if d.Usual.shrinks() {
-				return fmt.Errorf("dimension %q is usually %v, %s", d.Name, d.Usual, growing)
+			if d.Usual.mayShrink() {
+				return fmt.Errorf("dimension %q has the default %v, %s", d.Name, d.Usual, growthRule)
 			}
 		}
 		known[d.Name] = d.Max
@@ -160,13 +163,13 @@ func (m *Model) validateStructure() error {
 	if blocks > maxBlocks {
 		return fmt.Errorf("model %s has %d blocks, at most %d", m.Arch, blocks, maxBlocks)
 	}
-	weights := claimed{}
-	return m.eachGraph(func(p part) error {
+	weights := weightClaims{}
+	return m.eachGraph(func(p modelPart) error {
 		if err := p.graph.validate(p.reads, p.outputs, m.Constants); err != nil {
 			return fmt.Errorf("%s: %w", p.name, err)
 		}
 		for _, w := range p.graph.Weights {
-			if _, _, _, ok := numbered(w.Name); ok != (p.blocks > 0) {
+			if _, _, _, ok := parseTemplate(w.Name); ok != (p.blocks > 0) {
 				return fmt.Errorf("%s: weight %q: the block number {i} belongs in the weights of blocks and nowhere else", p.name, w.Name)
 			}
 			if !weights.claim(w.Name, max(p.blocks, 1)) {
@@ -180,7 +183,7 @@ func (m *Model) validateStructure() error {
 func (m *Model) validateInterface() error {
 	inputs := slices.Clone(m.Inputs)
 	for i := range inputs {
-		inputs[i].PerStep = false // which is said of nothing else
+		inputs[i].PerStep = false // checkValues rejects this flag, which only inputs may have
 	}
 	if err := checkValues("inputs", inputs); err != nil {
 		return err
@@ -205,8 +208,8 @@ func (m *Model) validateInterface() error {
 			return fmt.Errorf("constant %q is defined twice", c.Name)
 		}
 		seen[c.Name] = true
-		if slices.ContainsFunc(c.Shape, Expr.shrinks) {
-			return fmt.Errorf("constant %q is %v, %s", c.Name, c.Shape, growing)
+		if slices.ContainsFunc(c.Shape, Expr.mayShrink) {
+			return fmt.Errorf("constant %q is %v, %s", c.Name, c.Shape, growthRule)
 		}
 		if err := c.validate(); err != nil {
 			return fmt.Errorf("constant %q: %w", c.Name, err)
@@ -229,8 +232,8 @@ func checkValues(what string, vs []Value) error {
 		if err := checkValue(v); err != nil {
 			return fmt.Errorf("%s: %w", what, err)
 		}
-		if slices.ContainsFunc(v.Shape, Expr.shrinks) {
-			return fmt.Errorf("%s: value %q is %v, %s", what, v.Name, v.Shape, growing)
+		if slices.ContainsFunc(v.Shape, Expr.mayShrink) {
+			return fmt.Errorf("%s: value %q is %v, %s", what, v.Name, v.Shape, growthRule)
 		}
 		if seen[v.Name] {
 			return fmt.Errorf("%s: value %q is defined twice", what, v.Name)
@@ -240,9 +243,9 @@ func checkValues(what string, vs []Value) error {
 	return nil
 }
 
-// growing is why a shape is refused: memory is planned for the largest
-// dimensions. The parts of a split have none of their own.
-const growing = "which may grow when a dimension shrinks: only parts of a split may"
+// growthRule explains why a shape is rejected. Memory is planned for the largest dimensions, so no value
+// may grow in a smaller request. The outputs of a split are exempt because they are views.
+const growthRule = "which may grow when a dimension shrinks: only the outputs of a split may"
 
 func checkValue(v Value) error {
 	if err := checkName("value", v.Name); err != nil {
@@ -252,7 +255,7 @@ func checkValue(v Value) error {
 		return fmt.Errorf("value %q has an unknown kind", v.Name)
 	}
 	if v.PerStep {
-		return fmt.Errorf("value %q is no input of the model and cannot come with every step", v.Name)
+		return fmt.Errorf("value %q is marked as per-step, but is not an input of the model", v.Name)
 	}
 	if len(v.Shape) == 0 || len(v.Shape) > maxRank {
 		return fmt.Errorf("value %q has %d dimensions, must be 1 to %d", v.Name, len(v.Shape), maxRank)
@@ -260,62 +263,62 @@ func checkValue(v Value) error {
 	return nil
 }
 
-// part is one graph of a model with what it may read and must make.
-type part struct {
+// modelPart is one graph of a model, with the values that it may read and must output.
+type modelPart struct {
 	name    string
 	graph   *Graph
 	reads   []Value
 	outputs []Value
-	blocks  int64 // that it stands for; 0 for head, entries and tail
+	blocks  int64 // the run's number of blocks; 0 for the head, entries and tail
 }
 
 // eachGraph visits head, entries, blocks and tail in order.
-func (m *Model) eachGraph(visit func(part) error) error {
+func (m *Model) eachGraph(visit func(modelPart) error) error {
 	first := &m.Runs[0]
 	head := slices.Concat(first.State, m.Travel)
 	if first.Entry != nil {
-		return fmt.Errorf("run %s is the first and cannot have an entry: the head makes its state", first.Name)
+		return fmt.Errorf("run %s is the first and cannot have an entry: the head computes its state", first.Name)
 	}
-	if err := visit(part{name: "head", graph: &m.Head, reads: m.Inputs, outputs: head}); err != nil {
+	if err := visit(modelPart{name: "head", graph: &m.Head, reads: m.Inputs, outputs: head}); err != nil {
 		return err
 	}
 	state := first.State
 	for i := range m.Runs {
 		r := &m.Runs[i]
 		if r.Entry != nil {
-			p := part{name: r.Name + ".entry", graph: r.Entry, reads: slices.Concat(state, m.Travel), outputs: r.State}
+			p := modelPart{name: r.Name + ".entry", graph: r.Entry, reads: slices.Concat(state, m.Travel), outputs: r.State}
 			if err := visit(p); err != nil {
 				return err
 			}
 		} else if i > 0 && !sameValues(state, r.State) {
-			return fmt.Errorf("run %s has another state than the run before it and no entry", r.Name)
+			return fmt.Errorf("run %s has a different state than the previous run, but no entry to convert it", r.Name)
 		}
-		p := part{name: r.Name, graph: &r.Block, reads: slices.Concat(r.State, m.Travel), outputs: r.State, blocks: r.Count}
+		p := modelPart{name: r.Name, graph: &r.Block, reads: slices.Concat(r.State, m.Travel), outputs: r.State, blocks: r.Count}
 		if err := visit(p); err != nil {
 			return err
 		}
 		state = r.State
 	}
-	return visit(part{name: "tail", graph: &m.Tail, reads: slices.Concat(state, m.Travel), outputs: []Value{m.Output}})
+	return visit(modelPart{name: "tail", graph: &m.Tail, reads: slices.Concat(state, m.Travel), outputs: []Value{m.Output}})
 }
 
 func sameValues(a, b []Value) bool {
 	return slices.EqualFunc(a, b, func(x, y Value) bool { return x.Name == y.Name && sameDeclared(x, y) })
 }
 
-// sameDeclared compares kinds and shapes as written.
+// sameDeclared compares kinds and the text of the shape expressions.
 func sameDeclared(a, b Value) bool {
 	return a.Kind == b.Kind && slices.EqualFunc(a.Shape, b.Shape, func(x, y Expr) bool { return x.String() == y.String() })
 }
 
-// validateChoices refuses a shape that a choice, or a dimension derived from
-// one, has a part in. Parts of a split have no memory of their own; a constant has
-// as many positions as its shape says, however they are dealt out.
+// validateChoices rejects a shape that depends on a Choice, directly or through a derived dimension. The
+// outputs of a split are exempt because they are views. So are a constant's Positions, because its shape
+// fixes their total.
 func (m *Model) validateChoices() error {
 	chosen := map[string]bool{}
 	depends := func(es []Expr) (found string) {
 		for _, e := range es {
-			e.names(func(n string) {
+			e.eachDim(func(n string) {
 				if chosen[n] {
 					found = n
 				}
@@ -342,9 +345,9 @@ func (m *Model) validateChoices() error {
 			return err
 		}
 	}
-	return m.eachGraph(func(p part) error {
+	return m.eachGraph(func(p modelPart) error {
 		for i, v := range p.graph.Values {
-			if err := check("value", v.Name, v.Shape); err != nil && !p.graph.part(ValueID(i)) {
+			if err := check("value", v.Name, v.Shape); err != nil && !p.graph.isSplitOutput(ValueID(i)) {
 				return fmt.Errorf("%s: %w", p.name, err)
 			}
 		}
@@ -352,11 +355,12 @@ func (m *Model) validateChoices() error {
 	})
 }
 
-// largest is the sample point at which nothing but parts of a split may be empty.
-const largest = 1
+// largestPoint is the index of the sample point with the largest dimensions. Only the outputs of a split
+// may be empty there.
+const largestPoint = 1
 
-// samplePoints are choices of the free dimensions: smallest, largest, and two
-// in which no two dimensions agree unless their bounds force them to.
+// samplePoints returns four assignments of the free dimensions: the smallest, the largest, and two that
+// give the dimensions different values where their bounds allow.
 func (m *Model) samplePoints() []Dims {
 	points := []Dims{{}, {}, {}, {}}
 	k := int64(0)
@@ -373,7 +377,8 @@ func (m *Model) samplePoints() []Dims {
 	return points
 }
 
-// validateAt checks every shape at one choice of the free dimensions.
+// validateAt checks every shape at one assignment of the free dimensions. If full is set, it also rejects
+// empty values, except the outputs of a split.
 func (m *Model) validateAt(free Dims, full bool) error {
 	dims, err := m.Resolve(free)
 	if err != nil {
@@ -384,13 +389,13 @@ func (m *Model) validateAt(free Dims, full bool) error {
 			return fmt.Errorf("constant %q at %v: %w", c.Name, free, err)
 		}
 	}
-	return m.eachGraph(func(p part) error {
+	return m.eachGraph(func(p modelPart) error {
 		shapes, err := p.graph.shapes(dims)
 		if err == nil {
 			err = p.graph.checkShapes(shapes)
 		}
 		for i, s := range shapes {
-			if err == nil && full && slices.Contains(s, 0) && !p.graph.part(ValueID(i)) {
+			if err == nil && full && slices.Contains(s, 0) && !p.graph.isSplitOutput(ValueID(i)) {
 				err = fmt.Errorf("value %q is %v: empty", p.graph.Values[i].Name, s)
 			}
 		}

@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Every change makes the model unsound in one way; the error must say which.
+// Each change makes the model invalid in one way, and the error must name that fault.
 func TestValidateRefuses(t *testing.T) {
 	block := func(m *graph.Model) *graph.Graph { return &m.Runs[0].Block }
 	find := func(g *graph.Graph, op graph.Op) *graph.Node {
@@ -35,22 +35,22 @@ func TestValidateRefuses(t *testing.T) {
 		want   string
 		change func(*graph.Model)
 	}{
-		{"says that it needs op set 1, and uses what came with 2", func(m *graph.Model) { m.OpSet = 1 }},
+		{"declares op set 1, but uses features of op set 2", func(m *graph.Model) { m.OpSet = 1 }},
 		{"unknown operation", func(m *graph.Model) { m.Head.Nodes[0].Op = "conv" }},
 		{"reserved for tensor parallelism", func(m *graph.Model) { find(block(m), graph.OpSiLU).Op = graph.OpAllReduce }},
-		{"not what it takes", func(m *graph.Model) { n := find(block(m), graph.OpLinear); n.Weights = nil }},
-		{"not what it takes", func(m *graph.Model) { n := find(block(m), graph.OpModulate); n.In = n.In[:2] }},
+		{"wrong number of operands", func(m *graph.Model) { n := find(block(m), graph.OpLinear); n.Weights = nil }},
+		{"wrong number of operands", func(m *graph.Model) { n := find(block(m), graph.OpModulate); n.In = n.In[:2] }},
 		{"parameter that it does not use", func(m *graph.Model) { find(block(m), graph.OpLinear).Attrs.Eps = 1 }},
 		{"eps NaN", func(m *graph.Model) { find(block(m), graph.OpRMSNorm).Attrs.Eps = math.NaN() }},
 		{"scale -1", func(m *graph.Model) { find(block(m), graph.OpAttention).Attrs.Scale = -1 }},
 		{"patch [0 2]", func(m *graph.Model) { find(&m.Head, graph.OpPatchify).Attrs.Patch = [2]int64{0, 2} }},
 		{"axis -1", func(m *graph.Model) { find(block(m), graph.OpConcat).Attrs.Axis = -1 }},
 		{"axis 9", func(m *graph.Model) { find(block(m), graph.OpSplit).Attrs.Axis = 9 }},
-		{"before it is made", func(m *graph.Model) { n := block(m).Nodes; n[0], n[1] = n[1], n[0] }},
-		{"made twice", func(m *graph.Model) { n := block(m).Nodes; n[1].Out[0] = n[0].Out[0] }},
+		{"before it is computed", func(m *graph.Model) { n := block(m).Nodes; n[0], n[1] = n[1], n[0] }},
+		{"assigned twice", func(m *graph.Model) { n := block(m).Nodes; n[1].Out[0] = n[0].Out[0] }},
 		{"does not exist", func(m *graph.Model) { block(m).Nodes[0].In[0] = 4000 }},
 		{"does not exist", func(m *graph.Model) { block(m).Nodes[0].Out[0] = -1 }},
-		{"never made", func(m *graph.Model) {
+		{"never computed", func(m *graph.Model) {
 			block(m).Values = append(block(m).Values, graph.Value{Name: "z", Shape: []graph.Expr{graph.Int(1)}, Kind: graph.F32})
 		}},
 		{"weight \"w{i}\" is never used", func(m *graph.Model) {
@@ -62,19 +62,19 @@ func TestValidateRefuses(t *testing.T) {
 		{"used by two parts", func(m *graph.Model) { m.Tail.Weights[0].Name = m.Head.Weights[0].Name }},
 		{"block number {i}", func(m *graph.Model) { block(m).Weights[0].Name = "fixed" }},
 		{"block number {i}", func(m *graph.Model) { m.Head.Weights[0].Name = "w.{i}" }},
-		{"does not multiply", func(m *graph.Model) { block(m).Weights[0].Shape = tensor.Shape{384, 65} }},
+		{"cannot be multiplied by", func(m *graph.Model) { block(m).Weights[0].Shape = tensor.Shape{384, 65} }},
 		{"must be [", func(m *graph.Model) { block(m).Weights[1].Shape = tensor.Shape{383} }},
-		{"beyond the bounds", func(m *graph.Model) { block(m).Weights[0].Shape = tensor.Shape{1 << 20, 1 << 20} }},
-		{"nothing that this part may read", func(m *graph.Model) { block(m).Values[block(m).Inputs[0]].Name = "y" }},
-		{"another kind or shape than where it comes from", func(m *graph.Model) { m.Head.Values[m.Head.Inputs[0]].Kind = graph.Compute }},
-		{"another kind or shape than", func(m *graph.Model) { m.Runs[1].State[0].Shape[1] = graph.D("S_img") }},
-		{"another kind or shape than its definition", func(m *graph.Model) { m.Constants[0].Shape = []graph.Expr{graph.D("S"), graph.Int(3)} }},
-		{"recipe rope_cos makes", func(m *graph.Model) { m.Constants[0].Positions = m.Constants[0].Positions[1:] }},
+		{"empty or too large", func(m *graph.Model) { block(m).Weights[0].Shape = tensor.Shape{1 << 20, 1 << 20} }},
+		{"not available to this part", func(m *graph.Model) { block(m).Values[block(m).Inputs[0]].Name = "y" }},
+		{"differs in kind or shape from its source", func(m *graph.Model) { m.Head.Values[m.Head.Inputs[0]].Kind = graph.Compute }},
+		{"differs in kind or shape from", func(m *graph.Model) { m.Runs[1].State[0].Shape[1] = graph.D("S_img") }},
+		{"differs in kind or shape from its definition", func(m *graph.Model) { m.Constants[0].Shape = []graph.Expr{graph.D("S"), graph.Int(3)} }},
+		{"recipe rope_cos produces", func(m *graph.Model) { m.Constants[0].Positions = m.Constants[0].Positions[1:] }},
 		{"must be even", func(m *graph.Model) { m.Constants[1].Axes = []int64{8, 11, 13} }},
 		{"grid dimension 2 of 2", func(m *graph.Model) { m.Constants[1].Positions[1].Axes[0] = 2 }},
 		{"unknown recipe", func(m *graph.Model) { m.Constants[2].Recipe = "noise" }},
 		{"an input or a constant", func(m *graph.Model) { block(m).Outputs[0] = block(m).Inputs[0] }},
-		{"stands twice", func(m *graph.Model) { block(m).Outputs[1] = block(m).Outputs[0] }},
+		{"is listed twice", func(m *graph.Model) { block(m).Outputs[1] = block(m).Outputs[0] }},
 		{"1 outputs, must be 2", func(m *graph.Model) { block(m).Outputs = block(m).Outputs[:1] }},
 		{"cannot have an entry", func(m *graph.Model) { m.Runs[0].Entry = m.Runs[1].Entry }},
 		{"no entry", func(m *graph.Model) { m.Runs[1].Entry = nil }},
@@ -102,28 +102,28 @@ func TestValidateRefuses(t *testing.T) {
 		{"mask txt is [1,1,64], must be [1,2,2], or [0,2,2] for none", func(m *graph.Model) {
 			find(block(m), graph.OpAttention).In[3] = block(m).Inputs[1]
 		}},
-		{"takes rows of one source", func(m *graph.Model) {
+		{"needs exactly one source", func(m *graph.Model) {
 			m.OpSet, *find(block(m), graph.OpSiLU) = graph.OpSet, graph.Node{Op: graph.OpTake, In: block(m).Inputs[2:3], Out: find(block(m), graph.OpSiLU).Out}
 		}},
 		{"must be 1 to 4096 finite numbers", func(m *graph.Model) {
 			m.Constants[2] = graph.Constant{Name: "sinusoid.freqs", Recipe: graph.Literal, Shape: m.Constants[2].Shape}
 		}},
 		{"parameter that recipe sinusoid does not use", func(m *graph.Model) { m.Constants[2].Values = []float32{1} }},
-		{"2 numbers are taken off", func(m *graph.Model) { m.Constants[0].Positions[2].Minus = []graph.Expr{graph.Int(1), graph.Int(1)} }},
+		{"2 offsets to subtract", func(m *graph.Model) { m.Constants[0].Positions[2].Minus = []graph.Expr{graph.Int(1), graph.Int(1)} }},
 		{"in steps of 1/-1", func(m *graph.Model) { p := &m.Constants[0].Positions[0]; p.Step, p.Per = 1, -1 }},
-		{"uses what came with 4", func(m *graph.Model) { m.Constants[0].Positions[0].Per = 2 }},
-		{"only parts of a split may", func(m *graph.Model) {
+		{"uses features of op set 4", func(m *graph.Model) { m.Constants[0].Positions[0].Per = 2 }},
+		{"only the outputs of a split may", func(m *graph.Model) {
 			dim(m, "S").Derived = &graph.Expr{Kind: graph.ExprDiff, Args: []graph.Expr{graph.Int(1 << 30), graph.D("S_txt")}}
 		}},
-		{"only parts of a split may", func(m *graph.Model) {
+		{"only the outputs of a split may", func(m *graph.Model) {
 			g := block(m)
 			g.Values[find(g, graph.OpGELUTanh).Out[0]].Shape[1] = graph.Diff(graph.D("S"), graph.D("S_img"))
 		}},
 		{"3 queries are more than the 2 keys", func(m *graph.Model) {
 			m.Constants = append(m.Constants, graph.Constant{Name: "causal", Recipe: graph.Causal, Shape: []graph.Expr{graph.Int(1), graph.Int(3), graph.Int(2)}})
 		}},
-		{"cannot come with every step", func(m *graph.Model) { m.Travel[0].PerStep = true }},
-		{"start at 2 numbers", func(m *graph.Model) { p := &m.Constants[0].Positions[2]; p.Start = p.Start[:2] }},
+		{"is marked as per-step", func(m *graph.Model) { m.Travel[0].PerStep = true }},
+		{"2 start values", func(m *graph.Model) { p := &m.Constants[0].Positions[2]; p.Start = p.Start[:2] }},
 	} {
 		t.Run(c.want, func(t *testing.T) {
 			m := small().Build(arch.Options{})
@@ -163,8 +163,7 @@ func TestExprBounds(t *testing.T) {
 	}
 }
 
-// The frequency table of the reference (golden tables, PyTorch on the CPU), bit
-// for bit.
+// The frequency table is bit-identical to the reference's (golden tables, PyTorch on the CPU).
 func TestSinusoidTable(t *testing.T) {
 	p := specialise(t, small(), graph.Dims{"B": 1, "S_txt": 7, "h": 9, "w": 7}, tensor.F32)
 	f, err := p.Constant("sinusoid.freqs")
@@ -185,7 +184,7 @@ func TestSinusoidTable(t *testing.T) {
 	}
 }
 
-// In bf16, positions are held in bf16: 257 is 256, 259 is 260.
+// With the compute dtype bf16, positions are rounded: 257 becomes 256, and 259 becomes 260.
 func TestRopePositionsAreRounded(t *testing.T) {
 	dims := graph.Dims{"B": 1, "S_txt": 2, "h": 2, "w": 600}
 	row := func(d tensor.DType, position int64) []float32 {

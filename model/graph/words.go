@@ -10,12 +10,12 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Words is Request's inverse: the request that input tensors of these shapes, by
-// name, are of. A word says the size of the dimensions that stand alone in an
-// input's shape (x [B,16,h,w]: batch, height and width), or a number of times; an
-// input that has the name of a word itself makes it 1 (attention_mask). Words that no shape tells
-// are missing. Inputs that disagree, of another rank, or that the model does not
-// have are errors.
+// Words is the inverse of Request: it infers the request parameters from the shapes of the named inputs.
+//
+// A parameter is inferred from an extent that is a single dimension or a constant multiple of one. For
+// example, x [B,16,h,w] gives batch, height and width. An input that is named like a parameter, such as
+// attention_mask, sets it to 1. Parameters that no shape determines are omitted. It returns an error for
+// an input that is unknown, has the wrong rank or contradicts another.
 func (m *Model) Words(shapes map[string]tensor.Shape) (map[string]int64, error) {
 	free := map[string]Dim{}
 	words := map[string]int64{}
@@ -38,17 +38,17 @@ func (m *Model) Words(shapes map[string]tensor.Shape) (map[string]int64, error) 
 			return nil, fmt.Errorf("tensor %s has %d dimensions, want %d", quote(name), len(shape), len(m.Inputs[i].Shape))
 		}
 		for axis, e := range m.Inputs[i].Shape {
-			times, e := e.multiple()
+			times, e := e.splitFactor()
 			d, ok := free[e.Name]
 			if e.Kind != ExprDim || !ok {
 				continue
 			}
 			n := satMul(shape[axis], d.Unit) / times
 			if shape[axis]%times != 0 {
-				return nil, fmt.Errorf("tensor %s says %s %d: must be a multiple of %d", quote(name), d.Request, n, d.Unit)
+				return nil, fmt.Errorf("tensor %s implies %s %d: must be a multiple of %d", quote(name), d.Request, n, d.Unit)
 			}
 			if before, ok := words[d.Request]; ok && before != n {
-				return nil, fmt.Errorf("tensor %s says %s %d, tensor %s says %d", from[d.Request], d.Request, before, quote(name), n)
+				return nil, fmt.Errorf("tensor %s implies %s %d, but tensor %s implies %d", from[d.Request], d.Request, before, quote(name), n)
 			}
 			words[d.Request], from[d.Request] = n, quote(name)
 		}

@@ -13,7 +13,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// program is a published model for a small picture.
+// program specialises a published model for a small image.
 func program(t *testing.T, p arch.Published) *graph.Program {
 	t.Helper()
 	m := p.Params.Build(arch.Options{})
@@ -32,8 +32,8 @@ func program(t *testing.T, p arch.Published) *graph.Program {
 	return out
 }
 
-// Every published model can be cut: ranks have all weights together, and each little more
-// than its share of them and of the work.
+// Every published model can be sharded. Together the ranks hold all weights, and each has little more than
+// its share of the weights and of the work.
 func TestPublishedModels(t *testing.T) {
 	for _, p := range families.Published() {
 		t.Run(p.Name, func(t *testing.T) {

@@ -10,18 +10,18 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// block is a graph with how its values are parted and when its nodes run. It holds for
-// every request within the workload, so that weights stay where they are.
+// block is a graph with the sharding of each value and the step of each node. It is the same for all
+// requests within the workload, so that weights never have to move.
 type block struct {
 	*graph.Graph
-	shapes []tensor.Shape // at the workload's dimensions
-	forms  []form         // by value
-	step   []int          // by node; -1: nothing needs it
-	made   []int          // by value: the node that makes it; -1: none does
-	steps  int
-	still  []bool // by node: it is made of what stays the same over the steps of a run, and dear
-	stills int    // steps of such nodes, before the others
-	sums   bool   // ranks may add parts of sums
+	shapes         []tensor.Shape // at the workload's dimensions
+	shardings      []sharding     // by value
+	step           []int          // by node; -1 if no output depends on it
+	producer       []int          // by value: the node that computes it, or -1 for inputs and constants
+	steps          int
+	invariant      []bool // by node: it is step-invariant and worth caching
+	invariantSteps int    // the number of steps with such nodes, which come first
+	sums           bool   // ranks may reduce partial sums
 }
 
 func shapesOf(g *graph.Graph, dims graph.Dims) ([]tensor.Shape, error) {
@@ -46,38 +46,39 @@ func elements(s tensor.Shape) int64 {
 	return n
 }
 
-// follow parts a graph's values for ranks that do as much as their weights say; without
-// weights every rank does all of it. steady names what stays the same over the steps of a run.
-func follow(g *graph.Graph, dims graph.Dims, weights []float64, sums bool, steady graph.Steady) (*block, error) {
-	b := &block{Graph: g, sums: sums, forms: make([]form, len(g.Values)), made: make([]int, len(g.Values)), still: steady.Dear(g)}
+// propagateSharding shards a graph's values and assigns its nodes to steps. weights are the ranks'
+// relative shares of the work. If weights is nil, every value is replicated. steady names the
+// step-invariant inputs.
+func propagateSharding(g *graph.Graph, dims graph.Dims, weights []float64, sums bool, steady graph.Steady) (*block, error) {
+	b := &block{Graph: g, sums: sums, shardings: make([]sharding, len(g.Values)), producer: make([]int, len(g.Values)), invariant: steady.Dear(g)}
 	var err error
 	if b.shapes, err = shapesOf(g, dims); err != nil {
 		return nil, err
 	}
-	for i := range b.forms {
-		b.forms[i], b.made[i] = whole, -1
+	for i := range b.shardings {
+		b.shardings[i], b.producer[i] = replicated, -1
 	}
 	hints := b.hints()
 	for i := range g.Nodes {
 		n := &g.Nodes[i]
 		if weights != nil {
-			b.part(n, hints, weights)
+			b.shardNode(n, hints, weights)
 		}
 		for _, id := range n.Out {
-			b.made[id] = i
+			b.producer[id] = i
 		}
 	}
-	b.order()
+	b.assignSteps()
 	return b, nil
 }
 
-// hint is how a value is best parted for those that read it.
+// hint is the sharding that suits the readers of a value.
 type hint struct {
 	axis     int
 	sections []section
 }
 
-// hints goes from readers to what they read.
+// hints propagates hints backwards, from each node's outputs to its inputs.
 func (b *block) hints() []hint {
 	hints := make([]hint, len(b.Values))
 	give := func(id graph.ValueID, h hint) {
@@ -94,9 +95,9 @@ func (b *block) hints() []hint {
 				give(id, hint{2, []section{{b.shapes[id][2], 1}}})
 			}
 		case graph.OpReshape:
-			give(n.In[0], b.reshaped(n, h))
+			give(n.In[0], b.reshapeHint(n, h))
 		case graph.OpSplit:
-			give(n.In[0], b.joined(n, hints))
+			give(n.In[0], b.splitHint(n, hints))
 		case graph.OpConcat:
 			if h.sections != nil && h.axis != n.Attrs.Axis {
 				for _, id := range n.In {
@@ -119,8 +120,8 @@ func (b *block) hints() []hint {
 	return hints
 }
 
-// joined is what the parts of a split want of the whole.
-func (b *block) joined(n *graph.Node, hints []hint) hint {
+// splitHint combines the hints of a split's outputs into a hint for its input.
+func (b *block) splitHint(n *graph.Node, hints []hint) hint {
 	out := hint{axis: n.Attrs.Axis}
 	for _, id := range n.Out {
 		h := hints[id]
@@ -135,12 +136,12 @@ func (b *block) joined(n *graph.Node, hints []hint) hint {
 	return out
 }
 
-// reshaped is what a hint means in front of a reshape.
-func (b *block) reshaped(n *graph.Node, h hint) hint {
+// reshapeHint converts the hint for a reshape's output into a hint for its input.
+func (b *block) reshapeHint(n *graph.Node, h hint) hint {
 	if h.sections == nil {
 		return hint{}
 	}
-	axis, times, ok := b.axisOf(b.shapes[n.Out[0]], h.axis, b.shapes[n.In[0]])
+	axis, times, ok := b.mapAxis(b.shapes[n.Out[0]], h.axis, b.shapes[n.In[0]])
 	if !ok {
 		return hint{}
 	}
@@ -151,7 +152,7 @@ func (b *block) reshaped(n *graph.Node, h hint) hint {
 			s = section{s.n * times, s.unit * times}
 		case s.n%-times != 0:
 			return hint{}
-		default: // what is one there stays together
+		default: // indices that merge into one must stay on one rank
 			s = section{s.n / -times, max(1, s.unit/-times)}
 		}
 		out.sections = append(out.sections, s)
@@ -159,9 +160,10 @@ func (b *block) reshaped(n *graph.Node, h hint) hint {
 	return out
 }
 
-// axisOf finds an axis of a shape in another one of the same elements: how many of its
-// indices an index of the first is, or as a negative number the reverse.
-func (b *block) axisOf(from tensor.Shape, axis int, to tensor.Shape) (at int, times int64, ok bool) {
+// mapAxis finds the axis of shape to that corresponds to an axis of shape from in a reshape. If times is
+// positive, one index in from spans that many indices in to. If it is negative, -times indices in from
+// form one in to.
+func (b *block) mapAxis(from tensor.Shape, axis int, to tensor.Shape) (at int, times int64, ok bool) {
 	inner := elements(from[axis+1:])
 	all := inner * from[axis]
 	if all == 0 || from[axis] < 2 {
@@ -185,92 +187,93 @@ func (b *block) axisOf(from tensor.Shape, axis int, to tensor.Shape) (at int, ti
 	return 0, 0, false
 }
 
-// part says how the outputs of a node are parted.
-func (b *block) part(n *graph.Node, hints []hint, weights []float64) {
+// shardNode chooses the sharding of a node's outputs.
+func (b *block) shardNode(n *graph.Node, hints []hint, weights []float64) {
 	out := n.Out[0]
 	last := len(b.shapes[out]) - 1
 	switch n.Op {
 	case graph.OpLinear:
-		if f := b.cut(n.In[0]); b.sums && f.axis == last {
-			b.forms[out] = f.along(summed)
+		if f := b.inputSharding(n.In[0]); b.sums && f.axis == last {
+			b.shardings[out] = f.along(partialSums)
 			return
 		}
 		h := hints[out]
 		if h.sections == nil || h.axis != last {
 			h.sections = []section{{b.shapes[out][last], 1}}
 		}
-		b.forms[out] = deal(last, h.sections, weights)
+		b.shardings[out] = partition(last, h.sections, weights)
 	case graph.OpAttention:
 		const heads = 2
-		if b.forms[out] = b.alike(n.In[:3], heads); !b.forms[out].parted() && b.Values[out].Shape[heads].Kind == graph.ExprInt {
-			b.forms[out] = deal(heads, []section{{b.shapes[out][heads], 1}}, weights)
+		if b.shardings[out] = b.firstSharded(n.In[:3], heads); !b.shardings[out].isSharded() && b.Values[out].Shape[heads].Kind == graph.ExprInt {
+			b.shardings[out] = partition(heads, []section{{b.shapes[out][heads], 1}}, weights)
 		}
 	case graph.OpSplit:
-		b.split(n)
+		b.shardSplit(n)
 	case graph.OpReshape:
-		if f := b.cut(n.In[0]); f.parted() {
-			if axis, times, ok := b.axisOf(b.shapes[n.In[0]], f.axis, b.shapes[out]); ok && b.Values[out].Shape[axis].Kind == graph.ExprInt {
+		if f := b.inputSharding(n.In[0]); f.isSharded() {
+			if axis, times, ok := b.mapAxis(b.shapes[n.In[0]], f.axis, b.shapes[out]); ok && b.Values[out].Shape[axis].Kind == graph.ExprInt {
 				if f, ok = f.scaled(times); ok {
-					b.forms[out] = f.along(axis)
+					b.shardings[out] = f.along(axis)
 				}
 			}
 		}
 	case graph.OpTranspose:
-		if f := b.cut(n.In[0]); f.parted() {
-			b.forms[out] = f.along(slices.Index(n.Attrs.Perm, f.axis))
+		if f := b.inputSharding(n.In[0]); f.isSharded() {
+			b.shardings[out] = f.along(slices.Index(n.Attrs.Perm, f.axis))
 		}
 	case graph.OpLayerNorm, graph.OpRMSNorm, graph.OpLowRank:
-		if f := b.cut(n.In[0]); f.axis != last {
-			b.forms[out] = f
+		if f := b.inputSharding(n.In[0]); f.axis != last {
+			b.shardings[out] = f
 		}
 	case graph.OpRoPE:
 		const heads = 2
-		if f := b.cut(n.In[0]); f.axis == heads {
-			b.forms[out] = f
+		if f := b.inputSharding(n.In[0]); f.axis == heads {
+			b.shardings[out] = f
 		}
 	case graph.OpConcat:
-		if f := b.alike(n.In, -1); f.axis != n.Attrs.Axis {
-			b.forms[out] = f
+		if f := b.firstSharded(n.In, -1); f.axis != n.Attrs.Axis {
+			b.shardings[out] = f
 		} else if b.sums {
-			b.forms[out] = b.besides(n)
+			b.shardings[out] = b.concatSharding(n)
 		}
 	case graph.OpLowRankAdd, graph.OpCast, graph.OpScale, graph.OpSiLU, graph.OpGELUTanh, graph.OpGELU, graph.OpTanh, graph.OpSigmoid, graph.OpReLU:
-		b.forms[out] = b.cut(n.In[0])
+		b.shardings[out] = b.inputSharding(n.In[0])
 	case graph.OpAdd, graph.OpMul, graph.OpModulate, graph.OpGatedAdd:
 		for _, id := range n.In {
-			if f := b.cut(id); f.parted() && !b.forms[out].parted() && b.shapes[id].Equal(b.shapes[out]) {
-				b.forms[out] = f
+			if f := b.inputSharding(id); f.isSharded() && !b.shardings[out].isSharded() && b.shapes[id].Equal(b.shapes[out]) {
+				b.shardings[out] = f
 			}
 		}
 	}
 }
 
-// cut is how a value is parted; one that is summed is whole to who reads it.
-func (b *block) cut(id graph.ValueID) form {
-	if f := b.forms[id]; f.parted() {
+// inputSharding returns the sharding that a value's readers see. Partial sums count as replicated, because
+// they are reduced before they are read.
+func (b *block) inputSharding(id graph.ValueID) sharding {
+	if f := b.shardings[id]; f.isSharded() {
 		return f
 	}
-	return whole
+	return replicated
 }
 
-// besides is what ranks have of inputs that are joined along the axis by which all of them
-// are parted.
-func (b *block) besides(n *graph.Node) form {
-	out, at := form{axis: n.Attrs.Axis}, int64(0)
+// concatSharding returns the sharding of a concat along the axis on which all of its inputs are sharded.
+// The result is replicated if an input is sharded differently, or is missing on some rank.
+func (b *block) concatSharding(n *graph.Node) sharding {
+	out, at := sharding{axis: n.Attrs.Axis}, int64(0)
 	for _, id := range n.In {
-		f := b.cut(id)
+		f := b.inputSharding(id)
 		if f.axis != n.Attrs.Axis {
-			return whole
+			return replicated
 		}
-		if out.of == nil {
-			out.of = make([][]Span, len(f.of))
+		if out.spans == nil {
+			out.spans = make([][]Span, len(f.spans))
 		}
-		for r, spans := range f.of {
+		for r, spans := range f.spans {
 			if len(spans) == 0 {
-				return whole
+				return replicated
 			}
 			for _, s := range spans {
-				out.of[r] = append(out.of[r], Span{at + s.First, at + s.End})
+				out.spans[r] = append(out.spans[r], Span{at + s.First, at + s.End})
 			}
 		}
 		at += b.shapes[id][n.Attrs.Axis]
@@ -278,121 +281,125 @@ func (b *block) besides(n *graph.Node) form {
 	return out
 }
 
-// alike is the first form among inputs, along an axis or with -1 along any.
-func (b *block) alike(in []graph.ValueID, axis int) form {
+// firstSharded returns the sharding of the first input that is sharded along axis, or along any axis if
+// axis is -1. The result is replicated if there is none.
+func (b *block) firstSharded(in []graph.ValueID, axis int) sharding {
 	for _, id := range in {
-		if f := b.cut(id); f.parted() && (axis < 0 || f.axis == axis) {
+		if f := b.inputSharding(id); f.isSharded() && (axis < 0 || f.axis == axis) {
 			return f
 		}
 	}
-	return whole
+	return replicated
 }
 
-func (b *block) split(n *graph.Node) {
-	f, at := b.cut(n.In[0]), int64(0)
+func (b *block) shardSplit(n *graph.Node) {
+	f, at := b.inputSharding(n.In[0]), int64(0)
 	for _, id := range n.Out {
 		to := f
 		size := b.shapes[id][n.Attrs.Axis]
 		if f.axis == n.Attrs.Axis {
-			to.of = make([][]Span, len(f.of))
-			for r := range f.of {
-				to.of[r] = part(f.of[r], Span{at, at + size})
+			to.spans = make([][]Span, len(f.spans))
+			for r := range f.spans {
+				to.spans[r] = clipSpans(f.spans[r], Span{at, at + size})
 			}
 		}
-		b.forms[id] = to
+		b.shardings[id] = to
 		at += size
 	}
 }
 
-// wants is how a node takes input k: as the form that its output has, or whole.
-func (b *block) wants(n *graph.Node, k int) form {
+// requiredSharding returns the sharding in which a node reads input k.
+func (b *block) requiredSharding(n *graph.Node, k int) sharding {
 	in, out := b.shapes[n.In[k]], b.shapes[n.Out[0]]
-	f := b.forms[n.Out[0]]
+	f := b.shardings[n.Out[0]]
 	switch {
-	case f.axis == summed:
-		return b.forms[n.In[0]]
-	case !f.parted():
-		return whole
+	case f.axis == partialSums:
+		return b.shardings[n.In[0]]
+	case !f.isSharded():
+		return replicated
 	case n.Op == graph.OpConcat && f.axis == n.Attrs.Axis:
-		return b.forms[n.In[k]]
+		return b.shardings[n.In[k]]
 	}
 	switch n.Op {
 	case graph.OpLinear:
-		return whole
+		return replicated
 	case graph.OpReshape, graph.OpTranspose, graph.OpSplit:
-		return b.forms[n.In[0]]
+		return b.shardings[n.In[0]]
 	case graph.OpAttention:
 		if k == 3 {
-			return whole
+			return replicated
 		}
 		return f
 	case graph.OpRoPE, graph.OpLowRank:
 		if k > 0 {
-			return whole
+			return replicated
 		}
 		return f
 	case graph.OpLowRankAdd:
-		if k > 0 && f.axis == len(out)-1 { // behind a norm of each head, both inputs are parted by heads
-			return whole
+		if k > 0 && f.axis == len(out)-1 { // after a per-head norm, both inputs are sharded by heads
+			return replicated
 		}
 		return f
 	case graph.OpModulate, graph.OpGatedAdd:
-		if len(in) < len(out) { // a row for each item
+		if len(in) < len(out) { // one vector per item of the batch
 			switch f.axis {
 			case 0:
 				return f
 			case 1:
-				return whole
+				return replicated
 			}
 			return f.along(1)
 		}
 		return f
 	}
-	if in[f.axis] == 1 && out[f.axis] > 1 { // it repeats
-		return whole
+	if in[f.axis] == 1 && out[f.axis] > 1 { // it is broadcast
+		return replicated
 	}
 	return f
 }
 
-// gathers says whether a node needs of input k what other ranks made.
-func (b *block) gathers(n *graph.Node, k int) bool {
-	f := b.forms[n.In[k]]
-	return f.gathered() && !f.equal(b.wants(n, k))
+// gathersInput reports whether a node needs other ranks' parts of input k.
+func (b *block) gathersInput(n *graph.Node, k int) bool {
+	f := b.shardings[n.In[k]]
+	return f.needsGather() && !f.equal(b.requiredSharding(n, k))
 }
 
-// order gives each node its step, as late as may be, so that little passes between steps.
-// Nodes whose results stay the same have steps of their own, before the others.
-func (b *block) order() {
+// assignSteps assigns each node to the latest possible step, so that little data passes between steps.
+// Step-invariant nodes get their own steps, before the others.
+func (b *block) assignSteps() {
 	b.step = make([]int, len(b.Nodes))
-	b.stills = b.orderOf(true, 0)
-	b.steps = b.orderOf(false, b.stills)
+	b.invariantSteps = b.assignStepsFrom(true, 0)
+	b.steps = b.assignStepsFrom(false, b.invariantSteps)
 }
 
-// stays says whether a value is made by a node whose results stay the same.
-func (b *block) stays(id graph.ValueID) bool { return b.made[id] >= 0 && b.still[b.made[id]] }
+// isInvariant reports whether a value is computed by a step-invariant node that is worth caching.
+func (b *block) isInvariant(id graph.ValueID) bool {
+	return b.producer[id] >= 0 && b.invariant[b.producer[id]]
+}
 
-// orderOf gives nodes of one kind their steps from first on, and says which is the next.
-func (b *block) orderOf(still bool, first int) (next int) {
+// assignStepsFrom assigns either the step-invariant nodes or the other nodes to steps, starting at first.
+// It returns the next unused step.
+func (b *block) assignStepsFrom(invariant bool, first int) (next int) {
 	earliest := slices.Repeat([]int{first}, len(b.Values))
 	after := func(id graph.ValueID, gathered bool) int {
-		if gathered && b.stays(id) == still {
+		if gathered && b.isInvariant(id) == invariant {
 			return earliest[id] + 1
 		}
 		return earliest[id]
 	}
 	last := first - 1
 	for i := range b.Nodes {
-		if b.still[i] != still {
+		if b.invariant[i] != invariant {
 			continue
 		}
 		n, at := &b.Nodes[i], first
 		for k, id := range n.In {
-			at = max(at, after(id, b.gathers(n, k)))
+			at = max(at, after(id, b.gathersInput(n, k)))
 		}
 		for _, id := range n.Out {
 			earliest[id] = at
 		}
-		if still {
+		if invariant {
 			last = max(last, at)
 		}
 	}
@@ -404,9 +411,9 @@ func (b *block) orderOf(still bool, first int) (next int) {
 		}
 		latest[id] = min(latest[id], at)
 	}
-	if still { // what others read of it, and what leaves
+	if invariant { // keep the values that other nodes read, and the outputs
 		for i := range b.Nodes {
-			if !b.still[i] {
+			if !b.invariant[i] {
 				for _, id := range b.Nodes[i].In {
 					before(id, last, false)
 				}
@@ -417,14 +424,14 @@ func (b *block) orderOf(still bool, first int) (next int) {
 		}
 	} else {
 		for _, id := range b.Outputs {
-			last = max(last, after(id, b.forms[id].gathered()))
+			last = max(last, after(id, b.shardings[id].needsGather()))
 		}
 		for _, id := range b.Outputs {
-			before(id, last, b.forms[id].gathered())
+			before(id, last, b.shardings[id].needsGather())
 		}
 	}
 	for i := range slices.Backward(b.Nodes) {
-		if b.still[i] != still {
+		if b.invariant[i] != invariant {
 			continue
 		}
 		n, at := &b.Nodes[i], never
@@ -436,7 +443,7 @@ func (b *block) orderOf(still bool, first int) (next int) {
 			continue
 		}
 		for k, id := range n.In {
-			before(id, at, b.gathers(n, k))
+			before(id, at, b.gathersInput(n, k))
 		}
 	}
 	return last + 1

@@ -12,10 +12,10 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Span is a stretch of columns, or of rows of a weight.
+// Span is a half-open range of a value's columns or of a weight's rows.
 type Span struct{ First, End int64 }
 
-// Len is how many are in it.
+// Len returns the number of indices in s.
 func (s Span) Len() int64 { return s.End - s.First }
 
 func length(spans []Span) (n int64) {
@@ -25,8 +25,8 @@ func length(spans []Span) (n int64) {
 	return n
 }
 
-// part are those of spans that lie in s, counted from its first.
-func part(spans []Span, s Span) (out []Span) {
+// clipSpans returns the parts of spans that are inside s, relative to s.First.
+func clipSpans(spans []Span, s Span) (out []Span) {
 	for _, have := range spans {
 		if m := (Span{max(have.First, s.First) - s.First, min(have.End, s.End) - s.First}); m.Len() > 0 {
 			out = append(out, m)
@@ -35,74 +35,75 @@ func part(spans []Span, s Span) (out []Span) {
 	return out
 }
 
-// form is how ranks have a value: each some spans of an axis, one after another. Without
-// an axis it is whole on every rank.
-type form struct {
-	axis int
-	of   [][]Span // by rank
+// sharding describes how a value is distributed. Each rank holds some spans of one axis, concatenated. An
+// axis of -1 means that the value is replicated.
+type sharding struct {
+	axis  int
+	spans [][]Span // by rank
 }
 
-// summed is the axis of a value of which each rank has a sum over some columns of what a
-// linear takes: all of them add up to it.
-const summed = -2
+// partialSums is a special axis for the output of a linear whose input columns are sharded. Each rank
+// holds a partial sum, and the value is their total.
+const partialSums = -2
 
-var whole = form{axis: -1}
+var replicated = sharding{axis: -1}
 
-func (f form) parted() bool { return f.axis >= 0 }
+func (f sharding) isSharded() bool { return f.axis >= 0 }
 
-// gathered says whether a rank that needs it whole needs what others made.
-func (f form) gathered() bool { return f.parted() || f.axis == summed }
+// needsGather reports whether a rank needs other ranks' results to obtain the whole value.
+func (f sharding) needsGather() bool { return f.isSharded() || f.axis == partialSums }
 
-// none says whether a rank has nothing of it.
-func (f form) none(rank int) bool { return f.gathered() && len(f.of[rank]) == 0 }
+// isEmptyOn reports whether a rank holds no part of the value.
+func (f sharding) isEmptyOn(rank int) bool { return f.needsGather() && len(f.spans[rank]) == 0 }
 
-func (f form) equal(o form) bool {
-	return f.axis == o.axis && slices.EqualFunc(f.of, o.of, func(a, b []Span) bool { return slices.Equal(a, b) })
+func (f sharding) equal(o sharding) bool {
+	return f.axis == o.axis && slices.EqualFunc(f.spans, o.spans, func(a, b []Span) bool { return slices.Equal(a, b) })
 }
 
-// along is the same for an axis of another number.
-func (f form) along(axis int) form { return form{axis, f.of} }
+// along returns the same spans on another axis.
+func (f sharding) along(axis int) sharding { return sharding{axis, f.spans} }
 
-// own is the shape of what a rank has.
-func (f form) own(s tensor.Shape, rank int) tensor.Shape {
-	if !f.parted() {
+// localShape returns the shape of a rank's part of a value of shape s.
+func (f sharding) localShape(s tensor.Shape, rank int) tensor.Shape {
+	if !f.isSharded() {
 		return s
 	}
 	s = s.Clone()
-	s[f.axis] = length(f.of[rank])
+	s[f.axis] = length(f.spans[rank])
 	return s
 }
 
-// scaled has each column stand for n, or with n below 0 -n for one; false where that
-// would cut one.
-func (f form) scaled(n int64) (form, bool) {
-	out := form{f.axis, make([][]Span, len(f.of))}
-	for r, spans := range f.of {
+// scaled multiplies all spans by n, or divides them by -n if n is negative. It returns false if a division
+// is not exact.
+func (f sharding) scaled(n int64) (sharding, bool) {
+	out := sharding{f.axis, make([][]Span, len(f.spans))}
+	for r, spans := range f.spans {
 		for _, s := range spans {
 			if n > 0 {
 				s = Span{s.First * n, s.End * n}
 			} else if s.First%-n != 0 || s.End%-n != 0 {
-				return whole, false
+				return replicated, false
 			} else {
 				s = Span{s.First / -n, s.End / -n}
 			}
-			out.of[r] = append(out.of[r], s)
+			out.spans[r] = append(out.spans[r], s)
 		}
 	}
 	return out, true
 }
 
-// section is a stretch of columns that is shared out by itself, in units that stay
-// together: the heads of queries, of keys and of values.
+// section is a range of n columns that is partitioned on its own, such as the Q, K or V of a fused
+// projection. Each rank gets a multiple of unit columns, such as whole heads.
 type section struct{ n, unit int64 }
 
-// deal shares sections out by weight. It is whole where no rank but one would get any.
-func deal(axis int, sections []section, weights []float64) form {
+// partition divides each section among the ranks in proportion to weights. The result is replicated if
+// fewer than two ranks would get any columns.
+func partition(axis int, sections []section, weights []float64) sharding {
 	sum := 0.0
 	for _, w := range weights {
 		sum += w
 	}
-	f := form{axis, make([][]Span, len(weights))}
+	f := sharding{axis, make([][]Span, len(weights))}
 	first := int64(0)
 	for _, s := range sections {
 		at, before := int64(0), 0.0
@@ -113,26 +114,27 @@ func deal(axis int, sections []section, weights []float64) form {
 				end = s.n
 			}
 			if end > at {
-				f.of[r] = append(f.of[r], Span{first + at, first + end})
+				f.spans[r] = append(f.spans[r], Span{first + at, first + end})
 				at = end
 			}
 		}
 		first += s.n
 	}
 	some := 0
-	for _, spans := range f.of {
+	for _, spans := range f.spans {
 		if len(spans) > 0 {
 			some++
 		}
 	}
 	if some < 2 {
-		return whole
+		return replicated
 	}
 	return f
 }
 
-// nameOf names rows of a weight, or with a colon columns.
-func nameOf(weight, colon string, of []Span) string {
+// shardName returns the name of some rows of a weight, as "NAME[FIRST+N,...]". If colon is ":", the spans
+// are columns.
+func shardName(weight, colon string, of []Span) string {
 	b := []byte(weight + "[" + colon)
 	for i, s := range of {
 		if i > 0 {
@@ -144,7 +146,8 @@ func nameOf(weight, colon string, of []Span) string {
 	return string(append(b, ']'))
 }
 
-// PartOf parts the name of a weight that is rows or columns of another.
+// PartOf parses the name of a weight's shard: "NAME[FIRST+N,...]" for rows, or "NAME[:FIRST+N,...]" for
+// columns. For any other name it returns the name itself and no spans.
 func PartOf(name string) (of string, rows, columns []Span) {
 	of, rest, found := strings.Cut(name, "[")
 	if !found || !strings.HasSuffix(rest, "]") {

@@ -8,19 +8,19 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Part is what all ranks do at a time: a piece each of a step of a block or, of what is no
-// block, the same segment.
+// Part is the work that all ranks do at the same time. It is either one step of a block or of the head,
+// with a piece for each rank, or an undivided segment.
 type Part struct {
 	graph.Launch
-	Pieces []*Piece  // by rank; nil: each has the launch's own segment
-	Gather []Passing // what all need of it
-	Still  bool      // it makes what stays the same over the steps of a run
+	Pieces []*Piece  // by rank; nil if every rank runs the launch's segment
+	Gather []Passing // the results to all-gather afterwards
+	Still  bool      // it computes step-invariant values
 	Kept   tensor.Bytes
-	Ends   bool // the state is there when it has run
-	Last   bool // of the stage: the first rank alone runs it
+	Ends   bool // it completes the launch, so the next state is ready
+	Last   bool // it is the stage's last part, which only the first rank runs
 }
 
-// Of is what a rank runs; nil for nothing.
+// Of returns the launch that a rank runs, or nil if the rank has no work.
 func (p *Part) Of(rank int) *graph.Launch {
 	l := p.Launch
 	switch {
@@ -35,7 +35,7 @@ func (p *Part) Of(rank int) *graph.Launch {
 	return &l
 }
 
-// Parts are those of a stage, as graph.Program.Stage names it, in order.
+// Parts returns the parts of a stage in order. The arguments are the same as for graph.Program.Stage.
 func (s *Sized) Parts(first, blocks int, head, tail bool) ([]Part, error) {
 	list, err := s.Program.Stage(first, blocks, head, tail)
 	if err != nil {
@@ -66,10 +66,10 @@ func (s *Sized) Parts(first, blocks int, head, tail bool) ([]Part, error) {
 	return out, nil
 }
 
-// pieces are what each rank does in a step.
+// pieces returns each rank's piece of a step.
 func (s *Sized) pieces(run, step int) (out []*Piece, err error) {
 	for r := range s.ranks {
-		if run == Head && r > 0 { // all do the same
+		if run == Head && r > 0 { // the head is replicated
 			out = append(out, out[0])
 			continue
 		}
@@ -82,10 +82,10 @@ func (s *Sized) pieces(run, step int) (out []*Piece, err error) {
 	return out, nil
 }
 
-// Ring is how many parts are to be on a rank's device ahead of their use, where weights
-// come for each use: as much as of so many whole blocks.
+// Ring returns the number of staging buffers that a rank needs for offloaded weights, at one part per
+// buffer. Together they hold at least as many weights as the given number of blocks.
 func Ring(parts []Part, rank, blocks int) int {
-	block, most, largest := int64(0), int64(0), int64(1)
+	block, largestBlock, largest := int64(0), int64(0), int64(1)
 	for i := range parts {
 		if p := &parts[i]; p.Block >= 0 && p.Pieces != nil && p.Pieces[rank] != nil {
 			if i == 0 || parts[i-1].Block != p.Block {
@@ -93,8 +93,8 @@ func Ring(parts []Part, rank, blocks int) int {
 			}
 			n := p.Pieces[rank].Segment.Cost.WeightElements
 			block += n
-			most, largest = max(most, block), max(largest, n)
+			largestBlock, largest = max(largestBlock, block), max(largest, n)
 		}
 	}
-	return max(blocks, int((int64(blocks)*most+largest-1)/largest))
+	return max(blocks, int((int64(blocks)*largestBlock+largest-1)/largest))
 }

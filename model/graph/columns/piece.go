@@ -12,64 +12,64 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Area is memory of a rank in which values lie.
+// Area identifies one of a rank's buffers.
 type Area uint8
 
 // The areas.
 const (
 	Model   Area = iota // state, constants and travelling values, by name
-	Next                // the state that the block makes, by number
-	Between             // what passes between steps
+	Next                // the block's output state, by index
+	Between             // values that pass between steps
 )
 
-// Argument is where an input, constant or output of a piece lies.
+// Argument is the location of an input, constant or output of a piece.
 type Argument struct {
-	Name  string // by which the segment has it
+	Name  string // its name in the segment
 	Area  Area
-	Of    string       // in Model
-	State int          // in Next
-	At    tensor.Bytes // in Between
+	Of    string       // the name in the area Model
+	State int          // the index in the area Next
+	At    tensor.Bytes // the offset in the area Between
 }
 
-// Piece is what a rank does in a step of a block.
+// Piece is one rank's work in one step of a block.
 type Piece struct {
 	Segment   *graph.Segment
 	Arguments []Argument
 }
 
-// maker makes one.
-type maker struct {
-	*sized
-	rank  int
-	at    int // the step
-	out   graph.Graph
-	args  []Argument
-	names map[string]int
-	have  map[graph.ValueID]graph.ValueID // what this rank has of a value
-	all   map[graph.ValueID]graph.ValueID // all of it
-	cuts  map[string]graph.ValueID
+// pieceBuilder builds the graph of one piece. Its maps translate values of the block into values of the
+// piece.
+type pieceBuilder struct {
+	*sizedBlock
+	rank     int
+	at       int // the step
+	out      graph.Graph
+	args     []Argument
+	names    map[string]int
+	locals   map[graph.ValueID]graph.ValueID // this rank's shard
+	gathered map[graph.ValueID]graph.ValueID // the whole value
+	sliced   map[string]graph.ValueID
 }
 
-// none is a value of which this rank has no columns.
+// none stands for a value of which this rank has no columns.
 const none graph.ValueID = -1
 
-// Piece makes what a rank does in a step of a run's blocks. It is nil where that is
-// nothing.
+// Piece builds a rank's work in one step of a run's blocks. It returns nil if the rank has none.
 func (s *Sized) Piece(run, step, rank int) (*Piece, error) {
-	b := s.of(run)
-	m := &maker{
-		sized: b, rank: rank, at: step, names: map[string]int{},
-		have: map[graph.ValueID]graph.ValueID{}, all: map[graph.ValueID]graph.ValueID{}, cuts: map[string]graph.ValueID{},
+	b := s.blockOf(run)
+	m := &pieceBuilder{
+		sizedBlock: b, rank: rank, at: step, names: map[string]int{},
+		locals: map[graph.ValueID]graph.ValueID{}, gathered: map[graph.ValueID]graph.ValueID{}, sliced: map[string]graph.ValueID{},
 	}
 	for i := range b.Nodes {
 		if b.step[i] == step {
-			m.run(&b.Nodes[i])
+			m.copyNode(&b.Nodes[i])
 		}
 	}
 	if step == b.steps-1 {
 		for k, id := range b.Outputs {
-			if at, made := b.given[id]; !made || at != k {
-				m.output(m.whole(id), Argument{Area: Next, State: k})
+			if at, made := b.outputIndex[id]; !made || at != k {
+				m.output(m.gather(id), Argument{Area: Next, State: k})
 			}
 		}
 	}
@@ -84,7 +84,7 @@ func (s *Sized) Piece(run, step, rank int) (*Piece, error) {
 	return &Piece{Segment: seg, Arguments: m.args}, nil
 }
 
-func (m *maker) add(name string, kind graph.Kind, shape tensor.Shape) graph.ValueID {
+func (m *pieceBuilder) addValue(name string, kind graph.Kind, shape tensor.Shape) graph.ValueID {
 	n := m.names[name]
 	m.names[name]++
 	if n > 0 {
@@ -98,7 +98,7 @@ func (m *maker) add(name string, kind graph.Kind, shape tensor.Shape) graph.Valu
 	return graph.ValueID(len(m.out.Values) - 1)
 }
 
-func (m *maker) shape(id graph.ValueID) tensor.Shape {
+func (m *pieceBuilder) shape(id graph.ValueID) tensor.Shape {
 	var s tensor.Shape
 	for _, e := range m.out.Values[id].Shape {
 		s = append(s, e.Value)
@@ -106,9 +106,9 @@ func (m *maker) shape(id graph.ValueID) tensor.Shape {
 	return s
 }
 
-func (m *maker) bind(id graph.ValueID, shape tensor.Shape, a Argument) graph.ValueID {
+func (m *pieceBuilder) bind(id graph.ValueID, shape tensor.Shape, a Argument) graph.ValueID {
 	v := &m.Values[id]
-	in := m.add(v.Name, v.Kind, shape)
+	in := m.addValue(v.Name, v.Kind, shape)
 	a.Name = m.out.Values[in].Name
 	m.args = append(m.args, a)
 	if slices.Contains(m.Constants, id) {
@@ -119,10 +119,10 @@ func (m *maker) bind(id graph.ValueID, shape tensor.Shape, a Argument) graph.Val
 	return in
 }
 
-func (m *maker) output(x graph.ValueID, a Argument) {
+func (m *pieceBuilder) output(x graph.ValueID, a Argument) {
 	if slices.Contains(slices.Concat(m.out.Outputs, m.out.Inputs, m.out.Constants), x) {
 		like := m.out.Values[x]
-		same := m.add(like.Name, like.Kind, m.shape(x))
+		same := m.addValue(like.Name, like.Kind, m.shape(x))
 		m.out.Nodes = append(m.out.Nodes, graph.Node{Op: graph.OpReshape, In: []graph.ValueID{x}, Out: []graph.ValueID{same}})
 		x = same
 	}
@@ -130,51 +130,51 @@ func (m *maker) output(x graph.ValueID, a Argument) {
 	m.out.Outputs, m.args = append(m.out.Outputs, x), append(m.args, a)
 }
 
-// own is what this rank has of a value.
-func (m *maker) own(id graph.ValueID) graph.ValueID {
-	if x, ok := m.have[id]; ok {
+// local returns this rank's shard of a value. It adds an input if the piece has not computed the value.
+func (m *pieceBuilder) local(id graph.ValueID) graph.ValueID {
+	if x, ok := m.locals[id]; ok {
 		return x
 	}
-	shape := m.forms[id].own(m.shapes[id], m.rank)
-	k, given := m.given[id]
+	shape := m.shardings[id].localShape(m.shapes[id], m.rank)
+	k, given := m.outputIndex[id]
 	switch {
-	case m.forms[id].none(m.rank):
-		m.have[id] = none
-	case m.made[id] < 0:
-		m.have[id] = m.bind(id, shape, Argument{Area: Model, Of: m.Values[id].Name})
+	case m.shardings[id].isEmptyOn(m.rank):
+		m.locals[id] = none
+	case m.producer[id] < 0:
+		m.locals[id] = m.bind(id, shape, Argument{Area: Model, Of: m.Values[id].Name})
 	case given:
-		m.have[id] = m.bind(id, shape, Argument{Area: Next, State: k})
+		m.locals[id] = m.bind(id, shape, Argument{Area: Next, State: k})
 	default:
 		p := m.places[id]
-		m.have[id] = m.bind(id, shape, Argument{Area: Between, At: p.at + p.parts[m.rank]})
+		m.locals[id] = m.bind(id, shape, Argument{Area: Between, At: p.at + p.parts[m.rank]})
 	}
-	return m.have[id]
+	return m.locals[id]
 }
 
-// whole is all of a value, joined from what ranks made.
-func (m *maker) whole(id graph.ValueID) graph.ValueID {
-	f := m.forms[id]
-	if !f.gathered() {
-		return m.own(id)
+// gather returns the whole of a value, assembled from the parts of all ranks.
+func (m *pieceBuilder) gather(id graph.ValueID) graph.ValueID {
+	f := m.shardings[id]
+	if !f.needsGather() {
+		return m.local(id)
 	}
-	if x, ok := m.all[id]; ok {
+	if x, ok := m.gathered[id]; ok {
 		return x
 	}
-	if f.axis == summed {
-		m.all[id] = m.sum(id, f)
-		return m.all[id]
+	if f.axis == partialSums {
+		m.gathered[id] = m.sumParts(id, f)
+		return m.gathered[id]
 	}
 	type stretch struct {
 		first int64
 		of    graph.ValueID
 	}
 	var parts []stretch
-	for r, spans := range f.of {
+	for r, spans := range f.spans {
 		if len(spans) == 0 {
 			continue
 		}
 		p := m.places[id]
-		x := m.bind(id, f.own(m.shapes[id], r), Argument{Area: Between, At: p.at + p.parts[r]})
+		x := m.bind(id, f.localShape(m.shapes[id], r), Argument{Area: Between, At: p.at + p.parts[r]})
 		var sizes []int64
 		for _, s := range spans {
 			sizes = append(sizes, s.Len())
@@ -190,18 +190,18 @@ func (m *maker) whole(id graph.ValueID) graph.ValueID {
 		for i := range parts {
 			in[i] = parts[i].of
 		}
-		x = m.add(m.Values[id].Name, m.Values[id].Kind, m.shapes[id])
+		x = m.addValue(m.Values[id].Name, m.Values[id].Kind, m.shapes[id])
 		m.out.Nodes = append(m.out.Nodes, graph.Node{Op: graph.OpConcat, Attrs: graph.Attrs{Axis: f.axis}, In: in, Out: []graph.ValueID{x}})
 	}
-	m.all[id] = x
+	m.gathered[id] = x
 	return x
 }
 
-// sum adds what ranks made, in their order.
-func (m *maker) sum(id graph.ValueID, f form) graph.ValueID {
+// sumParts adds the ranks' partial sums in rank order.
+func (m *pieceBuilder) sumParts(id graph.ValueID, f sharding) graph.ValueID {
 	x := none
-	for r := range f.of {
-		if f.none(r) {
+	for r := range f.spans {
+		if f.isEmptyOn(r) {
 			continue
 		}
 		p := m.places[id]
@@ -210,15 +210,15 @@ func (m *maker) sum(id graph.ValueID, f form) graph.ValueID {
 			x = part
 			continue
 		}
-		both := m.add(m.Values[id].Name, m.Values[id].Kind, m.shapes[id])
+		both := m.addValue(m.Values[id].Name, m.Values[id].Kind, m.shapes[id])
 		m.out.Nodes = append(m.out.Nodes, graph.Node{Op: graph.OpAdd, In: []graph.ValueID{x, part}, Out: []graph.ValueID{both}})
 		x = both
 	}
 	return x
 }
 
-// split cuts x along axis.
-func (m *maker) split(x graph.ValueID, axis int, sizes []int64) (out []graph.ValueID) {
+// split splits x along axis into parts of the given sizes.
+func (m *pieceBuilder) split(x graph.ValueID, axis int, sizes []int64) (out []graph.ValueID) {
 	if len(sizes) == 1 {
 		return []graph.ValueID{x}
 	}
@@ -226,20 +226,20 @@ func (m *maker) split(x graph.ValueID, axis int, sizes []int64) (out []graph.Val
 	for _, n := range sizes {
 		s := m.shape(x)
 		s[axis] = n
-		out = append(out, m.add(like.Name, like.Kind, s))
+		out = append(out, m.addValue(like.Name, like.Kind, s))
 	}
 	m.out.Nodes = append(m.out.Nodes, graph.Node{Op: graph.OpSplit, Attrs: graph.Attrs{Axis: axis}, In: []graph.ValueID{x}, Out: out})
 	return out
 }
 
-// cut is this rank's part of a whole value.
-func (m *maker) cut(id graph.ValueID, f form) graph.ValueID {
-	spans := f.of[m.rank]
+// shard returns this rank's part of a value under sharding f, by slicing the whole value.
+func (m *pieceBuilder) shard(id graph.ValueID, f sharding) graph.ValueID {
+	spans := f.spans[m.rank]
 	key := fmt.Sprint(id, f.axis, spans)
-	if x, ok := m.cuts[key]; ok {
+	if x, ok := m.sliced[key]; ok {
 		return x
 	}
-	x := m.whole(id)
+	x := m.gather(id)
 	var sizes []int64
 	var wanted []int
 	at := int64(0)
@@ -260,58 +260,58 @@ func (m *maker) cut(id graph.ValueID, f form) graph.ValueID {
 	}
 	x = own[0]
 	if len(own) > 1 {
-		x = m.add(m.Values[id].Name, m.Values[id].Kind, f.own(m.shapes[id], m.rank))
+		x = m.addValue(m.Values[id].Name, m.Values[id].Kind, f.localShape(m.shapes[id], m.rank))
 		m.out.Nodes = append(m.out.Nodes, graph.Node{Op: graph.OpConcat, Attrs: graph.Attrs{Axis: f.axis}, In: own, Out: []graph.ValueID{x}})
 	}
-	m.cuts[key] = x
+	m.sliced[key] = x
 	return x
 }
 
-// run adds a node for this rank's columns.
-func (m *maker) run(n *graph.Node) {
-	f := m.forms[n.Out[0]]
+// copyNode adds a node of the block to the piece, restricted to this rank's columns.
+func (m *pieceBuilder) copyNode(n *graph.Node) {
+	f := m.shardings[n.Out[0]]
 	var out []graph.ValueID
 	for _, id := range n.Out {
-		if m.forms[id].none(m.rank) {
-			m.have[id] = none
+		if m.shardings[id].isEmptyOn(m.rank) {
+			m.locals[id] = none
 			continue
 		}
-		shape := m.forms[id].own(m.shapes[id], m.rank)
-		m.have[id] = m.add(m.Values[id].Name, m.Values[id].Kind, shape)
-		out = append(out, m.have[id])
+		shape := m.shardings[id].localShape(m.shapes[id], m.rank)
+		m.locals[id] = m.addValue(m.Values[id].Name, m.Values[id].Kind, shape)
+		out = append(out, m.locals[id])
 	}
 	if len(out) == 0 {
 		return
 	}
 	var in []graph.ValueID
 	for k, id := range n.In {
-		switch want := m.wants(n, k); {
-		case !want.parted():
-			in = append(in, m.whole(id))
-		case m.forms[id].equal(want):
-			in = append(in, m.own(id))
+		switch want := m.requiredSharding(n, k); {
+		case !want.isSharded():
+			in = append(in, m.gather(id))
+		case m.shardings[id].equal(want):
+			in = append(in, m.local(id))
 		default:
-			in = append(in, m.cut(id, want))
+			in = append(in, m.shard(id, want))
 		}
 	}
 	made := graph.Node{Op: n.Op, Attrs: n.Attrs, In: in, Out: out}
 	switch {
 	case n.Op == graph.OpSplit && len(out) == 1:
 		made.Op, made.Attrs = graph.OpReshape, graph.Attrs{}
-	case f.axis == summed:
-		made.Weights = []graph.WeightID{m.columns(n.Weights[0], f.of[m.rank])}
-		if len(n.Weights) > 1 && m.rank == first(f) {
-			made.Weights = append(made.Weights, m.weight(n.Weights[1], nil))
+	case f.axis == partialSums:
+		made.Weights = []graph.WeightID{m.addWeightColumns(n.Weights[0], f.spans[m.rank])}
+		if len(n.Weights) > 1 && m.rank == firstRank(f) {
+			made.Weights = append(made.Weights, m.addWeightRows(n.Weights[1], nil))
 		}
-	case n.Op == graph.OpLinear && f.parted():
+	case n.Op == graph.OpLinear && f.isSharded():
 		for _, w := range n.Weights {
-			made.Weights = append(made.Weights, m.weight(w, f.of[m.rank]))
+			made.Weights = append(made.Weights, m.addWeightRows(w, f.spans[m.rank]))
 		}
 	case n.Op == graph.OpLowRankAdd && f.axis == len(m.shapes[n.Out[0]])-1:
-		m.lowRankAdd(n, &made, f.of[m.rank])
+		m.lowRankAdd(n, &made, f.spans[m.rank])
 	default:
 		for _, w := range n.Weights {
-			made.Weights = append(made.Weights, m.weight(w, nil))
+			made.Weights = append(made.Weights, m.addWeightRows(w, nil))
 		}
 	}
 	m.out.Nodes = append(m.out.Nodes, made)
@@ -320,38 +320,38 @@ func (m *maker) run(n *graph.Node) {
 	}
 }
 
-// export makes a value an output where others than this step read it.
-func (m *maker) export(id graph.ValueID) {
-	x := m.have[id]
+// export makes a value an output if it is read after this step.
+func (m *pieceBuilder) export(id graph.ValueID) {
+	x := m.locals[id]
 	if x == none {
 		return
 	}
-	if k, ok := m.given[id]; ok {
+	if k, ok := m.outputIndex[id]; ok {
 		m.output(x, Argument{Area: Next, State: k})
 	} else if p, ok := m.places[id]; ok {
 		m.output(x, Argument{Area: Between, At: p.at + p.parts[m.rank]})
 	}
 }
 
-// first is the first rank that has something.
-func first(f form) int {
-	return slices.IndexFunc(f.of, func(s []Span) bool { return len(s) > 0 })
+// firstRank returns the first rank that holds part of the value.
+func firstRank(f sharding) int {
+	return slices.IndexFunc(f.spans, func(s []Span) bool { return len(s) > 0 })
 }
 
-// columns adds those of a weight.
-func (m *maker) columns(id graph.WeightID, of []Span) graph.WeightID {
+// addWeightColumns adds some columns of a weight to the piece.
+func (m *pieceBuilder) addWeightColumns(id graph.WeightID, of []Span) graph.WeightID {
 	w := m.Weights[id]
-	w.Name, w.Shape = nameOf(w.Name, ":", of), w.Shape.Clone()
+	w.Name, w.Shape = shardName(w.Name, ":", of), w.Shape.Clone()
 	w.Shape[1] = length(of)
 	m.out.Weights = append(m.out.Weights, w)
 	return graph.WeightID(len(m.out.Weights) - 1)
 }
 
-// weight adds rows of a weight; none for all of them.
-func (m *maker) weight(id graph.WeightID, rows []Span) graph.WeightID {
+// addWeightRows adds some rows of a weight to the piece, or the whole weight if rows is nil.
+func (m *pieceBuilder) addWeightRows(id graph.WeightID, rows []Span) graph.WeightID {
 	w := m.Weights[id]
 	if rows != nil && length(rows) < w.Shape[0] {
-		w.Name, w.Shape = nameOf(w.Name, "", rows), w.Shape.Clone()
+		w.Name, w.Shape = shardName(w.Name, "", rows), w.Shape.Clone()
 		w.Shape[0] = length(rows)
 	}
 	if at := slices.IndexFunc(m.out.Weights, func(o graph.Weight) bool { return o.Name == w.Name }); at >= 0 {
@@ -361,14 +361,14 @@ func (m *maker) weight(id graph.WeightID, rows []Span) graph.WeightID {
 	return graph.WeightID(len(m.out.Weights) - 1)
 }
 
-// lowRankAdd changes those of the rank's columns that the whole node changes.
-func (m *maker) lowRankAdd(n, made *graph.Node, columns []Span) {
+// lowRankAdd restricts made, a copy of the low-rank update n, to the updated columns that this rank holds.
+func (m *pieceBuilder) lowRankAdd(n, made *graph.Node, columns []Span) {
 	changed := Span{n.Attrs.First, n.Attrs.First + m.Weights[n.Weights[0]].Shape[0]}
-	rows := part(columns, changed)
+	rows := clipSpans(columns, changed)
 	if len(rows) == 0 {
 		made.Op, made.Attrs, made.In = graph.OpReshape, graph.Attrs{}, made.In[:1]
 		return
 	}
-	made.Attrs.First = length(part(columns, Span{0, changed.First}))
-	made.Weights = []graph.WeightID{m.weight(n.Weights[0], rows)}
+	made.Attrs.First = length(clipSpans(columns, Span{0, changed.First}))
+	made.Weights = []graph.WeightID{m.addWeightRows(n.Weights[0], rows)}
 }

@@ -13,17 +13,18 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Cut is a model whose blocks are dealt out to ranks. It holds for every request within
-// the workload that it was made for.
+// Cut is a model whose blocks are sharded across ranks. It is valid for every request within the workload
+// that it was created for.
 type Cut struct {
 	ranks  int
-	head   *block   // which every rank does whole
+	head   *block   // replicated on every rank
 	blocks []*block // by run
 }
 
-// New cuts the blocks of a program for ranks that do as much as their weights say. With
-// sums, a linear takes the columns that a rank has, and ranks add what they get: less
-// passes between them, and the order of the sums, so the bits, is another.
+// New shards the blocks of a program. weights are the ranks' relative shares of the work. With sums, a
+// linear multiplies only the input columns that a rank holds, and the ranks add their partial sums. That
+// transfers fewer bytes, but changes the order of additions, so the output is not bit-identical to that of
+// one device.
 func New(p *graph.Program, weights []float64, sums bool) (*Cut, error) {
 	c := &Cut{ranks: len(weights)}
 	for _, w := range weights {
@@ -35,7 +36,7 @@ func New(p *graph.Program, weights []float64, sums bool) (*Cut, error) {
 	if err != nil {
 		return nil, err
 	}
-	if c.head, err = follow(&p.Model.Head, p.Dims, nil, false, given); err != nil {
+	if c.head, err = propagateSharding(&p.Model.Head, p.Dims, nil, false, given); err != nil {
 		return nil, fmt.Errorf("head: %w", err)
 	}
 	travels, err := p.Steady(false, 0)
@@ -44,10 +45,10 @@ func New(p *graph.Program, weights []float64, sums bool) (*Cut, error) {
 	}
 	for i := range p.Model.Runs {
 		steady := maps.Clone(travels)
-		for _, v := range p.Model.Runs[i].State { // it may in front of one block, and not of the next
+		for _, v := range p.Model.Runs[i].State { // state may be invariant before one block but not the next
 			delete(steady, v.Name)
 		}
-		b, err := follow(&p.Model.Runs[i].Block, p.Dims, weights, sums, steady)
+		b, err := propagateSharding(&p.Model.Runs[i].Block, p.Dims, weights, sums, steady)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", p.Model.Runs[i].Name, err)
 		}
@@ -59,45 +60,46 @@ func New(p *graph.Program, weights []float64, sums bool) (*Cut, error) {
 // Sized is a Cut at the dimensions of one request.
 type Sized struct {
 	Program *graph.Program
-	// Between is what passes between the steps of a block, on every rank.
+	// Between is the size of each rank's buffer for the values that pass between the steps of a block.
 	Between tensor.Bytes
 	ranks   int
-	head    *sized
-	blocks  []*sized
+	head    *sizedBlock
+	blocks  []*sizedBlock
 }
 
-// sized is a block with the places of what passes between its steps.
-type sized struct {
+// sizedBlock is a block at the dimensions of a request, with locations for the values that pass between
+// its steps.
+type sizedBlock struct {
 	*block
-	name    string
-	shapes  []tensor.Shape
-	compute tensor.DType
-	places  map[graph.ValueID]place
-	given   map[graph.ValueID]int // which output a value is, where it is made in its place
-	bytes   tensor.Bytes          // of all places
-	kept    tensor.Bytes          // of what stays the same over the steps of a run, in front of all places
+	name        string
+	shapes      []tensor.Shape
+	compute     tensor.DType
+	places      map[graph.ValueID]place
+	outputIndex map[graph.ValueID]int // for values that are written directly to the area Next
+	bytes       tensor.Bytes          // the size of all places
+	kept        tensor.Bytes          // the size of the step-invariant values, which come first
 }
 
-// place is where a value lies from the step that makes it to the last one that reads it.
-// The parts of ranks lie one after another where others read them.
+// place is a value's location from the step that computes it to the last step that reads it. If the value
+// is gathered, the parts of all ranks are stored one after another.
 type place struct {
 	at, bytes   tensor.Bytes
-	parts       []tensor.Bytes // by rank, from at
+	parts       []tensor.Bytes // by rank: the offset from at
 	first, last int            // steps
 	gathered    bool
-	kept        bool // it stays the same over the steps of a run
+	kept        bool // it is step-invariant and cached
 }
 
-// At is the cut for a request.
+// At sizes the cut for a request.
 func (c *Cut) At(p *graph.Program) (*Sized, error) {
 	out := &Sized{Program: p, ranks: c.ranks}
 	var err error
-	if out.head, err = c.head.at(p, "head", c.ranks); err != nil {
+	if out.head, err = c.head.sizeFor(p, "head", c.ranks); err != nil {
 		return nil, err
 	}
 	out.Between = out.head.bytes
 	for i, b := range c.blocks {
-		s, err := b.at(p, p.Model.Runs[i].Name, c.ranks)
+		s, err := b.sizeFor(p, p.Model.Runs[i].Name, c.ranks)
 		if err != nil {
 			return nil, err
 		}
@@ -107,66 +109,66 @@ func (c *Cut) At(p *graph.Program) (*Sized, error) {
 	return out, nil
 }
 
-func (b *block) at(p *graph.Program, name string, ranks int) (_ *sized, err error) {
-	s := &sized{block: b, name: name, compute: p.Compute, given: map[graph.ValueID]int{}}
+func (b *block) sizeFor(p *graph.Program, name string, ranks int) (_ *sizedBlock, err error) {
+	s := &sizedBlock{block: b, name: name, compute: p.Compute, outputIndex: map[graph.ValueID]int{}}
 	if s.shapes, err = shapesOf(b.Graph, p.Dims); err != nil {
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
 	for k, id := range b.Outputs {
-		if b.made[id] >= 0 && !b.forms[id].gathered() && !b.stays(id) {
-			s.given[id] = k
+		if b.producer[id] >= 0 && !b.shardings[id].needsGather() && !b.isInvariant(id) {
+			s.outputIndex[id] = k
 		}
 	}
-	s.bytes = s.lay(ranks)
+	s.bytes = s.layOut(ranks)
 	return s, nil
 }
 
-// Head is the number that the head has among runs.
+// Head is the run index that stands for the model's head.
 const Head = -1
 
-func (s *Sized) of(run int) *sized {
+func (s *Sized) blockOf(run int) *sizedBlock {
 	if run == Head {
 		return s.head
 	}
 	return s.blocks[run]
 }
 
-// Steps is how many a block of a run has.
-func (s *Sized) Steps(run int) int { return s.of(run).steps }
+// Steps returns the number of steps in each block of a run.
+func (s *Sized) Steps(run int) int { return s.blockOf(run).steps }
 
-// Stills is how many of them, the first ones, make what stays the same over the steps of a
-// run. Behind them it lies in the first Kept bytes of Between, on every rank.
-func (s *Sized) Stills(run int) int { return s.of(run).stills }
+// Stills returns the number of initial steps that compute step-invariant values. Afterwards these values
+// are in the first Kept bytes of Between, on every rank.
+func (s *Sized) Stills(run int) int { return s.blockOf(run).invariantSteps }
 
-// Kept is what they make.
-func (s *Sized) Kept(run int) tensor.Bytes { return s.of(run).kept }
+// Kept returns the size of the step-invariant values in each block of a run.
+func (s *Sized) Kept(run int) tensor.Bytes { return s.blockOf(run).kept }
 
 func aligned(n tensor.Bytes) tensor.Bytes { return (n + graph.Align - 1) / graph.Align * graph.Align }
 
-// lay gives places to what passes between steps, and says how much they take.
-func (s *sized) lay(ranks int) (most tensor.Bytes) {
+// layOut assigns locations to the values that pass between steps, and returns the size of their buffer.
+func (s *sizedBlock) layOut(ranks int) (peak tensor.Bytes) {
 	s.places = map[graph.ValueID]place{}
 	read := func(id graph.ValueID, at int, gathered bool) {
-		by := s.made[id]
-		if _, out := s.given[id]; by < 0 || out || s.step[by] == at {
+		by := s.producer[id]
+		if _, out := s.outputIndex[id]; by < 0 || out || s.step[by] == at {
 			return
 		}
 		p, ok := s.places[id]
 		if !ok {
 			p.first = s.step[by]
 		}
-		p.last, p.gathered, p.kept = max(p.last, at), p.gathered || gathered, p.kept || s.still[by] && at >= s.stills
+		p.last, p.gathered, p.kept = max(p.last, at), p.gathered || gathered, p.kept || s.invariant[by] && at >= s.invariantSteps
 		s.places[id] = p
 	}
 	for i := range s.Nodes {
 		if s.step[i] >= 0 {
 			for k, id := range s.Nodes[i].In {
-				read(id, s.step[i], s.gathers(&s.Nodes[i], k))
+				read(id, s.step[i], s.gathersInput(&s.Nodes[i], k))
 			}
 		}
 	}
 	for _, id := range s.Outputs {
-		read(id, s.steps-1, s.forms[id].gathered())
+		read(id, s.steps-1, s.shardings[id].needsGather())
 	}
 	ids := make([]graph.ValueID, 0, len(s.places))
 	for id, p := range s.places {
@@ -174,8 +176,8 @@ func (s *sized) lay(ranks int) (most tensor.Bytes) {
 		for r := range ranks {
 			p.parts = append(p.parts, 0)
 			n := tensor.Bytes(0)
-			if !s.forms[id].none(r) {
-				n = aligned(tensor.Bytes(elements(s.forms[id].own(s.shapes[id], r))) * size)
+			if !s.shardings[id].isEmptyOn(r) {
+				n = aligned(tensor.Bytes(elements(s.shardings[id].localShape(s.shapes[id], r))) * size)
 			}
 			if p.gathered {
 				p.parts[r] = p.bytes
@@ -198,18 +200,19 @@ func (s *sized) lay(ranks int) (most tensor.Bytes) {
 	})
 	for i, id := range ids {
 		p := s.places[id]
-		p.at = s.free(ids[:i], p)
+		p.at = s.lowestOffset(ids[:i], p)
 		s.places[id] = p
-		most = max(most, p.at+p.bytes)
+		peak = max(peak, p.at+p.bytes)
 		if p.kept {
-			s.kept = most
+			s.kept = peak
 		}
 	}
-	return most
+	return peak
 }
 
-// free is the first place for p beside those that are needed at the same time.
-func (s *sized) free(laid []graph.ValueID, p place) (at tensor.Bytes) {
+// lowestOffset returns the lowest offset at which p overlaps no value in laid that is live at the same
+// time.
+func (s *sizedBlock) lowestOffset(laid []graph.ValueID, p place) (at tensor.Bytes) {
 	var beside []place
 	for _, id := range laid {
 		if o := s.places[id]; o.kept || o.first <= p.last && p.first <= o.last {
@@ -226,15 +229,15 @@ func (s *sized) free(laid []graph.ValueID, p place) (at tensor.Bytes) {
 	return at
 }
 
-// Passing is what a rank made and all others need.
+// Passing is one rank's contribution to an all-gather.
 type Passing struct {
 	Rank      int
 	At, Bytes tensor.Bytes // in Between, on every rank
 }
 
-// Gather lists the parts that pass between ranks behind a step.
+// Gather returns the parts that the ranks all-gather after a step.
 func (s *Sized) Gather(run, step int) (out []Passing) {
-	b := s.of(run)
+	b := s.blockOf(run)
 	for id := range b.Values {
 		p, ok := b.places[graph.ValueID(id)]
 		if !ok || !p.gathered || p.first != step {
@@ -242,7 +245,7 @@ func (s *Sized) Gather(run, step int) (out []Passing) {
 		}
 		size := tensor.Bytes(b.Values[id].Kind.DType(b.compute).Size())
 		for r, at := range p.parts {
-			if n := tensor.Bytes(elements(b.forms[id].own(b.shapes[id], r))) * size; n > 0 && !b.forms[id].none(r) {
+			if n := tensor.Bytes(elements(b.shardings[id].localShape(b.shapes[id], r))) * size; n > 0 && !b.shardings[id].isEmptyOn(r) {
 				out = append(out, Passing{r, p.at + at, n})
 			}
 		}

@@ -5,12 +5,12 @@ package columns
 
 import "github.com/distorch/distorch/model/tensor"
 
-// Ranks of several nodes give each other columns through a window: memory of the host, in
-// which what each rank made of a step lies in one stretch.
+// Ranks on different nodes exchange columns through a window. It is a buffer in host memory, in which each
+// rank's results of a step are contiguous.
 
-// Packed is where the ranks' stretches of a gather lie in a window: rank r's from at[r] to
-// at[r+1], each passing aligned, in their order. A rank that made nothing has one all the
-// same: it tells the others how far it is.
+// Packed returns the offsets of the ranks' data in a window for one all-gather. Rank r has the range from
+// at[r] to at[r+1], which holds its Passings in order, each aligned. A rank without results still gets a
+// range, because its write signals its progress to the others.
 func Packed(gather []Passing, ranks int) (at []tensor.Bytes) {
 	at = make([]tensor.Bytes, ranks+1)
 	for _, g := range gather {
@@ -22,14 +22,14 @@ func Packed(gather []Passing, ranks int) (at []tensor.Bytes) {
 	return at
 }
 
-// Window is the size of one. Gathers have its halves by turns, for a rank may be one ahead
-// of another.
+// Window returns the size of a window. Successive all-gathers alternate between its halves, because a rank
+// may be one all-gather ahead of another.
 func (s *Sized) Window() tensor.Bytes {
-	most := tensor.Bytes(0)
+	largest := tensor.Bytes(0)
 	for run := range s.blocks {
 		for step := range s.Steps(run) {
-			most = max(most, Packed(s.Gather(run, step), s.ranks)[s.ranks])
+			largest = max(largest, Packed(s.Gather(run, step), s.ranks)[s.ranks])
 		}
 	}
-	return 2 * most
+	return 2 * largest
 }

@@ -26,10 +26,9 @@ type Values map[string][]float32
 // Machine runs the launches of one program.
 type Machine struct {
 	Program *graph.Program
-	// Weight gives a weight by its resolved name.
+	// Weight returns a weight by its resolved name.
 	Weight func(name string) ([]float32, error)
-	// Tap, where set, sees every tap of every launch with its resolved name
-	// and layout applied.
+	// Tap, if not nil, receives every tap of every launch, with its name resolved and its layout applied.
 	Tap func(name string, v []float32)
 
 	constants Values
@@ -66,7 +65,7 @@ type run struct {
 	outputs [][]byte
 }
 
-// Run executes one launch; have binds its inputs by name.
+// Run executes one launch and returns its outputs. have provides the inputs by name.
 func (m *Machine) Run(l graph.Launch, have Values) ([][]float32, error) {
 	s := l.Segment
 	r := &run{m: m, seg: s, index: l.Index, arena: make([]byte, s.Arena)}
@@ -123,8 +122,8 @@ func (m *Machine) constant(name string) ([]float32, error) {
 	return v, nil
 }
 
-// tapsAfter lists the taps to show after each step: as soon as their values
-// exist, before anything is written over them.
+// tapsAfter returns the taps to report after each step, with key -1 for before the first. A tap is
+// reported as soon as its values exist, before they can be overwritten.
 func (r *run) tapsAfter() map[int][]graph.Tap {
 	made := map[graph.ValueID]int{}
 	for i, st := range r.seg.Steps {
@@ -158,8 +157,7 @@ func (r *run) taps(taps []graph.Tap) {
 	}
 }
 
-// Layout shows the values of a tap, the first of which has the given shape, as
-// the tap wants them.
+// Layout rearranges the values of a tap into layout l. s is the shape of the first value.
 func Layout(l graph.TapLayout, s tensor.Shape, vs [][]float32) []float32 {
 	switch l {
 	case graph.TapHeadsFirst:
@@ -262,7 +260,7 @@ func (r *run) store(id graph.ValueID, v []float64) {
 	})
 }
 
-// round gives x the precision of d.
+// round rounds x to the precision of d.
 func round(x float64, d tensor.DType) float64 {
 	if d == tensor.BF16 {
 		return float64(tensor.F32FromBF16(tensor.BF16FromF64(x)))
@@ -349,7 +347,7 @@ func (r *run) step(st *graph.Step) error {
 		r.store(out, transpose(st.Attrs.Perm, shapes(out), shapes(st.In[0]), in[0]))
 	default:
 		if st.Op == graph.OpAdd || st.Op == graph.OpMul {
-			in[1] = repeat(in[1], shapes(st.In[1]), shapes(out))
+			in[1] = broadcast(in[1], shapes(st.In[1]), shapes(out))
 		}
 		v, err := elementwise(st, in)
 		if err != nil {
@@ -360,8 +358,8 @@ func (r *run) step(st *graph.Step) error {
 	return nil
 }
 
-// repeat gives x, of shape from, the shape to, which has more where from has 1.
-func repeat(x []float32, from, to tensor.Shape) []float32 {
+// broadcast expands x from shape from to shape to, by repeating it along axes of extent 1.
+func broadcast(x []float32, from, to tensor.Shape) []float32 {
 	n := 1
 	for _, d := range to {
 		n *= int(d)

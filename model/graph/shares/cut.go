@@ -13,35 +13,37 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Cut is a model whose blocks are dealt out to pieces. It holds for every request
-// within the workload that it was made for.
+// Cut is a model whose blocks are divided into pieces. It is valid for every request within the workload
+// that it was created for.
 type Cut struct {
-	head  *part
-	runs  []cutRun
-	heads bool
-	// without are streams of which this member has no tokens.
-	without []string
+	head    *dividedGraph
+	runs    []cutRun
+	byHeads bool
+	// omitted names the streams of which this member has no tokens.
+	omitted []string
 }
 
-type cutRun struct{ entry, block *part }
+type cutRun struct{ entry, block *dividedGraph }
 
-// part is an entry or a block.
-type part struct {
-	name   string
-	graph  *graph.Graph
-	deal   dealt
-	groups int
-	skip   []bool // nodes that are of no use to a member without some streams; nil: none
+// dividedGraph is the head, an entry or a block, with its nodes assigned to pieces.
+type dividedGraph struct {
+	name     string
+	graph    *graph.Graph
+	schedule schedule
+	groups   int
+	skip     []bool // by node: unused because of omitted streams; nil if none are omitted
 }
 
-// New cuts the blocks of a program with attention parted into at most groups groups of
-// heads; NewByHeads has each group attended for all tokens by one member. The error is an *Uncut where that cannot be.
+// New divides the blocks of a program for members that all-gather K and V. It splits the attention heads
+// into at most the given number of groups. It returns an *Uncut if the model cannot be partitioned by
+// tokens.
 func New(p *graph.Program, groups int) (*Cut, error) { return newCut(p, groups, false) }
 
-// MostHeads is more than a model has: each is a group of its own.
+// MostHeads exceeds the number of heads of any model. Pass it as groups to put each head in its own group.
 const MostHeads = 256
 
-// NewByHeads is New for members that share heads out beside tokens.
+// NewByHeads is like New, but for a Ulysses-style all-to-all: one member computes the attention of each
+// group of heads for all tokens.
 func NewByHeads(p *graph.Program, groups int) (*Cut, error) { return newCut(p, groups, true) }
 
 func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
@@ -49,7 +51,7 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Cut{runs: make([]cutRun, len(p.Model.Runs)), heads: heads}
+	c := &Cut{runs: make([]cutRun, len(p.Model.Runs)), byHeads: heads}
 	if c.head, err = newHead(p); err != nil {
 		return nil, err
 	}
@@ -58,27 +60,27 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 		return nil, err
 	}
 	err = eachGraph(p, func(run int, name string, g *graph.Graph, entry bool, streams map[string]rows) (*block, error) {
-		g = hoist(g)
+		g = hoistRoPE(g)
 		fine := unfuse(g, func(graph.ValueID, graph.ValueID) bool { return false })
-		b, err := follow(fine, p.Dims, heads, streams)
+		b, err := traceRows(fine, p.Dims, heads, streams)
 		if err != nil {
 			return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: err.Error()}
 		}
 		steady := maps.Clone(travels)
-		for _, v := range p.Model.Runs[run].State { // it may in front of one block, and not of the next
+		for _, v := range p.Model.Runs[run].State { // state may be invariant before one block but not the next
 			delete(steady, v.Name)
 		}
-		d := b.deal(steady)
-		g = unfuse(g, func(x, y graph.ValueID) bool { return d.of[b.maker[x]] == d.of[b.maker[y]] })
-		if b, err = follow(g, p.Dims, heads, streams); err != nil {
+		d := b.assignSteps(steady)
+		g = unfuse(g, func(x, y graph.ValueID) bool { return d.stepOf[b.producer[x]] == d.stepOf[b.producer[y]] })
+		if b, err = traceRows(g, p.Dims, heads, streams); err != nil {
 			return nil, err
 		}
-		made := &part{name: name, graph: g, deal: b.deal(steady), groups: b.headsOf(groups)}
+		made := &dividedGraph{name: name, graph: g, schedule: b.assignSteps(steady), groups: b.headGroups(groups)}
 		if entry {
-			if slices.ContainsFunc(b.asked, func(asked bool) bool { return asked }) {
-				return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: "it attends between two runs of blocks"}
+			if slices.ContainsFunc(b.isExchanged, func(isExchanged bool) bool { return isExchanged }) {
+				return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: "it computes attention between two runs of blocks"}
 			}
-			clear(made.deal.of) // it is one piece
+			clear(made.schedule.stepOf) // it is one piece
 			c.runs[run].entry = made
 		} else {
 			c.runs[run].block = made
@@ -91,57 +93,57 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 	return c, nil
 }
 
-// Without is the cut for a member that never has tokens of some streams, by the names of
-// the first blocks' state: it has no weights that only those take. p is the program that
-// the cut was made for.
+// Without returns the cut for a member that never has tokens of the given streams, which are named as in
+// the first run's state. The member needs no weights that only these streams use. p must be the program
+// that c was created for.
 func (c *Cut) Without(p *graph.Program, streams ...string) (*Cut, error) {
 	p, err := Single(p)
 	if err != nil {
 		return nil, err
 	}
-	out := &Cut{runs: slices.Clone(c.runs), heads: c.heads, without: streams}
-	gone, err := goneIn(p, streams)
+	out := &Cut{runs: slices.Clone(c.runs), byHeads: c.byHeads, omitted: streams}
+	omitted, err := tokensOf(p, streams)
 	if err != nil {
 		return nil, err
 	}
 	absent := func(r rows) bool {
 		return r.count() > 0 && !slices.ContainsFunc(r, func(s Span) bool {
-			for _, g := range gone {
-				s.End -= g.meet(s).Len()
+			for _, g := range omitted {
+				s.End -= g.intersect(s).Len()
 			}
 			return s.Len() > 0
 		})
 	}
-	spare := func(of *part, b *block) *part {
-		reduced, needed := *of, b.needs(absent)
-		b.markNeededByOthers(needed, of.deal.live, absent)
+	reduce := func(of *dividedGraph, b *block) *dividedGraph {
+		reduced, needed := *of, b.neededNodes(absent)
+		b.markNeededByOthers(needed, of.schedule.live, absent)
 		reduced.skip = make([]bool, len(needed))
 		for i := range needed {
 			reduced.skip[i] = !needed[i]
 		}
 		return &reduced
 	}
-	b, err := c.head.follow(p, true)
+	b, err := c.head.traceHead(p, true)
 	if err != nil {
 		return nil, err
 	}
-	out.head = spare(c.head, b)
+	out.head = reduce(c.head, b)
 	err = eachGraph(p, func(run int, _ string, _ *graph.Graph, entry bool, streams map[string]rows) (*block, error) {
 		of := &out.runs[run].block
 		if entry {
 			of = &out.runs[run].entry
 		}
-		b, err := follow((*of).graph, p.Dims, c.heads, streams)
+		b, err := traceRows((*of).graph, p.Dims, c.byHeads, streams)
 		if err == nil {
-			*of = spare(*of, b)
+			*of = reduce(*of, b)
 		}
 		return b, err
 	})
 	return out, err
 }
 
-// goneIn are the tokens of these streams.
-func goneIn(p *graph.Program, streams []string) (gone rows, err error) {
+// tokensOf returns the tokens of the named streams.
+func tokensOf(p *graph.Program, streams []string) (omitted rows, err error) {
 	all, err := streamsOf(p)
 	if err != nil {
 		return nil, err
@@ -151,18 +153,18 @@ func goneIn(p *graph.Program, streams []string) (gone rows, err error) {
 			return nil, fmt.Errorf("%s has no stream of tokens called %q", p.Model.Arch, name)
 		}
 		for _, s := range all[name] {
-			if !slices.Contains(gone, s) {
-				gone = append(gone, s)
+			if !slices.Contains(omitted, s) {
+				omitted = append(omitted, s)
 			}
 		}
 	}
-	return gone, nil
+	return omitted, nil
 }
 
-// Most are the tokens that a member can have at most.
+// Most returns the largest span of tokens that this member can have.
 func (s *Sized) Most() Span {
 	own := Span{End: s.Tokens}
-	for _, g := range s.gone {
+	for _, g := range s.omitted {
 		if g.First <= own.First {
 			own.First = max(own.First, g.End)
 		} else {
@@ -172,36 +174,37 @@ func (s *Sized) Most() Span {
 	return own
 }
 
-// Rows are how many of own there are in each stream of tokens that blocks are given.
+// Rows returns the number of tokens of own in each distinct stream that an entry or block receives.
 func (s *Sized) Rows(own Span) (counts []int64) {
 	for _, r := range s.streams {
-		counts = append(counts, rows(r.of(own)).count())
+		counts = append(counts, rows(r.indicesIn(own)).count())
 	}
 	return counts
 }
 
-// Allows says whether a member without some streams can have these tokens.
-func (s *Sized) Allows(own Span) bool { return len(s.gone.of(own)) == 0 }
+// Allows reports whether own contains no tokens of the streams that this member omits.
+func (s *Sized) Allows(own Span) bool { return len(s.omitted.indicesIn(own)) == 0 }
 
-// newHead deals the head out, which has nothing to exchange: members make their own rows
-// of its state.
-func newHead(p *graph.Program) (*part, error) {
+// newHead divides the head into pieces. The head exchanges nothing, because each member computes its own
+// rows of the first state.
+func newHead(p *graph.Program) (*dividedGraph, error) {
 	steady, err := p.Steady(true, 0)
 	if err != nil {
 		return nil, err
 	}
-	h := &part{name: "head", groups: 1}
+	h := &dividedGraph{name: "head", groups: 1}
 	h.graph = unfuse(&p.Model.Head, func(graph.ValueID, graph.ValueID) bool { return true })
-	b, err := h.follow(p, true)
+	b, err := h.traceHead(p, true)
 	if err != nil {
 		return nil, err
 	}
-	h.deal = b.deal(steady)
+	h.schedule = b.assignSteps(steady)
 	return h, nil
 }
 
-// follow is the head, for the rows of its members or whole.
-func (h *part) follow(p *graph.Program, cut bool) (*block, error) {
+// traceHead traces the head. If cut is set, its state outputs are partitioned by tokens. Otherwise all
+// values are replicated.
+func (h *dividedGraph) traceHead(p *graph.Program, cut bool) (*block, error) {
 	streams := map[string]rows{}
 	if cut {
 		var err error
@@ -218,15 +221,15 @@ func (h *part) follow(p *graph.Program, cut bool) (*block, error) {
 			travels[k] = p.Model.Travel[k-len(state)].Name
 		}
 	}
-	b, err := follow(h.graph, p.Dims, false, nil, given...)
+	b, err := traceRows(h.graph, p.Dims, false, nil, given...)
 	if err != nil {
 		return nil, err
 	}
-	b.travels = travels
+	b.travelNames = travels
 	return b, nil
 }
 
-// Single is the program for one item of its batch: members compute them one by one.
+// Single returns the program for a batch size of 1. Members compute the items of a batch one at a time.
 func Single(p *graph.Program) (*graph.Program, error) {
 	free := graph.Dims{}
 	for _, d := range p.Model.Dims {
@@ -243,7 +246,8 @@ func Single(p *graph.Program) (*graph.Program, error) {
 	return p.Within(free)
 }
 
-// eachGraph follows the streams of tokens through the entries and blocks of a program.
+// eachGraph calls do for each entry and block of a program in order, with the token streams that it
+// receives.
 func eachGraph(p *graph.Program, do func(run int, name string, g *graph.Graph, entry bool, streams map[string]rows) (*block, error)) error {
 	streams, err := streamsOf(p)
 	if err != nil {
@@ -256,23 +260,23 @@ func eachGraph(p *graph.Program, do func(run int, name string, g *graph.Graph, e
 			if err != nil {
 				return err
 			}
-			streams = b.left(r.State)
+			streams = b.outputStreams(r.State)
 		}
 		b, err := do(i, r.Name, &r.Block, false, streams)
 		if err != nil {
 			return err
 		}
-		for name, now := range b.left(r.State) {
+		for name, now := range b.outputStreams(r.State) {
 			if before := streams[name]; (before == nil) != (now == nil) || !slices.Equal(before, now) {
-				return &Uncut{Arch: p.Model.Arch, Part: r.Name, Why: "its blocks give " + name + " in another order of tokens than they take it"}
+				return &Uncut{Arch: p.Model.Arch, Part: r.Name, Why: "its blocks change the order of the tokens of " + name}
 			}
 		}
 	}
 	return nil
 }
 
-// left are the rows of what a graph hands on, by the names of state.
-func (b *block) left(state []graph.Value) map[string]rows {
+// outputStreams returns the rows of the graph's outputs, keyed by the names in state.
+func (b *block) outputStreams(state []graph.Value) map[string]rows {
 	out := map[string]rows{}
 	for k, id := range b.Outputs {
 		out[state[k].Name] = b.values[id].rows
@@ -280,8 +284,9 @@ func (b *block) left(state []graph.Value) map[string]rows {
 	return out
 }
 
-// streamsOf gives the first run's state its tokens. They are numbered in the order in
-// which the model joins them, so that a member has a stretch of what is joined.
+// streamsOf returns the tokens of each stream in the first run's state. Tokens are numbered in the order
+// in which the model concatenates the streams, so that a member's share of the concatenation is
+// contiguous.
 func streamsOf(p *graph.Program) (map[string]rows, error) {
 	const apart = graph.MaxExtent
 	state := p.Model.Runs[0].State
@@ -291,12 +296,12 @@ func streamsOf(p *graph.Program) (map[string]rows, error) {
 	for i := range state {
 		of[i] = -1
 		if s := state[i].Shape; len(s) != 3 || s[0].Kind != graph.ExprDim || s[0].Name != p.Model.Dims[0].Name {
-			continue // no stream of tokens
+			continue // not a stream of tokens
 		}
 		of[i], times[i] = i, 1
 		for j := range i {
 			if a, b := state[i].Shape[1], state[j].Shape[1]; of[j] == j && a.Kind == graph.ExprProduct && slices.ContainsFunc(a.Args, func(e graph.Expr) bool { return e.String() == b.String() }) {
-				of[i] = j // each of its tokens beside one of the other
+				of[i] = j // stream i repeats the tokens of stream j
 				if n := p.Runs[0].State[j].Shape[1]; n > 0 {
 					times[i] = p.Runs[0].State[i].Shape[1] / n
 				}
@@ -323,12 +328,12 @@ func streamsOf(p *graph.Program) (map[string]rows, error) {
 		}
 		return out
 	}
-	most, err := mostJoined(p, number(func(s int) int64 { return int64(s) * apart }))
+	widest, err := widestJoin(p, number(func(s int) int64 { return int64(s) * apart }))
 	if err != nil {
 		return nil, err
 	}
 	var joined []int
-	for _, s := range most {
+	for _, s := range widest {
 		joined = append(joined, int(s.First/apart))
 	}
 	for _, stream := range order {
@@ -344,59 +349,59 @@ func streamsOf(p *graph.Program) (map[string]rows, error) {
 	return number(func(s int) int64 { return first[s] }), nil
 }
 
-// mostJoined is a value that joins as many streams as any, each once.
-func mostJoined(p *graph.Program, streams map[string]rows) (most rows, err error) {
+// widestJoin returns the rows of the value that concatenates the most streams without repeating one.
+func widestJoin(p *graph.Program, streams map[string]rows) (widest rows, err error) {
 	for i := range p.Model.Runs {
 		r := &p.Model.Runs[i]
 		for _, g := range []*graph.Graph{r.Entry, &r.Block} {
 			if g == nil {
 				continue
 			}
-			b, err := follow(g, p.Dims, false, streams)
+			b, err := traceRows(g, p.Dims, false, streams)
 			if err != nil {
 				return nil, &Uncut{Arch: p.Model.Arch, Part: r.Name, Why: err.Error()}
 			}
 			for k := range b.values {
 				v := b.values[k].rows
-				again := false // control streams have the tokens of another
+				again := false // a control stream repeats the tokens of another stream
 				for i := range v {
 					again = again || slices.ContainsFunc(v[:i], func(s Span) bool { return s.First == v[i].First })
 				}
-				if len(v) > len(most) && !again {
-					most = v
+				if len(v) > len(widest) && !again {
+					widest = v
 				}
 			}
-			streams = b.left(r.State)
+			streams = b.outputStreams(r.State)
 		}
 	}
-	return most, nil
+	return widest, nil
 }
 
 // Sized is a Cut at the dimensions of one request, for one item of its batch.
 type Sized struct {
 	Program *graph.Program
 	Tokens  int64 // of all streams
-	// Sizes are what the areas take: State, Next, Early and Window each for one block.
-	Sizes [Areas]tensor.Bytes
-	head  *sizedBlock
-	batch *sizedBlock // the head for all items
-	tail  *sizedBlock // its first part; nil if the tail cannot be divided
-	gone  rows        // tokens that this member never has
-	runs  []sizedRun
-	// streams are the tokens of each one that a block is given.
+	// Sizes holds the size of each area. State, Next, Early and Window are sized for one block.
+	Sizes   [Areas]tensor.Bytes
+	head    *sizedBlock
+	batch   *sizedBlock // the head for the whole batch
+	tail    *sizedBlock // its first part; nil if the tail cannot be divided
+	omitted rows        // tokens that this member never has
+	runs    []sizedRun
+	// streams holds the tokens of each distinct stream that an entry or block receives.
 	streams []rows
 }
 
 type sizedRun struct{ entry, block *sizedBlock }
 
-// At is the cut for a request.
+// At sizes the cut for a request.
 func (c *Cut) At(all *graph.Program) (*Sized, error) {
 	p, err := Single(all)
 	if err != nil {
 		return nil, err
 	}
 	s := &Sized{Program: p, runs: make([]sizedRun, len(c.runs))}
-	if s.gone, err = goneIn(p, c.without); err != nil {
+	if s.omitted, err = tokensOf(p, c.omitted); err != nil {
 		return nil, err
 	}
 	if s.head, err = s.sizedHead(c.head, p, true); err != nil {
@@ -418,12 +423,12 @@ func (c *Cut) At(all *graph.Program) (*Sized, error) {
 		if entry {
 			part, state = c.runs[run].entry, p.Runs[run-1].State
 		}
-		b, err := follow(part.graph, p.Dims, c.heads, streams)
+		b, err := traceRows(part.graph, p.Dims, c.byHeads, streams)
 		if err != nil {
 			return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: err.Error()}
 		}
-		b.asked, b.dealt = part.deal.sent, true
-		sized := b.size(part.deal, part.groups, p.Compute, state)
+		b.isExchanged, b.isScheduled = part.schedule.sent, true
+		sized := b.layOut(part.schedule, part.groups, p.Compute, state)
 		sized.skip = part.skip
 		for a := range sized.sizes {
 			if Area(a) != Window {
@@ -440,23 +445,23 @@ func (c *Cut) At(all *graph.Program) (*Sized, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.lay()
+	s.layOutWindow()
 	s.sizeTail()
 	return s, nil
 }
 
-func (s *Sized) sizedHead(h *part, p *graph.Program, cut bool) (*sizedBlock, error) {
+func (s *Sized) sizedHead(h *dividedGraph, p *graph.Program, cut bool) (*sizedBlock, error) {
 	g, err := graph.LeftOut(h.graph, p.Model)
 	if err != nil {
 		return nil, err
 	}
 	left := *h
 	left.graph = g
-	b, err := left.follow(p, cut)
+	b, err := left.traceHead(p, cut)
 	if err != nil {
 		return nil, err
 	}
-	out := b.size(h.deal, h.groups, p.Compute, nil)
+	out := b.layOut(h.schedule, h.groups, p.Compute, nil)
 	out.skip = h.skip
 	for _, a := range []Area{Late, Kept} {
 		s.Sizes[a] = max(s.Sizes[a], out.sizes[a])
@@ -464,24 +469,24 @@ func (s *Sized) sizedHead(h *part, p *graph.Program, cut bool) (*sizedBlock, err
 	return out, nil
 }
 
-// lay gives runs their parts of the window. Neighbours share one where the same tokens
-// attend to each other: a member that has none of them neither waits for the others nor
-// is waited for, and may be blocks ahead or behind.
-func (s *Sized) lay() {
+// layOutWindow assigns each run its range of the window. Adjacent runs share a range only if the same
+// tokens attend to each other in both. A member without any of these tokens is not synchronised with the
+// others, so it may be several blocks ahead or behind.
+func (s *Sized) layOutWindow() {
 	for first := 0; first < len(s.runs); {
-		end, most := first, tensor.Bytes(0)
-		for ; end < len(s.runs) && s.runs[end].block.circles() == s.runs[first].block.circles(); end++ {
-			most = max(most, s.runs[end].block.sizes[Window])
+		end, widest := first, tensor.Bytes(0)
+		for ; end < len(s.runs) && s.runs[end].block.attentionSets() == s.runs[first].block.attentionSets(); end++ {
+			widest = max(widest, s.runs[end].block.sizes[Window])
 		}
 		for ; first < end; first++ {
-			s.runs[first].block.shift(s.Sizes[Window])
+			s.runs[first].block.shiftWindow(s.Sizes[Window])
 		}
-		s.Sizes[Window] += most
+		s.Sizes[Window] += widest
 	}
-	s.Sizes[Window] += graph.Align // that say nothing but that they came
+	s.Sizes[Window] += graph.Align // for writes that only signal progress
 }
 
-// errNoPart is a programmer's mistake.
+// errNoPart indicates a bug in the caller.
 var errNoPart = errors.New("the model has no such part")
 
 func (s *Sized) part(run int, entry bool) (*sizedBlock, error) {
@@ -494,27 +499,28 @@ func (s *Sized) part(run int, entry bool) (*sizedBlock, error) {
 	return s.runs[run].block, nil
 }
 
-// Steps are those of a block of a run, in order; Heads once for each of the groups.
+// Steps returns the steps of a run's blocks in order, and the number of head groups. A Heads step is
+// executed once per group.
 func (s *Sized) Steps(run int) (steps []Step, groups int) {
-	return s.runs[run].block.deal.steps(), s.runs[run].block.groups
+	return s.runs[run].block.schedule.steps(), s.runs[run].block.groups
 }
 
-// HeadSteps are those of the head, in order.
-func (s *Sized) HeadSteps() []Step { return s.head.deal.steps() }
+// HeadSteps returns the steps of the model's head in order.
+func (s *Sized) HeadSteps() []Step { return s.head.schedule.steps() }
 
-// Head is a step of the head for the tokens of own, of one item of a batch.
+// Head returns a step of the head for the tokens of own, for one item of a batch.
 func (s *Sized) Head(at Step, own Span) (*Piece, error) {
 	return s.head.piece("head."+at.Kind.String(), at, 0, own)
 }
 
-// BatchHead is a step of the head for all tokens of all items.
+// BatchHead returns a step of the head for all tokens of the whole batch.
 func (s *Sized) BatchHead(at Step) (*Piece, error) {
 	return s.batch.piece("head."+at.Kind.String(), at, 0, Span{End: s.Tokens})
 }
 
-// steps are those that have nodes, in order.
-func (b *dealt) steps() (steps []Step) {
-	for i, at := range b.of {
+// steps returns the steps that have live nodes, in execution order.
+func (b *schedule) steps() (steps []Step) {
+	for i, at := range b.stepOf {
 		if b.live[i] && !slices.Contains(steps, at) {
 			steps = append(steps, at)
 		}
@@ -528,7 +534,8 @@ func (b *dealt) steps() (steps []Step) {
 	return steps
 }
 
-// Kept is what Still makes in the head, for run -1, or in each block of a run.
+// Kept returns the size of the values that Still computes in each block of a run, or in the head if run is
+// -1.
 func (s *Sized) Kept(run int) tensor.Bytes {
 	if run < 0 {
 		return s.head.sizes[Kept]
@@ -536,8 +543,8 @@ func (s *Sized) Kept(run int) tensor.Bytes {
 	return s.runs[run].block.sizes[Kept]
 }
 
-// Piece is a step of a run's blocks for the tokens of own, of one group of heads where it
-// is Heads; nil where there is nothing to do.
+// Piece returns a step of a run's blocks for the tokens of own, or nil if the step has no work. group
+// selects the head group of a Heads step.
 func (s *Sized) Piece(run int, at Step, group int, own Span) (*Piece, error) {
 	b, err := s.part(run, false)
 	if err != nil {
@@ -546,8 +553,8 @@ func (s *Sized) Piece(run int, at Step, group int, own Span) (*Piece, error) {
 	return b.piece(fmt.Sprintf("%s.%v%d", s.Program.Model.Runs[run].Name, at.Kind, at.Exchange), at, group, own)
 }
 
-// Entry is the entry of a run for the tokens of own, which has nothing to exchange; nil
-// where there is none.
+// Entry returns the entry of a run for the tokens of own, or nil if the run has none. An entry exchanges
+// no rows.
 func (s *Sized) Entry(run int, own Span) (*Piece, error) {
 	b := s.runs[run].entry
 	if b == nil {
@@ -556,23 +563,23 @@ func (s *Sized) Entry(run int, own Span) (*Piece, error) {
 	return b.piece(s.Program.Model.Runs[run].Name+".entry", Step{}, 0, own)
 }
 
-// Items are what is exchanged in each block of a run, in the order of need.
+// Items returns the data that members exchange in each block of a run, in the order in which it is needed.
 func (s *Sized) Items(run int) []Item { return s.runs[run].block.items }
 
-// Of is where the rows of own lie of an item.
+// Of returns the byte ranges of the window that hold the item's rows for the tokens of own.
 func (i *Item) Of(own Span) []Stretch { return i.stretches(i.tokens, i.Group, own) }
 
 func (p place) stretches(r rows, group int, own Span) (out []Stretch) {
-	for _, s := range r.of(own) {
-		out = append(out, Stretch{p.group(group) + tensor.Bytes(s.First)*p.row, tensor.Bytes(s.Len()) * p.row})
+	for _, s := range r.indicesIn(own) {
+		out = append(out, Stretch{p.groupOffset(group) + tensor.Bytes(s.First)*p.row, tensor.Bytes(s.Len()) * p.row})
 	}
 	return out
 }
 
-// Left is where the rows of own lie in what the last block of a run hands on.
+// Left returns the byte ranges that hold the rows of own in the output of a run's last block.
 func (s *Sized) Left(run int, own Span) []Stretch { return s.runs[run].block.outputRows(own) }
 
-// outputRows returns where the rows of own lie in the outputs.
+// outputRows returns the byte ranges that hold the rows of own in the outputs.
 func (s *sizedBlock) outputRows(own Span) (out []Stretch) {
 	for _, id := range s.Outputs {
 		if r := s.values[id].rows; r != nil {

@@ -10,24 +10,25 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// block is a graph of which it is known what has rows.
+// block is a graph whose values are each known to be partitioned by tokens (they have rows) or replicated.
 type block struct {
 	*graph.Graph
-	values  []value
-	maker   []int    // by value: the node that makes it, -1 for what is bound
-	asked   []bool   // by value: attention needs the rows of all
-	heads   bool     // queries are asked too: heads are shared out
-	dealt   bool     // asked is that of the workload
-	travels []string // by output: as what it travels, if it does
-	given   []rows   // by output: the rows that whoever reads it takes; nil: those that it has
+	values       []value
+	producer     []int    // by value: the node that computes it, or -1 for inputs and constants
+	isExchanged  []bool   // by value: an attention needs the rows of all members
+	byHeads      bool     // attention is partitioned by heads, so queries are exchanged too
+	isScheduled  bool     // isExchanged was copied from the workload's schedule
+	travelNames  []string // by output: its name as a travelling value, or ""
+	outputTokens []rows   // by output: the rows that its reader expects, or nil if unspecified
 }
 
-// follow finds what has rows, where the inputs of these names have them, and the outputs
-// are read by those given, if any. heads says that attention is shared out by heads.
-func follow(g *graph.Graph, dims graph.Dims, heads bool, streams map[string]rows, given ...rows) (*block, error) {
-	b := &block{Graph: g, given: given, heads: heads, values: make([]value, len(g.Values)), maker: make([]int, len(g.Values)), asked: make([]bool, len(g.Values))}
+// traceRows finds the values of a graph that have one row per token. streams gives the rows of the inputs
+// by name. The optional given lists the rows that the readers of the outputs expect. heads is set if
+// attention is partitioned by heads.
+func traceRows(g *graph.Graph, dims graph.Dims, heads bool, streams map[string]rows, given ...rows) (*block, error) {
+	b := &block{Graph: g, outputTokens: given, byHeads: heads, values: make([]value, len(g.Values)), producer: make([]int, len(g.Values)), isExchanged: make([]bool, len(g.Values))}
 	for i, v := range g.Values {
-		b.maker[i] = -1
+		b.producer[i] = -1
 		b.values[i] = value{name: v.Name, kind: v.Kind}
 		for _, e := range v.Shape {
 			n, err := e.Eval(dims)
@@ -35,7 +36,7 @@ func follow(g *graph.Graph, dims graph.Dims, heads bool, streams map[string]rows
 				return nil, err
 			}
 			b.values[i].shape = append(b.values[i].shape, n)
-			b.values[i].named = append(b.values[i].named, e.Kind != graph.ExprInt)
+			b.values[i].symbolic = append(b.values[i].symbolic, e.Kind != graph.ExprInt)
 		}
 	}
 	for _, id := range g.Inputs {
@@ -44,19 +45,19 @@ func follow(g *graph.Graph, dims graph.Dims, heads bool, streams map[string]rows
 	for i := range g.Nodes {
 		n := &g.Nodes[i]
 		for _, id := range n.Out {
-			b.maker[id] = i
+			b.producer[id] = i
 		}
-		if err := b.hand(n); err != nil {
+		if err := b.propagateRows(n); err != nil {
 			return nil, fmt.Errorf("%s of %s: %w", n.Op, g.Values[n.Out[0]].Name, err)
 		}
 	}
-	b.spread()
+	b.partitionReplicated()
 	return b, nil
 }
 
-// hand gives the outputs of a node rows, if its inputs have some.
-func (b *block) hand(n *graph.Node) error {
-	from := -1 // the input with most rows
+// propagateRows derives the rows of a node's outputs from the rows of its inputs.
+func (b *block) propagateRows(n *graph.Node) error {
+	from := -1 // the input with the most rows
 	for k, id := range n.In {
 		if r := b.values[id].rows; r != nil && (from < 0 || r.count() > b.values[n.In[from]].rows.count()) {
 			from = k
@@ -67,41 +68,42 @@ func (b *block) hand(n *graph.Node) error {
 	}
 	switch n.Op {
 	case graph.OpConcat:
-		return b.join(n, from)
+		return b.propagateConcat(n, from)
 	case graph.OpSplit:
-		return b.part(n)
+		return b.propagateSplit(n)
 	case graph.OpAttention:
 		b.values[n.Out[0]].rows = b.values[n.In[0]].rows
-		if b.gathers(n) {
-			for _, k := range b.exchanged(n) {
-				b.asked[b.source(n.In[k])] = true
+		if b.needsExchange(n) {
+			for _, k := range b.exchangedInputs(n) {
+				b.isExchanged[b.exchangeSource(n.In[k])] = true
 			}
 		}
 		return nil
 	case graph.OpPatchify, graph.OpUnpatchify, graph.OpAllReduce:
-		return fmt.Errorf("it makes a token of several")
+		return fmt.Errorf("it combines several tokens into one")
 	case graph.OpTake:
 		if from > 0 {
-			return fmt.Errorf("it picks any token")
+			return fmt.Errorf("it may read any token")
 		}
 	}
 	out := &b.values[n.Out[0]]
 	out.rows = b.values[n.In[from]].rows
-	return b.fits(n, out)
+	return b.checkRowwise(n, out)
 }
 
-// fits says whether a node that goes by rows does so in tokens.
-func (b *block) fits(n *graph.Node, out *value) error {
+// checkRowwise returns an error unless a node processes each token independently and keeps the tokens
+// contiguous.
+func (b *block) checkRowwise(n *graph.Node, out *value) error {
 	g, ok := out.grid(out.rows)
 	if !ok {
-		return fmt.Errorf("its tokens do not lie one after another")
+		return fmt.Errorf("its tokens are not contiguous")
 	}
 	last := len(out.shape) - 1
 	switch {
 	case out.rows.count() == 0:
 	case n.Op == graph.OpTranspose:
 		if slices.ContainsFunc(n.Attrs.Perm[:g.axis+1], func(d int) bool { return n.Attrs.Perm[d] != d }) {
-			return fmt.Errorf("it turns tokens over")
+			return fmt.Errorf("it transposes the token axis")
 		}
 	case g.axis == last && (n.Op == graph.OpLinear || n.Op == graph.OpLayerNorm || n.Op == graph.OpRMSNorm || n.Op == graph.OpLowRank || n.Op == graph.OpLowRankAdd):
 		return fmt.Errorf("it mixes tokens")
@@ -109,43 +111,43 @@ func (b *block) fits(n *graph.Node, out *value) error {
 	return nil
 }
 
-// along says whether a concat or split joins tokens rather than what each has.
-func along(n *graph.Node, v *value) bool {
+// isAlongTokens reports whether a concat or split works along the token axis instead of a feature axis.
+func isAlongTokens(n *graph.Node, v *value) bool {
 	g, _ := v.grid(v.rows)
 	return n.Attrs.Axis <= g.axis
 }
 
-func (b *block) join(n *graph.Node, from int) error {
+func (b *block) propagateConcat(n *graph.Node, from int) error {
 	out, first := &b.values[n.Out[0]], &b.values[n.In[from]]
-	if first.rows.count() > 0 && !along(n, first) {
+	if first.rows.count() > 0 && !isAlongTokens(n, first) {
 		out.rows = first.rows
-		return b.fits(n, out)
+		return b.checkRowwise(n, out)
 	}
 	if elements(out.shape[:n.Attrs.Axis]) > 1 {
-		return fmt.Errorf("it joins tokens in several places")
+		return fmt.Errorf("it concatenates tokens along an inner axis")
 	}
 	out.rows = rows{}
 	for _, id := range n.In {
 		v := &b.values[id]
 		if v.rows == nil && elements(v.shape) > 0 {
-			return fmt.Errorf("%s is no stream of tokens", v.name)
+			return fmt.Errorf("%s is not a stream of tokens", v.name)
 		}
 		out.rows = out.rows.add(v.rows...)
 	}
-	return b.fits(n, out)
+	return b.checkRowwise(n, out)
 }
 
-func (b *block) part(n *graph.Node) error {
+func (b *block) propagateSplit(n *graph.Node) error {
 	in := &b.values[n.In[0]]
 	total := in.rows.count()
-	if total > 0 && !along(n, in) {
+	if total > 0 && !isAlongTokens(n, in) {
 		for _, id := range n.Out {
 			b.values[id].rows = in.rows
 		}
 		return nil
 	}
 	if elements(in.shape[:n.Attrs.Axis]) > 1 && total > 0 {
-		return fmt.Errorf("it cuts tokens apart in several places")
+		return fmt.Errorf("it splits tokens along an inner axis")
 	}
 	at := int64(0)
 	for _, id := range n.Out {
@@ -153,33 +155,33 @@ func (b *block) part(n *graph.Node) error {
 		if total > 0 {
 			per := elements(in.shape) / total
 			if elements(v.shape)%per != 0 {
-				return fmt.Errorf("it cuts through a token")
+				return fmt.Errorf("it splits inside a token")
 			}
 			count = elements(v.shape) / per
 		}
-		v.rows = in.rows.part(at, count)
+		v.rows = in.rows.slice(at, count)
 		at += count
 	}
 	return nil
 }
 
-// source is what is to be sent of a value that everybody needs: what it was made of by
-// naming parts and repeating, which costs nothing to do again.
-func (b *block) source(id graph.ValueID) graph.ValueID {
-	if b.dealt {
-		for !b.asked[id] {
-			id = b.Nodes[b.maker[id]].In[0]
+// exchangeSource returns the value to send when all members need id. It looks back through reshapes,
+// splits and repetitions of heads, because the receiver can redo them cheaply.
+func (b *block) exchangeSource(id graph.ValueID) graph.ValueID {
+	if b.isScheduled {
+		for !b.isExchanged[id] {
+			id = b.Nodes[b.producer[id]].In[0]
 		}
 		return id
 	}
-	for at := id; b.maker[at] >= 0; {
-		n := &b.Nodes[b.maker[at]]
+	for at := id; b.producer[at] >= 0; {
+		n := &b.Nodes[b.producer[at]]
 		from := n.In[0]
 		switch {
-		case b.maker[from] < 0:
+		case b.producer[from] < 0:
 			return id
 		case n.Op == graph.OpReshape:
-		case n.Op == graph.OpSplit && along(n, &b.values[from]), n.Op == graph.OpConcat && !slices.ContainsFunc(n.In, func(o graph.ValueID) bool { return o != from }):
+		case n.Op == graph.OpSplit && isAlongTokens(n, &b.values[from]), n.Op == graph.OpConcat && !slices.ContainsFunc(n.In, func(o graph.ValueID) bool { return o != from }):
 			id = from
 		default:
 			return id
@@ -189,19 +191,18 @@ func (b *block) source(id graph.ValueID) graph.ValueID {
 	return id
 }
 
-// wants says which rows a node takes of an input, whose outputs have rows; nil: all that
-// there is.
-func (b *block) wants(n *graph.Node, k int) rows {
+// rowsRead returns the rows that a partitioned node reads of input k, or nil if it reads the whole input.
+func (b *block) rowsRead(n *graph.Node, k int) rows {
 	out, in := &b.values[n.Out[0]], &b.values[n.In[k]]
 	if out.rows.count() == 0 && in.rows == nil {
-		return nil // it is empty as it stands
+		return nil // the output is empty, so the input needs no slicing
 	}
 	g, _ := out.grid(out.rows)
-	slab := func() rows { return out.rows.part(0, g.slab) }
+	slab := func() rows { return out.rows.slice(0, g.slab) }
 	switch n.Op {
 	case graph.OpAttention:
-		if b.heads && b.gathers(n) {
-			return nil // whoever attends a head does so for all tokens
+		if b.byHeads && b.needsExchange(n) {
+			return nil // the member that computes a head does so for all tokens
 		}
 		if k == 0 {
 			return out.rows
@@ -232,8 +233,8 @@ func (b *block) wants(n *graph.Node, k int) rows {
 			}
 		}
 	case graph.OpConcat:
-		if along(n, out) {
-			return b.beside(n, k)
+		if isAlongTokens(n, out) {
+			return b.concatInputRows(n, k)
 		}
 	case graph.OpSplit:
 		if in.rows != nil {
@@ -243,25 +244,25 @@ func (b *block) wants(n *graph.Node, k int) rows {
 	return out.rows
 }
 
-// beside is the rows of input k of a node that joins tokens.
-func (b *block) beside(n *graph.Node, k int) rows {
+// concatInputRows returns the rows that input k contributes to a concat along the token axis.
+func (b *block) concatInputRows(n *graph.Node, k int) rows {
 	out, at := &b.values[n.Out[0]], int64(0)
 	per := elements(out.shape) / out.rows.count()
 	for _, id := range n.In[:k] {
 		at += elements(b.values[id].shape) / per
 	}
-	return out.rows.part(at, elements(b.values[n.In[k]].shape)/per)
+	return out.rows.slice(at, elements(b.values[n.In[k]].shape)/per)
 }
 
-// spread gives rows to what is made of whole values and read by rows alone, such as
-// tables of angles, so that every member makes its own.
-func (b *block) spread() {
+// partitionReplicated assigns rows to values that are computed from replicated values but only read by
+// rows, such as RoPE tables. Each member then computes only its own rows of them.
+func (b *block) partitionReplicated() {
 	for i := len(b.Nodes) - 1; i >= 0; i-- {
 		n := &b.Nodes[i]
 		if b.values[n.Out[0]].rows != nil || slices.ContainsFunc(n.In, func(id graph.ValueID) bool { return b.values[id].rows != nil }) {
 			continue
 		}
-		r := b.readBy(n.Out)
+		r := b.commonRowsRead(n.Out)
 		if r.count() < 2 {
 			continue
 		}
@@ -271,7 +272,7 @@ func (b *block) spread() {
 			v := &b.values[id]
 			was[k], v.rows = v.rows, r
 			g, fit := v.grid(r)
-			ok = ok && fit && g.slabs == 1 && b.fits(n, v) == nil && spreads(n, g)
+			ok = ok && fit && g.slabs == 1 && b.checkRowwise(n, v) == nil && isPartitionable(n, g)
 		}
 		for k, id := range n.Out {
 			if !ok {
@@ -281,8 +282,8 @@ func (b *block) spread() {
 	}
 }
 
-// spreads says whether a node can be done for some rows.
-func spreads(n *graph.Node, g grid) bool {
+// isPartitionable reports whether a node can be computed for a subset of its rows.
+func isPartitionable(n *graph.Node, g grid) bool {
 	switch n.Op {
 	case graph.OpPatchify, graph.OpUnpatchify, graph.OpAllReduce, graph.OpAttention, graph.OpRoPE, graph.OpModulate, graph.OpGatedAdd:
 		return false
@@ -294,9 +295,9 @@ func spreads(n *graph.Node, g grid) bool {
 	return true
 }
 
-// readBy is the rows by which all readers of these values read them; nil where some
-// read all, or they differ.
-func (b *block) readBy(ids []graph.ValueID) (all rows) {
+// commonRowsRead returns the rows that all readers of the given values read. It returns nil if the readers
+// differ or one reads a whole value.
+func (b *block) commonRowsRead(ids []graph.ValueID) (all rows) {
 	for i := range b.Nodes {
 		n := &b.Nodes[i]
 		for k, id := range n.In {
@@ -306,7 +307,7 @@ func (b *block) readBy(ids []graph.ValueID) (all rows) {
 			if b.values[n.Out[0]].rows == nil {
 				return nil
 			}
-			r := b.wants(n, k)
+			r := b.rowsRead(n, k)
 			if r == nil || all != nil && !slices.Equal(all, r) {
 				return nil
 			}
@@ -317,10 +318,10 @@ func (b *block) readBy(ids []graph.ValueID) (all rows) {
 		if !slices.Contains(ids, id) {
 			continue
 		}
-		if k >= len(b.given) || b.given[k] == nil || all != nil && !slices.Equal(all, b.given[k]) {
+		if k >= len(b.outputTokens) || b.outputTokens[k] == nil || all != nil && !slices.Equal(all, b.outputTokens[k]) {
 			return nil
 		}
-		all = b.given[k]
+		all = b.outputTokens[k]
 	}
 	return all
 }

@@ -10,33 +10,34 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Lean is what members of a group can do without but for the first, which has all tokens
-// of some streams, such as the text's.
+// Lean describes the data that only the first member of a group needs. That member has all tokens of some
+// streams, such as the text, so the other members need fewer weights.
 type Lean struct {
-	Streams []string          // none: nothing
-	Part    float64           // of all tokens that these streams have
-	Needed  []map[string]bool // the others' weights: of the head, then of the blocks of each run
+	Streams []string          // the streams that only the first member has; may be empty
+	Part    float64           // their fraction of all tokens
+	Needed  []map[string]bool // the other members' weights: for the head, then for each run
 }
 
-// Lean finds the lesser streams of a program, which the cut was made for.
+// Lean finds the streams that the first member can have alone. p must be the program that c was created
+// for.
 func (c *Cut) Lean(p *graph.Program) (out Lean, err error) {
 	s, err := c.At(p)
 	if err != nil {
 		return out, err
 	}
-	streams, tokens, err := s.lesser()
+	streams, tokens, err := s.minorStreams()
 	if err != nil || len(streams) == 0 {
 		return out, err
 	}
-	less, err := c.Without(p, streams...)
+	reduced, err := c.Without(p, streams...)
 	if err != nil {
 		return out, err
 	}
-	if s, err = less.At(p); err != nil {
+	if s, err = reduced.At(p); err != nil {
 		return out, err
 	}
 	for run := -1; run < len(p.Runs); run++ {
-		needed, err := s.weights(run)
+		needed, err := s.weightNames(run)
 		if err != nil {
 			return out, err
 		}
@@ -46,45 +47,46 @@ func (c *Cut) Lean(p *graph.Program) (out Lean, err error) {
 	return out, nil
 }
 
-// lesser are streams that one member can have all tokens of: of those whose length does not
-// follow from the size of the picture, all on one side of it. tokens is how many these are.
-func (s *Sized) lesser() (streams []string, tokens int64, err error) {
+// minorStreams returns the streams that one member can have alone, and their total number of tokens. They
+// must not depend on the image size, and must all come before the image's tokens or all after them.
+func (s *Sized) minorStreams() (streams []string, tokens int64, err error) {
 	all, err := streamsOf(s.Program)
 	if err != nil {
 		return nil, 0, err
 	}
-	same, err := steadfast(s.Program)
+	isFixed, err := fixedLengthStreams(s.Program)
 	if err != nil {
 		return nil, 0, err
 	}
-	var picture Span
+	var image Span
 	for name, r := range all {
-		if !same[name] && r.count() > picture.Len() {
-			picture = r[0]
+		if !isFixed[name] && r.count() > image.Len() {
+			image = r[0]
 		}
 	}
-	if picture.Len() == 0 { // a small image is padded to as many tokens as a smaller one
+	if image.Len() == 0 { // padding can make a tiny image look like a fixed-length stream
 		return nil, 0, nil
 	}
 	for _, beside := range []func(Span) bool{
-		func(t Span) bool { return t.End <= picture.First },
-		func(t Span) bool { return t.First >= picture.End },
+		func(t Span) bool { return t.End <= image.First },
+		func(t Span) bool { return t.First >= image.End },
 	} {
 		streams, tokens = nil, 0
 		for _, name := range slices.Sorted(maps.Keys(all)) {
-			if r := all[name]; same[name] && r.count() > 0 && !slices.ContainsFunc(r, func(t Span) bool { return !beside(t) }) {
+			if r := all[name]; isFixed[name] && r.count() > 0 && !slices.ContainsFunc(r, func(t Span) bool { return !beside(t) }) {
 				streams, tokens = append(streams, name), tokens+r.count()
 			}
 		}
-		if most, err := s.Without(streams...); err != nil || tokens > 0 && most.Len() == s.Tokens-tokens {
+		if remaining, err := s.Without(streams...); err != nil || tokens > 0 && remaining.Len() == s.Tokens-tokens {
 			return streams, tokens, err
 		}
 	}
 	return nil, 0, nil
 }
 
-// steadfast are the streams that are as long for a smaller picture.
-func steadfast(p *graph.Program) (map[string]bool, error) {
+// fixedLengthStreams reports for each stream whether its length is unchanged when width and height are
+// halved.
+func fixedLengthStreams(p *graph.Program) (map[string]bool, error) {
 	free := graph.Dims{}
 	for _, d := range p.Model.Dims {
 		if d.Derived != nil {
@@ -116,18 +118,18 @@ func steadfast(p *graph.Program) (map[string]bool, error) {
 	return out, nil
 }
 
-// Without are the tokens that a member can have at most that is without some streams.
+// Without returns the largest span of tokens that a member can have if it omits the given streams.
 func (s *Sized) Without(streams ...string) (Span, error) {
-	gone, err := goneIn(s.Program, streams)
+	gone, err := tokensOf(s.Program, streams)
 	if err != nil {
 		return Span{}, err
 	}
-	return (&Sized{Tokens: s.Tokens, gone: gone}).Most(), nil
+	return (&Sized{Tokens: s.Tokens, omitted: gone}).Most(), nil
 }
 
-// weights are the names of those that a member takes for the blocks of a run or, for run
-// -1, for the head.
-func (s *Sized) weights(run int) (map[string]bool, error) {
+// weightNames returns the names of the weights that this member needs for a run, or for the head if run is
+// -1.
+func (s *Sized) weightNames(run int) (map[string]bool, error) {
 	var pieces []*Piece
 	add := func(p *Piece, err error) error {
 		if p != nil {

@@ -5,18 +5,18 @@ package shares
 
 import "github.com/distorch/distorch/model/tensor"
 
-// Memory is what a member takes beside a stage's weights and regions, for all rows: it may get
-// those of another that is lost.
+// Memory lists the buffers that a member needs besides a stage's weights and transfer regions. They are
+// sized for all rows, because a member may take over the rows of a lost member.
 type Memory struct {
-	State  tensor.Bytes // there are three: what an entry takes, what a block takes, and what it makes
-	Early  tensor.Bytes // there are two, for blocks by turns
+	State  tensor.Bytes // one of three: an entry's input, a block's input and a block's output
+	Early  tensor.Bytes // one of two, which blocks use alternately
 	Late   tensor.Bytes
 	Travel tensor.Bytes
-	Window tensor.Bytes // of two blocks, and behind them the last state
-	Eight  tensor.Bytes // of RAM, beside all that: K and V of two blocks, where they pass in 8 bits
+	Window tensor.Bytes // the windows of two blocks, followed by the last state
+	Eight  tensor.Bytes // additional RAM for the K and V of two blocks, if they are sent as int8
 }
 
-// Memory is that of a member at these dimensions.
+// Memory returns a member's buffer sizes at these dimensions.
 func (s *Sized) Memory() Memory {
 	m := Memory{State: max(s.Sizes[State], s.Sizes[Next]), Early: s.Sizes[Early], Late: s.Sizes[Late] + s.Sizes[Kept]}
 	for _, t := range s.Program.Travel {
@@ -26,5 +26,5 @@ func (s *Sized) Memory() Memory {
 	return m
 }
 
-// Sum is all of it but Eight.
+// Sum returns the total size of all buffers except Eight.
 func (m Memory) Sum() tensor.Bytes { return 3*m.State + 2*m.Early + m.Late + m.Travel + m.Window }

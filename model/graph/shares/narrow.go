@@ -5,25 +5,25 @@ package shares
 
 import "github.com/distorch/distorch/model/tensor"
 
-// K and V may pass in 8 bits: of each head of a row a scale of 2 bytes, and a byte for each
-// element. They lie in an area of their own, in the order of the window.
+// K and V may be sent as int8. Each head of a row then takes a 2-byte scale and one byte per element. This
+// data has its own buffer, in the same order as the window.
 
-// leastNarrow is how many elements a head has for its 8 bits to fit into that area.
-const leastNarrow = 8
+// minNarrowWidth is the smallest head size whose int8 form fits that buffer, which is 5/8 of the window.
+const minNarrowWidth = 8
 
-// Narrow is how much that area takes for one block.
+// Narrow returns the size of the int8 buffer for one block, given the size of its window.
 func Narrow(window tensor.Bytes) tensor.Bytes { return aligned(window / 8 * 5) }
 
-// Narrows says whether an item can pass in 8 bits.
+// Narrows reports whether an item can be sent as int8.
 func (i *Item) Narrows() bool {
-	return i.Wide >= leastNarrow && !i.Result && i.row%i.head() == 0
+	return i.Wide >= minNarrowWidth && !i.Result && i.row%i.headBytes() == 0
 }
 
-// head is the bytes of one head of a row.
-func (i *Item) head() tensor.Bytes { return tensor.Bytes(i.Wide) * tensor.Bytes(i.Element) }
+// headBytes returns the size of one head of a row.
+func (i *Item) headBytes() tensor.Bytes { return tensor.Bytes(i.Wide) * tensor.Bytes(i.Element) }
 
-// Narrow is where a stretch of rows lies in 8 bits.
+// Narrow converts a range of the item's rows in the window into their range in the int8 buffer.
 func (i *Item) Narrow(s Stretch) Stretch {
-	first, less := i.group(i.Group), tensor.Bytes(i.Wide+2)
-	return Stretch{At: first/8*5 + (s.At-first)/i.head()*less, Bytes: s.Bytes / i.head() * less}
+	first, less := i.groupOffset(i.Group), tensor.Bytes(i.Wide+2)
+	return Stretch{At: first/8*5 + (s.At-first)/i.headBytes()*less, Bytes: s.Bytes / i.headBytes() * less}
 }

@@ -9,129 +9,130 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Kind is what a piece of a block is for.
+// Kind is the purpose of a piece of a block.
 type Kind uint8
 
 // The kinds, in the order in which a member runs them.
 const (
-	Once  Kind = iota // whole values that Keys need
-	Keys              // what others need
-	Still             // what stays the same over the steps of a run, and is dear to make
-	Aside             // all other whole values
-	Rest              // what waits for nobody, and behind the last exchange all that is left
-	Heads             // attention over the rows of all
+	Once  Kind = iota // replicated values that Keys needs
+	Keys              // values that other members need
+	Still             // expensive step-invariant values
+	Aside             // all other replicated values
+	Rest              // work that does not wait for other members, including all work after the last exchange
+	Heads             // attention over the rows of all members
 	kinds
 )
 
 var kindNames = [kinds]string{"once", "keys", "still", "aside", "rest", "heads"}
 
-// String is "keys".
+// String returns the kind's name in lower case, such as "keys".
 func (k Kind) String() string { return kindNames[k] }
 
-// Step is a kind of piece and how often the block has exchanged rows before it.
+// Step identifies a piece of a block by its kind and by the number of exchanges before it.
 type Step struct {
 	Exchange int
 	Kind     Kind
 }
 
-// dealt says to which step each node of a block belongs. It holds for all requests within
-// the workload, so that weights stay where they are.
-type dealt struct {
-	of   []Step
-	live []bool // nodes that something needs
-	sent []bool // values of which everybody needs all rows
+// schedule assigns each node of a block to a step. It is the same for all requests within the workload, so
+// that weights never have to move.
+type schedule struct {
+	stepOf []Step
+	live   []bool // by node: some output depends on it
+	sent   []bool // by value: every member needs all of its rows
 }
 
-// gathers says whether a node attends to rows of others.
-func (b *block) gathers(n *graph.Node) bool {
+// needsExchange reports whether a node is an attention over other members' rows.
+func (b *block) needsExchange(n *graph.Node) bool {
 	return n.Op == graph.OpAttention && (b.values[n.In[1]].rows != nil || b.values[n.In[2]].rows != nil)
 }
 
-// exchanged are the inputs of an attention of which the rows of others are needed.
-func (b *block) exchanged(n *graph.Node) (inputs []int) {
+// exchangedInputs returns the indices of an attention's inputs for which it needs other members' rows.
+func (b *block) exchangedInputs(n *graph.Node) (inputs []int) {
 	for k := range 3 {
-		if b.values[n.In[k]].rows != nil && (k > 0 || b.heads) {
+		if b.values[n.In[k]].rows != nil && (k > 0 || b.byHeads) {
 			inputs = append(inputs, k)
 		}
 	}
 	return inputs
 }
 
-// reads are the values that a node needs: of what it takes whole the sources.
-func (b *block) reads(n *graph.Node) []graph.ValueID {
-	if !b.gathers(n) {
+// dependencies returns the inputs of a node, with each exchanged input replaced by the value that is sent.
+func (b *block) dependencies(n *graph.Node) []graph.ValueID {
+	if !b.needsExchange(n) {
 		return n.In
 	}
 	out := slices.Clone(n.In)
-	for _, k := range b.exchanged(n) {
-		out[k] = b.source(out[k])
+	for _, k := range b.exchangedInputs(n) {
+		out[k] = b.exchangeSource(out[k])
 	}
 	return out
 }
 
-// needs are the nodes that the outputs are made by, but those of tokens that are absent.
-func (b *block) needs(absent func(rows) bool) []bool {
+// neededNodes marks the nodes on which the outputs depend, ignoring values whose tokens are absent.
+func (b *block) neededNodes(absent func(rows) bool) []bool {
 	needed := make([]bool, len(b.Nodes))
 	for k, id := range b.Outputs {
-		if k >= len(b.given) || !absent(b.given[k]) {
-			b.visit([]graph.ValueID{id}, needed, func(i int, id graph.ValueID) bool { return !absent(b.values[id].rows) })
+		if k >= len(b.outputTokens) || !absent(b.outputTokens[k]) {
+			b.markProducers([]graph.ValueID{id}, needed, func(i int, id graph.ValueID) bool { return !absent(b.values[id].rows) })
 		}
 	}
 	return needed
 }
 
-// markNeededByOthers adds the nodes that a member computes for the tokens that it lacks. These
-// are the keys and values that those tokens attend to, as LTX-2's sound does to the video. If
-// heads are partitioned, they include the attention itself.
+// markNeededByOthers adds the nodes that a member computes for the tokens that it lacks. These are the
+// keys and values that such tokens attend to, as LTX-2's audio does to the video. If heads are
+// partitioned, they include the attention itself.
 func (b *block) markNeededByOthers(needed, live []bool, absent func(rows) bool) {
 	isPresent := func(_ int, id graph.ValueID) bool { return !absent(b.values[id].rows) }
 	for i := range b.Nodes {
 		n := &b.Nodes[i]
-		if !live[i] || !b.gathers(n) {
+		if !live[i] || !b.needsExchange(n) {
 			continue
 		}
-		needed[i] = needed[i] || b.heads
-		for k, id := range b.reads(n) {
-			if b.heads || slices.Contains(b.exchanged(n), k) {
-				b.visit([]graph.ValueID{id}, needed, isPresent)
+		needed[i] = needed[i] || b.byHeads
+		for k, id := range b.dependencies(n) {
+			if b.byHeads || slices.Contains(b.exchangedInputs(n), k) {
+				b.markProducers([]graph.ValueID{id}, needed, isPresent)
 			}
 		}
 	}
 }
 
-// visit marks the nodes that values are made by, as far as enter lets it.
-func (b *block) visit(ids []graph.ValueID, seen []bool, enter func(node int, id graph.ValueID) bool) {
+// markProducers marks in seen the nodes on which the given values depend. It stops at nodes that enter
+// rejects.
+func (b *block) markProducers(ids []graph.ValueID, seen []bool, enter func(node int, id graph.ValueID) bool) {
 	for left := slices.Clone(ids); len(left) > 0; {
 		id := left[len(left)-1]
 		left = left[:len(left)-1]
-		if i := b.maker[id]; i >= 0 && !seen[i] && enter(i, id) {
+		if i := b.producer[id]; i >= 0 && !seen[i] && enter(i, id) {
 			seen[i] = true
-			left = append(left, b.reads(&b.Nodes[i])...)
+			left = append(left, b.dependencies(&b.Nodes[i])...)
 		}
 	}
 }
 
-// deal gives each node its step.
-func (b *block) deal(steady graph.Steady) dealt {
-	d := dealt{of: make([]Step, len(b.Nodes)), live: b.needs(func(rows) bool { return false }), sent: b.asked}
+// assignSteps assigns each node to a step.
+func (b *block) assignSteps(steady graph.Steady) schedule {
+	d := schedule{stepOf: make([]Step, len(b.Nodes)), live: b.neededNodes(func(rows) bool { return false }), sent: b.isExchanged}
 	level := make([]int, len(b.values))
 	for i := range b.Nodes {
 		n := &b.Nodes[i]
-		for _, id := range b.reads(n) {
-			d.of[i].Exchange = max(d.of[i].Exchange, level[id])
+		for _, id := range b.dependencies(n) {
+			d.stepOf[i].Exchange = max(d.stepOf[i].Exchange, level[id])
 		}
 		for _, id := range n.Out {
-			level[id] = d.of[i].Exchange
-			if b.gathers(n) {
+			level[id] = d.stepOf[i].Exchange
+			if b.needsExchange(n) {
 				level[id]++
 			}
 		}
 	}
 	early := make([]bool, len(b.Nodes))
-	for id, asked := range b.asked {
-		if asked && b.maker[id] >= 0 {
-			b.visit([]graph.ValueID{graph.ValueID(id)}, early, func(i int, _ graph.ValueID) bool {
-				return d.of[i].Exchange == level[id] && !b.gathers(&b.Nodes[i])
+	for id, isExchanged := range b.isExchanged {
+		if isExchanged && b.producer[id] >= 0 {
+			b.markProducers([]graph.ValueID{graph.ValueID(id)}, early, func(i int, _ graph.ValueID) bool {
+				return d.stepOf[i].Exchange == level[id] && !b.needsExchange(&b.Nodes[i])
 			})
 		}
 	}
@@ -139,18 +140,18 @@ func (b *block) deal(steady graph.Steady) dealt {
 	for i := range b.Nodes {
 		n := &b.Nodes[i]
 		switch whole := b.values[n.Out[0]].rows == nil; {
-		case b.gathers(n):
-			d.of[i].Kind = Heads
-		case still[i] && !early[i] && (whole || b.given != nil):
-			d.of[i].Kind = Still
+		case b.needsExchange(n):
+			d.stepOf[i].Kind = Heads
+		case still[i] && !early[i] && (whole || b.outputTokens != nil):
+			d.stepOf[i].Kind = Still
 		case early[i] && whole:
-			d.of[i].Kind = Once
+			d.stepOf[i].Kind = Once
 		case early[i]:
-			d.of[i].Kind = Keys
+			d.stepOf[i].Kind = Keys
 		case whole:
-			d.of[i].Kind = Aside
+			d.stepOf[i].Kind = Aside
 		default:
-			d.of[i].Kind = Rest
+			d.stepOf[i].Kind = Rest
 		}
 	}
 	return d

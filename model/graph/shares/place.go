@@ -11,86 +11,87 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Area is memory of a member in which values lie.
+// Area identifies one of a member's buffers.
 type Area uint8
 
 // The areas.
 const (
-	Model  Area = iota // constants and travelling values, by name, each whole from its own first byte on
-	State              // what a block is given
-	Next               // what a block makes
-	Early              // what Once and Keys make first; the next block's while this one ends
-	Late               // what else passes between pieces
-	Kept               // what Still makes
-	Window             // what everybody needs all rows of
+	Model  Area = iota // constants and travelling values, each whole in its own named buffer
+	State              // a block's input state
+	Next               // a block's output state
+	Early              // results of the first Once and Keys, which may run while the previous block ends
+	Late               // all other values that pass between pieces
+	Kept               // results of Still
+	Window             // values that members exchange
 	Areas
 )
 
-// place is where a value lies: of each group of its heads all rows, one after another.
+// place is the location of a value. Head groups are stored one after another, each with all of its rows.
 type place struct {
 	area   Area
 	at     tensor.Bytes
 	rows   int64
-	row    tensor.Bytes // of a group
+	row    tensor.Bytes // the size of one row of one head group
 	groups int
 	of     string // the name of a travelling value, in Model
 }
 
 func aligned(n tensor.Bytes) tensor.Bytes { return (n + graph.Align - 1) / graph.Align * graph.Align }
 
-// group is where those of group g begin.
-func (p place) group(g int) tensor.Bytes { return p.at + tensor.Bytes(g)*p.stride() }
+// groupOffset returns the offset of the rows of head group g.
+func (p place) groupOffset(g int) tensor.Bytes { return p.at + tensor.Bytes(g)*p.stride() }
 
 func (p place) stride() tensor.Bytes { return aligned(tensor.Bytes(p.rows) * p.row) }
 
 func (p place) bytes() tensor.Bytes { return tensor.Bytes(p.groups) * p.stride() }
 
-// sizedBlock is a block at the dimensions of a request, with the places of what passes between its
-// pieces.
+// sizedBlock is a block at the dimensions of a request, with locations for the values that pass between
+// its pieces.
 type sizedBlock struct {
 	*block
-	deal    dealt
-	skip    []bool // nodes that this member has no use for; nil: none
-	groups  int    // of heads
-	compute tensor.DType
-	places  map[graph.ValueID]place
-	leaves  map[graph.ValueID]place // of outputs that lie elsewhere meanwhile
-	sizes   [Areas]tensor.Bytes
-	items   []Item
+	schedule    schedule
+	skip        []bool // by node: unused on this member; may be nil
+	groups      int    // of heads
+	compute     tensor.DType
+	places      map[graph.ValueID]place
+	finalPlaces map[graph.ValueID]place // for outputs that are first stored in Kept
+	sizes       [Areas]tensor.Bytes
+	items       []Item
 }
 
-// Item is what everybody needs all rows of: the keys or values of one group of heads.
+// Item is one head group of a value that members exchange: keys, values, or with NewByHeads also queries
+// and attention results.
 type Item struct {
-	Made   int // exchange whose Keys make it
-	Needed int // exchange whose Heads need it first
-	Group  int
-	tokens rows
-	asking []rows // tokens that attend to it
-	// Result says that Heads make it, where these are shared out: each member gets its rows
-	// of whoever attended the group.
+	Made        int // the exchange whose Keys step computes it
+	Needed      int // the first exchange whose Heads step reads it
+	Group       int
+	tokens      rows
+	queryTokens []rows // tokens that attend to it
+	// Result marks the output of an attention that is partitioned by heads. Each member receives its own
+	// rows from the member that computed the group.
 	Result bool
-	// Wide is how many elements each head of K or V has; 0: it is neither.
+	// Wide is the number of elements in one head of K or V. It is 0 for other items.
 	Wide int64
-	// Element is how many bytes one has.
+	// Element is the size of one element in bytes.
 	Element int
 	place
 }
 
-// Stretch is bytes of the window.
+// Stretch is a byte range in the window or another area.
 type Stretch struct{ At, Bytes tensor.Bytes }
 
-// Concerns says whether a member with these tokens gets it. That is who gives rows of it,
-// too: waiting for the others' keeps it from running ahead of them.
+// Concerns reports whether a member with the tokens of own receives the item. That includes members that
+// only contribute rows: waiting for the others' rows keeps them from running ahead.
 func (i *Item) Concerns(own Span) bool {
-	return slices.ContainsFunc(append(i.asking, i.tokens), func(r rows) bool { return len(r.of(own)) > 0 })
+	return slices.ContainsFunc(append(i.queryTokens, i.tokens), func(r rows) bool { return len(r.indicesIn(own)) > 0 })
 }
 
-// Bytes are those of all rows.
+// Bytes returns the size of all rows of the item.
 func (i *Item) Bytes() tensor.Bytes { return tensor.Bytes(i.rows) * i.row }
 
-// headsOf is the number of groups that the heads of a block can be parted into: at most
-// want.
-func (b *block) headsOf(want int) int {
+// headGroups returns the largest number of equal groups, at most want, into which a block's heads can be
+// split.
+func (b *block) headGroups(want int) int {
 	var counts []int64
 	count := func(id graph.ValueID) {
 		v := &b.values[id]
@@ -102,20 +103,20 @@ func (b *block) headsOf(want int) int {
 	}
 	for i := range b.Nodes {
 		n := &b.Nodes[i]
-		if !b.gathers(n) {
+		if !b.needsExchange(n) {
 			continue
 		}
 		count(n.Out[0])
 		for k, id := range n.In[:3] {
-			if k == 0 && !b.heads {
+			if k == 0 && !b.byHeads {
 				count(id)
 				continue
 			}
 			if b.values[id].rows == nil {
 				return 1
 			}
-			for count(id); id != b.source(id); {
-				id = b.Nodes[b.maker[id]].In[0]
+			for count(id); id != b.exchangeSource(id); {
+				id = b.Nodes[b.producer[id]].In[0]
 				count(id)
 			}
 		}
@@ -125,9 +126,10 @@ func (b *block) headsOf(want int) int {
 	return want
 }
 
-// size gives places to what passes between the pieces of a block, which is given state.
-func (b *block) size(d dealt, groups int, compute tensor.DType, state []graph.Tensor) *sizedBlock {
-	s := &sizedBlock{block: b, deal: d, groups: groups, compute: compute, places: map[graph.ValueID]place{}, leaves: map[graph.ValueID]place{}}
+// layOut assigns locations to the values that pass between the pieces of a block. state is the block's
+// input state.
+func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []graph.Tensor) *sizedBlock {
+	s := &sizedBlock{block: b, schedule: d, groups: groups, compute: compute, places: map[graph.ValueID]place{}, finalPlaces: map[graph.ValueID]place{}}
 	for _, v := range state {
 		if i := slices.IndexFunc(b.Inputs, func(id graph.ValueID) bool { return b.values[id].name == v.Name }); i >= 0 {
 			s.put(b.Inputs[i], State, 1)
@@ -135,20 +137,20 @@ func (b *block) size(d dealt, groups int, compute tensor.DType, state []graph.Te
 			s.sizes[State] += aligned(v.Bytes)
 		}
 	}
-	needed, asking := make([]int, len(b.values)), make([][]rows, len(b.values))
+	needed, queryTokens := make([]int, len(b.values)), make([][]rows, len(b.values))
 	crosses, wide := make([]bool, len(b.values)), make([]int64, len(b.values))
 	for i := len(b.Nodes) - 1; i >= 0; i-- {
 		n := &b.Nodes[i]
 		if !d.live[i] {
 			continue
 		}
-		for k, id := range b.reads(n) {
-			if by := b.maker[id]; by >= 0 && d.of[by] != d.of[i] {
+		for k, id := range b.dependencies(n) {
+			if by := b.producer[id]; by >= 0 && d.stepOf[by] != d.stepOf[i] {
 				crosses[id] = true
 			}
-			if b.gathers(n) && slices.Contains(b.exchanged(n), k) {
-				needed[id] = d.of[i].Exchange
-				asking[id] = append(asking[id], b.values[n.Out[0]].rows)
+			if b.needsExchange(n) && slices.Contains(b.exchangedInputs(n), k) {
+				needed[id] = d.stepOf[i].Exchange
+				queryTokens[id] = append(queryTokens[id], b.values[n.Out[0]].rows)
 				if of := b.values[n.In[k]].shape; k > 0 {
 					wide[id] = of[len(of)-1]
 				}
@@ -156,16 +158,16 @@ func (b *block) size(d dealt, groups int, compute tensor.DType, state []graph.Te
 		}
 	}
 	for k, id := range b.Outputs {
-		if k < len(b.travels) && b.travels[k] != "" {
+		if k < len(b.travelNames) && b.travelNames[k] != "" {
 			s.put(id, Model, 1)
 			p := s.places[id]
-			p.at, p.of = 0, b.travels[k]
+			p.at, p.of = 0, b.travelNames[k]
 			s.places[id] = p
 		} else {
 			s.put(id, Next, 1)
 		}
-		if by := b.maker[id]; d.of[by].Kind == Still {
-			s.leaves[id] = s.places[id]
+		if by := b.producer[id]; d.stepOf[by].Kind == Still {
+			s.finalPlaces[id] = s.places[id]
 			s.put(id, Kept, 1)
 		}
 	}
@@ -177,19 +179,19 @@ func (b *block) size(d dealt, groups int, compute tensor.DType, state []graph.Te
 			case d.sent[id]:
 				s.put(id, Window, groups)
 				for g := range groups {
-					s.items = append(s.items, Item{Made: d.of[i].Exchange, Needed: needed[id], Group: g, tokens: v.rows, asking: asking[id], Wide: wide[id], Element: v.kind.DType(compute).Size(), place: s.places[id]})
+					s.items = append(s.items, Item{Made: d.stepOf[i].Exchange, Needed: needed[id], Group: g, tokens: v.rows, queryTokens: queryTokens[id], Wide: wide[id], Element: v.kind.DType(compute).Size(), place: s.places[id]})
 				}
 			case !crosses[id]:
-			case d.of[i].Kind == Heads && v.rows != nil && b.heads:
+			case d.stepOf[i].Kind == Heads && v.rows != nil && b.byHeads:
 				s.put(id, Window, groups)
 				for g := range groups {
-					s.items = append(s.items, Item{Made: d.of[i].Exchange, Needed: d.of[i].Exchange, Result: true, Group: g, tokens: v.rows, place: s.places[id]})
+					s.items = append(s.items, Item{Made: d.stepOf[i].Exchange, Needed: d.stepOf[i].Exchange, Result: true, Group: g, tokens: v.rows, place: s.places[id]})
 				}
-			case d.of[i].Kind == Still:
+			case d.stepOf[i].Kind == Still:
 				s.put(id, Kept, 1)
-			case d.of[i].Kind == Heads && v.rows != nil:
+			case d.stepOf[i].Kind == Heads && v.rows != nil:
 				s.put(id, Late, groups)
-			case d.of[i].Exchange == 0 && d.of[i].Kind <= Keys:
+			case d.stepOf[i].Exchange == 0 && d.stepOf[i].Kind <= Keys:
 				s.put(id, Early, 1)
 			default:
 				s.put(id, Late, 1)
@@ -217,8 +219,8 @@ func (s *sizedBlock) put(id graph.ValueID, area Area, groups int) {
 	s.sizes[area] += aligned(p.bytes())
 }
 
-// circles are the sets of tokens that attend to each other.
-func (s *sizedBlock) circles() string {
+// attentionSets returns a comparable key for the sets of tokens that attend to each other.
+func (s *sizedBlock) attentionSets() string {
 	var all []string
 	for i := range s.items {
 		var own rows
@@ -235,8 +237,8 @@ func (s *sizedBlock) circles() string {
 	return fmt.Sprint(all)
 }
 
-// shift moves what is in the window.
-func (s *sizedBlock) shift(by tensor.Bytes) {
+// shiftWindow adds an offset to all locations in the window.
+func (s *sizedBlock) shiftWindow(by tensor.Bytes) {
 	for id, p := range s.places {
 		if p.area == Window {
 			p.at += by

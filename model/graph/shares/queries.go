@@ -28,7 +28,7 @@ func (s *Sized) Queries() (all Queries) {
 	for _, b := range blocks {
 		for i := range b.Nodes {
 			n := &b.Nodes[i]
-			if n.Op != graph.OpAttention || !b.deal.live[i] || b.heads && b.gathers(n) || len(n.In) > 3 && elements(b.values[n.In[3]].shape) > 0 {
+			if n.Op != graph.OpAttention || !b.schedule.live[i] || b.byHeads && b.needsExchange(n) || len(n.In) > 3 && elements(b.values[n.In[3]].shape) > 0 {
 				continue
 			}
 			if q := &b.values[n.In[0]]; q.rows.count() > 0 && elements(q.shape) > 0 {
@@ -45,7 +45,7 @@ func (s *Sized) Queries() (all Queries) {
 // shorter.
 func (all Queries) IsAligned(own Span, blockRows int64) bool {
 	for _, q := range all {
-		for _, s := range q.tokens.of(own) {
+		for _, s := range q.tokens.indicesIn(own) {
 			if s.First%q.grid.slab*q.grid.sub%blockRows != 0 || s.End%q.grid.slab*q.grid.sub%blockRows != 0 {
 				return false
 			}

@@ -10,20 +10,20 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Span is a stretch of tokens, by their number in the sequence of all streams.
+// Span is the half-open range of tokens from First to End. Tokens are numbered across all streams.
 type Span struct{ First, End int64 }
 
-// Len is the number of tokens in it.
+// Len returns the number of tokens in s.
 func (s Span) Len() int64 { return max(0, s.End-s.First) }
 
-// meet is what two stretches have in common.
-func (s Span) meet(o Span) Span {
+// intersect returns the tokens that two spans have in common.
+func (s Span) intersect(o Span) Span {
 	m := Span{max(s.First, o.First), min(s.End, o.End)}
 	return Span{m.First, max(m.First, m.End)}
 }
 
-// rows are the tokens that a value has rows for, in order; nil where it has none and
-// is whole. An empty list is a stream without tokens.
+// rows lists the token of each row of a value, in order. It is nil for a replicated value. An empty list
+// is a stream without tokens.
 type rows []Span
 
 func (r rows) count() (n int64) {
@@ -33,7 +33,7 @@ func (r rows) count() (n int64) {
 	return n
 }
 
-// add puts more tokens behind; neighbours become one stretch.
+// add returns r with more tokens appended. It merges adjacent spans.
 func (r rows) add(more ...Span) rows {
 	out := slices.Clone(r)
 	if out == nil {
@@ -49,8 +49,8 @@ func (r rows) add(more ...Span) rows {
 	return out
 }
 
-// part is n tokens from row number first on.
-func (r rows) part(first, n int64) rows {
+// slice returns the tokens of n rows, starting at row first.
+func (r rows) slice(first, n int64) rows {
 	out := rows{}
 	for _, s := range r {
 		cut := Span{s.First + min(max(first, 0), s.Len()), s.First + min(max(first+n, 0), s.Len())}
@@ -60,21 +60,21 @@ func (r rows) part(first, n int64) rows {
 	return out
 }
 
-// of are the row numbers of those that are in s, in stretches.
-func (r rows) of(s Span) (at []Span) {
+// indicesIn returns the ranges of row indices whose tokens are in s.
+func (r rows) indicesIn(s Span) (at []Span) {
 	before := int64(0)
 	out := rows{}
 	for _, have := range r {
-		m := have.meet(s)
+		m := have.intersect(s)
 		out = out.add(Span{before + m.First - have.First, before + m.End - have.First})
 		before += have.Len()
 	}
 	return out
 }
 
-// at is of, with an empty stretch where there is none.
-func (r rows) at(s Span) []Span {
-	if at := r.of(s); len(at) > 0 {
+// indicesOrEmpty is like indicesIn, but returns one empty span if no row matches.
+func (r rows) indicesOrEmpty(s Span) []Span {
+	if at := r.indicesIn(s); len(at) > 0 {
 		return at
 	}
 	return []Span{{}}
@@ -82,11 +82,11 @@ func (r rows) at(s Span) []Span {
 
 // value is a value of a block at concrete dimensions.
 type value struct {
-	name  string
-	kind  graph.Kind
-	shape tensor.Shape
-	named []bool // by dimension: it is no number in the model
-	rows  rows
+	name     string
+	kind     graph.Kind
+	shape    tensor.Shape
+	symbolic []bool // by axis: its extent is not a constant in the model
+	rows     rows
 }
 
 func elements(s tensor.Shape) int64 {
@@ -97,15 +97,16 @@ func elements(s tensor.Shape) int64 {
 	return n
 }
 
-// grid says how a value's rows lie in its shape: slabs times slab rows, along axis
-// and those before it, each of which is sub indices of that axis.
+// grid describes how a value's rows map to its shape. The axes before axis form slabs, such as video
+// frames. slabs is their number, and each has slab rows along axis. One row takes sub indices of that
+// axis.
 type grid struct {
 	axis             int
 	slabs, slab, sub int64
 }
 
-// grid finds the axis of the rows: those behind it hold a part of a token, or all of
-// it. ok is false where tokens do not lie one after another.
+// grid finds the token axis of a value with rows r. The later axes hold all or part of one token. ok is
+// false if the tokens are not contiguous.
 func (v *value) grid(r rows) (g grid, ok bool) {
 	n, all := r.count(), elements(v.shape)
 	if n == 0 || all == 0 {
@@ -118,8 +119,8 @@ func (v *value) grid(r rows) (g grid, ok bool) {
 	for ; axis >= 0 && inner*v.shape[axis] <= per && (inner < per || v.shape[axis] == 1); axis-- {
 		inner *= v.shape[axis]
 	}
-	if n == 1 { // any axis would do, but other values of the block need the same
-		for axis, inner = len(v.shape)-1, 1; axis > 0 && !(v.named[axis] && v.shape[axis]*inner == per); axis-- {
+	if n == 1 { // one token fits any axis, but all values of the block must agree
+		for axis, inner = len(v.shape)-1, 1; axis > 0 && !(v.symbolic[axis] && v.shape[axis]*inner == per); axis-- {
 			inner *= v.shape[axis]
 		}
 	}
@@ -131,9 +132,9 @@ func (v *value) grid(r rows) (g grid, ok bool) {
 	return g, g.slab*g.slabs == n
 }
 
-// own is the shape of the rows of a value that are in s. Slabs of which there are
-// unequal parts become one.
-func (v *value) own(r rows, s Span) tensor.Shape {
+// localShape returns the shape of the value's rows whose tokens are in s. If the slabs contribute unequal
+// numbers of rows, they are merged into one.
+func (v *value) localShape(r rows, s Span) tensor.Shape {
 	g, _ := v.grid(r)
 	out := v.shape.Clone()
 	if r.count() == 0 || elements(out) == 0 {
@@ -142,7 +143,7 @@ func (v *value) own(r rows, s Span) tensor.Shape {
 	counts := make([]int64, g.slabs)
 	sum := int64(0)
 	for i := range counts {
-		for _, at := range r.part(int64(i)*g.slab, g.slab).of(s) {
+		for _, at := range r.slice(int64(i)*g.slab, g.slab).indicesIn(s) {
 			counts[i] += at.Len()
 		}
 		sum += counts[i]

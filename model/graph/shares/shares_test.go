@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// program is a published model with one block of each run, for a small picture.
+// program specialises a published model for a small image, with one block in each run.
 func program(t *testing.T, p arch.Published) *graph.Program {
 	t.Helper()
 	m := p.Params.Build(arch.Options{})
@@ -35,8 +35,7 @@ func program(t *testing.T, p arch.Published) *graph.Program {
 	return out
 }
 
-// Every published model can be cut, and each row of what is exchanged is made by one
-// member.
+// Every published model can be partitioned, and exactly one member computes each exchanged row.
 func TestPublishedModels(t *testing.T) {
 	for _, p := range families.Published() {
 		t.Run(p.Name, func(t *testing.T) {
@@ -73,8 +72,7 @@ func TestPublishedModels(t *testing.T) {
 	}
 }
 
-// A member without a stream has fewer weights, and what the others send lies at the same
-// places.
+// A member that omits a stream has fewer weights, and its exchanged items keep their locations.
 func TestWithout(t *testing.T) {
 	weights := func(s *shares.Sized) (n int64) {
 		for run := range s.Program.Runs {
@@ -128,8 +126,7 @@ func TestWithout(t *testing.T) {
 	}
 }
 
-// tiled wants the members' stretches of every item to be all of it, and no two items to
-// meet.
+// tiled checks that the members' ranges cover every item, and that no two items overlap.
 func tiled(t *testing.T, s *shares.Sized, run int, members []shares.Span) {
 	t.Helper()
 	var all []shares.Stretch
@@ -156,8 +153,7 @@ func tiled(t *testing.T, s *shares.Sized, run int, members []shares.Span) {
 	}
 }
 
-// FLUX.1 sends keys and values of each group of heads, and makes what waits for nobody
-// meanwhile.
+// FLUX.1 sends the keys and values of each head group, and computes independent work during the transfer.
 func TestPieces(t *testing.T) {
 	published := families.Published()
 	p := program(t, published[slices.IndexFunc(published, func(p arch.Published) bool { return p.Name == "flux1-dev" })])
@@ -198,7 +194,7 @@ func TestPieces(t *testing.T) {
 	}
 }
 
-// A block that makes a token of several, as a convolution does, is refused by a type.
+// A block that combines several tokens into one, as a convolution does, is rejected with an *Uncut.
 func TestUncut(t *testing.T) {
 	dims := []graph.Dim{{Name: "B", Min: 1, Max: 4, Request: "batch", Unit: 1}, {Name: "S", Min: 1, Max: 64, Request: "width", Unit: 1}}
 	shape := []graph.Expr{graph.D("B"), graph.D("S"), graph.Int(4)}
@@ -249,7 +245,7 @@ func TestRowsOf(t *testing.T) {
 	}
 }
 
-// What placement counts of an exchange is what members send each other.
+// The exchange size that placement assumes equals the bytes that members send.
 func TestExchangedIsWhatIsCounted(t *testing.T) {
 	published := families.Published()
 	for _, name := range []string{"flux1-dev", "krea2-turbo", "wan2.1-14b", "z-image"} {
@@ -274,8 +270,8 @@ func TestExchangedIsWhatIsCounted(t *testing.T) {
 	}
 }
 
-// The text, or the sound of a film, can be one member's alone; the picture never is, however
-// small.
+// One member can have all text tokens, or all audio tokens of a video. That never applies to the image,
+// however small it is.
 func TestLean(t *testing.T) {
 	want := map[string]string{
 		"flux1-dev": "txt", "qwen-image": "txt", "sd3.5-large": "txt", "hunyuan-video": "txt", "z-image": "txt", "mochi": "text", "ltx-2": "audio.stream",

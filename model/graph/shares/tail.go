@@ -27,13 +27,13 @@ var errTailNotShared = errors.New("the model's tail cannot be divided by tokens"
 func (s *Sized) sizeTail() {
 	p, last := s.Program, len(s.runs)-1
 	first, rest := splitAfterWeights(&p.Model.Tail)
-	b, err := follow(first, p.Dims, false, s.runs[last].block.left(p.Model.Runs[last].State))
-	if err != nil || len(rest.Nodes) == 0 || slices.Contains(b.asked, true) {
+	b, err := traceRows(first, p.Dims, false, s.runs[last].block.outputStreams(p.Model.Runs[last].State))
+	if err != nil || len(rest.Nodes) == 0 || slices.Contains(b.isExchanged, true) {
 		return
 	}
-	d := b.deal(nil)
-	clear(d.of) // it is one piece
-	s.tail = b.size(d, 1, p.Compute, p.Runs[last].State)
+	d := b.assignSteps(nil)
+	clear(d.stepOf) // it is one piece
+	s.tail = b.layOut(d, 1, p.Compute, p.Runs[last].State)
 	s.Sizes[Next] = max(s.Sizes[Next], s.tail.sizes[Next])
 }
 
@@ -70,7 +70,7 @@ func (t *Tail) Piece(own Span) (*Piece, error) {
 	return piece, err
 }
 
-// Left returns where the rows of own lie in the result of the first part.
+// Left returns the byte ranges that hold the rows of own in the result of the first part.
 func (t *Tail) Left(own Span) []Stretch { return t.rows.outputRows(own) }
 
 // splitAfterWeights splits a graph after its last node with weights. Both parts keep the graph's

@@ -21,7 +21,7 @@ func TestSharedTailSendsLess(t *testing.T) {
 	}
 	for _, published := range families.Published() {
 		p := program(t, published)
-		if p.Model.Arch == "ltx2" { // It arranges the video before the last layer of the sound.
+		if p.Model.Arch == "ltx2" { // It rearranges the video before the last audio layer.
 			continue
 		}
 		cut, err := shares.New(p, 2)

@@ -5,8 +5,8 @@ package shares
 
 import "fmt"
 
-// Uncut is the error of a model whose tokens cannot be shared out: something in it
-// makes one row of several others and is no attention, as convolutions do.
+// Uncut is the error for a model that does not support sequence parallelism. Typically an operation other
+// than attention combines several tokens, as a convolution does.
 type Uncut struct {
 	Arch, Part string
 	Why        string

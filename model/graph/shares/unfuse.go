@@ -12,7 +12,8 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// RowsOf parts the name of a weight that is rows of another: n of them from first on.
+// RowsOf parses a weight name of the form "NAME[FIRST+N]", which stands for n rows of another weight,
+// starting at row first. For any other name it returns the name itself, and part is false.
 func RowsOf(name string) (of string, first, n int64, part bool) {
 	of, rest, found := strings.Cut(name, "[")
 	if !found || !strings.HasSuffix(rest, "]") {
@@ -27,21 +28,22 @@ func RowsOf(name string) (of string, first, n int64, part bool) {
 	return of, first, n, true
 }
 
-// unfuse makes several linears of one whose result is only split by features, so that
-// keys can be made before the rest. together says whether neighbours among the parts
-// stay in one. An output element stays the same chain of products.
+// unfuse splits each linear whose result is only split by features, such as a fused QKV projection, into
+// several linears. Keys can then be computed before the rest. together reports whether two adjacent parts
+// stay in one linear. Each output element is still the same sequence of products, so the output is
+// bit-identical.
 func unfuse(g *graph.Graph, together func(a, b graph.ValueID) bool) *graph.Graph {
 	out := *g
 	out.Taps, out.Nodes = nil, nil
 	out.Values, out.Weights = slices.Clone(g.Values), slices.Clone(g.Weights)
-	linear := map[graph.ValueID]*graph.Node{} // by its output, where a split alone reads it
+	linear := map[graph.ValueID]*graph.Node{} // by output, for linears that only a split reads
 	for i := range g.Nodes {
 		n := &g.Nodes[i]
 		switch l := linear[n.In[0]]; {
-		case n.Op == graph.OpLinear && splitAlone(g, n.Out[0]):
+		case n.Op == graph.OpLinear && isOnlySplit(g, n.Out[0]):
 			linear[n.Out[0]] = n
 		case n.Op == graph.OpSplit && l != nil:
-			apart(&out, l, n, together)
+			splitLinear(&out, l, n, together)
 		default:
 			out.Nodes = append(out.Nodes, *n)
 		}
@@ -49,8 +51,8 @@ func unfuse(g *graph.Graph, together func(a, b graph.ValueID) bool) *graph.Graph
 	return &out
 }
 
-// splitAlone says whether a value is read once, by a split of its features.
-func splitAlone(g *graph.Graph, id graph.ValueID) bool {
+// isOnlySplit reports whether a value's only reader is a split along its last axis.
+func isOnlySplit(g *graph.Graph, id graph.ValueID) bool {
 	readers, features := 0, false
 	for i := range g.Nodes {
 		if n := &g.Nodes[i]; slices.Contains(n.In, id) {
@@ -61,8 +63,8 @@ func splitAlone(g *graph.Graph, id graph.ValueID) bool {
 	return readers == 1 && features && !slices.Contains(g.Outputs, id)
 }
 
-// apart adds the linears and splits for the parts of one.
-func apart(g *graph.Graph, l, s *graph.Node, together func(a, b graph.ValueID) bool) {
+// splitLinear adds to g the linears and splits that replace linear l and its split s.
+func splitLinear(g *graph.Graph, l, s *graph.Node, together func(a, b graph.ValueID) bool) {
 	first := int64(0)
 	for from := 0; from < len(s.Out); {
 		to, n := from, int64(0)
@@ -95,23 +97,23 @@ func apart(g *graph.Graph, l, s *graph.Node, together func(a, b graph.ValueID) b
 	}
 }
 
-// hoist turns keys before they are repeated for the queries of a group, not after: the
-// elements are the same, and fewer are exchanged.
-func hoist(g *graph.Graph) *graph.Graph {
-	maker, readers := map[graph.ValueID]int{}, map[graph.ValueID]int{}
+// hoistRoPE applies RoPE to keys before their heads are repeated for grouped-query attention, instead of
+// after. The result is the same, and fewer elements are exchanged.
+func hoistRoPE(g *graph.Graph) *graph.Graph {
+	producer, readers := map[graph.ValueID]int{}, map[graph.ValueID]int{}
 	for i := range g.Nodes {
 		for _, id := range g.Nodes[i].Out {
-			maker[id] = i
+			producer[id] = i
 		}
 		for _, id := range g.Nodes[i].In {
 			readers[id]++
 		}
 	}
-	// repeated are the nodes that repeat heads, which nobody else reads: apart, join and
-	// together.
+	// repeated returns the reshape, concat and reshape that produce id by repeating heads. ok is false if
+	// there is no such chain, or if its values have other readers.
 	repeated := func(id graph.ValueID) (at [3]int, ok bool) {
 		for k, times := 2, 1; k >= 0; k-- {
-			i, made := maker[id]
+			i, made := producer[id]
 			if !made || readers[id] != times {
 				return at, false
 			}
@@ -132,15 +134,15 @@ func hoist(g *graph.Graph) *graph.Graph {
 			continue
 		}
 		at, ok := repeated(n.In[0])
-		if !ok || slices.ContainsFunc(n.In[1:], func(id graph.ValueID) bool { by, made := maker[id]; return made && by > at[0] }) {
+		if !ok || slices.ContainsFunc(n.In[1:], func(id graph.ValueID) bool { by, made := producer[id]; return made && by > at[0] }) {
 			continue
 		}
 		apart, join, together := g.Nodes[at[0]], g.Nodes[at[1]], g.Nodes[at[2]]
-		turned := g.Values[apart.In[0]]
-		turned.Name += ".turned"
-		out.Values = append(out.Values, turned)
+		rotated := g.Values[apart.In[0]]
+		rotated.Name += ".turned"
+		out.Values = append(out.Values, rotated)
 		id := graph.ValueID(len(out.Values) - 1)
-		// The four nodes keep their order: turn, apart, join, together.
+		// Reuse the four positions, in the order RoPE, reshape, concat, reshape.
 		out.Nodes[at[0]] = graph.Node{Op: n.Op, Attrs: n.Attrs, In: append([]graph.ValueID{apart.In[0]}, n.In[1:]...), Out: []graph.ValueID{id}}
 		out.Nodes[at[1]] = graph.Node{Op: apart.Op, In: []graph.ValueID{id}, Out: apart.Out}
 		out.Nodes[at[2]] = join

@@ -12,7 +12,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// LoRATensors is a file's header as model/lora takes it.
+// LoRATensors converts a file's header for model/lora.
 func LoRATensors(f checkpoint.File) []lora.Tensor {
 	all := f.Tensors()
 	out := make([]lora.Tensor, len(all))
@@ -22,8 +22,8 @@ func LoRATensors(f checkpoint.File) []lora.Tensor {
 	return out
 }
 
-// LoRARecord is the record of a LoRA file: what it changes depends on the model
-// that it is put on.
+// LoRARecord returns the model record of a LoRA file. The record lists the file's tensors, because the
+// layers that they patch depend on the model that the LoRA is applied to.
 func LoRARecord(id, name string, f checkpoint.File) (*pb.ModelRecord, error) {
 	tensors := LoRATensors(f)
 	metadata := f.Metadata()
@@ -57,7 +57,7 @@ func LoRARecord(id, name string, f checkpoint.File) (*pb.ModelRecord, error) {
 	return r, err
 }
 
-// LoRAFile reads a LoRA's record.
+// LoRAFile parses a record that LoRARecord created.
 func LoRAFile(r *pb.ModelRecord) (*lora.File, error) {
 	weights, err := UnpackWeights(r.GetPackedWeights())
 	if err != nil {

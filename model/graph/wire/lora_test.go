@@ -18,8 +18,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// A record says of a LoRA all that its file does, an alpha that the metadata
-// alone has included.
+// A LoRA's record preserves all information of its header, including an alpha that only the metadata has.
 func TestLoRARecord(t *testing.T) {
 	var data []safetensors.Data
 	for name, shape := range map[string]tensor.Shape{"img_in.lora_up.weight": {4, 2}, "img_in.lora_down.weight": {2, 4}} {

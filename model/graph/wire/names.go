@@ -8,7 +8,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Named are models as a coordinator lists them, for package naming.
+// Named converts a coordinator's list of models for package naming.
 func Named(all []*pb.ModelStatus) []naming.Model {
 	out := make([]naming.Model, 0, len(all))
 	for _, m := range all {
@@ -17,7 +17,7 @@ func Named(all []*pb.ModelStatus) []naming.Model {
 		for _, c := range m.GetCopies() {
 			n.Paths = append(n.Paths, c.GetPaths()...)
 		}
-		if len(m.GetCopies()) == 0 && len(m.GetHolders()) > 0 { // of a coordinator of the version before
+		if len(m.GetCopies()) == 0 && len(m.GetHolders()) > 0 { // an older coordinator reports no copies
 			n.Paths = []string{r.GetName()}
 		}
 		out = append(out, n)

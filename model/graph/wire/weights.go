@@ -14,11 +14,11 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// maxPacked bounds what a packed list of tensors may become.
+// maxPacked bounds the uncompressed size of a packed list, in bytes.
 const maxPacked = 16 << 20
 
-// PackWeights is a list of tensors in a few percent of its bytes: the names of
-// a LoRA's repeat themselves, and a node may hold hundreds of files.
+// PackWeights compresses a list of tensors with DEFLATE. The names in a LoRA are repetitive, so the list
+// shrinks to a few percent of its size. That matters because a node may hold hundreds of files.
 func PackWeights(all []*pb.WeightEntry) ([]byte, error) {
 	raw, err := proto.MarshalOptions{Deterministic: true}.Marshal(&pb.ModelRecord{Weights: all})
 	if err != nil {
@@ -45,7 +45,7 @@ func deflate(raw []byte) ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-// UnpackWeights is its inverse.
+// UnpackWeights is the inverse of PackWeights.
 func UnpackWeights(packed []byte) ([]*pb.WeightEntry, error) {
 	raw, err := inflate(packed)
 	if err != nil {

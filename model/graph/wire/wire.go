@@ -24,7 +24,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// MaxBytes bounds a model on the wire; FLUX.1 takes 20 KB.
+// MaxBytes bounds the size of an encoded model. FLUX.1 takes 20 KB.
 const MaxBytes = 4 << 20
 
 const (
@@ -32,13 +32,13 @@ const (
 	maxDepth = 8       // of an expression
 )
 
-// Marshal is the deterministic protobuf form: equal models give equal bytes.
+// Marshal returns the deterministic protobuf encoding: equal models give equal bytes.
 func Marshal(m *graph.Model) ([]byte, error) {
 	return proto.MarshalOptions{Deterministic: true}.Marshal(ToProto(m))
 }
 
-// Digest tells a model from all others, on every machine and in every build: the
-// SHA-256 of Marshal, in hexadecimal digits.
+// Digest returns the SHA-256 of Marshal's result in hexadecimal. It identifies a model on every machine
+// and in every build.
 func Digest(m *graph.Model) (string, error) {
 	b, err := Marshal(m)
 	if err != nil {
@@ -60,8 +60,8 @@ func Unmarshal(b []byte) (*graph.Model, error) {
 	return FromProto(&p)
 }
 
-// JSON is the canonical JSON of the protobuf form: proto field names, no
-// insignificant space, the same bytes for equal models.
+// JSON returns the canonical JSON of the protobuf form, with proto field names and no insignificant space.
+// Equal models give equal bytes.
 func JSON(m *graph.Model) ([]byte, error) {
 	b, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(ToProto(m))
 	if err != nil {
@@ -87,8 +87,8 @@ func FromJSON(b []byte) (*graph.Model, error) {
 	return FromProto(&p)
 }
 
-// each converts a list.
-func each[A, B any](in []A, f func(A) B) []B {
+// mapSlice applies f to each element. It returns nil for an empty slice.
+func mapSlice[A, B any](in []A, f func(A) B) []B {
 	if len(in) == 0 {
 		return nil
 	}
@@ -99,26 +99,26 @@ func each[A, B any](in []A, f func(A) B) []B {
 	return out
 }
 
-func number[A, B ~int | ~int32 | ~int64](x A) B { return B(x) }
+func convertInt[A, B ~int | ~int32 | ~int64](x A) B { return B(x) }
 
-// ToProto is the protobuf form of a model.
+// ToProto returns the protobuf form of a model.
 func ToProto(m *graph.Model) *pb.Model {
 	return &pb.Model{
 		Arch:      m.Arch,
 		OpSet:     m.OpSet,
-		Dims:      each(m.Dims, dimTo),
-		Inputs:    each(m.Inputs, valueTo),
+		Dims:      mapSlice(m.Dims, dimTo),
+		Inputs:    mapSlice(m.Inputs, valueTo),
 		Output:    valueTo(m.Output),
-		Constants: each(m.Constants, constantTo),
-		Travel:    each(m.Travel, valueTo),
+		Constants: mapSlice(m.Constants, constantTo),
+		Travel:    mapSlice(m.Travel, valueTo),
 		Head:      graphTo(&m.Head),
-		Runs:      each(m.Runs, runTo),
+		Runs:      mapSlice(m.Runs, runTo),
 		Tail:      graphTo(&m.Tail),
 	}
 }
 
 func runTo(r graph.Run) *pb.BlockRun {
-	out := &pb.BlockRun{Name: r.Name, Count: r.Count, Block: graphTo(&r.Block), State: each(r.State, valueTo)}
+	out := &pb.BlockRun{Name: r.Name, Count: r.Count, Block: graphTo(&r.Block), State: mapSlice(r.State, valueTo)}
 	if r.Entry != nil {
 		out.Entry = graphTo(r.Entry)
 	}
@@ -143,9 +143,9 @@ func exprTo(e graph.Expr) *pb.Expr {
 	case graph.ExprDim:
 		return &pb.Expr{Form: &pb.Expr_Dim{Dim: e.Name}}
 	case graph.ExprSum:
-		return &pb.Expr{Form: &pb.Expr_Sum{Sum: &pb.Expr_List{Args: each(e.Args, exprTo)}}}
+		return &pb.Expr{Form: &pb.Expr_Sum{Sum: &pb.Expr_List{Args: mapSlice(e.Args, exprTo)}}}
 	case graph.ExprProduct:
-		return &pb.Expr{Form: &pb.Expr_Product{Product: &pb.Expr_List{Args: each(e.Args, exprTo)}}}
+		return &pb.Expr{Form: &pb.Expr_Product{Product: &pb.Expr_List{Args: mapSlice(e.Args, exprTo)}}}
 	case graph.ExprCeilDiv:
 		if len(e.Args) == 2 {
 			return &pb.Expr{Form: &pb.Expr_Ceildiv{Ceildiv: &pb.Expr_CeilDiv{Dividend: exprTo(e.Args[0]), Divisor: exprTo(e.Args[1])}}}
@@ -165,48 +165,48 @@ func exprTo(e graph.Expr) *pb.Expr {
 }
 
 func valueTo(v graph.Value) *pb.GraphValue {
-	return &pb.GraphValue{Name: v.Name, Shape: each(v.Shape, exprTo), Kind: pb.ValueKind(v.Kind), PerStep: v.PerStep}
+	return &pb.GraphValue{Name: v.Name, Shape: mapSlice(v.Shape, exprTo), Kind: pb.ValueKind(v.Kind), PerStep: v.PerStep}
 }
 
 func constantTo(c graph.Constant) *pb.ModelConstant {
 	return &pb.ModelConstant{
-		Name: c.Name, Shape: each(c.Shape, exprTo), Recipe: string(c.Recipe),
+		Name: c.Name, Shape: mapSlice(c.Shape, exprTo), Recipe: string(c.Recipe),
 		Theta: c.Theta, Axes: c.Axes, RoundPositions: c.RoundPositions, Period: c.Period, Half: c.Half, Values: c.Values,
-		Positions: each(c.Positions, func(p graph.Positions) *pb.TokenPositions {
-			return &pb.TokenPositions{Grid: each(p.Grid, exprTo), Axes: each(p.Axes, number[int, int32]), Start: each(p.Start, exprTo),
-				Minus: each(p.Minus, exprTo), Step: p.Step, Per: p.Per}
+		Positions: mapSlice(c.Positions, func(p graph.Positions) *pb.TokenPositions {
+			return &pb.TokenPositions{Grid: mapSlice(p.Grid, exprTo), Axes: mapSlice(p.Axes, convertInt[int, int32]), Start: mapSlice(p.Start, exprTo),
+				Minus: mapSlice(p.Minus, exprTo), Step: p.Step, Per: p.Per}
 		}),
 	}
 }
 
 func graphTo(g *graph.Graph) *pb.Graph {
 	return &pb.Graph{
-		Values:    each(g.Values, valueTo),
-		Inputs:    each(g.Inputs, number[graph.ValueID, int32]),
-		Constants: each(g.Constants, number[graph.ValueID, int32]),
-		Outputs:   each(g.Outputs, number[graph.ValueID, int32]),
-		Weights: each(g.Weights, func(w graph.Weight) *pb.GraphWeight {
+		Values:    mapSlice(g.Values, valueTo),
+		Inputs:    mapSlice(g.Inputs, convertInt[graph.ValueID, int32]),
+		Constants: mapSlice(g.Constants, convertInt[graph.ValueID, int32]),
+		Outputs:   mapSlice(g.Outputs, convertInt[graph.ValueID, int32]),
+		Weights: mapSlice(g.Weights, func(w graph.Weight) *pb.GraphWeight {
 			return &pb.GraphWeight{Name: w.Name, Shape: w.Shape}
 		}),
-		Nodes: each(g.Nodes, nodeTo),
-		Taps: each(g.Taps, func(t graph.Tap) *pb.GraphTap {
-			return &pb.GraphTap{Name: t.Name, Values: each(t.Values, number[graph.ValueID, int32]), Layout: pb.TapLayout(t.Layout)}
+		Nodes: mapSlice(g.Nodes, nodeTo),
+		Taps: mapSlice(g.Taps, func(t graph.Tap) *pb.GraphTap {
+			return &pb.GraphTap{Name: t.Name, Values: mapSlice(t.Values, convertInt[graph.ValueID, int32]), Layout: pb.TapLayout(t.Layout)}
 		}),
 	}
 }
 
 func nodeTo(n graph.Node) *pb.GraphNode {
 	a := n.Attrs
-	attrs := &pb.GraphAttrs{Eps: a.Eps, Factor: a.Factor, Scale: a.Scale, Axis: int32(a.Axis), Fused: a.Fused, Perm: each(a.Perm, number[int, int32]),
-		Ranks: each(a.Ranks, number[int, int32]), First: a.First, Plus1: a.Plus1, Halves: a.Halves}
+	attrs := &pb.GraphAttrs{Eps: a.Eps, Factor: a.Factor, Scale: a.Scale, Axis: int32(a.Axis), Fused: a.Fused, Perm: mapSlice(a.Perm, convertInt[int, int32]),
+		Ranks: mapSlice(a.Ranks, convertInt[int, int32]), First: a.First, Plus1: a.Plus1, Halves: a.Halves}
 	if a.Patch != [2]int64{} {
 		attrs.Patch = a.Patch[:]
 	}
 	out := &pb.GraphNode{
 		Op:      string(n.Op),
-		Inputs:  each(n.In, number[graph.ValueID, int32]),
-		Outputs: each(n.Out, number[graph.ValueID, int32]),
-		Weights: each(n.Weights, number[graph.WeightID, int32]),
+		Inputs:  mapSlice(n.In, convertInt[graph.ValueID, int32]),
+		Outputs: mapSlice(n.Out, convertInt[graph.ValueID, int32]),
+		Weights: mapSlice(n.Weights, convertInt[graph.WeightID, int32]),
 	}
 	if proto.Size(attrs) > 0 {
 		out.Attrs = attrs
@@ -214,7 +214,7 @@ func nodeTo(n graph.Node) *pb.GraphNode {
 	return out
 }
 
-// reader remembers the first fault, so that converting reads straight on.
+// reader converts from protobuf and records the first error, so that the conversions need no error checks.
 type reader struct{ err error }
 
 func (r *reader) fail(format string, args ...any) {
@@ -223,15 +223,15 @@ func (r *reader) fail(format string, args ...any) {
 	}
 }
 
-// list converts a list whose length is bounded.
-func list[A, B any](r *reader, in []A, f func(A) B) []B {
+// readList is mapSlice for a received list. It fails if the list has more than maxItems elements.
+func readList[A, B any](r *reader, in []A, f func(A) B) []B {
 	if len(in) > maxItems {
 		r.fail("a list of %d items, at most %d", len(in), maxItems)
 	}
 	if r.err != nil {
 		return nil
 	}
-	return each(in, f)
+	return mapSlice(in, f)
 }
 
 // FromProto converts and validates a model. The result shares nothing with p.
@@ -243,13 +243,13 @@ func FromProto(p *pb.Model) (*graph.Model, error) {
 	m := &graph.Model{
 		Arch:      p.GetArch(),
 		OpSet:     p.GetOpSet(),
-		Dims:      list(r, p.GetDims(), r.dim),
+		Dims:      readList(r, p.GetDims(), r.dim),
 		Inputs:    r.values(p.GetInputs()),
 		Output:    r.value(p.GetOutput()),
-		Constants: list(r, p.GetConstants(), r.constant),
+		Constants: readList(r, p.GetConstants(), r.constant),
 		Travel:    r.values(p.GetTravel()),
 		Head:      r.graph(p.GetHead()),
-		Runs:      list(r, p.GetRuns(), r.run),
+		Runs:      readList(r, p.GetRuns(), r.run),
 		Tail:      r.graph(p.GetTail()),
 	}
 	if r.err != nil {
@@ -275,7 +275,7 @@ func (r *reader) dim(p *pb.ModelDim) graph.Dim {
 }
 
 func (r *reader) exprs(ps []*pb.Expr, depth int) []graph.Expr {
-	return list(r, ps, func(p *pb.Expr) graph.Expr { return r.expr(p, depth) })
+	return readList(r, ps, func(p *pb.Expr) graph.Expr { return r.expr(p, depth) })
 }
 
 func (r *reader) expr(p *pb.Expr, depth int) graph.Expr {
@@ -301,11 +301,11 @@ func (r *reader) expr(p *pb.Expr, depth int) graph.Expr {
 		g := f.Ifgreater
 		return graph.IfGreater(arg(g.GetLeft()), arg(g.GetRight()), arg(g.GetThen()), arg(g.GetOtherwise()))
 	}
-	r.fail("expression without a form")
+	r.fail("expression is empty or of an unknown form")
 	return graph.Expr{}
 }
 
-func (r *reader) values(ps []*pb.GraphValue) []graph.Value { return list(r, ps, r.value) }
+func (r *reader) values(ps []*pb.GraphValue) []graph.Value { return readList(r, ps, r.value) }
 
 func (r *reader) value(p *pb.GraphValue) graph.Value {
 	if k := p.GetKind(); k < 0 || k > math.MaxUint8 {
@@ -317,10 +317,10 @@ func (r *reader) value(p *pb.GraphValue) graph.Value {
 func (r *reader) constant(p *pb.ModelConstant) graph.Constant {
 	return graph.Constant{
 		Name: p.GetName(), Shape: r.exprs(p.GetShape(), 0), Recipe: graph.Recipe(p.GetRecipe()),
-		Theta: p.GetTheta(), Axes: list(r, p.GetAxes(), number[int64, int64]), RoundPositions: p.GetRoundPositions(),
-		Period: p.GetPeriod(), Half: p.GetHalf(), Values: list(r, p.GetValues(), func(v float32) float32 { return v }),
-		Positions: list(r, p.GetPositions(), func(t *pb.TokenPositions) graph.Positions {
-			return graph.Positions{Grid: r.exprs(t.GetGrid(), 0), Axes: list(r, t.GetAxes(), number[int32, int]), Start: r.exprs(t.GetStart(), 0),
+		Theta: p.GetTheta(), Axes: readList(r, p.GetAxes(), convertInt[int64, int64]), RoundPositions: p.GetRoundPositions(),
+		Period: p.GetPeriod(), Half: p.GetHalf(), Values: readList(r, p.GetValues(), func(v float32) float32 { return v }),
+		Positions: readList(r, p.GetPositions(), func(t *pb.TokenPositions) graph.Positions {
+			return graph.Positions{Grid: r.exprs(t.GetGrid(), 0), Axes: readList(r, t.GetAxes(), convertInt[int32, int]), Start: r.exprs(t.GetStart(), 0),
 				Minus: r.exprs(t.GetMinus(), 0), Step: t.GetStep(), Per: t.GetPer()}
 		}),
 	}
@@ -336,17 +336,17 @@ func (r *reader) run(p *pb.BlockRun) graph.Run {
 }
 
 func (r *reader) graph(p *pb.Graph) graph.Graph {
-	ids := func(in []int32) []graph.ValueID { return list(r, in, number[int32, graph.ValueID]) }
+	ids := func(in []int32) []graph.ValueID { return readList(r, in, convertInt[int32, graph.ValueID]) }
 	return graph.Graph{
 		Values:    r.values(p.GetValues()),
 		Inputs:    ids(p.GetInputs()),
 		Constants: ids(p.GetConstants()),
 		Outputs:   ids(p.GetOutputs()),
-		Weights: list(r, p.GetWeights(), func(w *pb.GraphWeight) graph.Weight {
-			return graph.Weight{Name: w.GetName(), Shape: tensor.Shape(list(r, w.GetShape(), number[int64, int64]))}
+		Weights: readList(r, p.GetWeights(), func(w *pb.GraphWeight) graph.Weight {
+			return graph.Weight{Name: w.GetName(), Shape: tensor.Shape(readList(r, w.GetShape(), convertInt[int64, int64]))}
 		}),
-		Nodes: list(r, p.GetNodes(), r.node),
-		Taps: list(r, p.GetTaps(), func(t *pb.GraphTap) graph.Tap {
+		Nodes: readList(r, p.GetNodes(), r.node),
+		Taps: readList(r, p.GetTaps(), func(t *pb.GraphTap) graph.Tap {
 			if l := t.GetLayout(); l < 0 || l > math.MaxUint8 {
 				r.fail("tap layout %d is unknown", l)
 			}
@@ -359,13 +359,13 @@ func (r *reader) node(p *pb.GraphNode) graph.Node {
 	a := p.GetAttrs()
 	n := graph.Node{
 		Op:      graph.Op(p.GetOp()),
-		In:      list(r, p.GetInputs(), number[int32, graph.ValueID]),
-		Out:     list(r, p.GetOutputs(), number[int32, graph.ValueID]),
-		Weights: list(r, p.GetWeights(), number[int32, graph.WeightID]),
+		In:      readList(r, p.GetInputs(), convertInt[int32, graph.ValueID]),
+		Out:     readList(r, p.GetOutputs(), convertInt[int32, graph.ValueID]),
+		Weights: readList(r, p.GetWeights(), convertInt[int32, graph.WeightID]),
 		Attrs: graph.Attrs{
 			Eps: a.GetEps(), Factor: a.GetFactor(), Scale: a.GetScale(), Axis: int(a.GetAxis()),
-			Fused: a.GetFused(), Perm: list(r, a.GetPerm(), number[int32, int]),
-			Ranks: list(r, a.GetRanks(), number[int32, int]), First: a.GetFirst(), Plus1: a.GetPlus1(), Halves: a.GetHalves(),
+			Fused: a.GetFused(), Perm: readList(r, a.GetPerm(), convertInt[int32, int]),
+			Ranks: readList(r, a.GetRanks(), convertInt[int32, int]), First: a.GetFirst(), Plus1: a.GetPlus1(), Halves: a.GetHalves(),
 		},
 	}
 	switch patch := a.GetPatch(); len(patch) {

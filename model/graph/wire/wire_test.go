@@ -86,7 +86,7 @@ func TestCanonicalJSON(t *testing.T) {
 	}
 }
 
-// Nodes of other builds compare digests, so that of a given graph is for ever.
+// Different builds compare digests, so the digest of a given graph must never change.
 func TestDigest(t *testing.T) {
 	m := small(true)
 	got, err := wire.Digest(m)
@@ -137,8 +137,8 @@ func TestFromProtoRefuses(t *testing.T) {
 	}
 }
 
-// Whatever bytes arrive: no panic, and a model that is accepted can be
-// specialised at its smallest dimensions, sent on and read back the same.
+// No input causes a panic. An accepted model can be specialised at its smallest dimensions, and survives a
+// round trip unchanged.
 func FuzzUnmarshal(f *testing.F) {
 	for _, guidance := range []bool{false, true} {
 		b, err := wire.Marshal(small(guidance))
