@@ -10,11 +10,11 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// groupBlocks rewrites the tables of a recorded model, which have a run for each block, with a few kinds of blocks.
-// The memory of each stage is checked afterwards with the exact blocks.
+// groupBlocks clusters the blocks of a recorded model into a few kinds, and rewrites its tables, which have
+// one run per block. The memory of each stage is checked afterwards with the exact blocks.
 func (t *costTable) groupBlocks() {
 	kinds := planner.ClusterBlocks(t.packed.Runs)
-	for _, m := range []*placement.Model{&t.packed, &t.stored, &t.own[formPacked], &t.own[formStored]} {
+	for _, m := range []*placement.Model{&t.packed, &t.stored, &t.discrete[formPacked], &t.discrete[formStored]} {
 		addOverheads(m, t.program)
 		m.Runs = planner.GroupBlocks(m.Runs, kinds)
 	}

@@ -17,7 +17,7 @@ func TestRecordedTableCountsEachOperation(t *testing.T) {
 	const operations = 200
 	spec := recordedSpec(t)
 	spec.Recorded = recordedChain(t, tensor.BF16, slices.Repeat([]int{64, 32, 128}, operations)[:operations+1])
-	table, err := specialise(&spec, spec.Recorded.Model, "bf16", nil)
+	table, err := buildCostTable(&spec, spec.Recorded.Model, "bf16", nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// borrowers is a deployment on the cards of a and b, which hold half of it. a has RAM for the
-// rest and b has not; c and d have no file and lend.
+// borrowers returns a deployment on the GPUs of a and b, which hold half of it. Only a has RAM for the rest.
+// c and d have no file, and are donors.
 func borrowers(t *testing.T, change func(*cluster)) *cluster {
 	t.Helper()
 	c := newCluster()
@@ -24,7 +24,7 @@ func borrowers(t *testing.T, change func(*cluster)) *cluster {
 	c.snapshot.Holders = c.snapshot.Holders[:holders]
 	for i := range c.snapshot.Nodes {
 		n := &c.snapshot.Nodes[i]
-		n.Members, n.Sharing = true, sharingLoans
+		n.Members, n.Sharing = true, sharingRemoteRAM
 		for k := range n.Devices {
 			n.Devices[k].Classes = []string{"native/1/bf16"}
 		}
@@ -37,7 +37,7 @@ func borrowers(t *testing.T, change func(*cluster)) *cluster {
 	return c
 }
 
-// lenders are the names of the nodes that keep blocks of members, sorted.
+// lenders returns the sorted names of the donors that keep members' blocks.
 func (p *Plan) lenders() (names []string) {
 	for _, s := range p.assignments() {
 		for _, x := range s.Tiers {
@@ -50,7 +50,7 @@ func (p *Plan) lenders() (names []string) {
 	return slices.Compact(names)
 }
 
-// Members borrow within what nodes have and give, and only where agents at both ends know it.
+// Members offload to donors within the donors' limits, and only if the agents at both ends support it.
 func TestMembersBorrow(t *testing.T) {
 	t.Parallel()
 	for name, x := range map[string]struct {
@@ -61,8 +61,8 @@ func TestMembersBorrow(t *testing.T) {
 		"both":            {func(c *cluster) { c.find("a").Devices[0].Allocatable = 3e9 }, "c d"},
 		"both of one":     {func(c *cluster) { c.find("a").Devices[0].Allocatable, c.find("d").Donate = 3e9, 0 }, "c"},
 		"of a member":     {func(c *cluster) { c.drop("c"); c.drop("d"); c.find("a").Donate = 20e9 }, "a"},
-		"an older lender": {func(c *cluster) { c.find("c").Sharing = sharingAnywhere }, "d"},
-		"an older member": {func(c *cluster) { c.find("b").Sharing = sharingAnywhere }, ""},
+		"an older lender": {func(c *cluster) { c.find("c").Sharing = sharingAnyEngine }, "d"},
+		"an older member": {func(c *cluster) { c.find("b").Sharing = sharingAnyEngine }, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := borrowers(t, x.change)
@@ -78,7 +78,7 @@ func TestMembersBorrow(t *testing.T) {
 			}
 			for i := range w.nodes {
 				n := &w.nodes[i]
-				if use := w.used(n.ID, p); use.host > n.hostMemory() || use.lent > n.Donate {
+				if use := w.usedByPlans(n.ID, p); use.host > n.hostMemory() || use.lent > n.Donate {
 					t.Errorf("node %s: %+v of %d, %d", n.Name, use, n.hostMemory(), n.Donate)
 				}
 			}
@@ -86,7 +86,7 @@ func TestMembersBorrow(t *testing.T) {
 	}
 }
 
-// A plan is made again when a further member's blocks are out of reach, or that member is.
+// A plan is replaced when a further member or the donor of its blocks is unreachable.
 func TestMembersLoseTheirDonor(t *testing.T) {
 	t.Parallel()
 	for name, x := range map[string]struct {

@@ -11,13 +11,13 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// CacheUse is how clients use a cache entry: a deployment that a client made, which is loaded
-// on demand and evicted when idle. Both models of a pair have the same. Times are revisions of
-// the store.
+// CacheUse describes how clients use a cache entry. A cache entry is a deployment that a client created,
+// which is loaded on demand and evicted when idle. Both models of a pair have the same CacheUse. Times are
+// revisions of the store.
 type CacheUse struct {
-	ClaimedAt int64    // since when runs use it or wait for it; 0: it is idle
+	ClaimedAt int64    // when runs began to use it or wait for it; 0: it is idle
 	LastUsed  int64    // orders entries for eviction
-	Clients   []string // that claim it; an empty name is an operator
+	Clients   []string // the clients that claim it; an empty name is an operator
 	// Free asks for its eviction from the GPUs as soon as it is idle, Unload also from RAM.
 	Free, Unload bool
 	Demand       Demand // zero while it is idle
@@ -27,12 +27,12 @@ type CacheUse struct {
 // waits for memory that runs of other deployments use.
 type Eviction struct {
 	Reason    string
-	InRAM     *Plan    // whose stages the agents keep in RAM; nil: unloaded
+	InRAM     *Plan    // the plan whose stages the agents keep in RAM; nil: unloaded
 	Waiting   bool     // it is placed as soon as the memory is free
 	BlockedBy []string // cache entries whose runs it waits for
 }
 
-// equal reports whether two evictions say the same. Either may be nil.
+// equal reports whether two evictions are equivalent. Either may be nil.
 func (e *Eviction) equal(o *Eviction) bool {
 	if e == nil || o == nil {
 		return e == o
@@ -52,7 +52,7 @@ func (p *Plan) hasStages() bool { return p != nil && len(p.Stages) > 0 }
 
 func (p *Plan) isWaiting() bool { return p != nil && p.Eviction != nil && p.Eviction.Waiting }
 
-// entryKey is the same for both models of a pair.
+// entryKey identifies the spec's cache entry. It is the same for both models of a pair.
 func (s *Spec) entryKey() string { return cmp.Or(s.Pair, s.Name) }
 
 // entry is the unit of eviction: one deployment, or both of a pair. It records their plans
@@ -82,7 +82,7 @@ func (e *entry) loadedPlan(i int) *Plan { return cmp.Or(e.plans[i].evictedToRAM(
 // hasChanged reports whether a spec of a loaded entry is of a later generation than its stages.
 func (e *entry) hasChanged() bool {
 	for i, spec := range e.specs {
-		if !e.loadedPlan(i).of(spec) {
+		if !e.loadedPlan(i).isForSpec(spec) {
 			return true
 		}
 	}
@@ -128,11 +128,11 @@ func (w *reconciler) loadedEntries(spec *Spec) (out []*entry) {
 
 // withoutIdle returns a copy of the reconciler without the cache entries that a deployment may evict.
 func (w *reconciler) withoutIdle(spec *Spec) *reconciler {
-	return w.without(slices.DeleteFunc(w.loadedEntries(spec), (*entry).isBusy))
+	return w.withoutEntries(slices.DeleteFunc(w.loadedEntries(spec), (*entry).isBusy))
 }
 
-// restore undoes all changes to the entry's plans since entryOf.
-func (w *reconciler) restore(e *entry) {
+// restoreEntry undoes all changes to the entry's plans since entryOf.
+func (w *reconciler) restoreEntry(e *entry) {
 	for i, s := range e.specs {
 		if w.next[s.Name], w.why[s.Name] = e.pending[i], e.causes[i]; e.pending[i] == nil {
 			delete(w.next, s.Name)
@@ -151,7 +151,7 @@ func (w *reconciler) setPlan(p Plan, why cause) {
 
 // evictedPlan returns a plan without stages.
 func (w *reconciler) evictedPlan(spec *Spec, e *Eviction) Plan {
-	p := draft(spec, nil)
+	p := draftPlan(spec, nil)
 	if m := w.modelOf(spec); m != nil {
 		p.ModelName = m.Name
 	}
@@ -204,9 +204,9 @@ func (w *reconciler) supportsRAMCopy(p *Plan) bool {
 	})
 }
 
-// reconcileOrder returns the specs in the order in which they get memory: idle cache entries, which
-// only release some, then operators' and running deployments, then requests in order of arrival.
-// It starts a round of Step, and so forgets the queue of the previous round.
+// reconcileOrder returns the specs in the order in which they get memory. Idle cache entries come first,
+// because they only release memory. Operators' and running deployments follow, then requests in order of
+// arrival. It starts a round of Step, and so clears the wait queue of the previous round.
 func (w *reconciler) reconcileOrder() []*Spec {
 	w.awaited = map[[2]string]*Spec{}
 	rank := func(s *Spec) int64 {
@@ -228,7 +228,7 @@ func (w *reconciler) reconcileOrder() []*Spec {
 
 // isRunning reports whether a deployment, or the other model of its pair, has stages loaded.
 func (w *reconciler) isRunning(spec *Spec, now *Plan) bool {
-	other := w.partner(spec)
+	other := w.partnerPlan(spec)
 	return loadedPlan(spec, now) != nil || other.hasStages() && w.isCurrent(other)
 }
 
@@ -268,7 +268,7 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 		return changed
 	}
 	// An unreachable node keeps its memory, and may answer again before the next request.
-	if why := w.unusable(e); why != (cause{}) && why.class != event.CauseUnreachable {
+	if why := w.unusableReason(e); why != (cause{}) && why.class != event.CauseUnreachable {
 		w.discard(e, why)
 		return true
 	}
@@ -293,10 +293,10 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 	return true
 }
 
-// unusable returns why the stages that an entry has on devices or in RAM cannot serve its
-// next run, or the zero cause. A later generation of its spec is no such reason: a client writes it
-// just before its claim, and the next plan takes the weights over.
-func (w *reconciler) unusable(e *entry) cause {
+// unusableReason returns why the stages that an entry has on devices or in RAM cannot serve its next run, or
+// the zero cause. A later generation of its spec is not a reason: a client writes it just before its claim,
+// and the next plan takes the weights over.
+func (w *reconciler) unusableReason(e *entry) cause {
 	for i, spec := range e.specs {
 		p := e.loadedPlan(i)
 		if !p.hasStages() {
@@ -305,7 +305,7 @@ func (w *reconciler) unusable(e *entry) cause {
 		if why := w.staleReason(spec.asPlanned(p), p); why != (cause{}) {
 			return why
 		}
-		if why := w.refusal(p); why != "" {
+		if why := w.graphRefusal(p); why != "" {
 			return cause{class: event.CauseFailed, text: why}
 		}
 		for _, id := range p.nodes() {
@@ -322,7 +322,7 @@ func (w *reconciler) unusable(e *entry) cause {
 // whose spec has changed is not handled either, and stays in RAM until its next plan takes over.
 func (w *reconciler) resume(e *entry) (handled, changed bool) {
 	first := e.specs[0]
-	if w.unusable(e) != (cause{}) || w.isOutdated(e) {
+	if w.unusableReason(e) != (cause{}) || w.isOutdated(e) {
 		w.discard(e, cause{class: event.CauseChanged, text: "its plan is outdated"})
 		return false, true
 	}
@@ -336,7 +336,7 @@ func (w *reconciler) resume(e *entry) (handled, changed bool) {
 	}
 	fits := !w.overcommits(e, e)
 	for _, o := range others {
-		w.restore(o)
+		w.restoreEntry(o)
 	}
 	if !fits {
 		w.unload(e, "an operator's deployment has taken its memory")
@@ -350,7 +350,7 @@ func (w *reconciler) resume(e *entry) (handled, changed bool) {
 	if w.unload(e, "other GPUs are free"); w.isPlaceable(first) {
 		return false, true
 	}
-	w.restore(e)
+	w.restoreEntry(e)
 	for i, s := range e.specs {
 		waiting, kept := *wait, *e.loadedPlan(i)
 		if waiting.InRAM = &kept; !waiting.equal(e.plans[i].Eviction) {
@@ -405,23 +405,23 @@ func (w *reconciler) isOutdated(e *entry) bool {
 		return false // saves a search on the way to a fast switch
 	}
 	spec, had := e.specs[0], e.loadedPlan(0)
-	if !had.of(spec) {
+	if !had.isForSpec(spec) {
 		return false // keepLoadedStages compares its stages with the best ones
 	}
-	best := w.try(spec, nil, append(w.loadedEntries(spec), e))
+	best := w.tryPlacement(spec, nil, append(w.loadedEntries(spec), e))
 	if !best.fits() {
 		return false
 	}
-	out := draft(spec, nil)
-	in, err := w.inputs(&out, spec, nil)
+	out := draftPlan(spec, nil)
+	in, err := w.newInputs(&out, spec, nil)
 	if err != nil {
 		return true
 	}
-	margin := worth
+	margin := minReplanGain
 	if degraded {
-		margin = sameSpeed
+		margin = sameSpeedMargin
 	}
-	// The stored forecast may rest on other rates than the new one.
-	empty := w.without(append(w.loadedEntries(spec), e))
+	// The stored forecast may be based on other rates than the new one.
+	empty := w.withoutEntries(append(w.loadedEntries(spec), e))
 	return best.Plan.Forecast.Step*(1+margin) < empty.currentStepSeconds(&out, in, had)
 }

@@ -5,8 +5,8 @@ package reconcile
 
 import "slices"
 
-// freesMemory reports whether next uses less than old of some memory that other plans can
-// use: a device or the RAM of a node whose process still holds old's stages.
+// freesMemory reports whether next uses less memory than old where other plans can use the difference: on a
+// device or in the RAM of a node whose process still holds old's stages.
 func (w *reconciler) freesMemory(old, next *Plan) bool {
 	for _, s := range old.assignments() {
 		for _, t := range s.Tiers {
@@ -50,8 +50,8 @@ func (w *reconciler) undoDrain(spec *Spec, now *Plan) *Proposal {
 	}
 	// A node that failed to load a larger stage can still run the stage that it had. It gets
 	// that chance once: if it fails again, now is a plan on the drained nodes.
-	if len(now.Stages) > 0 && !slices.ContainsFunc(drained, now.uses) {
-		if p := w.propose(spec, nil); p.Err == nil && slices.ContainsFunc(drained, p.Plan.uses) {
+	if len(now.Stages) > 0 && !slices.ContainsFunc(drained, now.usesNode) {
+		if p := w.propose(spec, nil); p.Err == nil && slices.ContainsFunc(drained, p.Plan.usesNode) {
 			p.Plan.Barred = w.excludedNodes(spec, now)
 			return p
 		}
@@ -62,14 +62,14 @@ func (w *reconciler) undoDrain(spec *Spec, now *Plan) *Proposal {
 	return nil
 }
 
-// muchSlower reports whether a plan that loads beside the running one is much slower than the
-// best plan in its place. On full GPUs only slow tiers or the CPU have memory to spare, and a
+// isMuchSlower reports whether a plan that loads beside the running one is much slower than the best plan
+// that could replace it in place. When the GPUs are full, only slow tiers or the CPU have spare memory, and a
 // pause for loading costs less than running there.
-func (w *reconciler) muchSlower(beside *Plan, spec *Spec, now *Plan) bool {
+func (w *reconciler) isMuchSlower(beside *Plan, spec *Spec, now *Plan) bool {
 	p := w.withoutIdle(spec).propose(spec, now)
 	if p == nil || p.Err != nil {
 		return false
 	}
 	inPlace := p.Plan.Forecast
-	return beside.Forecast.Step > inPlace.Step*(1+worth) && soonSteps*(beside.Forecast.Step-inPlace.Step) > inPlace.Load
+	return beside.Forecast.Step > inPlace.Step*(1+minReplanGain) && horizonSteps*(beside.Forecast.Step-inPlace.Step) > inPlace.Load
 }

@@ -81,7 +81,7 @@ func TestFailedDrainReturnsToTheDrainedNode(t *testing.T) {
 	})
 }
 
-// The CPU has room beside the running plan, but the full GPU is much faster.
+// The CPU has free memory beside the running plan, but the full GPU is much faster.
 func TestDrainPrefersTheGPUToLoadingBeside(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -127,7 +127,7 @@ func TestPlansThatFreeMemoryComeFirst(t *testing.T) {
 	}
 }
 
-// If a plan says that it continues without a node, the loss of that node gives a plan.
+// If a plan predicts that it continues without a node, the loss of that node gives a new plan.
 func TestPromisedPlanExistsAfterALoss(t *testing.T) {
 	t.Parallel()
 	promises := 0

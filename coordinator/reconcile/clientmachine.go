@@ -21,7 +21,7 @@ type ClientMachine struct {
 	HasCoordinator bool     // the client's coordinator runs there too
 }
 
-// Has reports whether the node of a name runs on the machine.
+// Has reports whether the named node runs on the machine.
 func (m *ClientMachine) Has(name string) bool { return m != nil && slices.Contains(m.Nodes, name) }
 
 // isLocal reports whether a forward reaches a node without the network. Every forward passes through the coordinator,
@@ -33,7 +33,7 @@ func (m *ClientMachine) isLocal(n *Node) bool { return m.Has(n.Name) && m.HasCoo
 func (w *reconciler) preferClientMachine(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem) (*placement.Plan, placement.Problem) {
 	spec := in.spec
 	isSplitForced := spec.split() != placement.SplitAuto && spec.split() != placement.SplitLayers
-	if spec.Cache == nil || spec.manual() || len(spec.Pins) > 0 || in.keep != nil || isSplitForced {
+	if spec.Cache == nil || spec.isManual() || len(spec.Pins) > 0 || in.keep != nil || isSplitForced {
 		return best, problem
 	}
 	o := workflow.NewOption(best)
@@ -43,7 +43,7 @@ func (w *reconciler) preferClientMachine(out *Plan, in *inputs, best *placement.
 		return best, problem
 	}
 	plan, restricted := *out, *in
-	restricted.cuts, restricted.part = newWithheldByForm(), home
+	restricted.withheld, restricted.part = newWithheldByForm(), home
 	local, localProblem, err := w.fitAroundPartitions(&plan, &restricted)
 	if err != nil || local.StepSeconds > o.RequiredGain()*best.StepSeconds {
 		return best, problem
@@ -65,14 +65,14 @@ func (w *reconciler) clientDevices(in *inputs) (devices []workflow.Device) {
 	return devices
 }
 
-// withClientMachine makes a question's comparison one with ComfyUI on its real machine, if that is known.
+// withClientMachine returns options that compare a plan with ComfyUI on its real machine, if that machine is known.
 func (w *reconciler) withClientMachine(opt planner.Options, m *ClientMachine) planner.Options {
 	if m == nil {
 		return opt
 	}
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		if m.Has(n.Name) && (opt.ComfyUINode == "" || slices.ContainsFunc(n.computingDevices(), (*Device).own)) {
+		if m.Has(n.Name) && (opt.ComfyUINode == "" || slices.ContainsFunc(n.computingDevices(), (*Device).isDiscrete)) {
 			opt.ComfyUINode = n.ID
 		}
 	}

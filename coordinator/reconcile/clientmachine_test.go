@@ -36,7 +36,7 @@ func TestCacheEntryLeavesComfyUIsMachineOnlyForAClearGain(t *testing.T) {
 		for name, flops := range map[string]float64{"a": 50e12, "b": speedup * 50e12} {
 			n := c.gpuNode(name, 48e9, 64e9)
 			n.device("cuda:0").Rates = []Rates{{DType: "bf16", Elements: 1, Linear: flops, Attention: flops, Expand: 1e13, Elementwise: 1e13}}
-			n.Link.BytesPerSecond, n.Sharing, n.Members = link, sharingAnywhere, true
+			n.Link.BytesPerSecond, n.Sharing, n.Members = link, sharingAnyEngine, true
 			d := n.device("cuda:0")
 			d.Members = []string{d.class("bf16")}
 		}

@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// dev is FLUX.1-dev's own size, tiny a model of a few megabytes.
+// dev has the real size of FLUX.1-dev, and tiny is a model of a few megabytes.
 var (
 	dev  = flux.Model{Channels: 16, Hidden: 3072, Heads: 24, MLP: 12288, Context: 4096, Vector: 768, Double: 19, Single: 38, Axes: []int64{16, 56, 56}, Guidance: true}
 	tiny = flux.Model{Channels: 4, Hidden: 128, Heads: 4, MLP: 512, Context: 64, Vector: 32, Double: 3, Single: 5, Axes: []int64{8, 12, 12}, Guidance: true}
@@ -129,7 +129,7 @@ func (c *cluster) undeploy(name string) {
 	c.snapshot.Specs = slices.DeleteFunc(c.snapshot.Specs, func(s Spec) bool { return s.Name == name })
 }
 
-// correct has a model of a graph that is not the one in its record.
+// correct gives a model a corrected graph, which differs from the one in its record.
 func (c *cluster) correct(name string) {
 	c.revision++
 	for i := range c.snapshot.Models {
@@ -156,8 +156,8 @@ func (c *cluster) apply(effects []Effect) {
 	}
 }
 
-// step applies what Step returns and fails if it does not settle at once. The
-// deployments of corrected models are for the next one.
+// step applies the effects of Step, and fails if the cluster does not settle at once. The deployments of
+// corrected models take one more step.
 func (c *cluster) step(t fataler) []Effect {
 	effects := Step(c.snapshot)
 	c.apply(effects)

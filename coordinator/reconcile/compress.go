@@ -12,10 +12,10 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// compress has blocks of a stage rest compressed in other nodes' RAM, where their
-// link is so slow that they are there sooner, and takes what that saves off the
-// stage's forecast. It gives how much sooner a forward ends, in seconds.
-func (w *reconciler) compress(s *Stage, dtype tensor.DType) (sooner float64) {
+// compressRemoteTiers enables compression for the blocks that a stage keeps in other nodes' RAM, if the link
+// is slow enough for that to save time. It subtracts the saving from the stage's forecast, and returns the
+// seconds saved per forward.
+func (w *reconciler) compressRemoteTiers(s *Stage, dtype tensor.DType) (savedSeconds float64) {
 	n := w.node[s.Node]
 	saved := 0.0
 	for i := range s.Tiers {
@@ -34,24 +34,24 @@ func (w *reconciler) compress(s *Stage, dtype tensor.DType) (sooner float64) {
 	}
 	f := &s.Forecast
 	saved = min(saved, f.Stream)
-	sooner = min(saved, f.Stall)
+	savedSeconds = min(saved, f.Stall)
 	f.Stream -= saved
-	f.Stall -= sooner
-	return sooner
+	f.Stall -= savedSeconds
+	return savedSeconds
 }
 
 // applyCompressionGain subtracts the time that compression saves from a plan's forecast. The
 // certificate is for uncompressed plans, so its bound is lowered too.
-func (p *Plan) applyCompressionGain(sooner float64) {
+func (p *Plan) applyCompressionGain(savedSeconds float64) {
 	f := &p.Forecast
-	f.Step -= sooner
-	f.Pair -= sooner
-	f.Forward -= sooner
-	f.Expand = max(f.Expand-sooner, 0)
-	p.Certificate.LowerBound -= sooner
+	f.Step -= savedSeconds
+	f.Pair -= savedSeconds
+	f.Forward -= savedSeconds
+	f.Expand = max(f.Expand-savedSeconds, 0)
+	p.Certificate.LowerBound -= savedSeconds
 }
 
-// dominantDType returns the dtype of most bytes of a stage's blocks.
+// dominantDType returns the dtype that accounts for the most bytes of a stage's blocks.
 func dominantDType(s *Stage, in *inputs, compute string) tensor.DType {
 	name := compute
 	if s.Stored {

@@ -11,8 +11,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Blocks in another node's RAM come compressed where their link is slower than
-// decoding, and the forecast says so.
+// Blocks in a donor's RAM are compressed if the link is slower than decoding, and the forecast includes the gain.
 func TestCompress(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
@@ -35,7 +34,7 @@ func TestCompress(t *testing.T) {
 			"a": {ID: "a", Decode: tc.decode, Link: &Link{BytesPerSecond: tc.own}}, "b": {ID: "b", Link: &Link{BytesPerSecond: tc.other}},
 		}}
 		s := &Stage{Seat: Seat{Node: "a", Tiers: []Tier{{Kind: tc.kind, Node: "b", Bytes: 1e9}}, Forecast: StageForecast{Stream: tc.stream, Stall: tc.stall}}}
-		sooner := w.compress(s, tc.dtype)
+		sooner := w.compressRemoteTiers(s, tc.dtype)
 		if s.Tiers[0].Compressed != tc.compressed || math.Abs(s.Forecast.Stream-tc.streamLeft) > 0.02 || math.Abs(sooner-tc.lessStep) > 0.02 ||
 			math.Abs(s.Forecast.Stall-(tc.stall-sooner)) > 1e-9 {
 			t.Errorf("%s: compressed %v, %.2f s sooner, %+v", tc.name, s.Tiers[0].Compressed, sooner, s.Forecast)

@@ -12,19 +12,18 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// ReasonCopy is the reason of a node whose file is not what the plan's other
-// nodes have.
+// ReasonCopy rejects a node whose copy of a file differs from that of the plan's other nodes.
 const ReasonCopy placement.ReasonKind = "copy"
 
-// holder is a node's file of a model or LoRA, or nil.
-func (w *reconciler) holder(file, node string) *Holder { return w.holds[[2]string{file, node}] }
+// holderOf returns the record of a node's copy of a model or LoRA, or nil if the node has none.
+func (w *reconciler) holderOf(file, node string) *Holder { return w.holders[[2]string{file, node}] }
 
-// Common is, by model and LoRA, the content that plans rest on where nodes have
-// different ones. Those whose copies are alike, as far as is known, are left out.
+// Common returns the content hash that plans use for each model and LoRA whose copies differ between nodes.
+// Files without a known difference are left out.
 func Common(s Snapshot) map[string]string {
 	w := newReconciler(s)
 	out := map[string]string{}
-	for key := range w.holds {
+	for key := range w.holders {
 		if _, done := out[key[0]]; !done {
 			if c := w.majorityContent(key[0], &Spec{}); c != "" {
 				out[key[0]] = c
@@ -34,15 +33,15 @@ func Common(s Snapshot) map[string]string {
 	return out
 }
 
-// majorityContent is the one content of a file that a deployment may rest on: what most
-// nodes have, then what runs, then what most files hold, then the lowest. A person
-// who pins or excludes nodes chooses among what the others have. It is empty where
-// nothing is known to differ.
+// majorityContent returns the content hash of a file that a deployment must use, or "" if no copies are known
+// to differ. It chooses the content that most nodes have. Ties go to the content of the most running plans,
+// then of the most files, then to the lowest hash. Pins and excludes limit the choice to the contents of the
+// pinned or remaining nodes.
 func (w *reconciler) majorityContent(file string, spec *Spec) string {
 	nodes, files, allowed, pinned := map[string]int{}, map[string]int{}, map[string]bool{}, map[string]bool{}
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		h := w.holder(file, n.ID)
+		h := w.holderOf(file, n.ID)
 		if h == nil || h.Content == "" {
 			continue
 		}
@@ -91,17 +90,17 @@ func (w *reconciler) majorityContent(file string, spec *Spec) string {
 // file is a checkpoint or LoRA that a plan reads on each of its nodes.
 type file struct {
 	id, name string
-	content  string // that the plan rests on; empty: any
+	content  string // the hash that the plan requires; empty: any
 }
 
-// files are those of a deployment, with what the plan's nodes are to have.
-func (w *reconciler) files(spec *Spec) []file {
+// filesOf returns a deployment's files, each with the content that the plan's nodes must have.
+func (w *reconciler) filesOf(spec *Spec) []file {
 	var out []file
 	for _, id := range spec.weightFiles() {
 		out = append(out, file{id, w.fileName(id), w.majorityContent(id, spec)})
 	}
 	for _, l := range spec.LoRAs {
-		if !l.Brought { // what clients bring is named by its digest
+		if !l.Brought { // a client's upload is already identified by its digest
 			out = append(out, file{l.ID, l.Name, w.majorityContent(l.ID, spec)})
 		}
 	}
@@ -122,8 +121,8 @@ func (w *reconciler) fileName(id string) string {
 // copyMismatch returns why a node's files cannot be used together with those of the others, or "".
 func (w *reconciler) copyMismatch(node string, files []file) string {
 	for _, f := range files {
-		h := w.holder(f.id, node)
-		if f.content == "" || h == nil || h.Content == "" || h.has(f.content) {
+		h := w.holderOf(f.id, node)
+		if f.content == "" || h == nil || h.Content == "" || h.hasContent(f.content) {
 			continue
 		}
 		return fmt.Sprintf("its copy of %s differs from that of %s; `distorch models verify` says where", f.name, w.holderNames(f))
@@ -136,7 +135,7 @@ func (w *reconciler) holderNames(f file) string {
 	const most = 3
 	var names []string
 	for i := range w.nodes {
-		if h := w.holder(f.id, w.nodes[i].ID); h != nil && h.has(f.content) {
+		if h := w.holderOf(f.id, w.nodes[i].ID); h != nil && h.hasContent(f.content) {
 			names = append(names, w.nodes[i].Name)
 		}
 	}
@@ -144,21 +143,21 @@ func (w *reconciler) holderNames(f file) string {
 	return plaintext.ListAnd(names, most)
 }
 
-// staleCopy says why a plan's nodes do not read the same bytes, or not those
-// that it was made for.
-func (w *reconciler) staleCopy(spec *Spec, p *Plan) string {
-	files := w.files(spec)
+// staleCopyReason returns why a plan's nodes have different copies of a file, or not the copy that the plan
+// was made for. It returns "" if the copies are in order.
+func (w *reconciler) staleCopyReason(spec *Spec, p *Plan) string {
+	files := w.filesOf(spec)
 	for _, s := range p.assignments() {
 		if why := w.copyMismatch(s.Node, files); why != "" {
 			return "node " + s.Name + ": " + why
 		}
 		for _, id := range spec.weightFiles() {
-			if h, wanted := w.holder(id, s.Node), p.wantedContent(id); wanted != "" && h != nil && h.Content != "" && !h.has(wanted) {
+			if h, wanted := w.holderOf(id, s.Node), p.wantedContent(id); wanted != "" && h != nil && h.Content != "" && !h.hasContent(wanted) {
 				return "node " + s.Name + " has another content of " + w.fileName(id) + " than when it was placed"
 			}
 		}
 		for _, f := range files {
-			if h := w.holder(f.id, s.Node); h != nil && len(h.Others) > 0 && p.wantedContent(f.id) == "" {
+			if h := w.holderOf(f.id, s.Node); h != nil && len(h.Others) > 0 && p.wantedContent(f.id) == "" {
 				return "node " + s.Name + " has several files of " + f.name + ", which differ, and the plan names none"
 			}
 		}
@@ -181,8 +180,8 @@ func (p *Plan) wantedContent(file string) string {
 	return p.Content
 }
 
-// contentOf is what a plan reads: what it was made for or, if that was not known
-// then, what its nodes have now. It is empty where that is not known or not one.
+// contentOf returns the content hash of the model that a plan reads. If the plan recorded none, it is the
+// hash that its nodes have now, or "" if that is unknown or differs between them.
 func (w *reconciler) contentOf(p *Plan) string { return cmp.Or(p.Content, w.commonContent(p, p.Model)) }
 
 // plannedContent returns the content of a file that a new plan reads, or "" if it is not known.
@@ -197,7 +196,7 @@ func (w *reconciler) plannedContent(p *Plan, f file) string {
 // commonContent returns the content of a file on a plan's nodes, or "" if it is unknown or differs.
 func (w *reconciler) commonContent(p *Plan, file string) (content string) {
 	for _, s := range p.assignments() {
-		h := w.holder(file, s.Node)
+		h := w.holderOf(file, s.Node)
 		if h == nil || h.Content == "" {
 			continue
 		}
@@ -209,9 +208,9 @@ func (w *reconciler) commonContent(p *Plan, file string) (content string) {
 	return content
 }
 
-// fileOf tells a node's file of a model from what it was.
-func (w *reconciler) fileOf(model, node string) string {
-	if h := w.holder(model, node); h != nil {
+// fileVersion returns Holder.File for a node's copy of a model, or "" if the node has none.
+func (w *reconciler) fileVersion(model, node string) string {
+	if h := w.holderOf(model, node); h != nil {
 		return h.File
 	}
 	return ""

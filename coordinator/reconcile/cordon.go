@@ -12,18 +12,18 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// ReasonCordoned is the reason of a node that an operator keeps new stages off.
+// ReasonCordoned rejects a node that an operator has closed to new stages.
 const ReasonCordoned placement.ReasonKind = "cordoned"
 
 // cordonReason returns why a node gets no stage of a deployment. A stage that is already loaded
 // stays, unless the node is drained.
 func (n *Node) cordonReason(in *inputs) placement.Reason {
-	if !n.Cordoned && !n.Drained || !n.Drained && in.pinnedPlan().uses(n.ID) {
+	if !n.Cordoned && !n.Drained || !n.Drained && in.pinnedPlan().usesNode(n.ID) {
 		return placement.Reason{}
 	}
 	why := placement.Reason{Kind: ReasonCordoned, Detail: "until `distorch uncordon " + n.Name + "`"}
 	if n.Drained {
-		why.Kind = placement.ReasonDraining // as `nodes` has it
+		why.Kind = placement.ReasonDraining // the word that `distorch nodes` shows
 	}
 	switch {
 	case n.Stopping:
@@ -36,20 +36,20 @@ func (n *Node) cordonReason(in *inputs) placement.Reason {
 
 // pinnedPlan returns the plan whose stages the search must leave in place, or nil.
 func (in *inputs) pinnedPlan() *Plan {
-	if in.cut != nil {
+	if in.partition != nil {
 		return in.before
 	}
 	return in.keep
 }
 
-// uses says whether a plan has stages on a node, or blocks in its RAM.
-func (p *Plan) uses(node string) bool {
+// usesNode reports whether a plan has stages on a node, or blocks in its RAM. p may be nil.
+func (p *Plan) usesNode(node string) bool {
 	return p != nil && slices.Contains(p.nodes(), node)
 }
 
-// drainedNode says which node a plan is to leave at once, though it works there: one that can
-// be loaded beside it takes its place between two steps (Faster).
-func (w *reconciler) drainedNode(spec *Spec, p *Plan) cause {
+// drainReason returns why a working plan must be replaced at once to vacate a node, or the zero cause. It is
+// also zero if a successor can be loaded beside the plan, because Faster then swaps the two between steps.
+func (w *reconciler) drainReason(spec *Spec, p *Plan) cause {
 	if p == nil {
 		return cause{}
 	}
@@ -58,7 +58,7 @@ func (w *reconciler) drainedNode(spec *Spec, p *Plan) cause {
 		if n == nil || w.leaveReason(n) == "" {
 			continue
 		}
-		if b := w.faster(spec, p); b != nil && b.Beside {
+		if b := w.findFasterPlan(spec, p); b != nil && b.Beside {
 			return cause{}
 		}
 		return cause{class: event.CauseDrained, text: w.leaveReason(n)}
@@ -66,24 +66,24 @@ func (w *reconciler) drainedNode(spec *Spec, p *Plan) cause {
 	return cause{}
 }
 
-// Staying is a deployment on a node that is to have none.
+// Staying is a deployment that is still on a node which is being drained.
 type Staying struct {
 	Deployment string
-	Err        error // why it fits nowhere else; nil: it is on its way
+	Err        error // why it fits nowhere else; nil: it is about to move
 }
 
-// Left are the deployments that a node still has, in order, and why.
+// Left returns the deployments that remain on a node, sorted by name, each with the reason.
 func Left(s Snapshot, node string) []Staying {
 	w := newReconciler(s)
 	var out []Staying
 	for i := range w.specs {
 		spec := &w.specs[i]
 		now := w.stored[spec.Name]
-		if now == nil || !now.uses(node) {
+		if now == nil || !now.usesNode(node) {
 			continue
 		}
 		stay := Staying{Deployment: spec.Name}
-		if isIdle := spec.Cache != nil && spec.Cache.ClaimedAt == 0; now.of(spec) && !isIdle { // an idle entry is unloaded
+		if isIdle := spec.Cache != nil && spec.Cache.ClaimedAt == 0; now.isForSpec(spec) && !isIdle { // an idle entry is unloaded
 			if p := w.withoutIdle(spec).propose(spec, now); p != nil {
 				stay.Err = p.Err
 			}

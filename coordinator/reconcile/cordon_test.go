@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// What a drained node still has is on its way, or there is no room for it.
+// A deployment that remains on a drained node is either moving or fits nowhere else.
 func TestLeft(t *testing.T) {
 	t.Parallel()
 	c := newCluster()

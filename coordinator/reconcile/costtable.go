@@ -17,49 +17,47 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// costTable is a model at a workload as package placement sees it, with its weights packed for the
-// engine or as stored in the file.
+// costTable describes a model at one workload for package placement, in both weight forms: packed for the
+// engine, and as stored in the file.
 type costTable struct {
-	program *graph.Program
-	packed  placement.Model
-	stored  placement.Model
-	smaller bool // stored takes less than packed: worth a try
-	storage string
-	work    arithmetic.Work
-	int8    float64 // part of the products with weights that is done in integers
-	// Of what is counted for a stage beside weights and slots, the part that a
-	// device with memory of its own leaves to RAM: by form.
+	program         *graph.Program
+	packed          placement.Model
+	stored          placement.Model
+	storedIsSmaller bool // the stored form takes less memory, so it is worth placing too
+	storage         string
+	work            arithmetic.Work
+	int8Fraction    float64 // fraction of the linear layers' FLOPs that is computed in int8
+	// slack is, by form, the part of a stage's scratch memory that a discrete GPU keeps in host RAM.
 	slack [2]placement.Bytes
-	host  placement.Bytes // RAM beside such a device, without tiers, at most
-	crew  groupCost       // of a stage with several members
-	// What a stage keeps at most of a device that another one has by turns: where it
-	// computes in RAM, and where not.
-	idle, idleOwn placement.Bytes
-	// The tables for clusters where only such devices compute, which leave nothing
-	// to allow for: by form.
-	own [2]placement.Model
+	host  placement.Bytes // maximum host RAM of a stage on a discrete GPU, without its tiers
+	group groupCost       // of a sequence-parallel stage
+	// The maximum memory that a stage keeps on its device while the other model of a pair uses it: on a device
+	// that computes in RAM, and on a discrete GPU.
+	idle, idleDiscrete placement.Bytes
+	// discrete holds, by form, the tables for clusters in which only discrete GPUs compute. They need no slack.
+	discrete [2]placement.Model
 }
 
-// model is the table of a form; own, where only devices with memory of their own
-// compute.
-func (t *costTable) model(form int, own bool) placement.Model {
+// model returns the table of a weight form. isDiscrete means that only discrete GPUs compute.
+func (t *costTable) model(form int, isDiscrete bool) placement.Model {
 	switch {
-	case own:
-		return t.own[form]
+	case isDiscrete:
+		return t.discrete[form]
 	case form == formStored:
 		return t.stored
 	}
 	return t.packed
 }
 
-// The forms in which weights rest.
+// The weight forms: packed for the engine, or as stored in the file and dequantised for each use.
 const (
 	formPacked = iota
 	formStored
 )
 
-// Tables are the block tables of a specialised model as placement sees it: with its weights packed for the engine, and
-// as they are in the file, expanded for every block. Stored are the file's dtypes by weight.
+// Tables returns the block tables of a specialised model for package placement. In packed, the weights are
+// packed for the engine. In file, they are as stored in the file and are dequantised for every block. stored
+// has the file's dtype of each weight.
 func Tables(name string, p *graph.Program, stored map[string]tensor.DType, inFlight int) (packed, file placement.Model, err error) {
 	t, err := newCostTable(name, p, stored, weightFormats{}, inFlight)
 	if err != nil {
@@ -68,8 +66,8 @@ func Tables(name string, p *graph.Program, stored map[string]tensor.DType, inFli
 	return t.packed, t.stored, nil
 }
 
-// newCostTable converts a program. placement multiplies nothing by the forwards in
-// flight here: their regions are part of each piece's scratch.
+// newCostTable converts a program to cost tables. The scratch of each piece includes the buffers of all
+// forwards in flight, so placement must not multiply by their number.
 func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType, as weightFormats, inFlight int) (*costTable, error) {
 	common, edge, head, err := stageOverhead(p, inFlight)
 	if err != nil {
@@ -81,13 +79,13 @@ func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType,
 		Name: name, ComputeDType: dtype, StoredDType: dominantStoredDType(p, stored),
 		Vec: bytesOf(footprint.Sum(p.Travel)), Input: bytesOf(step.Bytes), Output: bytesOf(graph.OutputLayout(p).Bytes),
 	}
-	t := &costTable{program: p, packed: base, stored: base, storage: as.storage, int8: int8Part(p, stored, as), slack: [2]placement.Bytes{math.MaxInt64, math.MaxInt64}}
-	var near []placement.Bytes // scratch of head, tail and blocks on a device of its own memory
-	var own [2]placement.Bytes // of the largest piece, on a device of its own memory
+	t := &costTable{program: p, packed: base, stored: base, storage: as.storage, int8Fraction: int8FractionOf(p, stored, as), slack: [2]placement.Bytes{math.MaxInt64, math.MaxInt64}}
+	var discreteScratch []placement.Bytes     // of the head, the tail and each run's block
+	var maxDiscreteScratch [2]placement.Bytes // by form
 	n := tensor.Bytes(inFlight)
 	reading := tensor.Bytes(0)
 	piece := func(segments []*graph.Segment, count int, extra tensor.Bytes, as weightFormats) (packed, file placement.Cost, err error) {
-		w, cost, arena, err := pieceOf(p, segments, count, stored, as)
+		w, cost, arena, err := segmentCosts(p, segments, count, stored, as)
 		if err != nil {
 			return packed, file, err
 		}
@@ -99,10 +97,10 @@ func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType,
 		working := arena + common + extra
 		packed.Scratch = bytesOf(max(working, w.file))
 		file.Scratch = bytesOf(working)
-		// Of the regions one of each is on the device too, and of the conditioning.
+		// A discrete GPU holds one input, one output and one conditioning buffer. The others are in RAM.
 		needs := bytesOf(working - (2*n-2)*edge - extra/n*(n-1))
-		own = [2]placement.Bytes{max(own[0], needs), max(own[1], needs)}
-		near = append(near, needs)
+		maxDiscreteScratch = [2]placement.Bytes{max(maxDiscreteScratch[0], needs), max(maxDiscreteScratch[1], needs)}
+		discreteScratch = append(discreteScratch, needs)
 		reading = max(reading, w.file+w.packed)
 		file.Weights, file.Staging, file.Expansion = bytesOf(w.stored), bytesOf(w.packed), bytesOf(w.packed)
 		return packed, file, nil
@@ -134,21 +132,21 @@ func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType,
 		run.Block = file
 		t.stored.Runs = append(t.stored.Runs, run)
 	}
-	if err := t.exchange(stored, as); err != nil {
+	if err := t.setExchangeCosts(stored, as); err != nil {
 		return nil, err
 	}
 	for i := range t.slack { // every stage has a block
-		t.slack[i] = max(0, t.slack[i]-own[i])
+		t.slack[i] = max(0, t.slack[i]-maxDiscreteScratch[i])
 	}
-	t.smaller = t.isStoredSmaller(len(as.kernels) > 0)
+	t.storedIsSmaller = t.isStoredSmaller(len(as.kernels) > 0)
 	t.host = bytesOf(max(reading, 2*n*edge+head))
 	constants := constantBytes(p)
-	t.idle, t.idleOwn = bytesOf(footprint.IdleRAM(constants+2*n*edge+head, reading)), bytesOf(constants)
+	t.idle, t.idleDiscrete = bytesOf(footprint.IdleRAM(constants+2*n*edge+head, reading)), bytesOf(constants)
 	if as.storage != "" {
 		base.StoredDType = placement.DType(as.storage)
 		t.packed.StoredDType, t.stored.StoredDType = base.StoredDType, base.StoredDType
 	}
-	t.own = [2]placement.Model{withScratch(t.packed, near), withScratch(t.stored, near)}
+	t.discrete = [2]placement.Model{withScratch(t.packed, discreteScratch), withScratch(t.stored, discreteScratch)}
 	return t, nil
 }
 
@@ -181,23 +179,24 @@ func constantBytes(p *graph.Program) (n tensor.Bytes) {
 	return n
 }
 
-// stageOverhead is what every stage takes beside weights and arena, by the largest
-// region on either side, that region, and what the head adds.
+// stageOverhead returns the memory that every stage needs besides its weights and arena, the size of the
+// largest input or output buffer, and the additional memory of the head. It assumes the largest buffer on
+// both sides of a stage.
 func stageOverhead(p *graph.Program, inFlight int) (every, edge, head tensor.Bytes, err error) {
 	edge = graph.OutputLayout(p).Bytes
 	if l, _ := graph.StepLayout(p); l.Bytes > edge {
 		edge = l.Bytes
 	}
-	cut := 0
+	splitPoint := 0
 	for _, r := range p.Runs {
-		l, err := graph.BoundaryLayout(p, cut)
+		l, err := graph.BoundaryLayout(p, splitPoint)
 		if err != nil {
 			return 0, 0, 0, err
 		}
 		edge = max(edge, l.Bytes)
-		cut += r.Count
+		splitPoint += r.Count
 	}
-	last, err := graph.BoundaryLayout(p, cut)
+	last, err := graph.BoundaryLayout(p, splitPoint)
 	if err != nil {
 		return 0, 0, 0, err
 	}
@@ -207,11 +206,11 @@ func stageOverhead(p *graph.Program, inFlight int) (every, edge, head tensor.Byt
 	return every, edge, n * graph.ConditioningLayout(p).Bytes, nil
 }
 
-// pieceOf is the largest weights and the mean work of count executions of the
-// first segment, of which the first one runs the others too.
-func pieceOf(p *graph.Program, segments []*graph.Segment, count int, stored map[string]tensor.DType, as weightFormats) (w weight, c graph.Cost, arena tensor.Bytes, err error) {
+// segmentCosts returns the largest weight sizes, the mean work and the arena size over count executions of
+// the first segment. The other segments run once, with the first execution.
+func segmentCosts(p *graph.Program, segments []*graph.Segment, count int, stored map[string]tensor.DType, as weightFormats) (w weightSizes, c graph.Cost, arena tensor.Bytes, err error) {
 	for i := range count {
-		one, err := weigh(p, segments[0], i, stored, as)
+		one, err := weightSizesOf(p, segments[0], i, stored, as)
 		if err != nil {
 			return w, c, 0, err
 		}
@@ -220,7 +219,7 @@ func pieceOf(p *graph.Program, segments []*graph.Segment, count int, stored map[
 	}
 	c = segments[0].Cost
 	for _, s := range segments[1:] {
-		extra, err := weigh(p, s, 0, stored, as.outsideBlocks())
+		extra, err := weightSizesOf(p, s, 0, stored, as.outsideBlocks())
 		if err != nil {
 			return w, c, 0, err
 		}

@@ -29,7 +29,7 @@ func (w *reconciler) downloadRate(file, content string, n *Node) float64 {
 func (w *reconciler) uploadRate(file, content string) (rate float64) {
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		h := w.holder(file, n.ID)
+		h := w.holderOf(file, n.ID)
 		if n.Link != nil && h != nil && h.Sums != "" && (content == "" || h.Content == content) {
 			rate += n.Link.BytesPerSecond
 		}
@@ -43,7 +43,7 @@ func (w *reconciler) uploadSeconds(p *Plan, files []file) (seconds float64) {
 	for _, f := range files {
 		bytes := uint64(0)
 		for _, s := range p.assignments() {
-			if w.holder(f.id, s.Node) == nil {
+			if w.holderOf(f.id, s.Node) == nil {
 				bytes += s.Forecast.LoadBytes
 			}
 		}
@@ -54,7 +54,7 @@ func (w *reconciler) uploadSeconds(p *Plan, files []file) (seconds float64) {
 	return seconds
 }
 
-// sizeFraction returns a file's part of the bytes of all files.
+// sizeFraction returns a file's fraction of the total size of all files.
 func (w *reconciler) sizeFraction(f file, files []file) float64 {
 	size := func(id string) float64 {
 		if m := w.model[id]; m != nil && m.FileBytes > 0 {
@@ -80,18 +80,18 @@ func (w *reconciler) downloadQuarantine(file string, n *Node) *Blame {
 func (w *reconciler) blockDownloads() {
 	for _, p := range w.stored {
 		for _, s := range p.assignments() {
-			if o := w.failure(p, &s); o != nil && o.Ungiven != "" && !o.Lifted {
+			if o := w.reportedFailure(p, &s); o != nil && o.Ungiven != "" && !o.Lifted {
 				w.quarantined[[2]string{s.Node, o.Ungiven}] = &Blame{Node: s.Node, Incarnation: s.Incarnation, Peer: o.Ungiven, Why: o.Message}
 			}
 		}
 	}
 }
 
-// readSource returns how fast a node reads a deployment's weights. With copied, it downloads a file
-// from other nodes. If it can do neither, ok is false.
+// readSource returns how fast a node reads a deployment's weights, in bytes per second. copied means that it
+// downloads a file from other nodes. ok is false if it lacks a file and cannot or must not download it.
 func (w *reconciler) readSource(in *inputs, n *Node) (rate float64, copied, ok bool) {
 	rate, copied = w.filesRate(in.weightFiles(), n)
-	return rate, copied, !copied || rate > 0 && !in.near
+	return rate, copied, !copied || rate > 0 && !in.noDownloads
 }
 
 // readRate returns how fast a node reads a plan's weights, from its own files or from other nodes.
@@ -110,7 +110,7 @@ func (w *reconciler) filesRate(files []file, n *Node) (rate float64, copied bool
 	rate = n.Load
 	seconds := 0.0 // per byte
 	for _, f := range files {
-		if rate = n.Load; w.holder(f.id, n.ID) == nil {
+		if rate = n.Load; w.holderOf(f.id, n.ID) == nil {
 			if rate, copied = w.downloadRate(f.id, f.content, n), true; rate == 0 {
 				return 0, true
 			}
@@ -125,21 +125,20 @@ func (w *reconciler) filesRate(files []file, n *Node) (rate float64, copied bool
 	return rate, copied
 }
 
-// fitWithDownloads is fit, except that nodes without the model's file are used only if the download
-// pays off.
+// fitWithDownloads is fitInMemory, except that nodes without the model's file are used only if the download pays off.
 func (w *reconciler) fitWithDownloads(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
-	best, problem, err := w.fit(out, in)
+	best, problem, err := w.fitInMemory(out, in)
 	if err != nil || in.keep != nil || !w.needsDownload(out) {
 		return best, problem, err
 	}
-	p, near := *out, *in
-	near.cuts, near.near = newWithheldByForm(), true
-	plan, own, nearErr := w.fit(&p, &near)
-	if saved := (p.Forecast.Step - out.Forecast.Step) * copyPaybackSteps; nearErr != nil || saved > out.Forecast.Load-p.Forecast.Load {
+	p, local := *out, *in
+	local.withheld, local.noDownloads = newWithheldByForm(), true
+	plan, localProblem, localErr := w.fitInMemory(&p, &local)
+	if saved := (p.Forecast.Step - out.Forecast.Step) * copyPaybackSteps; localErr != nil || saved > out.Forecast.Load-p.Forecast.Load {
 		return best, problem, nil
 	}
-	*out, *in = p, near
-	return plan, own, nil
+	*out, *in = p, local
+	return plan, localProblem, nil
 }
 
 // needsDownload reports whether a node of a plan lacks a file of its weights.
@@ -149,14 +148,14 @@ func (w *reconciler) needsDownload(p *Plan) bool {
 
 // isDownloaded reports whether a node of a plan lacks a file.
 func (w *reconciler) isDownloaded(p *Plan, file string) bool {
-	return slices.ContainsFunc(p.assignments(), func(s Stage) bool { return w.holder(file, s.Node) == nil })
+	return slices.ContainsFunc(p.assignments(), func(s Stage) bool { return w.holderOf(file, s.Node) == nil })
 }
 
-// downloadedContent returns the content of a model that nodes without the file download. Among
-// several it is the lowest.
+// downloadedContent returns the content hash that nodes without a file download. If several are on offer, it
+// is the lowest.
 func (w *reconciler) downloadedContent(file string) (content string) {
 	for i := range w.nodes {
-		if h := w.holder(file, w.nodes[i].ID); h != nil && h.Sums != "" && (content == "" || h.Content < content) {
+		if h := w.holderOf(file, w.nodes[i].ID); h != nil && h.Sums != "" && (content == "" || h.Content < content) {
 			content = h.Content
 		}
 	}
@@ -174,14 +173,14 @@ func (w *reconciler) noDownloadReason(in *inputs, n *Node) (r placement.Reason) 
 
 // missingFileReason is noDownloadReason for one file.
 func (w *reconciler) missingFileReason(in *inputs, f file, n *Node) (r placement.Reason) {
-	if w.holder(f.id, n.ID) == nil && !n.Copies && f.id != in.spec.Model {
+	if w.holderOf(f.id, n.ID) == nil && !n.Copies && f.id != in.spec.Model {
 		return placement.Reason{Kind: placement.ReasonNoFile, Detail: "it has no file of " + f.name + "; copy it into its model folders"}
 	}
-	if w.holder(f.id, n.ID) != nil || !n.Copies || n.Link == nil {
+	if w.holderOf(f.id, n.ID) != nil || !n.Copies || n.Link == nil {
 		return r
 	}
 	if w.downloadRate(f.id, f.content, n) > 0 {
-		if in.near {
+		if in.noDownloads {
 			r = placement.Reason{Kind: placement.ReasonNoFile, Detail: "it has no file of " + f.name + ", and copying it there takes longer than it would save"}
 		}
 		return r
@@ -192,7 +191,7 @@ func (w *reconciler) missingFileReason(in *inputs, f file, n *Node) (r placement
 	}
 	held := false
 	for i := range w.nodes {
-		h := w.holder(f.id, w.nodes[i].ID)
+		h := w.holderOf(f.id, w.nodes[i].ID)
 		held = held || h != nil
 		if h != nil && h.Sums == "" && w.nodes[i].Copies {
 			detail := fmt.Sprintf("it has no file of %s, and copies that of %s once it has been read whole there; `distorch models verify` does it now", f.name, w.nodes[i].Name)
@@ -210,24 +209,24 @@ func (w *reconciler) downloadNote(p *Plan) (notes []string) {
 	for _, id := range p.weightFiles() {
 		var names []string
 		for _, s := range p.assignments() {
-			if w.holder(id, s.Node) == nil && !slices.Contains(names, s.Name) {
+			if w.holderOf(id, s.Node) == nil && !slices.Contains(names, s.Name) {
 				names = append(names, s.Name)
 			}
 		}
 		if len(names) > 0 {
-			notes = append(notes, fmt.Sprintf("%s: no file of %s there; the blocks are copied from nodes that have it, which loading counts", strings.Join(names, ", "), w.fileName(id)))
+			notes = append(notes, fmt.Sprintf("%s: no file of %s there; the blocks are copied from nodes that have it, and the load time includes that", strings.Join(names, ", "), w.fileName(id)))
 		}
 	}
 	return notes
 }
 
-// lastFile corrects the forecast for the loss of the only node with one of the model's files.
-// Other nodes cannot copy the file then.
-func (w *reconciler) lastFile(in *inputs, losses []placement.Loss) {
+// correctLossOfOnlyCopy corrects the forecast for the loss of the only node that has one of the model's
+// files. Other nodes cannot download the file then.
+func (w *reconciler) correctLossOfOnlyCopy(in *inputs, losses []placement.Loss) {
 	for i := range losses {
 		l := &losses[i]
 		for _, f := range in.weightFiles() {
-			others := slices.ContainsFunc(w.nodes, func(n Node) bool { return n.ID != string(l.Node) && w.holder(f.id, n.ID) != nil })
+			others := slices.ContainsFunc(w.nodes, func(n Node) bool { return n.ID != string(l.Node) && w.holderOf(f.id, n.ID) != nil })
 			if l.Continues && !others {
 				l.Continues, l.StepSeconds = false, 0
 				l.Why = "no other node has a file of " + f.name + "; `distorch models fetch` copies it to one"

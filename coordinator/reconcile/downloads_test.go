@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// TestOneFile: copying counts as load time by the slower link, which several may share; the
-// only file is lost with its node, whatever memory others have.
+// A download counts as load time at the rate of the slower link, which several downloads may share. The loss
+// of the only node with the file stops the deployment, whatever memory the others have.
 func TestOneFile(t *testing.T) {
 	t.Parallel()
 	c := newCluster()

@@ -14,14 +14,14 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// sameSpeed is the fraction by which a step may be slower without being worth an eviction.
-const sameSpeed = 0.05
+// sameSpeedMargin is the fraction by which a step may be slower without justifying an eviction.
+const sameSpeedMargin = 0.05
 
 // errWaiting is the error of a proposal that fits when runs of other deployments have ended.
 var errWaiting = errors.New("it waits for runs of other deployments to end")
 
-// without returns a copy of the reconciler in which the entries are unloaded.
-func (w *reconciler) without(entries []*entry) *reconciler {
+// withoutEntries returns a copy of the reconciler in which the entries are unloaded.
+func (w *reconciler) withoutEntries(entries []*entry) *reconciler {
 	out := *w
 	out.next, out.why = maps.Clone(w.next), maps.Clone(w.why)
 	for _, e := range entries {
@@ -30,8 +30,8 @@ func (w *reconciler) without(entries []*entry) *reconciler {
 	return &out
 }
 
-// releaseCache unloads all cache entries, except a resident other model of the spec's pair.
-// A plan that is only asked for counts their memory as free.
+// releaseCache unloads all cache entries, except a resident other model of the spec's pair. A dry run counts
+// their memory as free.
 func (w *reconciler) releaseCache(spec *Spec) {
 	for _, e := range w.loadedEntries(nil) {
 		if e.specs[0].entryKey() != spec.entryKey() || !e.isResident() {
@@ -42,21 +42,21 @@ func (w *reconciler) releaseCache(spec *Spec) {
 
 // attempt is a proposal that was made in a copy of the reconciler.
 type attempt struct {
-	*Proposal             // nil: the current plan refused the same inputs
-	state     *reconciler // with the unloaded entries restored
-	yields    bool        // other deployments lose pipelines
-	stays     bool        // a changed deployment keeps the devices that have its weights
+	*Proposal                 // nil: the current plan is a refusal of the same inputs
+	state         *reconciler // with the unloaded entries restored
+	shrinksOthers bool        // other deployments lose pipelines
+	keepsDevices  bool        // a changed deployment keeps the devices that have its weights
 }
 
 func (a attempt) fits() bool { return a.Proposal != nil && a.Err == nil }
 
-// try places a deployment as if the entries were unloaded. It changes no plan.
-func (w *reconciler) try(spec *Spec, now *Plan, unloaded []*entry) attempt {
-	trial := w.without(unloaded)
-	trial.trials = 0 // no search for the memory that would suffice
+// tryPlacement places a deployment as if the entries were unloaded. It changes no plan.
+func (w *reconciler) tryPlacement(spec *Spec, now *Plan, unloaded []*entry) attempt {
+	trial := w.withoutEntries(unloaded)
+	trial.trialsLeft = 0 // no search for the memory that would suffice
 	p := trial.propose(spec, now)
 	for _, e := range unloaded {
-		trial.restore(e)
+		trial.restoreEntry(e)
 	}
 	kept := planToKeep(spec, now)
 	return attempt{p, trial, !maps.Equal(trial.next, w.next), p != nil && kept != nil && hasSameDevices(kept, &p.Plan)}
@@ -66,14 +66,14 @@ func (w *reconciler) try(spec *Spec, now *Plan, unloaded []*entry) attempt {
 // streaming on an occupied GPU to a free one if compute hides the transfers. A second search
 // therefore forbids offloading.
 func (w *reconciler) tryToMatch(spec *Spec, now *Plan, unloaded []*entry, best attempt) attempt {
-	a := w.try(spec, now, unloaded)
+	a := w.tryPlacement(spec, now, unloaded)
 	if !a.fits() || offloadedBytes(&a.Plan) == 0 || offloadedBytes(&best.Plan) > 0 {
 		return a
 	}
 	strict := *spec
 	strict.Fit = string(placement.FitStrict)
-	resident := w.try(&strict, now, unloaded)
-	if !resident.isAsGoodAs(best, worth) {
+	resident := w.tryPlacement(&strict, now, unloaded)
+	if !resident.isAsGoodAs(best, minReplanGain) {
 		return a
 	}
 	resident.Plan.Fit = a.Plan.Fit
@@ -82,23 +82,24 @@ func (w *reconciler) tryToMatch(spec *Spec, now *Plan, unloaded []*entry, best a
 
 // lossesOf returns what the loss of each node would mean for a plan.
 func (w *reconciler) lossesOf(spec *Spec, p *Plan) []Loss {
-	out := draft(spec, p.Barred)
-	in, err := w.inputs(&out, spec, p.Barred)
-	if err != nil || len(p.assignments()) > len(p.Stages) { // a cut cannot describe shared stages
+	out := draftPlan(spec, p.Barred)
+	in, err := w.newInputs(&out, spec, p.Barred)
+	if err != nil || len(p.assignments()) > len(p.Stages) { // a partition cannot describe stages with members
 		return p.IfLost
 	}
 	in.part = nil // after a loss, the workflow is placed again
-	in.cut, in.stored, in.turns = in.table.forecastPartition(p.Stages), p.Stages[0].Stored, p.ByTurns
+	in.partition, in.stored, in.alternates = in.table.forecastPartition(p.Stages), p.Stages[0].Stored, p.ByTurns
 	if _, _, err := w.placeWithinMemory(&out, in); err != nil {
 		return p.IfLost
 	}
 	return out.IfLost
 }
 
-// isAsGoodAs reports whether an attempt offloads no more than the best one, has the same
-// numerics, stays on its devices if that one does, and is slower by the margin at most.
+// isAsGoodAs reports whether an attempt is an acceptable substitute for the best one. It must offload no
+// more, have the same numerics and be slower by at most the margin. It may change its devices or shrink other
+// deployments only if the best one does.
 func (a attempt) isAsGoodAs(best attempt, margin float64) bool {
-	return a.fits() && (!a.yields || best.yields) && (a.stays || !best.stays) && a.Plan.Numerics == best.Plan.Numerics &&
+	return a.fits() && (!a.shrinksOthers || best.shrinksOthers) && (a.keepsDevices || !best.keepsDevices) && a.Plan.Numerics == best.Plan.Numerics &&
 		offloadedBytes(&a.Plan) <= offloadedBytes(&best.Plan) && a.Plan.imageSeconds() <= best.Plan.imageSeconds()*(1+margin)
 }
 
@@ -116,7 +117,7 @@ func offloadedBytes(p *Plan) (n uint64) {
 
 // isPlaceable reports whether a deployment without stages would be placed without waiting.
 func (w *reconciler) isPlaceable(spec *Spec) bool {
-	trial := w.without(nil)
+	trial := w.withoutEntries(nil)
 	trial.awaited = maps.Clone(w.awaited)
 	p := trial.proposeEvicting(spec, w.plan(spec.Name))
 	return p != nil && p.Err == nil
@@ -127,27 +128,27 @@ func (w *reconciler) isPlaceable(spec *Spec) bool {
 // for a deployment that waits or fits nowhere.
 func (w *reconciler) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 	running := w.isRunning(spec, now)
-	if first := w.partner(spec); spec.Name == spec.Pair && first.isWaiting() && !running {
+	if first := w.partnerPlan(spec); spec.Name == spec.Pair && first.isWaiting() && !running {
 		return w.waitingProposal(spec, now, first.Eviction)
 	}
 	if wait := w.otherFormWait(spec); wait != nil && !running {
 		return w.waitingProposal(spec, now, wait)
 	}
-	if now != nil && now.Eviction != nil && now.of(spec) {
+	if now != nil && now.Eviction != nil && now.isForSpec(spec) {
 		w.why[spec.Name] = cause{class: event.CauseRequested, text: "a request needs it"}
 	}
 	others := w.loadedEntries(spec)
 	if len(others) == 0 && len(w.awaited) == 0 {
-		return w.nameHolders(spec, w.propose(spec, now))
+		return w.explainMemoryUse(spec, w.propose(spec, now))
 	}
-	best := w.try(spec, now, others)
+	best := w.tryPlacement(spec, now, others)
 	switch {
 	case best.Proposal == nil:
 		return nil
 	case best.Err != nil:
-		empty := w.without(others)
-		p := empty.nameHolders(spec, empty.propose(spec, now))
-		w.trials = empty.trials
+		empty := w.withoutEntries(others)
+		p := empty.explainMemoryUse(spec, empty.propose(spec, now))
+		w.trialsLeft = empty.trialsLeft
 		return p
 	}
 	chosen := w.leastEvicting(spec, now, others, best)
@@ -155,7 +156,7 @@ func (w *reconciler) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 	if slices.Equal(chosen.Plan.nodes(), best.Plan.nodes()) {
 		chosen.Plan.IfLost = best.Plan.IfLost
 	} else {
-		chosen.Plan.IfLost = w.without(others).lossesOf(spec, &chosen.Plan)
+		chosen.Plan.IfLost = w.withoutEntries(others).lossesOf(spec, &chosen.Plan)
 	}
 	next, why := w.next, w.why
 	w.next, w.why = chosen.state.next, chosen.state.why
@@ -193,13 +194,13 @@ func (w *reconciler) leastEvicting(spec *Spec, now *Plan, others []*entry, best 
 	}
 	if len(idle)+len(unloaded) < len(others) {
 		beside := w.tryToMatch(spec, now, slices.Concat(unloaded, idle), best)
-		if !beside.isAsGoodAs(best, worth) && (!beside.fits() || !w.isRunning(spec, now)) {
+		if !beside.isAsGoodAs(best, minReplanGain) && (!beside.fits() || !w.isRunning(spec, now)) {
 			return best
 		}
 		best = beside
 	}
 	for _, e := range idle {
-		if a := w.tryToMatch(spec, now, unloaded, best); a.isAsGoodAs(best, sameSpeed) {
+		if a := w.tryToMatch(spec, now, unloaded, best); a.isAsGoodAs(best, sameSpeedMargin) {
 			return a
 		}
 		unloaded = append(unloaded, e)
@@ -221,7 +222,7 @@ func (w *reconciler) evictForPlan(target *entry, running bool) *Eviction {
 	var evicted, busy []*entry
 	for _, e := range others {
 		if e.isResident() {
-			if w.restore(e); !w.overcommits(e, target) {
+			if w.restoreEntry(e); !w.overcommits(e, target) {
 				continue
 			}
 			w.unload(e, reason)
@@ -239,7 +240,7 @@ func (w *reconciler) evictForPlan(target *entry, running bool) *Eviction {
 		return nil
 	}
 	for _, e := range others {
-		w.restore(e)
+		w.restoreEntry(e)
 	}
 	return wait
 }
@@ -295,8 +296,8 @@ func describeClients(names []string) string {
 	return strings.Join(out, " and ")
 }
 
-// keepInRAM evicts the entries. As much of them as fits stays on their GPUs and in RAM, the first ones
-// first.
+// keepInRAM evicts the entries, and keeps as many of their weights as fit on their GPUs and in RAM. Earlier
+// entries have priority.
 func (w *reconciler) keepInRAM(entries []*entry, reason string) {
 	for _, e := range entries {
 		w.unload(e, reason)
@@ -309,7 +310,7 @@ func (w *reconciler) keepInRAM(entries []*entry, reason string) {
 		case e.isResident():
 			w.evictToRAM(e, reason)
 		default:
-			w.restore(e)
+			w.restoreEntry(e)
 		}
 		if w.overcommits(e, e) {
 			w.unload(e, reason+", and RAM is full")
@@ -339,10 +340,10 @@ func (w *reconciler) overcommits(e, target *entry) bool {
 	everything, own, wanted := w.plansOf(w.allSpecs()), w.plansOf(e.specs), w.plansOf(target.specs)
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		if !slices.ContainsFunc(own, func(p *Plan) bool { return p.touches(n.ID) }) {
+		if !slices.ContainsFunc(own, func(p *Plan) bool { return p.occupiesNode(n.ID) }) {
 			continue
 		}
-		a, b, all := w.used(n.ID, own...), w.used(n.ID, wanted...), w.used(n.ID, everything...)
+		a, b, all := w.usedByPlans(n.ID, own...), w.usedByPlans(n.ID, wanted...), w.usedByPlans(n.ID, everything...)
 		if a.host > 0 && b.host > 0 && all.host > n.hostMemory() || a.lent > 0 && b.lent > 0 && all.lent > n.Donate {
 			return true
 		}
@@ -362,7 +363,7 @@ func (w *reconciler) plansOf(specs []*Spec) (plans []*Plan) {
 		if p := w.plan(s.Name); p != nil {
 			plans = append(plans, p)
 		}
-		if p := w.nexts[s.Name]; p != nil && w.next[s.Name] == nil {
+		if p := w.loadingBeside[s.Name]; p != nil && w.next[s.Name] == nil {
 			plans = append(plans, p)
 		}
 	}
@@ -377,13 +378,13 @@ func (w *reconciler) allSpecs() []*Spec {
 	return specs
 }
 
-// nameHolders adds to a refusal for lack of memory which deployments hold some. p may be nil.
-func (w *reconciler) nameHolders(spec *Spec, p *Proposal) *Proposal {
+// explainMemoryUse adds to an out-of-memory refusal the names of the deployments that hold memory. p may be nil.
+func (w *reconciler) explainMemoryUse(spec *Spec, p *Proposal) *Proposal {
 	if p == nil {
 		return nil
 	}
 	short, _ := errors.AsType[*placement.InfeasibleError](p.Err)
-	holders := w.others(spec)
+	holders := w.otherDeployments(spec)
 	if short == nil || len(short.Offers) == 0 || len(holders) == 0 {
 		return p
 	}

@@ -10,35 +10,35 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// When a plan that works gives way to a faster one: Rebalance of a deployment.
+// The values of Spec.Rebalance, which decides when a faster plan may replace a working one.
 const (
 	RebalanceNever = "never"
-	RebalanceIdle  = "idle" // while nobody uses it
-	RebalanceLive  = "live" // also between two steps of a picture
+	RebalanceIdle  = "idle" // while the deployment is idle
+	RebalanceLive  = "live" // also between two steps of a run
 )
 
 const (
-	// worth is how much faster a plan has to be to take the place of one that works: rates
-	// are measured, and waver.
-	worth = 0.25
-	// fewSteps are expected of a deployment that has done none yet: one picture.
-	fewSteps = 20
+	// minReplanGain is the fraction by which a plan must be faster to replace a working one. Measured rates
+	// fluctuate, so a smaller gain may be noise.
+	minReplanGain = 0.25
+	// minExpectedSteps is the number of steps expected of a new deployment: one image.
+	minExpectedSteps = 20
 )
 
-// Better is a plan that would take the place of one that works.
+// Better is a plan that could replace a working one.
 type Better struct {
 	Plan   Plan
-	Step   float64 // seconds, of the plan that works, by what is known of its nodes by now
-	Beside bool    // it can be loaded while the other one serves
-	Grows  bool    // it is the other one with a further pipeline: what runs serves on in it
-	Leaves string  // why the other one is to go however fast it is; empty: it may stay
+	Step   float64 // seconds per step of the current plan, by the latest measurements
+	Beside bool    // it can be loaded while the current plan serves
+	Grows  bool    // it only adds a pipeline, and the current pipelines keep serving
+	Leaves string  // why the current plan must go whatever its speed; empty: it may stay
 }
 
-// Same says whether pictures stay the same to the bit.
+// Same reports whether the output stays bit-identical.
 func (b *Better) Same(now *Plan) bool { return b.Plan.Numerics == now.Numerics }
 
-// Keeps says whether pictures stay what was asked for: the same to the bit, or again with K and V
-// in 8 bits, which a plan on fewer nodes had no use for.
+// Keeps reports whether the output stays as the spec requests. Either it is bit-identical, or the new plan
+// enables the requested 8-bit K and V, which the current plan on fewer nodes could not use.
 func (b *Better) Keeps(now *Plan) bool {
 	return b.Same(now) || b.Plan.usesInt8KV() && !now.usesInt8KV()
 }
@@ -48,20 +48,19 @@ func (p *Plan) usesInt8KV() bool {
 	return slices.ContainsFunc(p.Stages, func(s Stage) bool { return s.KV != "" })
 }
 
-// Joins says whether nodes would begin to share stages, each with all weights, that are one
-// node's alone.
+// Joins reports whether the new plan uses sequence parallelism and the current one does not.
 func (b *Better) Joins(now *Plan) bool {
-	whole := func(s Stage) bool { return len(s.Members) > 1 && !s.island() }
+	whole := func(s Stage) bool { return len(s.Members) > 1 && !s.isIsland() }
 	return slices.ContainsFunc(b.Plan.Stages, whole) && !slices.ContainsFunc(now.Stages, whole)
 }
 
-// Pays says whether loading takes less than it saves, for a deployment that has done so many
-// steps: as many are expected to come.
+// Pays reports whether the new plan saves more time than it takes to load. steps is the number of steps that
+// the deployment has run, and as many again are expected. A plan that vacates a node always pays.
 func (b *Better) Pays(steps uint64) bool {
-	return b.Leaves != "" || b.Plan.Forecast.Load < (b.Step-b.Plan.Forecast.Step)*float64(max(steps, fewSteps))
+	return b.Leaves != "" || b.Plan.Forecast.Load < (b.Step-b.Plan.Forecast.Step)*float64(max(steps, minExpectedSteps))
 }
 
-// Faster looks for a better plan of a deployment that runs; nil without any.
+// Faster returns a better plan for a running deployment, or nil if there is none.
 func Faster(s Snapshot, deployment string) *Better {
 	w := newReconciler(s)
 	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })
@@ -69,15 +68,15 @@ func Faster(s Snapshot, deployment string) *Better {
 	if i < 0 || now == nil || len(now.Stages) == 0 {
 		return nil
 	}
-	return w.withFormer(&w.specs[i], now, w.faster(&w.specs[i], now))
+	return w.withFormer(&w.specs[i], now, w.findFasterPlan(&w.specs[i], now))
 }
 
-func (w *reconciler) faster(spec *Spec, now *Plan) *Better {
-	if spec.manual() || len(spec.Pins) > 0 || spec.Pair != "" || w.staleReason(spec, now) != (cause{}) || now.usesRemoteRAM() {
+func (w *reconciler) findFasterPlan(spec *Spec, now *Plan) *Better {
+	if spec.isManual() || len(spec.Pins) > 0 || spec.Pair != "" || w.staleReason(spec, now) != (cause{}) || now.usesRemoteRAM() {
 		return nil
 	}
-	out := draft(spec, w.excludedNodes(spec, now))
-	in, err := w.inputs(&out, spec, out.Barred)
+	out := draftPlan(spec, w.excludedNodes(spec, now))
+	in, err := w.newInputs(&out, spec, out.Barred)
 	if err != nil {
 		return nil
 	}
@@ -89,7 +88,7 @@ func (w *reconciler) faster(spec *Spec, now *Plan) *Better {
 		}
 	}
 	if b.Leaves == "" {
-		if p := w.joined(&out, in, now, b.Step); p != nil {
+		if p := w.planWithExtraPipeline(&out, in, now, b.Step); p != nil {
 			p.Cause = fmt.Sprintf("%s per step instead of %s", formatStep(p.Forecast.Step), formatStep(b.Step))
 			b.Plan, b.Grows = *p, true
 			return b
@@ -97,16 +96,16 @@ func (w *reconciler) faster(spec *Spec, now *Plan) *Better {
 	}
 	for _, beside := range []bool{true, false} {
 		p, t := out, *in
-		t.cuts, t.beside = newWithheldByForm(), beside
+		t.withheld, t.beside = newWithheldByForm(), beside
 		t.before = loadedPlan(spec, now)
 		if beside {
-			t.before = nil // it is in use
+			t.before = nil // the loaded stages are in use, so they cannot be taken over
 		}
 		_, problem, err := w.fitAroundPartitions(&p, &t)
-		if err != nil || p.usesRemoteRAM() || b.Leaves == "" && p.Forecast.Step*(1+worth) > b.Step {
+		if err != nil || p.usesRemoteRAM() || b.Leaves == "" && p.Forecast.Step*(1+minReplanGain) > b.Step {
 			continue
 		}
-		if beside && b.Leaves != "" && w.muchSlower(&p, spec, now) {
+		if beside && b.Leaves != "" && w.isMuchSlower(&p, spec, now) {
 			continue
 		}
 		p.InputDigest = problem.Digest()
@@ -135,8 +134,8 @@ func (w *reconciler) currentStepSeconds(out *Plan, in *inputs, now *Plan) float6
 		return now.Forecast.Step
 	}
 	p, t := *out, *in
-	t.cuts, t.cut, t.stored, t.trial = newWithheldByForm(), in.table.forecastPartition(now.Stages), now.Stages[0].Stored, true
-	t.before = now // what runs on a cordoned node stays there
+	t.withheld, t.partition, t.stored, t.isTrial = newWithheldByForm(), in.table.forecastPartition(now.Stages), now.Stages[0].Stored, true
+	t.before = now // stages on a cordoned node stay there
 	if _, _, err := w.placeWithinMemory(&p, &t); err != nil {
 		return now.Forecast.Step
 	}

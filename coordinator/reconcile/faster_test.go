@@ -5,8 +5,7 @@ package reconcile
 
 import "testing"
 
-// TestFaster: a plan that works gives way to one that is clearly faster, which is loaded beside
-// it where there is room for both.
+// A clearly faster plan replaces a working one, and is loaded beside it if there is memory for both.
 func TestFaster(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -26,7 +25,7 @@ func TestFaster(t *testing.T) {
 		name   string
 		memory uint64
 		faster float64
-		old    bool // b's agent loads nothing beside
+		old    bool // b's agent cannot load a plan beside another
 		want   bool
 		beside bool
 	}{
@@ -44,7 +43,7 @@ func TestFaster(t *testing.T) {
 			t.Fatalf("%s: something moved: %s", tc.name, show(got))
 		}
 		b := Faster(c.snapshot, "flux")
-		if b == nil != !tc.want || b != nil && (b.Beside != tc.beside || b.Plan.Forecast.Step >= b.Step/(1+worth)) {
+		if b == nil != !tc.want || b != nil && (b.Beside != tc.beside || b.Plan.Forecast.Step >= b.Step/(1+minReplanGain)) {
 			t.Errorf("%s: %+v", tc.name, b)
 		}
 	}
@@ -59,7 +58,7 @@ func TestFaster(t *testing.T) {
 			t.Errorf("%+v: %v", tc, !tc.want)
 		}
 	}
-	// One that could not load a plan beside is left out for another, while its process lives.
+	// A node that failed to load a next plan is excluded from further ones until it restarts.
 	c.node("c", 26e9).Beside = true
 	speed(c.find("c"), 3)
 	c.drop("b")
@@ -74,7 +73,7 @@ func TestFaster(t *testing.T) {
 	}
 	c.snapshot.Blames = nil
 	c.drop("c")
-	// What is being loaded beside takes its room from others.
+	// Other deployments cannot use the memory of a plan that is loading beside the current one.
 	c.drop("b")
 	join(26e9, 4)
 	next := Faster(c.snapshot, "flux").Plan

@@ -14,8 +14,8 @@ import (
 	"github.com/distorch/distorch/placement/report"
 )
 
-// maxMemoryRetries bounds, for each weight form, how often a plan is made again because it needs
-// more memory than estimated.
+// maxMemoryRetries limits, for each weight form, how often a search is repeated because its plan needs more
+// memory than estimated.
 const maxMemoryRetries = 8
 
 // placeWithinMemory places a deployment and fills in its plan. Package placement estimates a
@@ -28,15 +28,15 @@ func (w *reconciler) placeWithinMemory(out *Plan, in *inputs) (*placement.Plan, 
 		if err != nil {
 			return nil, problem, err
 		}
-		if err := w.fill(out, in, best, form == formStored); err != nil {
+		if err := w.fillPlan(out, in, best, form == formStored); err != nil {
 			return nil, problem, fmt.Errorf("%s: %w", label(in.spec), err)
 		}
 		if over = w.checkMemory(out, in, best, form); over == nil {
-			out.Speedup = w.speedup(in, best)
+			out.Speedup = w.speedupOf(in, best)
 			w.compareWithComfyUI(out, in)
 			return best, problem, nil
 		}
-		if in.spec.manual() {
+		if in.spec.isManual() {
 			break
 		}
 	}
@@ -44,46 +44,46 @@ func (w *reconciler) placeWithinMemory(out *Plan, in *inputs) (*placement.Plan, 
 	return nil, placement.Problem{}, &placement.MisfitError{Label: label(in.spec), Stage: over.stage}
 }
 
-// speedup compares a placement with the best single node. It returns nil for a trial.
-func (w *reconciler) speedup(in *inputs, best *placement.Plan) *planner.Speedup {
-	if in.trial {
+// speedupOf compares a placement with the best single node. It returns nil for a trial.
+func (w *reconciler) speedupOf(in *inputs, best *placement.Plan) *planner.Speedup {
+	if in.isTrial {
 		return nil
 	}
 	s := planner.SpeedupOf(best, func() (problems []placement.Problem) {
 		for _, form := range in.forms() {
-			problems = append(problems, w.problem(in, form))
+			problems = append(problems, w.placementProblem(in, form))
 		}
 		return problems
 	})
 	return &s
 }
 
-// shortage is a stage that takes more memory than there is.
+// shortage identifies a stage that needs more memory than is available.
 type shortage struct{ stage placement.Stage }
 
 // checkMemory compares a plan with the available memory and withholds the shortfall from the next
 // attempt. It returns nil if the plan fits.
 func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form int) (short *shortage) {
-	seats, placed := p.assignments(), placedAssignments(best)
-	for i := range seats {
-		s, of := &seats[i], placed[i]
+	assignments, placed := p.assignments(), placedAssignments(best)
+	for i := range assignments {
+		s, of := &assignments[i], placed[i]
 		n := w.node[s.Node]
 		if of.Ring > 0 && !of.Whole {
-			in.cuts[form].ram[n.ID] += uint64(largestBlock(in.table))
+			in.withheld[form].ram[n.ID] += uint64(largestBlock(in.table))
 			short = &shortage{of}
 		}
 		for k := range n.Devices {
 			d := &n.Devices[k]
-			need := w.used(n.ID, p).devices[d.Name]
-			has := saturatingSub(n.memory(d), w.taken(n.ID, in).devices[d.Name], in.spec.Reserve)
+			need := w.usedByPlans(n.ID, p).devices[d.Name]
+			has := saturatingSub(n.memory(d), w.usedByOthers(n.ID, in).devices[d.Name], in.spec.Reserve)
 			if need <= has || need == 0 {
 				continue
 			}
 			over := need - has
-			if slices.Contains(s.devices(), d.Name) { // what is counted for the stage has to shrink by so much
+			if slices.Contains(s.devices(), d.Name) { // also withhold the unused margin, so that the stage must shrink
 				over += saturatingSub(uint64(placed[i].Available), uint64(in.counted[i]))
 			}
-			in.cuts[form].devices[[2]string{n.ID, d.Name}] += over
+			in.withheld[form].devices[[2]string{n.ID, d.Name}] += over
 			of.Device, of.Peak, of.Available = d.Name, bytesIn(need), bytesIn(has)
 			short = &shortage{of}
 		}
@@ -99,8 +99,8 @@ func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form
 // checkHostMemory is checkMemory for a node's RAM.
 func (w *reconciler) checkHostMemory(p *Plan, in *inputs, best *placement.Plan, form int, id string) *shortage {
 	n := w.node[id]
-	use := w.used(id, p)
-	taken := w.taken(id, in)
+	use := w.usedByPlans(id, p)
+	taken := w.usedByOthers(id, in)
 	has := saturatingSub(n.hostMemory(), taken.host)
 	if use.host <= has {
 		return nil
@@ -116,26 +116,26 @@ func (w *reconciler) checkHostMemory(p *Plan, in *inputs, best *placement.Plan, 
 	of.Peak, of.Available = bytesIn(use.host), bytesIn(has)
 	switch {
 	case use.lent > 0:
-		in.cuts[form].lend[id] += saturatingSub(saturatingSub(min(n.Donate, has), taken.lent, in.cuts[form].lend[id]), saturatingSub(use.lent, over))
+		in.withheld[form].lend[id] += saturatingSub(saturatingSub(min(n.Donate, has), taken.lent, in.withheld[form].lend[id]), saturatingSub(use.lent, over))
 	case use.ram > 0:
-		in.cuts[form].ram[id] += saturatingSub(saturatingSub(has, uint64(in.table.host), in.cuts[form].ram[id]), saturatingSub(use.ram, over))
+		in.withheld[form].ram[id] += saturatingSub(saturatingSub(has, uint64(in.table.host), in.withheld[form].ram[id]), saturatingSub(use.ram, over))
 	default:
-		in.cuts[form].devices[[2]string{id, n.inHost(p)}] += over
+		in.withheld[form].devices[[2]string{id, n.deviceInRAM(p)}] += over
 	}
 	return &shortage{of}
 }
 
-// inHost is the device that computes in the node's RAM for a plan; the cpu where none does.
-func (n *Node) inHost(p *Plan) string {
+// deviceInRAM returns the device on which a plan computes in the node's RAM. The default is the CPU.
+func (n *Node) deviceInRAM(p *Plan) string {
 	for _, s := range p.assignments() {
-		if s.Node == n.ID && n.inRAM(s.Device, 1) > 0 {
+		if s.Node == n.ID && n.bytesInRAM(s.Device, 1) > 0 {
 			return s.Device
 		}
 	}
 	return cpu
 }
 
-// nodes are those of a plan's stages and tiers.
+// nodes returns the ids of the nodes that hold a plan's stages and tiers.
 func (p *Plan) nodes() []string {
 	var out []string
 	add := func(id string) {
@@ -153,62 +153,62 @@ func (p *Plan) nodes() []string {
 }
 
 func largestBlock(t *costTable) placement.Bytes {
-	var most placement.Bytes
+	var largest placement.Bytes
 	for _, r := range t.packed.Runs {
-		most = max(most, r.Block.Weights)
+		largest = max(largest, r.Block.Weights)
 	}
-	return most
+	return largest
 }
 
-// fill turns a placement into the plan that agents execute.
-func (w *reconciler) fill(out *Plan, in *inputs, best *placement.Plan, rested bool) error {
+// fillPlan converts a placement to the plan that agents execute.
+func (w *reconciler) fillPlan(out *Plan, in *inputs, best *placement.Plan, isStored bool) error {
 	out.Stages, out.Unused, out.IfLost, out.Notes = nil, nil, nil, nil
 	in.counted = nil
-	sooner, load := 0.0, 0.0
+	savedSeconds, load := 0.0, 0.0
 	for i := range best.Stages {
-		s, err := w.fillStage(out, in, &best.Stages[i], rested)
+		s, err := w.fillStage(out, in, &best.Stages[i], isStored)
 		if err != nil {
 			return err
 		}
-		sooner += s
+		savedSeconds += s
 		load = max(load, w.remainingLoad(in, &out.Stages[i]))
 		for k := 1; k < len(out.Stages[i].Members); k++ {
-			seat := out.Stages[i].memberAssignment(k)
-			load = max(load, w.remainingLoad(in, &seat))
-			out.Stages[i].Members[k].Forecast = seat.Forecast
+			assignment := out.Stages[i].memberAssignment(k)
+			load = max(load, w.remainingLoad(in, &assignment))
+			out.Stages[i].Members[k].Forecast = assignment.Forecast
 		}
 	}
 	load = max(load, w.uploadSeconds(out, in.weightFiles()))
 	if best.LoadSeconds == 0 {
-		load = 0 // a rate is not known
+		load = 0 // a read rate is unknown
 	}
 	out.Forecast = report.NewForecast(best)
 	out.Forecast.Load = load
 	out.Shared = best.SharedText()
 	for _, u := range best.Unused {
-		if w.lends(out, string(u.Node)) {
+		if w.isDonor(out, string(u.Node)) {
 			continue
 		}
 		if n := w.node[string(u.Node)]; u.Reason.Kind == placement.ReasonSplit && n != nil && !n.Islands {
-			u.Reason.Detail += "; its agent does not know how nodes do that, update it"
+			u.Reason.Detail += "; its agent is too old for tensor parallelism across nodes, update it"
 		}
 		out.Unused = append(out.Unused, Unused{Node: u.Name, ID: string(u.Node), Reason: u.Reason.String()})
 	}
-	w.lastFile(in, best.IfLost)
+	w.correctLossOfOnlyCopy(in, best.IfLost)
 	for _, l := range best.IfLost {
 		out.IfLost = append(out.IfLost, Loss{Node: l.Name, ID: string(l.Node), Consequence: l.String()})
 	}
 	out.Certificate = Certificate{Optimal: best.Certificate.Optimal, LowerBound: best.Certificate.LowerBound, Gap: best.Certificate.Gap}
-	out.applyCompressionGain(sooner)
-	w.alternate(out, in)
-	out.Numerics = numerics(out)
+	out.applyCompressionGain(savedSeconds)
+	w.setAlternation(out, in)
+	out.Numerics = describeNumerics(out)
 	w.setContents(out, in)
-	unlike := w.notInvariantNote(in)
-	out.Notes = slices.Concat(w.notes(out), w.kernelNotes(in), unlike, in.spec.recordedNotes(), in.part.notes())
-	if why := w.noGroupReason(out, in); why != "" && len(unlike) == 0 {
+	notInvariant := w.notInvariantNote(in)
+	out.Notes = slices.Concat(w.planNotes(out), w.kernelNotes(in), notInvariant, in.spec.recordedNotes(), in.part.notes())
+	if why := w.noGroupReason(out, in); why != "" && len(notInvariant) == 0 {
 		out.Notes = append(out.Notes, why)
 	}
-	if why := w.single(in.spec.Objective); why != "" {
+	if why := w.singlePipelineNote(in.spec.Objective); why != "" {
 		out.Notes = append(out.Notes, why)
 	}
 	if why := best.NotNarrow(); in.spec.KV != "" && why != "" {
@@ -232,8 +232,8 @@ func (w *reconciler) setContents(out *Plan, in *inputs) {
 	}
 }
 
-// lends says whether a node keeps blocks of a plan.
-func (w *reconciler) lends(p *Plan, node string) bool {
+// isDonor reports whether a node keeps blocks of a plan in its RAM for another node.
+func (w *reconciler) isDonor(p *Plan, node string) bool {
 	for _, s := range p.assignments() {
 		if slices.ContainsFunc(s.Tiers, func(t Tier) bool { return t.Node == node }) {
 			return true
@@ -242,12 +242,12 @@ func (w *reconciler) lends(p *Plan, node string) bool {
 	return false
 }
 
-// notes say what people might miss in a plan.
-func (w *reconciler) notes(p *Plan) (notes []string) {
+// planNotes returns the notes on details of a plan that users might overlook.
+func (w *reconciler) planNotes(p *Plan) (notes []string) {
 	if m := w.model[p.Model]; p.Recorded == nil && m.Note != "" {
 		notes = append(notes, m.Note)
 	}
-	notes = append(notes, w.cannotTurn(p)...)
+	notes = append(notes, w.noAlternationNotes(p)...)
 	notes = append(notes, w.downloadNote(p)...)
 	simulated := 0
 	for i := range p.Stages {
@@ -263,7 +263,7 @@ func (w *reconciler) notes(p *Plan) (notes []string) {
 			if !t.Compressed {
 				continue
 			}
-			if note := fmt.Sprintf("blocks %d-%d come compressed from node %s, without loss", t.First, t.First+t.Blocks-1, t.Name); !slices.Contains(notes, note) {
+			if note := fmt.Sprintf("blocks %d-%d are transferred from node %s with lossless compression", t.First, t.First+t.Blocks-1, t.Name); !slices.Contains(notes, note) {
 				notes = append(notes, note)
 			}
 		}
@@ -271,54 +271,54 @@ func (w *reconciler) notes(p *Plan) (notes []string) {
 	return notes
 }
 
-// fillStage adds a stage, and says how much sooner than placement thinks a
-// forward ends, in seconds.
-func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, rested bool) (sooner float64, err error) {
+// fillStage appends a stage to a plan. It returns the seconds per forward that compression saves, which
+// placement does not count.
+func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStored bool) (savedSeconds float64, err error) {
 	if len(s.Seats) > 0 {
-		return w.fillIsland(out, in, s, rested)
+		return w.fillIsland(out, in, s, isStored)
 	}
-	stage, sooner, err := w.fillAssignment(out, in, s, rested, nil)
+	stage, savedSeconds, err := w.fillAssignment(out, in, s, isStored, nil)
 	if err != nil {
 		return 0, err
 	}
 	for k, m := range s.Members {
 		var lean shares.Lean
 		if m.Spared > 0 {
-			lean = in.table.crew.lean
+			lean = in.table.group.lean
 		}
-		seat := stage
+		assignment := stage
 		if k > 0 {
 			placed := placedAssignment(s, k)
-			if seat, _, err = w.fillAssignment(out, in, &placed, rested, lean.Needed); err != nil {
+			if assignment, _, err = w.fillAssignment(out, in, &placed, isStored, lean.Needed); err != nil {
 				return 0, err
 			}
 			s.Members[k].Peak = placed.Peak
 		}
-		stage.Members = append(stage.Members, Member{seat.Seat, m.Share, s.Attends(k), lean.Streams, in.class(w.node[seat.Node].device(seat.Device)), m.Compute})
+		stage.Members = append(stage.Members, Member{assignment.Seat, m.Share, s.Attends(k), lean.Streams, in.class(w.node[assignment.Node].device(assignment.Device)), m.Compute})
 		stage.Split, stage.Exchange, stage.HeadGroups, stage.KV = string(s.Split), string(s.Exchange), s.HeadGroups(), s.KV
 	}
 	if len(stage.Members) > 0 {
 		own := in.class(w.node[stage.Node].device(stage.Device))
-		stage.Class = strings.Replace(stage.Class, own, w.shared(in, stage.Members), 1)
+		stage.Class = strings.Replace(stage.Class, own, w.sharedClass(in, stage.Members), 1)
 		if s.KV != "" {
 			stage.Class += placement.ClassKV8
 		}
 	}
 	out.Stages = append(out.Stages, stage)
-	return sooner, nil
+	return savedSeconds, nil
 }
 
 // fillAssignment returns one device's part of a stage, with all weights or only the needed ones.
-func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, rested bool, needed []map[string]bool) (stage Stage, sooner float64, err error) {
+func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, isStored bool, needed []map[string]bool) (stage Stage, savedSeconds float64, err error) {
 	n := w.node[string(s.Node)]
 	d := n.device(s.Device)
 	stage = Stage{
-		Seat:     Seat{Node: n.ID, Name: s.Name, Device: s.Device, Address: n.Address, Incarnation: n.Incarnation, Stored: rested, Slots: s.Slots, Ring: s.Ring},
+		Seat:     Seat{Node: n.ID, Name: s.Name, Device: s.Device, Address: n.Address, Incarnation: n.Incarnation, Stored: isStored, Slots: s.Slots, Ring: s.Ring},
 		Pipeline: s.Pipeline, First: s.First, Blocks: s.Blocks, Head: s.Head, Tail: s.Tail,
-		Storage: in.spec.Storage, Compute: in.spec.Compute, Class: in.class(d), Ranks: ranked(s),
+		Storage: in.spec.Storage, Compute: in.spec.Compute, Class: in.class(d), Ranks: ranksOf(s),
 	}
 	stage.Kernels = in.kernelsOf(d).String()
-	stage.Sums = in.sums(stage.Ranks)
+	stage.Sums = in.usesPartialSums(stage.Ranks)
 	stage.Class = tensorClass(stage.Class, len(stage.Ranks), stage.Sums)
 	if in.spec.Compute != "" {
 		stage.Class += ClassInt8
@@ -326,7 +326,7 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, r
 	if in.spec.Storage != "" {
 		stage.Class += ClassFP8
 	}
-	stage.Class += in.suffix
+	stage.Class += in.classSuffix
 	for _, r := range s.Rest {
 		t := Tier{First: r.First, Blocks: r.Blocks, Kind: r.Kind}
 		switch r.Kind {
@@ -335,22 +335,22 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, r
 		case placement.TierRemote:
 			o := w.nodeByLabel(r.Where)
 			if o == nil {
-				return stage, 0, fmt.Errorf("blocks %d-%d would rest on node %s, which is gone", r.First, r.First+r.Blocks-1, r.Where)
+				return stage, 0, fmt.Errorf("blocks %d-%d would be offloaded to node %s, which has left the cluster", r.First, r.First+r.Blocks-1, r.Where)
 			}
 			t.Node, t.Name, t.Address, t.Incarnation = o.ID, o.Name, o.Address, o.Incarnation
 		}
 		stage.Tiers = append(stage.Tiers, t)
 	}
 	shape := StageShape{
-		First: s.First, Blocks: s.Blocks, Head: s.Head, Tail: s.Tail, Stored: rested, Slots: s.Slots, InFlight: out.Workload.InFlight,
-		Tiers: stage.Tiers, Ring: s.Ring, Storage: in.spec.Storage, Compute: in.spec.Compute, Own: d.copies(), Needed: needed,
-		Kernels: in.kernelsOf(d), Products: in.model.Products, Panels: len(stage.Ranks) > 0 && strings.HasPrefix(stage.Class, native),
+		First: s.First, Blocks: s.Blocks, Head: s.Head, Tail: s.Tail, Stored: isStored, Slots: s.Slots, InFlight: out.Workload.InFlight,
+		Tiers: stage.Tiers, Ring: s.Ring, Storage: in.spec.Storage, Compute: in.spec.Compute, Own: d.needsCopies(), Needed: needed,
+		Kernels: in.kernelsOf(d), Products: in.model.Products, Panels: len(stage.Ranks) > 0 && strings.HasPrefix(stage.Class, nativeClassPrefix),
 	}
 	f, err := StageFootprint(in.table.program, in.model.Stored, shape)
-	file := f.read()
+	file := f.loadBytes()
 	if len(s.Seats) > 0 {
 		f, err = in.fillRank(&stage, shape, s.Seats)
-		file = f.read()
+		file = f.loadBytes()
 	} else if len(stage.Ranks) > 0 {
 		f, err = in.fillRanks(&stage, shape, d.Overhead)
 	}
@@ -362,38 +362,38 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, r
 	}
 	takes, host := f.Peak(), f.HostPeak()
 	if len(s.Members) > 0 {
-		more := in.table.crew.takes[string(s.Exchange)]
-		if s.KV != "" && d.copies() {
-			host += more.eight
+		more := in.table.group.memory[string(s.Exchange)]
+		if s.KV != "" && d.needsCopies() {
+			host += more.int8KV
 		} else if s.KV != "" {
-			takes += more.eight
+			takes += more.int8KV
 		}
-		if takes += more.device; d.copies() {
+		if takes += more.device; d.needsCopies() {
 			host += more.ram
 		}
 	}
 	peak := uint64(takes)
 	in.counted = append(in.counted, s.Peak)
-	// placement counts the largest regions everywhere; this is the stage's own.
+	// placement assumes the largest buffers for every stage. Use this stage's exact size.
 	s.Peak = min(s.Peak, placement.Bytes(takes))
-	if d.own() {
-		peak += d.Overhead // in the device's account
+	if d.isDiscrete() {
+		peak += d.Overhead // the engine's overhead is in the GPU's memory
 	}
 	stage.Forecast = StageForecast{
 		Compute: s.Compute, Expand: s.Expansion, Hop: s.Hop, Load: s.Load, PeakBytes: peak, HostPeakBytes: uint64(host), KeptBytes: uint64(f.Kept),
 		Stream: s.Stream, Stall: s.Stall, LoadBytes: file,
 		Correction: in.correction(d), Calibration: d.Calibration,
 	}
-	w.idles(out, in, &stage, &f)
-	if d.own() {
+	w.forecastIdleStage(out, in, &stage, &f)
+	if d.isDiscrete() {
 		stage.Forecast.RAMCopyBytes = uint64(f.HostIdle(true))
 	}
 	forecast := stage.Forecast
-	sooner = w.compress(&stage, dominantDType(&stage, in, out.DType))
-	if len(s.Members) > 0 { // a group takes as long as its last member, whichever that is then
-		stage.Forecast, sooner = forecast, 0
+	savedSeconds = w.compressRemoteTiers(&stage, dominantDType(&stage, in, out.DType))
+	if len(s.Members) > 0 { // a group waits for its slowest member, so one member's saving does not count
+		stage.Forecast, savedSeconds = forecast, 0
 	}
-	return stage, sooner, nil
+	return stage, savedSeconds, nil
 }
 
 // nodeByLabel returns the node with a label, which is its name or, without a name, its id.

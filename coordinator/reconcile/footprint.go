@@ -16,30 +16,29 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// StorageFP8 is the storage of weights in fp8 with a scale for each 64 values,
-// by choice.
+// StorageFP8 is the optional storage of weights in fp8, with one scale per 64 values.
 const StorageFP8 = "fp8"
 
-// ClassFP8 is what that adds to a numerics class.
+// ClassFP8 is the suffix that StorageFP8 adds to a numerics class.
 const ClassFP8 = "+fp8b64"
 
-// StageShape says what a stage holds and how.
+// StageShape describes the blocks of a stage and how their weights are stored.
 type StageShape struct {
 	First, Blocks int
 	Head, Tail    bool
-	Stored        bool // weights rest as in the file
-	Slots         int  // staging buffers for that; at least 1
+	Stored        bool // weights are kept in the file's format
+	Slots         int  // staging buffers for dequantising them; at least 1
 	InFlight      int
-	Tiers         []Tier // where blocks rest that do not rest on the device
-	Ring          int    // staging buffers for those; 0: 2
-	Storage       string // StorageFP8: blocks rest so
-	Compute       string // ComputeInt8: layers of int8 codes are packed as such
-	Own           bool   // the device computes in memory of its own, beside RAM
-	Panels        bool   // its engine packs matrices in whole panels; counted of ranks, whose rows are any number
-	// Kernels are the stage's fused kernels, and Products the file's demands on them, as in Model.
+	Tiers         []Tier // the places of the offloaded blocks
+	Ring          int    // staging buffers for offloaded blocks; 0 means 2
+	Storage       string // StorageFP8: blocks are stored in fp8
+	Compute       string // ComputeInt8: int8 layers are packed as int8
+	Own           bool   // the device has its own memory, separate from RAM
+	Panels        bool   // the engine pads matrices to whole panels; set for ranks, which may have any number of rows
+	// Kernels are the stage's fused kernels, and Products the file's requirements for them, as in Model.
 	Kernels  kernels.Set
 	Products map[string]quantised.Product
-	// Needed are the weights that it has, of the head and of each run's blocks; nil: all.
+	// Needed has the weights that the stage holds, for the head and for each run's blocks. Nil means all.
 	Needed []map[string]bool
 }
 
@@ -50,32 +49,31 @@ func (s *StageShape) tierOf(block int) Tier {
 			continue
 		}
 		if t.Kind == placement.TierRAM && !s.Own {
-			break // its memory is the RAM
+			break // the device computes in RAM, so the block is resident
 		}
 		return t
 	}
 	return Tier{Kind: placement.TierDevice}
 }
 
-// kinds pairs the words of placement with those of memory.
-func kinds() map[placement.TierKind]footprint.Kind {
+// footprintKinds maps the tier kinds of package placement to those of package footprint.
+func footprintKinds() map[placement.TierKind]footprint.Kind {
 	return map[placement.TierKind]footprint.Kind{
 		placement.TierDevice: footprint.Device, placement.TierDonor: footprint.Donor, placement.TierRAM: footprint.RAM,
 		placement.TierRemote: footprint.Remote, placement.TierDisk: footprint.Disk,
 	}
 }
 
-// Footprint is what a stage takes of memory, but for its engine's own, which is the
-// node's overhead.
+// Footprint is the memory that a stage needs. It excludes the engine's own memory, which is Device.Overhead.
 type Footprint struct {
 	footprint.Footprint
-	Tiers []tensor.Bytes // at rest, of each tier
-	File  tensor.Bytes   // what of the file rests on the device
-	Kept  tensor.Bytes   // over the steps of runs, where nobody else needs it
+	Tiers []tensor.Bytes // bytes stored in each tier
+	File  tensor.Bytes   // size in the file of the resident weights
+	Kept  tensor.Bytes   // the step cache, which is evicted if its memory is needed
 }
 
-// read is about what loading reads of the file: blocks of tiers count as they rest.
-func (f *Footprint) read() uint64 {
+// loadBytes estimates how many bytes of the file a load reads. Offloaded blocks count with their size in their tier.
+func (f *Footprint) loadBytes() uint64 {
 	all := f.File
 	for _, n := range f.Tiers {
 		all += n
@@ -83,8 +81,7 @@ func (f *Footprint) read() uint64 {
 	return uint64(all)
 }
 
-// StageFootprint is the memory of a stage for weights stored in the given
-// dtypes, by resolved name.
+// StageFootprint returns the memory that a stage needs. stored has the dtype of each weight, by resolved name.
 func StageFootprint(p *graph.Program, stored map[string]tensor.DType, s StageShape) (Footprint, error) {
 	list, err := p.Stage(s.First, s.Blocks, s.Head, s.Tail)
 	if err != nil {
@@ -93,14 +90,14 @@ func StageFootprint(p *graph.Program, stored map[string]tensor.DType, s StageSha
 	return footprintOf(p, list, stored, s)
 }
 
-// footprintOf is the memory of a stage that executes these launches.
+// footprintOf returns the memory of a stage that executes the given launches.
 func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor.DType, s StageShape) (Footprint, error) {
 	takes := footprint.Stage{
 		Program: p, First: s.First, Blocks: s.Blocks, Head: s.Head, Tail: s.Tail,
 		Stored: s.Stored, Slots: s.Slots, Ring: s.Ring, InFlight: s.InFlight, Own: s.Own,
 	}
 	file := tensor.Bytes(0)
-	words, tiers := kinds(), make([]tensor.Bytes, len(s.Tiers))
+	kinds, tiers := footprintKinds(), make([]tensor.Bytes, len(s.Tiers))
 	launches := make([]footprint.Launch, len(list))
 	for i, l := range list {
 		as, rest := weightFormats{compute: s.Compute, kernels: s.Kernels, products: s.Products, panels: s.Panels}, Tier{Kind: placement.TierDevice}
@@ -110,12 +107,12 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 		if s.Needed != nil && l.Segment != p.Tail {
 			as.needed = s.Needed[1+l.Run]
 		}
-		w, err := weigh(p, l.Segment, l.Index, stored, as)
+		w, err := weightSizesOf(p, l.Segment, l.Index, stored, as)
 		if err != nil {
 			return Footprint{}, err
 		}
 		launches[i] = footprint.Launch{
-			Segment: l.Segment, Rest: words[rest.Kind], File: w.file, Stored: w.stored, Packed: w.packed, Quantised: w.stored != w.file,
+			Segment: l.Segment, Rest: kinds[rest.Kind], File: w.file, Stored: w.stored, Packed: w.packed, Quantised: w.stored != w.file,
 			Scratch: l.Segment.Arena + w.temporaries,
 		}
 		if rest.Kind == placement.TierDevice {
@@ -135,11 +132,10 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 	return Footprint{Footprint: f, Tiers: tiers, File: file, Kept: kept}, err
 }
 
-// weight is one segment's weights as in the file, as they rest and at the
-// compute dtype.
-type weight struct {
+// weightSizes is the size of one segment's weights: in the file, in the stored form, and packed in the compute dtype.
+type weightSizes struct {
 	file, stored, packed tensor.Bytes
-	temporaries          tensor.Bytes // that their fused kernels allocate beside the arena
+	temporaries          tensor.Bytes // memory that their fused kernels allocate outside the arena
 }
 
 // weightFormats describes how a deployment stores its weights.
@@ -148,7 +144,7 @@ type weightFormats struct {
 	kernels          kernels.Set
 	products         map[string]quantised.Product
 	panels           bool            // see StageShape
-	needed           map[string]bool // weights, as the model names them; nil: all
+	needed           map[string]bool // the weights to count, by their names in the model; nil: all
 }
 
 // outsideBlocks returns the formats of the head, the tail and entries, which are stored as in the file.
@@ -157,12 +153,12 @@ func (as weightFormats) outsideBlocks() weightFormats {
 	return as
 }
 
-func weigh(p *graph.Program, s *graph.Segment, index int, stored map[string]tensor.DType, as weightFormats) (weight, error) {
+func weightSizesOf(p *graph.Program, s *graph.Segment, index int, stored map[string]tensor.DType, as weightFormats) (weightSizes, error) {
 	s = linear.Choice{Kernels: as.kernels}.Segment(s, func(w graph.WeightID) linear.Weight {
 		name, _, _ := columns.PartOf(graph.Resolve(s.Weights[w].Name, index))
 		return linear.File{Stored: stored, Products: as.products}.Weight(name)
 	})
-	var out weight
+	var out weightSizes
 	if len(as.kernels) > 0 {
 		out.temporaries = linear.Temporaries(s)
 	}
@@ -180,7 +176,7 @@ func weigh(p *graph.Program, s *graph.Segment, index int, stored map[string]tens
 		name, _, _ := columns.PartOf(graph.Resolve(w.Name, index))
 		d, ok := stored[name]
 		if !ok {
-			return weight{}, fmt.Errorf("%s: the checkpoint has no weight %q", s.Name, name)
+			return weightSizes{}, fmt.Errorf("%s: the checkpoint has no weight %q", s.Name, name)
 		}
 		rests, packed := d, w.Shape
 		if matrix[graph.WeightID(i)] && as.panels {
@@ -192,7 +188,7 @@ func weigh(p *graph.Program, s *graph.Segment, index int, stored map[string]tens
 		if _, codes := d.Int8(); roles[i] != "" || codes && matrix[graph.WeightID(i)] && as.compute == ComputeInt8 {
 			n, err := w.Shape.Bytes(d)
 			if err != nil {
-				return weight{}, fmt.Errorf("%s: weight %q: %w", s.Name, name, err)
+				return weightSizes{}, fmt.Errorf("%s: weight %q: %w", s.Name, name, err)
 			}
 			out.file, out.stored = out.file+footprint.Aligned(n), out.stored+footprint.Aligned(n)
 			if n = graph.Int8Bytes(packed); roles[i] != "" {
@@ -208,7 +204,7 @@ func weigh(p *graph.Program, s *graph.Segment, index int, stored map[string]tens
 		}{{w.Shape, d, &out.file}, {w.Shape, rests, &out.stored}, {packed, s.WeightDType(i), &out.packed}} {
 			n, err := x.shape.Bytes(x.d)
 			if err != nil {
-				return weight{}, fmt.Errorf("%s: weight %q: %w", s.Name, name, err)
+				return weightSizes{}, fmt.Errorf("%s: weight %q: %w", s.Name, name, err)
 			}
 			*x.to += footprint.Aligned(n)
 		}

@@ -35,7 +35,7 @@ func (w *reconciler) formerOf(spec *Spec, now *Plan, displaced bool) *Plan {
 		return nil
 	}
 	for _, s := range now.assignments() {
-		if o := w.failure(now, &s); o != nil && o.Unlike { // it would fail again
+		if o := w.reportedFailure(now, &s); o != nil && o.Unlike { // it would fail again
 			return nil
 		}
 	}
@@ -44,24 +44,24 @@ func (w *reconciler) formerOf(spec *Spec, now *Plan, displaced bool) *Plan {
 	return &former
 }
 
-// remember gives a plan its former plan, unless both have the same layout. Former may be nil.
-func (p *Plan) remember(former *Plan) {
+// setFormer sets a plan's former plan, unless both have the same layout. former may be nil.
+func (p *Plan) setFormer(former *Plan) {
 	if p.Former = former; former != nil && sameLayout(p, former) {
 		p.Former = nil
 	}
 }
 
-// rememberFormer sets the former plan of a deployment's new plan, and of the plans that gave up a
-// pipeline for it. Before are the decisions that preceded the new plan.
+// rememberFormer sets the former plan of a deployment's new plan, and of the plans that lost a pipeline to
+// it. before holds the decisions that preceded the new plan.
 func (w *reconciler) rememberFormer(spec *Spec, now, next *Plan, why cause, before map[string]*Plan) {
 	if next.Eviction == nil {
-		next.remember(w.formerOf(spec, now, why.displaces()))
+		next.setFormer(w.formerOf(spec, now, why.displaces()))
 		w.rememberAbsent(spec, next)
 	}
 	for i := range w.specs {
 		other := &w.specs[i]
 		if p := w.next[other.Name]; other != spec && p != before[other.Name] && len(p.Stages) > 0 {
-			p.remember(w.formerOf(other, cmp.Or(before[other.Name], w.stored[other.Name]), why.displaces()))
+			p.setFormer(w.formerOf(other, cmp.Or(before[other.Name], w.stored[other.Name]), why.displaces()))
 		}
 	}
 }
@@ -74,7 +74,7 @@ func (w *reconciler) rememberAbsent(spec *Spec, p *Plan) {
 	}
 	absent := slices.Clone(w.absent)
 	for i := range w.nodes {
-		if n := &w.nodes[i]; w.nodeProblem(spec, n, nil) != "" && !p.uses(n.ID) {
+		if n := &w.nodes[i]; w.nodeProblem(spec, n, nil) != "" && !p.usesNode(n.ID) {
 			absent = append(absent, Barred{Node: n.ID, Name: n.Name})
 		}
 	}
@@ -98,9 +98,9 @@ func sameLayout(a, b *Plan) bool {
 	})
 }
 
-// replace proposes the successor of a plan that cannot stay. It prefers the former plan, then a
+// proposeReplacement proposes the successor of a plan that cannot stay. It prefers the former plan, then a
 // plan without flapping nodes. It returns nil as propose does.
-func (w *reconciler) replace(spec *Spec, now *Plan, why cause) *Proposal {
+func (w *reconciler) proposeReplacement(spec *Spec, now *Plan, why cause) *Proposal {
 	if former := w.formerOf(spec, now, why.displaces()); former != nil {
 		if p, _ := w.restorePlan(spec, former, now); p != nil && w.fitsBeside(spec, p) {
 			return &Proposal{Plan: *p}
@@ -109,7 +109,7 @@ func (w *reconciler) replace(spec *Spec, now *Plan, why cause) *Proposal {
 	if flapping := w.flappingNodes(); why.displaces() && len(flapping) > 0 && spec.Rebalance != RebalanceNever {
 		stable := *now
 		stable.Barred = slices.Concat(now.Barred, flapping)
-		if p := w.try(spec, &stable, w.loadedEntries(spec)); p.fits() {
+		if p := w.tryPlacement(spec, &stable, w.loadedEntries(spec)); p.fits() {
 			return w.proposeEvicting(spec, &stable)
 		}
 	}
@@ -126,16 +126,16 @@ func (w *reconciler) flappingNodes() (out []Barred) {
 	return out
 }
 
-// Return says how a running deployment gets back to its former plan. At most one of Effects, Forget
-// and Obstacle is set. None is if the deployment has no former plan or is being placed again.
+// Return describes how a running deployment gets back to its former plan. At most one of Effects, Forget and
+// Obstacle is set. None is set if the deployment has no former plan or is being placed again.
 type Return struct {
 	// Effects are the writes to make, in order, once the deployment is idle.
 	Effects []Effect
 	// Exact is true if the effects restore the former plan itself. Otherwise they place the
 	// deployment again, on the nodes that are back or with kernels whose trials have finished.
 	Exact    bool
-	Forget   bool   // the former plan is of no use any more
-	Obstacle string // what the return waits for: "node b is missing"
+	Forget   bool   // the former plan is obsolete
+	Obstacle string // the reason for waiting, such as "node b is missing"
 }
 
 // PlanReturn decides how a deployment returns to its former plan.
@@ -147,7 +147,7 @@ func PlanReturn(s Snapshot, deployment string) Return {
 		return Return{}
 	}
 	spec := &w.specs[i]
-	former := w.formerOf(spec, now, w.lostMember(now) != cause{}) // a stage runs on without a lost member
+	former := w.formerOf(spec, now, w.lostMember(now) != cause{}) // a stage keeps running without a lost member
 	if former == nil {
 		if effects := w.adoptTriedKernels(spec, now); effects != nil {
 			return Return{Effects: effects}
@@ -178,21 +178,21 @@ func PlanReturn(s Snapshot, deployment string) Return {
 	return Return{Obstacle: why.text}
 }
 
-// outpaces reports whether a plan is clearly faster than its former plan because of a node that
-// joined later. Other differences between the two forecasts come from wavering rates.
+// outpaces reports whether a plan is clearly faster than its former plan because of a node that joined later.
+// Other differences between the two forecasts come from fluctuating rates.
 func (w *reconciler) outpaces(now, former *Plan) bool {
 	isNew := func(id string) bool {
-		return !former.uses(id) && !slices.ContainsFunc(former.Unused, func(u Unused) bool { return u.ID == id })
+		return !former.usesNode(id) && !slices.ContainsFunc(former.Unused, func(u Unused) bool { return u.ID == id })
 	}
-	return now.Forecast.Step*(1+worth) < former.Forecast.Step && slices.ContainsFunc(now.nodes(), isNew)
+	return now.Forecast.Step*(1+minReplanGain) < former.Forecast.Step && slices.ContainsFunc(now.nodes(), isNew)
 }
 
 // planAgain returns a faster plan for a deployment whose former plan cannot be restored although
 // some of its nodes are back, or nil.
 func (w *reconciler) planAgain(spec *Spec, former, now *Plan, why obstacle) *Plan {
-	p := draft(spec, w.excludedNodes(spec, now))
+	p := draftPlan(spec, w.excludedNodes(spec, now))
 	isBack := func(id string) bool {
-		return w.node[id] != nil && w.nodeProblem(spec, w.node[id], p.Barred) == "" && !now.uses(id)
+		return w.node[id] != nil && w.nodeProblem(spec, w.node[id], p.Barred) == "" && !now.usesNode(id)
 	}
 	if !why.allBack && !slices.ContainsFunc(former.nodes(), isBack) && !slices.ContainsFunc(now.Barred, func(b Barred) bool { return isBack(b.Node) }) {
 		return nil
@@ -201,8 +201,8 @@ func (w *reconciler) planAgain(spec *Spec, former, now *Plan, why obstacle) *Pla
 	if err != nil {
 		return nil
 	}
-	// A plan for the meantime must be clearly faster, and keep the output unless the spec allows otherwise.
-	gain, allowed := worth, p.Numerics == now.Numerics || p.Numerics == former.Numerics || spec.Rebalance != ""
+	// An interim plan must be clearly faster, and keep the output unless the spec allows otherwise.
+	gain, allowed := minReplanGain, p.Numerics == now.Numerics || p.Numerics == former.Numerics || spec.Rebalance != ""
 	if why.allBack || why.outdated {
 		gain, allowed = allBackGain, true
 	}
@@ -211,7 +211,7 @@ func (w *reconciler) planAgain(spec *Spec, former, now *Plan, why obstacle) *Pla
 	}
 	p.Cause = "nodes are back: " + formatStep(p.Forecast.Step) + " per step instead of " + formatStep(step)
 	if !why.outdated {
-		p.remember(former)
+		p.setFormer(former)
 	}
 	w.rememberAbsent(spec, &p)
 	return &p
@@ -220,30 +220,30 @@ func (w *reconciler) planAgain(spec *Spec, former, now *Plan, why obstacle) *Pla
 // placeAgain fills the draft p with a plan that may use the memory of now and of idle cache entries.
 // It returns the seconds per step of now's layout, by the current measurements.
 func (w *reconciler) placeAgain(p *Plan, spec *Spec, now *Plan) (step float64, err error) {
-	free := w.without(slices.DeleteFunc(w.loadedEntries(spec), (*entry).isBusy))
-	in, err := free.inputs(p, spec, slices.Concat(w.withFailedLoaders(spec, p.Barred), w.flappingNodes()))
+	free := w.withoutEntries(slices.DeleteFunc(w.loadedEntries(spec), (*entry).isBusy))
+	in, err := free.newInputs(p, spec, slices.Concat(w.withFailedLoaders(spec, p.Barred), w.flappingNodes()))
 	if err != nil {
 		return 0, err
 	}
 	step = free.currentStepSeconds(p, in, now)
 	in.before = loadedPlan(spec, now)
 	best, problem, err := free.fitAroundPartitions(p, in)
-	if _, problem, err = free.share(p, in, best, problem, err); err != nil {
+	if _, problem, err = free.preferAlternating(p, in, best, problem, err); err != nil {
 		return 0, err
 	}
 	p.InputDigest = problem.Digest()
 	return step, nil
 }
 
-// returnEffects returns the writes that put p in the place of now: the evictions of idle cache
-// entries that hold its memory, then p. It returns nil if p is nil or does not fit even so.
-// A cache entry evicts none that was used more recently.
+// returnEffects returns the writes that replace now with p: the evictions of idle cache entries that hold its
+// memory, then p. It returns nil if p is nil or does not fit even after those evictions. A cache entry never
+// evicts one that was used more recently.
 func (w *reconciler) returnEffects(spec *Spec, now, p *Plan) []Effect {
 	if p == nil {
 		return nil
 	}
 	p.Epoch = now.Epoch + 1
-	trial := w.without(nil)
+	trial := w.withoutEntries(nil)
 	trial.awaited = map[[2]string]*Spec{}
 	if !w.fitsBeside(spec, p) {
 		trial.next[spec.Name] = p
@@ -252,7 +252,7 @@ func (w *reconciler) returnEffects(spec *Spec, now, p *Plan) []Effect {
 		}
 	}
 	trial.next[spec.Name] = p
-	out := trial.displaced()
+	out := trial.displacedReplicas()
 	for i := range w.specs {
 		if name := w.specs[i].Name; name != spec.Name && trial.next[name] != nil {
 			if spec.Cache != nil && w.specs[i].Cache.LastUsed > spec.Cache.LastUsed {
@@ -279,6 +279,6 @@ func (w *reconciler) withFormer(spec *Spec, now *Plan, b *Better) *Better {
 			return nil
 		}
 	}
-	b.Plan.remember(former)
+	b.Plan.setFormer(former)
 	return b
 }

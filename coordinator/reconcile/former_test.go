@@ -41,7 +41,7 @@ var planKinds = map[string]struct {
 			c.deploy(fluxSpec(Spec{}))
 			return c
 		},
-		func(p *Plan) bool { return len(p.Stages[0].Members) == 2 && !p.Stages[0].island() },
+		func(p *Plan) bool { return len(p.Stages[0].Members) == 2 && !p.Stages[0].isIsland() },
 	},
 	"tensor": {
 		func() *cluster {
@@ -49,7 +49,7 @@ var planKinds = map[string]struct {
 			c.deploy(fluxSpec(Spec{Split: "tensor"}))
 			return c
 		},
-		func(p *Plan) bool { return p.Stages[0].island() },
+		func(p *Plan) bool { return p.Stages[0].isIsland() },
 	},
 	"pipelines": {
 		func() *cluster {
@@ -89,7 +89,7 @@ func (c *cluster) stop(name string) (start func()) {
 	}
 }
 
-// drain does what the leader does for a node that is to be left, including plans loaded beside.
+// drain drains a node as the leader does, including plans that load beside the current one.
 func (c *cluster) drain(t *testing.T) {
 	c.step(t)
 	for _, s := range c.snapshot.Specs {
@@ -99,7 +99,7 @@ func (c *cluster) drain(t *testing.T) {
 	}
 }
 
-// goBack does what the leader does while all deployments are idle. It returns the number of moves.
+// goBack restores former plans as the leader does while all deployments are idle. It returns the number of moves.
 func (c *cluster) goBack(t *testing.T) (moves int) {
 	t.Helper()
 	c.step(t)
@@ -149,7 +149,7 @@ var outages = map[string]func(t *testing.T, c *cluster){
 	"a fails to load": func(t *testing.T, c *cluster) {
 		p := c.plan("d")
 		c.snapshot.Observed = []Observed{{Deployment: "d", DeploymentID: p.DeploymentID, Node: "n-a", Incarnation: "a1", Epoch: p.Epoch, Failed: true}}
-		if c.goBack(t); c.plan("d").uses("n-a") {
+		if c.goBack(t); c.plan("d").usesNode("n-a") {
 			t.Error("a is used during its quarantine")
 		}
 		c.lift("a")
@@ -168,7 +168,7 @@ func TestReturnToFormerPlan(t *testing.T) {
 	for kind, k := range planKinds {
 		placed := k.build()
 		placed.step(t)
-		if p := placed.plan("d"); !p.uses("n-b") || !k.is(p) {
+		if p := placed.plan("d"); !p.usesNode("n-b") || !k.is(p) {
 			t.Fatalf("%s: the plan is of another kind: %s", kind, show([]Effect{{Plan: p}}))
 		}
 		for _, name := range slices.Sorted(maps.Keys(outages)) {
@@ -258,7 +258,7 @@ func TestOutdatedFormerPlan(t *testing.T) {
 		if r := PlanReturn(c.snapshot, "d"); r.Exact || len(r.Effects) != 1 {
 			t.Fatalf("%s: %+v after %s", name, r, show([]Effect{{Plan: former}}))
 		}
-		if c.goBack(t); !c.plan("d").uses("n-b") || c.plan("d").Former != nil {
+		if c.goBack(t); !c.plan("d").usesNode("n-b") || c.plan("d").Former != nil {
 			t.Errorf("%s: it ends on %s", name, show([]Effect{{Plan: c.plan("d")}}))
 		}
 	}
@@ -273,7 +273,7 @@ func TestPartialReturn(t *testing.T) {
 	first := *c.plan("d")
 	startB, startC := c.stop("b"), c.stop("c")
 	c.goBack(t)
-	if startB(); c.goBack(t) != 1 || !c.plan("d").uses("n-b") || c.plan("d").Former == nil {
+	if startB(); c.goBack(t) != 1 || !c.plan("d").usesNode("n-b") || c.plan("d").Former == nil {
 		t.Errorf("with b back: %s", show([]Effect{{Plan: c.plan("d")}}))
 	}
 	if startC(); c.goBack(t) != 1 || !sameLayout(c.plan("d"), &first) {
@@ -291,7 +291,7 @@ func TestFlappingNodeIsAvoided(t *testing.T) {
 		c.snapshot.Flapping = map[string]bool{"n-b": true}
 		for range 3 {
 			c.stop("b")()
-			if c.goBack(t); c.plan("d").uses("n-b") != used || Faster(c.snapshot, "d") != nil {
+			if c.goBack(t); c.plan("d").usesNode("n-b") != used || Faster(c.snapshot, "d") != nil {
 				t.Fatalf("fit %q: %s", fit, show([]Effect{{Plan: c.plan("d")}}))
 			}
 		}
@@ -299,7 +299,7 @@ func TestFlappingNodeIsAvoided(t *testing.T) {
 			t.Errorf("it moved until epoch %d", epoch)
 		}
 		c.snapshot.Flapping = nil
-		if c.goBack(t); !c.plan("d").uses("n-b") {
+		if c.goBack(t); !c.plan("d").usesNode("n-b") {
 			t.Errorf("fit %q: it does not return when b is stable", fit)
 		}
 	}

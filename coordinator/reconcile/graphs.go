@@ -3,12 +3,11 @@
 
 package reconcile
 
-// correctGraphs gives models the graphs that this build makes of them. Agents of every
-// build run what a model's record has, so that the leader's build decides for the
-// whole cluster, and a correction reaches nodes that are not updated yet.
+// correctGraphs returns the writes that replace outdated graphs in model records with the graphs of this
+// build. Agents of every build run the graph in the record. The leader's build therefore decides for the
+// whole cluster, and a correction also reaches nodes that have not been updated.
 //
-// Where leaders of two builds take turns, each writes a graph once: nobody else
-// changes it while one leads.
+// If leaders of two builds alternate, each writes a graph once per term, because only the leader changes it.
 func (w *reconciler) correctGraphs() (out []Effect) {
 	for id, m := range w.model {
 		if m.Corrected != nil {

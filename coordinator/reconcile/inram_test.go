@@ -20,8 +20,8 @@ func (c *cluster) mac(memory uint64, disk float64) *Node {
 	return n
 }
 
-// The memory of a card in the machine's RAM is counted once: what it does not hold
-// comes from the disk, and without one is refused.
+// The memory of a unified GPU is counted once. Blocks that do not fit are read from disk, and without a disk
+// the deployment is refused.
 func TestCardsInRAM(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
@@ -65,7 +65,7 @@ func TestCardsInRAM(t *testing.T) {
 				}
 			}
 			n := newReconciler(cl.snapshot)
-			if use := n.used("n-a", &p.Plan); use.host > c.memory || use.host < s.Forecast.PeakBytes+s.Forecast.HostPeakBytes {
+			if use := n.usedByPlans("n-a", &p.Plan); use.host > c.memory || use.host < s.Forecast.PeakBytes+s.Forecast.HostPeakBytes {
 				t.Errorf("%+v of %d", use, c.memory)
 			}
 		})

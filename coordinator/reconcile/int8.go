@@ -8,15 +8,14 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// ComputeInt8 multiplies layers of int8 codes as integers, by choice.
+// ComputeInt8 is the optional mode that multiplies int8 layers in integer arithmetic.
 const ComputeInt8 = "int8"
 
-// ClassInt8 is what that adds to a numerics class.
+// ClassInt8 is the suffix that ComputeInt8 adds to a numerics class.
 const ClassInt8 = "+i8"
 
-// int8Part is the part of a model's products with weights that is done in
-// integers.
-func int8Part(p *graph.Program, stored map[string]tensor.DType, as weightFormats) float64 {
+// int8FractionOf returns the fraction of a model's linear FLOPs that is computed in integer arithmetic.
+func int8FractionOf(p *graph.Program, stored map[string]tensor.DType, as weightFormats) float64 {
 	if as.compute != ComputeInt8 {
 		return 0
 	}
@@ -36,7 +35,7 @@ func int8Part(p *graph.Program, stored map[string]tensor.DType, as weightFormats
 	return codes / max(all, 1)
 }
 
-// opSet is the set of operations that a node needs for the deployment.
+// opSet returns the version of the operation set that a node needs for the deployment.
 func (in *inputs) opSet() uint32 {
 	if in.spec.Compute == ComputeInt8 {
 		return max(in.model.Graph.OpSet, graph.Int8OpSet)

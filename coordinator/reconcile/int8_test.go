@@ -14,7 +14,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// int8Model is the large model with its blocks' matrices as int8 codes.
+// int8Model returns the large model with the matrices of its blocks in int8.
 func int8Model() Model {
 	m := testModel("flux-int8", dev, tensor.BF16)
 	for i := range m.Graph.Runs {
@@ -30,9 +30,8 @@ func int8Model() Model {
 	return m
 }
 
-// Layers of int8 codes are multiplied as such where the deployment says so: in
-// half of the memory, at the rate that nodes measured, in a class of its own, and
-// on nodes that can.
+// With ComputeInt8, int8 layers take half the memory, run at the measured int8 rate, have their own numerics
+// class, and need nodes that support them.
 func TestComputeInt8(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -74,9 +73,9 @@ func TestComputeInt8(t *testing.T) {
 	if p := Propose(c.snapshot, spec); p.Err == nil || !strings.Contains(p.Err.Error(), "no layers of int8 codes") {
 		t.Errorf("a bf16 model: %v", p.Err)
 	}
-	m := testModel("flux-merged", dev, tensor.BF16) // as a LoRA on all layers leaves it
+	m := testModel("flux-merged", dev, tensor.BF16) // the dtype after a LoRA is merged into all layers
 	spec.LoRAs = []LoRA{{Mode: lora.Merge}}
-	if _, err := specialise(&spec, &m, "bf16", nil); err == nil || !strings.Contains(err.Error(), "add the LoRA") {
+	if _, err := buildCostTable(&spec, &m, "bf16", nil); err == nil || !strings.Contains(err.Error(), "add the LoRA") {
 		t.Errorf("with all int8 layers merged: %v", err)
 	}
 }

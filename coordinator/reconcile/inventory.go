@@ -13,8 +13,8 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// bare is what placement knows of a node whatever the model.
-func (n *Node) bare() placement.Node {
+// basePlacement returns the properties of a node for package placement that do not depend on the model.
+func (n *Node) basePlacement() placement.Node {
 	out := placement.Node{ID: placement.NodeID(n.ID), Name: n.Name, Load: n.Load, PageableRAM: bytesIn(n.PageableRAM)}
 	if n.Link != nil {
 		out.Link = placement.Link{BytesPerSecond: n.Link.BytesPerSecond, Latency: n.Link.Latency, Source: placement.SourceMeasured}
@@ -22,8 +22,8 @@ func (n *Node) bare() placement.Node {
 	return out
 }
 
-// bare is a device without its rates and memory.
-func (d *Device) bare(dtype string) placement.Device {
+// basePlacement returns a device for package placement, without its rates and memory.
+func (d *Device) basePlacement(dtype string) placement.Device {
 	c := placement.Device{ID: d.Name, Kind: placement.KindCPU, Source: placement.SourceMeasured}
 	c.Class = classWithout(d.class(dtype), dtype)
 	if d.Kind != "" && d.Kind != cpu {
@@ -36,28 +36,27 @@ func (d *Device) bare(dtype string) placement.Device {
 // maxUncertainty is the largest uncertainty that a cluster file may state.
 const maxUncertainty = 0.9
 
-// Inventory is a node with all that was measured of it, for any model: rates of
-// every dtype as curves, corrected by what forwards taught, and the memory that
-// it has when nothing is deployed. A
-// node that a plan cannot use comes without devices and with the reason.
+// Inventory returns a node with all its measurements, independent of any model. It has the rate curves of
+// every dtype with their correction factors applied, and the memory that is free when nothing is deployed. A
+// node that no plan can use has no devices, and a reason in Rejected.
 func (n *Node) Inventory() placement.Node {
-	out := n.bare()
-	out.HasModel, out.Member, out.Wide = true, n.member("bf16"), !n.KV8 // engines are alike in all dtypes
+	out := n.basePlacement()
+	out.HasModel, out.Member, out.Wide = true, n.canBeMember("bf16"), !n.KV8 // an engine supports members in all dtypes or in none
 	if len(n.Devices) == 0 {
 		out.Rejected = placement.Reason{Kind: placement.ReasonNoDevice, Detail: "it has no device"}
 		return out
 	}
 	out.RAM, out.Lend, out.Disk, out.HostBus = bytesIn(n.hostMemory()), bytesIn(min(n.Donate, n.hostMemory())), n.Disk, n.HostBus
-	own := false
+	hasDiscrete := false
 	for i := range n.Devices {
 		d := &n.Devices[i]
-		own = own || d.own()
+		hasDiscrete = hasDiscrete || d.isDiscrete()
 		of := d.inventory(bytesIn(n.memory(d)))
 		of.AnyRows = len(d.Members) > 0 && !slices.ContainsFunc(d.Unlike, func(u Unlike) bool { return u.Exchange == "" })
 		out.Devices = append(out.Devices, of)
 	}
-	if !own {
-		out.RAM = 0 // all of it is the cpu's
+	if !hasDiscrete {
+		out.RAM = 0 // all RAM is counted as device memory already
 	}
 	if n.Link == nil {
 		out.Rejected = placement.Reason{Kind: placement.ReasonRates, Detail: "its network has not been measured yet"}
@@ -70,14 +69,14 @@ func (n *Node) Inventory() placement.Node {
 	return out
 }
 
-// inventory is a device with its curves.
+// inventory returns a device with its rate curves.
 func (d *Device) inventory(memory placement.Bytes) placement.Device {
-	c := d.bare("bf16") // placement derives the classes of the other dtypes.
+	c := d.basePlacement("bf16") // placement derives the classes of the other dtypes.
 	c.Allocatable = memory
 	largest := Rates{Elements: -1}
 	for _, r := range d.Rates {
 		tokens := r.Tokens
-		if tokens == 0 { // an agent that does not tell measures as many tokens as hidden values
+		if tokens == 0 { // an agent that reports no token count measures a square activation
 			tokens = math.Sqrt(r.Elements)
 		}
 		k := d.correction(r.DType, "", r.Elements)
@@ -104,7 +103,7 @@ func (d *Device) inventory(memory placement.Bytes) placement.Device {
 	return c
 }
 
-// classWithout is a numerics class without the part that names the dtype.
+// classWithout returns a numerics class without the part that names the dtype.
 func classWithout(class, dtype string) string {
 	parts := slices.DeleteFunc(strings.Split(class, "/"), func(p string) bool { return p == dtype })
 	return strings.Join(parts, "/")

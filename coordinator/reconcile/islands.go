@@ -11,21 +11,21 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// A stage of an island has members that share its weights: each is a rank, and none can be done without.
+// An island is a group of nodes that can run a stage with tensor parallelism. Each member of such a stage is
+// a rank that holds a part of the weights, so the stage needs all of them.
 
-// island says whether a stage is one.
-func (s *Stage) island() bool { return s.Split == string(placement.SplitTensor) }
+// isIsland reports whether a stage is tensor-parallel across nodes.
+func (s *Stage) isIsland() bool { return s.Split == string(placement.SplitTensor) }
 
-// anyNodes names the island of nodes that have no label for one.
-const anyNodes = "of all other nodes"
+// unlabelledIsland is the name of the island of the nodes that have no island label.
+const unlabelledIsland = "of all other nodes"
 
-// islands are the nodes that may share weights with each other for a deployment: those with
-// the same label and, where it asks for that, all others as one more. Each has the figures
-// of its worst link.
-func (w *reconciler) islands(in *inputs, nodes []placement.Node) []placement.Group {
+// islandGroups returns the islands that a deployment may use. Nodes with the same label form one. If the spec
+// asks for tensor parallelism, the unlabelled nodes form another.
+func (w *reconciler) islandGroups(in *inputs, nodes []placement.Node) []placement.Group {
 	spec := in.spec
 	asked := spec.split() == placement.SplitTensor
-	if !w.islanded || in.layers || !asked && spec.split() != placement.SplitAuto || spec.manual() || len(spec.Pins) > 0 || spec.Pair != "" {
+	if !w.allowsIslands || in.layersOnly || !asked && spec.split() != placement.SplitAuto || spec.isManual() || len(spec.Pins) > 0 || spec.Pair != "" {
 		return nil
 	}
 	var able []*Node
@@ -37,7 +37,8 @@ func (w *reconciler) islands(in *inputs, nodes []placement.Node) []placement.Gro
 	return Islands(able, spec.Excludes, asked)
 }
 
-// Islands are those of nodes whose links are measured; asked says that weights are to be shared.
+// Islands groups nodes into islands by their labels. The nodes' links must have been measured. With asked,
+// tensor parallelism was requested, and the unlabelled nodes form an island too.
 func Islands(nodes []*Node, excludes []string, asked bool) (out []placement.Group) {
 	members := map[string][]*Node{}
 	for _, n := range nodes {
@@ -46,19 +47,20 @@ func Islands(nodes []*Node, excludes []string, asked bool) (out []placement.Grou
 		case n.Island != "":
 			members[n.Island] = append(members[n.Island], n)
 		case asked:
-			members[anyNodes] = append(members[anyNodes], n)
+			members[unlabelledIsland] = append(members[unlabelledIsland], n)
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(members)) {
 		if len(members[name]) > 1 {
-			out = append(out, fabricOf(name, members[name]))
+			out = append(out, newIslandGroup(name, members[name]))
 		}
 	}
 	return out
 }
 
-// fabricOf is the island of these nodes, whose links are measured.
-func fabricOf(name string, nodes []*Node) placement.Group {
+// newIslandGroup returns an island with the bandwidth and latency of its worst link. The nodes' links must
+// have been measured.
+func newIslandGroup(name string, nodes []*Node) placement.Group {
 	g := placement.Group{Name: name, Kind: placement.GroupIsland, BytesPerSecond: math.MaxFloat64}
 	inside := map[string]bool{}
 	for _, n := range nodes {
@@ -75,29 +77,29 @@ func fabricOf(name string, nodes []*Node) placement.Group {
 	return g
 }
 
-// describeGroup names the nodes of a tensor-parallel group.
-const describeGroup = "to share them, nodes must be able to run the model, have devices of one numerics class, and the same label island or none"
+// islandRequirements tells users which nodes can form a tensor-parallel group.
+const islandRequirements = "to share them, nodes must be able to run the model, have devices of one numerics class, and the same label island or none"
 
-// noIsland says what keeps nodes from sharing weights with each other, beside what placement
-// sees; empty for nothing.
-func (w *reconciler) noIsland(in *inputs) string {
+// noIslandReason returns why nodes cannot form a tensor-parallel group, in addition to the reasons that
+// placement reports. It returns "" for a single node.
+func (w *reconciler) noIslandReason(in *inputs) string {
 	old := slices.IndexFunc(w.nodes, func(n Node) bool { return !n.Islands })
 	switch {
 	case len(w.nodes) < 2:
 		return ""
-	case !w.islanded:
-		return "a coordinator of the cluster does not know how nodes share weights; update it"
+	case !w.allowsIslands:
+		return "a coordinator of the cluster is too old for tensor parallelism across nodes; update it"
 	case in.spec.Pair != "" || len(in.spec.Pins) > 0:
-		return "nodes share no weights of a pair of models, or with pins"
+		return "tensor parallelism across nodes is not available for a pair of models or with pins"
 	case old >= 0:
-		return "the agent of " + w.nodes[old].Name + " does not know how nodes share weights; update it"
+		return "the agent of " + w.nodes[old].Name + " is too old for tensor parallelism across nodes; update it"
 	case in.spec.numerics() == placement.NumericsOne:
-		return describeGroup + "; with numerics one only on native engines"
+		return islandRequirements + "; with numerics one only on native engines"
 	}
-	return describeGroup
+	return islandRequirements
 }
 
-// placedRank is the part of one of an island's ranks.
+// placedRank returns the assignment of one rank of an island's stage.
 func placedRank(s *placement.Stage, rank int) placement.Stage {
 	t, seat := *s, s.Seats[rank]
 	t.Node, t.Name, t.Device, t.Load = seat.Node, seat.Name, seat.Device, s.Load*s.Shares[rank]
@@ -107,31 +109,30 @@ func placedRank(s *placement.Stage, rank int) placement.Stage {
 	return t
 }
 
-// fillIsland adds the stage of an island, and says how much sooner a forward ends.
-func (w *reconciler) fillIsland(out *Plan, in *inputs, s *placement.Stage, rested bool) (sooner float64, err error) {
+// fillIsland is fillStage for the stage of an island.
+func (w *reconciler) fillIsland(out *Plan, in *inputs, s *placement.Stage, isStored bool) (savedSeconds float64, err error) {
 	var stage Stage
 	for k := range s.Seats {
 		placed := placedRank(s, k)
-		seat, less, err := w.fillAssignment(out, in, &placed, rested, nil)
+		assignment, saved, err := w.fillAssignment(out, in, &placed, isStored, nil)
 		if err != nil {
 			return 0, err
 		}
 		if k == 0 {
-			stage, sooner = seat, less
+			stage, savedSeconds = assignment, saved
 		}
-		stage.Members = append(stage.Members, Member{Seat: seat.Seat, Share: s.Shares[k], Class: in.class(w.node[seat.Node].device(seat.Device))})
+		stage.Members = append(stage.Members, Member{Seat: assignment.Seat, Share: s.Shares[k], Class: in.class(w.node[assignment.Node].device(assignment.Device))})
 	}
 	stage.Split = string(placement.SplitTensor)
 	out.Stages = append(out.Stages, stage)
-	return sooner, nil
+	return savedSeconds, nil
 }
 
-// fillRank counts what the device takes that a stage has of an island. The others are no
-// ranks of its node.
-func (in *inputs) fillRank(stage *Stage, shape StageShape, seats []placement.Seat) (Footprint, error) {
+// fillRank returns the footprint of one rank of an island. It clears stage.Ranks, which lists only ranks on one node.
+func (in *inputs) fillRank(stage *Stage, shape StageShape, ranks []placement.Seat) (Footprint, error) {
 	all := stage.Ranks
 	stage.Ranks = nil
-	rank := slices.IndexFunc(seats, func(s placement.Seat) bool { return string(s.Node) == stage.Node && s.Device == stage.Device })
+	rank := slices.IndexFunc(ranks, func(s placement.Seat) bool { return string(s.Node) == stage.Node && s.Device == stage.Device })
 	f, sized, err := RankFootprint(in.table.program, in.model.Stored, shape, all, stage.Sums, rank)
 	if err != nil {
 		return f, err
@@ -141,17 +142,17 @@ func (in *inputs) fillRank(stage *Stage, shape StageShape, seats []placement.Sea
 	return f, nil
 }
 
-// needed are the seats without which a stage is not computed, its own first.
-func (s *Stage) needed() []Stage {
+// requiredAssignments returns the assignments without which a stage cannot run, its own first.
+func (s *Stage) requiredAssignments() []Stage {
 	out := []Stage{*s}
-	for k := 1; s.island() && k < len(s.Members); k++ {
+	for k := 1; s.isIsland() && k < len(s.Members); k++ {
 		out = append(out, s.memberAssignment(k))
 	}
 	return out
 }
 
-// asIsland gives a stage of a cut the ranks that it has.
-func (s *Stage) asIsland(st *placement.Stage) {
+// copyIslandRanks copies the ranks of an island's stage to st, the same stage in a partition.
+func (s *Stage) copyIslandRanks(st *placement.Stage) {
 	st.Devices, st.Degree = nil, len(s.Members)
 	for _, m := range s.Members {
 		seat := placement.Seat{Node: placement.NodeID(m.Node), Name: m.Name, Device: m.Device}

@@ -11,7 +11,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// archipelago has a node of each name, with a processor and this much memory, on links of this rate.
+// archipelago returns a cluster with a CPU node of each name, with the given memory and link rate.
 func archipelago(memory uint64, rate float64, label string, names ...string) *cluster {
 	c := newCluster()
 	c.snapshot.Islands = true
@@ -22,12 +22,12 @@ func archipelago(memory uint64, rate float64, label string, names ...string) *cl
 	return c
 }
 
-// sharers names the nodes that share a plan's weights.
+// sharers returns the names of the nodes of a plan's tensor-parallel stage.
 func sharers(p *Plan) string {
 	var names []string
 	for _, s := range p.Stages {
 		for _, m := range s.Members {
-			if s.island() {
+			if s.isIsland() {
 				names = append(names, m.Name)
 			}
 		}
@@ -56,9 +56,9 @@ func TestWhichNodesShareWeights(t *testing.T) {
 		"cut by layers":        {"x", Spec{Split: "layers"}, nil, "", ""},
 		"two islands":          {"x", Spec{Split: "tensor"}, func(c *cluster) { c.find("b").Island = "y" }, "", "the same label island or none"},
 		"measured to be slow":  {"x", Spec{}, func(c *cluster) { c.find("a").Peers = []PeerLink{{Node: "n-b", BytesPerSecond: 1e7}} }, "", ""},
-		"an older agent":       {"x", Spec{Split: "tensor"}, func(c *cluster) { c.find("b").Islands = false }, "", "the agent of b does not know how nodes share weights; update it"},
-		"an older coordinator": {"x", Spec{Split: "tensor"}, func(c *cluster) { c.snapshot.Islands = false }, "", "a coordinator of the cluster does not know how nodes share weights"},
-		"one is excluded":      {"x", Spec{Split: "tensor", Excludes: []string{"b"}}, nil, "", "nobody shares weights"},
+		"an older agent":       {"x", Spec{Split: "tensor"}, func(c *cluster) { c.find("b").Islands = false }, "", "the agent of b is too old for tensor parallelism across nodes; update it"},
+		"an older coordinator": {"x", Spec{Split: "tensor"}, func(c *cluster) { c.snapshot.Islands = false }, "", "a coordinator of the cluster is too old for tensor parallelism across nodes"},
+		"one is excluded":      {"x", Spec{Split: "tensor", Excludes: []string{"b"}}, nil, "", "no devices share weights"},
 		"PyTorch":              {"x", Spec{}, cards, "", ""},
 		"PyTorch, asked for":   {"", Spec{Split: "tensor"}, cards, "a+b", "stable for this plan (torch/2/x/bf16/tp2)"},
 		"PyTorch, one's bits":  {"", Spec{Split: "tensor", Numerics: "one"}, cards, "", "with numerics one only on native engines"},
@@ -86,14 +86,14 @@ func TestWhichNodesShareWeights(t *testing.T) {
 	}
 }
 
-// An island takes nothing away: where its links are slow, its nodes share tokens as others do.
+// An island removes no option: if its links are slow, its nodes use sequence parallelism like any others.
 func TestIslandThatSharesTokens(t *testing.T) {
 	t.Parallel()
 	var steps []float64
 	for _, label := range []string{"", "x"} {
 		cl := archipelago(64e9, 1e8, label, "a", "b")
 		for i := range cl.snapshot.Nodes {
-			cl.snapshot.Nodes[i].Members, cl.snapshot.Nodes[i].Sharing = true, sharing
+			cl.snapshot.Nodes[i].Members, cl.snapshot.Nodes[i].Sharing = true, sharingHeads
 		}
 		p := Propose(cl.snapshot, fluxSpec(Spec{}))
 		if p.Err != nil || p.Plan.Stages[0].Split != string(placement.SplitTokens) {
@@ -106,7 +106,7 @@ func TestIslandThatSharesTokens(t *testing.T) {
 	}
 }
 
-// Each node is counted its own part, by its speed, and one without room is left out.
+// Each node's share follows its speed and is counted on that node. A node without enough memory is left out.
 func TestMemoryOfIsland(t *testing.T) {
 	t.Parallel()
 	cl := archipelago(20e9, 25e9, "", "a", "b", "c")
@@ -130,7 +130,7 @@ func TestMemoryOfIsland(t *testing.T) {
 	}
 }
 
-// What cards of an island do not hold comes to each from the RAM of its own node.
+// Each GPU of an island offloads the weights that it cannot hold to the RAM of its own node.
 func TestIslandStreams(t *testing.T) {
 	t.Parallel()
 	cl := archipelago(16e9, 25e9, "", "a", "b")
@@ -148,7 +148,7 @@ func TestIslandStreams(t *testing.T) {
 	}
 }
 
-// No rank is done without, whichever way it is lost.
+// The loss of any rank, by any cause, needs a new plan.
 func TestLostRankOfIsland(t *testing.T) {
 	t.Parallel()
 	for says, lose := range map[string]func(*cluster){
@@ -175,7 +175,7 @@ func TestLostRankOfIsland(t *testing.T) {
 	}
 }
 
-// A node with room that can share weights with nobody is not said to lack memory.
+// A node that has enough memory but no partner for tensor parallelism is not reported as short of memory.
 func TestNodeOutsideOfIsland(t *testing.T) {
 	t.Parallel()
 	cl := archipelago(64e9, 25e9, "", "a", "b", "c")
@@ -184,7 +184,7 @@ func TestNodeOutsideOfIsland(t *testing.T) {
 	if p.Err != nil || len(p.Plan.Unused) != 1 {
 		t.Fatalf("%v, %+v", p.Err, p.Plan.Unused)
 	}
-	if got, want := p.Plan.Unused[0].Reason, "split: it has nobody to share weights with; its agent does not know how nodes do that, update it"; got != want {
+	if got, want := p.Plan.Unused[0].Reason, "split: it has nobody to share weights with; its agent is too old for tensor parallelism across nodes, update it"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 }

@@ -13,18 +13,18 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// keepGain is how much slower a step may be with the stages that are loaded than
-// with the best ones: 1 is twice. Agents hand loaded blocks of the same stages
-// over, and would read all of them for others.
-const keepGain = 1
+// maxKeptSlowdown is the fraction by which the loaded stages may be slower than the best ones and still be
+// kept. 1 means twice the step time. Agents reuse the loaded blocks of unchanged stages, but read all blocks
+// again for other stages.
+const maxKeptSlowdown = 1
 
-// planToKeep returns the plan whose stages a deployment should keep if they can run: the one that it
-// has on devices or in RAM from before its LoRAs, workload or block table changed. It may be nil.
+// planToKeep returns the plan whose stages a deployment should keep if they can run, or nil. That is the plan
+// that it has on devices or in RAM from before its LoRAs, workload or block table changed.
 func planToKeep(spec *Spec, now *Plan) *Plan {
 	p := loadedPlan(spec, cmp.Or(now.evictedToRAM(), now))
 	// Agents hand over no weights of a sequence-parallel stage, and a partition would lose its members.
-	isSequenceParallel := func(s Stage) bool { return len(s.Members) > 0 && !s.island() }
-	if p == nil || p.of(spec) || spec.manual() || p.PrefersReplicas != spec.PrefersReplicas || slices.ContainsFunc(p.Stages, isSequenceParallel) {
+	isSequenceParallel := func(s Stage) bool { return len(s.Members) > 0 && !s.isIsland() }
+	if p == nil || p.isForSpec(spec) || spec.isManual() || p.PrefersReplicas != spec.PrefersReplicas || slices.ContainsFunc(p.Stages, isSequenceParallel) {
 		return nil
 	}
 	return p
@@ -33,7 +33,7 @@ func planToKeep(spec *Spec, now *Plan) *Plan {
 // asPlanned returns the spec with the generation of a plan whose weights its next plan can take over.
 // For any other plan it returns the spec itself.
 func (s *Spec) asPlanned(p *Plan) *Spec {
-	if loadedPlan(s, p) == nil || p.of(s) {
+	if loadedPlan(s, p) == nil || p.isForSpec(s) {
 		return s
 	}
 	earlier := *s
@@ -46,21 +46,21 @@ func hasSameDevices(a, b *Plan) bool {
 	return slices.EqualFunc(a.assignments(), b.assignments(), func(x, y Stage) bool { return x.Node == y.Node && x.Device == y.Device })
 }
 
-// keepLoadedStages places the weights in their current form on their current stages, unless other
-// stages are faster by more than keepGain.
+// keepLoadedStages places the weights in their current form on their current stages, unless other stages are
+// faster by more than maxKeptSlowdown.
 func (w *reconciler) keepLoadedStages(in *inputs) (*placement.Plan, placement.Problem, int, error) {
 	form := formPacked
 	if in.keep.Stages[0].Stored {
 		form = formStored
 	}
-	problem := w.problem(in, form)
+	problem := w.placementProblem(in, form)
 	for i := range in.keep.Stages {
 		if s := &in.keep.Stages[i]; w.node[s.Node] == nil || w.node[s.Node].Incarnation != s.Incarnation {
-			return nil, problem, form, fmt.Errorf("node %s has nothing loaded any more", s.Name)
+			return nil, problem, form, fmt.Errorf("node %s has left or restarted, so its stages are no longer loaded", s.Name)
 		}
 	}
 	current := &placement.Plan{Stages: in.table.forecastPartition(in.keptStages())}
-	d, err := placement.Decide(problem, current, keepGain, placement.Options{})
+	d, err := placement.Decide(problem, current, maxKeptSlowdown, placement.Options{})
 	return d.Plan, problem, form, err
 }
 
@@ -96,7 +96,7 @@ func (in *inputs) keptStages() []Stage {
 // that still exists, or len(blocks) if none does.
 func firstCommonBlock(old, blocks []graph.Run) int {
 	size := func(w graph.Weight) int64 {
-		n, _ := w.Shape.Elements() // the table has bounded it
+		n, _ := w.Shape.Elements() // decoding the table has ruled out an overflow
 		return n
 	}
 	for i := range old {

@@ -26,8 +26,8 @@ func cutOf(p *Plan) string {
 	return strings.Join(parts, " ")
 }
 
-// A change of LoRAs keeps the stages that are loaded; another deploy, a node
-// that restarted and a plan of half the speed do not.
+// A change of LoRAs keeps the loaded stages. They are not kept after a new deploy or a restart of the node,
+// or if they run at half the best speed.
 func TestLoRAsKeepStages(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]struct {

@@ -42,7 +42,7 @@ func TestForecastUsesTrialRatesAndTheirOwnCorrection(t *testing.T) {
 		t.Errorf("the kernel makes computing %.2f times as fast, want nearly 5", ratio)
 	}
 	learned := func(d *Device) {
-		size := activation(int8Model().Graph, Workload{Dims: words(512)})
+		size := largestActivation(int8Model().Graph, Workload{Dims: words(512)})
 		d.Feedback = []Feedback{{DType: "bf16", Elements: size, Ratio: 3}, {DType: "bf16", Elements: size, Ratio: 2, Kernels: "int8=kitchen"}}
 	}
 	for _, c := range []struct {

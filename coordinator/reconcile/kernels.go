@@ -19,7 +19,7 @@ import (
 // that choice in Plan.Kernels. Timings vary between trials, so a choice for each device or plan
 // could give equal GPUs different numerics classes.
 
-// ReasonKernel is the reason of a node whose devices lack a kernel that the deployment forces.
+// ReasonKernel rejects a node whose devices lack a kernel that the deployment forces.
 const ReasonKernel = arithmetic.ReasonKernel
 
 // kernelChoice holds the kernels of one deployment.
@@ -32,7 +32,7 @@ type kernelChoice struct {
 
 // fixedKernels returns a copy of the kernels that earlier plans of a deployment have fixed, or nil.
 func (w *reconciler) fixedKernels(spec *Spec) (fixed map[string]string) {
-	for _, p := range []*Plan{w.nexts[spec.Name], w.stored[spec.Name]} {
+	for _, p := range []*Plan{w.loadingBeside[spec.Name], w.stored[spec.Name]} {
 		if p != nil && p.DeploymentID == spec.ID && p.Precision == spec.planPrecision() && len(p.Kernels) > 0 {
 			if fixed == nil {
 				fixed = map[string]string{}
@@ -62,8 +62,8 @@ func (w *reconciler) chooseKernels(out *Plan, spec *Spec, m *Model, dtype string
 		if _, isFixed := out.Kernels[class]; isFixed {
 			continue
 		}
-		set := d.choose(spec.Precision, c.forced, c.kernelModel, dtype)
-		possible := d.withPendingPassed(dtype).choose(spec.Precision, c.forced, c.kernelModel, dtype)
+		set := d.chooseKernels(spec.Precision, c.forced, c.kernelModel, dtype)
+		possible := d.withPendingPassed(dtype).chooseKernels(spec.Precision, c.forced, c.kernelModel, dtype)
 		if awaited := slices.DeleteFunc(possible.Kernels(), func(k kernels.Kernel) bool { return set[k.Role] == k.Name }); len(awaited) > 0 {
 			c.fixed[class], c.awaited = set, append(c.awaited, awaited...)
 			continue
@@ -103,8 +103,8 @@ func (w *reconciler) pendingKernels(chosen map[string]kernels.Set, dtype string)
 // not force.
 func (s *Spec) isExact() bool { return cmp.Or(s.Precision, kernels.Exact) == kernels.Exact }
 
-// planPrecision returns the precision that the deployment's plans name. It is Exact for forced
-// kernels alone, by which a client can tell that the coordinator knows them.
+// planPrecision returns the precision that the deployment's plans name. A spec with only forced kernels gets
+// Exact, which shows a client that the coordinator supports forced kernels.
 func (s *Spec) planPrecision() kernels.Precision {
 	if s.Kernels != "" {
 		return cmp.Or(s.Precision, kernels.Exact)
@@ -121,14 +121,14 @@ func (m *Model) file() linear.File {
 func kernelModelOf(spec *Spec, m *Model) kernels.Model {
 	out := m.file().Model(m.Graph)
 	out.Quantised = out.Quantised || spec.Storage != ""
-	if spec.Compute == ComputeInt8 { // its layers follow the rule that the native engine shares
+	if spec.Compute == ComputeInt8 { // its int8 layers use the same arithmetic as the native engine
 		out.Products = slices.DeleteFunc(out.Products, func(r kernels.Role) bool { return r == kernels.Int8 })
 	}
 	return out
 }
 
-// choose returns the kernels that the device's own trials select.
-func (d *Device) choose(p kernels.Precision, forced kernels.Set, m kernels.Model, dtype string) kernels.Set {
+// chooseKernels returns the kernels that the device's own trials select.
+func (d *Device) chooseKernels(p kernels.Precision, forced kernels.Set, m kernels.Model, dtype string) kernels.Set {
 	return kernels.Choose(p, forced, m, kernels.Device{Kind: cmp.Or(d.Kind, cpu)}, d.Trials[dtype])
 }
 
@@ -211,7 +211,7 @@ func (w *reconciler) commonProductKernels(in *inputs) kernels.Set {
 		for k := range n.Devices {
 			switch d := &n.Devices[k]; {
 			case d.class(in.dtype) == "" || in.checkForced(d) != nil || in.checkRecording(d) != nil:
-			case d.own():
+			case d.isDiscrete():
 				gpus = append(gpus, in.kernelsOf(d))
 			default:
 				cpus = append(cpus, in.kernelsOf(d))
@@ -242,7 +242,7 @@ func (w *reconciler) describeGPUClasses(in *inputs) (out []string) {
 	for i := range w.nodes {
 		n := &w.nodes[i]
 		for k := range n.Devices {
-			if d := &n.Devices[k]; d.own() && !seen[in.class(d)] {
+			if d := &n.Devices[k]; d.isDiscrete() && !seen[in.class(d)] {
 				seen[in.class(d)] = true
 				out = append(out, fmt.Sprintf("%s/%s has %s", n.Name, d.Name, in.class(d)))
 			}

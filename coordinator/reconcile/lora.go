@@ -14,28 +14,28 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// LoRA is a file on a deployment's model.
+// LoRA is a LoRA file that is applied to a deployment's model.
 type LoRA struct {
 	ID, Name string
 	Mode     lora.Mode
 	Strength float32
-	Layers   int      // of a plan: applied
-	Notes    []string // of a plan: what of the file is not applied
-	// Params are, of a plan, the model's hyper-parameters that are others with it.
+	Layers   int      // in a plan: the number of layers applied
+	Notes    []string // in a plan: the layers of the file that are not applied
+	// Params holds, in a plan, the model's hyper-parameters that the LoRA changes.
 	Params map[string]string
-	// Brought by a client: coordinators keep the file and give it to every node.
+	// Brought means that a client uploaded the file. Coordinators keep it and serve it to every node.
 	Brought bool
-	Content string // of a plan: what its file must hold; empty: any
+	Content string // in a plan: the required content hash; empty: any
 }
 
-// Bounds on what a plan repeats of a file.
+// Limits on the notes that a plan holds for one LoRA.
 const (
 	maxNotes     = 16
 	maxNoteBytes = 400
 )
 
-// WithLoRAs is a model with LoRAs on it, as agents run it, with the LoRAs as a
-// plan lists them and what the numerics class gets as a suffix.
+// WithLoRAs applies LoRAs to a model. It returns the model as agents run it, the LoRAs as a plan lists them,
+// and the suffix of the numerics class. known looks up a LoRA's record by id.
 func WithLoRAs(m *Model, known func(id string) *Model, loras []LoRA, dtype string) (*Model, []LoRA, string, error) {
 	if len(loras) == 0 {
 		return m, nil, "", nil
@@ -58,13 +58,13 @@ func WithLoRAs(m *Model, known func(id string) *Model, loras []LoRA, dtype strin
 		}
 		p := lora.Match(m.Graph, params, file.LoRA)
 		uses[i] = lora.Use{Name: l.Name, Patch: p, Mode: l.Mode, Strength: l.Strength}
-		l.Layers, l.Notes = p.Layers, notes(p)
+		l.Layers, l.Notes = p.Layers, unusedLayerNotes(p)
 	}
 	with, err := lora.Apply(lora.Base{Graph: m.Graph, Params: params, Stored: m.Stored}, compute, uses)
 	if err != nil {
 		return nil, nil, "", err
 	}
-	if err := otherParams(m, with.Params, uses, out); err != nil {
+	if err := setChangedParams(m, with.Params, uses, out); err != nil {
 		return nil, nil, "", err
 	}
 	changed := *m
@@ -72,9 +72,8 @@ func WithLoRAs(m *Model, known func(id string) *Model, loras []LoRA, dtype strin
 	return &changed, out, with.Suffix, nil
 }
 
-// otherParams says of the LoRA that makes the model another variant which
-// hyper-parameters change.
-func otherParams(m *Model, p arch.Params, uses []lora.Use, out []LoRA) error {
+// setChangedParams records the changed hyper-parameters in each LoRA that turns the model into another variant.
+func setChangedParams(m *Model, p arch.Params, uses []lora.Use, out []LoRA) error {
 	for i := range uses {
 		if len(uses[i].Patch.Wider) == 0 {
 			continue
@@ -93,8 +92,8 @@ func otherParams(m *Model, p arch.Params, uses []lora.Use, out []LoRA) error {
 	return nil
 }
 
-// notes are what of a file is not applied, as text.
-func notes(p *lora.Patch) (out []string) {
+// unusedLayerNotes describes the layers of a LoRA that are not applied.
+func unusedLayerNotes(p *lora.Patch) (out []string) {
 	for i, n := range p.Unused {
 		if i == maxNotes {
 			return append(out, fmt.Sprintf("and %d more layers", len(p.Unused)-i))
@@ -108,10 +107,10 @@ func notes(p *lora.Patch) (out []string) {
 	return out
 }
 
-// missingLoRA returns a LoRA of the deployment whose file a node lacks.
+// missingLoRA returns the name of a LoRA of the deployment that a node neither has nor can download, or "".
 func (w *reconciler) missingLoRA(node string, spec *Spec) string {
 	for _, l := range spec.LoRAs {
-		if !l.Brought && w.holder(l.ID, node) == nil && w.downloadRate(l.ID, w.majorityContent(l.ID, spec), w.node[node]) == 0 {
+		if !l.Brought && w.holderOf(l.ID, node) == nil && w.downloadRate(l.ID, w.majorityContent(l.ID, spec), w.node[node]) == 0 {
 			return l.Name
 		}
 	}

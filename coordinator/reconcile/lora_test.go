@@ -14,8 +14,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// What LoRAs take is counted: pairs beside the weights in mode add; in mode
-// merge weights of fp8 that rest in the compute dtype.
+// The memory of LoRAs is counted. Mode add keeps their matrix pairs beside the weights, and mode merge stores
+// fp8 weights in the compute dtype.
 func TestLoRAsAreCounted(t *testing.T) {
 	t.Parallel()
 	params := flux.Model{

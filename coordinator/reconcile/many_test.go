@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// crowd are nodes beside one that is lost and had all of many deployments.
+// crowd returns a cluster that has lost the node which ran all of its many deployments.
 func crowd(deployments, nodes int, memory uint64) *cluster {
 	c := newCluster()
 	c.node("big", 40e9)
@@ -23,8 +23,7 @@ func crowd(deployments, nodes int, memory uint64) *cluster {
 	return c
 }
 
-// TestLostNodeIsShared: what ran on one node that is lost goes to several that are alike, since each
-// loads one deployment after another.
+// The deployments of a lost node are spread over several equal nodes, because a node loads one deployment at a time.
 func TestLostNodeIsShared(t *testing.T) {
 	t.Parallel()
 	c := crowd(30, 5, 2e9)
@@ -39,8 +38,8 @@ func TestLostNodeIsShared(t *testing.T) {
 	}
 }
 
-// BenchmarkLostNode is the decision after a node is lost that had 200 deployments: there
-// is room for all, for some, for none.
+// BenchmarkLostNode measures the decision after the loss of a node with 200 deployments, with memory for all,
+// some or none of them.
 func BenchmarkLostNode(b *testing.B) {
 	for _, memory := range []uint64{2e9, 40e6, 10e6, 1e6} {
 		b.Run(fmt.Sprintf("%dMB", memory/1e6), func(b *testing.B) {

@@ -16,15 +16,14 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Member is a device that shares a stage's blocks with others. It has weights of all
-// of them.
+// Member is one of several devices that compute a stage together. It holds weights of all the stage's blocks.
 type Member struct {
 	Seat
-	Share   float64  // of the stage's tokens, or on an island of its weights
-	Heads   float64  // part of the attention; 0: where nobody's is planned
-	Without []string // streams of tokens that it has no weights for
-	Class   string   // of its device alone, with its kernels
-	Busy    float64  // seconds of its computing for its share of the tokens
+	Share   float64  // fraction of the stage's tokens or, on an island, of its weights
+	Heads   float64  // fraction of the attention; 0: the plan does not divide the attention
+	Without []string // token streams whose weights it omits
+	Class   string   // numerics class of its device alone, with its kernels
+	Busy    float64  // seconds of compute for its share of the tokens
 }
 
 // assignments returns the device assignments of a plan: its stages, and each further member of a
@@ -77,8 +76,9 @@ func placedAssignment(s *placement.Stage, member int) placement.Stage {
 	return t
 }
 
-// lostMember says which further member of a plan, or what keeps its blocks, is not there any
-// more. Its stage can go on without it: the others have all weights.
+// lostMember returns why a member other than the first, or the donor of its blocks, is unavailable. It
+// returns the zero cause if all are available. A sequence-parallel stage continues without that member,
+// because the others have all weights.
 func (w *reconciler) lostMember(p *Plan) cause {
 	for i := range p.Stages {
 		s := &p.Stages[i]
@@ -92,8 +92,8 @@ func (w *reconciler) lostMember(p *Plan) cause {
 	return cause{}
 }
 
-// split is what a deployment lets the search cut. Who says where blocks go, or has two models
-// take turns, cuts layers.
+// split returns the kind of parallelism that the search may use. Unless the spec names one, a manual
+// allocation, pins, a pair of models or a preference for replicas allow only a split by layers.
 func (s *Spec) split() placement.Split {
 	switch {
 	case s.Recorded != nil:
@@ -102,17 +102,17 @@ func (s *Spec) split() placement.Split {
 		return placement.SplitTensor
 	case s.Split != "":
 		return placement.Split(s.Split)
-	case s.manual() || len(s.Pins) > 0 || s.Pair != "" || s.PrefersReplicas:
+	case s.isManual() || len(s.Pins) > 0 || s.Pair != "" || s.PrefersReplicas:
 		return placement.SplitLayers
 	}
 	return placement.SplitAuto
 }
 
-// member says whether a node's devices may share blocks.
-func (n *Node) member(dtype string) bool {
+// canBeMember reports whether a node's devices may be members of a sequence-parallel stage.
+func (n *Node) canBeMember(dtype string) bool {
 	return n.Members && !slices.ContainsFunc(n.Devices, func(d Device) bool {
 		class := d.class(dtype)
-		return class != "" && !strings.HasPrefix(class, native) && !slices.Contains(d.Members, class)
+		return class != "" && !strings.HasPrefix(class, nativeClassPrefix) && !slices.Contains(d.Members, class)
 	})
 }
 
@@ -124,54 +124,56 @@ func (in *inputs) isBatchInvariant(d *Device) bool {
 		!slices.ContainsFunc(d.Unlike, func(u Unlike) bool { return u.Exchange == "" && u.Model == in.spec.Model && u.Class == in.class(d) })
 }
 
-// numerics are those that a deployment lets the search choose.
+// numerics returns the numerics policy that the search must obey.
 func (s *Spec) numerics() placement.Numerics {
 	return cmp.Or(placement.Numerics(s.Numerics), placement.NumericsStable)
 }
 
-// shared is the numerics class of a stage with these members: that of one device, or another.
-func (w *reconciler) shared(in *inputs, members []Member) string {
+// sharedClass returns the numerics class of a stage with these members. It is the class of a single device if
+// the output is bit-identical to that device's.
+func (w *reconciler) sharedClass(in *inputs, members []Member) string {
 	var all []string
-	alike := true
+	isInvariant := true
 	for i := range members {
 		d := w.node[members[i].Node].device(members[i].Device)
-		all, alike = append(all, in.class(d)), alike && in.isBatchInvariant(d)
+		all, isInvariant = append(all, in.class(d)), isInvariant && in.isBatchInvariant(d)
 	}
-	return placement.SharedClass(all, alike)
+	return placement.SharedClass(all, isInvariant)
 }
 
-// native begins the classes of the engine whose rows have the same bits in any part.
-const native = "native/"
+// nativeClassPrefix begins the numerics classes of the native engine, whose results do not depend on how the
+// rows are partitioned.
+const nativeClassPrefix = "native/"
 
-// What members of a level of sharing know.
+// The levels of Node.Sharing. Each adds abilities of a sequence-parallel member.
 const (
-	sharing          = 1 // to attend heads for all tokens, and to do without some streams
-	sharingAnywhere  = 2 // the same on devices that are no native ones
-	sharingLoans     = 3 // to keep blocks in other nodes' RAM, and those of members in its own
-	sharingForOthers = 4 // to compute the keys and values that only an omitted stream reads
+	sharingHeads     = 1 // Ulysses-style all-to-all, and omitting the weights of some streams
+	sharingAnyEngine = 2 // the same on devices without the native engine
+	sharingRemoteRAM = 3 // offloading to other nodes' RAM, and being a donor for members
+	sharingForOthers = 4 // computing the keys and values that only an omitted stream reads
 )
 
-// plain says whether members are asked for K and V of their tokens alone, and have all weights,
-// for some know no more.
-func (w *reconciler) plain(dtype string) bool {
+// hasBasicMembers reports whether some agent supports only basic sequence parallelism. All members must then
+// hold all weights, and exchange only K and V.
+func (w *reconciler) hasBasicMembers(dtype string) bool {
 	return slices.ContainsFunc(w.nodes, func(n Node) bool {
-		return n.Members && (n.Sharing < sharing || n.Sharing < sharingAnywhere && slices.ContainsFunc(n.Devices, func(d Device) bool {
-			return d.class(dtype) != "" && !strings.HasPrefix(d.class(dtype), native)
+		return n.Members && (n.Sharing < sharingHeads || n.Sharing < sharingAnyEngine && slices.ContainsFunc(n.Devices, func(d Device) bool {
+			return d.class(dtype) != "" && !strings.HasPrefix(d.class(dtype), nativeClassPrefix)
 		}))
 	})
 }
 
-// mustHoldAllStreams reports whether every member needs the weights of all token streams.
-// LTX-2's sound has its own keys and values of the video. An agent below sharingForOthers
-// skips them if it has no sound tokens, and the output is then wrong.
+// mustHoldAllStreams reports whether every member needs the weights of all token streams. LTX-2's audio
+// stream has its own keys and values of the video. An agent below sharingForOthers skips them if it has no
+// audio tokens, and the output is then wrong.
 func (w *reconciler) mustHoldAllStreams(m *Model) bool {
 	return m.Arch == (ltx2.Family{}).Name() && slices.ContainsFunc(w.nodes, func(n Node) bool {
 		return n.Members && n.Sharing < sharingForOthers
 	})
 }
 
-// isHeadSplitInexact says whether a device gives the rows of a model other bits where it attends a part of
-// the heads, so that members exchange K and V. A deployment that allows any bits does not ask.
+// isHeadSplitInexact reports whether dividing attention by heads changes the model's output on some device.
+// Members must then exchange K and V instead. It is false for a deployment that accepts any numerics.
 func (w *reconciler) isHeadSplitInexact(in *inputs) bool {
 	return in.spec.numerics() != placement.NumericsAny && slices.ContainsFunc(w.nodes, func(n Node) bool {
 		return slices.ContainsFunc(n.Devices, func(d Device) bool {
@@ -185,31 +187,32 @@ func (w *reconciler) isHeadSplitInexact(in *inputs) bool {
 // groupCost is the memory that the members of a sequence-parallel stage need or save compared with
 // one device.
 type groupCost struct {
-	takes map[string]exchangeMemory // by what they exchange
-	lean  shares.Lean               // what all but the first do without
+	memory map[string]exchangeMemory // by kind of exchange
+	lean   shares.Lean               // the weights that members other than the first can omit
 }
 
 // exchangeMemory is one member's memory for the exchange: on its device and, if that has its own
 // memory, in RAM.
 type exchangeMemory struct {
 	device, ram tensor.Bytes
-	eight       tensor.Bytes // more of RAM, for K and V in 8 bits
+	int8KV      tensor.Bytes // additional RAM for K and V in 8 bits
 }
 
-// exchange notes what ranks and members give each other in a run's blocks, and what each member
-// takes for it; nothing where the model cannot be cut so.
-func (t *costTable) exchange(stored map[string]tensor.DType, as weightFormats) error {
-	t.crew = groupCost{takes: map[string]exchangeMemory{}}
+// setExchangeCosts records the bytes that ranks and members exchange in each run's blocks, and the memory
+// that a member needs for the exchange. It records nothing for a kind of parallelism that the model does not
+// support.
+func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFormats) error {
+	t.group = groupCost{memory: map[string]exchangeMemory{}}
 	if t.program.Model.IsRecorded() {
 		return nil
 	}
-	t.gathered()
+	t.setCollectiveCosts()
 	for _, by := range []placement.Exchange{placement.ExchangeHeads, placement.ExchangeRows} {
-		cut, most := shares.New, groupsOfHeads
+		newPartition, maxGroups := shares.New, maxHeadGroups
 		if by == placement.ExchangeHeads {
-			cut, most = shares.NewByHeads, shares.MostHeads
+			newPartition, maxGroups = shares.NewByHeads, shares.MostHeads
 		}
-		c, err := cut(t.program, most)
+		c, err := newPartition(t.program, maxGroups)
 		if err != nil {
 			return nil
 		}
@@ -218,9 +221,9 @@ func (t *costTable) exchange(stored map[string]tensor.DType, as weightFormats) e
 			return nil
 		}
 		m := sized.Memory()
-		t.crew.takes[string(by)] = exchangeMemory{m.Sum(), m.Window, m.Eight}
+		t.group.memory[string(by)] = exchangeMemory{m.Sum(), m.Window, m.Eight}
 		if by == placement.ExchangeRows {
-			if t.crew.lean, err = c.Lean(t.program); err != nil {
+			if t.group.lean, err = c.Lean(t.program); err != nil {
 				return err
 			}
 			continue
@@ -236,7 +239,7 @@ func (t *costTable) exchange(stored map[string]tensor.DType, as weightFormats) e
 	for i := range t.program.Runs {
 		r := &t.program.Runs[i]
 		q, kv := r.Attended()
-		spared, err := t.crew.spared(t.program, i, stored, as)
+		spared, err := t.group.savedWeights(t.program, i, stored, as)
 		if err != nil {
 			return err
 		}
@@ -244,7 +247,7 @@ func (t *costTable) exchange(stored map[string]tensor.DType, as weightFormats) e
 			m     *placement.Model
 			spare tensor.Bytes
 		}{{&t.packed, spared.packed}, {&t.stored, spared.stored}} {
-			x.m.Lesser = t.crew.lean.Part
+			x.m.Lesser = t.group.lean.Part
 			b := &x.m.Runs[i].Block
 			b.Query, b.KeyValue, b.Spare = bytesOf(q), bytesOf(kv), min(bytesOf(x.spare), b.Weights)
 		}
@@ -252,22 +255,24 @@ func (t *costTable) exchange(stored map[string]tensor.DType, as weightFormats) e
 	return nil
 }
 
-// spared is what a block of a run holds less where a member never has the lesser streams.
-func (c *groupCost) spared(p *graph.Program, run int, stored map[string]tensor.DType, as weightFormats) (weight, error) {
+// savedWeights returns the size of the weights that a member saves in one block of a run by omitting the
+// smaller token streams.
+func (c *groupCost) savedWeights(p *graph.Program, run int, stored map[string]tensor.DType, as weightFormats) (weightSizes, error) {
 	if len(c.lean.Streams) == 0 {
-		return weight{}, nil
+		return weightSizes{}, nil
 	}
-	all, err := weigh(p, p.Runs[run].Block, 0, stored, as)
+	all, err := weightSizesOf(p, p.Runs[run].Block, 0, stored, as)
 	if err != nil {
-		return weight{}, err
+		return weightSizes{}, err
 	}
 	as.needed = c.lean.Needed[1+run]
-	less, err := weigh(p, p.Runs[run].Block, 0, stored, as)
-	return weight{file: all.file - less.file, stored: all.stored - less.stored, packed: all.packed - less.packed}, err
+	less, err := weightSizesOf(p, p.Runs[run].Block, 0, stored, as)
+	return weightSizes{file: all.file - less.file, stored: all.stored - less.stored, packed: all.packed - less.packed}, err
 }
 
-// groupsOfHeads are those that members exchange one after another who attend their own tokens.
-const groupsOfHeads = 4
+// maxHeadGroups limits the groups of heads whose K and V are exchanged one after another, when each member
+// computes attention for its own tokens.
+const maxHeadGroups = 4
 
 // notInvariantNote names the devices that cannot join a sequence-parallel group for a deployment's
 // model, because their output would not be bit-identical.
@@ -299,5 +304,5 @@ func (w *reconciler) notInvariantNote(in *inputs) []string {
 	if untried {
 		return []string{first + "; it is tried again when a deployment there has ended"}
 	}
-	return []string{first + "; with numerics any it does, and gives other bits than one device"}
+	return []string{first + "; with numerics any it does, but the output then differs from that of one device"}
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/distorch/distorch/placement/report"
 )
 
-// TestCardsOfANode: two cards of a node share the tokens of a step, or have a forward each; of an
-// agent that knows neither, one computes.
+// Two GPUs of a node use sequence parallelism, or compute one forward each. If the agent supports neither,
+// only one GPU computes.
 func TestCardsOfANode(t *testing.T) {
 	t.Parallel()
 	for _, x := range []struct {
@@ -23,8 +23,8 @@ func TestCardsOfANode(t *testing.T) {
 		objective                placement.ObjectiveKind
 		stages, members, devices int
 	}{
-		{"tokens", sharing, placement.ObjectiveLatency, 1, 2, 2},
-		{"a forward each", sharing, placement.ObjectivePair, 2, 0, 2},
+		{"tokens", sharingHeads, placement.ObjectiveLatency, 1, 2, 2},
+		{"a forward each", sharingHeads, placement.ObjectivePair, 2, 0, 2},
 		{"an older agent", 0, placement.ObjectiveLatency, 1, 0, 1},
 	} {
 		c := newCluster()
@@ -53,9 +53,8 @@ func TestCardsOfANode(t *testing.T) {
 	}
 }
 
-// TestUnlikeRows: cards that give the rows they share other bits than one of them does share
-// tokens where the deployment allows any bits, and nowhere else; the plan says why. Where only
-// parts of the heads have other bits, they exchange K and V.
+// GPUs that are not batch-invariant use sequence parallelism only if the deployment accepts any numerics, and
+// the plan gives the reason. If only a split by heads changes the output, they exchange K and V.
 func TestUnlikeRows(t *testing.T) {
 	t.Parallel()
 	for _, x := range []struct {
@@ -66,12 +65,12 @@ func TestUnlikeRows(t *testing.T) {
 		lean     bool // the second lacks the text's weights
 		note     string
 	}{
-		{"", Unlike{Reason: "linear a differs"}, sharingAnywhere, 0, false, "a/cpu shares no tokens of this model with others: linear a differs (and 2 more devices); with numerics any it does, and gives other bits than one device"},
-		{"one", Unlike{Reason: "it is full", Untried: true}, sharingAnywhere, 0, false, "a/cpu shares no tokens of this model with others: it is full (and 2 more devices); it is tried again when a deployment there has ended"},
-		{"any", Unlike{}, sharingAnywhere, 2, true, ""},
-		{"", Unlike{Exchange: "heads"}, sharingAnywhere, 2, true, ""},
-		{"", Unlike{Model: "another"}, sharingAnywhere, 2, true, ""},
-		{"", Unlike{Model: "another"}, sharing, 2, false, ""},
+		{"", Unlike{Reason: "linear a differs"}, sharingAnyEngine, 0, false, "a/cpu shares no tokens of this model with others: linear a differs (and 2 more devices); with numerics any it does, but the output then differs from that of one device"},
+		{"one", Unlike{Reason: "it is full", Untried: true}, sharingAnyEngine, 0, false, "a/cpu shares no tokens of this model with others: it is full (and 2 more devices); it is tried again when a deployment there has ended"},
+		{"any", Unlike{}, sharingAnyEngine, 2, true, ""},
+		{"", Unlike{Exchange: "heads"}, sharingAnyEngine, 2, true, ""},
+		{"", Unlike{Model: "another"}, sharingAnyEngine, 2, true, ""},
+		{"", Unlike{Model: "another"}, sharingHeads, 2, false, ""},
 	} {
 		numerics, members := x.numerics, x.members
 		c := newCluster()
@@ -98,8 +97,8 @@ func TestUnlikeRows(t *testing.T) {
 	}
 }
 
-// TestNarrowKV: K and V pass in 8 bits between nodes that know it, where the deployment says so;
-// any other plan says why they do not.
+// Nodes exchange K and V in 8 bits if they support it and the deployment asks for it. Otherwise the plan
+// gives the reason.
 func TestNarrowKV(t *testing.T) {
 	t.Parallel()
 	for _, x := range []struct {
@@ -115,7 +114,7 @@ func TestNarrowKV(t *testing.T) {
 		c := newCluster()
 		for _, name := range []string{"a", "b"} {
 			n := c.node(name, 60e9)
-			n.Members, n.Sharing, n.KV8 = true, sharing, !x.old || name == "a"
+			n.Members, n.Sharing, n.KV8 = true, sharingHeads, !x.old || name == "a"
 		}
 		p := Propose(c.snapshot, fluxSpec(Spec{KV: x.kv, Split: x.split}))
 		if p.Err != nil {
@@ -138,14 +137,14 @@ func TestNarrowKV(t *testing.T) {
 	}
 }
 
-// TestNarrowIsOffered: who asks for the reasons of a plan hears of 8 bits where all agents know them.
+// A plan's explanation suggests 8-bit K and V if all agents support it.
 func TestNarrowIsOffered(t *testing.T) {
 	t.Parallel()
 	for _, known := range []bool{true, false} {
 		c := newCluster()
 		for _, name := range []string{"a", "b"} {
 			n := c.node(name, 60e9)
-			n.Members, n.Sharing, n.KV8 = true, sharing, known || name == "a"
+			n.Members, n.Sharing, n.KV8 = true, sharingHeads, known || name == "a"
 			n.Link.BytesPerSecond = 5e6
 		}
 		p := Propose(c.snapshot, fluxSpec(Spec{Split: "tokens"}))
@@ -159,7 +158,8 @@ func TestNarrowIsOffered(t *testing.T) {
 	}
 }
 
-// TestNobodySharesTokens: a deployment that asks for company runs without, and its plan says why and what to do.
+// If the requested sequence parallelism is impossible, the deployment runs without it, and its plan gives the
+// reason and the fix.
 func TestNobodySharesTokens(t *testing.T) {
 	t.Parallel()
 	for name, x := range map[string]struct {
@@ -173,9 +173,9 @@ func TestNobodySharesTokens(t *testing.T) {
 				d.Classes = []string{"torch/2/x/bf16"}
 				d.Members, d.Unlike = d.Classes, []Unlike{{Model: "id-flux-bf16", Class: d.Classes[0]}}
 			}
-		}, Spec{}, "; with numerics any it does, and gives other bits than one device"},
-		"an older agent":       {func(_ *cluster, _, b *Node) { b.Members, b.Sharing = false, 0 }, Spec{}, "nobody shares tokens, so the model is cut by layers: of the agents only that of a knows how to share tokens; update the others"},
-		"an older coordinator": {func(c *cluster, _, _ *Node) { c.snapshot.Pipelines = false }, Spec{}, "by layers: a coordinator of the cluster is of a build that does not know it; update it"},
+		}, Spec{}, "; with numerics any it does, but the output then differs from that of one device"},
+		"an older agent":       {func(_ *cluster, _, b *Node) { b.Members, b.Sharing = false, 0 }, Spec{}, "no devices share tokens, so the model is split by layers: of the agents only that of a knows how to share tokens; update the others"},
+		"an older coordinator": {func(c *cluster, _, _ *Node) { c.snapshot.Pipelines = false }, Spec{}, "by layers: a coordinator of the cluster is too old to support it; update it"},
 		"one node":             {func(c *cluster, _, _ *Node) { c.drop("b") }, Spec{}, "sharing tokens takes two nodes that can run the model"},
 		"no room": {func(_ *cluster, a, b *Node) {
 			a.Devices[0].Allocatable, b.Devices[0].Allocatable = 20e9, 20e9
@@ -184,7 +184,7 @@ func TestNobodySharesTokens(t *testing.T) {
 		c := newCluster()
 		for _, node := range []string{"a", "b"} {
 			n := c.node(node, 60e9)
-			n.Members, n.Sharing = true, sharing
+			n.Members, n.Sharing = true, sharingHeads
 		}
 		x.change(c, c.find("a"), c.find("b"))
 		x.spec.Split = "tokens"
@@ -199,13 +199,13 @@ func TestNobodySharesTokens(t *testing.T) {
 	}
 }
 
-// TestMemberWithoutRoom: a card that has less free than it said takes no part, and the others go on.
+// A GPU with less free memory than it reported is left out, and the other members continue.
 func TestMemberWithoutRoom(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
 	for _, node := range []string{"a", "b"} {
 		n := c.node(node, 60e9)
-		n.Members, n.Sharing = true, sharing
+		n.Members, n.Sharing = true, sharingHeads
 	}
 	spec := fluxSpec(Spec{Split: "tokens"})
 	c.deploy(spec)
@@ -224,19 +224,19 @@ func TestMemberWithoutRoom(t *testing.T) {
 	if len(p.Stages) != 1 || len(p.Stages[0].Members) != 0 || p.Stages[0].Node == full.Node {
 		t.Errorf("after %s had no room: %+v %s", full.Name, p.Stages, p.Infeasible)
 	}
-	if notes := strings.Join(p.Notes, "\n"); !strings.Contains(notes, "nobody shares tokens") {
+	if notes := strings.Join(p.Notes, "\n"); !strings.Contains(notes, "no devices share tokens") {
 		t.Errorf("notes %q", notes)
 	}
 }
 
-// What a member reads does not depend on how fast another one does.
+// The bytes that a member loads do not depend on another member's read rate.
 func TestMembersReadTheFileOnce(t *testing.T) {
 	t.Parallel()
 	reads := func(slow float64) uint64 {
 		c := newCluster()
 		for i, name := range []string{"a", "b"} {
 			n := c.node(name, 60e9)
-			n.Members, n.Sharing, n.Load = true, sharing, []float64{7e9, slow}[i]
+			n.Members, n.Sharing, n.Load = true, sharingHeads, []float64{7e9, slow}[i]
 		}
 		spec := fluxSpec(Spec{})
 		spec.Name, spec.Split = "d", string(placement.SplitTokens)
@@ -263,7 +263,7 @@ func TestOldMembersHoldAllStreamsOfLTX2(t *testing.T) {
 		arch    string
 		sharing uint32
 		omits   bool
-	}{{"ltx2", sharingLoans, false}, {"ltx2", sharingForOthers, true}, {"flux", sharingLoans, true}} {
+	}{{"ltx2", sharingRemoteRAM, false}, {"ltx2", sharingForOthers, true}, {"flux", sharingRemoteRAM, true}} {
 		c := newCluster()
 		c.snapshot.Models[0].Arch = x.arch
 		for name, level := range map[string]uint32{"a": sharingForOthers, "b": x.sharing} {

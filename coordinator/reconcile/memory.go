@@ -10,39 +10,38 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// maxMemoryTrials bounds how many placements one Step spends, over all deployments, on finding out
-// how much more memory would suffice.
+// maxMemoryTrials limits the placements that one Step spends, over all deployments, on finding out how much
+// more memory would suffice.
 const maxMemoryTrials = 24
 
-// fit is placeWithinMemory. What brings blocks to a device takes memory that placement
-// does not count all of; where plans with such blocks come to nothing, one without
-// any is tried.
-func (w *reconciler) fit(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
+// fitInMemory is placeWithinMemory with a fallback. Offloading needs buffers that placement does not count in
+// full. If the plans with offloaded blocks turn out too large, it tries a plan with resident blocks only.
+func (w *reconciler) fitInMemory(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
 	best, problem, err := w.placeWithinMemory(out, in)
-	if err == nil || in.cuts.none() || in.spec.manual() || in.keep != nil || in.spec.Fit == string(placement.FitStrict) {
+	if err == nil || in.withheld.isEmpty() || in.spec.isManual() || in.keep != nil || in.spec.Fit == string(placement.FitStrict) {
 		return best, problem, err
 	}
 	all := *in
-	all.cuts, all.resident = newWithheldByForm(), true
-	if best, problem, without := w.placeWithinMemory(out, &all); without == nil {
+	all.withheld, all.residentOnly = newWithheldByForm(), true
+	if best, problem, residentErr := w.placeWithinMemory(out, &all); residentErr == nil {
 		return best, problem, nil
 	}
 	return best, problem, err
 }
 
-// outOfMemoryError is the error of a deployment that cannot be placed, by the memory that
-// there is: the last try may have done without some. The memory that it says would
-// do was tried.
+// outOfMemoryError returns the error for a deployment that cannot be placed. It reports the memory that is
+// really available, although the last search may have withheld some. The additional amount that it suggests
+// has been verified by a placement.
 func (w *reconciler) outOfMemoryError(out *Plan, in *inputs, err error) error {
-	if _, ok := errors.AsType[*placement.InfeasibleError](err); !ok || in.spec.manual() || len(in.spec.Pins) > 0 {
+	if _, ok := errors.AsType[*placement.InfeasibleError](err); !ok || in.spec.isManual() || len(in.spec.Pins) > 0 {
 		return err
 	}
-	in.cuts = newWithheldByForm()
+	in.withheld = newWithheldByForm()
 	form := formPacked
-	if in.table.smaller || in.table.storage != "" {
+	if in.table.storedIsSmaller || in.table.storage != "" {
 		form = formStored
 	}
-	e := placement.Refusal(w.problem(in, form))
+	e := placement.Refusal(w.placementProblem(in, form))
 	e.Short = w.sufficientMemory(out, in, e)
 	return e
 }
@@ -55,22 +54,22 @@ func (w *reconciler) sufficientMemory(out *Plan, in *inputs, e *placement.Infeas
 		return 0
 	}
 	try := func(more placement.Bytes) bool {
-		if w.trials == 0 {
+		if w.trialsLeft == 0 {
 			return false
 		}
-		w.trials--
-		defer n.enlarge(uint64(more))()
+		w.trialsLeft--
+		defer n.addMemory(uint64(more))()
 		p, t := *out, *in
-		t.cuts, t.keep, t.trial = newWithheldByForm(), nil, true
-		_, _, err := w.fit(&p, &t)
+		t.withheld, t.keep, t.isTrial = newWithheldByForm(), nil, true
+		_, _, err := w.fitInMemory(&p, &t)
 		return err == nil
 	}
 	low, high := placement.Bytes(0), roundUpForDisplay(max(e.Short, e.Needs/64))
 	if try(high) {
-		return high // the least by placement's own count
+		return high // the minimum by placement's own estimate
 	}
 	for ok := false; !ok; ok = try(high) {
-		if low, high = high, roundUpForDisplay(high*2); high > 4*e.Needs || w.trials == 0 {
+		if low, high = high, roundUpForDisplay(high*2); high > 4*e.Needs || w.trialsLeft == 0 {
 			return 0
 		}
 	}
@@ -99,9 +98,9 @@ func roundUpForDisplay(n placement.Bytes) placement.Bytes {
 	return (n + digit - 1) / digit * digit
 }
 
-// enlarge gives a node more memory on the device that computes, a card before the
-// processor and the largest first, until it is undone.
-func (n *Node) enlarge(more uint64) (undo func()) {
+// addMemory adds memory to a node's main device until undo is called. The main device is the largest discrete
+// GPU or, without one, the largest device.
+func (n *Node) addMemory(more uint64) (undo func()) {
 	was := *n
 	if n.Devices = slices.Clone(n.Devices); len(n.Devices) == 0 {
 		return func() { *n = was }
@@ -109,17 +108,17 @@ func (n *Node) enlarge(more uint64) (undo func()) {
 	best := &n.Devices[0]
 	for i := range n.Devices {
 		d := &n.Devices[i]
-		if d.own() && !best.own() || d.own() == best.own() && d.Allocatable > best.Allocatable {
+		if d.isDiscrete() && !best.isDiscrete() || d.isDiscrete() == best.isDiscrete() && d.Allocatable > best.Allocatable {
 			best = d
 		}
 	}
-	for i := range n.Devices { // of the RAM, all that compute in it have more
-		if d := &n.Devices[i]; d == best || !d.own() && !best.own() {
+	for i := range n.Devices { // more RAM benefits all devices that compute in RAM
+		if d := &n.Devices[i]; d == best || !d.isDiscrete() && !best.isDiscrete() {
 			d.Allocatable += more
 		}
 	}
-	if !best.own() && n.HostMemory > 0 {
-		if n.Donate == n.HostMemory { // it gives what its stages leave
+	if !best.isDiscrete() && n.HostMemory > 0 {
+		if n.Donate == n.HostMemory { // it donates all RAM that its stages leave free
 			n.Donate += more
 		}
 		n.HostMemory += more

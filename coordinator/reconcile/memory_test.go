@@ -13,9 +13,8 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// What a refusal says would do is enough, and more memory is never a smaller
-// offer, also where blocks may come from disk, for which agents take more than
-// placement counts.
+// The additional memory that a refusal suggests is enough, and more memory never lowers a node's offer. That
+// also holds for blocks on disk, for which agents need more memory than placement counts.
 func TestWhatWouldDo(t *testing.T) {
 	t.Parallel()
 	f := flux.Model{Channels: 16, Hidden: 512, Heads: 4, MLP: 2048, Context: 512, Vector: 768, Double: 4, Single: 8, Axes: []int64{16, 56, 56}, Guidance: true}
@@ -58,8 +57,7 @@ func TestWhatWouldDo(t *testing.T) {
 	}
 }
 
-// Where the fastest plan by placement's count takes too much in the end, blocks that
-// all rest on the nodes' devices are placed there.
+// If the fastest plan by placement's estimate turns out too large, a plan with only resident blocks is used.
 func TestFastDiskIsNoObstacle(t *testing.T) {
 	t.Parallel()
 	f := flux.Model{Channels: 16, Hidden: 512, Heads: 4, MLP: 2048, Context: 512, Vector: 768, Double: 4, Single: 8, Axes: []int64{16, 56, 56}, Guidance: true}

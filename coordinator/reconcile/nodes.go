@@ -17,16 +17,16 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// ReasonFailed is the reason of a node that reported a failure.
+// ReasonFailed rejects a node that reported a failure.
 const ReasonFailed placement.ReasonKind = "failed"
 
-// ReasonLoRA is the reason of a node that lacks the file of a LoRA.
+// ReasonLoRA rejects a node that lacks the file of a LoRA.
 const ReasonLoRA placement.ReasonKind = "lora"
 
-// cpu is the name of the processor with the node's RAM.
+// cpu is the name of the device that consists of a node's processor and RAM.
 const cpu = "cpu"
 
-// device is the one of that name, or nil.
+// device returns the named device, or nil.
 func (n *Node) device(name string) *Device {
 	for i := range n.Devices {
 		if n.Devices[i].Name == name {
@@ -36,8 +36,9 @@ func (n *Node) device(name string) *Device {
 	return nil
 }
 
-// rates are those for activations of the given size: between two measured
-// sizes each rate follows a power of the size, beyond them it stays.
+// rates returns the rates for activations of the given number of elements, and false if the dtype was not
+// measured. Between two measured sizes it interpolates by a power law. Outside their range it uses the
+// nearest measurement.
 func (d *Device) rates(dtype string, elements float64) (Rates, bool) {
 	var below, above *Rates
 	for i := range d.Rates {
@@ -63,7 +64,7 @@ func (d *Device) rates(dtype string, elements float64) (Rates, bool) {
 	part := numeric.Log(elements/below.Elements) / numeric.Log(above.Elements/below.Elements)
 	mix := func(a, b float64) float64 {
 		if !(a > 0 && b > 0) {
-			return b // placement refuses what is not a rate
+			return b // placement rejects invalid rates
 		}
 		return a * numeric.Pow(b/a, part)
 	}
@@ -71,36 +72,35 @@ func (d *Device) rates(dtype string, elements float64) (Rates, bool) {
 		DType: dtype, Elements: elements, Linear: mix(below.Linear, above.Linear), Int8: mix(below.Int8, above.Int8), Attention: mix(below.Attention, above.Attention),
 		Expand: mix(below.Expand, above.Expand), Elementwise: mix(below.Elementwise, above.Elementwise),
 		Dequantise: kernels.NewFormatRates(func(k kernels.FormatKind) float64 { return mix(below.Dequantise.Of(k), above.Dequantise.Of(k)) }),
-		Tokens:     mix(below.Tokens, above.Tokens), Uncertainty: below.Uncertainty.or(above.Uncertainty),
+		Tokens:     mix(below.Tokens, above.Tokens), Uncertainty: below.Uncertainty.maxWith(above.Uncertainty),
 	}, true
 }
 
-// or is the larger of each.
-func (u Uncertainty) or(v Uncertainty) Uncertainty {
+// maxWith returns the element-wise maximum of two uncertainties.
+func (u Uncertainty) maxWith(v Uncertainty) Uncertainty {
 	return Uncertainty{max(u.Linear, v.Linear), max(u.Attention, v.Attention), max(u.Expand, v.Expand), max(u.Elementwise, v.Elementwise)}
 }
 
-// alike is how many times larger or smaller activations may be for their
-// feedback to count; furthest is what a ratio may be, beyond which no agent
-// publishes it.
-const alike, furthest = 4, 4.0
+// Feedback applies to activations up to maxSizeRatio times larger or smaller than its own. maxCorrection
+// limits a correction factor in both directions. Agents publish none beyond it.
+const maxSizeRatio, maxCorrection = 4, 4.0
 
-// correction is what forecasts for activations of the given size are
-// multiplied by: the feedback of the nearest size with the same kernels, 1 where none is near.
+// correction returns the factor by which forecasts for activations of the given size are multiplied. It is
+// the feedback for the nearest size with the same dtype and kernels, or 1 if no size is near enough.
 func (d *Device) correction(dtype, kernelSet string, elements float64) float64 {
 	best, factor := math.Inf(1), 1.0
 	for _, f := range d.Feedback {
-		far := max(f.Elements/elements, elements/f.Elements)
-		if f.DType == dtype && f.Kernels == kernelSet && f.Ratio >= 1/furthest && f.Ratio <= furthest && far <= alike && (far < best || far == best && f.Ratio > factor) {
-			best, factor = far, f.Ratio
+		sizeRatio := max(f.Elements/elements, elements/f.Elements)
+		if f.DType == dtype && f.Kernels == kernelSet && f.Ratio >= 1/maxCorrection && f.Ratio <= maxCorrection && sizeRatio <= maxSizeRatio && (sizeRatio < best || sizeRatio == best && f.Ratio > factor) {
+			best, factor = sizeRatio, f.Ratio
 		}
 	}
 	return factor
 }
 
-// activation is the number of elements of the largest tensor that a block
-// hands on, for one request of the workload.
-func activation(m *graph.Model, w Workload) float64 {
+// largestActivation returns the number of elements of the largest tensor that a block passes on, for one
+// request of the workload. It returns 0 if the workload is invalid.
+func largestActivation(m *graph.Model, w Workload) float64 {
 	free, err := m.Request(w.Dims)
 	if err != nil {
 		return 0
@@ -109,7 +109,7 @@ func activation(m *graph.Model, w Workload) float64 {
 	if err != nil {
 		return 0
 	}
-	most := 0.0
+	largest := 0.0
 	for _, r := range m.Runs {
 		for _, v := range r.State {
 			n := 1.0
@@ -120,13 +120,13 @@ func activation(m *graph.Model, w Workload) float64 {
 				}
 				n *= float64(x)
 			}
-			most = max(most, n)
+			largest = max(largest, n)
 		}
 	}
-	return most
+	return largest
 }
 
-// class is the numerics class of a dtype: the one that names it as a part.
+// class returns the device's numerics class for a dtype, or "" if it has none.
 func (d *Device) class(dtype string) string {
 	for _, c := range d.Classes {
 		if slices.Contains(strings.Split(c, "/"), dtype) {
@@ -136,20 +136,20 @@ func (d *Device) class(dtype string) string {
 	return ""
 }
 
-// withheld is memory that the next try of a search must leave free, because an earlier
-// plan took more than placement had counted. Devices are keyed by node and device, and a
-// node's RAM by its purpose.
+// withheld is memory that the next attempt of a search must leave free, because an earlier plan needed more
+// than placement had counted. Devices are keyed by node and device. A node's RAM is split into ram for its
+// own tiers and lend for other nodes' blocks.
 type withheld struct {
 	devices   map[[2]string]uint64
 	ram, lend map[string]uint64
 }
 
-// withheldByForm holds the withheld memory of each weight form. An overflow of one form says
-// nothing about the other, whose plan may fit exactly.
+// withheldByForm holds the withheld memory of each weight form. An overflow in one form does not affect the
+// other, whose plan may fit exactly.
 type withheldByForm [formStored + 1]withheld
 
-// none reports whether no memory is withheld.
-func (c *withheldByForm) none() bool {
+// isEmpty reports whether no memory is withheld.
+func (c *withheldByForm) isEmpty() bool {
 	return !slices.ContainsFunc(c[:], func(w withheld) bool { return len(w.devices)+len(w.ram)+len(w.lend) > 0 })
 }
 
@@ -161,49 +161,48 @@ func newWithheldByForm() *withheldByForm {
 	return &c
 }
 
-// inputs are what nodes are converted for.
+// inputs holds the model, the restrictions and the state of one search for a deployment's plan.
 type inputs struct {
 	kernelChoice
 
-	spec   *Spec
-	model  *Model
-	dtype  string
-	size   float64 // of the largest activations
-	table  *costTable
-	barred []Barred
-	files  []file // with the one content of each
-	suffix string // of the numerics class, by what LoRAs do to weights
-	// without are ids of nodes that the search is to do without.
-	without []string
-	before  *Plan             // whose stages may be loaded still; nil: none
-	cut     []placement.Stage // to be forecast as it is; nil: search
-	stored  bool              // of cut: weights rest as in the file
-	best    *placement.Plan   // beside cut, of the search; may be nil
-	cuts    *withheldByForm
-	part    *partPlacement // nil: all devices may be used
-	limits  planner.Limits // of a question; a deployment has none
-	keep    *Plan          // whose stages to keep; nil: place freely
-	trial   bool           // whether it fits is all that counts
-	alone   bool           // one pipeline, beside others that are there
+	spec           *Spec
+	model          *Model
+	dtype          string
+	activationSize float64 // elements of the largest activation
+	table          *costTable
+	barred         []Barred
+	files          []file // each with its required content
+	classSuffix    string // of the numerics class, for LoRAs or a recorded graph
+	// skippedNodes has the ids of the nodes that the search must not use.
+	skippedNodes []string
+	before       *Plan             // the plan whose stages may still be loaded; nil: none
+	partition    []placement.Stage // stages to forecast unchanged; nil: search
+	stored       bool              // with partition: weights are in the stored form
+	best         *placement.Plan   // with partition: the search's best plan, for comparison; may be nil
+	withheld     *withheldByForm
+	part         *partPlacement // nil: all devices may be used
+	limits       planner.Limits // of a planner.Question; a deployment has none
+	keep         *Plan          // the plan whose stages to keep; nil: place freely
+	isTrial      bool           // skip the forecasts of losses and the comparisons
+	onePipeline  bool           // place one pipeline, in addition to the existing ones
 
-	resident bool // no block may come from elsewhere
-	beside   bool // the plan that runs keeps its memory
-	turns    bool // the other model of a pair leaves devices to this one
-	near     bool // only nodes with a file of the model have a part
-	spans    bool // a spec that prefers replicas may use several nodes, because it fits on none alone
-	layers   bool // nobody shares tokens
+	residentOnly bool // no block may be offloaded
+	beside       bool // the running plan keeps its memory
+	alternates   bool // the other model of a pair frees its devices for this one in turns
+	noDownloads  bool // use only nodes that have the model's files
+	maySpanNodes bool // a spec that prefers replicas may use several nodes, because it fits on none alone
+	layersOnly   bool // no sequence or tensor parallelism
 
-	counted []placement.Bytes // for each stage by placement, of its device
+	counted []placement.Bytes // placement's estimate of the peak device memory of each assignment
 }
 
-// placementNodes is every node as placement sees it for a deployment, those that left
-// included. slack is what placement counts too much on devices with memory of
-// their own.
+// placementNodes converts all nodes for package placement, including those that have left. slack is the
+// number of bytes by which placement overestimates a stage on a discrete GPU.
 func (w *reconciler) placementNodes(in *inputs, form int, slack placement.Bytes) []placement.Node {
 	out := make([]placement.Node, 0, len(w.nodes)+len(in.barred))
 	for _, b := range in.barred {
-		// One that joined again has a new id: what is pinned to its name is the new one's.
-		// One that left under several ids is one node.
+		// A node that joined again has a new id, and pins on its name refer to the new node. A node that left
+		// under several ids is listed once.
 		if w.node[b.Node] == nil && w.nodeByLabel(b.Name) == nil && !slices.ContainsFunc(out, func(n placement.Node) bool { return b.Name != "" && n.Name == b.Name }) {
 			out = append(out, placement.Node{
 				ID: placement.NodeID(b.Node), Name: b.Name,
@@ -212,8 +211,8 @@ func (w *reconciler) placementNodes(in *inputs, form int, slack placement.Bytes)
 		}
 	}
 	for i := range w.nodes {
-		n := w.convert(&w.nodes[i], in, form, slack)
-		n.Rejected = w.reject(&w.nodes[i], n, in)
+		n := w.placementNode(&w.nodes[i], in, form, slack)
+		n.Rejected = w.rejectionReason(&w.nodes[i], n, in)
 		if why := in.part.reason(&w.nodes[i]); why.Kind != "" && n.Rejected.Kind == "" {
 			n.Rejected = why
 		}
@@ -253,21 +252,21 @@ func saturatingSub(a uint64, b ...uint64) uint64 {
 
 func bytesIn(n uint64) placement.Bytes { return placement.Bytes(min(n, math.MaxInt64)) }
 
-func (w *reconciler) convert(n *Node, in *inputs, form int, slack placement.Bytes) placement.Node {
-	out := n.bare()
+func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placement.Bytes) placement.Node {
+	out := n.basePlacement()
 	out.HasClient = in.spec.ComfyUI.isLocal(n)
 	rate, copied, has := w.readSource(in, n)
-	out.HasModel, out.Member = has, w.many && n.member(in.dtype) // a coordinator that knows no pipelines counts no members
-	out.Cards, out.Wide = w.many && n.Sharing >= sharing, in.spec.KV != "" && !n.KV8
-	out.NoLoans = n.Sharing < sharingLoans && (out.Member || n.Donate > 0)
-	out.Ranks = w.ranks(n)
+	out.HasModel, out.Member = has, w.allowsPipelines && n.canBeMember(in.dtype) // coordinators without support for pipelines do not support members either
+	out.Cards, out.Wide = w.allowsPipelines && n.Sharing >= sharingHeads, in.spec.KV != "" && !n.KV8
+	out.NoLoans = n.Sharing < sharingRemoteRAM && (out.Member || n.Donate > 0)
+	out.Ranks = w.rankSupport(n)
 	if copied {
 		out.Load = rate
 	}
-	use := w.taken(n.ID, in)
+	use := w.usedByOthers(n.ID, in)
 	free := saturatingSub(n.hostMemory(), use.host)
-	out.RAM = bytesIn(saturatingSub(free, uint64(in.table.host), in.cuts[form].ram[n.ID]))
-	out.Lend = bytesIn(saturatingSub(min(n.Donate, free), use.lent, in.cuts[form].lend[n.ID]))
+	out.RAM = bytesIn(saturatingSub(free, uint64(in.table.host), in.withheld[form].ram[n.ID]))
+	out.Lend = bytesIn(saturatingSub(min(n.Donate, free), use.lent, in.withheld[form].lend[n.ID]))
 	if out.HostBus = n.HostBus; !copied {
 		out.Disk = n.Disk
 	}
@@ -280,30 +279,30 @@ func (w *reconciler) convert(n *Node, in *inputs, form int, slack placement.Byte
 		if !in.part.allows(n, d.Name) && slices.Contains(n.computingDevices(), d) {
 			continue
 		}
-		c := d.bare(in.dtype)
+		c := d.basePlacement(in.dtype)
 		c.Class, c.Kernels = classWithout(in.class(d), in.dtype), in.kernelsOf(d).String()
 		c.AnyRows = in.isBatchInvariant(d)
-		left := saturatingSub(n.memory(d), use.devices[d.Name], in.cuts[form].devices[[2]string{n.ID, d.Name}])
-		if d.own() {
+		left := saturatingSub(n.memory(d), use.devices[d.Name], in.withheld[form].devices[[2]string{n.ID, d.Name}])
+		if d.isDiscrete() {
 			gpus = true
 			left = saturatingSub(left, d.Overhead) + uint64(slack)
 		} else {
-			if d.Apart { // the RAM is the host's part of its stages too
+			if d.Apart { // the host buffers of its stages are in the same RAM
 				free = saturatingSub(free, uint64(in.table.host))
 			}
-			left = min(left, saturatingSub(free, in.cuts[form].devices[[2]string{n.ID, d.Name}]))
+			left = min(left, saturatingSub(free, in.withheld[form].devices[[2]string{n.ID, d.Name}]))
 		}
 		c.Allocatable = bytesIn(left)
 		out.Devices = append(out.Devices, in.withRates(c, d))
 	}
 	if gpus && n.Link != nil {
-		out.PeerLatency = n.Link.Latency // stages of a node hand on through its own port
+		out.PeerLatency = n.Link.Latency // stages on one node pass activations through its network port
 	}
 	return out
 }
 
-// reject says why a node cannot be used for a model whatever the plan.
-func (w *reconciler) reject(n *Node, as placement.Node, in *inputs) placement.Reason {
+// rejectionReason returns why no plan of a deployment can use a node, or the zero reason.
+func (w *reconciler) rejectionReason(n *Node, as placement.Node, in *inputs) placement.Reason {
 	dtype, opSet := in.dtype, in.opSet()
 	if n.Protocol.Max < w.protocol.Min || n.Protocol.Min > w.protocol.Max {
 		return placement.Reason{Kind: placement.ReasonProtocol, Detail: fmt.Sprintf("it speaks protocol %s, the cluster %s; install the same distorch on both", n.Protocol, w.protocol)}
@@ -317,8 +316,8 @@ func (w *reconciler) reject(n *Node, as placement.Node, in *inputs) placement.Re
 	if b := w.nodeQuarantine(n); b != nil {
 		return placement.Reason{Kind: ReasonUnreachable, Detail: "not reachable at " + n.Address + ": " + b.Why}
 	}
-	if slices.Contains(in.without, n.ID) {
-		return placement.Reason{Kind: ReasonUnreachable, Detail: "it does not reach a node that the plan has"}
+	if slices.Contains(in.skippedNodes, n.ID) {
+		return placement.Reason{Kind: ReasonUnreachable, Detail: "it cannot reach another node of the plan"}
 	}
 	if n.Link == nil {
 		return placement.Reason{Kind: placement.ReasonRates, Detail: "its network has not been measured yet"}
@@ -333,13 +332,13 @@ func (w *reconciler) reject(n *Node, as placement.Node, in *inputs) placement.Re
 		case ok && d.class(dtype) == "":
 			return placement.Reason{Kind: placement.ReasonRates, Detail: "it names no numerics class for " + dtype}
 		case ok && r.Expand == 0:
-			return placement.Reason{Kind: placement.ReasonRates, Detail: "it measured no rate for expanding weights; start its agent again"}
+			return placement.Reason{Kind: placement.ReasonRates, Detail: "it measured no rate for dequantising weights; start its agent again"}
 		}
 	}
 	return placement.Reason{}
 }
 
-// String is "1-2".
+// String formats the range as "1-2", or as "1" for a single version.
 func (v Versions) String() string {
 	if v.Min == v.Max {
 		return fmt.Sprint(v.Min)

@@ -10,13 +10,12 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// stepsPerTurn are those that a model of a pair commonly runs before the other one
-// does: half of a picture's.
+// stepsPerTurn is the number of steps that one model of a pair typically runs before the other takes over:
+// half of an image's steps.
 const stepsPerTurn = 10
 
-// partner is the plan of the other model of a pair, as it was decided so far; nil for
-// none.
-func (w *reconciler) partner(spec *Spec) *Plan {
+// partnerPlan returns the plan of the other model of a pair after the decisions so far, or nil.
+func (w *reconciler) partnerPlan(spec *Spec) *Plan {
 	if spec.Pair == "" {
 		return nil
 	}
@@ -28,25 +27,26 @@ func (w *reconciler) partner(spec *Spec) *Plan {
 	return nil
 }
 
-// on says whether the plan computes on a device.
-func (p *Plan) on(node, device string) bool {
+// computesOn reports whether the plan has a stage on a device. p may be nil.
+func (p *Plan) computesOn(node, device string) bool {
 	return p != nil && slices.ContainsFunc(p.Stages, func(s Stage) bool { return s.Node == node && s.Device == device })
 }
 
-// turns says whether two plans are of a pair that has devices by turns.
-func (p *Plan) turns(q *Plan) bool {
+// alternatesWith reports whether two plans belong to a pair of models that take turns on their devices.
+func (p *Plan) alternatesWith(q *Plan) bool {
 	return p.Pair != "" && p.Pair == q.Pair && p.Deployment != q.Deployment && (p.ByTurns || q.ByTurns)
 }
 
-// share places a model of a pair in memory that the other one has, and takes that
-// plan if the other one leaves too little, or so little that turns are faster.
-func (w *reconciler) share(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem, err error) (*placement.Plan, placement.Problem, error) {
-	other := w.partner(in.spec)
+// preferAlternating tries to place one model of a pair in the memory of the other, so that they take turns.
+// It chooses that plan if it is faster, or if no other plan fits. Otherwise it returns best, problem and err
+// unchanged.
+func (w *reconciler) preferAlternating(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem, err error) (*placement.Plan, placement.Problem, error) {
+	other := w.partnerPlan(in.spec)
 	if other == nil || len(other.Stages) == 0 || in.keep != nil || err != nil && !Infeasible(err) {
 		return best, problem, err
 	}
 	p, by := *out, *in
-	by.cuts, by.turns = newWithheldByForm(), true
+	by.withheld, by.alternates = newWithheldByForm(), true
 	plan, shared, turnsErr := w.fitAroundPartitions(&p, &by)
 	if turnsErr != nil || err == nil && p.imageSeconds() >= out.imageSeconds() {
 		return best, problem, err
@@ -58,35 +58,35 @@ func (w *reconciler) share(out *Plan, in *inputs, best *placement.Plan, problem 
 // imageSeconds returns how long the model's part of an image takes.
 func (p *Plan) imageSeconds() float64 { return stepsPerTurn*p.Forecast.Step + p.Forecast.Switch }
 
-// alternate says of a plan that was filled whether its model has devices by turns, and
-// how long it takes to come back to them.
-func (w *reconciler) alternate(p *Plan, in *inputs) {
+// setAlternation records in a filled plan whether its model takes turns on a device, and how long a switch to
+// it takes.
+func (w *reconciler) setAlternation(p *Plan, in *inputs) {
 	p.ByTurns, p.Forecast.Switch = false, 0
-	other := w.partner(in.spec)
+	other := w.partnerPlan(in.spec)
 	for i := range p.Stages {
-		if s := &p.Stages[i]; in.turns && other.on(s.Node, s.Device) {
+		if s := &p.Stages[i]; in.alternates && other.computesOn(s.Node, s.Device) {
 			p.ByTurns, p.Forecast.Switch = true, max(p.Forecast.Switch, s.Forecast.Switch)
 		}
 	}
 }
 
-// Switch is how long it takes a model of a pair until it can compute when the other
-// one did: 0 where each has memory of its own.
+// Switch returns the seconds until one model of a pair can compute after the other has. It is 0 if each has
+// its own memory.
 func Switch(p, other *Plan) (seconds float64) {
-	if !p.turns(other) {
+	if !p.alternatesWith(other) {
 		return 0
 	}
 	for i := range p.Stages {
-		if s := &p.Stages[i]; other.on(s.Node, s.Device) {
+		if s := &p.Stages[i]; other.computesOn(s.Node, s.Device) {
 			seconds = max(seconds, s.Forecast.Switch)
 		}
 	}
 	return seconds
 }
 
-// idles says what becomes of a stage while the other model of a pair has its device.
-// Weights wait in RAM where there is room, for those of the other one too.
-func (w *reconciler) idles(out *Plan, in *inputs, s *Stage, f *Footprint) {
+// forecastIdleStage sets the memory that a stage keeps while the other model of a pair uses its device, and
+// the time to switch back. The weights wait in RAM if it can hold those of both models.
+func (w *reconciler) forecastIdleStage(out *Plan, in *inputs, s *Stage, f *Footprint) {
 	if in.spec.Pair == "" {
 		return
 	}
@@ -96,21 +96,21 @@ func (w *reconciler) idles(out *Plan, in *inputs, s *Stage, f *Footprint) {
 	if n.Load > 0 {
 		s.Forecast.Switch = float64(f.File) / n.Load
 	}
-	if r, ok := d.rates(out.DType, activation(in.model.Graph, out.Workload)); ok && !s.Stored && r.Expand > 0 {
+	if r, ok := d.rates(out.DType, largestActivation(in.model.Graph, out.Workload)); ok && !s.Stored && r.Expand > 0 {
 		s.Forecast.Switch += float64(f.Weights) / r.Expand
 	}
-	if d.own() {
-		room := saturatingSub(n.hostMemory(), w.taken(n.ID, in).host, s.Forecast.HostPeakBytes)
+	if d.isDiscrete() {
+		freeBytes := saturatingSub(n.hostMemory(), w.usedByOthers(n.ID, in).host, s.Forecast.HostPeakBytes)
 		for i := range out.Stages {
 			if o := &out.Stages[i]; o.Node == s.Node {
-				room = saturatingSub(room, o.Forecast.HostPeakBytes, o.Forecast.HostIdle)
+				freeBytes = saturatingSub(freeBytes, o.Forecast.HostPeakBytes, o.Forecast.HostIdle)
 			}
 		}
 		want := uint64(f.HostIdle(true))
-		if !w.partner(in.spec).on(s.Node, s.Device) {
+		if !w.partnerPlan(in.spec).computesOn(s.Node, s.Device) {
 			want *= 2
 		}
-		s.Aside = want <= room
+		s.Aside = want <= freeBytes
 		if s.Aside && d.HostToDevice > 0 {
 			s.Forecast.Switch = float64(f.Weights) / d.HostToDevice
 		}
@@ -118,9 +118,9 @@ func (w *reconciler) idles(out *Plan, in *inputs, s *Stage, f *Footprint) {
 	s.Forecast.HostIdle = uint64(f.HostIdle(s.Aside))
 }
 
-// cannotTurn names nodes of a plan of a pair whose devices both models cannot have by
-// turns.
-func (w *reconciler) cannotTurn(p *Plan) (notes []string) {
+// noAlternationNotes returns a note for each node of a pair's plan whose agent is too old to let the models
+// take turns.
+func (w *reconciler) noAlternationNotes(p *Plan) (notes []string) {
 	for _, id := range p.nodes() {
 		if n := w.node[id]; p.Pair != "" && !n.Turns && slices.ContainsFunc(p.Stages, func(s Stage) bool { return s.Node == id }) {
 			notes = append(notes, fmt.Sprintf("node %s has an older distorch, with which both models of a pair need memory of their own there; install this one to have them take turns", n.Name))

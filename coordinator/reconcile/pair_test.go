@@ -17,7 +17,7 @@ func (c *cluster) pair() {
 	}
 }
 
-// room fails where the plans take more of a node than there is.
+// room fails if the plans use more memory than a node has.
 func (c *cluster) room(t *testing.T) {
 	t.Helper()
 	w := newReconciler(c.snapshot)
@@ -27,7 +27,7 @@ func (c *cluster) room(t *testing.T) {
 	}
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		use := w.used(n.ID, plans...)
+		use := w.usedByPlans(n.ID, plans...)
 		if use.host > n.hostMemory() {
 			t.Errorf("plans take %d bytes of %s's RAM, which has %d", use.host, n.Name, n.hostMemory())
 		}
@@ -47,7 +47,7 @@ func TestPairs(t *testing.T) {
 		set     func(c *cluster)
 		byTurns bool
 		aside   bool
-		least   float64 // seconds of a switch
+		least   float64 // minimum seconds of a switch
 		most    float64
 	}{
 		"one card, full of either":                             {func(c *cluster) { turning(c.node("a", 96e9)).gpu("cuda:0", 25e9) }, true, true, 2, 3},
@@ -92,7 +92,7 @@ func TestPairs(t *testing.T) {
 	}
 }
 
-// An older agent has no turns: the second model is placed elsewhere, or refused.
+// An older agent cannot alternate between models, so the second model is placed elsewhere or refused.
 func TestPairsOnOlderNodes(t *testing.T) {
 	t.Parallel()
 	cl := newCluster()
@@ -111,8 +111,8 @@ func TestPairsOnOlderNodes(t *testing.T) {
 	}
 }
 
-// A node that dies takes one model along; the other one's makes room, and another
-// deployment does not get what they have by turns.
+// When one model's node is lost, both models take turns on the other node. Another deployment does not get
+// the memory that they share.
 func TestPairsLoseANode(t *testing.T) {
 	t.Parallel()
 	cl := newCluster()
@@ -141,8 +141,8 @@ func TestPairsLoseANode(t *testing.T) {
 	}
 }
 
-// Nodes that do not reach each other are no neighbours by turns either: a plan on them would be
-// replaced again and again. What is loaded there stays.
+// Models that take turns must not use a partitioned link either, because such a plan would be replaced again
+// and again. The loaded stages stay.
 func TestPairsApart(t *testing.T) {
 	t.Parallel()
 	cl := newCluster()

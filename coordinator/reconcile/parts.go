@@ -36,7 +36,7 @@ func (p *partPlacement) allows(n *Node, device string) bool {
 	return p == nil || (p.only == nil || slices.Contains(p.only, d)) && !slices.Contains(p.excluded, d)
 }
 
-// allowing returns the restriction without its objections to the devices of a plan, which may be nil.
+// allowing returns a restriction that also allows the devices of a plan, which may be nil.
 func (p *partPlacement) allowing(kept *Plan) *partPlacement {
 	if kept == nil || !p.isRestricted() {
 		return p
@@ -102,7 +102,7 @@ func (w *reconciler) isMisplaced(spec *Spec, p *Plan) bool {
 
 // partPlacementOf returns the restriction of a deployment, which is computed once per Step.
 func (w *reconciler) partPlacementOf(spec *Spec) *partPlacement {
-	if w.parts == nil || spec.Cache == nil || spec.manual() || len(spec.Pins) > 0 {
+	if w.parts == nil || spec.Cache == nil || spec.isManual() || len(spec.Pins) > 0 {
 		return nil
 	}
 	p, isKnown := w.parts[spec.Name]
@@ -160,7 +160,7 @@ func (w *reconciler) workflowOf(spec *Spec) (specs []*Spec) {
 			specs = append(specs, s)
 		}
 	}
-	hasGPU := slices.ContainsFunc(w.nodes, func(n Node) bool { return slices.ContainsFunc(n.computingDevices(), (*Device).own) })
+	hasGPU := slices.ContainsFunc(w.nodes, func(n Node) bool { return slices.ContainsFunc(n.computingDevices(), (*Device).isDiscrete) })
 	if len(specs) < 2 || latest[workflow.Diffusion] == nil || !slices.Contains(specs, spec) || !hasGPU {
 		return nil
 	}
@@ -170,7 +170,7 @@ func (w *reconciler) workflowOf(spec *Spec) (specs []*Spec) {
 // withoutWorkflow returns a copy of the reconciler in which only operators' deployments and the busy entries of other
 // workflows hold memory. The copy restricts no deployment.
 func (w *reconciler) withoutWorkflow(specs []*Spec) *reconciler {
-	out := w.without(nil)
+	out := w.withoutEntries(nil)
 	out.parts = nil
 	for i := range w.specs {
 		if s := &w.specs[i]; s.Cache != nil { // the caller may be in the middle of a tentative eviction
@@ -197,7 +197,7 @@ func (w *reconciler) workflowProblem(specs []*Spec) workflow.Problem {
 	speed := map[workflow.Device]float64{}
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		used := w.used(n.ID, plans...)
+		used := w.usedByPlans(n.ID, plans...)
 		p.RAM[n.label()] = bytesIn(saturatingSub(n.hostMemory(), used.host))
 		for _, d := range n.computingDevices() {
 			key := workflow.Device{Node: n.label(), ID: d.Name}
@@ -236,12 +236,12 @@ func (w *reconciler) callsPerImage(spec *Spec) int {
 // partOption places a part on some devices, or on any if devices is nil.
 func (w *reconciler) partOption(spec *Spec, devices []workflow.Device) (workflow.Option, bool) {
 	now := w.stored[spec.Name]
-	out := draft(spec, w.excludedNodes(spec, now))
-	in, err := w.inputs(&out, spec, out.Barred)
+	out := draftPlan(spec, w.excludedNodes(spec, now))
+	in, err := w.newInputs(&out, spec, out.Barred)
 	if err != nil {
 		return workflow.Option{}, false
 	}
-	if in.trial = true; !spec.manual() && len(spec.Pins) == 0 {
+	if in.isTrial = true; !spec.isManual() && len(spec.Pins) == 0 {
 		in.part = &partPlacement{only: devices}
 	}
 	placed, problem, err := w.fitAroundPartitions(&out, in)
@@ -267,7 +267,7 @@ func (w *reconciler) partOption(spec *Spec, devices []workflow.Device) (workflow
 // usesOf returns the memory that a plan takes. Both models of a pair are resident on a device that can hold them.
 func (w *reconciler) usesOf(p *Plan) (uses []workflow.Use) {
 	for _, id := range p.nodes() {
-		n, used := w.node[id], w.used(id, p)
+		n, used := w.node[id], w.usedByPlans(id, p)
 		for _, name := range slices.Sorted(maps.Keys(used.devices)) {
 			use := workflow.Use{Device: workflow.Device{Node: n.label(), ID: name}, Peak: bytesIn(used.devices[name]), RAM: bytesIn(used.host)}
 			for _, s := range p.Stages {

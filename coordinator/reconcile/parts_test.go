@@ -21,7 +21,7 @@ type workflowSetup struct {
 	encoder, diffusion, vae int64   // blocks
 	weakFLOPs               float64 // the fast GPU has 150e12
 	link                    float64 // bytes per second
-	isRecorded              bool    // the diffusion model is
+	isRecorded              bool    // the diffusion model is recorded
 	weakLacksFiles          bool
 	objective               placement.ObjectiveKind // of the diffusion model
 }

@@ -5,11 +5,11 @@ package reconcile
 
 import "github.com/distorch/distorch/internal/event"
 
-// Coming is a node that is not registered and may be soon.
+// Coming is an unregistered node that is expected to register soon.
 type Coming struct {
 	Node    string  // id
-	Seconds float64 // until then
-	Sure    bool    // its agent has started; otherwise it left a moment ago, and may be restarted
+	Seconds float64 // until it is expected
+	Sure    bool    // its agent has started; otherwise it has just left, and may be restarted
 	Own     bool    // its agent is in the coordinator's process, which has just started
 }
 
@@ -17,14 +17,14 @@ type Coming struct {
 // has not reappeared yet.
 const waitFraction = 0.1
 
-// shouldWaitForNodes says whether a deployment is sooner back with the plan that it has than with the next
-// one: all that it lacks are nodes that come again, and others would read for longer. Where
-// nothing else fits, nodes that are there and do not answer, or not each other, keep it, too.
+// shouldWaitForNodes reports whether a deployment recovers sooner by keeping its current plan than by loading
+// the next one. That is so if all missing nodes are expected back, and other nodes would take longer to load.
+// If no other plan fits, it also waits for registered nodes that are unreachable or partitioned.
 func (w *reconciler) shouldWaitForNodes(now, next *Plan) bool {
 	if now == nil || now.DeploymentID != next.DeploymentID || now.Generation != next.Generation {
 		return false
 	}
-	if next.Infeasible != "" && w.isOwnAgentStarting() { // the refusal would blame a node that is about to register
+	if next.Infeasible != "" && w.isOwnAgentStarting() { // the refusal would name a node that is about to register
 		return true
 	}
 	if len(now.Stages) == 0 {
@@ -35,17 +35,17 @@ func (w *reconciler) shouldWaitForNodes(now, next *Plan) bool {
 		return false
 	}
 	wait, lacks := 0.0, a != nil
-	var seats []Stage
+	var assignments []Stage
 	for i := range now.Stages {
-		seats = append(seats, now.Stages[i].needed()...)
+		assignments = append(assignments, now.Stages[i].requiredAssignments()...)
 	}
-	for i := range seats {
-		s := &seats[i]
+	for i := range assignments {
+		s := &assignments[i]
 		why := w.staleAssignment(now, s)
 		if why == (cause{}) {
 			continue
 		}
-		if why.class == event.CauseUnreachable && len(next.Stages) == 0 { // it goes on where it stopped if it answers again
+		if why.class == event.CauseUnreachable && len(next.Stages) == 0 { // the plan resumes if the node responds again
 			lacks = true
 			continue
 		}

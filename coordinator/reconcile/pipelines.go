@@ -11,7 +11,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Pipelines are a plan's copies of the model, each with its stages in order.
+// Pipelines returns the stages of each of the plan's pipelines, in order. Each pipeline holds the whole model.
 func (p *Plan) Pipelines() (out [][]Stage) {
 	for i := range p.Stages {
 		if i == 0 || p.Stages[i].Pipeline != p.Stages[i-1].Pipeline {
@@ -22,27 +22,28 @@ func (p *Plan) Pipelines() (out [][]Stage) {
 	return out
 }
 
-// pipelines is how many a plan may have; 0: as many as help.
-func (w *reconciler) pipelines(o placement.Objective) int {
+// maxPipelines returns how many pipelines a plan may have. 0 means no limit.
+func (w *reconciler) maxPipelines(o placement.Objective) int {
 	old := func(n Node) bool { return !n.Pipelines }
-	if o.Kind == "" || o.Kind == placement.ObjectiveLatency || !w.many || slices.ContainsFunc(w.nodes, old) {
+	if o.Kind == "" || o.Kind == placement.ObjectiveLatency || !w.allowsPipelines || slices.ContainsFunc(w.nodes, old) {
 		return 1
 	}
 	return 0
 }
 
-// single says who keeps a deployment to one pipeline where it may have several; empty where nobody does.
-func (w *reconciler) single(o placement.Objective) string {
+// singlePipelineNote names the outdated agent or coordinator that limits a deployment to one pipeline
+// although its objective allows several. It returns "" if there is none.
+func (w *reconciler) singlePipelineNote(o placement.Objective) string {
 	if o.Kind == "" || o.Kind == placement.ObjectiveLatency || len(w.nodes) < 2 {
 		return ""
 	}
-	who := "a coordinator of the cluster"
+	outdated := "a coordinator of the cluster"
 	if i := slices.IndexFunc(w.nodes, func(n Node) bool { return !n.Pipelines }); i >= 0 {
-		who = "the agent of " + w.nodes[i].Name
-	} else if w.many {
+		outdated = "the agent of " + w.nodes[i].Name
+	} else if w.allowsPipelines {
 		return ""
 	}
-	return "the plan has one pipeline, as " + who + " is of a build that knows no more; update it"
+	return "the plan has one pipeline, as " + outdated + " is too old to support more; update it"
 }
 
 // firstPipelineSeconds returns how long it takes to load the first pipeline of a plan.
@@ -61,8 +62,8 @@ func (w *reconciler) firstPipelineSeconds(p *Plan) (seconds float64) {
 	return seconds
 }
 
-// intact are the stages of the pipelines of a plan that have lost nothing, numbered again.
-func (w *reconciler) intact(p *Plan) (out []Stage) {
+// intactStages returns the stages of the pipelines that still work, with the pipelines renumbered.
+func (w *reconciler) intactStages(p *Plan) (out []Stage) {
 	n := 0
 	for _, stages := range p.Pipelines() {
 		if slices.ContainsFunc(stages, func(s Stage) bool { return w.staleStage(p, &s) != (cause{}) }) {
@@ -77,33 +78,33 @@ func (w *reconciler) intact(p *Plan) (out []Stage) {
 	return out
 }
 
-// rejoined are cuts in which pipelines that have lost nothing stay as they are, and serve on
-// while others load what takes the place of those that have: the best that the other nodes
-// can do, or nothing.
-func (w *reconciler) rejoined(out *Plan, in *inputs) (cuts [][]placement.Stage) {
-	stay := w.intact(in.before)
-	if len(stay) == 0 || len(stay) == len(in.before.Stages) || shared(stay) {
+// pipelineRepairCandidates returns partitions in which the intact pipelines stay unchanged and keep serving.
+// One adds the best pipeline that the other nodes can hold, if any. The other only drops the broken
+// pipelines.
+func (w *reconciler) pipelineRepairCandidates(out *Plan, in *inputs) (partitions [][]placement.Stage) {
+	stay := w.intactStages(in.before)
+	if len(stay) == 0 || len(stay) == len(in.before.Stages) || hasMembers(stay) {
 		return nil
 	}
-	if cut := w.beside(out, in, stay); cut != nil {
-		cuts = append(cuts, cut)
+	if partition := w.partitionWithExtraPipeline(out, in, stay); partition != nil {
+		partitions = append(partitions, partition)
 	}
-	return append(cuts, in.table.forecastPartition(stay))
+	return append(partitions, in.table.forecastPartition(stay))
 }
 
-// shared says whether nodes share some of the stages, which a cut does not tell.
-func shared(stages []Stage) bool {
+// hasMembers reports whether any stage has members, which a partition cannot describe.
+func hasMembers(stages []Stage) bool {
 	return slices.ContainsFunc(stages, func(s Stage) bool { return len(s.Members) > 0 })
 }
 
-// beside is a cut of pipelines that stay and one more, the best of all other nodes; nil
-// where they hold none.
-func (w *reconciler) beside(out *Plan, in *inputs, stay []Stage) []placement.Stage {
+// partitionWithExtraPipeline returns a partition of the pipelines that stay and the best additional pipeline
+// on the other nodes. It returns nil if those nodes cannot hold one.
+func (w *reconciler) partitionWithExtraPipeline(out *Plan, in *inputs, stay []Stage) []placement.Stage {
 	p, t := *out, *in
-	t.cuts, t.trial, t.alone, t.layers = newWithheldByForm(), true, true, true
-	t.without = slices.Clone(in.without)
+	t.withheld, t.isTrial, t.onePipeline, t.layersOnly = newWithheldByForm(), true, true, true
+	t.skippedNodes = slices.Clone(in.skippedNodes)
 	for _, s := range stay {
-		t.without = append(t.without, s.Node)
+		t.skippedNodes = append(t.skippedNodes, s.Node)
 	}
 	if _, _, err := w.placeWithinMemory(&p, &t); err != nil || p.Stages[0].Stored != stay[0].Stored {
 		return nil
@@ -116,33 +117,33 @@ func (w *reconciler) beside(out *Plan, in *inputs, stay []Stage) []placement.Sta
 	return in.table.forecastPartition(all)
 }
 
-// joined is the plan that runs with one more pipeline, which other nodes load while those
-// that are there serve on; nil where that is not clearly faster.
-func (w *reconciler) joined(out *Plan, in *inputs, now *Plan, step float64) *Plan {
-	if w.pipelines(in.spec.Objective) == 1 || shared(now.Stages) {
+// planWithExtraPipeline returns the running plan with one more pipeline, which other nodes load while the
+// existing pipelines keep serving. It returns nil unless that plan is clearly faster.
+func (w *reconciler) planWithExtraPipeline(out *Plan, in *inputs, now *Plan, step float64) *Plan {
+	if w.maxPipelines(in.spec.Objective) == 1 || hasMembers(now.Stages) {
 		return nil
 	}
 	p, t := *out, *in
-	t.cuts, t.before, t.stored = newWithheldByForm(), loadedPlan(in.spec, now), now.Stages[0].Stored
-	cut := w.beside(out, &t, now.Stages)
-	if cut == nil {
+	t.withheld, t.before, t.stored = newWithheldByForm(), loadedPlan(in.spec, now), now.Stages[0].Stored
+	partition := w.partitionWithExtraPipeline(out, &t, now.Stages)
+	if partition == nil {
 		return nil
 	}
 	var err error
-	if t.best, _, err = w.placeWithinMemory(&p, &t); err != nil { // what could be had at all
+	if t.best, _, err = w.placeWithinMemory(&p, &t); err != nil { // the unrestricted optimum, for comparison
 		return nil
 	}
-	t.cuts, t.cut = newWithheldByForm(), cut
+	t.withheld, t.partition = newWithheldByForm(), partition
 	_, problem, err := w.placeWithinMemory(&p, &t)
-	if a, _ := w.partitionedLink(&p); err != nil || a != nil || p.Forecast.Step*(1+worth) > step || w.firstPipelineSeconds(&p) > each {
+	if a, _ := w.partitionedLink(&p); err != nil || a != nil || p.Forecast.Step*(1+minReplanGain) > step || w.firstPipelineSeconds(&p) > loadOverheadSeconds {
 		return nil
 	}
 	p.InputDigest = problem.Digest()
 	return &p
 }
 
-// spread are the numerics classes of a plan's pipelines, each as its stages have them.
-func (p *Plan) spread() (classes []string) {
+// pipelineClasses returns one string for each pipeline, with the numerics class of each of its blocks.
+func (p *Plan) pipelineClasses() (classes []string) {
 	for _, stages := range p.Pipelines() {
 		var own []string
 		for i := range stages {
@@ -153,10 +154,10 @@ func (p *Plan) spread() (classes []string) {
 	return classes
 }
 
-// unlike is the sentence about pipelines that compute other bits than each other; empty
-// where they compute the same.
-func (p *Plan) unlike() string {
-	all := p.spread()
+// describeMixedPipelines returns the description of a plan's numerics if its pipelines give different output,
+// or "" if they are bit-identical.
+func (p *Plan) describeMixedPipelines() string {
+	all := p.pipelineClasses()
 	if len(all) < 2 || len(slices.Compact(slices.Clone(all))) == 1 {
 		return ""
 	}

@@ -9,8 +9,8 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// TestPipelineJoins: a machine that comes takes a branch of a step, or a part of a queue, while
-// what runs stays as it is, though no machine has room for two plans.
+// A joining machine takes a guidance branch or a part of a queue. The running stages stay unchanged, although
+// no machine has memory for two plans.
 func TestPipelineJoins(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
@@ -46,8 +46,7 @@ func TestPipelineJoins(t *testing.T) {
 	}
 }
 
-// TestPipelinesByTurns: both models of a pair have both machines, one after the other, with a
-// branch on each.
+// Both models of a pair take turns on both machines, with one guidance branch on each machine.
 func TestPipelinesByTurns(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -70,7 +69,7 @@ func TestPipelinesByTurns(t *testing.T) {
 	}
 }
 
-// TestOnePipelineByHand: who says where blocks lie says how many copies there are.
+// A manual allocation also fixes the number of pipelines.
 func TestOnePipelineByHand(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*Spec){
@@ -92,8 +91,7 @@ func TestOnePipelineByHand(t *testing.T) {
 	}
 }
 
-// TestBranchesBeforeTokens: two machines that could share the tokens of both forwards of a step
-// take one each, which needs no fast link.
+// Two machines that could use sequence parallelism compute one guidance branch each instead, which needs no fast link.
 func TestBranchesBeforeTokens(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -102,7 +100,7 @@ func TestBranchesBeforeTokens(t *testing.T) {
 	}
 	c.deploy(Spec{Name: "d", Model: "id-flux-bf16", Objective: placement.Objective{Kind: placement.ObjectivePair}, Workload: Workload{Dims: words(512)}})
 	c.step(t)
-	if p := c.plan("d"); len(p.Pipelines()) != 2 || shared(p.Stages) {
+	if p := c.plan("d"); len(p.Pipelines()) != 2 || hasMembers(p.Stages) {
 		t.Errorf("%s %+v", p.Infeasible, p.Stages)
 	}
 }

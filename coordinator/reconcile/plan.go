@@ -10,43 +10,42 @@ import (
 	"github.com/distorch/distorch/placement/report"
 )
 
-// StageForecast is what one stage will take.
+// StageForecast is the predicted time and memory of one stage.
 type StageForecast struct {
-	Compute, Expand, Hop, Load float64 // seconds; Hop goes to the next stage, the last one's to the endpoint
+	Compute, Expand, Hop, Load float64 // seconds; Hop is the transfer to the next stage or the endpoint
 	PeakBytes                  uint64
-	Correction                 float64 // Compute and Expand are the model's times this
-	Calibration                string  // the device's rates that they rest on
-	HostPeakBytes              uint64  // of RAM, beside a device that does not compute in it
-	KeptBytes                  uint64  // beside PeakBytes, as long as nobody else needs them
-	Stream, Stall              float64 // seconds of a forward's copies, and what compute does not hide of them
-	// While the other model of a pair has the device: what is kept of the device, what
-	// is taken of RAM beside it, and the seconds until the stage can compute again.
+	Correction                 float64 // the correction factor that Compute and Expand include
+	Calibration                string  // identifies the device's rates that the forecast is based on
+	HostPeakBytes              uint64  // host RAM, for a device that does not compute in RAM
+	KeptBytes                  uint64  // the step cache, in addition to PeakBytes while memory is free
+	Stream, Stall              float64 // seconds of prefetching per forward, and the part that compute does not hide
+	// While the other model of a pair uses the device, the stage keeps Idle bytes on the device and HostIdle
+	// bytes in RAM. Switch is the seconds until it can compute again.
 	Idle, HostIdle uint64
 	Switch         float64
-	LoadBytes      uint64 // of the file, that the node has not loaded yet; Load is for these
+	LoadBytes      uint64 // bytes of the file that the node has yet to load; Load is the time for them
 	// RAMCopyBytes is the RAM that a copy of the weights on the GPU takes; 0: not a GPU with its own memory.
 	RAMCopyBytes uint64
 }
 
-// Tier is where a range of a stage's blocks rests, if not on the device that
-// computes.
+// Tier is the place where a range of a stage's blocks is offloaded.
 type Tier struct {
-	First, Blocks int // over all runs
+	First, Blocks int // counted over all runs
 	Kind          placement.TierKind
-	Device        string // of a donor device
-	// Of the node whose RAM it is.
+	Device        string // the donor device, for placement.TierDonor
+	// The donor node, for placement.TierRemote.
 	Node, Name, Address, Incarnation string
 	Compressed                       bool
-	Bytes                            uint64 // at rest
+	Bytes                            uint64 // stored in the tier
 }
 
-// Seat is what one device has of a stage, alone or as a member.
+// Seat is the assignment of one device to a stage, alone or as a member.
 type Seat struct {
 	Node, Name, Device, Address, Incarnation string
-	Stored                                   bool // weights rest as in the file and are expanded into staging slots
+	Stored                                   bool // weights are kept in the file's format, and dequantised into Slots staging buffers
 	Slots                                    int
 	Tiers                                    []Tier // in order of their blocks
-	Ring                                     int    // staging slots for blocks that rest elsewhere
+	Ring                                     int    // staging buffers for offloaded blocks
 	Kernels                                  string // fused kernels, as kernels.Parse reads them; equal for all members of a stage
 	Forecast                                 StageForecast
 }
@@ -54,23 +53,24 @@ type Seat struct {
 // Stage is a contiguous range of blocks on one node.
 type Stage struct {
 	Seat
-	Pipeline      int // of the plan's, from 0
-	First, Blocks int // over all runs
+	Pipeline      int // index of its pipeline in the plan
+	First, Blocks int // counted over all runs
 	Head, Tail    bool
-	Storage       string // of weights at rest: "" as the file has it, "fp8" by choice
-	Compute       string // "int8": layers of int8 codes are multiplied as integers
+	Storage       string // format of the stored weights: "" as in the file, or "fp8"
+	Compute       string // "int8": int8 layers are multiplied in integer arithmetic
 	Class         string
-	Aside         bool // its weights are in RAM while the other model of a pair has the device
+	Aside         bool // its weights wait in RAM while the other model of a pair uses the device
 	RAMCopy       bool // its agent keeps a copy of the weights in RAM, so that an eviction transfers nothing
-	// The devices that share each of its blocks, the stage's own first; none where it is alone.
+	// Members are the devices that compute each block together, the stage's own first. It is empty if the
+	// stage is on one device.
 	Members         []Member
-	Split, Exchange string // what they share, and what they give each other for that
-	HeadGroups      int    // in which heads are dealt out, where those are exchanged
-	KV              string // int8: members give each other K and V in 8 bits
-	Ranks           []Rank // devices of its node that share its weights, its own first; none where it is alone, or of an island
+	Split, Exchange string // the members' kind of parallelism, and the data that they exchange
+	HeadGroups      int    // number of groups into which the heads are divided, for an exchange by heads
+	KV              string // "int8": members exchange K and V in 8 bits
+	Ranks           []Rank // tensor-parallel devices within its node, its own first; empty for one device or an island
 	// ReportedAs is the Observed.Deployment of an on-demand replica that shares its node with other stages of the plan.
 	ReportedAs string
-	Sums       bool // these add parts of sums
+	Sums       bool // the ranks reduce partial sums
 
 	// Retained is the most bytes of weights that stay on the GPU while the plan is evicted. Placement
 	// counts that memory as free.
@@ -79,36 +79,34 @@ type Stage struct {
 	Uncopied uint64
 }
 
-// Forecast of one step.
+// Forecast is the predicted timing of one step.
 type Forecast = report.Forecast
 
 // Unused is a node that the plan leaves out.
 type Unused struct{ Node, ID, Reason string } // Node is its name
 
-// Loss is what happens when a node of the plan dies.
+// Loss describes the consequence of losing one node of the plan.
 type Loss struct{ Node, ID, Consequence string } // Node is its name
 
-// Certificate says how good the plan is within the cost model.
+// Certificate states how far the plan is from the optimum of the cost model.
 type Certificate struct {
 	Optimal         bool
 	LowerBound, Gap float64
 }
 
-// Barred is a node that an earlier plan of the same deployment used and that
-// is not used now: it left, or it failed and is quarantined.
+// Barred is a node that a deployment's plan excludes, because it left, or failed and is quarantined.
 type Barred struct {
 	Node, Name string
 	Failed     bool
 	Message    string
 	Revision   int64
-	Device     string // failed: the one at fault; the node's others may be used
-	Donor      bool   // failed: with blocks of another node's stage; it may run stages
-	File       string // failed: with the model's file as it was
-	Lifted     bool   // failed: its quarantine has ended, so the next plan may use it; not stored
+	Device     string // if Failed: the device at fault; the node's other devices may be used
+	Donor      bool   // if Failed: it failed only as a donor, and may still run stages
+	File       string // if Failed: the version of the model's file that failed, as in Holder.File
+	Lifted     bool   // if Failed: its quarantine has ended, so the next plan may use it; not stored
 }
 
-// Plan is where a deployment runs. A plan without stages says why in
-// Infeasible.
+// Plan assigns a deployment's blocks to devices. A plan without stages has the reason in Infeasible.
 type Plan struct {
 	Deployment, DeploymentID string
 	Epoch, Generation        uint64
@@ -126,15 +124,15 @@ type Plan struct {
 	Barred                   []Barred
 	LoRAs                    []LoRA
 	Fit                      string   // strict: agents move no block to a slower tier
-	Notes                    []string // for people
-	Content                  string   // of the model's file; empty: not known when it was placed
+	Notes                    []string // for users
+	Content                  string   // hash of the model's file; empty: unknown when it was placed
 	Objective                string   // as placement.ParseObjective reads it
-	KV                       string   // as its spec has it
+	KV                       string   // copied from the spec
 	Graph                    string   // digest of the model's graph, without LoRAs
-	Pair                     string   // as its spec has it
-	ByTurns                  bool     // it has no memory of its own where the other model of the pair is
-	Cause                    string   // why it took the place of the one before; empty: by a person's wish
-	Shared                   string   // why tokens are shared, for people
+	Pair                     string   // copied from the spec
+	ByTurns                  bool     // it takes turns with the other model of its pair in the same device memory
+	Cause                    string   // why it replaced the previous plan; empty: at a user's request
+	Shared                   string   // why it uses sequence parallelism, for users
 
 	// AwaitsTrials is set if a pending trial could have changed the kernels. PlanReturn then decides
 	// whether the deployment gets another plan.
@@ -164,7 +162,7 @@ type Plan struct {
 	Recorded *Recorded
 }
 
-// of says whether the plan answers this very spec.
-func (p *Plan) of(s *Spec) bool {
+// isForSpec reports whether the plan was made for this deployment and this generation of its spec.
+func (p *Plan) isForSpec(s *Spec) bool {
 	return p.DeploymentID == s.ID && p.Generation == s.Generation
 }

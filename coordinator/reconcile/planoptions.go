@@ -79,7 +79,7 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 		out.Machines = append(out.Machines, machine)
 	}
 	out.Baseline = p.state.comfyUIBaseline(p.in)
-	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.manual() {
+	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.isManual() {
 		out.Forms, out.TensorGroups = p.forms()
 	}
 	return out, nil
@@ -137,10 +137,10 @@ func (p *Proposal) forms() (problems []placement.Problem, tensorGroups []placeme
 	in, spec := *p.in, *p.in.spec
 	in.spec, spec.Objective = &spec, placement.Objective{Kind: placement.ObjectiveThroughput}
 	for _, form := range in.forms() {
-		problem := p.state.known(p.state.problem(&in, form))
+		problem := p.state.withKV8Support(p.state.placementProblem(&in, form))
 		problem.Objective, problem.Constraints.Allocation = p.spec.Objective, p.problem.Constraints.Allocation
 		problems = append(problems, problem)
 	}
-	spec.Split, spec.Pins, in.layers = string(placement.SplitTensor), nil, false
-	return problems, p.state.problem(&in, formPacked).Groups
+	spec.Split, spec.Pins, in.layersOnly = string(placement.SplitTensor), nil, false
+	return problems, p.state.placementProblem(&in, formPacked).Groups
 }

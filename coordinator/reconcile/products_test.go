@@ -86,7 +86,7 @@ func TestFootprintCountsKernelTemporaries(t *testing.T) {
 	t.Parallel()
 	c := fp8Cluster(inCodes)
 	m := &c.snapshot.Models[len(c.snapshot.Models)-1]
-	table, err := specialise(&Spec{Workload: Workload{Dims: words(1024)}}, m, "bf16", nil)
+	table, err := buildCostTable(&Spec{Workload: Workload{Dims: words(1024)}}, m, "bf16", nil)
 	if err != nil {
 		t.Fatal(err)
 	}

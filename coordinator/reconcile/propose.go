@@ -23,16 +23,16 @@ import (
 	"github.com/distorch/distorch/placement/report"
 )
 
-// Proposal is a plan and how it came about.
+// Proposal is the result of one search: a plan with its explanation.
 type Proposal struct {
 	Plan        Plan
-	Explanation string // for people; empty where there are no stages
+	Explanation string // for users; empty if there are no stages
 	Report      *report.Report
 	Err         error // why there are no stages
 	// Answer is Report with the verdict and the rows of changes. Only [Proposal.Ask] sets it.
 	Answer *planner.Report
 
-	problem placement.Problem // that it answers
+	problem placement.Problem // the problem that the plan solves
 	placed  *placement.Plan
 	state   *reconciler
 	in      *inputs // nil if the spec is invalid
@@ -41,8 +41,8 @@ type Proposal struct {
 	spec     Spec
 }
 
-// Explain has the report say why, too: runner-up plans, what other programs' rules would
-// take, and what would help most. That searches for as many plans again.
+// Explain adds the reasons to the report: runner-up plans, the times under other programs' placement rules,
+// and the most useful upgrades. Each of them needs another search.
 func (p *Proposal) Explain() (err error) {
 	if p == nil || p.Report == nil {
 		return nil
@@ -53,29 +53,29 @@ func (p *Proposal) Explain() (err error) {
 	return err
 }
 
-// Infeasible reports whether an error of a proposal is about room: there may be
-// some when nodes come or change.
+// Infeasible reports whether a proposal's error means that the deployment does not fit on the current nodes.
+// It may fit after nodes join or change.
 func Infeasible(err error) bool {
 	var short *allocation.FitError
-	return placement.Infeasible(err) || errors.As(err, &short) || errors.Is(err, byhand.ErrNoGPU) || isParted(err)
+	return placement.Infeasible(err) || errors.As(err, &short) || errors.Is(err, byhand.ErrNoGPU) || isPartedError(err)
 }
 
-// Propose places one deployment as Step would if nothing ran under its name,
-// whether or not the snapshot has its spec. The memory that other deployments
-// use is taken off, except that of cache entries, which would be evicted.
+// Propose places one deployment as Step would if nothing ran under its name, whether or not the snapshot has
+// its spec. It subtracts the memory that other deployments use, except that of cache entries, which would be
+// evicted.
 func Propose(s Snapshot, spec Spec) Proposal { return proposeWithin(s, spec, planner.Limits{}) }
 
 // proposeWithin is Propose with limits on the size of the plan.
 func proposeWithin(s Snapshot, spec Spec, limits planner.Limits) Proposal {
 	w := newReconciler(s)
 	w.releaseCache(&spec)
-	p := w.nameHolders(&spec, w.proposeWithin(&spec, nil, limits))
+	p := w.explainMemoryUse(&spec, w.proposeWithin(&spec, nil, limits))
 	p.snapshot, p.spec = s, spec
 	return *p
 }
 
-// propose places a deployment beside all others. It is nil when the plan that
-// stands refused the same inputs.
+// propose places a deployment beside all others. It returns nil if the current plan is already a refusal of
+// the same inputs.
 func (w *reconciler) propose(spec *Spec, now *Plan) *Proposal {
 	return w.proposeWithin(spec, now, planner.Limits{})
 }
@@ -83,12 +83,12 @@ func (w *reconciler) propose(spec *Spec, now *Plan) *Proposal {
 // proposeWithin is propose with limits on the size of the plan.
 func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits) *Proposal {
 	barred := w.excludedNodes(spec, now)
-	out := &Proposal{Plan: draft(spec, barred)}
+	out := &Proposal{Plan: draftPlan(spec, barred)}
 	refuse := func(err error) *Proposal {
 		out.Err, out.Plan.Infeasible = err, err.Error()
 		return out
 	}
-	in, err := w.inputs(&out.Plan, spec, barred)
+	in, err := w.newInputs(&out.Plan, spec, barred)
 	if err != nil {
 		return refuse(err)
 	}
@@ -96,40 +96,40 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 	if now != nil && w.staleReason(spec, now) == (cause{}) {
 		in.barred = w.withFailedLoaders(spec, barred)
 	}
-	problem := w.problem(in, formPacked)
+	problem := w.placementProblem(in, formPacked)
 	out.Plan.InputDigest = problem.Digest()
-	if now != nil && now.of(spec) && len(now.Stages) == 0 && now.InputDigest == out.Plan.InputDigest && slices.Equal(now.Barred, barred) {
+	if now != nil && now.isForSpec(spec) && len(now.Stages) == 0 && now.InputDigest == out.Plan.InputDigest && slices.Equal(now.Barred, barred) {
 		return nil
 	}
 	in.keep = planToKeep(spec, now)
-	in.turns = in.keep != nil && in.keep.ByTurns
+	in.alternates = in.keep != nil && in.keep.ByTurns
 	in.before, in.part = cmp.Or(in.keep, loadedPlan(spec, now)), in.part.allowing(in.keep)
 	best, problem, err := w.fitAroundPartitions(&out.Plan, in)
 	if err != nil && in.keep != nil {
-		in.keep, in.cuts, in.turns = nil, newWithheldByForm(), false
+		in.keep, in.withheld, in.alternates = nil, newWithheldByForm(), false
 		best, problem, err = w.fitAroundPartitions(&out.Plan, in)
 	}
 	if err == nil {
 		best, problem = w.preferClientMachine(&out.Plan, in, best, problem)
 	}
-	best, problem, err = w.repair(&out.Plan, in, best, problem, err)
-	best, problem, err = w.share(&out.Plan, in, best, problem, err)
+	best, problem, err = w.preferRepair(&out.Plan, in, best, problem, err)
+	best, problem, err = w.preferAlternating(&out.Plan, in, best, problem, err)
 	if err != nil && Infeasible(err) {
-		if b, p, still := w.placeByShrinkingOthers(&out.Plan, in, err); still == nil {
+		if b, p, shrinkErr := w.placeByShrinkingOthers(&out.Plan, in, err); shrinkErr == nil {
 			best, problem, err = b, p, nil
 		}
 	}
 	if err != nil {
-		out.Plan.Stages, out.Plan.Forecast = nil, Forecast{} // of a try that did not fit
+		out.Plan.Stages, out.Plan.Forecast = nil, Forecast{} // left over from an attempt that did not fit
 		return refuse(w.outOfMemoryError(&out.Plan, in, err))
 	}
 	if in.part.isRestricted() {
 		out.Plan.IfLost = w.lossesOf(spec, &out.Plan)
 	}
-	if others := w.others(spec); len(others) > 0 && spec.Name == "" {
+	if others := w.otherDeployments(spec); len(others) > 0 && spec.Name == "" {
 		out.Plan.Notes = append(out.Plan.Notes, "planned with the memory that is free beside "+strings.Join(others, ", "))
 	}
-	out.problem, out.placed = w.known(problem), best
+	out.problem, out.placed = w.withKV8Support(problem), best
 	if out.Report, err = out.describe().Report(false, false); err != nil {
 		return refuse(fmt.Errorf("%s: %w", label(spec), err))
 	}
@@ -137,9 +137,9 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 	return out
 }
 
-// known is a problem that says which agents give K and V in 8 bits though nobody asked for that:
-// who explains a plan says what it would bring.
-func (w *reconciler) known(p placement.Problem) placement.Problem {
+// withKV8Support marks the nodes of a problem that cannot exchange K and V in 8 bits, even if the spec does
+// not ask for that. An explanation can then estimate the gain of that option.
+func (w *reconciler) withKV8Support(p placement.Problem) placement.Problem {
 	p.Nodes = slices.Clone(p.Nodes)
 	for i := range p.Nodes {
 		n := w.node[string(p.Nodes[i].ID)]
@@ -148,8 +148,8 @@ func (w *reconciler) known(p placement.Problem) placement.Problem {
 	return p
 }
 
-// others are the names of the other deployments that are placed.
-func (w *reconciler) others(spec *Spec) (names []string) {
+// otherDeployments returns the sorted names of the other deployments that have stages.
+func (w *reconciler) otherDeployments(spec *Spec) (names []string) {
 	for i := range w.specs {
 		name := w.specs[i].Name
 		if p := w.plan(name); p != nil && len(p.Stages) > 0 && name != spec.Name {
@@ -160,22 +160,23 @@ func (w *reconciler) others(spec *Spec) (names []string) {
 	return names
 }
 
-// draft is a plan without stages.
-func draft(spec *Spec, barred []Barred) Plan {
+// draftPlan returns a plan without stages, with the settings of the spec.
+func draftPlan(spec *Spec, barred []Barred) Plan {
 	p := Plan{
 		Deployment: spec.Name, DeploymentID: spec.ID, Generation: spec.Generation,
 		Model: spec.Model, Workload: spec.Workload, DType: spec.DType, Barred: barred, Fit: spec.Fit, Pair: spec.Pair, Objective: spec.Objective.Word(), KV: spec.KV,
 		Precision: spec.planPrecision(), Recorded: spec.Recorded, PrefersReplicas: spec.PrefersReplicas,
 	}
-	if spec.manual() {
+	if spec.isManual() {
 		p.Fit = string(placement.FitStrict)
 	}
 	p.Workload.InFlight = spec.Workload.inFlight()
 	return p
 }
 
-// inputs are what a deployment is placed by; the draft gets what they say of the model.
-func (w *reconciler) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, error) {
+// newInputs returns the inputs for placing a deployment. It also sets the model's name, dtype, graph, LoRAs
+// and kernels in the draft out.
+func (w *reconciler) newInputs(out *Plan, spec *Spec, barred []Barred) (*inputs, error) {
 	out.Kernels = w.fixedKernels(spec)
 	m := w.modelOf(spec)
 	if m == nil {
@@ -200,15 +201,15 @@ func (w *reconciler) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, er
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
-	in := &inputs{spec: spec, model: m, dtype: dtype, barred: barred, suffix: suffix, cuts: newWithheldByForm(), kernelChoice: choice, part: w.partPlacementOf(spec)}
+	in := &inputs{spec: spec, model: m, dtype: dtype, barred: barred, classSuffix: suffix, withheld: newWithheldByForm(), kernelChoice: choice, part: w.partPlacementOf(spec)}
 	if in.table, err = w.tableOf(spec, m, dtype, w.commonProductKernels(in)); err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
-	in.size, in.files = cmp.Or(m.Activation, activation(m.Graph, spec.Workload)), w.files(spec)
+	in.activationSize, in.files = cmp.Or(m.Activation, largestActivation(m.Graph, spec.Workload)), w.filesOf(spec)
 	return in, nil
 }
 
-// label names the deployment; a plan that is only asked for may have no name.
+// label returns the deployment's name for messages. A dry run may have no name.
 func label(spec *Spec) string {
 	if spec.Name == "" {
 		return "plan"
@@ -226,17 +227,17 @@ func computeDType(spec *Spec, m *Model) string {
 	return "bf16"
 }
 
-// tableOf is specialise with a cache. The search for evictions places one deployment several
-// times, and its table takes longer than a placement.
+// tableOf is buildCostTable with a cache. The search for evictions places one deployment several times, and
+// building its table takes longer than a placement.
 func (w *reconciler) tableOf(spec *Spec, m *Model, dtype string, set kernels.Set) (t *costTable, err error) {
 	key := fmt.Sprintf("%#v", []any{spec.Model, m.Digest, spec.LoRAs, spec.Workload, spec.Storage, spec.Compute, dtype, set})
 	if w.tables[key] == nil {
-		w.tables[key], err = specialise(spec, m, dtype, set)
+		w.tables[key], err = buildCostTable(spec, m, dtype, set)
 	}
 	return w.tables[key], err
 }
 
-func specialise(spec *Spec, m *Model, dtype string, set kernels.Set) (*costTable, error) {
+func buildCostTable(spec *Spec, m *Model, dtype string, set kernels.Set) (*costTable, error) {
 	compute, err := tensor.ParseDType(strings.ToUpper(dtype))
 	if err != nil {
 		return nil, fmt.Errorf("compute dtype %q: use f32, bf16 or f16", dtype)
@@ -263,16 +264,16 @@ func specialise(spec *Spec, m *Model, dtype string, set kernels.Set) (*costTable
 	if t.work = arithmetic.WorkOf(p, m.file()); spec.Storage != "" {
 		t.work = t.work.StoredInFP8()
 	}
-	if merged := func(l LoRA) bool { return l.Mode == lora.Merge }; spec.Compute == ComputeInt8 && t.int8 == 0 && slices.ContainsFunc(spec.LoRAs, merged) {
+	if merged := func(l LoRA) bool { return l.Mode == lora.Merge }; spec.Compute == ComputeInt8 && t.int8Fraction == 0 && slices.ContainsFunc(spec.LoRAs, merged) {
 		return nil, fmt.Errorf("compute int8: model %s has no layers of int8 codes but those that a merged LoRA changes; leave compute out, or add the LoRA (mode add)", m.Name)
 	}
-	if spec.Compute == ComputeInt8 && t.int8 == 0 {
+	if spec.Compute == ComputeInt8 && t.int8Fraction == 0 {
 		return nil, fmt.Errorf("compute int8: model %s has no layers of int8 codes; leave compute out, or take an int8 file of the model", m.Name)
 	}
 	return t, nil
 }
 
-func constraints(spec *Spec) placement.Constraints {
+func constraintsOf(spec *Spec) placement.Constraints {
 	c := placement.Constraints{
 		Exclude: spec.Excludes, InFlight: 1,
 		Fit: placement.Fit(spec.Fit), Reserve: bytesIn(spec.Reserve), Numerics: spec.numerics(),
@@ -285,40 +286,39 @@ func constraints(spec *Spec) placement.Constraints {
 	return c
 }
 
-// problem is what is to be placed, with weights resting in a form.
-func (w *reconciler) problem(in *inputs, form int) placement.Problem {
-	own := w.onlyOwn(in)
+// placementProblem returns the problem for package placement, with the weights in the given form.
+func (w *reconciler) placementProblem(in *inputs, form int) placement.Problem {
+	onlyDiscrete := w.usesOnlyDiscreteGPUs(in)
 	slack := in.table.slack[form]
-	if own {
+	if onlyDiscrete {
 		slack = 0
 	}
-	c := constraints(in.spec)
-	if in.resident {
+	c := constraintsOf(in.spec)
+	if in.residentOnly {
 		c.Fit = placement.FitStrict
 	}
 	o := in.spec.Objective
-	if in.alone {
+	if in.onePipeline {
 		o = placement.Objective{}
 	}
-	c.MaxPipelines = w.pipelines(o)
-	if in.spec.PrefersReplicas && !in.spans && in.cut == nil {
+	c.MaxPipelines = w.maxPipelines(o)
+	if in.spec.PrefersReplicas && !in.maySpanNodes && in.partition == nil {
 		c.MaxNodes = 1
 	}
-	if in.layers {
+	if in.layersOnly {
 		c.Split = placement.SplitLayers
 	}
-	nodes, m := w.placementNodes(in, form, slack), in.table.model(form, own)
-	if w.plain(in.dtype) || w.mustHoldAllStreams(in.model) {
+	nodes, m := w.placementNodes(in, form, slack), in.table.model(form, onlyDiscrete)
+	if w.hasBasicMembers(in.dtype) || w.mustHoldAllStreams(in.model) {
 		c.Exchange, m.Lesser = placement.ExchangeRows, 0
 	} else if w.isHeadSplitInexact(in) {
 		c.Exchange = placement.ExchangeRows
 	}
-	return in.limits.Apply(placement.Problem{Deployment: in.spec.Name, Model: m, Nodes: nodes, Links: w.partitionLinks(nodes), Groups: append(w.racks(nodes), w.islands(in, nodes)...), Objective: o, Constraints: c})
+	return in.limits.Apply(placement.Problem{Deployment: in.spec.Name, Model: m, Nodes: nodes, Links: w.partitionLinks(nodes), Groups: append(w.rackGroups(nodes), w.islandGroups(in, nodes)...), Objective: o, Constraints: c})
 }
 
-// onlyOwn says whether every node that may run the model does so on devices with
-// memory of their own.
-func (w *reconciler) onlyOwn(in *inputs) bool {
+// usesOnlyDiscreteGPUs reports whether every node that may run the model computes on discrete GPUs.
+func (w *reconciler) usesOnlyDiscreteGPUs(in *inputs) bool {
 	for i := range w.nodes {
 		n := &w.nodes[i]
 		if _, _, has := w.readSource(in, n); !has {
@@ -328,32 +328,32 @@ func (w *reconciler) onlyOwn(in *inputs) bool {
 		for k := range n.Devices {
 			_, rated := n.Devices[k].rates(in.dtype, 0)
 			gone := slices.ContainsFunc(in.barred, func(b Barred) bool { return b.Node == n.ID && b.Device == n.Devices[k].Name })
-			computes = computes || n.Devices[k].own() && rated && !gone
+			computes = computes || n.Devices[k].isDiscrete() && rated && !gone
 		}
 		if !computes && in.kernelReason(n).Kind == "" && in.recordingReason(n).Kind == "" {
 			return false
 		}
 	}
 	_, compute, _ := strings.Cut(in.spec.Allocation, "#")
-	return !strings.Contains(compute, cpu) || strings.Contains(compute, ";") // by hand the cpu may compute beside GPUs
+	return !strings.Contains(compute, cpu) || strings.Contains(compute, ";") // a manual allocation may let the CPU compute beside GPUs
 }
 
 // placeWithFallback is placeBestForm, with a fallback to a split by layers if no nodes can form the
 // requested parallel group.
 func (w *reconciler) placeWithFallback(in *inputs) (*placement.Plan, placement.Problem, int, error) {
 	best, problem, form, err := w.placeBestForm(in)
-	if in.spec.PrefersReplicas && !in.spans && Infeasible(err) {
-		in.spans = true
+	if in.spec.PrefersReplicas && !in.maySpanNodes && Infeasible(err) {
+		in.maySpanNodes = true
 		best, problem, form, err = w.placeBestForm(in)
 	}
-	if s := in.spec.split(); s != placement.SplitTokens && s != placement.SplitTensor || in.layers {
+	if s := in.spec.split(); s != placement.SplitTokens && s != placement.SplitTensor || in.layersOnly {
 		return best, problem, form, err
 	}
 	if err != nil {
 		if !Infeasible(err) {
 			return best, problem, form, err
 		}
-		in.layers = true
+		in.layersOnly = true
 		return w.placeBestForm(in)
 	}
 	alone := problem
@@ -366,26 +366,26 @@ func (w *reconciler) placeWithFallback(in *inputs) (*placement.Plan, placement.P
 	return best, problem, form, nil
 }
 
-// placeBestForm places packed weights and, where they are smaller, stored ones, and
-// takes the faster plan. What a person wrote counts the bytes of the file.
+// placeBestForm places the packed weights and, if they are smaller, the stored ones, and returns the faster
+// plan. A manual allocation refers to the bytes of the file.
 func (w *reconciler) placeBestForm(in *inputs) (best *placement.Plan, problem placement.Problem, form int, err error) {
 	if in.keep != nil {
 		return w.keepLoadedStages(in)
 	}
-	if in.cut != nil {
+	if in.partition != nil {
 		form = formPacked
 		if in.stored {
 			form = formStored
 		}
-		problem = w.problem(in, form)
-		best, err = placement.Forecast(problem, in.cut, in.best, placement.Options{SkipLosses: in.trial})
+		problem = w.placementProblem(in, form)
+		best, err = placement.Forecast(problem, in.partition, in.best, placement.Options{SkipLosses: in.isTrial})
 		return best, problem, form, err
 	}
 	forms := in.forms()
 	problems := make([]placement.Problem, len(forms))
 	best, i, err := planner.Fastest(len(forms), func(i int) (*placement.Plan, error) {
-		problems[i] = w.problem(in, forms[i])
-		return w.place(in, &problems[i], forms[i])
+		problems[i] = w.placementProblem(in, forms[i])
+		return w.solveProblem(in, &problems[i], forms[i])
 	})
 	if err != nil {
 		return nil, problems[0], forms[0], err
@@ -397,27 +397,27 @@ func (w *reconciler) placeBestForm(in *inputs) (best *placement.Plan, problem pl
 // forms returns the weight forms that are worth placing, the largest first.
 func (in *inputs) forms() []int {
 	switch {
-	case in.table.storage != "" || in.spec.manual() && in.table.smaller:
+	case in.table.storage != "" || in.spec.isManual() && in.table.storedIsSmaller:
 		return []int{formStored}
-	case in.table.smaller:
+	case in.table.storedIsSmaller:
 		return []int{formPacked, formStored}
 	}
 	return []int{formPacked}
 }
 
-// place is place, with the memory of a misfit as its device has it: a stage is
-// counted with regions that a device of its own memory leaves to RAM.
-func (w *reconciler) place(in *inputs, p *placement.Problem, form int) (*placement.Plan, error) {
+// solveProblem calls planner.Place, and corrects the sizes in a MisfitError to those of the device. Placement
+// omits a discrete GPU's overhead, and counts buffers that such a GPU keeps in RAM.
+func (w *reconciler) solveProblem(in *inputs, p *placement.Problem, form int) (*placement.Plan, error) {
 	manual := planner.Manual{Allocation: in.spec.Allocation, Compat: in.spec.Compat, VirtualVRAM: bytesIn(in.spec.VirtualVRAM)}
-	best, err := planner.Place(p, manual, placement.Options{SkipLosses: in.trial})
+	best, err := planner.Place(p, manual, placement.Options{SkipLosses: in.isTrial})
 	if _, ok := errors.AsType[*planner.ManualError](err); ok {
 		return nil, fmt.Errorf("%s: %w", label(in.spec), err)
 	}
 	if misfit, ok := errors.AsType[*placement.MisfitError](err); ok {
 		n := w.node[string(misfit.Stage.Node)]
-		if d := n.device(misfit.Stage.Device); d != nil && d.own() {
+		if d := n.device(misfit.Stage.Device); d != nil && d.isDiscrete() {
 			off := -bytesIn(d.Overhead)
-			if !w.onlyOwn(in) {
+			if !w.usesOnlyDiscreteGPUs(in) {
 				off += in.table.slack[form]
 			}
 			misfit.Stage.Peak -= off
@@ -437,14 +437,15 @@ func survivesLoss(problem placement.Problem, node placement.NodeID) (bool, float
 	return true, p.StepSeconds
 }
 
-// numerics is the sentence that says what the plan's bits equal.
-func numerics(p *Plan) string {
-	if text := p.unlike(); text != "" {
+// describeNumerics returns the sentence that tells users whether the plan's output is bit-identical to that
+// of one device.
+func describeNumerics(p *Plan) string {
+	if text := p.describeMixedPipelines(); text != "" {
 		return text
 	}
 	var classes, parts []string
 	spans := map[string][]string{}
-	stages := p.Pipelines()[0] // the others are alike
+	stages := p.Pipelines()[0] // the other pipelines have the same classes
 	for i := range stages {
 		s := &stages[i]
 		if len(spans[s.Class]) == 0 {

@@ -11,13 +11,12 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// ReasonUnreachable is the reason of a node whose process others do not reach, though
-// its record is there.
+// ReasonUnreachable rejects a node that is registered, but whose process other nodes cannot reach.
 const ReasonUnreachable placement.ReasonKind = "unreachable"
 
-// Blame says that a node's process cannot be reached or, with a peer, that it
-// does not reach that one's. In the place of the peer may be the id of a model or LoRA
-// whose files no other node gave it, or of a deployment that it could not load a next plan of.
+// Blame is a quarantine record. Without a Peer, the node's process is unreachable. If Peer is a node, the
+// process cannot reach that peer's. Peer may also be the id of a model or LoRA that the node could not
+// download, or of a deployment whose next plan it could not load.
 type Blame struct {
 	Node, Incarnation     string
 	Peer, PeerIncarnation string // empty: the node itself
@@ -31,10 +30,9 @@ type quarantines map[[2]string]*Blame
 // after a restart.
 func (w *reconciler) nodeQuarantine(n *Node) *Blame { return w.subjectQuarantine(n, "") }
 
-// subjectQuarantine is nodeQuarantine for a subject, which the record stores in the place of the
-// peer.
-func (w *reconciler) subjectQuarantine(n *Node, what string) *Blame {
-	if b := w.quarantined[[2]string{n.ID, what}]; b != nil && b.Incarnation == n.Incarnation {
+// subjectQuarantine is nodeQuarantine for a model, LoRA or deployment, whose id the record stores as its peer.
+func (w *reconciler) subjectQuarantine(n *Node, subject string) *Blame {
+	if b := w.quarantined[[2]string{n.ID, subject}]; b != nil && b.Incarnation == n.Incarnation {
 		return b
 	}
 	return nil
@@ -56,29 +54,29 @@ func (w *reconciler) withFailedLoaders(spec *Spec, barred []Barred) []Barred {
 // linkEnd is a node's process at one end of a link.
 type linkEnd struct{ node, incarnation string }
 
-// between returns the quarantine of the link between two processes in either direction, or nil.
-// Frames travel one way, and the requests for them the other.
+// between returns the quarantine of the link between two processes in either direction, or nil. Both
+// directions are needed: frames travel in one, and the requests for them in the other.
 func (all quarantines) between(a, b linkEnd) *Blame {
-	for _, way := range [][2]linkEnd{{a, b}, {b, a}} {
-		x := all[[2]string{way[0].node, way[1].node}]
-		if x != nil && x.Incarnation == way[0].incarnation && (x.PeerIncarnation == "" || x.PeerIncarnation == way[1].incarnation) {
+	for _, direction := range [][2]linkEnd{{a, b}, {b, a}} {
+		x := all[[2]string{direction[0].node, direction[1].node}]
+		if x != nil && x.Incarnation == direction[0].incarnation && (x.PeerIncarnation == "" || x.PeerIncarnation == direction[1].incarnation) {
 			return x
 		}
 	}
 	return nil
 }
 
-// neighbours are the nodes of a plan that need each other: stages next to each other, ranks of
-// an island, and a stage or member and a node that keeps its blocks. Members that share tokens do
-// without one that they do not reach.
-func (p *Plan) neighbours() (out [][2]linkEnd) {
+// requiredLinks returns the pairs of nodes that must reach each other: adjacent stages, the ranks of an
+// island, and each stage or member with its donors. Sequence-parallel members are not included, because they
+// continue without an unreachable member.
+func (p *Plan) requiredLinks() (out [][2]linkEnd) {
 	for i := range p.Stages {
 		s := &p.Stages[i]
 		own := linkEnd{s.Node, s.Incarnation}
 		if i > 0 && p.Stages[i-1].Pipeline == s.Pipeline {
 			out = append(out, [2]linkEnd{{p.Stages[i-1].Node, p.Stages[i-1].Incarnation}, own})
 		}
-		for k := 1; s.island() && k < len(s.Members); k++ {
+		for k := 1; s.isIsland() && k < len(s.Members); k++ {
 			for _, m := range s.Members[:k] {
 				out = append(out, [2]linkEnd{{m.Node, m.Incarnation}, {s.Members[k].Node, s.Members[k].Incarnation}})
 			}
@@ -94,14 +92,14 @@ func (p *Plan) neighbours() (out [][2]linkEnd) {
 	return out
 }
 
-// Parted is the blame of two neighbours of a plan for not reaching each other, or nil.
+// Parted returns the quarantine record of a link that a plan needs, or nil.
 func Parted(all []Blame, p *Plan) *Blame {
 	known := quarantines{}
 	for i := range all {
 		known[[2]string{all[i].Node, all[i].Peer}] = &all[i]
 	}
-	for _, two := range p.neighbours() {
-		if b := known.between(two[0], two[1]); b != nil {
+	for _, link := range p.requiredLinks() {
+		if b := known.between(link[0], link[1]); b != nil {
 			return b
 		}
 	}
@@ -113,21 +111,20 @@ func (w *reconciler) arePartitioned(a, b *Node) bool {
 	return a != nil && b != nil && w.quarantined.between(linkEnd{a.ID, a.Incarnation}, linkEnd{b.ID, b.Incarnation}) != nil
 }
 
-// partitionedLink returns the quarantine of a link that a plan needs, or nil.
+// partitionedLink returns the two nodes of a quarantined link that a plan needs, or nil and nil.
 func (w *reconciler) partitionedLink(p *Plan) (a, b *Node) {
 	if len(w.quarantined) == 0 {
 		return nil, nil
 	}
-	for _, two := range p.neighbours() {
-		if a, b := w.node[two[0].node], w.node[two[1].node]; w.arePartitioned(a, b) {
+	for _, link := range p.requiredLinks() {
+		if a, b := w.node[link[0].node], w.node[link[1].node]; w.arePartitioned(a, b) {
 			return a, b
 		}
 	}
 	return nil, nil
 }
 
-// PartedError says that a deployment fits only with two nodes next to each other that do not
-// reach each other.
+// PartedError reports that a deployment fits only if it uses the link between two nodes that cannot reach each other.
 type PartedError struct{ Label, From, To string }
 
 func (e *PartedError) Error() string {
@@ -138,7 +135,7 @@ func (e *PartedError) Error() string {
 // needs no quarantined link.
 const maxPartitionRetries = 3
 
-// fitAroundPartitions is fit for a cluster with quarantined links. The search avoids such a link
+// fitAroundPartitions is fitWithDownloads for a cluster with quarantined links. The search avoids such a link
 // where it can, and otherwise excludes one of its nodes.
 func (w *reconciler) fitAroundPartitions(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
 	best, problem, err := w.fitWithDownloads(out, in)
@@ -150,7 +147,7 @@ func (w *reconciler) fitAroundPartitions(out *Plan, in *inputs) (*placement.Plan
 		return best, problem, nil
 	}
 	refused := &PartedError{Label: label(in.spec), From: a.Name, To: b.Name}
-	if len(in.without) == maxPartitionRetries {
+	if len(in.skippedNodes) == maxPartitionRetries {
 		return nil, problem, refused
 	}
 	type found struct {
@@ -162,7 +159,7 @@ func (w *reconciler) fitAroundPartitions(out *Plan, in *inputs) (*placement.Plan
 	var chosen *found
 	for _, n := range []*Node{a, b} {
 		f := found{plan: *out, in: *in}
-		f.in.cuts, f.in.without = newWithheldByForm(), append(slices.Clone(in.without), n.ID)
+		f.in.withheld, f.in.skippedNodes = newWithheldByForm(), append(slices.Clone(in.skippedNodes), n.ID)
 		if f.best, f.problem, err = w.fitAroundPartitions(&f.plan, &f.in); err == nil && (chosen == nil || f.plan.Forecast.Step < chosen.plan.Forecast.Step) {
 			chosen = &f
 		}
@@ -191,7 +188,7 @@ func (w *reconciler) partitionLinks(nodes []placement.Node) (out []placement.Pee
 	return out
 }
 
-func isParted(err error) bool {
+func isPartedError(err error) bool {
 	_, ok := errors.AsType[*PartedError](err)
 	return ok
 }

@@ -10,14 +10,15 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// slower is how much of a node's own rate a link out of its rack has at most for the rack to
-// count: plans for nodes of which each reaches all others alike are exact.
-const slower = 0.8
+// maxRackLinkFraction decides whether a rack matters: its best outgoing link must be slower than this
+// fraction of its nodes' own rate. Other racks are ignored, because the search is exact for a uniform
+// network.
+const maxRackLinkFraction = 0.8
 
-// racks are the nodes that stand together, as their labels say, with the best link that was
-// measured out of each rack. Racks that others reach as well as their own nodes do, or whose
-// links nobody measured, are none.
-func (w *reconciler) racks(nodes []placement.Node) []placement.Group {
+// rackGroups groups the nodes by their rack labels, each group with the best measured link out of the rack.
+// It omits racks without such a measurement, and racks whose outgoing link is about as fast as their internal
+// ones.
+func (w *reconciler) rackGroups(nodes []placement.Node) []placement.Group {
 	racks := map[string]*placement.Group{}
 	for _, n := range nodes {
 		if known := w.node[string(n.ID)]; known != nil && known.Rack != "" {
@@ -30,7 +31,7 @@ func (w *reconciler) racks(nodes []placement.Node) []placement.Group {
 	if len(racks) < 2 {
 		return nil
 	}
-	own := map[string]float64{} // the best link of a rack's nodes
+	own := map[string]float64{} // by rack: the best link rate of its nodes
 	for i := range w.nodes {
 		n := &w.nodes[i]
 		if n.Link == nil || racks[n.Rack] == nil {
@@ -42,7 +43,7 @@ func (w *reconciler) racks(nodes []placement.Node) []placement.Group {
 			if peer == nil || peer.Rack == "" || peer.Rack == n.Rack {
 				continue
 			}
-			for _, name := range []string{n.Rack, peer.Rack} { // both are left
+			for _, name := range []string{n.Rack, peer.Rack} { // the link leads out of both racks
 				if g := racks[name]; g != nil && l.BytesPerSecond > g.BytesPerSecond {
 					g.BytesPerSecond, g.Latency = l.BytesPerSecond, l.Latency
 				}
@@ -51,7 +52,7 @@ func (w *reconciler) racks(nodes []placement.Node) []placement.Group {
 	}
 	var out []placement.Group
 	for _, name := range slices.Sorted(maps.Keys(racks)) {
-		if g := racks[name]; g.BytesPerSecond > 0 && g.BytesPerSecond < slower*own[name] {
+		if g := racks[name]; g.BytesPerSecond > 0 && g.BytesPerSecond < maxRackLinkFraction*own[name] {
 			out = append(out, *g)
 		}
 	}

@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// A model that takes two nodes is cut over two of one rack where the way to the other rack is
-// slow, and stages are where the links are fast whatever the order of the nodes.
+// A model that needs two nodes is placed within one rack if the link to the other rack is slow, whatever the
+// order of the nodes.
 func TestRacks(t *testing.T) {
 	t.Parallel()
 	place := func(uplink float64) (racks []string) {

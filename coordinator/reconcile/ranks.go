@@ -16,23 +16,23 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Rank is one of several devices of a node that share the weights of a stage.
+// Rank is one device of a tensor-parallel stage within a node.
 type Rank struct {
 	Device    string
-	Share     float64 // of the weights
-	PeakBytes uint64  // of the device
+	Share     float64 // fraction of the weights
+	PeakBytes uint64  // on the device
 }
 
-// ranks says which of a node's devices may share weights.
-func (w *reconciler) ranks(n *Node) placement.Ranks {
-	if !w.many || !n.Ranks {
+// rankSupport returns which of a node's devices may be ranks of a tensor-parallel stage.
+func (w *reconciler) rankSupport(n *Node) placement.Ranks {
+	if !w.allowsPipelines || !n.Ranks {
 		return placement.RanksNone
 	}
 	return placement.RanksAny
 }
 
-// ranked are the ranks of a stage as it was placed; none where it is on one device.
-func ranked(s *placement.Stage) (out []Rank) {
+// ranksOf returns the ranks of a placed stage, or nil if it is not tensor-parallel.
+func ranksOf(s *placement.Stage) (out []Rank) {
 	if s.Degree < 2 || len(s.Members) > 0 {
 		return nil
 	}
@@ -46,7 +46,7 @@ func ranked(s *placement.Stage) (out []Rank) {
 	return out
 }
 
-// devices are those that a stage computes on.
+// devices returns the names of the devices on which a stage computes within its node.
 func (s *Stage) devices() []string {
 	if len(s.Ranks) == 0 {
 		return []string{s.Device}
@@ -58,21 +58,23 @@ func (s *Stage) devices() []string {
 	return out
 }
 
-// tensorClass is the numerics class of a stage whose weights ranks share.
+// tensorClass returns the numerics class of a stage with that many ranks. The native engine keeps its class,
+// unless the ranks reduce partial sums.
 func tensorClass(class string, ranks int, sums bool) string {
-	if ranks < 2 || strings.HasPrefix(class, native) && !sums {
+	if ranks < 2 || strings.HasPrefix(class, nativeClassPrefix) && !sums {
 		return class
 	}
 	return fmt.Sprintf("%s/tp%d", class, ranks)
 }
 
-// cutFor is a program whose weights ranks of these shares have; nil where it is not cut.
-func cutFor(p *graph.Program, shares []float64, sums bool) *columns.Sized {
-	cut, err := columns.New(p, shares, sums)
+// splitColumns returns a program whose weights are divided among ranks with the given shares, or nil if it
+// cannot be divided.
+func splitColumns(p *graph.Program, shares []float64, sums bool) *columns.Sized {
+	partition, err := columns.New(p, shares, sums)
 	if err != nil {
 		return nil
 	}
-	sized, err := cut.At(p)
+	sized, err := partition.At(p)
 	if err != nil {
 		return nil
 	}
@@ -89,9 +91,9 @@ func allGatherBytes(s *columns.Sized, run int) (n tensor.Bytes) {
 	return n
 }
 
-// repeated is the memory traffic of a run's block that each of two ranks has beside its half:
-// norms take whole rows, and what is gathered is joined.
-func repeated(s *columns.Sized, run int) placement.Bytes {
+// replicatedTraffic returns the additional memory traffic of a run's block on two ranks together, compared
+// with one device. Each rank normalises whole rows and concatenates the gathered parts.
+func replicatedTraffic(s *columns.Sized, run int) placement.Bytes {
 	own := int64(0)
 	for step := s.Stills(run); step < s.Steps(run); step++ {
 		piece, err := s.Piece(run, step, 0)
@@ -105,24 +107,26 @@ func repeated(s *columns.Sized, run int) placement.Bytes {
 	return placement.Bytes(max(0, 2*own-s.Program.Runs[run].Block.Cost.MovedBytes))
 }
 
-// gathered notes what ranks give each other in a run's blocks, as placement counts it: by
-// what an all-reduce of so many bytes moves, which is twice that. And what they repeat.
-func (t *costTable) gathered() {
-	cut := cutFor(t.program, []float64{1, 1}, false)
-	if cut == nil {
+// setCollectiveCosts records the bytes that ranks exchange in each run's blocks, and their replicated memory
+// traffic. Placement models the exchange as an all-reduce, which transfers twice its size, so the bytes of
+// the all-gather are halved.
+func (t *costTable) setCollectiveCosts() {
+	partition := splitColumns(t.program, []float64{1, 1}, false)
+	if partition == nil {
 		return
 	}
 	for i := range t.program.Runs {
-		gives, again := bytesOf(allGatherBytes(cut, i)/2), repeated(cut, i)
+		collective, replicated := bytesOf(allGatherBytes(partition, i)/2), replicatedTraffic(partition, i)
 		for _, m := range []*placement.Model{&t.packed, &t.stored} {
-			m.Runs[i].Block.Collective, m.Runs[i].Block.Repeated = gives, again
+			m.Runs[i].Block.Collective, m.Runs[i].Block.Repeated = collective, replicated
 		}
 	}
 }
 
-// sums says whether ranks add parts of sums: where the deployment lets them, it is less to
-// copy, and the file has weights whose columns stand alone.
-func (in *inputs) sums(ranks []Rank) bool {
+// usesPartialSums reports whether ranks reduce partial sums instead of gathering columns. The deployment must
+// allow it, it must transfer fewer bytes, and the weights must not be block-quantised, so that their columns
+// can be separated.
+func (in *inputs) usesPartialSums(ranks []Rank) bool {
 	allowed := in.spec.Split == string(placement.SplitSums) || in.spec.numerics() == placement.NumericsAny
 	if !allowed || len(ranks) == 0 || in.spec.Compute != "" || in.spec.Storage != "" || in.hasProductKernels() {
 		return false
@@ -138,7 +142,7 @@ func (in *inputs) sums(ranks []Rank) bool {
 			}
 		}
 	}
-	gathered, added := cutFor(p, sharesOf(ranks), false), cutFor(p, sharesOf(ranks), true)
+	gathered, added := splitColumns(p, sharesOf(ranks), false), splitColumns(p, sharesOf(ranks), true)
 	if gathered == nil || added == nil {
 		return false
 	}
@@ -157,13 +161,13 @@ func sharesOf(ranks []Rank) []float64 {
 	return out
 }
 
-// RankFootprint is what a stage takes of one of its ranks' devices.
+// RankFootprint returns the memory that a stage needs on the device of one rank, and the divided program.
 func RankFootprint(p *graph.Program, stored map[string]tensor.DType, s StageShape, ranks []Rank, sums bool, rank int) (Footprint, *columns.Sized, error) {
-	cut, err := columns.New(p, sharesOf(ranks), sums)
+	partition, err := columns.New(p, sharesOf(ranks), sums)
 	if err != nil {
 		return Footprint{}, nil, err
 	}
-	sized, err := cut.At(p)
+	sized, err := partition.At(p)
 	if err != nil {
 		return Footprint{}, nil, err
 	}
@@ -183,7 +187,8 @@ func RankFootprint(p *graph.Program, stored map[string]tensor.DType, s StageShap
 	return f, sized, err
 }
 
-// fillRanks counts what each rank's device takes, and gives the first one's.
+// fillRanks sets the peak memory of each rank. It returns the first rank's footprint, with the tiers and host
+// RAM of all ranks.
 func (in *inputs) fillRanks(stage *Stage, shape StageShape, overhead uint64) (f Footprint, err error) {
 	host, tiers := uint64(0), make([]tensor.Bytes, len(shape.Tiers))
 	for i := range slices.Backward(stage.Ranks) {
@@ -201,27 +206,27 @@ func (in *inputs) fillRanks(stage *Stage, shape StageShape, overhead uint64) (f 
 		}
 	}
 	f.Tiers = tiers
-	f.Regions += tensor.Bytes(host) - f.HostPeak() // the others' RAM
+	f.Regions += tensor.Bytes(host) - f.HostPeak() // the host RAM of the other ranks
 	return f, nil
 }
 
 // noGroupReason returns why no parallel group was formed although the spec asks for one, or "".
 func (w *reconciler) noGroupReason(p *Plan, in *inputs) string {
-	what := map[placement.Split]string{placement.SplitTokens: "tokens", placement.SplitTensor: "weights"}[in.spec.split()]
-	if what == "" || in.trial || in.spec.manual() || slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Ranks)+len(s.Members) > 0 }) {
+	divided := map[placement.Split]string{placement.SplitTokens: "tokens", placement.SplitTensor: "weights"}[in.spec.split()]
+	if divided == "" || in.isTrial || in.spec.isManual() || slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Ranks)+len(s.Members) > 0 }) {
 		return ""
 	}
-	why := "a coordinator of the cluster is of a build that does not know it; update it"
-	if w.many {
+	why := "a coordinator of the cluster is too old to support it; update it"
+	if w.allowsPipelines {
 		asked := *in
-		asked.layers = false
-		why = placement.Unshared(w.problem(&asked, formPacked))
-		if more := w.noIsland(in); more != "" && in.spec.split() == placement.SplitTensor {
+		asked.layersOnly = false
+		why = placement.Unshared(w.placementProblem(&asked, formPacked))
+		if more := w.noIslandReason(in); more != "" && in.spec.split() == placement.SplitTensor {
 			why += "; " + more
 		}
 		if classes := w.describeGPUClasses(in); len(classes) > 1 && in.spec.split() == placement.SplitTokens {
 			why += "; the GPUs have different numerics classes: " + strings.Join(classes[:2], ", ")
 		}
 	}
-	return fmt.Sprintf("nobody shares %s, so the model is cut by layers: %s", what, why)
+	return fmt.Sprintf("no devices share %s, so the model is split by layers: %s", divided, why)
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// cards gives a node two cards, the second so much faster, whose results do not depend on how
-// many compute them.
+// cards gives a node two GPUs, the second faster by the given factor. Their output does not depend on the
+// number of ranks.
 func cards(c *cluster, memory uint64, faster float64) *Node {
 	n := c.node("a", 64e9)
 	n.Ranks = true
@@ -30,11 +30,11 @@ func cards(c *cluster, memory uint64, faster float64) *Node {
 	return n
 }
 
-// Two cards hold together what neither holds, and are faster than one that streams.
+// Two GPUs together hold a model that neither holds alone, and are faster than one GPU with offloading.
 func TestRanksShareWeights(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		faster, least, most float64 // of the faster one's share
+		faster, least, most float64 // the speed factor, and the bounds of the faster GPU's share
 	}{
 		"alike":        {1, 0.5, 0.5},
 		"nearly alike": {1.05, 0.5, 0.5}, // as measured
@@ -68,7 +68,7 @@ func TestRanksShareWeights(t *testing.T) {
 	}
 }
 
-// What two cards do not hold together either comes to each from RAM, its part of it.
+// If two GPUs together cannot hold the model, each offloads its own part to RAM.
 func TestRanksStream(t *testing.T) {
 	t.Parallel()
 	const memory = 10e9
@@ -99,8 +99,8 @@ func TestRanksStream(t *testing.T) {
 	}
 }
 
-// A plan has ranks only where all can do it, nobody asked for another cut, and the bits stay;
-// PyTorch has to be asked.
+// A plan has ranks only if all components support them, the spec asks for no other split, and the output
+// stays bit-identical. With PyTorch, the spec must ask for them.
 func TestWhoMayShareWeights(t *testing.T) {
 	t.Parallel()
 	torch := func(_ *cluster, n *Node) {
@@ -124,7 +124,7 @@ func TestWhoMayShareWeights(t *testing.T) {
 		"one's bits":           {"one", func(*cluster, *Node) {}, 2, "equals one device (native/1)"},
 		"any bits":             {"any", func(*cluster, *Node) {}, 2, "stable for this plan (native/1/bf16/tp2)"},
 		"parts of sums":        {"sums", func(*cluster, *Node) {}, 2, "stable for this plan (native/1/bf16/tp2)"},
-		"one card, asked for":  {"tensor", func(_ *cluster, n *Node) { n.Devices = n.Devices[:2] }, 0, "nobody shares weights"},
+		"one card, asked for":  {"tensor", func(_ *cluster, n *Node) { n.Devices = n.Devices[:2] }, 0, "no devices share weights"},
 	} {
 		cl := newCluster()
 		c.change(cl, cards(cl, 20e9, 1))
@@ -150,7 +150,7 @@ func TestWhoMayShareWeights(t *testing.T) {
 	}
 }
 
-// A plan that has lost one of its ranks is made again.
+// A plan that has lost one of its ranks is replaced.
 func TestLostRank(t *testing.T) {
 	t.Parallel()
 	cl := newCluster()

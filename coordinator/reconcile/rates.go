@@ -16,7 +16,7 @@ import (
 
 // withMeasuredRates gives c the uncorrected rates that a device measured for the deployment's dtype and size.
 func (in *inputs) withMeasuredRates(c placement.Device, d *Device) placement.Device {
-	r, ok := d.rates(in.dtype, in.size)
+	r, ok := d.rates(in.dtype, in.activationSize)
 	if !ok {
 		c.Memory = 1 // placement names the missing dtype
 		return c
@@ -43,12 +43,13 @@ func (in *inputs) correction(d *Device) float64 {
 	if in.spec.Recorded != nil {
 		set = recording.FeedbackKernels(set)
 	}
-	return d.correction(in.dtype, set, in.size)
+	return d.correction(in.dtype, set, in.activationSize)
 }
 
-// CurrentComputeSeconds returns the compute time of each stage of a deployment's plan, by the latest calibrations and
-// correction factors. A plan keeps those of its creation. A stage of several devices keeps the plan's time, and so does a
-// part of the model after a new calibration. The result is nil without a plan.
+// CurrentComputeSeconds returns the compute time of each stage of a deployment's plan, by the latest
+// calibrations and correction factors. The plan itself keeps the values from its creation. A stage on several
+// devices keeps the plan's time. After a new calibration, so does a stage that holds only a part of the
+// model. The result is nil without a plan.
 func CurrentComputeSeconds(s Snapshot, deployment string) (seconds []float64) {
 	w := newReconciler(s)
 	w.parts = nil // nothing is placed
@@ -56,8 +57,8 @@ func CurrentComputeSeconds(s Snapshot, deployment string) (seconds []float64) {
 	if at < 0 || !now.hasStages() {
 		return nil
 	}
-	out := draft(&w.specs[at], nil)
-	in, err := w.inputs(&out, &w.specs[at], nil)
+	out := draftPlan(&w.specs[at], nil)
+	in, err := w.newInputs(&out, &w.specs[at], nil)
 	if err != nil {
 		return nil
 	}
@@ -80,7 +81,7 @@ func (w *reconciler) currentComputeSeconds(in *inputs, s *Stage) float64 {
 	if s.Stored {
 		form = formStored
 	}
-	seconds, hasRate := in.withRates(d.bare(in.dtype), d).ComputeSeconds(in.table.model(form, d.own()))
+	seconds, hasRate := in.withRates(d.basePlacement(in.dtype), d).ComputeSeconds(in.table.model(form, d.isDiscrete()))
 	if !hasRate || !s.Head || !s.Tail || len(s.Members)+len(s.Ranks) > 0 {
 		return f.Compute
 	}
@@ -90,12 +91,12 @@ func (w *reconciler) currentComputeSeconds(in *inputs, s *Stage) float64 {
 // setup returns the deployment's arithmetic, for devices that have no trial results because they are hypothetical.
 func (in *inputs) setup() arithmetic.Setup {
 	s := arithmetic.Settings{Precision: in.spec.Precision, Forced: in.forced, Int8: in.spec.Compute == ComputeInt8}
-	return arithmetic.Setup{Settings: s, Work: in.table.work, InCodes: !in.table.smaller && in.table.work.Model.Quantised}
+	return arithmetic.Setup{Settings: s, Work: in.table.work, InCodes: !in.table.storedIsSmaller && in.table.work.Model.Quantised}
 }
 
 // compareWithComfyUI gives a plan the forecast for ComfyUI alone, which would have all memory of its PC.
 func (w *reconciler) compareWithComfyUI(out *Plan, in *inputs) {
-	if out.ComfyUIAlone, out.ComfyUIForwards = nil, nil; in.trial {
+	if out.ComfyUIAlone, out.ComfyUIForwards = nil, nil; in.isTrial {
 		return
 	}
 	b := w.comfyUIBaseline(in)
@@ -107,18 +108,18 @@ func (w *reconciler) compareWithComfyUI(out *Plan, in *inputs) {
 // comfyUIBaseline returns the cost model of ComfyUI alone for a deployment.
 func (w *reconciler) comfyUIBaseline(in *inputs) arithmetic.Baseline {
 	b := arithmetic.Baseline{
-		Setup: in.setup(), Stored: in.table.own[formStored], MayDequantise: slices.Contains(in.forms(), formPacked),
+		Setup: in.setup(), Stored: in.table.discrete[formStored], MayDequantise: slices.Contains(in.forms(), formPacked),
 		Correction: func(node placement.NodeID, device string, set kernels.Set) float64 {
-			return w.node[string(node)].device(device).correction(in.dtype, set.String(), in.size)
+			return w.node[string(node)].device(device).correction(in.dtype, set.String(), in.activationSize)
 		},
 	}
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		node := n.bare()
+		node := n.basePlacement()
 		node.RAM, node.Disk = bytesIn(n.hostMemory()), n.Disk
 		for k := range n.Devices {
 			d := &n.Devices[k]
-			c := in.withMeasuredRates(d.bare(in.dtype), d)
+			c := in.withMeasuredRates(d.basePlacement(in.dtype), d)
 			c.Allocatable = bytesIn(saturatingSub(n.memory(d), d.Overhead))
 			node.Devices = append(node.Devices, c)
 		}

@@ -71,8 +71,7 @@ func TestUncertaintyIsTheLarger(t *testing.T) {
 	}
 }
 
-// What a node learned scales its forecast and nothing else, and the plan says
-// by how much.
+// A node's correction factor scales its forecast and nothing else, and the plan records the factor.
 func TestPlansAreCorrected(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -109,7 +108,7 @@ func TestCurrentComputeSecondsFollowTheDevice(t *testing.T) {
 		}
 	}
 	check("as planned", 1)
-	d.Feedback = []Feedback{{DType: "bf16", Elements: activation(c.snapshot.Models[0].Graph, Workload{Dims: words(512)}), Ratio: 0.5}}
+	d.Feedback = []Feedback{{DType: "bf16", Elements: largestActivation(c.snapshot.Models[0].Graph, Workload{Dims: words(512)}), Ratio: 0.5}}
 	check("with a correction factor", 0.5)
 	d.Feedback, d.Calibration, d.Rates = nil, "later", slices.Clone(d.Rates)
 	for i := range d.Rates {

@@ -24,7 +24,7 @@ type Recorded struct {
 	Part   string // of a workflow: diffusion, text_encoder, vae and so on
 	Files  []RecordedFile
 	Blocks []byte // the encoded block table
-	Model  *Model // made of the table; a stored plan has none
+	Model  *Model // built from the table; nil in a stored plan
 	// Ignored lists the settings that were removed from the spec, such as "split tokens".
 	Ignored []string
 }
@@ -32,8 +32,8 @@ type Recorded struct {
 // RecordedFile is a file whose weights recorded graphs read.
 type RecordedFile struct {
 	ID, Name string
-	Brought  bool   // by a client: coordinators serve it to every node
-	Content  string // of a plan: the required content; empty: any
+	Brought  bool   // uploaded by a client; coordinators serve it to every node
+	Content  string // in a plan: the required content hash; empty: any
 }
 
 // modelOf returns the model that a deployment runs, without LoRAs, or nil if its file is unknown.
@@ -160,9 +160,9 @@ func (w *reconciler) otherFormWait(spec *Spec) *Eviction {
 	return nil
 }
 
-// refusal returns the reason for which a node refused a plan's recorded graph, or "". Other nodes
+// graphRefusal returns the reason for which a node refused a plan's recorded graph, or "". Other nodes
 // would refuse it too, so the plan is not replaced.
-func (w *reconciler) refusal(p *Plan) string {
+func (w *reconciler) graphRefusal(p *Plan) string {
 	for _, s := range p.assignments() {
 		if o := w.observed[[2]string{p.Deployment, s.Node}]; o != nil && o.Refused && o.DeploymentID == p.DeploymentID && o.Epoch == p.Epoch {
 			return "node " + s.Name + " refused its graph: " + o.Message

@@ -34,7 +34,7 @@ func (w *reconciler) explainRefusal(spec *Spec, p *Proposal) {
 		return
 	}
 	text := label(spec) + ": " + strings.Join(reasons, "; ")
-	if !spec.manual() {
+	if !spec.isManual() {
 		text += "; without that: " + strings.TrimPrefix(p.Plan.Infeasible, label(spec)+": ")
 	}
 	p.Plan.Infeasible = text

@@ -13,12 +13,12 @@ import (
 // minRegroupGain is the fraction by which the other layout must be faster. Forecasts vary by less.
 const minRegroupGain = 0.1
 
-// IsGrouped reports whether each run of a plan needs several devices or nodes: they share a stage,
-// hold the stages of one pipeline, or have a branch each.
+// IsGrouped reports whether each run of a plan needs several devices or nodes. They may compute one stage
+// together, hold the stages of one pipeline, or compute one guidance branch each.
 func (p *Plan) IsGrouped() bool {
 	isShared := func(s Stage) bool { return len(s.Members) > 1 || len(s.Ranks) > 1 }
 	spansNodes := func(stages []Stage) bool { return stages[0].Node != stages[len(stages)-1].Node }
-	return slices.ContainsFunc(p.Stages, isShared) || slices.ContainsFunc(p.Pipelines(), spansNodes) || p.unlike() != ""
+	return slices.ContainsFunc(p.Stages, isShared) || slices.ContainsFunc(p.Pipelines(), spansNodes) || p.describeMixedPipelines() != ""
 }
 
 // PrefersReplicas returns the Spec.PrefersReplicas with which a cache entry finishes a demand sooner.
@@ -66,7 +66,7 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isSha
 		if !isLoaded {
 			return 0
 		}
-		return each + p.Forecast.Load
+		return loadOverheadSeconds + p.Forecast.Load
 	}
 	if current {
 		return !repays(apart, together, reload(&grouped.Plan))
@@ -84,7 +84,7 @@ func groupSeconds(p *Plan, inFlight int) float64 {
 }
 
 // secondsWithReplicas returns the seconds per forward of a plan's pipelines and of the replicas that its
-// demand would add, and how long those take to load. It makes p the deployment's stored plan.
+// demand would add, and how long those replicas take to load. It makes p the deployment's stored plan.
 func (w *reconciler) secondsWithReplicas(spec *Spec, p *Plan) (seconds []float64, load float64) {
 	w.stored[spec.Name] = p
 	s := w.newReplicaSet()
@@ -93,7 +93,7 @@ func (w *reconciler) secondsWithReplicas(spec *Spec, p *Plan) (seconds []float64
 		seconds = append(seconds, forwardSeconds(stages))
 	}
 	for _, r := range s.replicas[spec.Name] {
-		seconds, load = append(seconds, forwardSeconds(r)), max(load, each+r[0].Forecast.Load)
+		seconds, load = append(seconds, forwardSeconds(r)), max(load, loadOverheadSeconds+r[0].Forecast.Load)
 	}
 	return seconds, load
 }

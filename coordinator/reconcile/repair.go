@@ -12,17 +12,17 @@ import (
 )
 
 const (
-	// soonSteps are those that a plan which is quickly loaded is compared over with one that
-	// is faster later: five pictures.
-	soonSteps = 100
-	// spares bounds how many nodes that a plan did not use are tried in the place of a lost one.
-	spares = 4
-	// moved is what a second of reading counts that nobody waits for, since another node
-	// reads for longer.
-	moved = 0.25
-	// each is what a node takes to begin with a deployment, however small: a node loads one
-	// after another.
-	each = 0.2
+	// horizonSteps is the number of steps, about five images, over which a plan that loads quickly is compared
+	// with a plan that runs faster.
+	horizonSteps = 100
+	// maxSpareNodes limits how many unused nodes are tried as the replacement of a lost one.
+	maxSpareNodes = 4
+	// totalLoadWeight is the weight of the summed read time of all nodes in a repair's score. It is small,
+	// because users wait only for the slowest node.
+	totalLoadWeight = 0.25
+	// loadOverheadSeconds is the fixed time that a node needs to load a deployment, however small. A node
+	// loads one deployment at a time.
+	loadOverheadSeconds = 0.2
 )
 
 // loadedPlan returns the plan whose loaded stages the next plan may take over, or nil.
@@ -38,25 +38,24 @@ func (w *reconciler) loadedBlocks(before *Plan, s *Stage) (blocks int) {
 	if before == nil {
 		return 0
 	}
-	seats := before.withReplicas(before.Replicas...).assignments()
-	for i := range seats {
-		o := &seats[i]
-		if o.Node == s.Node && o.Incarnation == s.Incarnation && o.Device == s.Device && o.Stored == s.Stored && o.Storage == s.Storage && o.Compute == s.Compute && o.Kernels == s.Kernels && len(o.Members) == len(s.Members) && !o.island() && slices.Equal(o.devices(), s.devices()) && w.failure(before, o) == nil {
+	assignments := before.withReplicas(before.Replicas...).assignments()
+	for i := range assignments {
+		o := &assignments[i]
+		if o.Node == s.Node && o.Incarnation == s.Incarnation && o.Device == s.Device && o.Stored == s.Stored && o.Storage == s.Storage && o.Compute == s.Compute && o.Kernels == s.Kernels && len(o.Members) == len(s.Members) && !o.isIsland() && slices.Equal(o.devices(), s.devices()) && w.reportedFailure(before, o) == nil {
 			blocks = max(blocks, min(o.First+o.Blocks, s.First+s.Blocks)-max(o.First, s.First))
 		}
 	}
 	return blocks
 }
 
-// remainingLoad subtracts the loaded blocks from what a stage reads, and returns how long the rest
-// takes.
+// remainingLoad subtracts the loaded blocks from a stage's LoadBytes, and returns the seconds to load the rest.
 func (w *reconciler) remainingLoad(in *inputs, s *Stage) (seconds float64) {
 	part := 1 - float64(w.loadedBlocks(in.before, s))/float64(max(s.Blocks, 1))
 	s.Forecast.LoadBytes = uint64(part * float64(s.Forecast.LoadBytes))
 	return part * s.Forecast.Load
 }
 
-// loadSeconds returns how long all nodes of a plan take to load it together.
+// loadSeconds returns the sum of the load times of all nodes of a plan.
 func (w *reconciler) loadSeconds(p *Plan) (seconds float64) {
 	for _, s := range p.assignments() {
 		if rate := w.readRate(p, w.node[s.Node]); rate > 0 {
@@ -66,71 +65,72 @@ func (w *reconciler) loadSeconds(p *Plan) (seconds float64) {
 	return seconds
 }
 
-// queue counts what a new plan gives its nodes to load.
-func (w *reconciler) queue(p *Plan) {
+// addQueuedLoad adds a new plan's load time to the queue of each of its nodes.
+func (w *reconciler) addQueuedLoad(p *Plan) {
 	for _, s := range p.assignments() {
 		if s.Forecast.LoadBytes > 0 {
-			w.loads[s.Node] += each + float64(s.Forecast.LoadBytes)/max(w.readRate(p, w.node[s.Node]), 1)
+			w.queuedLoad[s.Node] += loadOverheadSeconds + float64(s.Forecast.LoadBytes)/max(w.readRate(p, w.node[s.Node]), 1)
 		}
 	}
 }
 
-// queued is how long nodes of a plan load others before it.
-func (w *reconciler) queued(p *Plan) (seconds float64) {
+// queuedLoadSeconds returns how long a plan waits for its nodes to load other deployments first.
+func (w *reconciler) queuedLoadSeconds(p *Plan) (seconds float64) {
 	for _, s := range p.assignments() {
-		seconds = max(seconds, w.loads[s.Node])
+		seconds = max(seconds, w.queuedLoad[s.Node])
 	}
 	return seconds
 }
 
-// repair compares the best plan with those that leave what is loaded where it is and give the
-// blocks of lost nodes to others: the steps that people wait for count, and those soon after.
-func (w *reconciler) repair(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem, err error) (*placement.Plan, placement.Problem, error) {
-	if in.before == nil || !in.before.of(in.spec) || in.keep != nil || in.turns || in.spec.manual() || len(in.spec.Pins) > 0 || err != nil && !Infeasible(err) {
+// preferRepair compares the best plan with repairs, which keep the loaded stages and move only the blocks of
+// lost nodes. It chooses by the load time plus the time of the next horizonSteps steps. If no repair is
+// better, it returns best, problem and err unchanged.
+func (w *reconciler) preferRepair(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem, err error) (*placement.Plan, placement.Problem, error) {
+	if in.before == nil || !in.before.isForSpec(in.spec) || in.keep != nil || in.alternates || in.spec.isManual() || len(in.spec.Pins) > 0 || err != nil && !Infeasible(err) {
 		return best, problem, err
 	}
-	serves := len(w.intact(in.before)) > 0 && len(in.before.Pipelines()) > 1
+	serves := len(w.intactStages(in.before)) > 0 && len(in.before.Pipelines()) > 1
 	score := func(p *Plan) float64 {
 		load := p.Forecast.Load
-		if serves { // somebody goes on, if the plan lets him
-			if load = w.firstPipelineSeconds(p); load > each {
+		if serves { // an intact pipeline is serving, and the new plan must not interrupt it
+			if load = w.firstPipelineSeconds(p); load > loadOverheadSeconds {
 				return math.Inf(1)
 			}
 		}
-		return w.queued(p) + load + soonSteps*p.Forecast.Step + moved*w.loadSeconds(p)
+		return w.queuedLoadSeconds(p) + load + horizonSteps*p.Forecast.Step + totalLoadWeight*w.loadSeconds(p)
 	}
-	try := func(cut []placement.Stage, trial bool) (p Plan, t inputs, _ *placement.Plan, _ placement.Problem, _ error) {
+	try := func(partition []placement.Stage, trial bool) (p Plan, t inputs, _ *placement.Plan, _ placement.Problem, _ error) {
 		p, t = *out, *in
-		t.cuts, t.cut, t.stored, t.trial, t.best = newWithheldByForm(), cut, in.before.Stages[0].Stored, trial, best
+		t.withheld, t.partition, t.stored, t.isTrial, t.best = newWithheldByForm(), partition, in.before.Stages[0].Stored, trial, best
 		plan, problem, err := w.placeWithinMemory(&p, &t)
 		return p, t, plan, problem, err
 	}
-	if err == nil && w.queued(out) == 0 && !slices.ContainsFunc(in.before.Stages, func(s Stage) bool { return w.staleStage(in.before, &s) == (cause{}) }) {
-		return best, problem, nil // nothing is loaded that could stay, and nobody waits
+	if err == nil && w.queuedLoadSeconds(out) == 0 && !slices.ContainsFunc(in.before.Stages, func(s Stage) bool { return w.staleStage(in.before, &s) == (cause{}) }) {
+		return best, problem, nil // no loaded stage could stay, and no other load is queued
 	}
 	var chosen []placement.Stage
 	least := 0.0
 	if err == nil {
 		least = score(out)
 	}
-	cuts := w.rejoined(out, in)
+	partitions := w.pipelineRepairCandidates(out, in)
 	if len(in.before.Pipelines()) == 1 {
-		cuts = w.repairCandidates(in)
+		partitions = w.repairCandidates(in)
 	}
-	for _, cut := range cuts {
-		p, _, _, _, wrong := try(cut, true)
-		if a, _ := w.partitionedLink(&p); wrong != nil || a != nil {
+	for _, partition := range partitions {
+		p, _, _, _, tryErr := try(partition, true)
+		if a, _ := w.partitionedLink(&p); tryErr != nil || a != nil {
 			continue
 		}
 		if s := score(&p); chosen == nil && err != nil || s < least {
-			chosen, least = cut, s
+			chosen, least = partition, s
 		}
 	}
 	if chosen == nil {
 		return best, problem, err
 	}
-	p, t, plan, repaired, wrong := try(chosen, false)
-	if wrong != nil {
+	p, t, plan, repaired, tryErr := try(chosen, false)
+	if tryErr != nil {
 		return best, problem, err
 	}
 	*out, *in = p, t
@@ -139,7 +139,7 @@ func (w *reconciler) repair(out *Plan, in *inputs, best *placement.Plan, problem
 
 // repairCandidates returns partitions in which the loaded stages stay, and the gap between them
 // goes to an unused node, to a neighbour, or to both.
-func (w *reconciler) repairCandidates(in *inputs) (cuts [][]placement.Stage) {
+func (w *reconciler) repairCandidates(in *inputs) (partitions [][]placement.Stage) {
 	stages := in.before.Stages
 	gone := func(s *Stage) bool { return w.staleStage(in.before, s) != (cause{}) }
 	first := slices.IndexFunc(stages, func(s Stage) bool { return gone(&s) })
@@ -162,11 +162,11 @@ func (w *reconciler) repairCandidates(in *inputs) (cuts [][]placement.Stage) {
 		if slices.ContainsFunc(all, func(s Stage) bool { return s.Blocks < 1 }) {
 			return
 		}
-		cuts = append(cuts, in.table.forecastPartition(all))
+		partitions = append(partitions, in.table.forecastPartition(all))
 	}
 	others := w.spareDevices(in, stages)
-	if len(left)+len(right) == 0 { // nothing is loaded any more: only who has the least to load may be better
-		slices.SortStableFunc(others, func(a, b Stage) int { return cmp.Compare(w.loads[a.Node], w.loads[b.Node]) })
+	if len(left)+len(right) == 0 { // nothing is loaded any more, so only the node with the shortest load queue can be better
+		slices.SortStableFunc(others, func(a, b Stage) int { return cmp.Compare(w.queuedLoad[a.Node], w.queuedLoad[b.Node]) })
 		others = others[:min(len(others), 1)]
 	}
 	for _, s := range others {
@@ -174,9 +174,9 @@ func (w *reconciler) repairCandidates(in *inputs) (cuts [][]placement.Stage) {
 		add(slices.Concat(left, []Stage{s}, right)...)
 	}
 	if len(left)+len(right) == 0 {
-		return cuts
+		return partitions
 	}
-	for _, part := range []int{0, blocks / 2, blocks} { // that the left one takes
+	for _, part := range []int{0, blocks / 2, blocks} { // the number of blocks that go to the left neighbour
 		if len(left) == 0 && part > 0 || len(right) == 0 && part < blocks || part == blocks/2 && (part == 0 || part == blocks) {
 			continue
 		}
@@ -190,41 +190,41 @@ func (w *reconciler) repairCandidates(in *inputs) (cuts [][]placement.Stage) {
 		}
 		add(slices.Concat(l, r)...)
 	}
-	return cuts
+	return partitions
 }
 
-// spareDevices returns the largest device of each node that a plan does not use.
+// spareDevices returns the device with the most free memory on each node that a plan does not use, the largest first.
 func (w *reconciler) spareDevices(in *inputs, used []Stage) (out []Stage) {
-	room := map[string]uint64{}
+	freeBytes := map[string]uint64{}
 	for i := range w.nodes {
 		n := &w.nodes[i]
 		if _, _, readable := w.readSource(in, n); !readable || w.nodeQuarantine(n) != nil || slices.ContainsFunc(used, func(s Stage) bool { return s.Node == n.ID && s.Incarnation == n.Incarnation }) {
 			continue
 		}
-		use := w.taken(n.ID, in)
+		use := w.usedByOthers(n.ID, in)
 		best := ""
 		for k := range n.Devices {
 			d := &n.Devices[k]
 			free := saturatingSub(n.memory(d), use.devices[d.Name])
-			if !d.own() {
+			if !d.isDiscrete() {
 				free = min(free, saturatingSub(n.hostMemory(), use.host))
 			}
-			if free > room[n.ID] || best == "" {
-				best, room[n.ID] = d.Name, free
+			if free > freeBytes[n.ID] || best == "" {
+				best, freeBytes[n.ID] = d.Name, free
 			}
 		}
 		if best != "" {
 			out = append(out, Stage{Seat: Seat{Node: n.ID, Name: n.Name, Device: best}})
 		}
 	}
-	slices.SortStableFunc(out, func(a, b Stage) int { return cmp.Compare(room[b.Node], room[a.Node]) })
+	slices.SortStableFunc(out, func(a, b Stage) int { return cmp.Compare(freeBytes[b.Node], freeBytes[a.Node]) })
 	if !slices.ContainsFunc(used, func(s Stage) bool { return w.staleStage(in.before, &s) == (cause{}) }) {
 		return out
 	}
-	return out[:min(len(out), spares)]
+	return out[:min(len(out), maxSpareNodes)]
 }
 
-// forecastPartition returns stages with the forecast of package placement.
+// forecastPartition converts a plan's stages to a partition, the input of placement.Forecast.
 func (t *costTable) forecastPartition(stages []Stage) []placement.Stage {
 	out := make([]placement.Stage, 0, len(stages))
 	for i := range stages {
@@ -234,8 +234,8 @@ func (t *costTable) forecastPartition(stages []Stage) []placement.Stage {
 			Pipeline: s.Pipeline, First: s.First, Blocks: s.Blocks, Slots: s.Slots,
 			Head: i == 0 || stages[i-1].Pipeline != s.Pipeline, Tail: i == len(stages)-1 || stages[i+1].Pipeline != s.Pipeline,
 		}
-		if s.island() {
-			s.asIsland(&st)
+		if s.isIsland() {
+			s.copyIslandRanks(&st)
 		}
 		at := 0
 		for _, r := range t.packed.Runs {

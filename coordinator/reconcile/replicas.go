@@ -63,7 +63,7 @@ func (r Replica) label() string { return cmp.Or(r[0].Name, r[0].Node) + "/" + r[
 
 // mayHaveReplicas reports whether a deployment's plan may have on-demand replicas.
 func (w *reconciler) mayHaveReplicas(spec *Spec, p *Plan) bool {
-	if !w.onDemand || spec.Cache == nil || spec.manual() || len(spec.Pins) > 0 || spec.Rebalance == RebalanceNever || !p.hasStages() || !p.of(spec) {
+	if !w.allowsReplicas || spec.Cache == nil || spec.isManual() || len(spec.Pins) > 0 || spec.Rebalance == RebalanceNever || !p.hasStages() || !p.isForSpec(spec) {
 		return false
 	}
 	return !slices.ContainsFunc(p.assignments(), func(s Stage) bool { return w.node[s.Node] != nil && !w.node[s.Node].Replicas })
@@ -83,7 +83,7 @@ type replicaSet struct {
 // newReplicaSet returns the replicas that can stay in the plans which have no pending successor. It
 // leaves those of the postponed deployments undecided.
 func (w *reconciler) newReplicaSet(postponed ...*Spec) *replicaSet {
-	s := &replicaSet{reconciler: w.without(nil), base: w, replicas: map[string][]Replica{}, reasons: map[string][]string{}, kernels: map[string]map[string]string{}}
+	s := &replicaSet{reconciler: w.withoutEntries(nil), base: w, replicas: map[string][]Replica{}, reasons: map[string][]string{}, kernels: map[string]map[string]string{}}
 	s.stored = maps.Clone(w.stored)
 	s.parts = nil // a replica may use the memory that the other parts of its workflow leave
 	for _, spec := range w.byRecentUse() {
@@ -111,11 +111,11 @@ func (s *replicaSet) hasMemoryFor(spec *Spec, r Replica) bool {
 		if p := s.plan(name); p != nil {
 			all = append(all, p)
 		}
-		if p := s.nexts[name]; p != nil && s.next[name] == nil {
+		if p := s.loadingBeside[name]; p != nil && s.next[name] == nil {
 			all = append(all, p)
 		}
 	}
-	return s.fits(spec, r.asPlan(s.plan(spec.Name)), all)
+	return s.fitsWith(spec, r.asPlan(s.plan(spec.Name)), all)
 }
 
 // usesDevice reports whether a plan computes on a device or keeps blocks there.
@@ -131,7 +131,7 @@ func (p *Plan) usesDevice(node, device string) bool {
 // Clients bind forwards by the name of a node. A replica that shares its node with other stages is
 // therefore added only in the plan's numerics class, where it needs no binding.
 func (s *replicaSet) tryAdd(spec *Spec, r Replica) bool {
-	if s.plan(spec.Name).uses(r[0].Node) {
+	if s.plan(spec.Name).usesNode(r[0].Node) {
 		if len(r) > 1 || !hasClassOf(r, s.base.plan(spec.Name)) {
 			return false
 		}
@@ -239,7 +239,7 @@ func (s *replicaSet) lossReason(spec *Spec, p *Plan, r Replica) string {
 			return c.text
 		}
 	}
-	return s.staleCopy(spec, r.asPlan(p))
+	return s.staleCopyReason(spec, r.asPlan(p))
 }
 
 // yieldReason returns why a replica must free its memory, or "".
@@ -281,7 +281,7 @@ func (s *replicaSet) carryOver(spec *Spec) {
 // grow adds the replicas that the demand for a deployment justifies, the fastest first.
 func (s *replicaSet) grow(spec *Spec) {
 	p := s.base.stored[spec.Name]
-	if !s.mayHaveReplicas(spec, p) || s.nexts[spec.Name] != nil {
+	if !s.mayHaveReplicas(spec, p) || s.loadingBeside[spec.Name] != nil {
 		return
 	}
 	d := spec.Cache.Demand
@@ -300,7 +300,7 @@ func (s *replicaSet) grow(spec *Spec) {
 		return
 	}
 	candidates := slices.DeleteFunc(s.candidates(spec, p), func(c *Plan) bool {
-		return !isUsable(c.Stages) || s.plan(spec.Name).uses(c.Stages[0].Node) && !hasClassOf(c.Stages, p)
+		return !isUsable(c.Stages) || s.plan(spec.Name).usesNode(c.Stages[0].Node) && !hasClassOf(c.Stages, p)
 	})
 	for _, c := range d.choose(seconds, candidates) {
 		r := Replica(c.Stages)
@@ -341,19 +341,19 @@ func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *
 	if !n.Replicas || !n.Pipelines || s.leaveReason(n) != "" || s.plan(spec.Name).usesDevice(n.ID, device) {
 		return nil
 	}
-	out := draft(spec, nil)
-	in, err := s.inputs(&out, spec, s.withFailedLoaders(spec, p.Barred))
+	out := draftPlan(spec, nil)
+	in, err := s.newInputs(&out, spec, s.withFailedLoaders(spec, p.Barred))
 	if err != nil {
 		return nil
 	}
-	partner := s.partner(spec)
+	partner := s.partnerPlan(spec)
 	in.part = &partPlacement{only: []workflow.Device{{Node: n.label(), ID: device}}}
-	in.trial, in.alone, in.layers, in.beside, in.turns = true, true, true, true, p.ByTurns || partner != nil && partner.ByTurns
+	in.isTrial, in.onePipeline, in.layersOnly, in.beside, in.alternates = true, true, true, true, p.ByTurns || partner != nil && partner.ByTurns
 	if _, _, err := s.placeWithinMemory(&out, in); err != nil {
 		return nil
 	}
 	// Agents check the files against the contents that p names.
-	if !slices.Equal(out.nodes(), []string{n.ID}) || out.Stages[0].Device != device || s.staleCopy(spec, Replica(out.Stages).asPlan(p)) != "" {
+	if !slices.Equal(out.nodes(), []string{n.ID}) || out.Stages[0].Device != device || s.staleCopyReason(spec, Replica(out.Stages).asPlan(p)) != "" {
 		return nil
 	}
 	return &out
@@ -361,8 +361,8 @@ func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *
 
 // hasClassOf reports whether a pipeline's output is bit-identical to that of all pipelines of a plan.
 func hasClassOf(stages []Stage, p *Plan) bool {
-	own := (&Plan{Stages: stages}).spread()[0]
-	return !slices.ContainsFunc(p.spread(), func(class string) bool { return class != own })
+	own := (&Plan{Stages: stages}).pipelineClasses()[0]
+	return !slices.ContainsFunc(p.pipelineClasses(), func(class string) bool { return class != own })
 }
 
 // forwardSeconds returns the interval between the results of a busy pipeline. A stage's output stands
@@ -375,9 +375,9 @@ func forwardSeconds(stages []Stage) (seconds float64) {
 	return seconds
 }
 
-// choose returns the candidates that are worth loading. present has the seconds
-// per forward of the existing replicas. A candidate may gain only together with later ones: four
-// forwards take two rounds on two or three replicas, and one round on four.
+// choose returns the candidates that are worth loading. present has the seconds per forward of the existing
+// replicas. A candidate may gain only together with later ones: four forwards take two rounds on two or three
+// replicas, and one round on four.
 func (d Demand) choose(present []float64, candidates []*Plan) (chosen []*Plan) {
 	var passedOver []*Plan
 	for _, c := range candidates {
@@ -407,7 +407,7 @@ func withSecondsOf(seconds []float64, replicas []*Plan) []float64 {
 func (d Demand) isWorth(present []float64, added []*Plan) bool {
 	load := 0.0
 	for _, p := range added {
-		load = max(load, each+p.Forecast.Load)
+		load = max(load, loadOverheadSeconds+p.Forecast.Load)
 	}
 	before, after := workflow.QueueSeconds(present, 0, d.Ready, 0), workflow.QueueSeconds(withSecondsOf(present, added), 0, d.Ready, 0)
 	gain := 1 - after/before
@@ -420,7 +420,7 @@ func (d Demand) isWorth(present []float64, added []*Plan) bool {
 // until the demand ends.
 func DelaysReplicas(snapshot Snapshot, deployment string) bool {
 	w := newReconciler(snapshot)
-	delete(w.nexts, deployment)
+	delete(w.loadingBeside, deployment)
 	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })
 	if i < 0 {
 		return false
@@ -436,12 +436,12 @@ func DelaysReplicas(snapshot Snapshot, deployment string) bool {
 func Displaced(snapshot Snapshot, p *Plan, beside bool) []Effect {
 	w := newReconciler(snapshot)
 	if beside {
-		w.nexts[p.Deployment] = p
+		w.loadingBeside[p.Deployment] = p
 	} else {
 		w.next[p.Deployment] = p
 	}
-	return w.displaced()
+	return w.displacedReplicas()
 }
 
-// displaced returns the amendments that the pending plans need.
-func (w *reconciler) displaced() []Effect { return w.newReplicaSet().amendments() }
+// displacedReplicas returns the amendments that the pending plans need.
+func (w *reconciler) displacedReplicas() []Effect { return w.newReplicaSet().amendments() }

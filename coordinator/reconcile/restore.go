@@ -22,11 +22,11 @@ type obstacle struct {
 func (w *reconciler) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle) {
 	p := *former
 	p.Barred, p.Recorded = w.excludedNodes(spec, now), spec.Recorded // a stored former plan has no block table
-	if text := w.rebind(spec, &p); text != "" {
+	if text := w.rebindPlan(spec, &p); text != "" {
 		return nil, obstacle{text: text}
 	}
-	scratch := draft(spec, nil)
-	in, err := w.inputs(&scratch, spec, w.withFailedLoaders(spec, p.Barred))
+	scratch := draftPlan(spec, nil)
+	in, err := w.newInputs(&scratch, spec, w.withFailedLoaders(spec, p.Barred))
 	if err != nil {
 		return nil, obstacle{text: err.Error()}
 	}
@@ -45,7 +45,7 @@ func (w *reconciler) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle
 	}
 	p.LoRAs, p.Kernels = slices.Clone(p.LoRAs), scratch.Kernels
 	w.setContents(&p, in)
-	if !p.of(spec) || w.hasOutdatedGraph(&p) || w.staleCopy(spec, &p) != "" || !w.supports(spec, &p) || !w.fits(spec, &p, nil) {
+	if !p.isForSpec(spec) || w.hasOutdatedGraph(&p) || w.staleCopyReason(spec, &p) != "" || !w.isSupported(spec, &p) || !w.fitsWith(spec, &p, nil) {
 		return nil, obstacle{text: "the deployment, its files or its nodes have changed", allBack: true, outdated: true}
 	}
 	in.before = loadedPlan(spec, now)
@@ -54,9 +54,9 @@ func (w *reconciler) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle
 	return &p, obstacle{}
 }
 
-// rebind gives a plan its own copy of the stages, with the current addresses and incarnations of
+// rebindPlan gives a plan its own copy of the stages, with the current addresses and incarnations of
 // their nodes. It returns why a node or device cannot be used, or "".
-func (w *reconciler) rebind(spec *Spec, p *Plan) (problem string) {
+func (w *reconciler) rebindPlan(spec *Spec, p *Plan) (problem string) {
 	bind := func(id, address, incarnation *string, name string, devices ...string) {
 		n := w.node[*id]
 		if n == nil {
@@ -110,30 +110,30 @@ func (w *reconciler) nodeProblem(spec *Spec, n *Node, barred []Barred, devices .
 	}
 	for _, name := range devices {
 		if n.device(name) == nil {
-			return "lacks device " + name + n.why(name)
+			return "lacks device " + name + n.lossDetail(name)
 		}
 	}
 	return ""
 }
 
-// supports reports whether the agents still have the numerics classes and the features that a plan
+// isSupported reports whether the agents still have the numerics classes and the features that a plan
 // needs. They may have restarted with another engine or version.
-func (w *reconciler) supports(spec *Spec, p *Plan) bool {
-	if len(p.Pipelines()) > 1 && w.pipelines(spec.Objective) == 1 {
+func (w *reconciler) isSupported(spec *Spec, p *Plan) bool {
+	if len(p.Pipelines()) > 1 && w.maxPipelines(spec.Objective) == 1 {
 		return false
 	}
 	for i := range p.Stages {
 		s := &p.Stages[i]
 		n := w.node[s.Node]
 		class := n.device(s.Device).classWith(s.Kernels, p.DType)
-		if class == "" || len(s.Members) == 0 && !strings.HasPrefix(s.Class, class) || len(s.Ranks) > 0 && w.ranks(n) == placement.RanksNone {
+		if class == "" || len(s.Members) == 0 && !strings.HasPrefix(s.Class, class) || len(s.Ranks) > 0 && w.rankSupport(n) == placement.RanksNone {
 			return false
 		}
 		for _, m := range s.Members {
 			n := w.node[m.Node]
-			able := n.member(p.DType) && (s.KV == "" || n.KV8)
-			if s.island() {
-				able = n.Islands && w.islanded
+			able := n.canBeMember(p.DType) && (s.KV == "" || n.KV8)
+			if s.isIsland() {
+				able = n.Islands && w.allowsIslands
 			}
 			if !able || m.Class != "" && m.Class != n.device(m.Device).classWith(m.Kernels, p.DType) {
 				return false
@@ -151,18 +151,18 @@ func (w *reconciler) fitsBeside(spec *Spec, p *Plan) bool {
 		if q := w.plan(name); q != nil && name != spec.Name {
 			others = append(others, q)
 		}
-		if q := w.nexts[name]; q != nil && name != spec.Name && w.next[name] == nil {
+		if q := w.loadingBeside[name]; q != nil && name != spec.Name && w.next[name] == nil {
 			others = append(others, q)
 		}
 	}
-	return w.fits(spec, p, others)
+	return w.fitsWith(spec, p, others)
 }
 
-// fits reports whether each device and RAM that p uses holds p together with the other plans.
-func (w *reconciler) fits(spec *Spec, p *Plan, others []*Plan) bool {
+// fitsWith reports whether each device and RAM that p uses holds p together with the other plans.
+func (w *reconciler) fitsWith(spec *Spec, p *Plan, others []*Plan) bool {
 	for _, id := range p.nodes() {
 		n := w.node[id]
-		own, all := w.used(id, p), w.used(id, append(slices.Clone(others), p)...)
+		own, all := w.usedByPlans(id, p), w.usedByPlans(id, append(slices.Clone(others), p)...)
 		if own.host > 0 && all.host > n.hostMemory() || own.lent > 0 && all.lent > n.Donate {
 			return false
 		}
@@ -176,12 +176,12 @@ func (w *reconciler) fits(spec *Spec, p *Plan, others []*Plan) bool {
 	return true
 }
 
-// unusedNodes returns why a restored plan leaves out each of the other nodes that there are now.
+// unusedNodes returns why a restored plan leaves out each of the other current nodes.
 func unusedNodes(p *Plan, offers []placement.Node) (out []Unused) {
 	for _, n := range offers {
 		u := Unused{Node: n.Name, ID: string(n.ID), Reason: "the deployment returned to its former plan, which does not use it"}
 		switch {
-		case p.uses(u.ID):
+		case p.usesNode(u.ID):
 			continue
 		case n.Rejected.Kind != "":
 			u.Reason = n.Rejected.String()
@@ -197,16 +197,16 @@ func (w *reconciler) forecastLoad(p *Plan, in *inputs) {
 	for i := range p.Stages {
 		s := &p.Stages[i]
 		for k := range max(1, len(s.Members)) {
-			seat := *s
+			assignment := *s
 			if k > 0 {
-				seat = s.memberAssignment(k)
+				assignment = s.memberAssignment(k)
 			}
-			seat.Forecast.LoadBytes = uint64(seat.Forecast.Load * w.readRate(p, w.node[seat.Node]))
-			p.Forecast.Load = max(p.Forecast.Load, w.remainingLoad(in, &seat))
+			assignment.Forecast.LoadBytes = uint64(assignment.Forecast.Load * w.readRate(p, w.node[assignment.Node]))
+			p.Forecast.Load = max(p.Forecast.Load, w.remainingLoad(in, &assignment))
 			if k > 0 {
-				s.Members[k].Forecast = seat.Forecast
+				s.Members[k].Forecast = assignment.Forecast
 			} else {
-				s.Forecast = seat.Forecast
+				s.Forecast = assignment.Forecast
 			}
 		}
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/distorch/distorch/internal/event"
 )
 
-// Partial eviction. An evicted entry releases its working memory, and retains as many weights on its GPUs
-// as the loaded plans leave memory for. It needs RAM only for the other weights, and its agent drops those
-// for which RAM does not suffice.
+// Partial eviction. An evicted entry releases its working memory, and retains as many weights on its GPUs as
+// the loaded plans leave memory for. It needs RAM only for the other weights. Its agent drops the weights
+// that fit in neither place.
 
 // evictsPartly reports whether a loaded entry can be evicted to RAM, and all its agents support doing so
 // in part.
@@ -74,9 +74,9 @@ func (w *reconciler) pendingStages(e *entry) (stages []*Stage) {
 	return stages
 }
 
-// evictPartly divides the free memory among tentatively unloaded entries, the first ones first. An entry
-// that gets none stays unloaded. Entries with weights on a GPU get the RAM for their buffers before any
-// entry gets RAM for copies, because they would otherwise lose these weights too.
+// evictPartly divides the free memory among tentatively unloaded entries. Earlier entries have priority, and
+// an entry that gets no memory stays unloaded. Entries with weights on a GPU get the RAM for their buffers
+// before any entry gets RAM for copies, because they would otherwise lose these weights too.
 func (w *reconciler) evictPartly(entries []*entry, reason string) {
 	keepOrUnload := func(e *entry) bool {
 		keepsBlock := func(s *Stage) bool { return max(s.Retained, s.ramCopyBytes()) >= s.blockAllowance() }
@@ -102,7 +102,7 @@ func (w *reconciler) evictPartly(entries []*entry, reason string) {
 	}
 	for _, e := range kept { // spare RAM lets agents keep older copies, and evict more for another program
 		if w.growRAMCopies(e, (*Stage).wholeCopy); w.isEvictedAsBefore(e) {
-			w.restore(e)
+			w.restoreEntry(e)
 		}
 	}
 }
@@ -136,7 +136,7 @@ func (w *reconciler) retainWeights(e *entry, reason string) {
 func (w *reconciler) growRAMCopies(e *entry, wanted func(*Stage) uint64) {
 	for _, s := range w.pendingStages(e) {
 		n := w.node[s.Node]
-		free := saturatingSub(n.hostMemory(), w.used(n.ID, w.plansOf(w.allSpecs())...).host)
+		free := saturatingSub(n.hostMemory(), w.usedByPlans(n.ID, w.plansOf(w.allSpecs())...).host)
 		s.Uncopied -= min(saturatingSub(wanted(s), s.ramCopyBytes()), free)
 	}
 }
@@ -148,7 +148,7 @@ func (s *Stage) wholeCopy() uint64 { return s.Forecast.RAMCopyBytes }
 // weight takes.
 func (w *reconciler) spareGPUMemory(of *Stage) uint64 {
 	n, plans := w.node[of.Node], w.plansOf(w.allSpecs())
-	taken, reserve := w.used(n.ID, plans...).devices[of.Device], uint64(0)
+	taken, reserve := w.usedByPlans(n.ID, plans...).devices[of.Device], uint64(0)
 	for i := range w.specs {
 		p := w.plan(w.specs[i].Name)
 		if p == nil {

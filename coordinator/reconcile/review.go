@@ -29,15 +29,15 @@ func ReviewPlan(s Snapshot, deployment string) *Review {
 		return nil
 	}
 	spec := &w.specs[i]
-	blank := draft(spec, w.excludedNodes(spec, now))
-	in, err := w.inputs(&blank, spec, blank.Barred)
+	blank := draftPlan(spec, w.excludedNodes(spec, now))
+	in, err := w.newInputs(&blank, spec, blank.Barred)
 	if err != nil {
 		return nil
 	}
-	in.turns, in.before = now.ByTurns, now
+	in.alternates, in.before = now.ByTurns, now
 	place := func(restrict func(*inputs)) *Proposal {
 		own := *in
-		own.cuts = newWithheldByForm()
+		own.withheld = newWithheldByForm()
 		restrict(&own)
 		p := &Proposal{Plan: blank, state: w, in: &own, spec: *spec}
 		p.placed, p.problem, p.Err = w.fitAroundPartitions(&p.Plan, &own)
@@ -48,7 +48,7 @@ func ReviewPlan(s Snapshot, deployment string) *Review {
 		return nil
 	}
 	r := &Review{best: p.describe()}
-	r.best.Problem = w.known(p.problem)
+	r.best.Problem = w.withKV8Support(p.problem)
 	r.best.Forms, _ = p.forms()
 	if best := p.placed; !hasSameStages(&p.Plan, now) {
 		p = place(func(in *inputs) { w.restrictTo(in, now, best) })
@@ -64,13 +64,13 @@ func ReviewPlan(s Snapshot, deployment string) *Review {
 func (w *reconciler) restrictTo(in *inputs, now *Plan, best *placement.Plan) {
 	in.part = nil
 	if len(now.assignments()) == len(now.Stages) {
-		in.cut, in.stored, in.best = in.table.forecastPartition(now.Stages), now.Stages[0].Stored, best
+		in.partition, in.stored, in.best = in.table.forecastPartition(now.Stages), now.Stages[0].Stored, best
 		return
 	}
 	used := now.nodes()
 	for i := range w.nodes {
 		if id := w.nodes[i].ID; !slices.Contains(used, id) {
-			in.without = append(in.without, id)
+			in.skippedNodes = append(in.skippedNodes, id)
 		}
 	}
 }

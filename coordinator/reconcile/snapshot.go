@@ -15,16 +15,16 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Snapshot is everything that a decision depends on. The order of its slices
-// does not matter; names and ids are unique.
+// Snapshot holds all the state that a decision depends on. The order of its slices does not matter. Names and
+// ids are unique.
 type Snapshot struct {
-	Protocol Versions // what this cluster speaks
+	Protocol Versions // the protocol versions that the cluster supports
 	Nodes    []Node
 	Models   []Model
 	Holders  []Holder
 	Specs    []Spec
 	Plans    []Plan
-	Nexts    []Plan // that are loaded beside Plans, to take their places
+	Nexts    []Plan // plans that are loaded beside Plans, to replace them
 	Observed []Observed
 	Blames   []Blame
 	Coming   []Coming
@@ -33,101 +33,102 @@ type Snapshot struct {
 	// Draining maps a deployment's id to the ids of the drained nodes that it is leaving,
 	// until it has been ready without them.
 	Draining map[string][]string
-	// Pipelines says that every coordinator runs plans with several.
+	// Pipelines reports that every coordinator supports plans with several pipelines.
 	Pipelines bool
-	// Islands says that every coordinator runs plans whose members share weights.
+	// Islands reports that every coordinator supports tensor parallelism across nodes.
 	Islands bool
-	// Replicas reports that every coordinator runs plans with on-demand replicas.
+	// Replicas reports that every coordinator supports on-demand replicas.
 	Replicas bool
 }
 
 // Versions is a range of protocol versions, both ends included.
 type Versions struct{ Min, Max uint32 }
 
-// Rates are a device's measured speeds for one compute dtype at one size of
-// activations, per second.
+// Rates are a device's measured speeds for one compute dtype and one activation size. Linear and Attention
+// are in FLOPs per second.
 type Rates struct {
-	DType       string  // bf16
+	DType       string  // such as bf16
 	Elements    float64 // of an activation: tokens times hidden size
-	Tokens      float64 // of it; 0: not known
+	Tokens      float64 // of that activation; 0: unknown
 	Linear      float64
-	Int8        float64 // as Linear, of int8 codes; 0: not measured
+	Int8        float64 // as Linear, for int8 layers; 0: not measured
 	Attention   float64
-	Expand      float64 // packed bytes
-	Elementwise float64 // bytes
+	Expand      float64 // dequantisation, in packed bytes per second
+	Elementwise float64 // bytes per second
 	Uncertainty Uncertainty
 	Dequantise  kernels.FormatRates // Expand for each kind of stored format
 }
 
-// Uncertainty is the relative one of each rate: half of the distance from the
-// tenth to the ninetieth percentile of its repetitions, over the median.
+// Uncertainty holds the relative uncertainty of each rate: half the distance between the 10th and the 90th
+// percentile of its repetitions, divided by the median.
 type Uncertainty struct{ Linear, Attention, Expand, Elementwise float64 }
 
-// Feedback is how much longer than by its rates a device took for forwards of
-// one dtype and size of activations.
+// Feedback is a correction factor: the ratio of a device's measured time to the time that its rates predict,
+// for forwards of one dtype and activation size.
 type Feedback struct {
 	DType    string
 	Elements float64
 	Ratio    float64
-	Kernels  string // of these forwards, as a stage has them
+	Kernels  string // of these forwards, as in Seat.Kernels
 }
 
-// Device of a node.
+// Device is a CPU or GPU of a node.
 type Device struct {
 	Name        string
 	Kind        string // cpu, cuda, rocm, xpu, mps, sim; empty: cpu
-	Unified     bool   // it computes in the node's RAM, of which its memory is a part
-	Apart       bool   // though unified, it copies what it computes with
+	Unified     bool   // it computes in the node's RAM, and its memory is a part of that RAM
+	Apart       bool   // it is unified, but still copies its inputs and outputs
 	Simulated   bool
-	Model       string // what the vendor calls it
+	Model       string // the vendor's product name
 	Allocatable uint64 // bytes that distorch may use
-	Overhead    uint64 // bytes of them that the agent takes beside any stage
+	Overhead    uint64 // the part of Allocatable that the agent needs without any stage
 	Classes     []string
-	// Members are those of them in which it may share blocks with others, beside native's,
-	// and Unlike the models whose rows then have other bits than one device gives them.
+	// Members lists the Classes, besides the native ones, in which it may be a sequence-parallel member.
+	// Unlike lists the models whose output then differs from that of one device.
 	Members     []string
 	Unlike      []Unlike
 	Rates       []Rates    // as measured
-	Calibration string     // names them
-	Feedback    []Feedback // what they are corrected by
+	Calibration string     // identifies that measurement
+	Feedback    []Feedback // correction factors for the rates
 	Copy        float64    // bytes per second read and written by copies in its memory; 0: not measured
-	// Bytes per second from and to the node's RAM; 0 where it computes in it.
+	// Bytes per second from and to the node's RAM. Both are 0 for a device that computes in RAM.
 	HostToDevice, DeviceToHost float64
 	PageableToDevice           float64 // bytes per second from RAM that is not pinned; 0: not measured
 	Peer                       float64 // bytes per second from the slowest other device of the node; 0: none
-	Overlaps                   bool    // it expands weights beside computing
+	Overlaps                   bool    // it dequantises weights concurrently with computing
 
 	Trials map[string]kernels.Trials // of fused kernels, by compute dtype
 
 	RecordingVersion uint32 // newest version of recorded graphs that it computes; 0: none
 }
 
-// Unlike is a model whose rows a device computes otherwise when it has a part of them.
+// Unlike records a model for which a device is not batch-invariant: its results change when it computes only
+// a part of the rows.
 type Unlike struct {
 	Model  string // id
-	Class  string // of numerics
+	Class  string // numerics class
 	Reason string
-	// Exchange is the only one of members that is meant; empty: all.
+	// Exchange is the only kind of exchange that is affected. Empty means all kinds.
 	Exchange string
-	Untried  bool // memory was short to find out
+	Untried  bool // the test could not run for lack of memory
 }
 
-// own says whether the device has memory of its own.
-func (d *Device) own() bool { return d.Kind != "" && d.Kind != cpu && !d.Unified }
+// isDiscrete reports whether the device is a discrete GPU: one with its own memory, separate from RAM.
+func (d *Device) isDiscrete() bool { return d.Kind != "" && d.Kind != cpu && !d.Unified }
 
-// copies says whether what a stage takes in and gives comes to the device and leaves it.
-func (d *Device) copies() bool { return d.own() || d.Apart }
+// needsCopies reports whether a stage's inputs and outputs must be copied to and from the device.
+func (d *Device) needsCopies() bool { return d.isDiscrete() || d.Apart }
 
-// Lost is a device that a node had.
+// Lost is a device that a node no longer has, with the reason.
 type Lost struct{ Name, Reason string }
 
-// Link is what a node measured of its network.
+// Link is a node's measurement of its network.
 type Link struct {
 	BytesPerSecond float64
 	Latency        float64 // seconds, one way
 }
 
-// PeerLink is what a node measured of its link to another.
+// PeerLink is a node's measurement of its link to another node.
 type PeerLink struct {
 	Node           string // id
 	BytesPerSecond float64
@@ -146,31 +147,31 @@ type Node struct {
 	Load        float64 // bytes per second from disk
 	Devices     []Device
 	Lost        []Lost
-	HostMemory  uint64  // bytes of RAM for stages, tiers and donations together; 0: the cpu's
-	Donate      uint64  // bytes of them, at most, for blocks of other nodes' stages
+	HostMemory  uint64  // bytes of RAM for stages, tiers and donations together; 0: the CPU device's memory
+	Donate      uint64  // maximum bytes of HostMemory for blocks of other nodes' stages
 	Disk        float64 // bytes per second that a stage may read while it runs; 0: none
 	Decode      float64 // bytes per second of compressed blocks, by one thread; 0: not measured
 	PageableRAM uint64  // bytes of HostMemory beyond the budget for pinning
 	HostBus     float64 // bytes per second from RAM to all devices together; 0: not measured
-	Beside      bool    // it loads a next plan beside the one that serves
-	Members     bool    // its devices may share blocks with those of other nodes
-	Sharing     uint32  // what it knows as a member; see [sharing]
-	Pipelines   bool    // it serves stages of plans with several pipelines
-	Ranks       bool    // its devices may share the weights of a stage's blocks
-	KV8         bool    // as a member it gives K and V in 8 bits where a stage says so
-	Islands     bool    // its devices may share weights with those of other nodes
-	Turns       bool    // models of a pair may have its devices by turns
+	Beside      bool    // it can load the next plan while the current one serves
+	Members     bool    // it supports sequence parallelism with other nodes
+	Sharing     uint32  // its level of sequence-parallel features; see [sharingHeads]
+	Pipelines   bool    // it supports plans with several pipelines
+	Ranks       bool    // it supports tensor parallelism among its devices
+	KV8         bool    // it can exchange K and V in 8 bits
+	Islands     bool    // it supports tensor parallelism with other nodes
+	Turns       bool    // the models of a pair can take turns on its devices
 	EvictsToRAM bool    // it keeps the stages of evicted cache entries in its RAM
 	Replicas    bool    // its stages keep serving when on-demand replicas join or leave their plan
-	Copies      bool    // it reads models that it has no file of from other nodes
+	Copies      bool    // it can download model files from other nodes
 	Link        *Link   // nil: not measured
 	Peers       []PeerLink
-	Rack        string // of nodes with faster links to each other than to others; empty: not known
-	Island      string // of nodes whose links are made for sharing weights; empty: it is in none
+	Rack        string // label of nodes with faster links to each other than to the rest; empty: unknown
+	Island      string // label of nodes whose links suit tensor parallelism; empty: none
 	Cordoned    bool   // it gets no new stages
-	Drained     bool   // and those that it has are to leave, where others have room
-	Stopping    bool   // for the node was told to end
-	Kubernetes  bool   // for Kubernetes gives its machine no pods
+	Drained     bool   // its stages must also move, if they fit on other nodes
+	Stopping    bool   // it is cordoned because it was asked to shut down
+	Kubernetes  bool   // it is cordoned because its Kubernetes node is unschedulable
 
 	EvictsPartly bool // it obeys Stage.Retained and Stage.Uncopied
 }
@@ -179,14 +180,14 @@ type Node struct {
 type Model struct {
 	ID           string
 	Name         string
-	Graph        *graph.Model                 // of its record, which agents read
+	Graph        *graph.Model                 // the graph in its record, which agents read
 	Digest       string                       // of Graph
-	Corrected    *graph.Model                 // what this build makes of the model, if that is not Graph
+	Corrected    *graph.Model                 // the graph that this build generates, if it differs from Graph
 	Stored       map[string]tensor.DType      // by resolved weight name
 	Products     map[string]quantised.Product // by the same names; none in the record of an older agent
 	DefaultDType string
 	Problem      string // why it cannot be used; Graph is nil then
-	Note         string // for people who deploy it
+	Note         string // for users who deploy it
 	Arch         string
 	Params       map[string]string // hyper-parameters, JSON by name
 	LoRA         *lora.File        // of a LoRA file; nil otherwise
@@ -195,30 +196,30 @@ type Model struct {
 
 	FileBytes uint64
 
-	// Of a model that is made of a block table. Both are 0 for a hand-written graph.
-	RecordingVersion uint32  // that its devices need
+	// These describe a recorded model. Both are 0 for a hand-written graph.
+	RecordingVersion uint32  // the version that its devices must support
 	Activation       float64 // elements of its typical activation, by which rates are chosen
 }
 
-// Holder says that a node has a model's file.
+// Holder records that a node has a model's file.
 type Holder struct {
 	Model, Node string
-	Content     string   // BLAKE3 of its bytes; empty: not known
-	Others      []string // of each further file of it there that holds something else
-	Alike       int      // files with Content; 0: one
-	File        string   // another one after each change of the files; empty: not known
-	Sums        string   // names the digests by which others copy it; empty: they cannot
+	Content     string   // BLAKE3 hash of its bytes; empty: unknown
+	Others      []string // hashes of the node's further files of this model that differ from Content
+	Alike       int      // number of files with Content; 0 means 1
+	File        string   // a version that changes whenever the files change; empty: unknown
+	Sums        string   // identifies the checksums that other nodes need to download it; empty: they cannot
 }
 
-// has says whether one of the files has this content.
-func (h *Holder) has(content string) bool {
+// hasContent reports whether one of the node's files has the given content hash.
+func (h *Holder) hasContent(content string) bool {
 	return h.Content == content || slices.Contains(h.Others, content)
 }
 
-// Workload is the largest request.
+// Workload is the largest request that a deployment is planned for.
 type Workload struct {
-	Dims     map[string]int64 // in the user's words
-	InFlight int              // 0: 2
+	Dims     map[string]int64 // by the names that users write
+	InFlight int              // forwards in flight; 0 means 2
 }
 
 // Pin forces blocks onto a node.
@@ -228,10 +229,10 @@ type Pin struct {
 	Blocks int
 }
 
-// Spec is what an operator wants.
+// Spec is the desired state of a deployment.
 type Spec struct {
 	Name       string
-	ID         string // another one for each deploy
+	ID         string // new for each deploy
 	Generation uint64
 	Model      string // id
 	Workload   Workload
@@ -241,28 +242,28 @@ type Spec struct {
 	Excludes   []string
 	LoRAs      []LoRA
 
-	Allocation  string // as written by hand; empty: none
-	Compat      string // by whose rules: empty, distorch2
-	VirtualVRAM uint64 // bytes of blocks to rest off the device that computes; 0: as fits
+	Allocation  string // a manual allocation string; empty: none
+	Compat      string // the rules for reading Allocation: empty or distorch2
+	VirtualVRAM uint64 // bytes of blocks to offload; 0: as many as necessary
 	Fit         string // fallback, strict; empty: fallback
 	Reserve     uint64 // bytes kept free on every device
-	Storage     string // fp8, or empty: as the file has it
-	Compute     string // int8, or empty: layers of int8 codes are expanded
-	Split       string // layers, tokens, or empty: what is faster
+	Storage     string // fp8, or empty: as in the file
+	Compute     string // int8, or empty: int8 layers are dequantised
+	Split       string // layers, tokens, tensor, sums, or empty: the fastest
 	Numerics    string // any, one, or empty: stable
-	KV          string // int8: nodes that share tokens give each other K and V so; empty: as they are
+	KV          string // int8: sequence-parallel members exchange K and V in 8 bits; empty: unquantised
 	Rebalance   string // RebalanceNever, RebalanceIdle, RebalanceLive, or empty
 
 	Precision kernels.Precision // empty: exact
-	Kernels   string            // that the user forces, as kernels.ParseForced reads them
+	Kernels   string            // the kernels that the user forces, as kernels.ParseForced reads them
 
-	// PrefersReplicas keeps the plan on one node if it fits there, without stages that devices share.
+	// PrefersReplicas keeps the plan on one node if it fits there, without sequence or tensor parallelism.
 	PrefersReplicas bool
 
-	// Pair is the name of the second deployment of two whose models are used one at a
-	// time; empty: it is none of such.
+	// Pair is set in both deployments of a pair, whose models are used one at a time. It is the name of the
+	// second one. It is empty for other deployments.
 	Pair string
-	// Cache is how clients use it; nil: it is not a cache entry, and is never evicted.
+	// Cache describes how clients use it. If it is nil, the deployment is not a cache entry and is never evicted.
 	Cache *CacheUse
 	// Recorded is nil if the deployment runs its model's hand-written graph.
 	Recorded *Recorded
@@ -270,10 +271,10 @@ type Spec struct {
 	ComfyUI *ClientMachine
 }
 
-// manual says whether a person wrote where blocks rest.
-func (s *Spec) manual() bool { return s.Allocation != "" || s.VirtualVRAM > 0 }
+// isManual reports whether the user has specified where the blocks are stored.
+func (s *Spec) isManual() bool { return s.Allocation != "" || s.VirtualVRAM > 0 }
 
-// Observed is what a node says of a deployment's stage.
+// Observed is a node's report on its stage of a deployment.
 type Observed struct {
 	Deployment   string
 	DeploymentID string
@@ -282,11 +283,11 @@ type Observed struct {
 	Epoch        uint64
 	Failed       bool
 	Message      string
-	Device       string // of the node, that is at fault
-	Donor        string // id of another node that is
-	File         string // the model's, that changed, as Holder had it
-	Ungiven      string // id of the model or LoRA whose files no other node gave it
-	Unlike       bool   // its rows have other bits when others share them, as Device.Unlike says
+	Device       string // the node's device that is at fault, if any
+	Donor        string // id of the donor that is at fault, if any
+	File         string // if the model's file changed: its previous Holder.File
+	Ungiven      string // id of the model or LoRA that it could not download
+	Unlike       bool   // it failed the test for batch invariance; see Device.Unlike
 	Refused      bool   // its recorded graph is at fault, and Failed is false
 	Lifted       bool   // the failure's quarantine has ended, so the next plan may try the same again
 }
@@ -302,46 +303,46 @@ func (w Workload) inFlight() int {
 
 // reconciler is the state of one Step: the sorted snapshot and the decisions made so far.
 type reconciler struct {
-	protocol    Versions
-	nodes       []Node // by id
-	specs       []Spec // by name
-	node        map[string]*Node
-	model       map[string]*Model
-	holds       map[[2]string]*Holder   // file, node
-	observed    map[[2]string]*Observed // deployment, node
-	stored      map[string]*Plan
-	nexts       map[string]*Plan // loaded beside
-	next        map[string]*Plan
-	why         map[string]cause
-	quarantined quarantines
-	absent      []Barred
-	flapping    map[string]bool
-	draining    map[string][]string   // see Snapshot.Draining
-	coming      map[string]*Coming    // by node
-	loads       map[string]float64    // seconds of loading that this step gave each node
-	trials      int                   // that are left; see outOfMemoryError
-	many        bool                  // see Snapshot.Pipelines
-	islanded    bool                  // see Snapshot.Islands
-	onDemand    bool                  // see Snapshot.Replicas
-	awaited     map[[2]string]*Spec   // by node and device: the first deployment that waits for it
-	tables      map[string]*costTable // see tableOf; copies of the reconciler share it
+	protocol        Versions
+	nodes           []Node // by id
+	specs           []Spec // by name
+	node            map[string]*Node
+	model           map[string]*Model
+	holders         map[[2]string]*Holder   // by file and node
+	observed        map[[2]string]*Observed // by deployment and node
+	stored          map[string]*Plan
+	loadingBeside   map[string]*Plan // see Snapshot.Nexts
+	next            map[string]*Plan
+	why             map[string]cause
+	quarantined     quarantines
+	absent          []Barred
+	flapping        map[string]bool
+	draining        map[string][]string   // see Snapshot.Draining
+	coming          map[string]*Coming    // by node
+	queuedLoad      map[string]float64    // by node: seconds of loading that this Step has assigned
+	trialsLeft      int                   // see maxMemoryTrials
+	allowsPipelines bool                  // see Snapshot.Pipelines
+	allowsIslands   bool                  // see Snapshot.Islands
+	allowsReplicas  bool                  // see Snapshot.Replicas
+	awaited         map[[2]string]*Spec   // by node and device: the first deployment that waits for it
+	tables          map[string]*costTable // see tableOf; copies of the reconciler share it
 	// parts caches partPlacementOf by deployment, and copies share it too. Nil restricts no deployment.
 	parts map[string]*partPlacement
 }
 
 func newReconciler(s Snapshot) *reconciler {
 	w := &reconciler{
-		protocol: s.Protocol,
-		tables:   map[string]*costTable{},
-		parts:    map[string]*partPlacement{},
-		draining: s.Draining,
-		onDemand: s.Replicas,
-		absent:   s.Absent,
-		flapping: s.Flapping,
-		nodes:    slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),
-		specs:    slices.SortedFunc(slices.Values(s.Specs), func(a, b Spec) int { return cmp.Compare(a.Name, b.Name) }),
-		node:     map[string]*Node{}, model: map[string]*Model{}, holds: map[[2]string]*Holder{},
-		observed: map[[2]string]*Observed{}, stored: map[string]*Plan{}, nexts: map[string]*Plan{}, next: map[string]*Plan{}, why: map[string]cause{}, quarantined: quarantines{}, coming: map[string]*Coming{}, loads: map[string]float64{}, trials: maxMemoryTrials, many: s.Pipelines, islanded: s.Islands,
+		protocol:       s.Protocol,
+		tables:         map[string]*costTable{},
+		parts:          map[string]*partPlacement{},
+		draining:       s.Draining,
+		allowsReplicas: s.Replicas,
+		absent:         s.Absent,
+		flapping:       s.Flapping,
+		nodes:          slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),
+		specs:          slices.SortedFunc(slices.Values(s.Specs), func(a, b Spec) int { return cmp.Compare(a.Name, b.Name) }),
+		node:           map[string]*Node{}, model: map[string]*Model{}, holders: map[[2]string]*Holder{},
+		observed: map[[2]string]*Observed{}, stored: map[string]*Plan{}, loadingBeside: map[string]*Plan{}, next: map[string]*Plan{}, why: map[string]cause{}, quarantined: quarantines{}, coming: map[string]*Coming{}, queuedLoad: map[string]float64{}, trialsLeft: maxMemoryTrials, allowsPipelines: s.Pipelines, allowsIslands: s.Islands,
 	}
 	for i := range w.nodes {
 		w.node[w.nodes[i].ID] = &w.nodes[i]
@@ -351,7 +352,7 @@ func newReconciler(s Snapshot) *reconciler {
 	}
 	for i := range s.Holders {
 		h := &s.Holders[i]
-		w.holds[[2]string{h.Model, h.Node}] = h
+		w.holders[[2]string{h.Model, h.Node}] = h
 	}
 	for i := range s.Observed {
 		o := &s.Observed[i]
@@ -365,7 +366,7 @@ func newReconciler(s Snapshot) *reconciler {
 		w.coming[s.Coming[i].Node] = &s.Coming[i]
 	}
 	for i := range s.Nexts {
-		w.nexts[s.Nexts[i].Deployment] = &s.Nexts[i]
+		w.loadingBeside[s.Nexts[i].Deployment] = &s.Nexts[i]
 	}
 	for i := range s.Plans {
 		w.stored[s.Plans[i].Deployment] = &s.Plans[i]

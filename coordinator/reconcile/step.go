@@ -13,29 +13,29 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Effect is one write. It is made only if what it changes, and the deployment's
-// spec, are still those of the snapshot.
+// Effect is one write to the store. It must be applied only if its target and the deployment's spec have not
+// changed since the snapshot.
 type Effect struct {
 	Deployment string
-	Plan       *Plan // nil: delete the plan, its spec is gone
+	Plan       *Plan // nil: delete the plan, because its spec is gone
 	Why        string
 	Cause      event.Cause // the class of Why
 	Trigger    event.Cause // see event.PlanChanged
-	Turn       int         // effects of equal ones may be made in any order, those of lower ones first
+	Turn       int         // lower turns are applied first; effects of one turn may be applied in any order
 	// Amends means that only the on-demand replicas change. The plan keeps its epoch, and Cause is empty.
 	Amends bool
-	// Of a model whose record gets another graph; there is no deployment then.
+	// Model and Graph are set if the effect corrects the graph in a model's record. Deployment is empty then.
 	Model string // id
 	Graph *graph.Model
 }
 
-// Step compares what operators want with the plans and returns the writes that
-// are missing: first those of models, then in order of deployment.
+// Step compares the specs with the plans and returns the writes that reconcile them. They are sorted by Turn,
+// then by deployment and model.
 func Step(s Snapshot) []Effect {
 	w := newReconciler(s)
 	out := w.correctGraphs()
-	// A plan made here may give room to one that had none, so go round until
-	// nothing changes. A plan with stages is not touched again: it ends.
+	// A new plan may free memory for a deployment that did not fit, so repeat until nothing changes. The loop
+	// converges, because a new plan with stages is not replaced again.
 	for range len(w.specs) + 1 {
 		changed := false
 		for _, spec := range w.reconcileOrder() {
@@ -60,7 +60,7 @@ func Step(s Snapshot) []Effect {
 		}
 	}
 	for i := range out {
-		out[i].Turn = w.orderEffects(out[i])
+		out[i].Turn = w.effectTurn(out[i])
 	}
 	slices.SortFunc(out, func(a, b Effect) int {
 		return cmp.Or(cmp.Compare(a.Turn, b.Turn), cmp.Compare(a.Deployment, b.Deployment), cmp.Compare(a.Model, b.Model))
@@ -68,9 +68,9 @@ func Step(s Snapshot) []Effect {
 	return out
 }
 
-// orderEffects orders effects so that a node never sees a plan before the one that frees its memory:
-// removals, moves that free memory (one by one, as they were planned), other moves, first plans.
-func (w *reconciler) orderEffects(e Effect) int {
+// effectTurn returns Effect.Turn, so that a node never sees a plan before the one that frees its memory. The
+// order is: removals, moves that free memory (one by one, as they were planned), other moves, first plans.
+func (w *reconciler) effectTurn(e Effect) int {
 	old := w.stored[e.Deployment]
 	switch {
 	case e.Amends: // other plans count on the memory of removed replicas
@@ -90,31 +90,31 @@ func (w *reconciler) orderEffects(e Effect) int {
 // reconcileDeployment gives a deployment a new plan if it needs one.
 func (w *reconciler) reconcileDeployment(spec *Spec) bool {
 	if m := w.model[spec.Model]; m != nil && m.Corrected != nil && spec.Recorded == nil {
-		return false // agents would read the graph that its record still has
+		return false // agents would still read the outdated graph from its record
 	}
 	now := w.plan(spec.Name)
 	why := w.staleReason(spec, now)
 	drain := why == (cause{})
 	if drain {
-		why = w.drainedNode(spec, now)
+		why = w.drainReason(spec, now)
 	}
 	if why == (cause{}) {
 		return false
 	}
 	next, reasons := maps.Clone(w.next), maps.Clone(w.why)
-	p := w.replace(spec, now, why)
+	p := w.proposeReplacement(spec, now, why)
 	w.explainRefusal(spec, p)
-	if drain && p.Err != nil { // it stays where it runs
+	if drain && p.Err != nil { // it fits nowhere else, so it stays on the drained node
 		return false
 	}
 	if p == nil || p.Err != nil {
 		p = cmp.Or(w.undoDrain(spec, now), p)
 	}
-	if p == nil || now != nil && now.of(spec) && sameRefusal(now, &p.Plan) {
+	if p == nil || now != nil && now.isForSpec(spec) && sameRefusal(now, &p.Plan) {
 		return false
 	}
 	if w.shouldWaitForNodes(now, &p.Plan) {
-		w.next, w.why = next, reasons // nobody makes room for it yet
+		w.next, w.why = next, reasons // undo the evictions for the unused plan
 		return false
 	}
 	w.rememberFormer(spec, now, &p.Plan, why, next)
@@ -125,28 +125,28 @@ func (w *reconciler) reconcileDeployment(spec *Spec) bool {
 	if w.why[spec.Name] == (cause{}) {
 		w.why[spec.Name] = why
 	}
-	p.Plan.Cause = w.why[spec.Name].short()
+	p.Plan.Cause = w.why[spec.Name].summary()
 	w.next[spec.Name] = &p.Plan
-	w.queue(&p.Plan)
+	w.addQueuedLoad(&p.Plan)
 	return true
 }
 
-// sameRefusal says whether both plans refuse with the same words.
+// sameRefusal reports whether both plans are refusals with the same reason.
 func sameRefusal(a, b *Plan) bool {
 	return len(a.Stages) == 0 && len(b.Stages) == 0 && a.Infeasible == b.Infeasible && a.Eviction.equal(b.Eviction) && slices.Equal(a.Barred, b.Barred)
 }
 
-// cause is why a deployment needs another plan; the zero one is that it needs none.
+// cause is the reason why a deployment needs a new plan. The zero value means that it needs none.
 type cause struct {
 	class event.Cause
 	text  string
-	lost  string // name of the node that is not there any more
+	lost  string // name of the node that was lost
 
 	trigger event.Cause // see event.PlanChanged
 }
 
-// short says it to who waits for the next plan.
-func (c cause) short() string {
+// summary returns the cause as a short text for clients that wait for the next plan, or "" for a routine cause.
+func (c cause) summary() string {
 	switch {
 	case c.class == event.CauseFirst, c.class == event.CauseChanged, c.class == event.CauseRoom, c.class == event.CauseRequested:
 		return ""
@@ -161,7 +161,7 @@ func (w *reconciler) staleReason(spec *Spec, p *Plan) cause {
 	switch {
 	case p == nil:
 		return cause{class: event.CauseFirst, text: "first plan"}
-	case !p.of(spec):
+	case !p.isForSpec(spec):
 		return cause{class: event.CauseChanged, text: "the deployment changed"}
 	case len(p.Stages) == 0:
 		return cause{class: event.CauseRoom, text: "it could not be placed before"}
@@ -173,12 +173,12 @@ func (w *reconciler) staleReason(spec *Spec, p *Plan) cause {
 			return c
 		}
 	}
-	for _, s := range p.assignments() { // a member that is lost is done without, one that never could is not
-		if o := w.failure(p, &s); o != nil {
+	for _, s := range p.assignments() { // a stage tolerates a lost member, but not one that reported a failure
+		if o := w.reportedFailure(p, &s); o != nil {
 			return cause{class: event.CauseFailed, text: "node " + s.Name + " failed: " + o.Message}
 		}
 	}
-	if p.usesRemoteRAM() { // no plan can be loaded beside it, so none takes its place later
+	if p.usesRemoteRAM() { // no successor can be loaded beside it later, so replace it now
 		if c := w.lostMember(p); c != (cause{}) {
 			return c
 		}
@@ -186,16 +186,16 @@ func (w *reconciler) staleReason(spec *Spec, p *Plan) cause {
 	if a, b := w.partitionedLink(p); a != nil {
 		return cause{class: event.CauseUnreachable, text: "nodes " + a.Name + " and " + b.Name + " do not reach each other"}
 	}
-	if why := w.staleCopy(spec, p); why != "" {
+	if why := w.staleCopyReason(spec, p); why != "" {
 		return cause{class: event.CauseFiles, text: why}
 	}
 	return cause{}
 }
 
-// staleStage says why a stage cannot be where the plan has it.
+// staleStage returns why a stage cannot stay where the plan has it, or the zero cause.
 func (w *reconciler) staleStage(p *Plan, s *Stage) cause {
-	for _, seat := range s.needed() {
-		if c := w.staleAssignment(p, &seat); c != (cause{}) {
+	for _, assignment := range s.requiredAssignments() {
+		if c := w.staleAssignment(p, &assignment); c != (cause{}) {
 			return c
 		}
 	}
@@ -217,20 +217,20 @@ func (w *reconciler) staleAssignment(p *Plan, s *Stage) cause {
 	}
 	for _, name := range s.devices() {
 		if n.device(name) == nil {
-			return cause{class: event.CauseDevice, text: "node " + s.Name + " lost device " + name + n.why(name)}
+			return cause{class: event.CauseDevice, text: "node " + s.Name + " lost device " + name + n.lossDetail(name)}
 		}
 	}
 	if c := w.staleTier(n, s); c != (cause{}) {
 		return c
 	}
-	if o := w.failure(p, s); o != nil {
+	if o := w.reportedFailure(p, s); o != nil {
 		return cause{class: event.CauseFailed, text: "node " + s.Name + " failed: " + o.Message}
 	}
 	return cause{}
 }
 
-// why says what happened to a device.
-func (n *Node) why(device string) string {
+// lossDetail returns ": REASON" for a lost device, or "" if the reason is unknown.
+func (n *Node) lossDetail(device string) string {
 	for _, l := range n.Lost {
 		if l.Name == device {
 			return ": " + l.Reason
@@ -239,12 +239,12 @@ func (n *Node) why(device string) string {
 	return ""
 }
 
-// staleTier says why a stage's blocks cannot rest where the plan has them.
+// staleTier returns why a stage's offloaded blocks cannot stay in their tiers, or the zero cause.
 func (w *reconciler) staleTier(n *Node, s *Stage) cause {
 	for _, t := range s.Tiers {
 		o := w.node[t.Node]
 		if t.Kind == placement.TierDonor && n.device(t.Device) == nil {
-			return cause{class: event.CauseDevice, text: "node " + s.Name + " lost device " + t.Device + n.why(t.Device)}
+			return cause{class: event.CauseDevice, text: "node " + s.Name + " lost device " + t.Device + n.lossDetail(t.Device)}
 		}
 		if t.Kind != placement.TierRemote {
 			continue
@@ -264,8 +264,8 @@ func (w *reconciler) staleTier(n *Node, s *Stage) cause {
 	return cause{}
 }
 
-// failure is what a stage's node says if it could not do what the plan asks.
-func (w *reconciler) failure(p *Plan, s *Stage) *Observed {
+// reportedFailure returns the failure that a stage's node has reported for this plan, or nil.
+func (w *reconciler) reportedFailure(p *Plan, s *Stage) *Observed {
 	o := w.observed[[2]string{cmp.Or(s.ReportedAs, p.Deployment), s.Node}]
 	if o == nil || !o.Failed || o.DeploymentID != p.DeploymentID || o.Epoch != p.Epoch || o.Incarnation != s.Incarnation {
 		return nil
@@ -273,10 +273,10 @@ func (w *reconciler) failure(p *Plan, s *Stage) *Observed {
 	return o
 }
 
-// excludedNodes carries over the nodes that a deployment excludes, and adds those that its plan has
-// just lost.
+// excludedNodes returns the nodes that a deployment's next plan must avoid: the exclusions of p that still
+// apply, and the nodes that p has just lost.
 func (w *reconciler) excludedNodes(spec *Spec, p *Plan) []Barred {
-	if p == nil || !p.of(spec) {
+	if p == nil || !p.isForSpec(spec) {
 		return nil
 	}
 	type key struct {
@@ -290,25 +290,25 @@ func (w *reconciler) excludedNodes(spec *Spec, p *Plan) []Barred {
 		switch {
 		case n == nil:
 			add(Barred{Node: b.Node, Name: b.Name})
-		case b.File != "" && b.File != w.fileOf(spec.Model, b.Node), w.hasOutdatedGraph(p):
-			// What failed was another file, or another graph.
+		case b.File != "" && b.File != w.fileVersion(spec.Model, b.Node), w.hasOutdatedGraph(p):
+			// The failure was with another file or graph, so the exclusion ends.
 		case b.Failed && !b.Lifted && n.Revision == b.Revision:
 			add(b)
 		}
 	}
-	seats := p.assignments()
-	for i := range seats {
-		s := &seats[i]
+	assignments := p.assignments()
+	for i := range assignments {
+		s := &assignments[i]
 		for _, t := range s.Tiers {
 			if t.Kind == placement.TierRemote && w.node[t.Node] == nil {
 				add(Barred{Node: t.Node, Name: t.Name})
 			}
 		}
-		n, o := w.node[s.Node], w.failure(p, s)
+		n, o := w.node[s.Node], w.reportedFailure(p, s)
 		switch {
 		case n == nil:
 			add(Barred{Node: s.Node, Name: s.Name})
-		case o == nil, o.Lifted, o.Ungiven != "", o.Unlike, o.File != "" && o.File != w.fileOf(spec.Model, s.Node), w.hasOutdatedGraph(p):
+		case o == nil, o.Lifted, o.Ungiven != "", o.Unlike, o.File != "" && o.File != w.fileVersion(spec.Model, s.Node), w.hasOutdatedGraph(p):
 		case o.Donor != "":
 			if d := w.node[o.Donor]; d != nil {
 				add(Barred{Node: d.ID, Name: d.Name, Failed: true, Message: o.Message, Revision: d.Revision, Donor: true})

@@ -168,8 +168,8 @@ func (c *cluster) changeNode(t *testing.T, name string, options []datadriven.Cmd
 		case "member":
 			n.Members = true
 		case "sharing":
-			n.Members, n.Sharing = true, sharing
-		case "slower": // than others by this
+			n.Members, n.Sharing = true, sharingHeads
+		case "slower": // by this factor, compared with the others
 			for i := range n.Devices[0].Rates {
 				r := &n.Devices[0].Rates[i]
 				r.Linear, r.Attention = r.Linear/number(t, value), r.Attention/number(t, value)
@@ -280,9 +280,8 @@ func number(t *testing.T, text string) float64 {
 	return v
 }
 
-// TestSettles draws histories of a cluster: after every change the effects
-// settle it, its plans never hold more than a node offers, and the order of
-// records changes nothing.
+// TestSettles generates random histories of a cluster. After every change, the effects settle the cluster,
+// the plans fit in the nodes' memory, and the order of records makes no difference.
 func TestSettles(t *testing.T) {
 	t.Parallel()
 	base := newCluster()
@@ -353,7 +352,7 @@ func shuffle(s Snapshot) Snapshot {
 	return s
 }
 
-// check holds the plans against what must be so in every settled cluster.
+// check verifies the invariants of a settled cluster.
 func (c *cluster) check(t fataler) {
 	used := map[string]uint64{}
 	contents := map[[2]string]string{}
@@ -390,7 +389,7 @@ func (c *cluster) check(t fataler) {
 				t.Fatalf("%s: stage %d is wrong: %+v", spec.Name, i, s)
 			}
 			next += s.Blocks
-			for k := 1; k < len(s.Members); k++ { // one that is lost is done without
+			for k := 1; k < len(s.Members); k++ { // a stage tolerates a lost member
 				m := &s.Members[k]
 				if n := c.find(m.Name); n == nil || n.Incarnation != m.Incarnation {
 					continue
@@ -409,14 +408,13 @@ func (c *cluster) check(t fataler) {
 	}
 }
 
-// TestTableCoversFootprint: what placement counts for a stage is never less
-// than the stage takes, and not much more.
+// Placement's estimate of a stage's memory is never below the exact footprint, and not much above it.
 func TestTableCoversFootprint(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
 	for _, m := range c.snapshot.Models {
 		spec := Spec{Name: "d", Model: m.ID, Workload: Workload{Dims: words(512)}}
-		tab, err := specialise(&spec, &m, "bf16", nil)
+		tab, err := buildCostTable(&spec, &m, "bf16", nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -457,13 +455,12 @@ func TestTableCoversFootprint(t *testing.T) {
 	}
 }
 
-// TestStageFootprintRefuses: a stage that cannot be and a weight that is not
-// there.
+// StageFootprint rejects an impossible stage and a missing weight.
 func TestStageFootprintRefuses(t *testing.T) {
 	t.Parallel()
 	m := newCluster().snapshot.Models[2]
 	spec := Spec{Workload: Workload{Dims: words(64)}}
-	tab, err := specialise(&spec, &m, "f32", nil)
+	tab, err := buildCostTable(&spec, &m, "f32", nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// gpu adds a device of its own memory to a node.
+// gpu adds a discrete GPU to a node.
 func (n *Node) gpu(name string, memory uint64) {
 	cpu := *n.device(cpu)
 	for i := range cpu.Rates {
@@ -28,7 +28,7 @@ func fluxSpec(more Spec) Spec {
 	return more
 }
 
-// covers fails unless tiers lie within the stage, in order, and no block has two.
+// covers fails unless the tiers lie within the stage, in order, and do not overlap.
 func covers(t *testing.T, s *Stage) {
 	t.Helper()
 	at := s.First
@@ -40,8 +40,8 @@ func covers(t *testing.T, s *Stage) {
 	}
 }
 
-// TestTiers: what a GPU does not hold rests in its node's RAM, on another GPU,
-// in another node's RAM, or on disk, within what each of them has.
+// Blocks that do not fit on a GPU are offloaded to its node's RAM, another GPU, a donor's RAM or disk, within
+// the capacity of each.
 func TestTiers(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -60,7 +60,7 @@ func TestTiers(t *testing.T) {
 			c.node("a", 3e9).gpu("cuda:0", 12e9)
 			n := c.node("b", 32e9)
 			n.Donate = 20e9
-			c.snapshot.Holders = c.snapshot.Holders[:len(c.snapshot.Models)] // a's
+			c.snapshot.Holders = c.snapshot.Holders[:len(c.snapshot.Models)] // only a has the files
 		}, placement.TierRemote},
 		"disk": {Spec{}, func(c *cluster) {
 			n := c.node("a", 3e9)
@@ -90,7 +90,7 @@ func TestTiers(t *testing.T) {
 			}
 			for i := range w.nodes {
 				n := &w.nodes[i]
-				use := w.used(n.ID, &p.Plan)
+				use := w.usedByPlans(n.ID, &p.Plan)
 				if use.host > n.hostMemory() || use.lent > n.Donate {
 					t.Errorf("node %s: %+v of %d, %d", n.Name, use, n.hostMemory(), n.Donate)
 				}
@@ -100,14 +100,14 @@ func TestTiers(t *testing.T) {
 					}
 				}
 			}
-			if manual := c.spec.manual(); (p.Plan.Fit == "strict") != manual {
+			if manual := c.spec.isManual(); (p.Plan.Fit == "strict") != manual {
 				t.Errorf("fit %q", p.Plan.Fit)
 			}
 		})
 	}
 }
 
-// TestStrictRefuses: with numbers, and what would help.
+// A refusal under a strict fit gives the sizes and the fix.
 func TestStrictRefuses(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -136,7 +136,7 @@ func TestStrictRefuses(t *testing.T) {
 	}
 }
 
-// TestStorageByChoice: blocks rest in fp8, and the class says so.
+// With StorageFP8, blocks are stored in fp8, and the numerics class shows it.
 func TestStorageByChoice(t *testing.T) {
 	t.Parallel()
 	cl := newCluster()
@@ -155,9 +155,8 @@ func TestStorageByChoice(t *testing.T) {
 	}
 }
 
-// TestDonorsAndDevicesThatLeave: a plan whose device or donor is gone is made
-// again without it; one that reported itself is left alone until its record
-// changes, and its node is not.
+// A plan whose device or donor is gone is replaced by one without it. A device or donor that failed is
+// excluded until its record changes, but the rest of its node stays usable.
 func TestDonorsAndDevicesThatLeave(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -194,7 +193,7 @@ func TestDonorsAndDevicesThatLeave(t *testing.T) {
 	if len(effects) != 1 || remote() || len(c.plan("d").Stages) == 0 || !strings.Contains(effects[0].Why, "donor memory is full") {
 		t.Fatalf("a full donor: %s", show(effects))
 	}
-	// b's record changes; the deployment is made again and may use it.
+	// b's record changes, so the deployment's next plan may use b.
 	c.touch(c.find("b"))
 	c.deploy(Spec{Name: "d", Model: "id-flux-bf16", Workload: Workload{Dims: words(512)}})
 	c.step(t)
@@ -218,14 +217,13 @@ func TestDonorsAndDevicesThatLeave(t *testing.T) {
 	}
 }
 
-// TestFootprintOfTiers: what rests elsewhere is not on the device, and bytes are
-// neither lost nor counted twice.
+// Offloaded blocks are not counted on the device, and no byte is lost or counted twice.
 func TestFootprintOfTiers(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
 	m := c.snapshot.Models[2] // tiny, f32
 	spec := Spec{Workload: Workload{Dims: words(64)}}
-	tab, err := specialise(&spec, &m, "f32", nil)
+	tab, err := buildCostTable(&spec, &m, "f32", nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -15,8 +15,8 @@ func (w *reconciler) adoptTriedKernels(spec *Spec, now *Plan) []Effect {
 	if spec.Rebalance == RebalanceNever || !now.AwaitsTrials {
 		return nil
 	}
-	p := draft(spec, w.excludedNodes(spec, now))
-	in, err := w.inputs(&p, spec, p.Barred)
+	p := draftPlan(spec, w.excludedNodes(spec, now))
+	in, err := w.newInputs(&p, spec, p.Barred)
 	if err != nil {
 		return nil
 	}
@@ -32,7 +32,7 @@ func (w *reconciler) adoptTriedKernels(spec *Spec, now *Plan) []Effect {
 	if !slices.ContainsFunc(now.assignments(), hasOtherKernels) {
 		return nil
 	}
-	if step, err := w.placeAgain(&p, spec, now); err != nil || p.Numerics == now.Numerics || p.Forecast.Step > step*(1+worth) {
+	if step, err := w.placeAgain(&p, spec, now); err != nil || p.Numerics == now.Numerics || p.Forecast.Step > step*(1+minReplanGain) {
 		return nil
 	}
 	p.Cause = "its kernels have passed their trials"

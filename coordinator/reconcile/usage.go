@@ -10,63 +10,63 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// usage is memory of a node that plans take, in bytes.
+// usage is the memory that plans use on a node, in bytes.
 type usage struct {
-	devices map[string]uint64 // of devices with memory of their own, or by stages in RAM
-	host    uint64            // of RAM, by stages, their tiers and other nodes' blocks
-	lent    uint64            // of that, by other nodes' blocks
-	ram     uint64            // of that, by tiers of the node's stages
-	idle    map[string]uint64 // of devices, while the other model of a pair has them
-	aside   uint64            // of RAM besides, then
+	devices map[string]uint64 // by device, including devices that compute in RAM
+	host    uint64            // RAM for stages, their tiers and other nodes' blocks
+	lent    uint64            // the part of host for other nodes' blocks
+	ram     uint64            // the part of host for the tiers of the node's own stages
+	idle    map[string]uint64 // by device, while the other model of a pair uses it
+	idleRAM uint64            // additional RAM during that time
 }
 
-// taken is what the plans of others use of a node. Of a pair, the other model's counts
-// as idle where this one is to have devices by turns with it; where it is not yet,
-// there is room for it to be idle.
-func (w *reconciler) taken(node string, in *inputs) usage {
-	n, other := w.node[node], w.partner(in.spec)
+// usedByOthers returns the memory that other deployments use on a node. The other model of a pair counts with
+// its idle size if the two take turns. On devices that it does not use yet, memory is reserved for an idle
+// stage of it.
+func (w *reconciler) usedByOthers(node string, in *inputs) usage {
+	n, other := w.node[node], w.partnerPlan(in.spec)
 	var plans []*Plan
 	for i := range w.specs {
 		name := w.specs[i].Name
-		if q := w.nexts[name]; q != nil && w.next[name] == nil && name != in.spec.Name && q.touches(node) {
+		if q := w.loadingBeside[name]; q != nil && w.next[name] == nil && name != in.spec.Name && q.occupiesNode(node) {
 			plans = append(plans, q)
 		}
 		if name != in.spec.Name || in.beside {
-			if p := w.plan(name); p != nil && p.touches(node) && !(in.turns && n.Turns && p == other) {
+			if p := w.plan(name); p != nil && p.occupiesNode(node) && !(in.alternates && n.Turns && p == other) {
 				plans = append(plans, p)
 			}
 		}
 	}
-	u := w.used(node, plans...)
+	u := w.usedByPlans(node, plans...)
 	if in.spec.Pair == "" || !n.Turns {
 		return u
 	}
-	if in.turns {
+	if in.alternates {
 		u.add(w.usedBy(n, other).whileIdle(n))
 	}
 	for i := range n.Devices {
 		d := &n.Devices[i]
-		if other.on(node, d.Name) {
+		if other.computesOn(node, d.Name) {
 			continue
 		}
-		seat := uint64(in.table.idle)
-		if d.own() {
-			seat = uint64(in.table.idleOwn)
+		idleBytes := uint64(in.table.idle)
+		if d.isDiscrete() {
+			idleBytes = uint64(in.table.idleDiscrete)
 		}
-		u.add(usage{devices: map[string]uint64{d.Name: seat}, host: n.inRAM(d.Name, seat)})
+		u.add(usage{devices: map[string]uint64{d.Name: idleBytes}, host: n.bytesInRAM(d.Name, idleBytes)})
 	}
 	return u
 }
 
-// used is what plans use of a node.
-func (w *reconciler) used(node string, plans ...*Plan) usage {
+// usedByPlans returns the memory that plans use together on a node.
+func (w *reconciler) usedByPlans(node string, plans ...*Plan) usage {
 	u := usage{devices: map[string]uint64{}}
 	n := w.node[node]
 	for i, p := range plans {
 		one := w.usedBy(n, p)
 		for _, q := range plans[:i] {
-			if p.Pair != "" && p.turns(q) {
-				one.overlap(n, w.usedBy(n, q))
+			if p.Pair != "" && p.alternatesWith(q) {
+				one.subtractAlternating(n, w.usedBy(n, q))
 			}
 		}
 		u.add(one)
@@ -74,24 +74,24 @@ func (w *reconciler) used(node string, plans ...*Plan) usage {
 	return u
 }
 
-// Taken is what plans use of a node's devices together, by name.
+// Taken returns the bytes that plans use together on each device of a node, by device name.
 func Taken(node string, plans ...*Plan) map[string]uint64 {
 	w := reconciler{node: map[string]*Node{node: {ID: node}}}
-	return w.used(node, includingReplicas(plans)...).devices
+	return w.usedByPlans(node, includingReplicas(plans)...).devices
 }
 
-// TakenOfRAM is what plans use of the node's RAM together.
+// TakenOfRAM returns the bytes of the node's RAM that plans use together.
 func (n *Node) TakenOfRAM(plans ...*Plan) uint64 {
 	w := reconciler{node: map[string]*Node{n.ID: n}}
-	return w.used(n.ID, includingReplicas(plans)...).host
+	return w.usedByPlans(n.ID, includingReplicas(plans)...).host
 }
 
-// touches says whether a plan has a stage or blocks on a node, evicted to its RAM or not.
-func (p *Plan) touches(node string) bool {
+// occupiesNode reports whether a plan has a stage or blocks on a node, including stages evicted to its RAM.
+func (p *Plan) occupiesNode(node string) bool {
 	return slices.Contains(cmp.Or(p.evictedToRAM(), p).nodes(), node)
 }
 
-// usedBy is what a plan uses of a node.
+// usedBy returns the memory that one plan uses on a node.
 func (w *reconciler) usedBy(n *Node, p *Plan) usage {
 	u := usage{devices: map[string]uint64{}, idle: map[string]uint64{}}
 	if evicted := p.evictedToRAM(); evicted != nil {
@@ -107,13 +107,13 @@ func (w *reconciler) usedBy(n *Node, p *Plan) usage {
 			for _, r := range s.Ranks[min(1, len(s.Ranks)):] {
 				u.devices[r.Device] += r.PeakBytes
 			}
-			u.host += n.inRAM(s.Device, s.Forecast.PeakBytes) + s.Forecast.HostPeakBytes
+			u.host += n.bytesInRAM(s.Device, s.Forecast.PeakBytes) + s.Forecast.HostPeakBytes
 			u.idle[s.Device] += s.Forecast.Idle
 			if s.RAMCopy {
 				u.host += s.ramCopyBytes()
 			}
-			if !s.RAMCopy || !s.Aside { // turns use the same copy
-				u.aside += s.Forecast.HostIdle
+			if !s.RAMCopy || !s.Aside { // eviction and taking turns use the same copy
+				u.idleRAM += s.Forecast.HostIdle
 			}
 		}
 		for _, t := range s.Tiers {
@@ -132,9 +132,9 @@ func (w *reconciler) usedBy(n *Node, p *Plan) usage {
 	return u
 }
 
-// inRAM is how much of a device's bytes is in the node's RAM.
-func (n *Node) inRAM(device string, bytes uint64) uint64 {
-	if d := n.device(device); d != nil && d.own() {
+// bytesInRAM returns bytes for a device that computes in RAM, and 0 for a discrete GPU.
+func (n *Node) bytesInRAM(device string, bytes uint64) uint64 {
+	if d := n.device(device); d != nil && d.isDiscrete() {
 		return 0
 	}
 	return bytes
@@ -149,18 +149,18 @@ func (u *usage) add(o usage) {
 	u.ram += o.ram
 }
 
-// whileIdle is what is used while the other model of a pair has the devices.
+// whileIdle returns the usage while the other model of a pair uses the devices.
 func (u usage) whileIdle(n *Node) usage {
-	out := usage{devices: u.idle, host: u.host + u.aside, lent: u.lent, ram: u.ram}
+	out := usage{devices: u.idle, host: u.host + u.idleRAM, lent: u.lent, ram: u.ram}
 	for d, bytes := range u.devices {
-		out.host = saturatingSub(out.host, n.inRAM(d, bytes)) + n.inRAM(d, u.idle[d])
+		out.host = saturatingSub(out.host, n.bytesInRAM(d, bytes)) + n.bytesInRAM(d, u.idle[d])
 	}
 	return out
 }
 
-// overlap takes off what is used by turns with another plan, which is counted: of each
-// device as much as the larger one needs beside the idle one.
-func (u *usage) overlap(n *Node, o usage) {
+// subtractAlternating removes from u the memory that it shares with o, a plan that takes turns with it and
+// has been counted already. Each device must hold either plan together with the idle part of the other.
+func (u *usage) subtractAlternating(n *Node, o usage) {
 	for d, mine := range u.devices {
 		theirs := o.devices[d]
 		if mine == 0 || theirs == 0 {
@@ -169,12 +169,12 @@ func (u *usage) overlap(n *Node, o usage) {
 		both := max(mine+o.idle[d], theirs+u.idle[d])
 		saved := saturatingSub(mine+theirs, both)
 		u.devices[d] = saturatingSub(mine, saved)
-		u.host = saturatingSub(u.host, n.inRAM(d, saved))
+		u.host = saturatingSub(u.host, n.bytesInRAM(d, saved))
 	}
-	u.host += u.aside + o.aside
+	u.host += u.idleRAM + o.idleRAM
 }
 
-// hostMemory is the RAM of a node that stages may take together.
+// hostMemory returns the bytes of RAM that all stages on a node may use together.
 func (n *Node) hostMemory() uint64 {
 	if n.HostMemory > 0 {
 		return n.HostMemory
@@ -185,10 +185,10 @@ func (n *Node) hostMemory() uint64 {
 	return 0
 }
 
-// memory is what plans may take of a device; of one with memory of its own, what
-// its engine takes is a part of each stage's peak.
+// memory returns the bytes that plans may use on a device. On a discrete GPU the engine's overhead is not
+// subtracted, because each stage's peak includes it.
 func (n *Node) memory(d *Device) uint64 {
-	if d.own() {
+	if d.isDiscrete() {
 		return d.Allocatable
 	}
 	return min(saturatingSub(d.Allocatable, d.Overhead), n.hostMemory())

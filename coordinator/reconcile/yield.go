@@ -10,9 +10,9 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// placeByShrinkingOthers places a deployment that has no room, where others have several pipelines: one is
-// enough for them. They go from one to the next, and each is left with as few as it takes. The
-// error is the one that was, where that does not help.
+// placeByShrinkingOthers places a deployment that does not fit by reducing other deployments to one pipeline
+// each. It reduces them one at a time until the deployment fits. If that fails, it starts again and keeps
+// their next pipeline instead. It returns err unchanged if nothing helps.
 func (w *reconciler) placeByShrinkingOthers(out *Plan, in *inputs, err error) (*placement.Plan, placement.Problem, error) {
 	next, why := maps.Clone(w.next), maps.Clone(w.why)
 	for keep := 0; ; keep++ {
@@ -20,16 +20,16 @@ func (w *reconciler) placeByShrinkingOthers(out *Plan, in *inputs, err error) (*
 		for i := range w.specs {
 			spec := &w.specs[i]
 			q := w.plan(spec.Name)
-			if spec.Name == in.spec.Name || q == nil || !q.of(spec) || keep >= len(q.Pipelines()) || len(q.Pipelines()) == 1 {
+			if spec.Name == in.spec.Name || q == nil || !q.isForSpec(spec) || keep >= len(q.Pipelines()) || len(q.Pipelines()) == 1 {
 				continue
 			}
-			if !w.reduce(spec, q, q.Pipelines()[keep], in.spec) {
+			if !w.reduceToPipeline(spec, q, q.Pipelines()[keep], in.spec) {
 				continue
 			}
-			tried, notes = true, append(notes, label(spec)+" gives up pipelines for it, and goes on by one")
+			tried, notes = true, append(notes, label(spec)+" is reduced to one pipeline to free memory for it")
 			p, t := *out, *in
-			t.cuts = newWithheldByForm()
-			if best, problem, wrong := w.fitAroundPartitions(&p, &t); wrong == nil {
+			t.withheld = newWithheldByForm()
+			if best, problem, tryErr := w.fitAroundPartitions(&p, &t); tryErr == nil {
 				p.Notes = append(p.Notes, notes...)
 				*out, *in = p, t
 				return best, problem, nil
@@ -42,20 +42,20 @@ func (w *reconciler) placeByShrinkingOthers(out *Plan, in *inputs, err error) (*
 	}
 }
 
-// reduce leaves a deployment one of its pipelines, as it is.
-func (w *reconciler) reduce(spec *Spec, now *Plan, stay []Stage, others *Spec) bool {
-	if shared(stay) {
+// reduceToPipeline gives a deployment a plan with only the pipeline stay, unchanged, and reports whether it could.
+func (w *reconciler) reduceToPipeline(spec *Spec, now *Plan, stay []Stage, beneficiary *Spec) bool {
+	if hasMembers(stay) {
 		return false
 	}
-	p := draft(spec, w.excludedNodes(spec, now))
-	in, err := w.inputs(&p, spec, p.Barred)
+	p := draftPlan(spec, w.excludedNodes(spec, now))
+	in, err := w.newInputs(&p, spec, p.Barred)
 	if err != nil {
 		return false
 	}
 	for i := range stay {
 		stay[i].Pipeline = 0
 	}
-	in.before, in.cut, in.stored, in.turns = loadedPlan(spec, now), in.table.forecastPartition(stay), stay[0].Stored, now.ByTurns
+	in.before, in.partition, in.stored, in.alternates = loadedPlan(spec, now), in.table.forecastPartition(stay), stay[0].Stored, now.ByTurns
 	_, problem, err := w.placeWithinMemory(&p, in)
 	if err != nil {
 		return false
@@ -65,6 +65,6 @@ func (w *reconciler) reduce(spec *Spec, now *Plan, stay []Stage, others *Spec) b
 		p.Epoch = old.Epoch + 1
 	}
 	w.next[spec.Name] = &p
-	w.why[spec.Name] = cause{class: event.CauseRoom, text: label(others) + " needs the memory of a pipeline"}
+	w.why[spec.Name] = cause{class: event.CauseRoom, text: label(beneficiary) + " needs the memory of a pipeline"}
 	return true
 }

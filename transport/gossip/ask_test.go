@@ -12,8 +12,8 @@ import (
 	"github.com/distorch/distorch/transport/gossip/opinion"
 )
 
-// told is a question's answers as text: who reaches the node, who does not (-), and who
-// is silent (?).
+// told formats the results of Ask. A member that cannot reach the node is marked with "-", and one that did
+// not reply with "?".
 func told(words []opinion.Word) string {
 	var out []string
 	for _, w := range words {
@@ -70,8 +70,8 @@ func TestAsk(t *testing.T) {
 }
 
 func FuzzParseMessage(f *testing.F) {
-	f.Add(message{kind: kindQuestion, seq: 7, from: "a", node: "b"}.encode())
-	f.Add(message{kind: kindAnswer, says: saysNothing, seq: 1 << 60, from: "a"}.encode())
+	f.Add(message{kind: kindRequest, seq: 7, from: "a", node: "b"}.encode())
+	f.Add(message{kind: kindReply, result: resultUnknown, seq: 1 << 60, from: "a"}.encode())
 	f.Add([]byte{1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 200, 'a'})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		m, err := parseMessage(b)

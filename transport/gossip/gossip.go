@@ -22,27 +22,27 @@ import (
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
-// Config of a Gossip.
+// Config configures a Gossip.
 type Config struct {
-	// Meta is what this process says about itself; Meta.ID is its name.
+	// Meta is the metadata that this process announces. Meta.ID is its member name.
 	Meta Meta
-	// Advertise is where peers reach the listener.
+	// Advertise is the address at which peers reach the listener.
 	Advertise netip.AddrPort
 	// Listener accepts authenticated connections of members of the cluster.
 	// Run closes it.
 	Listener net.Listener
-	// Dial opens an authenticated connection. It must refuse a peer that is
-	// not node; an empty node means any member.
+	// Dial opens an authenticated connection. It must refuse a peer whose id is not node. An empty node means
+	// any member.
 	Dial func(ctx context.Context, addr, node string) (net.Conn, error)
-	// Seeds is asked at the start and every RejoinEvery for the members that
-	// the store knows. Those that gossip does not see alive are joined.
+	// Seeds returns the members that the store knows. Run calls it at the start and every RejoinEvery, and
+	// joins the seeds that are not alive in its own view.
 	Seeds func(ctx context.Context) ([]Seed, error)
-	// SecretKey encrypts gossip besides the streams' TLS: 16, 24 or 32 bytes,
-	// or nil.
+	// SecretKey encrypts gossip in addition to the streams' TLS. It has 16, 24 or 32 bytes, or is nil.
 	SecretKey []byte
-	// RejoinEvery; 0 is 15 s.
+	// RejoinEvery is the interval between checks for missing seeds. 0 means 15 s.
 	RejoinEvery time.Duration
-	// LeaveTimeout bounds each of the three steps of the goodbye; 0 is 1 s.
+	// LeaveTimeout limits each of the three steps of leaving: the metadata update, the leave broadcast and the
+	// flush. 0 means 1 s.
 	LeaveTimeout time.Duration
 	// Events is called for every change, in order, from a goroutine of Run. It
 	// may call Members and SetEpoch. May be nil.
@@ -59,18 +59,18 @@ type Seed struct {
 // Member is a process that gossip knows.
 type Member struct {
 	Meta Meta
-	Addr netip.AddrPort // of its gossip
+	Addr netip.AddrPort // its gossip address
 }
 
-// EventKind says what happened to a member.
+// EventKind is the kind of a membership change.
 type EventKind int
 
 // The kinds of events.
 const (
 	Joined  EventKind = iota
-	Updated           // its meta changed
-	Left              // it said goodbye
-	Failed            // it stopped answering
+	Updated           // its metadata changed
+	Left              // it announced its departure
+	Failed            // it stopped responding
 )
 
 func (k EventKind) String() string {
@@ -83,34 +83,34 @@ type Event struct {
 	Member Member
 }
 
-// Gossip is one member.
+// Gossip is this process's membership in the gossip protocol.
 type Gossip struct {
 	cfg    Config
 	log    *slog.Logger
 	events *eventQueue
 
-	mu   sync.Mutex
-	meta Meta
-	list *memberlist.Memberlist // nil before Run
-	conn *streams               // nil before Run
+	mu        sync.Mutex
+	meta      Meta
+	list      *memberlist.Memberlist // nil before Run
+	transport *streams               // nil before Run
 
-	// members is kept from events: what memberlist's Members returns may be
-	// read only under a lock that it does not export. It has a lock of its own
-	// because memberlist calls with that one held.
+	// members is maintained from events, because the result of memberlist's Members is safe to read only under
+	// a lock that memberlist does not export. It has its own mutex, because memberlist calls the delegates
+	// with that lock held.
 	membersMu sync.Mutex
 	members   map[string]Member
-	gone      map[string]EventKind // Left or Failed, of those that were members
+	gone      map[string]EventKind // by former member: Left or Failed
 
-	// seeded are the seeds' addresses by node. Members keep the number with which
-	// they joined, and a machine's may change.
-	seededMu sync.Mutex
-	seeded   map[string]string
+	// seedAddrs has the seeds' addresses by node id. They take precedence, because memberlist keeps the IP
+	// address with which a member joined, and a machine's address may change.
+	seedAddrsMu sync.Mutex
+	seedAddrs   map[string]string
 
-	questions *questions
-	joining   sync.WaitGroup // of seeds
+	probes  *probeTracker
+	joining sync.WaitGroup // joins of seeds in progress
 }
 
-// New checks the configuration. Nothing runs before Run.
+// New validates the configuration and returns a Gossip. It starts nothing until Run is called.
 func New(cfg Config) (*Gossip, error) {
 	if cfg.Listener == nil || cfg.Dial == nil || !cfg.Advertise.IsValid() {
 		return nil, errors.New("gossip: Config needs Listener, Dial and Advertise")
@@ -133,19 +133,19 @@ func New(cfg Config) (*Gossip, error) {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
-	return &Gossip{cfg: cfg, log: log, meta: cfg.Meta, members: map[string]Member{}, gone: map[string]EventKind{}, events: newEventQueue(), questions: newQuestions()}, nil
+	return &Gossip{cfg: cfg, log: log, meta: cfg.Meta, members: map[string]Member{}, gone: map[string]EventKind{}, events: newEventQueue(), probes: newProbeTracker()}, nil
 }
 
-// Run takes part until ctx ends, then says goodbye and closes everything that
-// it opened, the listener included.
+// Run takes part in gossip until ctx ends. It then announces its departure and closes all its connections and
+// the listener.
 func (g *Gossip) Run(ctx context.Context) error {
-	transport := newStreams(&g.cfg, g.log, g.where)
+	transport := newStreams(&g.cfg, g.log, g.addressOf)
 	list, err := memberlist.Create(g.config(transport))
 	if err != nil {
 		return errors.Join(fmt.Errorf("start gossip: %w", err), transport.Shutdown())
 	}
 	g.mu.Lock()
-	g.list, g.conn = list, transport
+	g.list, g.transport = list, transport
 	g.mu.Unlock()
 
 	var wg sync.WaitGroup
@@ -156,7 +156,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	g.leave(list)
 	transport.flush(g.cfg.LeaveTimeout)
 	err = list.Shutdown()
-	g.questions.end()
+	g.probes.stop()
 	g.joining.Wait()
 	close(done)
 	wg.Wait()
@@ -194,31 +194,31 @@ func (g *Gossip) config(t memberlist.Transport) *memberlist.Config {
 	c.DeadNodeReclaimTime = 5 * time.Second // a node may come back at another address
 	c.EnableCompression = false
 	c.TCPTimeout = 5 * time.Second
-	c.UDPBufferSize = maxPacket / 4 // no datagram: the goodbyes of a whole cluster fit into one
+	c.UDPBufferSize = maxPacket / 4 // packets are not UDP datagrams, so one can hold the leave messages of a whole cluster
 	return c
 }
 
-// keepJoined joins the seeds that are missing, now and every RejoinEvery; sooner as long
-// as some are, or nobody is there.
+// keepJoined joins the missing seeds, at once and then every RejoinEvery. It retries three times as often
+// while a join fails or this is the only member.
 func (g *Gossip) keepJoined(ctx context.Context, list *memberlist.Memberlist) {
-	for apart := false; ; {
+	for wasFailing := false; ; {
 		err := g.join(ctx, list)
 		if ctx.Err() != nil {
 			return
 		}
 		pause, level := g.cfg.RejoinEvery, slog.LevelDebug
-		if err != nil || len(g.Members()) < 2 { // nobody else is there, or not yet
+		if err != nil || len(g.Members()) < 2 { // a seed is missing, or there is no other member yet
 			pause /= 3
 		}
 		if err != nil {
-			if !apart { // said once for each time that it begins
+			if !wasFailing { // warn once per outage
 				level = slog.LevelWarn
 			}
 			g.log.Log(ctx, level, "gossip seeds not joined", "error", err)
-		} else if apart {
+		} else if wasFailing {
 			g.log.Info("all gossip seeds are joined")
 		}
-		apart = err != nil
+		wasFailing = err != nil
 		if !backoff.Sleep(ctx, pause) {
 			return
 		}
@@ -239,9 +239,9 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) error {
 	for _, s := range seeds {
 		seeded[s.Node] = s.Addr
 	}
-	g.seededMu.Lock()
-	g.seeded = seeded
-	g.seededMu.Unlock()
+	g.seedAddrsMu.Lock()
+	g.seedAddrs = seeded
+	g.seedAddrsMu.Unlock()
 	alive := map[string]bool{g.cfg.Meta.ID: true, g.cfg.Advertise.String(): true}
 	for _, m := range g.Members() {
 		alive[m.Meta.ID] = true
@@ -257,7 +257,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) error {
 		select {
 		case err := <-errs:
 			all = append(all, err)
-		case <-ctx.Done(): // memberlist goes on until its own time is up, or Run ends
+		case <-ctx.Done(): // memberlist continues until its own timeout, or until Run ends
 			return errors.Join(append(all, context.Cause(ctx))...)
 		}
 	}
@@ -276,28 +276,28 @@ func (g *Gossip) joinOne(ctx context.Context, list *memberlist.Memberlist, s See
 	return err
 }
 
-// Moved is to be called when this machine has another address.
+// Moved closes all packet streams, so that they are opened again. Call it when this machine's address has changed.
 func (g *Gossip) Moved() {
 	g.mu.Lock()
-	s := g.conn
+	s := g.transport
 	g.mu.Unlock()
 	if s != nil {
-		s.hangUp()
+		s.closeConnections()
 	}
 }
 
-// where is a member's address: its seed's, or else what it said.
-func (g *Gossip) where(a memberlist.Address) string {
-	g.seededMu.Lock()
-	defer g.seededMu.Unlock()
-	if seeded := g.seeded[a.Name]; a.Name != "" && seeded != "" {
+// addressOf returns a member's address: its seed's if there is one, and otherwise the one that it advertised.
+func (g *Gossip) addressOf(a memberlist.Address) string {
+	g.seedAddrsMu.Lock()
+	defer g.seedAddrsMu.Unlock()
+	if seeded := g.seedAddrs[a.Name]; a.Name != "" && seeded != "" {
 		return seeded
 	}
 	return a.Addr
 }
 
-// resolve turns a host name into an address; memberlist would ask a DNS server
-// by itself.
+// resolve resolves the host name in an address with the system's resolver. memberlist would query a DNS
+// server directly.
 func resolve(ctx context.Context, addr string) (string, error) {
 	if _, err := netip.ParseAddrPort(addr); err == nil {
 		return addr, nil
@@ -313,7 +313,7 @@ func resolve(ctx context.Context, addr string) (string, error) {
 	return net.JoinHostPort(ips[0], port), nil
 }
 
-// Members are the processes alive, this one included, by id.
+// Members returns the live members, including this one, sorted by id.
 func (g *Gossip) Members() []Member {
 	g.membersMu.Lock()
 	out := slices.Collect(maps.Values(g.members))
@@ -322,7 +322,7 @@ func (g *Gossip) Members() []Member {
 	return out
 }
 
-// State says in a word what the members think of one: alive, failed, left, or unknown.
+// State returns a member's state in the view of this process: alive, failed, left or unknown.
 func (g *Gossip) State(id string) string {
 	g.membersMu.Lock()
 	defer g.membersMu.Unlock()
@@ -335,8 +335,8 @@ func (g *Gossip) State(id string) string {
 	return "unknown"
 }
 
-// SetEpoch tells the others the newest epoch that this node has seen; it waits
-// until the change is on its way, at most a second.
+// SetEpoch announces the newest epoch that this node has seen. It waits for at most a second until the change
+// has been broadcast.
 func (g *Gossip) SetEpoch(epoch uint64) error {
 	g.mu.Lock()
 	g.meta.Epoch = epoch
@@ -357,7 +357,7 @@ func memberOf(n *memberlist.Node) (Member, error) {
 		return Member{}, fmt.Errorf("member %s: %w", n.Name, err)
 	}
 	if m.ID != n.Name {
-		return Member{}, fmt.Errorf("member %s says that it is %s", n.Name, m.ID)
+		return Member{}, fmt.Errorf("member %s has the id %s in its metadata", n.Name, m.ID)
 	}
 	ip, ok := netip.AddrFromSlice(n.Addr)
 	if !ok {
@@ -366,7 +366,7 @@ func memberOf(n *memberlist.Node) (Member, error) {
 	return Member{Meta: m, Addr: netip.AddrPortFrom(ip.Unmap(), n.Port)}, nil
 }
 
-// metaDelegate gives memberlist this process's meta.
+// metaDelegate gives memberlist this process's metadata, and receives probe messages.
 type metaDelegate struct{ g *Gossip }
 
 func (d metaDelegate) NodeMeta(limit int) []byte {
@@ -383,7 +383,7 @@ func (metaDelegate) GetBroadcasts(int, int) [][]byte { return nil }
 func (metaDelegate) LocalState(bool) []byte          { return nil }
 func (metaDelegate) MergeRemoteState([]byte, bool)   {}
 
-// aliveDelegate refuses members whose meta cannot be theirs.
+// aliveDelegate refuses members whose metadata is invalid or names another node.
 type aliveDelegate struct{ g *Gossip }
 
 func (d aliveDelegate) NotifyAlive(n *memberlist.Node) error {
@@ -397,7 +397,7 @@ type eventDelegate struct{ g *Gossip }
 func (d eventDelegate) NotifyJoin(n *memberlist.Node)   { d.notify(Joined, n) }
 func (d eventDelegate) NotifyUpdate(n *memberlist.Node) { d.notify(Updated, n) }
 
-// NotifyLeave: the node's State field is never set by memberlist.
+// NotifyLeave tells a departure from a failure by Meta.Leaving, because memberlist never sets the node's State field.
 func (d eventDelegate) NotifyLeave(n *memberlist.Node) {
 	if m, err := parseMeta(n.Meta); err == nil && m.Leaving {
 		d.notify(Left, n)
@@ -420,13 +420,13 @@ func (d eventDelegate) notify(k EventKind, n *memberlist.Node) {
 		delete(d.g.gone, n.Name)
 	}
 	d.g.membersMu.Unlock()
-	if n.Name == d.g.cfg.Meta.ID || k == Updated && m.Meta.Leaving { // Left follows
+	if n.Name == d.g.cfg.Meta.ID || k == Updated && m.Meta.Leaving { // a Left event follows that update
 		return
 	}
 	d.g.events.push(Event{Kind: k, Member: m})
 }
 
-// eventQueue lets the application take its time without memberlist waiting.
+// eventQueue is an unbounded queue, so that a slow Events callback does not block memberlist.
 type eventQueue struct {
 	wake    chan struct{}
 	mu      sync.Mutex
@@ -467,20 +467,20 @@ func (q *eventQueue) run(done <-chan struct{}, call func(Event)) {
 	}
 }
 
-// logWriter turns memberlist's lines into records.
+// logWriter converts memberlist's log lines to slog records.
 type logWriter struct{ log *slog.Logger }
 
 func (w logWriter) Write(p []byte) (int, error) {
 	level := slog.LevelDebug
 	switch {
 	case bytes.Contains(p, []byte("Refuting a dead message")), bytes.Contains(p, []byte("Refuting an alive message")):
-		// The others remember this member's last process: every restart causes it.
+		// Other members remember this member's previous process. Every restart causes this message.
 	case bytes.Contains(p, []byte(net.ErrClosed.Error())), bytes.Contains(p, []byte("Failed to send")):
 		// This member or its peer is stopping. A peer that has failed is reported as an Event.
 	case bytes.Contains(p, []byte("[ERR]")):
 		level = slog.LevelError
 	case bytes.Contains(p, []byte("UDP probes failed")):
-		// There is no UDP here: it only says that one answer came late.
+		// UDP is not used here. The message only means that one reply was late.
 	case bytes.Contains(p, []byte("[WARN]")):
 		level = slog.LevelWarn
 	case bytes.Contains(p, []byte("[INFO]")):

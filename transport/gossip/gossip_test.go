@@ -24,7 +24,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// cluster is a set of members in one bubble.
+// cluster is a set of members in one synctest bubble.
 type cluster struct {
 	t     *testing.T
 	net   *network
@@ -32,7 +32,7 @@ type cluster struct {
 	seeds []Seed
 }
 
-// member is a running Gossip and what it has reported.
+// member is a running Gossip with the events that it has reported.
 type member struct {
 	*Gossip
 	stop func()
@@ -128,7 +128,7 @@ func run(t *testing.T, n int, f func(c *cluster, m []*member)) {
 				wg.Go(m.stop)
 			}
 			wg.Wait()
-			<-time.After(time.Minute) // memberlist's own goroutines run out
+			<-time.After(time.Minute) // lets memberlist's own goroutines end
 		}()
 		c.within(time.Minute, "all see all", func() bool {
 			for _, m := range members {
@@ -192,7 +192,7 @@ func TestPartitionFailsAndHealsByRejoin(t *testing.T) {
 		if m[0].saw("left c") {
 			c.t.Error("a crash was taken for a goodbye")
 		}
-		<-time.After(5 * time.Minute) // nobody gossips to the dead any more
+		<-time.After(5 * time.Minute) // members stop gossiping to dead ones after this time
 		c.net.separate("a", "c", false)
 		c.net.separate("b", "c", false)
 		c.within(60*time.Second, "healed", func() bool {
@@ -201,8 +201,7 @@ func TestPartitionFailsAndHealsByRejoin(t *testing.T) {
 	})
 }
 
-// A machine that has another address is a member again, as its seed says where it
-// is; and it stays one.
+// A machine whose address has changed becomes a member again through its seed's address, and stays one.
 func TestMemberThatMoves(t *testing.T) {
 	run(t, 3, func(c *cluster, m []*member) {
 		c.mu.Lock()
@@ -253,7 +252,7 @@ func TestStrangersAreNotTaken(t *testing.T) {
 		liar.Gossip.mu.Lock()
 		liar.meta.ID = "somebody else"
 		liar.Gossip.mu.Unlock()
-		_ = liar.SetEpoch(4) // its own list may refuse already
+		_ = liar.SetEpoch(4) // its own memberlist may already refuse the update
 		<-time.After(time.Minute)
 		if m[0].saw("joined x") || strings.Contains(m[0].alive(), "x") {
 			c.t.Errorf("taken without the key: %s", m[0].alive())
@@ -295,7 +294,7 @@ func TestBadStreamsAreClosed(t *testing.T) {
 			if _, err := conn.Write(b); err != nil {
 				c.t.Fatal(name, err)
 			}
-			// Closed by the member in its time; a read of ours sees it.
+			// The member closes the connection eventually, and the read notices that.
 			if _, err := conn.Read(make([]byte, 1)); err == nil {
 				c.t.Errorf("%s: answered", name)
 			}
@@ -361,8 +360,7 @@ func FuzzReadPacket(f *testing.F) {
 	})
 }
 
-// What memberlist says of UDP, which is not used here, sends nobody to a network that
-// is in order.
+// memberlist's warnings about UDP, which is not used here, must not make users suspect a working network.
 func TestLogOfUDP(t *testing.T) {
 	var b bytes.Buffer
 	w := logWriter{slog.New(slog.NewTextHandler(&b, nil))}
@@ -394,8 +392,7 @@ func TestRestartAndStopLogNoWarning(t *testing.T) {
 	}
 }
 
-// A whole cluster that is told to end at once does so: nobody waits for those who have
-// gone before.
+// A whole cluster can stop at once: no member waits for the members that have already left.
 func TestAllLeaveAtOnce(t *testing.T) {
 	const most = 5 * time.Second
 	run(t, 40, func(c *cluster, m []*member) {

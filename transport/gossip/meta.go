@@ -8,27 +8,27 @@ import (
 	"fmt"
 )
 
-// Meta is what a member says about itself with every alive message.
+// Meta is the metadata that a member sends with every alive message.
 type Meta struct {
 	ID          string   // node id; also the member's name
 	Incarnation [16]byte // of the process
 	Epoch       uint64   // newest plan epoch that the node has seen
-	Port        uint16   // where it serves gRPC
-	// Leaving is set by Run before its goodbye: memberlist does not tell its
-	// users a goodbye from a failure.
+	Port        uint16   // its gRPC port
+	// Leaving is set by Run before it leaves, because memberlist's events do not distinguish a departure from
+	// a failure.
 	Leaving bool
 }
 
 const (
 	metaVersion = 1
 	metaFixed   = 1 + 1 + 16 + 8 + 2 + 1
-	// MaxMetaBytes is what memberlist carries.
+	// MaxMetaBytes is memberlist's limit on the size of metadata.
 	MaxMetaBytes = 512
 	maxID        = 255
 )
 
-// encode lays the meta out as version u8, flags u8 (1: leaving), incarnation
-// [16]byte, epoch u64, port u16, length of the id u8, id; little-endian.
+// encode returns the wire format: version u8, flags u8 (1: leaving), incarnation [16]byte, epoch u64, port
+// u16, length of the id u8, id. Integers are little-endian.
 func (m *Meta) encode() ([]byte, error) {
 	if m.ID == "" || len(m.ID) > maxID {
 		return nil, fmt.Errorf("node id of %d bytes, want 1 to %d", len(m.ID), maxID)
@@ -48,13 +48,13 @@ func (m *Meta) encode() ([]byte, error) {
 
 func parseMeta(b []byte) (m Meta, err error) {
 	if len(b) < metaFixed || len(b) > MaxMetaBytes {
-		return m, fmt.Errorf("meta of %d bytes", len(b))
+		return m, fmt.Errorf("metadata has an invalid length of %d bytes", len(b))
 	}
 	if b[0] != metaVersion {
-		return m, fmt.Errorf("meta version %d, this build speaks %d", b[0], metaVersion)
+		return m, fmt.Errorf("metadata has version %d, this build supports %d", b[0], metaVersion)
 	}
 	if b[1] > 1 {
-		return m, fmt.Errorf("meta flags %#x", b[1])
+		return m, fmt.Errorf("metadata has unknown flags %#x", b[1])
 	}
 	m.Leaving = b[1] == 1
 	m.Incarnation = [16]byte(b[2:18])
@@ -62,7 +62,7 @@ func parseMeta(b []byte) (m Meta, err error) {
 	m.Port = binary.LittleEndian.Uint16(b[26:])
 	n := int(b[28])
 	if n == 0 || n != len(b)-metaFixed {
-		return m, fmt.Errorf("node id of %d bytes in a meta of %d", n, len(b))
+		return m, fmt.Errorf("node id of %d bytes in metadata of %d bytes", n, len(b))
 	}
 	m.ID = string(b[metaFixed:])
 	return m, nil

@@ -12,8 +12,8 @@ import (
 	"sync"
 )
 
-// network connects members in memory. A cut pair behaves as cables do:
-// connections die silently, dials hang until they are given up.
+// network connects members in memory. A partitioned pair behaves like an unplugged cable: connections fail
+// silently, and dials hang until they time out.
 type network struct {
 	mu        sync.Mutex
 	listeners map[string]*memoryListener
@@ -33,7 +33,7 @@ func (n *network) listen(node string, addr netip.AddrPort) *memoryListener {
 	return l
 }
 
-// separate cuts or heals the pair.
+// separate partitions or reconnects the pair.
 func (n *network) separate(a, b string, cut bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

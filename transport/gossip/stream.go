@@ -20,32 +20,32 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// The first byte on a connection says what follows.
+// The first byte on a connection selects its kind.
 const (
-	streamPackets byte = 'P' // packets: length u32 little-endian, bytes
-	streamSync    byte = 'S' // one of memberlist's own exchanges
+	streamPackets byte = 'P' // packets, each a length u32 little-endian and its bytes
+	streamSync    byte = 'S' // a stream of memberlist's own, such as a state sync
 )
 
 const (
 	maxPacket      = 64 << 10
-	packetQueue    = 64 // packets that may wait for one peer; then they are dropped
+	packetQueue    = 64 // queued packets per peer; further ones are dropped
 	packetTimeout  = 2 * time.Second
 	helloTimeout   = 5 * time.Second
-	streamIdle     = time.Minute // an unused packet stream is closed after it
+	streamIdle     = time.Minute // an idle packet stream is closed after this time
 	maxConnections = 1024
 )
 
-// streams is memberlist's Transport over authenticated connections. Packets
-// travel on one cached stream per peer and direction and may be lost, as
-// datagrams are: when a peer's queue is full or its connection breaks.
+// streams implements memberlist's Transport over authenticated connections. Packets travel on one cached
+// stream per peer and direction. Like datagrams they may be lost, when a peer's queue is full or its
+// connection breaks.
 type streams struct {
 	cfg       *Config
 	advertise netip.AddrPort
 	log       *slog.Logger
-	where     func(memberlist.Address) string // to dial a member
+	addressOf func(memberlist.Address) string // returns the address to dial
 	packets   chan *memberlist.Packet
 	incoming  chan net.Conn
-	ctx       context.Context // ends with Shutdown; parent of dials
+	ctx       context.Context // cancelled by Shutdown; the parent of all dials
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
 
@@ -58,13 +58,13 @@ type streams struct {
 
 var _ memberlist.NodeAwareTransport = (*streams)(nil)
 
-func newStreams(cfg *Config, log *slog.Logger, where func(memberlist.Address) string) *streams {
+func newStreams(cfg *Config, log *slog.Logger, addressOf func(memberlist.Address) string) *streams {
 	ctx, cancel := context.WithCancel(context.Background())
 	s := &streams{
 		cfg:       cfg,
 		advertise: cfg.Advertise,
 		log:       log,
-		where:     where,
+		addressOf: addressOf,
 		packets:   make(chan *memberlist.Packet),
 		incoming:  make(chan net.Conn),
 		ctx:       ctx,
@@ -76,15 +76,15 @@ func newStreams(cfg *Config, log *slog.Logger, where func(memberlist.Address) st
 	return s
 }
 
-// FinalAdvertiseAddr is the address that the configuration says.
+// FinalAdvertiseAddr returns Config.Advertise.
 func (s *streams) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	return s.advertise.Addr().AsSlice(), int(s.advertise.Port()), nil
 }
 
-// PacketCh delivers what peers sent as packets.
+// PacketCh returns the channel of received packets.
 func (s *streams) PacketCh() <-chan *memberlist.Packet { return s.packets }
 
-// StreamCh delivers connections for memberlist's exchanges.
+// StreamCh returns the channel of incoming connections for memberlist's own streams.
 func (s *streams) StreamCh() <-chan net.Conn { return s.incoming }
 
 // WriteTo queues a packet.
@@ -114,31 +114,31 @@ func (s *streams) WriteToAddress(b []byte, a memberlist.Address) (time.Time, err
 	select {
 	case o.queue <- frame:
 		s.unsent++
-	default: // a slow peer loses packets, memberlist does not wait
+	default: // drop the packet, so that a slow peer does not block memberlist
 	}
 	return time.Now(), nil
 }
 
-// outgoing is the packet stream to one peer. Its goroutine leaves when unused.
+// outgoing is the packet stream to one peer. Its goroutine exits when it is idle.
 type outgoing struct {
 	queue chan []byte
-	at    string // where its connection goes; of its goroutine
+	addr  string // the address of its connection; only its goroutine uses it
 }
 
-// hangUp closes every connection: those of an address that this machine has no
-// more would take what is written, and lose it, for minutes.
-func (s *streams) hangUp() {
+// closeConnections closes all tracked connections. After a change of this machine's address, the old ones
+// would accept writes and lose them for minutes.
+func (s *streams) closeConnections() {
 	s.mu.Lock()
 	conns := slices.Collect(maps.Keys(s.conns))
 	s.mu.Unlock()
 	for _, c := range conns {
-		s.drop(c)
+		s.closeTracked(c)
 	}
 }
 
 func (s *streams) send(a memberlist.Address, o *outgoing) {
 	var conn net.Conn
-	defer func() { s.drop(conn) }()
+	defer func() { s.closeTracked(conn) }()
 	idle := time.NewTimer(streamIdle)
 	defer idle.Stop()
 	for {
@@ -146,22 +146,22 @@ func (s *streams) send(a memberlist.Address, o *outgoing) {
 		case <-s.ctx.Done():
 			return
 		case <-idle.C:
-			if s.forget(a, o) {
+			if s.removeIfIdle(a, o) {
 				return
 			}
 		case frame := <-o.queue:
-			if at := s.where(a); at != o.at {
-				s.drop(conn) // the peer has moved
-				conn, o.at = nil, at
+			if at := s.addressOf(a); at != o.addr {
+				s.closeTracked(conn) // the peer has moved
+				conn, o.addr = nil, at
 			}
 			conn = s.deliver(a, conn, frame)
-			s.sent()
+			s.markSent()
 		}
 		idle.Reset(streamIdle)
 	}
 }
 
-func (s *streams) sent() {
+func (s *streams) markSent() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.unsent--
@@ -171,7 +171,7 @@ func (s *streams) sent() {
 	}
 }
 
-// flush waits until the queued packets are written: a goodbye, for one.
+// flush waits until the queued packets, such as a leave message, are written or the timeout expires.
 func (s *streams) flush(timeout time.Duration) {
 	s.mu.Lock()
 	if s.unsent == 0 {
@@ -189,8 +189,8 @@ func (s *streams) flush(timeout time.Duration) {
 	}
 }
 
-// forget removes an unused stream unless a packet came in between.
-func (s *streams) forget(a memberlist.Address, o *outgoing) bool {
+// removeIfIdle removes a packet stream unless a packet was queued meanwhile, and reports whether it did.
+func (s *streams) removeIfIdle(a memberlist.Address, o *outgoing) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(o.queue) > 0 {
@@ -203,7 +203,7 @@ func (s *streams) forget(a memberlist.Address, o *outgoing) bool {
 // deliver writes a packet on conn, or on a new connection when there is none
 // or the peer has closed it, and returns the connection to keep.
 func (s *streams) deliver(a memberlist.Address, conn net.Conn, frame []byte) net.Conn {
-	if conn != nil && !s.alive(conn) {
+	if conn != nil && !s.isTracked(conn) {
 		conn = nil
 	}
 	if conn == nil {
@@ -213,7 +213,7 @@ func (s *streams) deliver(a memberlist.Address, conn net.Conn, frame []byte) net
 			return nil
 		}
 		conn = c
-		s.wg.Go(func() { s.watch(c) })
+		s.wg.Go(func() { s.watchForClose(c) })
 	}
 	err := conn.SetWriteDeadline(time.Now().Add(packetTimeout))
 	if err == nil {
@@ -221,25 +221,25 @@ func (s *streams) deliver(a memberlist.Address, conn net.Conn, frame []byte) net
 	}
 	if err != nil {
 		s.log.Debug("gossip packet not sent", "address", a.Addr, "peer", a.Name, "error", err)
-		s.drop(conn)
+		s.closeTracked(conn)
 		return nil
 	}
 	return conn
 }
 
-// watch notices that the peer closed a packet stream, on which it never sends.
-func (s *streams) watch(c net.Conn) {
+// watchForClose waits until the peer closes a packet stream, and then closes this end. The peer never sends on it.
+func (s *streams) watchForClose(c net.Conn) {
 	var b [1]byte
-	_, _ = c.Read(b[:]) // whatever it says, the stream is over
-	s.drop(c)
+	_, _ = c.Read(b[:]) // any result ends the stream
+	s.closeTracked(c)
 }
 
-// DialTimeout opens a stream for an exchange.
+// DialTimeout opens one of memberlist's own streams.
 func (s *streams) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
 	return s.DialAddressTimeout(memberlist.Address{Addr: addr}, timeout)
 }
 
-// DialAddressTimeout opens a stream for an exchange with the named node.
+// DialAddressTimeout is DialTimeout for a named node.
 func (s *streams) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	return s.dial(a, timeout, streamSync)
 }
@@ -247,7 +247,7 @@ func (s *streams) DialAddressTimeout(a memberlist.Address, timeout time.Duration
 func (s *streams) dial(a memberlist.Address, timeout time.Duration, kind byte) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(s.ctx, timeout)
 	defer cancel()
-	addr := s.where(a)
+	addr := s.addressOf(a)
 	c, err := s.cfg.Dial(ctx, addr, a.Name)
 	if err != nil {
 		return nil, fmt.Errorf("dial gossip of node %q at %s: %w", a.Name, addr, err)
@@ -259,32 +259,32 @@ func (s *streams) dial(a memberlist.Address, timeout time.Duration, kind byte) (
 	if err == nil {
 		err = c.SetWriteDeadline(time.Time{})
 	}
-	if err == nil && kind == streamPackets && !s.keep(c) {
+	if err == nil && kind == streamPackets && !s.track(c) {
 		err = net.ErrClosed
 	}
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open gossip stream to %s: %w", a.Addr, err), c.Close())
 	}
 	if kind == streamSync {
-		return exchange{c, context.AfterFunc(s.ctx, func() { _ = c.Close() })}, nil
+		return syncConn{c, context.AfterFunc(s.ctx, func() { _ = c.Close() })}, nil
 	}
 	return c, nil
 }
 
-// exchange is a connection of memberlist's, which ends with Shutdown: a peer that has
-// gone meanwhile would be waited for.
-type exchange struct {
+// syncConn is one of memberlist's own streams. Shutdown closes it, because memberlist would otherwise wait
+// for a peer that has gone.
+type syncConn struct {
 	net.Conn
 	stop func() bool
 }
 
-func (e exchange) Close() error {
+func (e syncConn) Close() error {
 	e.stop()
 	return e.Conn.Close()
 }
 
-// keep remembers a connection so that Shutdown closes it.
-func (s *streams) keep(c net.Conn) bool {
+// track records a connection so that Shutdown closes it. It returns false after Shutdown or at maxConnections.
+func (s *streams) track(c net.Conn) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.ctx.Err() != nil || len(s.conns) >= maxConnections {
@@ -294,15 +294,15 @@ func (s *streams) keep(c net.Conn) bool {
 	return true
 }
 
-func (s *streams) alive(c net.Conn) bool {
+func (s *streams) isTracked(c net.Conn) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	_, ok := s.conns[c]
 	return ok
 }
 
-// drop closes a connection that keep knows; a second time it does nothing.
-func (s *streams) drop(c net.Conn) {
+// closeTracked closes a tracked connection. It does nothing for nil or for a connection that is no longer tracked.
+func (s *streams) closeTracked(c net.Conn) {
 	if c == nil {
 		return
 	}
@@ -311,11 +311,11 @@ func (s *streams) drop(c net.Conn) {
 	delete(s.conns, c)
 	s.mu.Unlock()
 	if ok {
-		_ = c.Close() // nobody is left to tell
+		_ = c.Close() // no caller could act on the error
 	}
 }
 
-// accept takes connections until the listener is closed.
+// accept accepts connections until the listener is closed.
 func (s *streams) accept() {
 	for {
 		c, err := s.cfg.Listener.Accept()
@@ -325,15 +325,15 @@ func (s *streams) accept() {
 			}
 			return
 		}
-		if !s.keep(c) {
-			_ = c.Close() // too many, or closing
+		if !s.track(c) {
+			_ = c.Close() // too many connections, or shutting down
 			continue
 		}
 		s.wg.Go(func() { s.serve(c) })
 	}
 }
 
-// serve reads the first byte and hands the connection on or reads packets.
+// serve reads the first byte, and then passes the connection to memberlist or reads packets from it.
 func (s *streams) serve(c net.Conn) {
 	var kind [1]byte
 	err := c.SetReadDeadline(time.Now().Add(helloTimeout))
@@ -344,13 +344,13 @@ func (s *streams) serve(c net.Conn) {
 		err = c.SetReadDeadline(time.Time{})
 	}
 	if err != nil {
-		s.drop(c)
+		s.closeTracked(c)
 		return
 	}
 	switch kind[0] {
 	case streamSync:
 		s.mu.Lock()
-		delete(s.conns, c) // memberlist's from here on
+		delete(s.conns, c) // memberlist owns it from here on
 		s.mu.Unlock()
 		select {
 		case s.incoming <- c:
@@ -361,10 +361,10 @@ func (s *streams) serve(c net.Conn) {
 		if err := s.readPackets(c); err != nil {
 			s.log.Debug("gossip stream ended", "address", c.RemoteAddr().String(), "error", err)
 		}
-		s.drop(c)
+		s.closeTracked(c)
 	default:
 		s.log.Warn("gossip stream of unknown kind", "address", c.RemoteAddr().String(), "kind", kind[0])
-		s.drop(c)
+		s.closeTracked(c)
 	}
 }
 
@@ -385,7 +385,7 @@ func (s *streams) readPackets(c net.Conn) error {
 	}
 }
 
-// readPacket takes one length-prefixed packet; its size is bounded first.
+// readPacket reads one length-prefixed packet. It checks the length before it allocates.
 func readPacket(r io.Reader) ([]byte, error) {
 	var head [4]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {

@@ -11,60 +11,60 @@ import (
 	"time"
 )
 
-// AccountLifetime is how long the certificate of a pod lasts: pods come and go, and
-// whoever was one is to be kept out for no longer.
+// AccountLifetime is the validity of a pod's certificate. Pods are short-lived, so a former pod must lose its
+// access soon.
 const AccountLifetime = 30 * 24 * time.Hour
 
-// Application is what a pod asks for with the token of its service account.
+// Application is a pod's request to join with the token of its service account.
 type Application struct {
 	Token   string
 	Role    Role
 	Name    string // empty: the name of the pod's node
-	NodeID  string // of the pod's key
+	NodeID  string // derived from the pod's key
 	KeyHash string
 }
 
-// Accounts judges pods by the tokens of their service accounts.
+// Accounts authenticates pods by the tokens of their service accounts.
 type Accounts interface {
-	// Admit returns the name that the pod has from then on. A JoinError is told to the
-	// pod, another error is not.
+	// Admit returns the name that the pod gets. The text of a JoinError is sent to the pod. Other errors are
+	// only logged.
 	Admit(ctx context.Context, a Application) (name string, err error)
 }
 
-// Account is what a pod joins with.
+// Account holds the credentials with which a pod joins.
 type Account struct {
 	Addresses []string // host:port of coordinators
-	CA        []byte   // PEM; the token is shown to nobody else
+	CA        []byte   // PEM; the token is sent only to a server that this CA has signed
 	Token     string   // of its service account
 }
 
-// Cluster is the id of the cluster that the CA is for.
+// Cluster returns the id of the CA's cluster.
 func (a Account) Cluster() (string, error) {
-	ca, err := authorityOf(a.CA)
+	ca, err := parseAuthority(a.CA)
 	if err != nil {
 		return "", fmt.Errorf("the cluster's CA: %w", err)
 	}
 	return clusterOf(ca), nil
 }
 
-// JoinAccount gives a pod an identity by its service account, as Join does by a token. An
-// empty name is that of the node that the pod runs on.
+// JoinAccount is Join for a pod, with a service account instead of a join token. An empty name means the name
+// of the node that the pod runs on.
 func JoinAccount(ctx context.Context, dir Dir, slot Slot, role Role, a Account, name string) (*Credentials, error) {
-	ca, err := authorityOf(a.CA)
+	ca, err := parseAuthority(a.CA)
 	if err != nil {
 		return nil, fmt.Errorf("the cluster's CA: %w", err)
 	}
-	p := proof{Token: Token{Addresses: a.Addresses, Cluster: clusterOf(ca), CAHash: spkiHash(ca)}, account: a.Token}
+	p := joinCredential{Token: Token{Addresses: a.Addresses, Cluster: clusterOf(ca), CAHash: spkiHash(ca)}, account: a.Token}
 	return join(ctx, dir, slot, role, p, name)
 }
 
-// admitAccount answers a pod. Only an operator's or a node's certificate is given for less
-// than the cluster's own machines have.
+// admitAccount answers a pod's join request. Certificates of operators and agents last for AccountLifetime. A
+// coordinator's has the default lifetime.
 func (s *JoinServer) admitAccount(ctx context.Context, request *joinRequest) (joinAnswer, error) {
 	if s.cfg.Accounts == nil {
 		return joinAnswer{}, &JoinError{Message: "the coordinator accepts no service accounts; list them in its kubernetes.accounts setting"}
 	}
-	csr, err := request.key()
+	csr, err := request.parseCSR()
 	if err != nil {
 		return joinAnswer{}, err
 	}
@@ -80,7 +80,7 @@ func (s *JoinServer) admitAccount(ctx context.Context, request *joinRequest) (jo
 	}
 	request.Name = name
 	lifetime := AccountLifetime
-	if role == RoleCoordinator { // it holds the CA, and renews its own
+	if role == RoleCoordinator { // it holds the CA, and renews its own certificate
 		lifetime = 0
 	}
 	cert, err := s.cfg.CA.Sign(csr.PublicKey, Subject{Role: role, Name: name, Lifetime: lifetime}, s.cfg.Now())
@@ -98,15 +98,15 @@ func (s *JoinServer) admitAccount(ctx context.Context, request *joinRequest) (jo
 	return answer, err
 }
 
-// Unsure says whether a join that failed tells nothing of who asked: nobody answered, or the
-// coordinator could not find out, as without the API server. Who is a member may go on.
+// Unsure reports whether a join failed without a decision on the credentials. Either no coordinator answered,
+// or it could not check them, as when the Kubernetes API server is down. A pod that is already a member may
+// continue.
 func Unsure(err error) bool {
 	refused, ok := errors.AsType[*JoinError](err)
-	return Later(err) && (!ok || refused.unsure)
+	return Later(err) && (!ok || refused.isInternal)
 }
 
-// Later says whether a join that failed may do at another try: nobody answered, or the
-// coordinator could not tell.
+// Later reports whether a failed join may succeed on a retry: no coordinator answered, or it could not decide yet.
 func Later(err error) bool {
 	if refused, ok := errors.AsType[*JoinError](err); ok {
 		return refused.Later

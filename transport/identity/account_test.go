@@ -72,7 +72,7 @@ func TestJoinAccount(t *testing.T) {
 	}
 }
 
-// TestUseAuthority: coordinators with a CA from a folder are of one cluster.
+// Coordinators that use the same CA folder belong to one cluster.
 func TestUseAuthority(t *testing.T) {
 	folder := func(files map[string][]byte) string {
 		dir := t.TempDir()

@@ -15,14 +15,14 @@ import (
 	"time"
 )
 
-// authorityNames are what a folder with a CA may call its files: distorch's own names, and
-// those of a Secret of type kubernetes.io/tls.
+// authorityNames are the accepted names of a CA's certificate and key files: distorch's own, and those of a
+// Secret of type kubernetes.io/tls.
 var authorityNames = [][2]string{{caCertFile, caKeyFile}, {"tls.crt", "tls.key"}}
 
-// gossipPurpose separates the gossip key from all else that a CA's key may give.
+// gossipPurpose is the HKDF label that separates the gossip key from other keys derived from the CA's key.
 const gossipPurpose = "distorch gossip"
 
-// NewAuthority makes a CA as the files of a folder that UseAuthority reads, by name.
+// NewAuthority creates a CA and returns the files that UseAuthority reads, by file name.
 func NewAuthority(now time.Time) (map[string][]byte, error) {
 	ca, err := NewCA(now)
 	if err != nil {
@@ -32,8 +32,8 @@ func NewAuthority(now time.Time) (map[string][]byte, error) {
 	return map[string][]byte{caCertFile: encodeCertificates(ca.cert), caKeyFile: key}, err
 }
 
-// UseAuthority makes the CA in a folder this directory's, which another coordinator may
-// have too. One that has the CA's key already gets its present certificate; one of another
+// UseAuthority installs the CA from a folder in this data directory. Several coordinators may use the same
+// folder. A directory that already has this CA's key gets the current certificate. A directory of another
 // cluster is refused.
 func (d Dir) UseAuthority(folder string, now time.Time) error {
 	from := Dir{path: folder}
@@ -51,8 +51,8 @@ func (d Dir) UseAuthority(folder string, now time.Time) error {
 	if err != nil && !errors.Is(err, ErrNotJoined) {
 		return err
 	}
-	begun := err == nil
-	if begun {
+	hasCluster := err == nil
+	if hasCluster {
 		old, err := d.readCertificate(caCertFile)
 		if err != nil {
 			return err
@@ -70,7 +70,7 @@ func (d Dir) UseAuthority(folder string, now time.Time) error {
 	if err := d.write(caCertFile, encodeCertificates(ca.cert)); err != nil {
 		return err
 	}
-	if begun {
+	if hasCluster {
 		return nil
 	}
 	gossip, err := hkdf.Key(sha256.New, key, nil, gossipPurpose, gossipBytes)
@@ -83,8 +83,8 @@ func (d Dir) UseAuthority(folder string, now time.Time) error {
 	return d.SaveCluster(Cluster{ID: ca.cluster})
 }
 
-// AuthorityCertificate checks the files of such a folder, by name, and returns the CA's
-// certificate.
+// AuthorityCertificate validates the files of a CA folder, given by file name, and returns the CA's
+// certificate as PEM.
 func AuthorityCertificate(files map[string][]byte) ([]byte, error) {
 	ca, _, err := readAuthority(func(name string, _ bool) ([]byte, error) {
 		if text, ok := files[name]; ok {
@@ -98,7 +98,7 @@ func AuthorityCertificate(files map[string][]byte) ([]byte, error) {
 	return encodeCertificates(ca.cert), nil
 }
 
-// readAuthority returns the CA of a folder, and its key as distorch writes it.
+// readAuthority returns the CA of a folder, and its key in distorch's own encoding.
 func readAuthority(read func(name string, secret bool) ([]byte, error)) (*CA, []byte, error) {
 	for _, names := range authorityNames {
 		text, err := read(names[1], true)
@@ -117,7 +117,7 @@ func readAuthority(read func(name string, secret bool) ([]byte, error)) (*CA, []
 		} else if err != nil {
 			return nil, nil, fmt.Errorf("cannot be used: %w", err)
 		}
-		cert, err := authorityOf(text)
+		cert, err := parseAuthority(text)
 		if err != nil {
 			return nil, nil, fmt.Errorf("has a %s that cannot be read: %w", names[0], err)
 		}
@@ -131,8 +131,8 @@ func readAuthority(read func(name string, secret bool) ([]byte, error)) (*CA, []
 	return nil, nil, fmt.Errorf("has no CA: it needs %s and %s, or tls.crt and tls.key", caCertFile, caKeyFile)
 }
 
-// authorityOf is the first of the certificates in a text: those of the CAs above it may follow.
-func authorityOf(text []byte) (*x509.Certificate, error) {
+// parseAuthority returns the first certificate of a PEM text. The certificates of its issuers may follow.
+func parseAuthority(text []byte) (*x509.Certificate, error) {
 	block, _ := pem.Decode(text)
 	if block == nil || block.Type != "CERTIFICATE" {
 		return nil, errors.New("no PEM certificate found")
@@ -140,7 +140,7 @@ func authorityOf(text []byte) (*x509.Certificate, error) {
 	return x509.ParseCertificate(block.Bytes)
 }
 
-// check refuses what cannot sign certificates.
+// check returns an error if the CA cannot sign certificates.
 func (ca *CA) check() error {
 	public, ok := ca.key.Public().(interface{ Equal(x crypto.PublicKey) bool })
 	switch {

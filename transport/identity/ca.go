@@ -26,13 +26,12 @@ import (
 	"weak"
 )
 
-// EtcdHost is a DNS name that etcd's own certificates carry and no others:
-// etcd's peer listener admits by it.
+// EtcdHost is a DNS name that only etcd's certificates carry. etcd's peer listener requires it.
 const EtcdHost = "etcd.distorch.internal"
 
 const (
-	// backDate lets a machine whose clock is behind (a dual boot in another
-	// time zone) accept a fresh certificate.
+	// backDate lets a machine whose clock is behind, as after a dual boot with another time zone, accept a new
+	// certificate.
 	backDate     = 7 * 24 * time.Hour
 	caLifetime   = 20 * 365 * 24 * time.Hour
 	leafLifetime = 10 * 365 * 24 * time.Hour
@@ -46,7 +45,7 @@ type CA struct {
 	key     crypto.Signer
 }
 
-// NewCA makes a certificate authority and with it a cluster's identity.
+// NewCA creates a certificate authority with a new cluster id.
 func NewCA(now time.Time) (*CA, error) {
 	cluster, err := newClusterID()
 	if err != nil {
@@ -86,23 +85,23 @@ func (ca *CA) Cluster() string { return ca.cluster }
 // Certificate returns the CA's own certificate.
 func (ca *CA) Certificate() *x509.Certificate { return ca.cert }
 
-// Hash is what a join token pins: the SHA-256 of the CA's public key.
+// Hash returns the SHA-256 of the CA's public key, which join tokens pin.
 func (ca *CA) Hash() [32]byte { return spkiHash(ca.cert) }
 
-// Subject is what a certificate says about its holder.
+// Subject describes the holder of a certificate.
 type Subject struct {
 	Role Role
 	Name string
-	// Lifetime of the certificate; 0: ten years.
+	// Lifetime is the validity of the certificate. 0 means ten years.
 	Lifetime time.Duration
-	// Hosts are addresses and DNS names for clients that check them; distorch's
-	// own judge by role and name. Only etcd's certificates need them.
+	// Hosts are IP addresses and DNS names, for clients that verify them, such as etcd's. distorch's own
+	// clients check the role and id instead.
 	Hosts []string
 }
 
-// Sign makes a certificate for a public key.
+// Sign issues a certificate for a public key.
 func (ca *CA) Sign(public crypto.PublicKey, s Subject, now time.Time) (*x509.Certificate, error) {
-	if !s.Role.known() {
+	if !s.Role.isKnown() {
 		return nil, fmt.Errorf("certificate for %q: role %q is not known", s.Name, s.Role)
 	}
 	if err := ValidName(s.Name); err != nil {
@@ -128,7 +127,7 @@ func (ca *CA) Sign(public crypto.PublicKey, s Subject, now time.Time) (*x509.Cer
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 		BasicConstraintsValid: true,
 	}
-	if s.Role.serves() {
+	if s.Role.canServe() {
 		template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		template.DNSNames = []string{serverName}
 	}
@@ -152,8 +151,7 @@ func (ca *CA) Sign(public crypto.PublicKey, s Subject, now time.Time) (*x509.Cer
 	return x509.ParseCertificate(der)
 }
 
-// Issue makes a key and its certificate: for the identities of the machine that
-// holds the CA.
+// Issue creates a key and its certificate. It is for the identities of the machine that holds the CA.
 func (ca *CA) Issue(s Subject, now time.Time) (*Credentials, error) {
 	key, err := NewKey()
 	if err != nil {
@@ -166,15 +164,15 @@ func (ca *CA) Issue(s Subject, now time.Time) (*Credentials, error) {
 	return newCredentials(key, cert, ca.cert)
 }
 
-// Credentials are a key, its certificate and the CA that both ends trust.
-// They are safe for concurrent use, and change by Refuse and Renew alone.
+// Credentials are a key, its certificate and the CA that both ends trust. They are safe for concurrent use.
+// Only Refuse and Renew change them.
 type Credentials struct {
 	key     crypto.Signer
 	cert    atomic.Pointer[x509.Certificate]
 	ca      *x509.Certificate
 	pool    *x509.CertPool
 	peer    Peer
-	refused *refusals
+	revoked *revocationList
 }
 
 func newCredentials(key crypto.Signer, cert, ca *x509.Certificate) (*Credentials, error) {
@@ -194,12 +192,12 @@ func newCredentials(key crypto.Signer, cert, ca *x509.Certificate) (*Credentials
 	}
 	pool := x509.NewCertPool()
 	pool.AddCert(ca)
-	c := &Credentials{key: key, ca: ca, pool: pool, peer: peer, refused: &refusals{conns: map[string][]weak.Pointer[tls.Conn]{}}}
+	c := &Credentials{key: key, ca: ca, pool: pool, peer: peer, revoked: &revocationList{conns: map[string][]weak.Pointer[tls.Conn]{}}}
 	c.cert.Store(cert)
 	return c, nil
 }
 
-// Renew has new connections show a later certificate of the same key and CA.
+// Renew makes new connections present a newer certificate for the same key and CA.
 func (c *Credentials) Renew(later *Credentials) error {
 	if later.peer != c.peer || spkiHash(later.ca) != spkiHash(c.ca) {
 		return fmt.Errorf("the certificate of %s cannot replace that of %s", later.peer, c.peer)
@@ -211,13 +209,14 @@ func (c *Credentials) Renew(later *Credentials) error {
 // Self returns the identity that these credentials prove.
 func (c *Credentials) Self() Peer { return c.peer }
 
-// CAHash is the hash that join tokens pin.
+// CAHash returns the hash that join tokens pin.
 func (c *Credentials) CAHash() [32]byte { return spkiHash(c.ca) }
 
-// NotAfter is when the certificate ends.
+// NotAfter returns when the certificate expires.
 func (c *Credentials) NotAfter() time.Time { return c.cert.Load().NotAfter }
 
-// certificate carries the CA too: a joiner who knows only its hash sees it there.
+// certificate returns the TLS certificate chain. It includes the CA, because a joining machine knows only the
+// CA's hash.
 func (c *Credentials) certificate() *tls.Certificate {
 	cert := c.cert.Load()
 	return &tls.Certificate{
@@ -227,16 +226,16 @@ func (c *Credentials) certificate() *tls.Certificate {
 	}
 }
 
-// shown and proven are what servers and clients show at each handshake.
-func (c *Credentials) shown(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+// serverCertificate and clientCertificate return the current certificate for each handshake.
+func (c *Credentials) serverCertificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	return c.certificate(), nil
 }
 
-func (c *Credentials) proven(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+func (c *Credentials) clientCertificate(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 	return c.certificate(), nil
 }
 
-// NewKey makes a private key (ECDSA P-256).
+// NewKey generates an ECDSA P-256 private key.
 func NewKey() (crypto.Signer, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -245,8 +244,8 @@ func NewKey() (crypto.Signer, error) {
 	return key, nil
 }
 
-// acceptableKey keeps weak and unusual keys out of certificates.
-func acceptableKey(public crypto.PublicKey) error {
+// checkKeyType rejects weak and unusual public keys.
+func checkKeyType(public crypto.PublicKey) error {
 	switch k := public.(type) {
 	case *ecdsa.PublicKey:
 		if k.Curve == elliptic.P256() || k.Curve == elliptic.P384() {
@@ -276,8 +275,8 @@ func newClusterID() (string, error) {
 	return strings.ToLower(base32.StdEncoding.EncodeToString(raw[:])), nil
 }
 
-// clusterOf is the id that a CA of distorch's own names, and for any other one follows
-// from its key.
+// clusterOf returns a CA's cluster id. A CA that distorch created has it in its URI. For any other CA it is
+// derived from the public key.
 func clusterOf(ca *x509.Certificate) string {
 	if len(ca.URIs) == 1 && ca.URIs[0].Scheme == uriScheme {
 		return ca.URIs[0].Host
@@ -294,7 +293,7 @@ func encodeCertificates(certs ...*x509.Certificate) []byte {
 	return out
 }
 
-// decodeCertificates reads PEM; leftovers and other blocks are errors.
+// decodeCertificates parses exactly want PEM certificates. Trailing text and other blocks are errors.
 func decodeCertificates(text []byte, want int) ([]*x509.Certificate, error) {
 	var certs []*x509.Certificate
 	for len(strings.TrimSpace(string(text))) > 0 {
@@ -330,7 +329,7 @@ func decodeKey(text []byte) (crypto.Signer, error) {
 	switch {
 	case block != nil && block.Type == "PRIVATE KEY":
 		key, err = x509.ParsePKCS8PrivateKey(block.Bytes)
-	case block != nil && block.Type == "EC PRIVATE KEY": // as other programs write it
+	case block != nil && block.Type == "EC PRIVATE KEY": // the format of some other tools
 		key, err = x509.ParseECPrivateKey(block.Bytes)
 	case block != nil && block.Type == "RSA PRIVATE KEY":
 		key, err = x509.ParsePKCS1PrivateKey(block.Bytes)

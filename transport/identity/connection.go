@@ -18,10 +18,10 @@ import (
 )
 
 const (
-	// MaxConnectionBytes bounds a connection line.
+	// MaxConnectionBytes is the maximum length of a connection line.
 	MaxConnectionBytes = 16 << 10
-	// WebHost is a DNS name that a coordinator's certificate carries whatever its
-	// addresses are: clients of its HTTPS endpoint expect it.
+	// WebHost is a DNS name that every coordinator's certificate carries, independent of its addresses.
+	// Clients of the HTTPS endpoint verify it.
 	WebHost = "coordinator.distorch"
 
 	connectionPrefix  = "distorch1."
@@ -29,20 +29,19 @@ const (
 	maxSecretLen      = 128
 )
 
-// ErrConnectionMalformed is in every error of ParseConnection.
+// ErrConnectionMalformed is wrapped by every error of ParseConnection.
 var ErrConnectionMalformed = errors.New("connection line is malformed; copy the whole line that `distorch token create --client` printed")
 
-// Connection is all that a client of the HTTPS endpoint needs: where it is, whom
-// to believe and a secret. It works until it expires or is revoked; logs must
-// not hold it.
+// Connection holds the settings that a client of the HTTPS endpoint needs: the addresses, the CA to trust and
+// a secret. It is valid until it expires or is revoked. It must not be logged.
 type Connection struct {
 	Addresses []string          // host:port of coordinators
-	CA        *x509.Certificate // the cluster's; the server's name is WebHost
+	CA        *x509.Certificate // the cluster's CA; the server's name is WebHost
 	Secret    string
 }
 
-// NewConnection draws a client's secret for the holder's cluster. It works once
-// the store has its SecretHash.
+// NewConnection generates a client secret for the credentials' cluster. It becomes valid when the store has
+// its SecretHash.
 func (c *Credentials) NewConnection(addresses []string) (Connection, error) {
 	var secret [clientSecretBytes]byte
 	if _, err := rand.Read(secret[:]); err != nil {
@@ -52,13 +51,14 @@ func (c *Credentials) NewConnection(addresses []string) (Connection, error) {
 	return n, n.validate()
 }
 
-// SecretHash is what the store keeps of a client's secret, as a header has it.
+// SecretHash returns the hash that the store keeps of a client's secret. It takes the secret as it appears in
+// the HTTP header.
 func SecretHash(secret string) [sha256.Size]byte { return sha256.Sum256([]byte(secret)) }
 
 // LogValue keeps the secret out of logs.
 func (n Connection) LogValue() slog.Value { return slog.StringValue(n.String()) }
 
-// String names the connection without its secret.
+// String describes the connection without its secret.
 func (n Connection) String() string { return "connection to " + strings.Join(n.Addresses, ", ") }
 
 type connectionJSON struct {
@@ -67,7 +67,7 @@ type connectionJSON struct {
 	Secret    string   `json:"t"`
 }
 
-// Text returns the line that a client is given. It holds the secret.
+// Text returns the connection line for a client. It contains the secret.
 func (n Connection) Text() (string, error) {
 	if err := n.validate(); err != nil {
 		return "", err
@@ -79,7 +79,7 @@ func (n Connection) Text() (string, error) {
 	return connectionPrefix + base64.RawURLEncoding.EncodeToString(body), nil
 }
 
-// ParseConnection reads a connection line. Space around it is ignored.
+// ParseConnection parses a connection line. It ignores surrounding white space.
 func ParseConnection(text string) (Connection, error) {
 	if len(text) > MaxConnectionBytes {
 		return Connection{}, fmt.Errorf("%w: %d bytes, at most %d", ErrConnectionMalformed, len(text), MaxConnectionBytes)

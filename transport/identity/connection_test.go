@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// testConnection is one, with its line.
+// testConnection returns a connection and its line.
 func testConnection(t testing.TB) (Connection, string) {
 	t.Helper()
 	ca, err := NewCA(time.Now())
@@ -62,7 +62,7 @@ func TestConnection(t *testing.T) {
 	}
 }
 
-// FuzzConnection: a line that is read is written the same way again.
+// FuzzConnection checks that a parsed line survives a round trip.
 func FuzzConnection(f *testing.F) {
 	_, text := testConnection(f)
 	f.Add(text)

@@ -28,7 +28,7 @@ import (
 // Slot names one identity of a data directory: <slot>.key and <slot>.crt.
 type Slot string
 
-// Slots. A machine that runs `distorch up` has all of them.
+// The slots. A machine that runs `distorch up` has all of them.
 const (
 	SlotNode        Slot = "node"
 	SlotCoordinator Slot = "coordinator"
@@ -51,7 +51,7 @@ const (
 // ErrNotJoined is returned for a data directory that belongs to no cluster yet.
 var ErrNotJoined = errors.New("this machine has not joined a cluster; join one with a token, or create one with `distorch up`")
 
-// Cluster is what a member knows about its cluster besides the certificates.
+// Cluster holds the cluster's id and endpoints, as a member stores them in cluster.json.
 type Cluster struct {
 	ID           string   `json:"cluster"`
 	Etcd         []string `json:"etcd"`         // URLs
@@ -73,14 +73,13 @@ func (c Cluster) validate() error {
 	return nil
 }
 
-// Dir is a data directory: ca.crt, gossip.key, cluster.json, one key and
-// certificate per slot, and ca.key where a coordinator runs. Files are written
-// whole or not at all, readable by their owner only (on Windows: as the
-// directory's access list says). cluster.json is written last: with it, the
-// rest is there.
+// Dir is a data directory. It holds ca.crt, gossip.key, cluster.json, one key and certificate per slot, and
+// on a coordinator ca.key. Files are written atomically, and only their owner can read them. On Windows the
+// directory's access list applies instead. cluster.json is written last, so its presence means that the other
+// files are complete.
 type Dir struct{ path string }
 
-// OpenDir returns the data directory at path and makes it if need be.
+// OpenDir returns the data directory at path, and creates it if necessary.
 func OpenDir(path string) (Dir, error) {
 	if err := os.MkdirAll(path, directoryMode); err != nil {
 		return Dir{}, fmt.Errorf("data directory: %w", err)
@@ -95,18 +94,18 @@ func OpenDir(path string) (Dir, error) {
 // Path returns the directory.
 func (d Dir) Path() string { return d.path }
 
-// KeyFile is a slot's private key, for a program that takes paths, as etcd does.
+// KeyFile returns the path of a slot's private key, for programs that take paths, such as etcd.
 func (d Dir) KeyFile(s Slot) string { return d.file(string(s) + ".key") }
 
-// CertFile is a slot's certificate.
+// CertFile returns the path of a slot's certificate.
 func (d Dir) CertFile(s Slot) string { return d.file(string(s) + ".crt") }
 
-// CAFile is the cluster's certificate authority.
+// CAFile returns the path of the CA's certificate.
 func (d Dir) CAFile() string { return d.file(caCertFile) }
 
 func (d Dir) file(name string) string { return filepath.Join(d.path, name) }
 
-// Cluster reads cluster.json; ErrNotJoined if there is none.
+// Cluster reads cluster.json. It returns ErrNotJoined if there is none.
 func (d Dir) Cluster() (Cluster, error) {
 	raw, err := d.read(clusterFile, false)
 	if err != nil {
@@ -146,7 +145,7 @@ func (d Dir) GossipKey() ([]byte, error) {
 	return key, nil
 }
 
-// Load returns the identity in a slot; ErrNotJoined if it is empty.
+// Load returns the identity in a slot. It returns ErrNotJoined if the slot is empty.
 func (d Dir) Load(s Slot) (*Credentials, error) {
 	rawKey, err := d.read(string(s)+".key", true)
 	if err != nil {
@@ -171,8 +170,8 @@ func (d Dir) Load(s Slot) (*Credentials, error) {
 	return c, nil
 }
 
-// noAuthorityError is a directory without the CA's key: an ErrNotJoined to those who
-// ask, in words that lead on.
+// noAuthorityError reports a directory without the CA's key. It matches ErrNotJoined, but has advice for a
+// machine that has joined as a node.
 type noAuthorityError struct{ dir string }
 
 func (e *noAuthorityError) Error() string {
@@ -181,8 +180,7 @@ func (e *noAuthorityError) Error() string {
 
 func (e *noAuthorityError) Is(target error) bool { return target == ErrNotJoined }
 
-// CA returns the certificate authority of a coordinator's directory; ErrNotJoined if
-// it is a node's.
+// CA returns the certificate authority of a coordinator's directory. It returns ErrNotJoined for a node's directory.
 func (d Dir) CA() (*CA, error) {
 	rawKey, err := d.read(caKeyFile, true)
 	if errors.Is(err, ErrNotJoined) {
@@ -206,8 +204,8 @@ func (d Dir) CA() (*CA, error) {
 	return ca, nil
 }
 
-// InitCluster makes a cluster in an empty directory, or returns the one that is
-// there. A directory that joined another machine's cluster is refused.
+// InitCluster creates a cluster in an empty directory, or returns the CA of the existing one. A directory
+// that joined another machine's cluster is refused.
 func (d Dir) InitCluster(now time.Time) (*CA, error) {
 	c, err := d.Cluster()
 	if err == nil {
@@ -220,7 +218,7 @@ func (d Dir) InitCluster(now time.Time) (*CA, error) {
 	if !errors.Is(err, ErrNotJoined) {
 		return nil, err
 	}
-	// Without cluster.json nobody has used what an interrupted attempt left.
+	// Files left by an interrupted attempt can be overwritten: without cluster.json, they were never used.
 	ca, err := NewCA(now)
 	if err != nil {
 		return nil, err
@@ -245,15 +243,15 @@ func (d Dir) InitCluster(now time.Time) (*CA, error) {
 	return ca, d.SaveCluster(Cluster{ID: ca.cluster})
 }
 
-// Ensure returns the slot's identity and issues it if it is missing, of another
-// CA, says something else, or ends within a year. The key is kept.
+// Ensure returns the slot's identity. It issues a new certificate if the current one is missing, is from
+// another CA, does not match the subject, or expires within a year. The key is kept.
 func (d Dir) Ensure(ca *CA, s Slot, subject Subject, now time.Time) (*Credentials, error) {
 	c, err := d.Load(s)
 	if err == nil && c.ca.Equal(ca.cert) && c.peer.Role == subject.Role && c.peer.Name == subject.Name &&
-		covers(c.cert.Load(), subject.Hosts) && c.NotAfter().Sub(now) > renewBefore {
+		coversHosts(c.cert.Load(), subject.Hosts) && c.NotAfter().Sub(now) > renewBefore {
 		return c, nil
 	}
-	key, err := d.key(s)
+	key, err := d.ensureKey(s)
 	if err != nil {
 		return nil, err
 	}
@@ -267,8 +265,8 @@ func (d Dir) Ensure(ca *CA, s Slot, subject Subject, now time.Time) (*Credential
 	return newCredentials(key, cert, ca.cert)
 }
 
-// key returns the slot's private key and makes it if there is none.
-func (d Dir) key(s Slot) (crypto.Signer, error) {
+// ensureKey returns the slot's private key, and generates it if there is none.
+func (d Dir) ensureKey(s Slot) (crypto.Signer, error) {
 	raw, err := d.read(string(s)+".key", true)
 	if err == nil {
 		key, err := decodeKey(raw)
@@ -291,7 +289,7 @@ func (d Dir) key(s Slot) (crypto.Signer, error) {
 	return key, d.write(string(s)+".key", text)
 }
 
-// saveJoined stores what a join brought for a slot whose key is there.
+// saveJoined stores the results of a join for a slot whose key already exists.
 func (d Dir) saveJoined(s Slot, cert, ca *x509.Certificate, gossip []byte, c Cluster) error {
 	if err := d.write(caCertFile, encodeCertificates(ca)); err != nil {
 		return err
@@ -299,7 +297,7 @@ func (d Dir) saveJoined(s Slot, cert, ca *x509.Certificate, gossip []byte, c Clu
 	if err := d.write(string(s)+".crt", encodeCertificates(cert)); err != nil {
 		return err
 	}
-	if len(gossip) > 0 { // an operator has none
+	if len(gossip) > 0 { // an operator gets no gossip key
 		if err := d.write(gossipFile, gossip); err != nil {
 			return err
 		}
@@ -307,7 +305,7 @@ func (d Dir) saveJoined(s Slot, cert, ca *x509.Certificate, gossip []byte, c Clu
 	return d.SaveCluster(c)
 }
 
-func covers(cert *x509.Certificate, hosts []string) bool {
+func coversHosts(cert *x509.Certificate, hosts []string) bool {
 	for _, h := range hosts {
 		if ip := net.ParseIP(h); ip != nil {
 			if !slices.ContainsFunc(cert.IPAddresses, ip.Equal) {
@@ -346,7 +344,7 @@ func (d Dir) read(name string, secret bool) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if secret && runtime.GOOS != "windows" && info.Mode().Perm()&0o077 != 0 && !ofPod(info) {
+	if secret && runtime.GOOS != "windows" && info.Mode().Perm()&0o077 != 0 && !isPodSecret(info) {
 		return nil, fmt.Errorf("%s may be read by others (mode %04o); run chmod 600 on it", path, info.Mode().Perm())
 	}
 	raw, err := io.ReadAll(io.LimitReader(f, maxFileBytes+1))
@@ -359,8 +357,8 @@ func (d Dir) read(name string, secret bool) ([]byte, error) {
 	return raw, nil
 }
 
-// unwritten says what to do about a disk that does not take a file.
-func unwritten(path string, err error) error {
+// explainWriteError adds the path to a write error, and advice if the disk is read-only or full.
+func explainWriteError(path string, err error) error {
 	err = fmt.Errorf("write %s: %w", path, err)
 	switch {
 	case errors.Is(err, syscall.EROFS):
@@ -371,14 +369,14 @@ func unwritten(path string, err error) error {
 	return err
 }
 
-// write replaces a file whole: a crash or a full disk leaves the old one.
+// write replaces a file atomically: a crash or a full disk leaves the old one.
 func (d Dir) write(name string, content []byte) error {
 	err := wholefile.Bytes(d.file(name), wholefile.Private, content)
 	if err == nil {
 		err = syncDir(d.path)
 	}
 	if err != nil {
-		return unwritten(d.file(name), err)
+		return explainWriteError(d.file(name), err)
 	}
 	return nil
 }

@@ -10,8 +10,8 @@ import (
 	"slices"
 )
 
-// MemberFiles are the names of all files that make a directory a member of its
-// cluster, cluster.json last: it is the one that says that the rest is there.
+// MemberFiles returns the names of the files that make a directory a member of its cluster. cluster.json is
+// last, because its presence means that the others are complete.
 func MemberFiles() []string {
 	files := []string{caKeyFile, caCertFile, gossipFile}
 	for _, s := range []Slot{SlotNode, SlotCoordinator, SlotEtcd, SlotOperator} {
@@ -20,7 +20,7 @@ func MemberFiles() []string {
 	return append(files, clusterFile)
 }
 
-// Forget removes them, and the list of removed members: the directory belongs to no cluster afterwards.
+// Forget deletes the MemberFiles and the revocation list, so that the directory belongs to no cluster.
 func (d Dir) Forget() error {
 	for _, name := range slices.Backward(append([]string{refusedFile, removalsFile}, MemberFiles()...)) {
 		if err := os.Remove(d.file(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {

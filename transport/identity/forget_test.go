@@ -10,8 +10,7 @@ import (
 	"time"
 )
 
-// A node's directory is told from a coordinator's, and belongs to no cluster once it
-// has forgotten it.
+// A node's directory is distinguished from a coordinator's, and belongs to no cluster after Forget.
 func TestForget(t *testing.T) {
 	dir, err := OpenDir(t.TempDir())
 	if err != nil {

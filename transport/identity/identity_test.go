@@ -90,7 +90,7 @@ func TestInitClusterKeepsWhatIsThere(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if moved.cert.Load().Equal(first.cert.Load()) || moved.Self().ID != first.Self().ID || !covers(moved.cert.Load(), []string{"10.1.2.3", "pc1.lan"}) {
+	if moved.cert.Load().Equal(first.cert.Load()) || moved.Self().ID != first.Self().ID || !coversHosts(moved.cert.Load(), []string{"10.1.2.3", "pc1.lan"}) {
 		t.Error("new hosts need a new certificate for the same key")
 	}
 	if before := epoch.Sub(first.cert.Load().NotBefore); before < backDate-time.Hour || before > backDate+time.Hour {
@@ -174,8 +174,7 @@ func TestDirRefuses(t *testing.T) {
 	})
 }
 
-// serveMux runs a Mux with every protocol and an echo behind each, which first
-// says the protocol's name.
+// serveMux runs a Mux with an echo server for every protocol. Each server first sends its protocol's name.
 func serveMux(t *testing.T, c *Credentials, change func(*MuxConfig)) string {
 	t.Helper()
 	cfg := MuxConfig{Listener: listen(t), TLS: c.ServerTLSWithJoin([]string{ALPNControl, ALPNBulk, ALPNGossip})}
@@ -227,7 +226,7 @@ func serveMux(t *testing.T, c *Credentials, change func(*MuxConfig)) string {
 	return mux.Addr().String()
 }
 
-// greeting dials and reads what the server says.
+// greeting dials and returns the server's first message.
 func greeting(ctx context.Context, address string, cfg *tls.Config) (string, error) {
 	dialer := tls.Dialer{Config: cfg}
 	conn, err := dialer.DialContext(ctx, "tcp", address)
@@ -271,7 +270,7 @@ func TestMuxSplitsAndChecks(t *testing.T) {
 		{"unknown protocol", func(string) *tls.Config { return bare("http/1.1") }, nil},
 		{"another cluster's certificate", func(p string) *tls.Config {
 			cfg := bare(p)
-			cfg.GetClientCertificate = foreign.proven
+			cfg.GetClientCertificate = foreign.clientCertificate
 			return cfg
 		}, map[string]bool{ALPNJoin: true}},
 		{"TLS 1.2", func(p string) *tls.Config {
@@ -347,7 +346,7 @@ func TestSilentClientsDelayNobody(t *testing.T) {
 	if got, err := greeting(t.Context(), address, me); err != nil || got != ALPNBulk {
 		t.Fatalf("got %q, %v", got, err)
 	}
-	// One more silent client takes the last slot; then a ninth is closed at once.
+	// One more idle client takes the last slot. The ninth connection is then closed at once.
 	last, err := dialer.DialContext(t.Context(), "tcp", address)
 	if err != nil {
 		t.Fatal(err)
@@ -361,7 +360,7 @@ func TestSilentClientsDelayNobody(t *testing.T) {
 	if _, err := ninth.Read(make([]byte, 1)); err == nil {
 		t.Error("a client over the limit was kept")
 	}
-	// The slots come back when the silent ones go.
+	// The slots are released when the idle clients disconnect.
 	for _, c := range silent {
 		c.Close()
 	}
@@ -403,10 +402,10 @@ func TestValidName(t *testing.T) {
 	}
 }
 
-// A disk that takes no file is named with the way out.
+// The error for an unwritable disk includes the fix.
 func TestUnwritten(t *testing.T) {
 	for why, want := range map[error]string{syscall.EROFS: "make its disk writable", syscall.ENOSPC: "free some space"} {
-		err := unwritten("/data/ca.key", &os.PathError{Op: "open", Path: "/data/.ca.key.1", Err: why})
+		err := explainWriteError("/data/ca.key", &os.PathError{Op: "open", Path: "/data/.ca.key.1", Err: why})
 		if !errors.Is(err, why) || !strings.Contains(err.Error(), "/data/ca.key") || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "--data-dir") {
 			t.Errorf("%v: %v", why, err)
 		}

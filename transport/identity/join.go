@@ -22,10 +22,9 @@ import (
 	"github.com/distorch/distorch/internal/base/network"
 )
 
-// The join exchange, over TLS with ALPNJoin: one request and one answer, each a
-// big-endian uint32 length and JSON, then the connection ends. The client has
-// no certificate; it verifies the server against the token's CA hash before it
-// sends the secret.
+// The join protocol runs over TLS with ALPNJoin. It has one request and one answer, each a big-endian uint32
+// length followed by JSON. Then the connection is closed. The client has no certificate. It verifies the
+// server against the token's CA hash before it sends the secret.
 const (
 	maxRequestBytes = 16 << 10
 	maxAnswerBytes  = 64 << 10
@@ -37,9 +36,9 @@ type joinRequest struct {
 	TokenID string `json:"token"`
 	Secret  []byte `json:"secret"`
 	Name    string `json:"name"`
-	CSR     []byte `json:"csr"`            // DER; only its key and signature count
+	CSR     []byte `json:"csr"`            // DER; only its key and signature are used
 	Role    Role   `json:"role,omitempty"` // coordinator, operator; empty: agent
-	// Account is the token of a pod's service account, in the place of TokenID and Secret.
+	// Account is the token of a pod's service account. It replaces TokenID and Secret.
 	Account string `json:"account,omitempty"`
 }
 
@@ -54,7 +53,7 @@ type joinAnswer struct {
 	HolderOfName string   `json:"holder_of_name,omitempty"`
 }
 
-// joinCode is the reason on the wire.
+// joinCode is the error code in a joinAnswer.
 type joinCode string
 
 const (
@@ -65,15 +64,15 @@ const (
 	codeNameTaken    joinCode = "name_taken"
 	codeRefused      joinCode = "refused"
 	codeInternal     joinCode = "internal"
-	codeLater        joinCode = "later" // another try may do
+	codeLater        joinCode = "later" // a retry may succeed
 )
 
-// JoinError is an answer of the coordinator that has no error of its own.
+// JoinError is a refused join that has no more specific error.
 type JoinError struct {
-	Message string
-	Later   bool // another try may do
-	Here    bool // it was this machine: nobody was asked
-	unsure  bool // the coordinator could not find out
+	Message    string
+	Later      bool // a retry may succeed
+	Here       bool // this machine refused, without asking a coordinator
+	isInternal bool // the coordinator could not check the credentials
 }
 
 func (e *JoinError) Error() string {
@@ -98,7 +97,7 @@ func (a joinAnswer) err() error {
 	case codeNameTaken:
 		return &NameTakenError{Name: a.HolderOfName, KeyHash: a.HolderKey}
 	default:
-		return &JoinError{Message: a.Message, Later: a.Error == codeInternal || a.Error == codeLater, unsure: a.Error == codeInternal}
+		return &JoinError{Message: a.Message, Later: a.Error == codeInternal || a.Error == codeLater, isInternal: a.Error == codeInternal}
 	}
 }
 
@@ -131,28 +130,26 @@ func readFrame(r io.Reader, v any, limit uint32) error {
 	return json.Unmarshal(body, v)
 }
 
-// Join gives this machine an identity: it makes the slot's key if there is
-// none, proves the token to the first coordinator that can be reached, and
-// stores the certificate and what belongs to it. A join that was cut off after
-// the coordinator's answer may be repeated with the same token.
+// Join obtains an identity for this machine. It generates the slot's key if there is none, presents the token
+// to the first reachable coordinator, and stores the certificate and the cluster's files. A join that was
+// interrupted after the coordinator's answer may be repeated with the same token.
 func Join(ctx context.Context, dir Dir, slot Slot, token Token, name string) (*Credentials, error) {
-	return join(ctx, dir, slot, "", proof{Token: token}, name)
+	return join(ctx, dir, slot, "", joinCredential{Token: token}, name)
 }
 
-// JoinCoordinator makes this machine another coordinator: it gets the cluster's
-// certificate authority besides. The token must be one for that.
+// JoinCoordinator is Join for an additional coordinator, which also receives the CA's key. It needs a
+// coordinator token.
 func JoinCoordinator(ctx context.Context, dir Dir, token Token, name string) (*Credentials, error) {
-	return join(ctx, dir, SlotCoordinator, RoleCoordinator, proof{Token: token}, name)
+	return join(ctx, dir, SlotCoordinator, RoleCoordinator, joinCredential{Token: token}, name)
 }
 
-// proof is what a machine joins with: a token or, where it has none of its own, a service
-// account's.
-type proof struct {
+// joinCredential is a join token, or a service account's token together with the addresses and the CA's hash.
+type joinCredential struct {
 	Token
 	account string
 }
 
-func join(ctx context.Context, dir Dir, slot Slot, role Role, token proof, name string) (*Credentials, error) {
+func join(ctx context.Context, dir Dir, slot Slot, role Role, token joinCredential, name string) (*Credentials, error) {
 	if err := ValidName(name); err != nil && (name != "" || token.account == "") {
 		return nil, err
 	}
@@ -160,7 +157,7 @@ func join(ctx context.Context, dir Dir, slot Slot, role Role, token proof, name 
 		return nil, fmt.Errorf("%w: this directory (%s) belongs to cluster %s, the token to %s; run `distorch leave` here first, or use another --data-dir",
 			ErrTokenOtherCluster, dir.Path(), c.ID, token.Cluster)
 	}
-	key, err := dir.key(slot)
+	key, err := dir.ensureKey(slot)
 	if err != nil {
 		return nil, err
 	}
@@ -172,7 +169,7 @@ func join(ctx context.Context, dir Dir, slot Slot, role Role, token proof, name 
 
 	var failures []error
 	for _, address := range token.Addresses {
-		answer, ca, err := exchange(ctx, address, token.Token, request)
+		answer, ca, err := requestJoin(ctx, address, token.Token, request)
 		if err != nil {
 			failures = append(failures, fmt.Errorf("join at %s: %w", address, err))
 			continue
@@ -180,14 +177,14 @@ func join(ctx context.Context, dir Dir, slot Slot, role Role, token proof, name 
 		if err := answer.err(); err != nil {
 			return nil, fmt.Errorf("join at %s: %w", address, err)
 		}
-		return adopt(dir, slot, cmp.Or(role, RoleAgent), answer, ca, token.Cluster)
+		return acceptAnswer(dir, slot, cmp.Or(role, RoleAgent), answer, ca, token.Cluster)
 	}
 	return nil, errors.Join(failures...)
 }
 
-// adopt checks and stores an answer.
-func adopt(dir Dir, slot Slot, role Role, answer joinAnswer, ca *x509.Certificate, cluster string) (*Credentials, error) {
-	key, err := dir.key(slot)
+// acceptAnswer validates the coordinator's answer and stores its contents.
+func acceptAnswer(dir Dir, slot Slot, role Role, answer joinAnswer, ca *x509.Certificate, cluster string) (*Credentials, error) {
+	key, err := dir.ensureKey(slot)
 	if err != nil {
 		return nil, err
 	}
@@ -216,15 +213,15 @@ func adopt(dir Dir, slot Slot, role Role, answer joinAnswer, ca *x509.Certificat
 	return c, dir.saveJoined(slot, cert, ca, answer.GossipKey, *answer.Cluster)
 }
 
-func exchange(ctx context.Context, address string, token Token, request joinRequest) (joinAnswer, *x509.Certificate, error) {
+func requestJoin(ctx context.Context, address string, token Token, request joinRequest) (joinAnswer, *x509.Certificate, error) {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	var ca *x509.Certificate
 	raw, err := network.DialTLS(ctx, address, &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		NextProtos: []string{ALPNJoin},
-		// The roots are not known yet, only their hash: VerifyConnection does
-		// the standard verification against the one certificate that has it.
+		// Only the hash of the CA is known yet. VerifyConnection does the standard verification against the
+		// certificate with that hash.
 		InsecureSkipVerify: true,
 		VerifyConnection: func(state tls.ConnectionState) (err error) {
 			ca, err = verifyPinned(state, token)
@@ -250,8 +247,8 @@ func exchange(ctx context.Context, address string, token Token, request joinRequ
 	return answer, ca, nil
 }
 
-// verifyPinned admits a server whose chain ends in the pinned CA and whose
-// certificate says coordinator of the token's cluster.
+// verifyPinned returns the CA if the server's chain ends in the pinned CA, and its certificate is that of a
+// coordinator of the token's cluster.
 func verifyPinned(state tls.ConnectionState, token Token) (*x509.Certificate, error) {
 	certs := state.PeerCertificates
 	if len(certs) < 2 {
@@ -260,7 +257,7 @@ func verifyPinned(state tls.ConnectionState, token Token) (*x509.Certificate, er
 	ca := certs[len(certs)-1]
 	if spkiHash(ca) != token.CAHash {
 		return nil, fmt.Errorf("%w: the coordinator that answers here has the CA key %s, the token's has %s%s; if the token's coordinator has a new address, create a new token there",
-			ErrTokenOtherCluster, KeyHash(ca), fingerLabel, hex.EncodeToString(token.CAHash[:]))
+			ErrTokenOtherCluster, KeyHash(ca), keyHashPrefix, hex.EncodeToString(token.CAHash[:]))
 	}
 	roots := x509.NewCertPool()
 	roots.AddCert(ca)
@@ -269,7 +266,7 @@ func verifyPinned(state tls.ConnectionState, token Token) (*x509.Certificate, er
 		Roots:     roots,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}); err != nil {
-		return nil, explain(err)
+		return nil, explainTLSError(err)
 	}
 	p, err := peerOf(certs[0])
 	if err != nil {

@@ -94,7 +94,7 @@ func TestParseTokenRefuses(t *testing.T) {
 	}
 }
 
-// TestParseTokenAsPeopleCarryIt: in what programs and people put around a token.
+// ParseToken finds a token inside the text that programs and people put around it.
 func TestParseTokenAsPeopleCarryIt(t *testing.T) {
 	text := token(tokenBody("a:1", goodCluster, goodHash, goodID, goodSecret))
 	for name, carried := range map[string]string{
@@ -141,7 +141,7 @@ func FuzzParseToken(f *testing.F) {
 	})
 }
 
-// memoryTokens is a TokenStore that says what it is told to.
+// memoryTokens is a TokenStore whose results the test controls.
 type memoryTokens struct {
 	mu     sync.Mutex
 	tokens map[string][sha256.Size]byte
@@ -347,7 +347,7 @@ func TestJoinRefused(t *testing.T) {
 	})
 }
 
-// A server that only pretends must not see the secret.
+// An impostor server must not see the secret.
 func TestSecretIsNotSentToAnImpostor(t *testing.T) {
 	b := serveJoins(t)
 	tok := b.token(t)
@@ -358,7 +358,7 @@ func TestSecretIsNotSentToAnImpostor(t *testing.T) {
 	for name, c := range impostors {
 		t.Run(name, func(t *testing.T) {
 			ln := tls.NewListener(listen(t), &tls.Config{
-				GetCertificate: c.shown, NextProtos: []string{ALPNJoin}, MinVersion: tls.VersionTLS13,
+				GetCertificate: c.serverCertificate, NextProtos: []string{ALPNJoin}, MinVersion: tls.VersionTLS13,
 			})
 			tok := tok
 			tok.Addresses = []string{ln.Addr().String()}
@@ -437,10 +437,10 @@ func FuzzJoinRequest(f *testing.F) {
 	})
 }
 
-// A coordinator of a version that knows no others makes a node of whoever asks.
+// A coordinator of a version without support for several coordinators admits every machine as a node.
 func TestAdoptOtherRole(t *testing.T) {
 	ca, dir := newTestCA(t), openTestDir(t)
-	key, err := dir.key(SlotCoordinator)
+	key, err := dir.ensureKey(SlotCoordinator)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -449,7 +449,7 @@ func TestAdoptOtherRole(t *testing.T) {
 		t.Fatal(err)
 	}
 	answer := joinAnswer{Certificate: cert.Raw, Cluster: &Cluster{ID: ca.Cluster()}, GossipKey: make([]byte, gossipBytes)}
-	if _, err := adopt(dir, SlotCoordinator, RoleCoordinator, answer, ca.Certificate(), ca.Cluster()); err == nil || !strings.Contains(err.Error(), "admitted this machine as agent") {
+	if _, err := acceptAnswer(dir, SlotCoordinator, RoleCoordinator, answer, ca.Certificate(), ca.Cluster()); err == nil || !strings.Contains(err.Error(), "admitted this machine as agent") {
 		t.Errorf("got %v", err)
 	}
 	if _, err := dir.Cluster(); !errors.Is(err, ErrNotJoined) {
@@ -474,7 +474,7 @@ func FuzzJoinAnswer(f *testing.F) {
 		if err := readFrame(bytes.NewReader(frame), &answer, maxAnswerBytes); err != nil || answer.err() != nil {
 			return
 		}
-		if _, err := adopt(dir, SlotNode, RoleAgent, answer, ca.Certificate(), ca.Cluster()); err == nil {
+		if _, err := acceptAnswer(dir, SlotNode, RoleAgent, answer, ca.Certificate(), ca.Cluster()); err == nil {
 			t.Fatal("adopted a certificate that the CA did not sign")
 		}
 	})

@@ -19,33 +19,31 @@ import (
 )
 
 const (
-	joinsPerSecond = 10
-	joinBurst      = 20
-	joinsAtOnce    = 32
+	joinsPerSecond     = 10
+	joinBurst          = 20
+	maxConcurrentJoins = 32
 )
 
 // Redemption is one attempt to use a token.
 type Redemption struct {
 	TokenID    string
 	SecretHash [sha256.Size]byte
-	NodeID     string // of the joiner's key
+	NodeID     string // derived from the joining machine's key
 	Name       string
 	KeyHash    string
-	// Coordinator says what the machine wants to be. The token must be for that, and
-	// a coordinator takes no node's name.
+	// Coordinator means that the machine joins as a coordinator. That needs a coordinator token, and reserves
+	// no node name.
 	Coordinator bool
 }
 
-// TokenStore keeps tokens and the names that nodes hold. Only a hash of a
-// token's secret is kept.
+// TokenStore stores join tokens and the reserved node names. It keeps only a hash of a token's secret.
 type TokenStore interface {
-	// CreateToken stores a token for some machines, which expires after ttl by the
-	// store's clock.
+	// CreateToken stores a token that admits up to uses machines. It expires after ttl by the store's clock.
 	CreateToken(ctx context.Context, id string, secretHash [sha256.Size]byte, ttl time.Duration, uses int) error
-	// RedeemToken uses a token up and reserves the name in one transaction, so
-	// that a refused name does not cost the token. A token that is used up is
-	// granted again to those who used it, by node, key and name. Errors: ErrTokenUnknown (also for a
-	// wrong secret), ErrTokenExpired, ErrTokenUsed, *NameTakenError.
+	// RedeemToken consumes one use of a token and reserves the name in one transaction, so that a refused name
+	// costs no use. A machine that has redeemed the token may do so again with the same node id, key and name.
+	// The errors are ErrTokenUnknown (also for a wrong secret), ErrTokenExpired, ErrTokenUsed and
+	// *NameTakenError.
 	RedeemToken(ctx context.Context, r Redemption) error
 }
 
@@ -53,22 +51,22 @@ type TokenStore interface {
 type JoinConfig struct {
 	CA        *CA
 	Tokens    TokenStore
-	Accounts  Accounts // nil: service accounts are not taken
+	Accounts  Accounts // nil: service accounts are refused
 	GossipKey []byte
-	// Cluster is asked at every join: endpoints change.
+	// Cluster is called for every join, because the endpoints change.
 	Cluster func() Cluster
 	Logger  *slog.Logger
 	Now     func() time.Time // nil: the machine's clock
 }
 
-// JoinServer answers ALPNJoin on a coordinator. Nothing but a well-formed
-// request gets an answer, and nothing but a valid token gets more than a reason.
+// JoinServer serves ALPNJoin on a coordinator. It does not answer malformed requests. A request without valid
+// credentials gets only the reason for the refusal.
 type JoinServer struct {
 	cfg   JoinConfig
 	limit *rate.Limiter
 }
 
-// NewJoinServer returns a server; Serve runs it.
+// NewJoinServer returns a server. Call Serve to run it.
 func NewJoinServer(cfg JoinConfig) (*JoinServer, error) {
 	if cfg.CA == nil || cfg.Tokens == nil || cfg.Cluster == nil || len(cfg.GossipKey) != gossipBytes {
 		return nil, fmt.Errorf("join server needs a CA, a token store, the cluster and a gossip key of %d bytes", gossipBytes)
@@ -82,14 +80,13 @@ func NewJoinServer(cfg JoinConfig) (*JoinServer, error) {
 	return &JoinServer{cfg: cfg, limit: rate.NewLimiter(joinsPerSecond, joinBurst)}, nil
 }
 
-// Serve answers until ctx ends or the listener closes; it waits for the
-// exchanges under way.
+// Serve answers join requests until ctx ends or the listener closes. It waits for the requests in progress.
 func (s *JoinServer) Serve(ctx context.Context, ln net.Listener) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	stop := context.AfterFunc(ctx, func() { _ = ln.Close() })
 	defer stop()
-	slots := make(chan struct{}, joinsAtOnce)
+	slots := make(chan struct{}, maxConcurrentJoins)
 	for {
 		conn, err := ln.Accept()
 		if err != nil {
@@ -106,12 +103,12 @@ func (s *JoinServer) Serve(ctx context.Context, ln net.Listener) error {
 		}
 		wg.Go(func() {
 			defer func() { <-slots }()
-			s.exchange(ctx, conn)
+			s.serveJoin(ctx, conn)
 		})
 	}
 }
 
-func (s *JoinServer) exchange(ctx context.Context, conn net.Conn) {
+func (s *JoinServer) serveJoin(ctx context.Context, conn net.Conn) {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	defer conn.Close()
@@ -124,26 +121,26 @@ func (s *JoinServer) exchange(ctx context.Context, conn net.Conn) {
 	}
 	var request joinRequest
 	if err := readFrame(conn, &request, maxRequestBytes); err != nil {
-		s.cfg.Logger.Info("join without a request", "remote", remote, "error", err)
+		s.cfg.Logger.Info("cannot read join request", "remote", remote, "error", err)
 		return
 	}
 	answer, err := s.admit(ctx, &request)
 	if err != nil {
 		level := slog.LevelWarn
-		if refused, ok := errors.AsType[*JoinError](err); ok && refused.Later { // it asks again in a moment
+		if refused, ok := errors.AsType[*JoinError](err); ok && refused.Later { // the client retries shortly
 			level = slog.LevelDebug
 		}
 		s.cfg.Logger.Log(ctx, level, "join refused", "remote", remote, "name", fmt.Sprintf("%.80s", request.Name), "error", err)
-		answer = refusal(err)
+		answer = refusalAnswer(err)
 	} else {
 		s.cfg.Logger.Info("node joined", "remote", remote, "name", request.Name, "role", cmp.Or(request.Role, RoleAgent))
 	}
 	if err := writeFrame(conn, answer, maxAnswerBytes); err != nil {
-		s.cfg.Logger.Warn("join answer lost", "remote", remote, "error", err)
+		s.cfg.Logger.Warn("cannot send join answer", "remote", remote, "error", err)
 	}
 }
 
-// admit puts the name into the request that the machine has from then on.
+// admit checks a request and returns the answer. For a pod, it sets request.Name to the assigned name.
 func (s *JoinServer) admit(ctx context.Context, request *joinRequest) (joinAnswer, error) {
 	cluster := s.cfg.Cluster()
 	if request.Cluster != s.cfg.CA.Cluster() {
@@ -158,12 +155,12 @@ func (s *JoinServer) admit(ctx context.Context, request *joinRequest) (joinAnswe
 	if err := ValidName(request.Name); err != nil {
 		return joinAnswer{}, &JoinError{Message: err.Error()}
 	}
-	csr, err := request.key()
+	csr, err := request.parseCSR()
 	if err != nil {
 		return joinAnswer{}, err
 	}
-	// Signed first and handed out only if the token is good: a token is not
-	// spent on a request that cannot be signed.
+	// Sign before redeeming, so that a request that cannot be signed does not consume the token. The
+	// certificate is returned only if the token is valid.
 	role := cmp.Or(request.Role, RoleAgent)
 	if role != RoleAgent && role != RoleCoordinator {
 		return joinAnswer{}, &JoinError{Message: fmt.Sprintf("cannot join with the role %.40q", role)}
@@ -190,14 +187,14 @@ func (s *JoinServer) admit(ctx context.Context, request *joinRequest) (joinAnswe
 	return answer, err
 }
 
-// key reads the request for a certificate.
-func (r joinRequest) key() (*x509.CertificateRequest, error) {
+// parseCSR parses the certificate request, and checks its signature and key type.
+func (r joinRequest) parseCSR() (*x509.CertificateRequest, error) {
 	csr, err := x509.ParseCertificateRequest(r.CSR)
 	if err == nil {
 		err = csr.CheckSignature()
 	}
 	if err == nil {
-		err = acceptableKey(csr.PublicKey)
+		err = checkKeyType(csr.PublicKey)
 	}
 	if err != nil {
 		return nil, &JoinError{Message: "certificate request: " + err.Error()}
@@ -205,9 +202,9 @@ func (r joinRequest) key() (*x509.CertificateRequest, error) {
 	return csr, nil
 }
 
-// refusal is the one mapping of errors to codes; what the joiner need not know
-// stays in the log.
-func refusal(err error) joinAnswer {
+// refusalAnswer maps an error to its code on the wire. The details of internal errors appear only in the
+// coordinator's log.
+func refusalAnswer(err error) joinAnswer {
 	var taken *NameTakenError
 	var refused *JoinError
 	switch {

@@ -33,21 +33,21 @@ const (
 // MuxConfig configures a Mux. The zero value of each limit means its default.
 type MuxConfig struct {
 	Listener net.Listener // TCP; the Mux owns it
-	TLS      *tls.Config  // of ServerTLS, ServerTLSWithJoin or ServerTLSWithWeb
+	TLS      *tls.Config  // from ServerTLS, ServerTLSWithJoin or ServerTLSWithWeb
 	Logger   *slog.Logger
-	// Credentials are those of TLS; connections end when they refuse the peer. May be nil.
+	// Credentials are the source of TLS, or nil. If they are set, a connection is closed when they revoke its peer.
 	Credentials *Credentials
 
-	HandshakeTimeout time.Duration // 5 s
-	MaxHandshakes    int           // handshakes under way at one time: 512
-	MaxPerHost       int           // of these from one address: 128
+	HandshakeTimeout time.Duration // default 5 s
+	MaxHandshakes    int           // concurrent handshakes; default 512
+	MaxPerHost       int           // concurrent handshakes from one address; default 128
 }
 
-// Mux splits one port's TLS connections by negotiated protocol. A slow or
-// silent client costs one slot for HandshakeTimeout and delays nobody.
+// Mux routes the TLS connections of one port by their ALPN protocol. A slow or unresponsive client occupies
+// one handshake slot for at most HandshakeTimeout, and delays no other client.
 type Mux struct {
-	cfg      MuxConfig
-	refusals *rate.Limiter // of log lines
+	cfg             MuxConfig
+	refusalLogLimit *rate.Limiter // limits the log lines about refused connections
 
 	mu      sync.Mutex
 	subs    map[string]*subListener
@@ -73,15 +73,15 @@ func NewMux(cfg MuxConfig) (*Mux, error) {
 	if cfg.MaxPerHost <= 0 {
 		cfg.MaxPerHost = defaultMaxPerHost
 	}
-	return &Mux{cfg: cfg, refusals: rate.NewLimiter(rate.Every(refusalLogInterval), refusalLogBurst), subs: map[string]*subListener{}, pending: map[string]int{}}, nil
+	return &Mux{cfg: cfg, refusalLogLimit: rate.NewLimiter(rate.Every(refusalLogInterval), refusalLogBurst), subs: map[string]*subListener{}, pending: map[string]int{}}, nil
 }
 
-// Addr is the port's address.
+// Addr returns the address of the port.
 func (m *Mux) Addr() net.Addr { return m.cfg.Listener.Addr() }
 
-// Listen returns the connections of one protocol, restricted to the roles if
-// any are given. Its Accept yields *tls.Conn with the handshake done. It ends
-// with net.ErrClosed when the Mux ends or it is closed.
+// Listen returns a listener for one protocol, restricted to the roles if any are given. Its Accept returns a
+// *tls.Conn with a completed handshake, or net.ErrClosed after the Mux has stopped or the listener was
+// closed.
 func (m *Mux) Listen(protocol string, roles ...Role) (net.Listener, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -89,7 +89,7 @@ func (m *Mux) Listen(protocol string, roles ...Role) (net.Listener, error) {
 		return nil, fmt.Errorf("listen for %s: %w", protocol, net.ErrClosed)
 	}
 	if old := m.subs[protocol]; old != nil && !old.isClosed() {
-		return nil, fmt.Errorf("listen for %s: already taken", protocol)
+		return nil, fmt.Errorf("listen for %s: the protocol already has a listener", protocol)
 	}
 	sub := &subListener{
 		addr:  m.cfg.Listener.Addr(),
@@ -101,8 +101,8 @@ func (m *Mux) Listen(protocol string, roles ...Role) (net.Listener, error) {
 	return sub, nil
 }
 
-// Run accepts until ctx ends, then closes the port and every sub-listener.
-// Connections already handed out stay with their owners.
+// Run accepts connections until ctx ends, then closes the port and all its listeners. Connections that were
+// already accepted stay open.
 func (m *Mux) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
@@ -125,7 +125,7 @@ func (m *Mux) Run(ctx context.Context) error {
 			if errors.Is(err, net.ErrClosed) {
 				return fmt.Errorf("accept on %s: %w", m.Addr(), err)
 			}
-			// Out of file descriptors, or a client that left: wait and go on.
+			// The process is out of file descriptors, or a client has left. Retry with backoff.
 			m.cfg.Logger.Warn("accept failed", "address", m.Addr().String(), "error", err)
 			if !delay.Wait(ctx) {
 				return nil
@@ -134,7 +134,7 @@ func (m *Mux) Run(ctx context.Context) error {
 		}
 		delay.Reset()
 		host := hostOf(conn)
-		if !m.enter(host) {
+		if !m.acquireSlot(host) {
 			_ = conn.Close()
 			continue
 		}
@@ -150,7 +150,7 @@ func hostOf(conn net.Conn) string {
 	return host
 }
 
-func (m *Mux) enter(host string) bool {
+func (m *Mux) acquireSlot(host string) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.total >= m.cfg.MaxHandshakes || m.pending[host] >= m.cfg.MaxPerHost {
@@ -161,7 +161,7 @@ func (m *Mux) enter(host string) bool {
 	return true
 }
 
-func (m *Mux) leave(host string) {
+func (m *Mux) releaseSlot(host string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.total--
@@ -171,7 +171,7 @@ func (m *Mux) leave(host string) {
 }
 
 func (m *Mux) serve(ctx context.Context, raw net.Conn, host string) {
-	defer m.leave(host)
+	defer m.releaseSlot(host)
 	conn := tls.Server(raw, m.cfg.TLS)
 	if err := m.admit(ctx, conn); err != nil {
 		m.cfg.Logger.Log(ctx, m.refusalLevel(err, time.Now()), "connection refused", "remote", raw.RemoteAddr().String(), "error", err)
@@ -182,7 +182,7 @@ func (m *Mux) serve(ctx context.Context, raw net.Conn, host string) {
 // refusalLevel returns the log level of a refused connection. Port probes are debug messages, and so are refusals beyond
 // the rate limit, because a client with a wrong certificate retries without end.
 func (m *Mux) refusalLevel(err error, now time.Time) slog.Level {
-	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || !m.refusals.AllowN(now, 1) {
+	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || !m.refusalLogLimit.AllowN(now, 1) {
 		return slog.LevelDebug
 	}
 	return slog.LevelInfo
@@ -214,7 +214,7 @@ func (m *Mux) admit(ctx context.Context, conn *tls.Conn) error {
 			return fmt.Errorf("protocol %s: %w", state.NegotiatedProtocol, err)
 		}
 		if m.cfg.Credentials != nil {
-			if err := m.cfg.Credentials.hold(conn); err != nil {
+			if err := m.cfg.Credentials.trackConn(conn); err != nil {
 				return err
 			}
 		}
@@ -232,7 +232,7 @@ func (m *Mux) close() {
 	}
 }
 
-// subListener is one protocol's share of the port.
+// subListener is the listener for one protocol.
 type subListener struct {
 	addr  net.Addr
 	want  Expect
@@ -243,7 +243,7 @@ type subListener struct {
 	done   chan struct{}
 }
 
-// offer hands over a connection or says why not; it never blocks.
+// offer queues a connection for Accept. It never blocks, and fails if the queue is full or closed.
 func (l *subListener) offer(conn *tls.Conn) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -254,7 +254,7 @@ func (l *subListener) offer(conn *tls.Conn) error {
 	case l.conns <- conn:
 		return nil
 	default:
-		return fmt.Errorf("%d connections wait to be accepted", acceptBacklog)
+		return fmt.Errorf("accept queue is full with %d connections", acceptBacklog)
 	}
 }
 
@@ -284,7 +284,7 @@ func (l *subListener) Close() error {
 	for {
 		select {
 		case conn := <-l.conns:
-			// Close's own alert may wait for a peer that does not read.
+			// Close the socket directly: the TLS close alert could block on a peer that does not read.
 			_ = conn.NetConn().Close()
 		default:
 			return nil

@@ -16,44 +16,43 @@ import (
 	"strings"
 )
 
-// Role is what a certificate lets its holder be.
+// Role determines the permissions of a certificate's holder.
 type Role string
 
-// Roles. An agent's name is its node id.
+// The roles.
 const (
 	RoleCoordinator Role = "coordinator"
 	RoleAgent       Role = "agent"
 	RoleOperator    Role = "operator" // the command line
-	RoleClient      Role = "client"   // calls the endpoint, nothing else
+	RoleClient      Role = "client"   // may only call the endpoint
 	RoleEtcd        Role = "etcd"
 )
 
 const (
 	uriScheme = "distorch"
-	// serverName is in every certificate that serves, so that the standard
-	// verification applies; who the server is stands in the URI.
-	serverName  = "distorch.internal"
-	maxNameLen  = 253 // as Kubernetes has names of nodes
-	fingerLabel = "sha256:"
+	// serverName is in every server certificate, so that the standard host name verification passes. The
+	// server's real identity is in the URI.
+	serverName    = "distorch.internal"
+	maxNameLen    = 253 // the limit for node names in Kubernetes
+	keyHashPrefix = "sha256:"
 )
 
-// ErrNoIdentity is returned for a connection whose peer proved none.
+// ErrNoIdentity is returned for a connection whose peer has no valid distorch certificate.
 var ErrNoIdentity = errors.New("peer has no distorch identity")
 
 // Peer is the verified other end of a connection.
 type Peer struct {
 	Cluster string
 	Role    Role
-	ID      string // follows from the public key; an agent's is its node id
-	Name    string // for people; the coordinator keeps agents' names unique
+	ID      string // derived from the public key; for an agent, its node id
+	Name    string // for users; the coordinator keeps agents' names unique
 	KeyHash string // sha256:<hex> of the public key's SPKI
 }
 
-// String is for logs and errors: agent pc2 (n-4kq7…).
+// String formats the peer for logs and errors, as in "agent pc2 (n-4kq7…)".
 func (p Peer) String() string { return fmt.Sprintf("%s %s (%s)", p.Role, p.Name, p.ID) }
 
-// PeerFrom returns who is at the other end of a connection. The certificate
-// must have been verified by the handshake.
+// PeerFrom returns the identity of the other end of a connection. The handshake must have verified its certificate.
 func PeerFrom(state tls.ConnectionState) (Peer, error) {
 	if len(state.VerifiedChains) == 0 || len(state.VerifiedChains[0]) == 0 {
 		return Peer{}, fmt.Errorf("%w: it sent no certificate that was verified", ErrNoIdentity)
@@ -71,7 +70,7 @@ func peerOf(cert *x509.Certificate) (Peer, error) {
 		return Peer{}, fmt.Errorf("%w: certificate has the URI %q, want %s://<cluster>/<role>/<id>", ErrNoIdentity, u, uriScheme)
 	}
 	p := Peer{Cluster: u.Host, Role: Role(parts[1]), ID: parts[2], Name: cert.Subject.CommonName, KeyHash: KeyHash(cert)}
-	if !p.Role.known() {
+	if !p.Role.isKnown() {
 		return Peer{}, fmt.Errorf("%w: certificate has the role %q, which this build does not know", ErrNoIdentity, p.Role)
 	}
 	if want := idOf(cert.RawSubjectPublicKeyInfo); p.ID != want {
@@ -83,12 +82,12 @@ func peerOf(cert *x509.Certificate) (Peer, error) {
 	return p, nil
 }
 
-func (r Role) known() bool {
+func (r Role) isKnown() bool {
 	return slices.Contains([]Role{RoleCoordinator, RoleAgent, RoleOperator, RoleClient, RoleEtcd}, r)
 }
 
-// serves reports whether the role's certificate is good for a listener.
-func (r Role) serves() bool {
+// canServe reports whether the role's certificate is valid for a TLS server.
+func (r Role) canServe() bool {
 	return r == RoleCoordinator || r == RoleAgent || r == RoleEtcd
 }
 
@@ -96,8 +95,7 @@ func uriOf(cluster string, role Role, id string) *url.URL {
 	return &url.URL{Scheme: uriScheme, Host: cluster, Path: "/" + string(role) + "/" + id}
 }
 
-// idOf derives an id from a public key: whoever holds the key keeps the id, and
-// nobody else can have it.
+// idOf derives an id from a public key, so only the holder of the private key can prove that id.
 func idOf(spki []byte) string {
 	sum := sha256.Sum256(spki)
 	return idOfHash(sum[:])
@@ -109,10 +107,10 @@ func idOfHash(sum []byte) string {
 
 // NodeIDOf returns the id that belongs to a KeyHash.
 func NodeIDOf(keyHash string) (string, error) {
-	digits, ok := strings.CutPrefix(keyHash, fingerLabel)
+	digits, ok := strings.CutPrefix(keyHash, keyHashPrefix)
 	sum, err := hex.DecodeString(digits)
 	if !ok || err != nil || len(sum) != sha256.Size {
-		return "", fmt.Errorf("key hash %.80q is not %s and 64 hexadecimal digits", keyHash, fingerLabel)
+		return "", fmt.Errorf("key hash %.80q is not %s and 64 hexadecimal digits", keyHash, keyHashPrefix)
 	}
 	return idOfHash(sum), nil
 }
@@ -133,12 +131,12 @@ func ValidName(name string) error {
 	return nil
 }
 
-// KeyHash names a certificate's public key: sha256:<hex of the SPKI's hash>.
+// KeyHash returns the fingerprint of a certificate's public key: sha256:<hex of the SPKI's hash>.
 func KeyHash(cert *x509.Certificate) string { return keyHashOf(cert.RawSubjectPublicKeyInfo) }
 
 func keyHashOf(spki []byte) string {
 	sum := sha256.Sum256(spki)
-	return fingerLabel + hex.EncodeToString(sum[:])
+	return keyHashPrefix + hex.EncodeToString(sum[:])
 }
 
 func spkiHash(cert *x509.Certificate) [sha256.Size]byte {

@@ -7,5 +7,5 @@ package identity
 
 import "io/fs"
 
-// ofPod is for pods, which run on Linux.
-func ofPod(fs.FileInfo) bool { return false }
+// isPodSecret returns false, because pods run on Linux.
+func isPodSecret(fs.FileInfo) bool { return false }

@@ -15,10 +15,11 @@ import (
 // podVariable is set by the kubelet in every container of a pod.
 const podVariable = "KUBERNETES_SERVICE_HOST"
 
-// ofPod says whether a secret that its group may read is as Kubernetes mounts it: in a pod,
-// in a group of this process (fsGroup), closed to everybody else. The volume is the pod's
-// alone then, and the kubelet sets these modes again at every mount.
-func ofPod(info fs.FileInfo) bool {
+// isPodSecret reports whether a group-readable secret has the permissions with which Kubernetes mounts it.
+// The process must run in a pod, the file's group must be one of the process's (fsGroup), and other users
+// must have no access. Such a volume is private to the pod, and the kubelet resets these modes at every
+// mount.
+func isPodSecret(info fs.FileInfo) bool {
 	if os.Getenv(podVariable) == "" || info.Mode().Perm()&0o007 != 0 {
 		return false
 	}

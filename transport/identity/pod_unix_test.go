@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// TestModesOfPods: fsGroup's modes are taken in pods alone, and never where all may read.
+// The modes that fsGroup sets are accepted only in pods, and never if all users may read the file.
 func TestModesOfPods(t *testing.T) {
 	d := openTestDir(t)
 	if _, err := d.InitCluster(epoch); err != nil {

@@ -17,24 +17,24 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// refusedFile keeps the list for the next start, which may come before etcd answers.
+// refusedFile stores the revocation list for the next start, when etcd may not be available yet.
 const refusedFile = "removed.json"
 
-// ErrRemoved is in the error of every connection to or from a member that was removed.
+// ErrRemoved is wrapped by the error of every connection to or from a removed member.
 var ErrRemoved = errors.New("it was removed from the cluster; to add it back, join it again with a new token")
 
-// refusals are the members that were removed, and the connections of all: certificates
-// last for years, so that whoever holds one is kept out by name.
-type refusals struct {
+// revocationList holds the ids of removed members, and the connections of all peers so that they can be
+// closed. Certificates last for years, so a removed member must be refused by its id.
+type revocationList struct {
 	mu    sync.Mutex
 	ids   []string
-	conns map[string][]weak.Pointer[tls.Conn] // open ones, and some that are not any more
+	conns map[string][]weak.Pointer[tls.Conn] // by peer id; may include closed connections
 }
 
-// Refuse takes the ids of all members that were removed. Their connections end, in
-// either direction, and no other begins.
+// Refuse replaces the list of removed members. It closes their incoming and outgoing connections, and refuses
+// new ones.
 func (c *Credentials) Refuse(ids []string) {
-	r := c.refused
+	r := c.revoked
 	r.mu.Lock()
 	r.ids = slices.Clone(ids)
 	var end []weak.Pointer[tls.Conn]
@@ -45,49 +45,49 @@ func (c *Credentials) Refuse(ids []string) {
 	r.mu.Unlock()
 	for _, p := range end {
 		if conn := p.Value(); conn != nil {
-			_ = conn.NetConn().Close() // its user learns of it
+			_ = conn.NetConn().Close() // its user gets an error from the next read or write
 		}
 	}
 }
 
-// refuses is an error for a member that was removed.
-func (c *Credentials) refuses(p Peer) error {
-	c.refused.mu.Lock()
-	defer c.refused.mu.Unlock()
-	if slices.Contains(c.refused.ids, p.ID) {
+// checkNotRemoved returns ErrRemoved for a member that was removed.
+func (c *Credentials) checkNotRemoved(p Peer) error {
+	c.revoked.mu.Lock()
+	defer c.revoked.mu.Unlock()
+	if slices.Contains(c.revoked.ids, p.ID) {
 		return fmt.Errorf("%s: %w", p, ErrRemoved)
 	}
 	return nil
 }
 
-// hold remembers a connection as long as somebody uses it; an error if its peer was
-// removed since the handshake.
-func (c *Credentials) hold(conn *tls.Conn) error {
+// trackConn records a connection by a weak pointer, so that Refuse can close it. It returns an error if the
+// peer was removed since the handshake.
+func (c *Credentials) trackConn(conn *tls.Conn) error {
 	p, err := PeerFrom(conn.ConnectionState())
 	if err != nil {
 		return err
 	}
-	r := c.refused
+	r := c.revoked
 	r.mu.Lock()
 	r.conns[p.ID] = append(slices.DeleteFunc(r.conns[p.ID], func(w weak.Pointer[tls.Conn]) bool { return w.Value() == nil }), weak.Make(conn))
 	r.mu.Unlock()
-	return c.refuses(p)
+	return c.checkNotRemoved(p)
 }
 
-// heldCredentials remember the connections that a gRPC client makes.
-type heldCredentials struct {
+// trackingCredentials call trackConn for each connection of a gRPC client.
+type trackingCredentials struct {
 	credentials.TransportCredentials
-	by *Credentials
+	owner *Credentials
 }
 
-// plainConn hides that a connection is a socket: gRPC's credentials wrap the *tls.Conn of
-// one into a type of their own, which cannot be held.
+// plainConn hides that a connection is a socket. For a socket, gRPC's credentials would wrap the *tls.Conn in
+// a private type, which trackConn cannot use.
 type plainConn struct{ net.Conn }
 
-func (h heldCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (h trackingCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	conn, info, err := h.TransportCredentials.ClientHandshake(ctx, authority, plainConn{raw})
 	if t, ok := conn.(*tls.Conn); ok && err == nil {
-		err = h.by.hold(t)
+		err = h.owner.trackConn(t)
 	}
 	if err != nil && conn != nil {
 		return nil, nil, errors.Join(err, conn.Close())
@@ -95,11 +95,11 @@ func (h heldCredentials) ClientHandshake(ctx context.Context, authority string, 
 	return conn, info, err
 }
 
-func (h heldCredentials) Clone() credentials.TransportCredentials {
-	return heldCredentials{h.TransportCredentials.Clone(), h.by}
+func (h trackingCredentials) Clone() credentials.TransportCredentials {
+	return trackingCredentials{h.TransportCredentials.Clone(), h.owner}
 }
 
-// Refused is the list that SaveRefused kept; none if there is no file.
+// Refused returns the ids that SaveRefused stored, or nil if there is no such file.
 func (d Dir) Refused() ([]string, error) {
 	raw, err := d.read(refusedFile, false)
 	if errors.Is(err, ErrNotJoined) {
@@ -115,7 +115,7 @@ func (d Dir) Refused() ([]string, error) {
 	return ids, nil
 }
 
-// SaveRefused keeps the ids of members that were removed.
+// SaveRefused stores the ids of the removed members.
 func (d Dir) SaveRefused(ids []string) error {
 	raw, err := json.Marshal(ids)
 	if err != nil {

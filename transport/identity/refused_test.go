@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// Who was removed is refused in both directions, and its connections end.
+// A removed member is refused in both directions, and its connections are closed.
 func TestRefuse(t *testing.T) {
 	ca := newTestCA(t)
 	server, gone, other := issue(t, ca, RoleAgent, "server"), issue(t, ca, RoleAgent, "gone"), issue(t, ca, RoleAgent, "other")
@@ -35,7 +35,7 @@ func TestRefuse(t *testing.T) {
 		}
 	})
 	address := mux.Addr().String()
-	// open connects and gives both ends.
+	// open connects and returns both ends.
 	open := func(c *Credentials) (client, accepted net.Conn) {
 		t.Helper()
 		client, err := c.Dial(ctx, address, ALPNGossip, Expect{})
@@ -60,7 +60,7 @@ func TestRefuse(t *testing.T) {
 	if _, err := stays.Read(b); err != nil || b[0] != 7 {
 		t.Errorf("another's was closed: %v", err)
 	}
-	if c, err := gone.Dial(ctx, address, ALPNGossip, Expect{}); err == nil { // the server speaks last in a handshake
+	if c, err := gone.Dial(ctx, address, ALPNGossip, Expect{}); err == nil { // the server's refusal arrives after the client's handshake has ended
 		if _, err := c.Read(b); err == nil {
 			t.Error("the removed member connects again")
 		}
@@ -81,7 +81,7 @@ func TestRefuse(t *testing.T) {
 	}
 }
 
-// The connections of gRPC's clients end too, which are wrapped into types of its own.
+// The connections of gRPC clients are closed too, although gRPC wraps them in its own types.
 func TestRefuseCalled(t *testing.T) {
 	ca := newTestCA(t)
 	server, client := issue(t, ca, RoleAgent, "server"), issue(t, ca, RoleAgent, "client")
@@ -94,7 +94,7 @@ func TestRefuseCalled(t *testing.T) {
 				return
 			}
 			go func() {
-				_, _ = conn.Read(make([]byte, 1)) // shakes hands, and waits for the other end to close
+				_, _ = conn.Read(make([]byte, 1)) // completes the handshake, and waits for the other end to close
 				_ = conn.Close()
 			}()
 		}

@@ -23,11 +23,11 @@ func (ca *CA) RemovalKey() ([]byte, error) {
 		return nil, fmt.Errorf("derive the removal key: %w", err)
 	}
 	mac := hmac.New(sha256.New, secret)
-	_, _ = mac.Write([]byte("distorch removal key 1")) // a hash takes every write
+	_, _ = mac.Write([]byte("distorch removal key 1")) // writing to a hash never fails
 	return mac.Sum(nil), nil
 }
 
-// Removals returns what SaveRemovals wrote, or nil if there is no such file.
+// Removals returns the records that SaveRemovals stored, or nil if there is no such file.
 func (d Dir) Removals() ([]byte, error) {
 	raw, err := d.read(removalsFile, false)
 	if errors.Is(err, ErrNotJoined) {

@@ -3,5 +3,5 @@
 
 package identity
 
-// syncDir does nothing: NTFS journals renames, and a directory has no sync there.
+// syncDir does nothing: NTFS journals renames, and Windows cannot sync a directory.
 func syncDir(string) error { return nil }

@@ -18,23 +18,21 @@ import (
 	"github.com/distorch/distorch/internal/base/network"
 )
 
-// ALPN protocols of a node's one port.
+// The ALPN protocols that share a node's port.
 const (
 	ALPNControl = "h2"
 	ALPNBulk    = "distorch-bulk/1"
 	ALPNGossip  = "distorch-gossip/1"
-	// ALPNJoin and ALPNWeb are the only ones that a client without a certificate
-	// may speak.
+	// ALPNJoin and ALPNWeb are the only protocols that need no client certificate.
 	ALPNJoin = "distorch-join/1"
-	// ALPNWeb is also what clients mean that name no protocol at all.
+	// ALPNWeb is also the default for clients that offer no protocol.
 	ALPNWeb = "http/1.1"
 )
 
-// Expect is whom a connection is meant for. The other end's certificate must
-// come from the same CA in any case.
+// Expect restricts the peers that a connection accepts. The peer's certificate must always come from the same CA.
 type Expect struct {
 	Roles []Role // empty: any
-	ID    string // empty: any; a node id otherwise
+	ID    string // the peer's node id; empty: any
 }
 
 func (e Expect) check(p Peer, cluster string) error {
@@ -49,12 +47,12 @@ func (e Expect) check(p Peer, cluster string) error {
 	return nil
 }
 
-// ServerTLS is for a listener that speaks the given protocols. Every client
-// must prove an identity with one of the roles; no roles means any.
+// ServerTLS returns the configuration of a listener for the given protocols. Every client must present a
+// certificate with one of the roles. Without roles, any role is accepted.
 func (c *Credentials) ServerTLS(protocols []string, roles ...Role) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
-		GetCertificate:         c.shown,
+		GetCertificate:         c.serverCertificate,
 		ClientAuth:             tls.RequireAndVerifyClientCert,
 		ClientCAs:              c.pool,
 		NextProtos:             protocols,
@@ -67,7 +65,7 @@ func (c *Credentials) ServerTLS(protocols []string, roles ...Role) *tls.Config {
 // when they offer ALPNJoin and nothing else.
 func (c *Credentials) ServerTLSWithJoin(protocols []string, roles ...Role) *tls.Config {
 	cfg := c.ServerTLS(protocols, roles...)
-	join := anonymous(cfg, ALPNJoin)
+	join := anonymousConfig(cfg, ALPNJoin)
 	cfg.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		if len(hello.SupportedProtos) == 1 && hello.SupportedProtos[0] == ALPNJoin {
 			return join, nil
@@ -77,12 +75,11 @@ func (c *Credentials) ServerTLSWithJoin(protocols []string, roles ...Role) *tls.
 	return cfg
 }
 
-// ServerTLSWithWeb is ServerTLSWithJoin that also admits clients without a
-// certificate to ALPNWeb: those that offer it, beside whatever else, and those
-// that offer no protocol.
+// ServerTLSWithWeb is ServerTLSWithJoin that also serves ALPNWeb without a client certificate. That applies
+// to clients that include ALPNWeb in their offer, and to clients that offer no protocol.
 func (c *Credentials) ServerTLSWithWeb(protocols []string, roles ...Role) *tls.Config {
 	cfg := c.ServerTLSWithJoin(protocols, roles...)
-	others, web := cfg.GetConfigForClient, anonymous(cfg, ALPNWeb)
+	others, web := cfg.GetConfigForClient, anonymousConfig(cfg, ALPNWeb)
 	cfg.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		if len(hello.SupportedProtos) == 0 || slices.Contains(hello.SupportedProtos, ALPNWeb) {
 			return web, nil
@@ -92,8 +89,8 @@ func (c *Credentials) ServerTLSWithWeb(protocols []string, roles ...Role) *tls.C
 	return cfg
 }
 
-// anonymous is for one protocol that asks no client for a certificate.
-func anonymous(cfg *tls.Config, protocol string) *tls.Config {
+// anonymousConfig returns a server configuration for one protocol that requests no client certificate.
+func anonymousConfig(cfg *tls.Config, protocol string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		GetCertificate:         cfg.GetCertificate,
@@ -103,7 +100,7 @@ func anonymous(cfg *tls.Config, protocol string) *tls.Config {
 	}
 }
 
-// ClientTLS is for dialling one protocol of a peer.
+// ClientTLS returns the configuration for dialling a peer with one protocol.
 func (c *Credentials) ClientTLS(protocol string, want Expect) *tls.Config {
 	return &tls.Config{
 		MinVersion:       tls.VersionTLS13,
@@ -112,7 +109,7 @@ func (c *Credentials) ClientTLS(protocol string, want Expect) *tls.Config {
 		NextProtos:       []string{protocol},
 		VerifyConnection: c.verify(want),
 
-		GetClientCertificate: c.proven,
+		GetClientCertificate: c.clientCertificate,
 	}
 }
 
@@ -125,7 +122,7 @@ func (c *Credentials) verify(want Expect) func(tls.ConnectionState) error {
 		if err := want.check(p, c.peer.Cluster); err != nil {
 			return err
 		}
-		return c.refuses(p)
+		return c.checkNotRemoved(p)
 	}
 }
 
@@ -133,31 +130,31 @@ func (c *Credentials) verify(want Expect) func(tls.ConnectionState) error {
 func (c *Credentials) Dial(ctx context.Context, address, protocol string, want Expect) (*tls.Conn, error) {
 	conn, err := network.DialTLS(ctx, address, c.ClientTLS(protocol, want))
 	if err != nil {
-		return nil, fmt.Errorf("dial %s: %w", address, explain(err))
+		return nil, fmt.Errorf("dial %s: %w", address, explainTLSError(err))
 	}
 	if conn.ConnectionState().NegotiatedProtocol != protocol {
 		return nil, errors.Join(fmt.Errorf("dial %s: it does not speak %s", address, protocol), conn.Close())
 	}
-	if err := c.hold(conn); err != nil {
+	if err := c.trackConn(conn); err != nil {
 		return nil, errors.Join(fmt.Errorf("dial %s: %w", address, err), conn.Close())
 	}
 	return conn, nil
 }
 
-// BulkClient completes the handshake of a bulk connection over raw. ok is false where
-// the peer does not speak ALPNBulk: one of an older build chooses ALPNControl.
+// BulkClient completes the handshake of a bulk connection over raw. ok is false if the peer does not support
+// ALPNBulk. An older build chooses ALPNControl instead.
 func (c *Credentials) BulkClient(ctx context.Context, raw net.Conn, want Expect) (conn *tls.Conn, ok bool, err error) {
 	cfg := c.ClientTLS(ALPNBulk, want)
 	cfg.NextProtos = append(cfg.NextProtos, ALPNControl)
 	conn = tls.Client(raw, cfg)
 	if err := conn.HandshakeContext(ctx); err != nil {
-		return nil, false, explain(err)
+		return nil, false, explainTLSError(err)
 	}
-	return conn, conn.ConnectionState().NegotiatedProtocol == ALPNBulk, c.hold(conn)
+	return conn, conn.ConnectionState().NegotiatedProtocol == ALPNBulk, c.trackConn(conn)
 }
 
-// explain adds the way out to the errors that a person meets.
-func explain(err error) error {
+// explainTLSError adds the likely cause to common certificate errors.
+func explainTLSError(err error) error {
 	var unknown x509.UnknownAuthorityError
 	var invalid x509.CertificateInvalidError
 	switch {
@@ -169,18 +166,18 @@ func explain(err error) error {
 	return err
 }
 
-// ClientCredentials are gRPC's transport credentials for dialling a peer.
+// ClientCredentials returns gRPC transport credentials for dialling a peer.
 func (c *Credentials) ClientCredentials(want Expect) credentials.TransportCredentials {
-	return heldCredentials{credentials.NewTLS(c.ClientTLS(ALPNControl, want)), c}
+	return trackingCredentials{credentials.NewTLS(c.ClientTLS(ALPNControl, want)), c}
 }
 
-// AcceptedCredentials are gRPC's transport credentials for a server that gets
-// its connections from a Mux, which has done the handshake.
-func AcceptedCredentials() credentials.TransportCredentials { return accepted{} }
+// AcceptedCredentials returns gRPC transport credentials for a server behind a Mux, which has already done
+// the handshake.
+func AcceptedCredentials() credentials.TransportCredentials { return acceptedCredentials{} }
 
-type accepted struct{}
+type acceptedCredentials struct{}
 
-func (accepted) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (acceptedCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	tlsConn, ok := conn.(*tls.Conn)
 	if !ok {
 		return nil, nil, fmt.Errorf("connection of type %T did not come from a Mux", conn)
@@ -195,19 +192,19 @@ func (accepted) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, 
 	}, nil
 }
 
-func (accepted) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (acceptedCredentials) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	return nil, nil, errors.New("accepted credentials are for servers; dial with ClientCredentials")
 }
 
-func (accepted) Info() credentials.ProtocolInfo {
+func (acceptedCredentials) Info() credentials.ProtocolInfo {
 	return credentials.ProtocolInfo{SecurityProtocol: "tls"}
 }
 
-func (a accepted) Clone() credentials.TransportCredentials { return a }
+func (a acceptedCredentials) Clone() credentials.TransportCredentials { return a }
 
-func (accepted) OverrideServerName(string) error { return nil }
+func (acceptedCredentials) OverrideServerName(string) error { return nil }
 
-// PeerFromContext returns who called a gRPC method.
+// PeerFromContext returns the identity of the caller of a gRPC method.
 func PeerFromContext(ctx context.Context) (Peer, error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {

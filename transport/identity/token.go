@@ -20,27 +20,27 @@ import (
 )
 
 const (
-	// DefaultTokenTTL is how long a join token may wait to be used.
+	// DefaultTokenTTL is how long a join token is valid by default.
 	DefaultTokenTTL = 24 * time.Hour
-	// MaxTokenBytes bounds a token's text.
+	// MaxTokenBytes is the maximum length of a token's text.
 	MaxTokenBytes = 4096
 
 	tokenPrefix    = "distorch-join-1."
 	tokenIDBytes   = 8
 	secretBytes    = 16
 	maxAddresses   = 8
-	maxAddressLen  = 261 // a DNS name of 253, a colon, a port
+	maxAddressLen  = 261 // a DNS name of 253 characters, a colon and a port
 	clusterIDChars = 16
 )
 
-// What can be wrong with a join token.
+// The errors of join tokens.
 var (
 	ErrTokenMalformed    = errors.New("join token is malformed; copy the whole line that `distorch token create` printed")
 	ErrTokenUnknown      = errors.New("join token is unknown to this coordinator; make a new one with `distorch token create`")
 	ErrTokenExpired      = errors.New("join token has expired; make a new one with `distorch token create`")
 	ErrTokenUsed         = errors.New("join token was already used; make a new one with `distorch token create`")
 	ErrTokenOtherCluster = errors.New("join token is for another cluster")
-	// What a token is for is kept where it was made.
+	// The coordinator stores a token's role. The token's text does not contain it.
 	ErrTokenForNode        = errors.New("join token is for a node and cannot add a coordinator; make a coordinator token with `distorch token create --for-coordinator`")
 	ErrTokenForCoordinator = errors.New("join token is for a coordinator; use it with `distorch coordinator --join`, or make one for a node with `distorch token create`")
 )
@@ -49,7 +49,7 @@ var (
 // holds.
 type NameTakenError struct {
 	Name    string
-	KeyHash string // of the holder
+	KeyHash string // of the identity that holds the name
 }
 
 func (e *NameTakenError) Error() string {
@@ -57,8 +57,8 @@ func (e *NameTakenError) Error() string {
 		e.Name, e.KeyHash, e.Name)
 }
 
-// Token lets one machine join: where to, which CA to believe, and a secret that
-// works once. It is for one person to carry; logs must not hold it.
+// Token lets a machine join. It holds the addresses, the hash of the CA to trust, and a secret with a limited
+// number of uses. A person copies it to that machine. It must not be logged.
 type Token struct {
 	Addresses []string // host:port of coordinators
 	Cluster   string
@@ -67,8 +67,8 @@ type Token struct {
 	Secret    [secretBytes]byte
 }
 
-// NewToken draws a token for the holder's cluster. It works once the token
-// store has its id and SecretHash.
+// NewToken generates a token for the credentials' cluster. It becomes valid when the token store has its id
+// and SecretHash.
 func (c *Credentials) NewToken(addresses []string) (Token, error) {
 	t := Token{Addresses: addresses, Cluster: c.peer.Cluster, CAHash: c.CAHash()}
 	var id [tokenIDBytes]byte
@@ -85,13 +85,13 @@ func (c *Credentials) NewToken(addresses []string) (Token, error) {
 	return t, nil
 }
 
-// SecretHash is what the token store keeps.
+// SecretHash returns the hash that the token store keeps.
 func (t Token) SecretHash() [sha256.Size]byte { return sha256.Sum256(t.Secret[:]) }
 
 // LogValue keeps the secret out of logs.
 func (t Token) LogValue() slog.Value { return slog.StringValue("token " + t.ID) }
 
-// String names the token without its secret.
+// String describes the token without its secret.
 func (t Token) String() string { return "token " + t.ID }
 
 type tokenJSON struct {
@@ -102,8 +102,7 @@ type tokenJSON struct {
 	Secret    string   `json:"s"`
 }
 
-// Text returns the form that is handed to the joining machine. It holds the
-// secret.
+// Text returns the token as text for the joining machine. It contains the secret.
 func (t Token) Text() (string, error) {
 	if err := t.validate(); err != nil {
 		return "", err
@@ -122,8 +121,8 @@ func (t Token) Text() (string, error) {
 	return tokenPrefix + b64.EncodeToString(body), nil
 }
 
-// ParseToken reads a token's text. It may stand among others, as in quotes, in
-// JSON or below the command that printed it, and be broken into lines.
+// ParseToken finds and parses a token in a text. The token may be quoted, inside JSON, below the command that
+// printed it, or wrapped over several lines.
 func ParseToken(text string) (Token, error) {
 	if len(text) > MaxTokenBytes {
 		return Token{}, fmt.Errorf("%w: %d bytes, at most %d", ErrTokenMalformed, len(text), MaxTokenBytes)
@@ -135,20 +134,20 @@ func ParseToken(text string) (Token, error) {
 	case !ok:
 		return Token{}, fmt.Errorf("%w: it does not begin with %q", ErrTokenMalformed, tokenPrefix)
 	}
-	t, err := parseBody(word(after))
+	t, err := parseBody(leadingBase64(after))
 	if err != nil {
-		if whole, wrapped := parseBody(word(unwrap.Replace(after))); wrapped == nil {
+		if whole, unwrapErr := parseBody(leadingBase64(lineBreakRemover.Replace(after))); unwrapErr == nil {
 			return whole, nil
 		}
 	}
 	return t, err
 }
 
-// unwrap takes out what programs break long lines with, and mark quoted ones.
-var unwrap = strings.NewReplacer(" ", "", "\t", "", "\r", "", "\n", "", ">", "")
+// lineBreakRemover removes the white space and the quotation markers that programs insert when they wrap long lines.
+var lineBreakRemover = strings.NewReplacer(" ", "", "\t", "", "\r", "", "\n", "", ">", "")
 
-// word is what of base64url text begins with.
-func word(text string) string {
+// leadingBase64 returns the longest prefix of text that consists of base64url characters.
+func leadingBase64(text string) string {
 	end := strings.IndexFunc(text, func(c rune) bool {
 		return (c < 'a' || c > 'z') && (c < 'A' || c > 'Z') && (c < '0' || c > '9') && c != '-' && c != '_'
 	})
@@ -158,7 +157,7 @@ func word(text string) string {
 	return text[:end]
 }
 
-// parseBody reads what stands behind a token's prefix.
+// parseBody parses the part of a token after its prefix.
 func parseBody(body string) (Token, error) {
 	b64 := base64.RawURLEncoding.Strict()
 	raw, err := b64.DecodeString(body)
@@ -170,10 +169,10 @@ func parseBody(body string) (Token, error) {
 		return Token{}, fmt.Errorf("%w: its fields cannot be read", ErrTokenMalformed)
 	}
 	t := Token{Addresses: j.Addresses, Cluster: j.Cluster, ID: j.ID}
-	if err := fixed(b64, t.CAHash[:], j.CAHash); err != nil {
+	if err := decodeFixed(b64, t.CAHash[:], j.CAHash); err != nil {
 		return Token{}, fmt.Errorf("%w: CA hash: %w", ErrTokenMalformed, err)
 	}
-	if err := fixed(b64, t.Secret[:], j.Secret); err != nil {
+	if err := decodeFixed(b64, t.Secret[:], j.Secret); err != nil {
 		return Token{}, fmt.Errorf("%w: secret: %w", ErrTokenMalformed, err)
 	}
 	if err := t.validate(); err != nil {
@@ -182,7 +181,7 @@ func parseBody(body string) (Token, error) {
 	return t, nil
 }
 
-func fixed(enc *base64.Encoding, dst []byte, text string) error {
+func decodeFixed(enc *base64.Encoding, dst []byte, text string) error {
 	if len(text) != enc.EncodedLen(len(dst)) || strings.ContainsAny(text, "\r\n") {
 		return fmt.Errorf("has %d characters, want %d", len(text), enc.EncodedLen(len(dst)))
 	}

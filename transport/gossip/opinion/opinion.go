@@ -8,38 +8,38 @@
 // is pure: it has no network, clock or state.
 package opinion
 
-// Word is what one member says when it is asked whether it reaches a node.
+// Word is the result of one member's probe of a node.
 type Word struct {
-	Of      string // id of who says it
+	Of      string // id of the member that probed
 	Reaches bool
-	Silent  bool // it gave no answer in time, or does not know the node
+	Silent  bool // the member did not reply in time, or does not know the node
 }
 
-// Case is a node that somebody cannot reach.
+// Case is a report that a node is unreachable, with the results of the probes.
 type Case struct {
-	// By is the id of who says so first: a coordinator whose endpoint or gossip lost the
-	// node, or a node that cannot write to it.
+	// By is the id of the reporter: a coordinator whose endpoint or gossip lost the node, or a node that
+	// cannot write to it.
 	By string
-	// Refused says that the node's own machine answered: nobody listens there.
+	// Refused means that the node's machine refused the connection, so no process listens on the port.
 	Refused bool
-	// Words are those of everybody who was asked, one each. That of By says whether it
-	// reaches the node by now.
+	// Words has one result for each member that was asked. The reporter's own result shows whether it reaches
+	// the node now.
 	Words []Word
 }
 
-// Verdict is what a case comes to.
+// Verdict is the decision on a Case.
 type Verdict int
 
 // The verdicts.
 const (
-	// Gone: nobody reaches the node, or nobody else can say. It is left out.
+	// Gone means that no member reaches the node, or that there is no other member to ask. The node is quarantined.
 	Gone Verdict = iota
-	// Alive: who blamed it reaches it again. Nothing is to be done.
+	// Alive means that the reporter reaches the node again. No action is needed.
 	Alive
-	// Apart: others reach the node. It is only not to work beside who blamed it.
+	// Apart means that other members reach the node, so only its link to the reporter is broken.
 	Apart
-	// CutOff: nobody answers who blamed the node, so that its word says nothing of
-	// others. They are left alone; ask again.
+	// CutOff means that no member replies, so the reporter itself may be partitioned. The node is not
+	// quarantined, and the caller should ask again.
 	CutOff
 )
 
@@ -47,8 +47,8 @@ func (v Verdict) String() string {
 	return [...]string{"gone", "alive", "apart", "cut off"}[v]
 }
 
-// Judge weighs what was said. One who reaches the node outweighs all who do not: a
-// machine that is busy answers some in time and others late.
+// Judge decides a case. One successful probe outweighs all failed ones, because a busy machine answers some
+// probes in time and others late.
 func Judge(c Case) Verdict {
 	reached, answered, silent := false, false, false
 	for _, w := range c.Words {
