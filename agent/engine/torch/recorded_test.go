@@ -215,6 +215,10 @@ func testRefusals(t *testing.T, s engine.Session) {
 		t.Errorf("the forward after a refusal: %v, %v", got, err)
 	}
 	r.program.(interface{ Release() }).Release()
+	// Release does not wait. The worker handles it in order with compilations, but not with forwards.
+	if _, err := s.Compile(t.Context(), lookUp("embedding.default")); err != nil {
+		t.Fatal(err)
+	}
 	if _, err := r.run([]byte{3, 7: 0}); err == nil {
 		t.Error("the worker has kept a released program")
 	}
