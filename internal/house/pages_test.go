@@ -47,7 +47,7 @@ func TestPagesAreNamed(t *testing.T) {
 }
 
 // TestOldPagesRedirect checks that each page directly in docs is one line with a link.
-// Those paths exist only because messages of earlier releases cite them.
+// Those paths exist only because programs and node packs of earlier releases cite them.
 func TestOldPagesRedirect(t *testing.T) {
 	sources(t, func(name string, _ fs.FileInfo) {
 		if path.Dir(name) != "docs" || path.Ext(name) != ".md" || name == "docs/README.md" {

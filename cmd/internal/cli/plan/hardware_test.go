@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/placement/cluster"
 )
 
-var update = flag.Bool("update", false, "rewrite docs/hardware")
+var update = flag.Bool("update", false, "rewrite docs/hardware and testdata/hardware")
 
 // request is a plan that the pages of docs/hardware show.
 type request struct{ title, flags string }
@@ -33,19 +33,26 @@ func requests() []request {
 	}
 }
 
-// TestHardwarePages: docs/hardware has a page for each example, with what plan
-// prints.
+// TestHardwarePages compares the plans for each example cluster with their recorded output.
+// The home clusters have a page in docs/hardware, and the others a file in testdata/hardware.
 func TestHardwarePages(t *testing.T) {
 	t.Parallel()
-	const docs, examples = "docs/hardware/", "examples/clusters/"
+	const docs, examples, testdata = "docs/hardware/", "examples/clusters/", "cmd/internal/cli/plan/testdata/hardware/"
 	files, err := filepath.Glob(examples + "*.yaml")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("%d examples, %v", len(files), err)
 	}
 	var index strings.Builder
-	index.WriteString("# Example hardware\n\nThese pages show the output of `distorch plan` for six clusters, from two PCs at home to a lab of 64 machines. All times are forecasts from the [makers' specifications](../reference/devices.md). None of these clusters has been run. `go test ./cmd/internal/cli/plan -run TestHardwarePages -update` generates the pages from [examples/clusters](../../examples/clusters).\n\n")
+	index.WriteString("# Example hardware\n\nThese pages show the output of `distorch plan` for two PCs at home. All times are forecasts from the [makers' specifications](../reference/devices.md). Neither cluster has been run. `go test ./cmd/internal/cli/plan -run TestHardwarePages -update` generates the pages from [examples/clusters](../../examples/clusters), which also has larger clusters.\n\n")
 	for _, name := range files {
 		base := strings.TrimSuffix(filepath.Base(name), ".yaml")
+		if !strings.HasPrefix(base, "home-") {
+			t.Run(base, func(t *testing.T) {
+				t.Parallel()
+				current(t, testdata+base+".txt", examplePlans(t, base))
+			})
+			continue
+		}
 		text, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)
@@ -113,6 +120,12 @@ func page(t *testing.T, base, title, about string, c cluster.Cluster) string {
 	for _, row := range machines(c) {
 		fmt.Fprintf(&b, "| %s |\n", strings.Join(row, " | "))
 	}
+	return b.String() + examplePlans(t, base)
+}
+
+// examplePlans returns the output of plan for each request on the example cluster base, as Markdown.
+func examplePlans(t *testing.T, base string) string {
+	var b strings.Builder
 	for _, q := range requests() {
 		line := fmt.Sprintf("plan %s --cluster examples/clusters/%s.yaml --explain", q.flags, base)
 		r := offline(strings.Fields(line)...)
