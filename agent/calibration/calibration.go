@@ -7,6 +7,10 @@
 //
 // The agent and the calibrate command import this package. It must not import the wire types or
 // placement. Files are replaced atomically, and the last writer wins.
+//
+// A file's key is a hash of the operating system, architecture, CPU name, stepping, microcode,
+// cores, memory, device, threads, instruction set, engine, numerics classes and distorch build. A
+// file of another format is ignored.
 package calibration
 
 import (

@@ -6,6 +6,15 @@
 //
 // agent/internal/rates passes it each forward's duration and acts on its events. It imports
 // nothing of distorch and takes time as an argument.
+//
+// The state is the ratio of measured time to the uncorrected forecast. It starts at the median of
+// the first ten forwards, and continues as a geometric moving average with weight 0.1. A deviation
+// above 25 % counts as 25 %, so a single slow forward has little effect. A larger change that lasts
+// is absorbed fully after ten forwards.
+//
+// Drift is measured against the ratio that settled after the last calibration, so an error of the
+// cost model does not trigger repeated calibrations. After a calibration, the ratio from before the
+// drift applies again: either the new rates contain the slowdown, or the disturbance was temporary.
 package feedback
 
 import (

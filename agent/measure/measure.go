@@ -7,6 +7,26 @@
 // The agent, the calibrate command and the benchmarks import this package. It uses only the engine
 // interface, so all engines are measured in the same way. It must not import the wire types or
 // placement.
+//
+// # Benchmarks
+//
+// The linear benchmark is one matrix product to three times the width, like the q, k and v
+// projection. Attention has heads of 128 elements. The elementwise benchmark has the other
+// operations of a FLUX block. Dequantisation includes packing the weights for the kernels.
+//
+// Small activations run at other rates than large ones, so each compute dtype is measured at 256,
+// 512, 1024, 2048 and 4096 tokens. The width equals the tokens, except that the last size has 3072,
+// which is FLUX at 1024x1024. A size is skipped if the previous size predicts more than 3 s per
+// benchmark. Forecasts interpolate between two sizes with a power law.
+//
+// The RAM benchmark copies 128 MiB with all threads, counting bytes read and written, and with one
+// thread, counting bytes copied. The disk benchmark reads up to 512 MiB of the largest checkpoint,
+// or 128 MiB of a file of its own. On Linux it first drops the file from the page cache
+// (posix_fadvise) and verifies that (preadv2 with RWF_NOWAIT). Copy rates are 0 for a device that
+// computes in RAM.
+//
+// Each rate is the median of its repetitions, without the first. Its uncertainty is half the
+// distance between the 10th and 90th percentiles, divided by the median.
 package measure
 
 import (

@@ -7,6 +7,16 @@
 //
 // agent/measure runs the benchmarks, agent/calibration stores the results, and agent/feedback
 // computes the factors. Only package agent imports this package.
+//
+// A factor applies to one compute dtype, set of kernels and activation size, in powers of four. A
+// sequence-parallel member compares its compute time, without waiting, with the forecast for its
+// share of the tokens. The node's record keeps the measured rates and the factor separately. Each
+// plan records the factor and the calibration that it used, so that the uncorrected forecast can be
+// recovered.
+//
+// A recalibration starts when no run has been open and nothing has loaded for one second. Its
+// memory is outside any stage's peak. Sizes that are too large to measure beside the loaded stages
+// are scaled like the largest measured size.
 package rates
 
 import (
