@@ -7,6 +7,11 @@
 //
 // The commands and the benchmarks import this package, and the commands pass its results to the agent.
 // It must not import the wire types or placement. No process or goroutine outlives a call.
+//
+// Each kernel is tried in each compute dtype. It fails if its output contains NaN or exceeds the
+// tolerance for its format. It also fails if two token shares give other bits than one execution
+// although the reference's do not. Its speed is the median time of rounds that alternate with the
+// reference.
 package trial
 
 import (

@@ -8,6 +8,66 @@
 // store, the transport or placement. An Engine owns one worker for all devices of the node, or one
 // for each GPU, and starts them on first use. If a worker dies, its sessions are lost, and Open
 // starts a new one. Close ends the processes and joins all goroutines.
+//
+// # The worker
+//
+// The worker's source is sent over standard input, so none of it is on disk. It knows no model
+// architecture. It receives a graph with resolved shapes and generates straight-line Python for it.
+// It also checks and computes recorded graphs.
+//
+// The connection is a socket pair on Linux, and loopback TCP with a random secret elsewhere.
+// Messages are size-limited JSON after a four-byte length, never pickle. Tensors pass through
+// shared memory: an anonymous file on Linux, and a named section or a temporary file elsewhere.
+//
+// Commands are asynchronous. On a GPU, one thread feeds a compute stream and a copy stream, and
+// reports progress from events. It sleeps while it waits for long work. It polls for copies below
+// 32 MB, on which other members may be waiting. On MPS one thread does everything, because a second
+// thread crashes PyTorch.
+//
+// # Memory
+//
+// Weights are packed row-major in the compute data type, or in the type that a recorded graph
+// declares. Each is aligned to 256 bytes, because cuBLAS chooses kernels by alignment. All stored
+// formats are dequantised on the device, to values that are bit-identical to the native engine's.
+//
+// For a GPU with unified memory, the system's count of free memory is used, because the driver's
+// count omits the file cache.
+//
+// On the CPU, the worker keeps freed memory and asks for huge pages to avoid page faults in every
+// block.
+//
+// # Determinism
+//
+// Autotuning, TF32 and torch.compile are off, one stream computes, and the attention kernel is
+// pinned. MKL is configured to ignore memory alignment. The attention kernel math runs in parts of
+// about 128 MB. On GPUs without bf16, activations are scaled by powers of two to fit the range of
+// f16.
+//
+// In the test for batch invariance, the operands of 16-bit layers cancel each other, so that
+// another order of summation shows in nearly every result. If only attention over a subset of the
+// heads differs, members exchange keys and values instead of heads. Keys and values pass through
+// pinned RAM on the copy stream, in parallel with computing.
+//
+// Tensor-parallel ranks use peer copies instead of collectives. When all ranks have finished an
+// operation, each copies the others' columns in its compute stream.
+//
+// Int8 layers quantise activations with operations that every device rounds alike. They multiply
+// with torch._int_mm on NVIDIA and AMD GPUs that have it. Elsewhere, float32 products over 1024
+// columns at a time give the same exact sums. Activations are processed in parts, so temporary
+// memory stays below 128 MB.
+//
+// # Fused kernels
+//
+// No scale of a fused linear layer depends on other rows, and inputs with few rows are padded.
+// Sequence parallelism therefore keeps bit-identical output, and its test for batch invariance uses
+// the same kernels. A kernel allocates its result and the input's codes beside the stage's buffers,
+// and the device's account includes both.
+//
+// norm=kitchen computes each rotary embedding with one kernel. It also fuses a norm into the
+// modulation or rotary embedding that is its only use. The same norms are fused with every split.
+//
+// The tests use comfy-kitchen's CPU back end, and stand-ins for the mxfp8 and nvfp4 products and
+// for 8-bit attention.
 package torch
 
 import (
