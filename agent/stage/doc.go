@@ -15,4 +15,18 @@
 // A Stage owns every buffer that it allocates from its session, and Close frees them. A Run
 // specialises the stage for one request's dimensions. The caller must not overlap the forwards of
 // one stage, because the device has one compute queue.
+//
+// # Memory accounts
+//
+// The compute device's account has the resident weights, the staging buffers, and one block's
+// stored bytes in transit from a donor GPU. It also has scratch memory, state, the values that
+// travel with a forward, one run's constants, and the engine's memory for dequantising. A device
+// with its own memory also holds a copy of the input, output and conditioning.
+//
+// A donor GPU's account has the weights that are offloaded to it. The host's account has the
+// weights that are offloaded to RAM and the read-ahead buffers. It also has the input, output and
+// conditioning of each forward in flight, or the load buffer if that is larger.
+//
+// Swapping the models of a pair takes the size of the weights divided by the copy rate, or by the
+// disk and packing rates, on the slowest shared device.
 package stage

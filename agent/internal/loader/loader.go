@@ -6,6 +6,17 @@
 // successor, evicts idle models to RAM, and keeps replaced stages serving until their runs end.
 //
 // Only package agent imports it, and supplies the function that performs a load.
+//
+// The weights of replaced plans act as a cache of the checkpoint. A change of plan has four steps:
+//
+//  1. The node stops serving the replaced plans, and frees their working memory.
+//  2. It frees the blocks that the new stage does not use. It evicts blocks of its other replaced
+//     stages as far as the new stage needs their memory.
+//  3. Blocks that stay in their tier are kept. Blocks that change tier are copied there, before the
+//     staging buffers are allocated.
+//  4. The other blocks are read. If an old block is in the way, it is evicted and read again later.
+//
+// A donor waits up to 5 s for its own replaced stages to free the RAM for another node's blocks.
 package loader
 
 import (

@@ -11,6 +11,9 @@
 //
 // The three stage executors import this package: agent/stage, agent/group and agent/ranks. Each
 // decides which values to cache and when to compute them.
+//
+// A stage keeps one set of values for each forward in flight, and at least two. Qwen-Image 2.1 also
+// caches the keys and values of references, which take 16 KiB per token and block.
 package stepcache
 
 import (
