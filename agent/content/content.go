@@ -8,6 +8,10 @@
 // The agent hashes its files in the background with Hash and caches the results in a Dir. The
 // choice and combination of digests is pure. This package must not import the store, the transport
 // or an engine.
+//
+// A block consists of the tensors whose names agree up to the first number, such as
+// double_blocks.3. All other tensors share one digest. Each digest is computed over the digests of
+// 4 MiB pieces, and the content id is the digest of the blocks' digests.
 package content
 
 import (

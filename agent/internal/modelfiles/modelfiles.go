@@ -7,6 +7,31 @@
 //
 // The work on single files is done by agent/catalog (scanning), agent/content (hashing) and
 // agent/weights (transfers and the file cache). Only package agent imports this package.
+//
+// # Scanning
+//
+// A scan reads only new and changed files. It visits each folder once, and skips a link to one of
+// its own parent folders. After a scan that takes longer than 0.2 s, the next waits 50 times as
+// long as the scan took.
+//
+// With more than 64 new files, the agent first reads the four largest files, all files of 2 GiB or
+// more, and the files that deployments use. It announces the rest, and files of no known family, in
+// batches while it is idle.
+//
+// # Hashing
+//
+// The quick id is the BLAKE3 of a file's header, its size and the first 64 KiB of each tensor. That
+// of a multi-part file is the BLAKE3 of its parts' quick ids.
+//
+// Files of up to 64 MB are hashed before the agent registers, up to 256 MB in total. The others are
+// hashed in the background, deployed files first, and on Linux with the lowest CPU and disk
+// priority. Hashing pauses while a stage loads or computes, but a node that is never idle still
+// hashes 4 pieces per second. Of the files of no known family, the smallest 256 GiB are hashed in
+// the background, and the others when a client first uses them.
+//
+// Every node keeps the BLAKE3 of each piece of at most 4 MiB of its files, headers included, and
+// publishes the digest of that list. A receiver checks every piece against it. A node that was
+// found to send wrong bytes hashes its file again.
 package modelfiles
 
 import (
