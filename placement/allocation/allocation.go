@@ -7,10 +7,27 @@
 // [Parse] reads a string in one of two modes, [Assign] applies it to devices and blocks, and [Generate] writes
 // a string that fits. [Default] follows that project's README: the user's order of devices, free memory, and
 // contiguous ranges from the first byte on. [Distorch2] follows its code (ComfyUI-MultiGPU 2.6.3) and reports
-// surprising results as warnings. docs/reference/allocation.md has both grammars and their differences.
+// surprising results as warnings. docs/reference/allocation.md has the grammar and the main differences.
 //
 // The command line and the planner import it. It does not import placement. It is pure: it must not import os,
 // net, context, sync, a logger or a clock.
+//
+// # Special cases of Distorch2
+//
+//   - A g, m, k or b anywhere (even in "mps") makes all values bytes. Otherwise a % makes all values ratios.
+//     Otherwise they are fractions.
+//   - Fractions are used as written. Amounts and ratios become fractions with four decimals.
+//   - "cuda:0,4gb;cuda:0,2gb" means 2 GB, not 6 GB. Of several "*", only the last counts.
+//   - With amounts and no "*", the CPU takes the rest even if it is named.
+//   - "50%" beside "*", "cpu,*" alone and "#cuda:0" give an error that names the Python exception. White space,
+//     capitals and nodes give a RuntimeError.
+//   - "1tb" and "1e1gb" mean 1 byte, not 1 TB and 10 GB.
+//   - The "foo" in "5gb foo", and an entry without a comma, are ignored instead of refused.
+//   - Blocks below 0.01 % of the model go to the compute device.
+//   - Unsupported kinds of device are refused, as in the default mode.
+//
+// For this mode, [Generate] writes fractions that stay within the free memory and leave a little slack, which the
+// first-fit assignment needs. It returns a string only after checking that it fits.
 package allocation
 
 import (

@@ -23,7 +23,7 @@ type Alternative struct {
 	Pipelines   int      `json:"pipelines"`
 	Cut         string   `json:"cut"` // "a 0-20, b 21-39"
 
-	Kind string `json:"kind,omitempty"`      // What for programs; docs/reference/plan-json.md lists the values
+	Kind string `json:"kind,omitempty"`      // What for programs; docs/schema/plan.schema.json lists the values
 	Node string `json:"node_name,omitempty"` // the node that the kind without_node leaves out
 }
 
