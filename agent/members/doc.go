@@ -15,4 +15,61 @@
 // The agent imports this package. It must not import the store, placement or the coordinator. A
 // Server owns the receive buffers, and a Group owns the sessions with its followers. A group runs
 // one forward at a time.
+//
+// # Token shares
+//
+// Shares follow each member's measured compute time. Time spent waiting for the link counts too, so
+// a member behind a slow link does not get more tokens. The leader repartitions once the imbalance
+// has cost 3 % of a forward, in one forward or accumulated over several. If the numerics class
+// depends on the shares (/tokens2), the plan's shares never change.
+//
+// Each member computes the head and the tail for its own tokens, except that the leader computes
+// LTX-2's tail alone. If the leader takes all text tokens, the followers do not load the weights
+// that only the text uses. If a group may include an agent of an older build, all members use the
+// all-gather and load all weights. With some older builds, this applies only on PyTorch.
+//
+// # Batch invariance
+//
+// A device that does not guarantee batch invariance is tested when it loads, and for each new size
+// of request. The member computes the model's matrix products on synthetic data, once for all
+// tokens and once for each share. If the results differ at load time, the member does not load, and
+// the next plan avoids it for this model. The same happens if it lacks memory for the test, until
+// stages on it are freed.
+//
+// On PyTorch, new shares are tested before they are used. The leader tries them, in steps of a
+// sixteenth of an equal share, when they would have saved 3 % in six forwards in a row and four
+// times the cost of a test in total. If the test fails or lacks memory, the old shares stay and the
+// wait before the next test doubles.
+//
+// # Overlap of transfers and compute
+//
+// The leader sends each follower its inputs and rows on their Meet stream. Members write keys and
+// values directly into each other's regions, the most urgent part first. Small parts that wait
+// together share one transfer, and members on one machine copy in memory. After an aborted attempt
+// all regions get new keys, so late writes are rejected.
+//
+// If members wait for the link, the leader tries two measures, and keeps them if forwards get
+// faster. Members finish each block in four chunks, and send the next block's keys and values after
+// each. They also compute the first block's keys and values for each other's tokens, because no
+// earlier work could hide that transfer. On PyTorch, these measures and the shared tail must pass
+// the test of batch invariance. Chunks are not used with offloaded weights or 8-bit attention.
+//
+// # Lost and slow members
+//
+// A member is lost when its stream ends, when it is unresponsive for 2 s, or when another member
+// cannot reach it. The coordinator looks for a faster plan while it is away. If the member that
+// reported a failure turns out to be lost itself, the reported member rejoins at once.
+//
+// The leader waits for a slow member or link only as long as it would take to compute all tokens
+// itself. It then computes the forward alone, or drops just the members that have been unresponsive
+// for a second. It also continues alone after five forwards in a row that took 5 % and 0.1 s longer
+// than it would need alone, if that leaves the output identical. If it waits and the gain is
+// doubtful, it computes one forward alone to measure that time. It retries the others after 30 s,
+// with exponential backoff up to 10 minutes. Every eight good forwards halve that delay again.
+//
+// # Tensor parallelism across nodes
+//
+// A rank writes its columns into a RAM window on every other rank. A window holds two all-gathers,
+// because a rank may be one ahead. Unlike ranks on one node, these ranks recompute step-invariant
+// values. If one rank fails twice in a row to write to another, later plans keep the two apart.
 package members

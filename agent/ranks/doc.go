@@ -16,4 +16,7 @@
 // copies may overlap the next step and finish before the one after that, and their source memory
 // is not reused until then. Step-invariant steps run first, and their results stay in each
 // device's step cache.
+//
+// FLUX.1's double and single blocks all-gather 5 and 3 times, and WAN's blocks 8 times. Partial
+// sums usually transfer fewer bytes with two ranks, and rarely with four.
 package ranks

@@ -6,4 +6,13 @@
 // entries.
 //
 // The coordinator imports it. Package reconcile decides which entry to evict.
+//
+// A client stops holding an entry:
+//
+//   - after 20 s in a run without forwards, as after a crash;
+//   - 20 s after the end of loading, if it has sent no forward;
+//   - after 5 s without polling, while it waits for its turn;
+//   - after 2 s without a forward while it waits for another model itself, or at once if both
+//     models are in the same run;
+//   - 15 s after its coordinator has crashed.
 package modelcache

@@ -5,6 +5,22 @@
 // their former plan after a failover (failback).
 //
 // The coordinator imports it and runs one Mover while it leads.
+//
+// # Failback
+//
+// The former plan is stored inside its replacement. Twice a second, the leader checks whether its
+// nodes are back and no run is open. A run that its client never ends counts as finished after 20 s
+// without a request. The leader then writes the same stages with the new incarnations. Nodes keep
+// the blocks that both plans use, and idle entries of the model cache are evicted if they hold the
+// memory.
+//
+// If only some nodes are back, the deployment takes a plan on them if that is 25 % faster, and
+// keeps the former plan for later. If the former plan no longer applies, it takes the best plan for
+// the returned nodes if that is 5 % faster. That happens when a node has less memory or another
+// engine, when the LoRAs changed, and to a client's deployment that was loaded during the outage.
+//
+// If a drain fails and nothing else fits, the deployment returns to the drained node, until it has
+// once been ready elsewhere.
 package rebalance
 
 import (

@@ -13,4 +13,17 @@
 // worker verifies these statements before it computes. Only the cost estimate knows operations by name.
 //
 // The coordinator and the agent import it. It is pure and imports only packages of model.
+//
+// # Blocks and cuts
+//
+// A block is the weights that share a name up to its first number, such as double_blocks.7. Small
+// modules join the block before them. An operation that reads weights runs in the block that has
+// them. The order of recording does not matter, so a ControlNet's blocks alternate with the
+// model's. Other operations go to the side of a cut where fewer bytes cross it.
+//
+// A value that is made of weights alone, such as a weight with a merged LoRA, is computed once when
+// its block is loaded, and replaces the weight. A text encoder keeps its merged weights in 16 bits,
+// and converts them to float32 in every call, as ComfyUI does. When the table changes, the agent
+// keeps a loaded weight only if the file's content, the tensor, its dtype and the operations that
+// merged it are all equal.
 package recording

@@ -9,6 +9,31 @@
 // gains from the cluster, and which parts should stay inside it.
 //
 // The planner and the reconciler import it. It is pure: it must not import os, net, context, a logger or a clock.
+//
+// # Whole images
+//
+// The sizes and work of the published text encoders and VAEs were counted on ComfyUI's own classes. An encoder is
+// assumed to be in bf16, or in fp8 beside a quantised model. Both ComfyUI and distorch evict only the weights that do
+// not fit, and both cast an encoder's weights to f32 in every call. Qwen-Image 2.1's VAE is approximated from WAN
+// 2.2's, and LTX-2 gets LTX-Video's.
+//
+// # Assumptions of the comparison
+//
+//   - One image and a queue have equal weight.
+//   - Data on ComfyUI's machine is copied over loopback at 1 GB/s.
+//   - A text encoder is recorded before each call to the cluster.
+//   - A part that stays inside ComfyUI keeps the memory that the agent's plans leave on that GPU. If the agent's parts
+//     evict each other there, it is loaded again for every prompt.
+//   - In a queue, up to seven GPUs that one image does not use get a replica each, in the memory that the other parts
+//     leave. A second GPU of one PC needs the same numerics class. GPUs that share the tokens of one image become
+//     replicas if that is faster.
+//   - A replica loads from its own disk, and samples whole prompts. Encoding and decoding take time on their GPUs.
+//
+// # Margins of the placement
+//
+// A part leaves ComfyUI's PC, or divides a step between PCs, only if that gains 10 %. Calibrations of equal GPUs differ
+// by less, and a queue gains more from replicas. Sequence parallelism must gain 25 %, because a smaller gain depends on
+// a link that is nearly saturated.
 package workflow
 
 import (
