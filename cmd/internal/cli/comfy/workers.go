@@ -49,17 +49,21 @@ type comfyListView struct {
 func newComfy(env *cmdutil.Env) *cobra.Command {
 	root := cmdutil.Group(&cobra.Command{
 		Use:   "comfy",
-		Short: "Install the ComfyUI node pack and manage ComfyUI workers",
+		Short: "Install the node pack, and manage the queue, batches and workers",
 		Long: `To use the cluster from your own ComfyUI, you only need "comfy install".
 
-The other commands manage workers. A coordinator that runs with --comfy-listen
-serves ComfyUI's API itself, and sends each queued prompt to a registered ComfyUI,
-which is called a worker.`,
+A coordinator that runs with --comfy-listen serves ComfyUI's API itself. It keeps one
+queue, and sends each prompt to a registered ComfyUI, which is called a worker. The
+other commands register workers, submit batches of prompts, and show or pause the
+queue.`,
 		Example: `# Install the node pack.
 distorch comfy install ~/ComfyUI
 
 # Register a worker for the coordinator's ComfyUI API.
-distorch comfy add http://192.168.1.20:8188`,
+distorch comfy add http://192.168.1.20:8188
+
+# Run a workflow with 100 seeds on the workers.
+distorch comfy submit workflow.json --seeds 1..100 --out images`,
 	})
 	root.AddCommand(newComfyAdd(env), newComfyList(env), newComfyRemove(env), newComfyQueue(env), newComfyInstall(env), newComfyWait(), newComfySubmit(env), newComfyBatches(env))
 	return root

@@ -14,7 +14,8 @@ import (
 // under "Other commands".
 var groups = []struct{ title, commands string }{
 	{"Start here", "quickstart plan up open token agent run status doctor"},
-	{"Deployments", "deploy undeploy deployments apply models comfy"},
+	{"Deployments", "deploy undeploy deployments apply models"},
+	{"ComfyUI", "comfy"},
 	{"Cluster", "nodes events cordon uncordon drain lend coordinator coordinators"},
 	{"This machine", "service config backup restore leave"},
 	{"Measuring and testing", "devices allocation calibrate bench forecast verify compare"},

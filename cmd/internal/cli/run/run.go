@@ -55,11 +55,12 @@ a seed gives the same noise as in ComfyUI. The command prints the plan and its
 forecast first. At the end it prints the measured time, the work of each node, and
 the BLAKE3 digest of the final latent.
 
-distorch has no text encoders and no VAE. With --comfy, a running ComfyUI encodes
-the prompt and decodes the result. The demo model needs neither, and takes five
-words such as "large red circle on blue". If you name no file and do not ask for
-JSON, the result goes to DEPLOYMENT.latent (DEPLOYMENT.png for the demo model), with
-a number if that file exists.
+This command runs only the diffusion model on the cluster. With --comfy, a running
+ComfyUI encodes the prompt and decodes the result with its own text encoder and VAE.
+The demo model needs no ComfyUI, and takes five words such as "large red circle on
+blue". If you name no file and do not ask for JSON, the result goes to
+DEPLOYMENT.latent (DEPLOYMENT.png for the demo model), with a number if that file
+exists.
 
 The size can be at most the deployment's workload. Width and height are rounded up
 to whole latent cells of 8, 16 or 32 pixels, and frames are rounded down. With
