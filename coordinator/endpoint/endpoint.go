@@ -10,6 +10,28 @@
 // and performs its actions. Only the owner touches the sessions with stages, the slots and the
 // stages' state. Other goroutines send it functions. Runs belong to the Server and outlive plans.
 // Errors are Go types, which rpc.go and package web map to status codes.
+//
+// # Failures
+//
+// Agents send a heartbeat every 250 ms on the Drive stream. After 2 s without one while work is
+// outstanding, the endpoint tries once more and then reports the node. The forward waits for the
+// next plan, except that unnamed runs of older clients fail. If a client disappears, its forwards
+// are cancelled, and its run expires after 15 minutes.
+//
+// Silence is counted in 50 ms ticks that the endpoint experienced. By the clock, a coordinator that
+// was suspended would find every node unresponsive. A node counts as failed only if another node is
+// heard meanwhile.
+//
+// # Design decisions
+//
+// A forward is announced by its first frame. A separate announcement would race with that frame on
+// another connection.
+//
+// The first stage keeps the raw conditioning. Values derived from it can be evicted and recomputed.
+// If the stage has lost the conditioning, it returns a typed error and the client sends it again.
+//
+// A late forward is repeated, not moved. A replica may only be warming up, so its attempt continues
+// beside the backup. Only an idle pipeline takes a backup, so it delays no other work.
 package endpoint
 
 import (

@@ -15,4 +15,17 @@
 // corrected, or its spec changes. Faster proposes moves to better plans. A deployment that fits
 // nowhere has a plan without stages that gives the reason, and is placed as soon as the nodes allow
 // it.
+//
+// # Design decisions
+//
+// An on-demand replica joins its plan within the epoch. A new epoch would interrupt every stage. An
+// agent compares only its own stages, and an endpoint follows the plan's amendment counter. All
+// other decisions count a replica's memory as free, and the replica is removed before they are
+// written.
+//
+// Adding a client's LoRA keeps the deployment's id. That lets agents hand loaded blocks over to the
+// next plan.
+//
+// A leader leaves the graph of an unknown architecture alone, and writes each corrected graph only
+// once, so leaders of two builds cannot loop.
 package reconcile

@@ -15,4 +15,9 @@
 //   - after 2 s without a forward while it waits for another model itself, or at once if both
 //     models are in the same run;
 //   - 15 s after its coordinator has crashed.
+//
+// An eviction is a plan without stages. If that plan names the former plan, the agents keep its
+// weights, within the limits that each stage has for the GPU and for RAM. The eviction fails if a
+// newer claim exists, and the plans that needed its memory are then not written. A run starts only
+// after its coordinator has read its own claim back, so it sees every earlier eviction.
 package modelcache

@@ -5,6 +5,19 @@
 // state machine of package health, probes nodes and links, and writes and lifts quarantine records.
 //
 // The coordinator and package rebalance import it.
+//
+// Reports come from endpoints, gossip and agents. The leader also probes loading nodes twice a
+// second, and reports a node that was unresponsive for 3 s while another one answered. A
+// coordinator revokes a node's lease early if the node's port refuses connections. If nothing else
+// fits, an unresponsive node keeps its stages while its lease lives.
+//
+// A coordinator that reaches no node asks up to four gossip members to probe the suspect. If none
+// answers, it is partitioned itself. It then quarantines no node, and redirects HTTPS clients to
+// the next coordinator.
+//
+// Each quarantine record has an etcd lease, so it expires without comparing clocks. The coordinator
+// that wrote a record probes for recovery, also after a restart. Other coordinators take over when
+// it is gone.
 package monitor
 
 import (

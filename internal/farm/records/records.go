@@ -5,6 +5,19 @@
 // small records. It also groups concurrent writes into few transactions (group commit).
 //
 // coordinator/comfy imports it, as does store, which implements Store. It must not import either.
+//
+// # Records of the queue
+//
+// Only the dispatcher writes them, in fenced transactions. The fencing token is the revision of the
+// cluster's key dispatchers/<queue>. The dispatcher also compacts the embedded etcd.
+//
+//   - prompts/<sequence>: a queued or running prompt, with its ids, number, body digest, attempts,
+//     id on the worker, and delivered outputs.
+//   - history/<sequence>: the digest of a history entry. One transaction writes it and deletes the
+//     prompt.
+//   - batches/...: each batch and its progress.
+//   - state/number and state/paused: the next prompt number, and the pause.
+//   - commit: the last transaction's id, by which a retry learns its outcome.
 package records
 
 import (
