@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/distorch/distorch/agent/stage"
 )
@@ -109,7 +108,7 @@ func (g *Group) disconnected() (out []*lostError) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, p := range g.peers {
-		if g.last != nil && g.last.parts[p.member].Len() > 0 && p.tried && p.why != nil && !strings.Contains(p.why.Error(), errClosing.Error()) {
+		if g.last != nil && g.last.parts[p.member].Len() > 0 && p.tried && p.why != nil && !errors.Is(p.why, errClosing) {
 			out = append(out, g.lost(p.member, p.why))
 		}
 	}

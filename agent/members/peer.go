@@ -172,6 +172,9 @@ func cause(ctx context.Context, err error) error {
 	if c := context.Cause(ctx); c != nil && !errors.Is(c, context.Canceled) {
 		return c
 	}
+	if sent := transport.CauseOf(err); sent.GetCode() == pb.ErrorCause_FREED || sent == nil && isReleasedFreed(err) {
+		return errClosing
+	}
 	return errors.New(transport.Reason(err))
 }
 

@@ -106,7 +106,7 @@ func (t *Seat) serveSession(stream followerStream) error {
 			e = &pb.MeetEvent{Event: &pb.MeetEvent_Heartbeat{Heartbeat: durationpb.New(heartbeat)}}
 		case <-ctx.Done():
 			if why := context.Cause(ctx); !errors.Is(why, io.EOF) && !errors.Is(why, context.Canceled) {
-				return status.Error(codes.Aborted, why.Error())
+				return abortSession(why)
 			}
 			return nil
 		}
@@ -114,6 +114,15 @@ func (t *Seat) serveSession(stream followerStream) error {
 			return err
 		}
 	}
+}
+
+// abortSession returns the gRPC error with which a follower ends a session.
+func abortSession(why error) error {
+	cause := &pb.ErrorCause{}
+	if errors.Is(why, errClosing) {
+		cause.Code = pb.ErrorCause_FREED
+	}
+	return transport.Errorf(codes.Aborted, cause, "%s", why)
 }
 
 // enter makes s the seat's session. A later one takes the place of an earlier one, which
@@ -125,7 +134,7 @@ func (t *Seat) enter(s *session) error {
 		old := t.session
 		switch {
 		case t.closed:
-			return nil, status.Error(codes.Aborted, errClosing.Error())
+			return nil, abortSession(errClosing)
 		case old == nil:
 			t.session = s
 			return nil, nil // the place is taken

@@ -117,7 +117,8 @@ func (h *Hosted) enter(d *driver) error {
 			h.driver = d
 			return nil, nil // the place is taken
 		case old.endpoint != d.endpoint && old.ctx.Err() == nil:
-			return nil, status.Errorf(codes.ResourceExhausted, "deployment %s is driven by another coordinator, node %s; send the request to that one or wait until its runs end",
+			return nil, transport.Errorf(codes.ResourceExhausted, &pb.ErrorCause{Code: pb.ErrorCause_DRIVEN_BY_OTHER, Node: old.endpoint},
+				"deployment %s is driven by another coordinator, node %s; send the request to that one or wait until its runs end",
 				h.plan.Deployment, old.endpoint)
 		}
 		return &Former{func() { old.end(errReplaced) }, old.done}, nil
@@ -178,7 +179,8 @@ func (d *driver) findNext(req *pb.AttachRequest) error {
 			Epoch: req.Epoch, Stage: uint32(next), ExpectIncarnation: st.Incarnation,
 		})
 		if err != nil {
-			return status.Errorf(codes.Unavailable, "cannot attach to the next stage on %s at %s: %s", st.NodeName, st.Address, status.Convert(err).Message())
+			cause := &pb.ErrorCause{Code: pb.ErrorCause_NEXT_STAGE_UNREACHABLE, Node: st.Node, Detail: transport.Reason(err)}
+			return transport.Errorf(codes.Unavailable, cause, "cannot attach to the next stage on %s at %s: %s", st.NodeName, st.Address, status.Convert(err).Message())
 		}
 		keys = res.Slots
 	} else {
@@ -269,7 +271,7 @@ func (d *driver) command(c *pb.StageCommand) {
 	case *pb.StageCommand_BeginRun:
 		ready := &pb.RunReady{Run: c.BeginRun.Run}
 		if err := d.beginRun(c.BeginRun); err != nil {
-			ready.Error, ready.Refused = err.Error(), errors.Is(err, engine.ErrRefused)
+			ready.Error, ready.Refused, ready.Cause = err.Error(), errors.Is(err, engine.ErrRefused), commandCause(err)
 			defer d.hosted.failed(err)
 		}
 		d.send(&pb.StageEvent{Event: &pb.StageEvent_RunReady{RunReady: ready}})
@@ -277,7 +279,7 @@ func (d *driver) command(c *pb.StageCommand) {
 		ready := &pb.ConditioningReady{Run: c.Conditioning.Run}
 		digest, err := d.putConditioning(c.Conditioning)
 		if ready.Digest = digest; err != nil {
-			ready.Error = err.Error()
+			ready.Error, ready.Cause = err.Error(), commandCause(err)
 			defer d.hosted.failed(err)
 		}
 		d.send(&pb.StageEvent{Event: &pb.StageEvent_ConditioningReady{ConditioningReady: ready}})
@@ -288,6 +290,15 @@ func (d *driver) command(c *pb.StageCommand) {
 	default:
 		d.end(errors.New("the endpoint sent a command that this agent does not know; update the agent"))
 	}
+}
+
+// commandCause returns the cause of a failed command. It is never nil, so that the endpoint does
+// not read the error's text.
+func commandCause(err error) *pb.ErrorCause {
+	if errors.Is(err, engine.ErrNoMemory) {
+		return &pb.ErrorCause{Code: pb.ErrorCause_OUT_OF_MEMORY}
+	}
+	return &pb.ErrorCause{}
 }
 
 func (d *driver) beginRun(req *pb.BeginStageRun) error {

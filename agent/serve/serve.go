@@ -172,7 +172,8 @@ func (s *Server) find(req *pb.AttachRequest) (*Hosted, error) {
 			h.GetNode(), h.GetProtocolMin(), h.GetProtocolMax(), own.ProtocolMin, own.ProtocolMax)
 	}
 	if req.ExpectIncarnation != "" && req.ExpectIncarnation != own.Incarnation {
-		return nil, status.Errorf(codes.FailedPrecondition, "agent %s was restarted since the plan was made; the deployment is being placed again", s.cfg.Facts.NodeName)
+		return nil, transport.Errorf(codes.FailedPrecondition, &pb.ErrorCause{Code: pb.ErrorCause_RESTARTED, Node: own.Node},
+			"agent %s was restarted since the plan was made; the deployment is being placed again", s.cfg.Facts.NodeName)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

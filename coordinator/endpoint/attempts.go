@@ -129,7 +129,7 @@ func (o *owner) sendReady(p *pipeline) {
 		case fault != nil && fault.Kind == pb.StageFault_REFUSED:
 			f.sent = true
 			o.failRefused(f, fault)
-		case fault != nil && isOutOfMemory(fault) && o.evictFor(p, f):
+		case fault != nil && fault.cause.GetCode() == pb.ErrorCause_OUT_OF_MEMORY && o.evictFor(p, f):
 		case fault != nil:
 			f.sent = true // do not send it: the attempt has failed
 			o.recordAttemptError(f, fault)

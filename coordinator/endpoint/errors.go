@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"slices"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -72,7 +71,7 @@ func IsFinal(err error) bool {
 // IsStopping reports whether an error, local or received over gRPC, means that the endpoint is
 // shutting down. The request can be retried at another coordinator or after the restart.
 func IsStopping(err error) bool {
-	return errors.Is(err, errStopped) || status.Code(err) == codes.Unavailable && status.Convert(err).Message() == errStopped.Error()
+	return causeOf(err).GetCode() == pb.ErrorCause_STOPPING
 }
 
 var (
@@ -94,10 +93,20 @@ type Fault struct {
 	Blocks     string // "blocks 0-18"
 	Kind       pb.StageFault_Kind
 	Reason     string
+
+	cause *pb.ErrorCause // nil if the stage did not report the fault itself
 }
 
 func (f *Fault) Error() string {
 	return fmt.Sprintf("deployment %s: stage %d on node %s (%s): %s", f.Deployment, f.Stage, f.Node, f.Blocks, f.Reason)
+}
+
+// driver returns the id of the other coordinator that drives the stage, or "".
+func (f *Fault) driver() string {
+	if f.cause.GetCode() != pb.ErrorCause_DRIVEN_BY_OTHER {
+		return ""
+	}
+	return f.cause.Node
 }
 
 // newFault returns a Fault for a stage, given by its index in the pipeline.

@@ -3,18 +3,11 @@
 
 package endpoint
 
-import (
-	"slices"
-	"strings"
-)
+import "slices"
 
 // Stages keep the constants and conditionings of every run that was announced to them, but a plan
 // reserves memory for one run only. They are a cache: the endpoint can announce a run again at
 // any time. This file evicts from that cache when a stage is out of memory.
-
-// isOutOfMemory reports whether a stage refused a command for lack of memory. Stages send errors
-// as text, and this is the text of engine.ErrNoMemory in all releases.
-func isOutOfMemory(f *Fault) bool { return strings.Contains(f.Reason, "device memory: ") }
 
 // isLive reports whether a slot holds an attempt that a caller still waits for.
 func (o *owner) isLive(f *attempt) bool {

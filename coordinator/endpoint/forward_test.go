@@ -149,7 +149,7 @@ func TestRepeats(t *testing.T) {
 			switch {
 			case c.failed == "" && (err != nil || a.Attempts != c.writes):
 				t.Errorf("%v, %+v", err, a)
-			case c.failed != "" && (err == nil || err.Error() != c.failed || Code(err) != codes.Unavailable || len(status.Convert(toStatus(err)).Details()) != 1):
+			case c.failed != "" && (err == nil || err.Error() != c.failed || Code(err) != codes.Unavailable || !IsFinal(status.Convert(toStatus(err)).Err())):
 				t.Errorf("ended with %v", err)
 			}
 			if w.writes != c.writes {

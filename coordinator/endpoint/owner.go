@@ -362,7 +362,7 @@ func (o *owner) handleSessionEnd(s *session, err error) {
 	}
 	s.closed = true
 	s.cancel()
-	id := parseDriver(f)
+	id := f.driver()
 	if id != "" && o.server.cfg.Driven != nil && !o.isServing(s.link.Epoch) {
 		o.failCalls(func(c *call) bool { return !c.forward.failsFast() && !c.forward.HandedOn }, &DrivenError{id, f})
 	}
@@ -438,10 +438,10 @@ func (o *owner) handleEvent(s *session, ev *pb.StageEvent) {
 	case *pb.StageEvent_Fault:
 		o.handleFault(s, e.Fault)
 	case *pb.StageEvent_RunReady:
-		s.recordReply("run "+e.RunReady.Run, e.RunReady.Error, e.RunReady.Refused)
+		s.recordReply("run "+e.RunReady.Run, e.RunReady.Error, e.RunReady.Cause, e.RunReady.Refused)
 		o.sendReady(p)
 	case *pb.StageEvent_ConditioningReady:
-		s.recordReply("conditioning "+e.ConditioningReady.Run+" "+e.ConditioningReady.Digest, e.ConditioningReady.Error, false)
+		s.recordReply("conditioning "+e.ConditioningReady.Run+" "+e.ConditioningReady.Digest, e.ConditioningReady.Error, e.ConditioningReady.Cause, false)
 		o.sendReady(p)
 	}
 }

@@ -327,10 +327,11 @@ func (p *pipeline) prepare(st *stageRun, digest string, tensors []*pb.Tensor) (r
 		}
 		if r.err != "" {
 			st.failed = true
-			if r.refused {
-				return false, p.newFault(i, pb.StageFault_REFUSED, r.err)
+			fault = p.newFault(i, pb.StageFault_FRAME_REFUSED, r.err)
+			if fault.cause = r.cause; r.refused {
+				fault.Kind = pb.StageFault_REFUSED
 			}
-			return false, p.newFault(i, pb.StageFault_FRAME_REFUSED, r.err)
+			return false, fault
 		}
 		ready = ready && r.done
 	}

@@ -8,11 +8,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"strings"
 	"sync"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
@@ -135,8 +131,7 @@ func (r *Recording) bind(d Deployment) (*binding, error) {
 // IsUnplaced reports whether an error, local or received over gRPC, means that a graph needs other
 // weights or more memory than its deployment has.
 func IsUnplaced(err error) bool {
-	s := status.Convert(err)
-	return errors.Is(err, recording.ErrUnplaced) || s.Code() == codes.InvalidArgument && strings.Contains(s.Message(), recording.ErrUnplaced.Error())
+	return causeOf(err).GetCode() == pb.ErrorCause_UNPLACED
 }
 
 // CheckHandWritten returns an *InputError if the deployment runs only recorded graphs.

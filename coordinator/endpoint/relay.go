@@ -6,12 +6,8 @@ package endpoint
 import (
 	"context"
 	"errors"
-	"strings"
 	"sync"
 	"time"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -31,8 +27,7 @@ var ErrDriverGone = errors.New("the coordinator that drove the stages is gone")
 
 // IsDriverGone reports whether an error received over gRPC is an ErrDriverGone.
 func IsDriverGone(err error) bool {
-	s := status.Convert(err)
-	return s.Code() == codes.Unavailable && strings.Contains(s.Message(), ErrDriverGone.Error())
+	return endpointCause(err).GetCode() == pb.ErrorCause_DRIVER_GONE
 }
 
 // driverCache remembers which deployments other coordinators drive, so that their stages need not

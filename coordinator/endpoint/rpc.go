@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/runcore"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport"
 )
 
 // Limits of one call.
@@ -79,10 +80,10 @@ type statusError struct {
 func (e *statusError) Error() string { return e.err.Error() }
 func (e *statusError) Unwrap() error { return e.err }
 
-// GRPCStatus returns the status that a remote caller receives. For a FinalError, it adds the detail
-// that IsFinal looks for.
+// GRPCStatus returns the status that a remote caller receives. Its details are the cause and, for a
+// FinalError, the StageFault that IsFinal looks for.
 func (e *statusError) GRPCStatus() *status.Status {
-	s := status.New(e.code, e.err.Error())
+	s := status.Convert(transport.Errorf(e.code, localCause(e.err), "%s", e.err))
 	if _, final := errors.AsType[*FinalError](e.err); !final {
 		return s
 	}

@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 	"sync"
 	"time"
 
@@ -49,6 +48,7 @@ type session struct {
 type reply struct {
 	done    bool
 	err     string
+	cause   *pb.ErrorCause
 	refused bool // the error is the fault of a recorded graph
 }
 
@@ -85,10 +85,13 @@ func (s *session) sendOnce(key string, command func() *pb.StageCommand) *reply {
 	return r
 }
 
-// recordReply records the stage's response to a command.
-func (s *session) recordReply(key, err string, refused bool) {
+// recordReply records the stage's response to a command. A nil cause is that of a released agent.
+func (s *session) recordReply(key, err string, cause *pb.ErrorCause, refused bool) {
+	if cause == nil {
+		cause = releasedReplyCause(err)
+	}
 	if r := s.replies[key]; r != nil {
-		r.done, r.err, r.refused = true, err, refused
+		r.done, r.err, r.cause, r.refused = true, err, cause, refused
 	}
 }
 
@@ -194,7 +197,7 @@ func (s *session) probe(o *owner, number uint64) {
 func (s *session) explainEnd(err error) (*Fault, runcore.Down) {
 	p, at, down := s.pipeline, s.link.Stage, runcore.Down{Link: s.link}
 	reason, code := reasonOf(err), status.Code(err)
-	behind, unreached := parseNextStageError(err)
+	cause := agentCause(err)
 	var f *Fault
 	switch next := at + 1; {
 	case s.up && code == codes.Aborted:
@@ -202,21 +205,21 @@ func (s *session) explainEnd(err error) (*Fault, runcore.Down) {
 		down.Cause = runcore.Unready
 	case s.up:
 		f = p.newFault(at, pb.StageFault_PEER_UNREACHABLE, "is gone: "+reason)
-	case unreached && next < len(p.stages):
-		f = p.newFault(next, pb.StageFault_PEER_UNREACHABLE, "cannot be reached by node "+s.stage.NodeName+": "+behind)
+	case cause.GetCode() == pb.ErrorCause_NEXT_STAGE_UNREACHABLE && next < len(p.stages):
+		f = p.newFault(next, pb.StageFault_PEER_UNREACHABLE, "cannot be reached by node "+s.stage.NodeName+": "+cause.Detail)
 		down.Peer = p.stages[next].Node
 	case code == codes.Unavailable:
 		f = p.newFault(at, pb.StageFault_PEER_UNREACHABLE, "cannot be reached at "+s.stage.Address+": "+reason)
-		if strings.Contains(reason, "refused") { // gRPC reports "connection refused" only as text
+		if transport.IsRefused(err) {
 			down.Cause = runcore.Refused
 		}
 	default:
 		f = p.newFault(at, pb.StageFault_FRAME_REFUSED, "refused the plan: "+reason)
-		if down.Cause = runcore.Unready; strings.Contains(reason, "was restarted since the plan") {
+		if down.Cause = runcore.Unready; cause.GetCode() == pb.ErrorCause_RESTARTED {
 			down.Cause = runcore.Restarted
 		}
 	}
-	down.Why = f.Reason
+	f.cause, down.Why = cause, f.Reason
 	return f, down
 }
 
@@ -227,30 +230,6 @@ func (s *session) timeoutReason() string {
 		return fmt.Sprintf("has been silent for %.1f s; it is frozen or its link is cut", quiet.Seconds())
 	}
 	return cmp.Or(s.stallReason, "sends heartbeats, but its session makes no progress")
-}
-
-// parseNextStageError reports whether an attach failed because the agent could not reach the next
-// stage, and why. A refused connection in such an error is the next stage's, not the agent's.
-func parseNextStageError(err error) (why string, ok bool) {
-	at, ok := strings.CutPrefix(status.Convert(err).Message(), "cannot attach to the next stage on ")
-	if !ok || status.Code(err) != codes.Unavailable {
-		return "", false
-	}
-	if _, inner, found := strings.Cut(at, ": "); found { // skip the next stage's name and address
-		at = inner
-	}
-	return transport.Reason(errors.New(at)), true
-}
-
-// parseDriver returns the id of the other coordinator that a stage's fault names as its driver, or
-// "".
-func parseDriver(f *Fault) string {
-	_, after, found := strings.Cut(f.Reason, "is driven by another coordinator, node ")
-	if !found {
-		return ""
-	}
-	id, _, _ := strings.Cut(after, ";")
-	return id
 }
 
 func reasonOf(err error) string {

@@ -1595,6 +1595,7 @@ type RunReady struct {
 	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
 	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`        // why this stage cannot take the run
 	Refused       bool                   `protobuf:"varint,530,opt,name=refused,proto3" json:"refused,omitempty"` // the error is the fault of the recorded graph, so a retry cannot help
+	Cause         *ErrorCause            `protobuf:"bytes,740,opt,name=cause,proto3" json:"cause,omitempty"`      // of the error
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1650,11 +1651,19 @@ func (x *RunReady) GetRefused() bool {
 	return false
 }
 
+func (x *RunReady) GetCause() *ErrorCause {
+	if x != nil {
+		return x.Cause
+	}
+	return nil
+}
+
 type ConditioningReady struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
 	Digest        string                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
 	Error         string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Cause         *ErrorCause            `protobuf:"bytes,740,opt,name=cause,proto3" json:"cause,omitempty"` // of the error
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1708,6 +1717,13 @@ func (x *ConditioningReady) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *ConditioningReady) GetCause() *ErrorCause {
+	if x != nil {
+		return x.Cause
+	}
+	return nil
 }
 
 type StageCommand struct {
@@ -4258,7 +4274,7 @@ var File_distorch_v1_data_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_data_proto_rawDesc = "" +
 	"\n" +
-	"\x16distorch/v1/data.proto\x12\vdistorch.v1\x1a\x19distorch/v1/control.proto\x1a\x1egoogle/protobuf/duration.proto\"\\\n" +
+	"\x16distorch/v1/data.proto\x12\vdistorch.v1\x1a\x17distorch/v1/cause.proto\x1a\x19distorch/v1/control.proto\x1a\x1egoogle/protobuf/duration.proto\"\\\n" +
 	"\x06Tensor\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05dtype\x18\x02 \x01(\tR\x05dtype\x12\x14\n" +
@@ -4389,15 +4405,17 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\trecording\x18\x92\x04 \x01(\v2\x16.distorch.v1.RecordingR\trecording\x1a7\n" +
 	"\tDimsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"M\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"}\n" +
 	"\bRunReady\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x19\n" +
-	"\arefused\x18\x92\x04 \x01(\bR\arefused\"S\n" +
+	"\arefused\x18\x92\x04 \x01(\bR\arefused\x12.\n" +
+	"\x05cause\x18\xe4\x05 \x01(\v2\x17.distorch.v1.ErrorCauseR\x05cause\"\x83\x01\n" +
 	"\x11ConditioningReady\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\"\xa2\x02\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\x12.\n" +
+	"\x05cause\x18\xe4\x05 \x01(\v2\x17.distorch.v1.ErrorCauseR\x05cause\"\xa2\x02\n" +
 	"\fStageCommand\x124\n" +
 	"\x06attach\x18\x01 \x01(\v2\x1a.distorch.v1.AttachRequestH\x00R\x06attach\x129\n" +
 	"\tbegin_run\x18\x02 \x01(\v2\x1a.distorch.v1.BeginStageRunH\x00R\bbeginRun\x12I\n" +
@@ -4696,20 +4714,21 @@ var file_distorch_v1_data_proto_goTypes = []any{
 	(*Plan)(nil),                    // 59: distorch.v1.Plan
 	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
 	(*StageStats)(nil),              // 61: distorch.v1.StageStats
-	(*ContentBlock)(nil),            // 62: distorch.v1.ContentBlock
-	(*UnusedFile)(nil),              // 63: distorch.v1.UnusedFile
-	(*MeasureLinkRequest)(nil),      // 64: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 65: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 66: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 67: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 68: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 69: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 70: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 71: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 72: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 73: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 74: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 75: distorch.v1.EventsResponse
+	(*ErrorCause)(nil),              // 62: distorch.v1.ErrorCause
+	(*ContentBlock)(nil),            // 63: distorch.v1.ContentBlock
+	(*UnusedFile)(nil),              // 64: distorch.v1.UnusedFile
+	(*MeasureLinkRequest)(nil),      // 65: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 66: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 67: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 68: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 69: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 70: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 71: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 72: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 73: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 74: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 75: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 76: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
 	53,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
@@ -4737,108 +4756,110 @@ var file_distorch_v1_data_proto_depIdxs = []int32{
 	15,  // 22: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
 	56,  // 23: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
 	2,   // 24: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
-	17,  // 25: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
-	20,  // 26: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	5,   // 27: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
-	19,  // 28: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
-	19,  // 29: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
-	60,  // 30: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
-	60,  // 31: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
-	25,  // 32: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
-	9,   // 33: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
-	19,  // 34: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
-	0,   // 35: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
-	18,  // 36: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	60,  // 37: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
-	21,  // 38: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
-	22,  // 39: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
-	24,  // 40: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
-	26,  // 41: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	61,  // 42: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
-	16,  // 43: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
-	16,  // 44: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
-	15,  // 45: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	60,  // 46: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
-	28,  // 47: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	60,  // 48: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	57,  // 49: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
-	29,  // 50: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	60,  // 51: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	58,  // 52: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
-	16,  // 53: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
-	16,  // 54: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
-	15,  // 55: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
-	36,  // 56: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
-	15,  // 57: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
-	15,  // 58: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	60,  // 59: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	60,  // 60: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
-	32,  // 61: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	60,  // 62: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
-	20,  // 63: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	34,  // 64: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
-	35,  // 65: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
-	33,  // 66: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	60,  // 67: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
-	21,  // 68: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
-	37,  // 69: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
-	38,  // 70: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
-	39,  // 71: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	61,  // 72: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
-	44,  // 73: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
-	45,  // 74: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
-	16,  // 75: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	48,  // 76: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	62,  // 77: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	15,  // 78: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	63,  // 79: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	3,   // 80: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,   // 81: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,   // 82: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	12,  // 83: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	7,   // 84: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
-	42,  // 85: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	23,  // 86: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	17,  // 87: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	64,  // 88: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	30,  // 89: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	40,  // 90: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	65,  // 91: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	66,  // 92: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	67,  // 93: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	49,  // 94: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	46,  // 95: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	68,  // 96: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	69,  // 97: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	51,  // 98: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	51,  // 99: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	51,  // 100: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,   // 101: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,   // 102: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	11,  // 103: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	13,  // 104: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	14,  // 105: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
-	43,  // 106: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	27,  // 107: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	18,  // 108: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	70,  // 109: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	31,  // 110: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	41,  // 111: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	71,  // 112: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	72,  // 113: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	73,  // 114: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	50,  // 115: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	47,  // 116: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	74,  // 117: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	75,  // 118: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	52,  // 119: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	52,  // 120: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	52,  // 121: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	101, // [101:122] is the sub-list for method output_type
-	80,  // [80:101] is the sub-list for method input_type
-	80,  // [80:80] is the sub-list for extension type_name
-	80,  // [80:80] is the sub-list for extension extendee
-	0,   // [0:80] is the sub-list for field type_name
+	62,  // 25: distorch.v1.RunReady.cause:type_name -> distorch.v1.ErrorCause
+	62,  // 26: distorch.v1.ConditioningReady.cause:type_name -> distorch.v1.ErrorCause
+	17,  // 27: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
+	20,  // 28: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	5,   // 29: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
+	19,  // 30: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
+	19,  // 31: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
+	60,  // 32: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
+	60,  // 33: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
+	25,  // 34: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
+	9,   // 35: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
+	19,  // 36: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
+	0,   // 37: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
+	18,  // 38: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
+	60,  // 39: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	21,  // 40: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
+	22,  // 41: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
+	24,  // 42: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
+	26,  // 43: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
+	61,  // 44: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	16,  // 45: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
+	16,  // 46: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
+	15,  // 47: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
+	60,  // 48: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	28,  // 49: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
+	60,  // 50: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	57,  // 51: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	29,  // 52: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
+	60,  // 53: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	58,  // 54: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	16,  // 55: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
+	16,  // 56: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
+	15,  // 57: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
+	36,  // 58: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
+	15,  // 59: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
+	15,  // 60: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
+	60,  // 61: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	60,  // 62: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	32,  // 63: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
+	60,  // 64: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	20,  // 65: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	34,  // 66: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
+	35,  // 67: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
+	33,  // 68: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
+	60,  // 69: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	21,  // 70: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
+	37,  // 71: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
+	38,  // 72: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
+	39,  // 73: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
+	61,  // 74: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	44,  // 75: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
+	45,  // 76: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
+	16,  // 77: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	48,  // 78: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	63,  // 79: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	15,  // 80: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	64,  // 81: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	3,   // 82: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,   // 83: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,   // 84: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	12,  // 85: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	7,   // 86: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
+	42,  // 87: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	23,  // 88: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	17,  // 89: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	65,  // 90: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	30,  // 91: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	40,  // 92: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	66,  // 93: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	67,  // 94: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	68,  // 95: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	49,  // 96: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	46,  // 97: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	69,  // 98: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	70,  // 99: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	51,  // 100: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	51,  // 101: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	51,  // 102: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,   // 103: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,   // 104: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	11,  // 105: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	13,  // 106: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	14,  // 107: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
+	43,  // 108: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	27,  // 109: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	18,  // 110: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	71,  // 111: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	31,  // 112: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	41,  // 113: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	72,  // 114: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	73,  // 115: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	74,  // 116: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	50,  // 117: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	47,  // 118: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	75,  // 119: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	76,  // 120: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	52,  // 121: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	52,  // 122: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	52,  // 123: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	103, // [103:124] is the sub-list for method output_type
+	82,  // [82:103] is the sub-list for method input_type
+	82,  // [82:82] is the sub-list for extension type_name
+	82,  // [82:82] is the sub-list for extension extendee
+	0,   // [0:82] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
@@ -4846,6 +4867,7 @@ func file_distorch_v1_data_proto_init() {
 	if File_distorch_v1_data_proto != nil {
 		return
 	}
+	file_distorch_v1_cause_proto_init()
 	file_distorch_v1_control_proto_init()
 	file_distorch_v1_data_proto_msgTypes[22].OneofWrappers = []any{
 		(*StageCommand_Attach)(nil),

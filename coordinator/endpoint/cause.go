@@ -1,0 +1,58 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package endpoint
+
+import (
+	"errors"
+
+	"github.com/distorch/distorch/internal/models/recording"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport"
+)
+
+// localCause returns the cause of an error of this process. It is never nil.
+func localCause(err error) *pb.ErrorCause {
+	switch notReady, isNotReady := errors.AsType[*NotReadyError](err); {
+	case errors.Is(err, errStopped):
+		return &pb.ErrorCause{Code: pb.ErrorCause_STOPPING}
+	case errors.Is(err, recording.ErrUnplaced):
+		return &pb.ErrorCause{Code: pb.ErrorCause_UNPLACED}
+	case errors.Is(err, ErrDriverGone):
+		return &pb.ErrorCause{Code: pb.ErrorCause_DRIVER_GONE}
+	case isNotReady:
+		return &pb.ErrorCause{Code: pb.ErrorCause_NOT_READY, Detail: notReady.Why}
+	}
+	return &pb.ErrorCause{}
+}
+
+// endpointCause returns the cause in the gRPC status of an endpoint's error, or nil.
+func endpointCause(err error) *pb.ErrorCause {
+	if cause := transport.CauseOf(err); cause != nil {
+		return cause
+	}
+	return releasedEndpointCause(err)
+}
+
+// causeOf returns the cause of an endpoint's error, local or received over gRPC, or nil.
+func causeOf(err error) *pb.ErrorCause {
+	if cause := localCause(err); cause.Code != pb.ErrorCause_CODE_UNSPECIFIED {
+		return cause
+	}
+	return endpointCause(err)
+}
+
+// agentCause returns the cause of the error that ended a stage's stream, or nil.
+func agentCause(err error) *pb.ErrorCause {
+	if cause := transport.CauseOf(err); cause != nil {
+		return cause
+	}
+	return releasedAgentCause(err)
+}
+
+// NotReadyReason returns why a deployment is not running, if an error, local or received over gRPC,
+// is a NotReadyError.
+func NotReadyReason(err error) (reason string, ok bool) {
+	cause := causeOf(err)
+	return cause.GetDetail(), cause.GetCode() == pb.ErrorCause_NOT_READY
+}
