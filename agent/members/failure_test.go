@@ -166,10 +166,25 @@ func TestLossesThatAreTold(t *testing.T) {
 	g.peers[0].ended(errors.New("killed"))
 	g.peers[2].ended(errors.New("long gone"))
 	g.peers[3].ended(errors.New("killed"))
-	g.peers[4].ended(cause(t.Context(), status.Error(codes.Aborted, errClosing.Error())))
+	g.peers[4].ended(cause(t.Context(), abortSession(errClosing)))
 	lost := slices.Concat([]*lostError{g.lost(2, errors.New("not reached"))}, g.disconnected(), g.disconnected())
 	d := partition{parts: []shares.Span{has, {}, has, {}, {}, {}}}
 	if got, want := d.missing(lost), []stage.Lost{{Node: "b", Why: "killed"}}; !slices.Equal(got, want) {
 		t.Errorf("told %v, want %v", got, want)
+	}
+}
+
+func TestFreedFollowerIsRecognisedByItsCause(t *testing.T) {
+	reworded := status.Convert(abortSession(errClosing)).Proto()
+	reworded.Message = "other words"
+	for err, isFreed := range map[error]bool{
+		status.ErrorProto(reworded): true,
+		status.Error(codes.Aborted, "the member is being freed, for the deployment was placed again or undeployed"): true,
+		status.Error(codes.Aborted, errClosing.Error()):                                                             true, // released leaders read only the text
+		abortSession(errors.New(errClosing.Error())):                                                                false,
+	} {
+		if got := errors.Is(cause(t.Context(), err), errClosing); got != isFreed {
+			t.Errorf("%v: freed is %v", err, got)
+		}
 	}
 }

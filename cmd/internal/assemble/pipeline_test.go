@@ -51,6 +51,8 @@ type rig struct {
 	cancel context.CancelFunc
 	events *eventLog            // of endpoints
 	blame  func(endpoint.Blame) // may be nil
+
+	rewrite errorRewrite // of the agents' errors
 }
 
 type rigAgent struct {
@@ -196,7 +198,7 @@ func (r *rig) newAgent(ctx context.Context, i int, e engine.Engine) *rigAgent {
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	pb.RegisterStageServiceServer(n.Server(), s)
+	pb.RegisterStageServiceServer(n.Server(), rewritingService{s, &r.rewrite})
 	session, err := e.Open(ctx, native.CPU)
 	if err != nil {
 		r.t.Fatal(err)

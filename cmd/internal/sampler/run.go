@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -19,6 +18,7 @@ import (
 	server "github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport"
 )
 
 // endpointRun is an open run for prompts of one length. It holds everything that a
@@ -102,11 +102,9 @@ func (s *session) retryUntilAnswered(ctx context.Context, call func() error) err
 	}
 }
 
-// isConnectionError reports whether no coordinator received a call. It matches gRPC's messages.
+// isConnectionError reports whether no coordinator received a call.
 func isConnectionError(err error) bool {
-	says := status.Convert(err).Message()
-	return server.IsStopping(err) || status.Code(err) == codes.Unavailable &&
-		(strings.HasPrefix(says, "connection error: ") || strings.HasPrefix(says, "error reading from server: "))
+	return server.IsStopping(err) || transport.IsConnectionError(err)
 }
 
 func isLost(err error) bool {

@@ -138,7 +138,7 @@ func (o *Client) Disconnect() {
 func Call[Q, A any](ctx context.Context, o *Client, what string, call func(context.Context, Q, ...grpc.CallOption) (A, error), q Q) (A, error) {
 	for began := time.Now(); ; {
 		answer, err := callOnce(ctx, o, what, call, q)
-		if err == nil || !strings.Contains(err.Error(), BrokenConnection) || time.Since(began) >= o.RetryFor {
+		if !IsBrokenConnection(err) || time.Since(began) >= o.RetryFor {
 			return answer, err
 		}
 		if !backoff.Sleep(ctx, ReconnectDelay) {

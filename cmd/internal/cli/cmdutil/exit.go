@@ -96,8 +96,13 @@ func ExitCode(err error) int {
 	return ExitFailure
 }
 
-// BrokenConnection is the prefix of the error of a call that got no response.
-const BrokenConnection = "the connection to the coordinator broke: "
+// brokenConnectionError is the error of a call that got no response.
+type brokenConnectionError struct{ error }
+
+// IsBrokenConnection reports whether an error of FromRPC is that of a call that got no response.
+func IsBrokenConnection(err error) bool {
+	return errors.As(err, new(brokenConnectionError))
+}
 
 // FromRPC converts a gRPC error to a command's error: the message without gRPC's wrapping, prefixed
 // with what, and the matching exit code.
@@ -110,11 +115,11 @@ func FromRPC(what string, err error) error {
 		return err
 	}
 	s := wire.GRPCStatus()
-	message := s.Message()
+	message, isBroken := s.Message(), false
 	for _, broken := range []string{"connection error: ", "error reading from server: "} {
 		if rest, ok := strings.CutPrefix(message, broken); ok { // gRPC's own words, here
 			rest = strings.TrimPrefix(strings.TrimSuffix(rest, `"`), `desc = "transport: `)
-			message = BrokenConnection + rest
+			message, isBroken = "the connection to the coordinator broke: "+rest, true
 		}
 	}
 	text := strings.Replace(err.Error(), wire.Error(), message, 1)
@@ -132,6 +137,9 @@ func FromRPC(what string, err error) error {
 	}[s.Code()]
 	if !known {
 		code = ExitFailure
+	}
+	if isBroken {
+		return WithExitCode(code, brokenConnectionError{errors.New(text)})
 	}
 	return WithExitCode(code, errors.New(text))
 }

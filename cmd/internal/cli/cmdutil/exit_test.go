@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -48,6 +49,8 @@ func TestWireWordsAreTakenOut(t *testing.T) {
 	} {
 		if got := FromRPC("", err); got.Error() != want {
 			t.Errorf("%q, want %q", got, want)
+		} else if IsBrokenConnection(got) != strings.HasPrefix(want, "the connection") {
+			t.Errorf("%q: IsBrokenConnection is %v", got, IsBrokenConnection(got))
 		}
 	}
 	if err := errors.New("not from the wire"); !errors.Is(FromRPC("x", err), err) || FromRPC("x", err).Error() != err.Error() {

@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
+	"github.com/distorch/distorch/coordinator/endpoint"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -101,11 +102,12 @@ func (l *delayMonitor) stepped(step, steps int, took time.Duration) {
 
 // repeated tells that a forward is sent again.
 func (l *delayMonitor) repeated(_ int, why error) {
-	text := cmdutil.FromRPC("", why).Error()
-	if strings.HasPrefix(text, cmdutil.BrokenConnection) {
+	err := cmdutil.FromRPC("", why)
+	text := err.Error()
+	if cmdutil.IsBrokenConnection(err) {
 		text = "no coordinator answers; the step is retried as soon as one does"
 	}
-	if _, reason, ok := strings.Cut(text, " is not ready: "); ok { // as a status has it
+	if reason, ok := endpoint.NotReadyReason(why); ok { // as a status has it
 		text = reason
 	}
 	l.showReason(text)
