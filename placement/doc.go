@@ -46,9 +46,85 @@
 // certificate has a lower bound. These cases are measured node pairs and racks (links.go, localsearch.go), more
 // than 64 heterogeneous hosts (bucket.go), and three or more runs (fold.go).
 //
-// # Stage time
+// # Symbols
 //
-// This section and those below it complete docs/reference/cost-model.md, and use its symbols.
+// This section and those below it complete docs/reference/cost-model.md. The tests compare the solver with an
+// independent implementation of both texts. Units are seconds, bytes and FLOPs. a/b is a real division, and
+// ceil(a/b) rounds up to whole bytes. Capitalised names are fields of this package's types. A stage holds x blocks
+// of run 1 and y blocks of run 2.
+//
+// The head, the tail and a block of each run have these costs: Weights (as stored), Staging, Expansion, Linear,
+// Attention, Elementwise, Scratch, Collective, Query, KeyValue and Spare. Expansion means dequantisation.
+//
+// A stage boundary after a block of run r carries Run.Boundary + Vec bytes. The endpoint sends Input to the first
+// stage and receives Output from the last.
+//
+// # Compute time
+//
+// A device's rates are a curve over the number of tokens. Between two measured sizes t1 < t < t2, a rate is r1 *
+// (r2/r1)^(ln(t/t1)/ln(t2/t1)). Outside the measured range, the nearest size applies. A model with Tokens 0 uses
+// the largest size, and a rate with Tokens 0 applies to every size.
+//
+//	read      = Staging if it is over 0, else Weights
+//	compute   = max(Linear/rate.Linear, read/Memory) + Attention/rate.Attention + Elementwise/Memory
+//	expansion = Expansion/device.Expansion           (0 where nothing is expanded)
+//
+// A device with InCodes multiplies quantised weights as they are stored. It reads Weights and expands nothing. A
+// stage's compute and expansion times are the sums over its parts.
+//
+// A device's rates depend on its kernels. rate.Linear is the harmonic mean over the layers, weighted by FLOPs, and
+// device.Expansion is that over the stored formats, weighted by elements. With fused norms, Memory is their rate
+// divided by 1.5.
+//
+// A part of a recorded graph takes max(compute, Issue) on a GPU, and compute + Issue on a CPU. A step takes at
+// least MinStep for each of its forwards.
+//
+// # Memory
+//
+// A device offers available = Allocatable - max(Reserve, Constraints.Reserve). Consider a stage on g devices, where
+// g is 1 without tensor parallelism. Let k1 and k2 of its blocks be offloaded (streamed) through a ring of R
+// staging buffers. Each device then needs:
+//
+//	weights = (x-k1)*ceil(W1/g) + (y-k2)*ceil(W2/g) + head + tail        (those resident)
+//	ring    = R * max(ceil(W/g) of the runs with streamed blocks)        (0 when k1+k2 = 0)
+//	staging = slots * max(ceil(Staging/g) of its blocks' runs, Staging of head and tail it has)
+//	scratch = in_flight * max(Scratch of its parts)
+//
+// The sum must not exceed available. The head and the tail are always resident.
+//
+// # Tiers
+//
+// A single device has the following tiers, ordered by rate. At equal rates, donor GPUs come first in the order of
+// their ids, then RAM, then disk. A tier with rate 0 is not used, and HostBus 0 means no limit.
+//
+//   - Donor: another GPU of the node that has a Peer rate, with its available memory, at min(Peer of both). A CPU
+//     has no such tier.
+//   - RAM: the node's RAM, at min(HostToDevice, HostBus). Its last PageableRAM bytes have at most the rate
+//     PageableToDevice. A CPU has no such tier.
+//   - Disk: unlimited, at the node's Disk, and for a GPU at min(Disk, HostToDevice).
+//
+// A tensor-parallel group of g devices, or a pipeline of g devices inside a node, has no donor GPUs. Each of its
+// devices gets 1/g of the RAM (rounded down to whole bytes), of HostBus and of Disk. In a multi-node group, g
+// counts the devices of one node.
+//
+// A remote donor offers up to Lend of its RAM to all its users together, and needs neither the model file nor a
+// device. Its rate is min(NIC of the donor / users, own NIC), and for a GPU at most HostToDevice. Copies from
+// several donors are sequential. Each of g devices of a borrowing node gets 1/g of the bytes and of the rate.
+//
+// # Hops
+//
+// Let a(node, size) = size/NIC + latency. A hop between two nodes takes the larger of their two values of a, for
+// the size of the boundary. The endpoint's hops take a(first node, Input) and a(last node, Output). For a node with
+// HasClient, these hops have no latency and a rate of at least 1 GB/s. Those of the other nodes then have the lower
+// rate and the higher latency of their own link and that node's.
+//
+// # Batches and ties
+//
+// For a batch of B, every number M of micro-batches that divides B and has a cost table is tried. Micro-batches of
+// one use the model's own table. Among plans that are equal within 1e-12, the one with fewer stages wins. Remaining
+// ties are broken by the order of the nodes' links and ids.
+//
+// # Stage time
 //
 // All blocks resident. This applies whenever it fits. slots is 0 if no part has Staging, and otherwise 1. It is 2
 // if the device overlaps expansion with compute, expansion is above 0, and two slots are allowed and fit. The

@@ -11,7 +11,7 @@ import (
 	. "github.com/distorch/distorch/placement"
 )
 
-// The cases below are worked out by hand from docs/reference/cost-model.md, so that the oracle can be trusted before it judges.
+// The cases below are worked out by hand from the formulas in doc.go, so that the oracle can be trusted before it judges.
 
 // smallModel has four blocks. On a smallDevice a block takes 100/10 + 20/5 + 5/5 = 15 s, the head 4 s, the tail 1 s, the whole model 65 s.
 func smallModel() Model {
