@@ -6,6 +6,10 @@
 //
 // model/families imports it. Tests and benchmarks also import it to build their own models. Other packages
 // reach the family through model/families.
+//
+// guidance_in distinguishes dev from schnell. img_in takes 128 features in the Control models and 384 in Fill.
+// Chroma is detected by distilled_guidance_layer, a network that produces the blocks' modulations. Chroma
+// Radiance works on pixels and is refused.
 package flux
 
 import "github.com/distorch/distorch/model/arch"

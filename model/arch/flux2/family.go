@@ -4,6 +4,9 @@
 // Package flux2 defines the FLUX.2 architecture: dev and klein.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// dev has guidance_in, and klein does not. A file with txt_norm or vector_in is a different model in ComfyUI,
+// and is refused.
 package flux2
 
 import (

@@ -4,6 +4,9 @@
 // Package flux3 defines the FLUX.3 klein architecture.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// klein has ref_time_in, and klein base does not. Queries, keys and values may be stored in one tensor or in
+// three.
 package flux3
 
 import (

@@ -5,6 +5,10 @@
 // video from a reference.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// img_in.proj takes 16 channels for text to video and the second image to video model, 33 for the first image
+// to video model, and 32 for SkyReels. Tensor names may be ComfyUI's, Tencent's (also in GGUF files) or
+// diffusers'. The text's padding affects only its mean, so it is a separate input.
 package hunyuan
 
 import (

@@ -4,6 +4,8 @@
 // Package krea2 defines the Krea 2 architecture.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// Turbo and Raw have the same sizes and are detected by txtfusion.projector.
 package krea2
 
 import (

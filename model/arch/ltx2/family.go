@@ -4,6 +4,9 @@
 // Package ltx2 defines the architecture of LTX-2, 2.3 and 2.5, which generate video with audio.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// LTX-2 has caption_projection and tables of six rows. 2.3 has prompt_scale_shift_table and gates for each
+// head. 2.5 also has keyframes_abs_pos_embedding, and no bias in the video's feed-forward layers.
 package ltx2
 
 import (

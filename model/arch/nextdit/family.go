@@ -4,6 +4,8 @@
 // Package nextdit defines the NextDiT architecture and its two families, Lumina 2 and Z-Image.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// Z-Image is detected by cap_pad_token and adaLN_modulation.0, and Lumina 2 by adaLN_modulation.1.
 package nextdit
 
 import (

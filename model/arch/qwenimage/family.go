@@ -4,6 +4,10 @@
 // Package qwenimage defines the architecture of Qwen-Image and Qwen-Image-Edit.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// All variants have the same sizes and are detected by txt_norm. ComfyUI's files mark Edit 2511 with
+// __index_timestep_zero__. A file with time_text_embed.addition_t_embedding is Qwen-Image-Layered, which is
+// refused.
 package qwenimage
 
 import (

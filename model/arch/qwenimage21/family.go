@@ -4,6 +4,9 @@
 // Package qwenimage21 defines the Qwen-Image 2.1 architecture, which generates and edits images.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// It is detected by txt_in.text_norm and modulation.1. The gate and up weights of the feed-forward layers may
+// be one tensor (gate_up), or two as in diffusers and GGUF files.
 package qwenimage21
 
 import (

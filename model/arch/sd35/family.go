@@ -4,6 +4,9 @@
 // Package sd35 defines the Stable Diffusion 3.5 architecture: large and medium.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// medium has attn2 in its first blocks, and learned positions for 384 rows and columns. large has no attn2, and
+// 192 rows and columns. Stable Diffusion 3, whose queries and keys are not normalised, is refused.
 package sd35
 
 import (

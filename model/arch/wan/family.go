@@ -5,6 +5,16 @@
 // first and a last frame.
 //
 // model/families imports it. Other packages reach the family through that registry.
+//
+// The variants are detected by these tensors:
+//
+//   - Text to video: patch_embedding takes 16 channels.
+//   - Image to video: 36 channels, with img_emb in 2.1 and without it in 2.2. Fun's inpaint models look the
+//     same.
+//   - First and last frame: img_emb.emb_pos.
+//   - 2.2 5B: head.head produces 48 channels.
+//   - Fun control: two latents besides the noise, which makes 48 channels, or 52 in 2.2.
+//   - Fun camera has control_adapter, a model with a reference has ref_conv, and VACE has vace_blocks.
 package wan
 
 import (
