@@ -6,6 +6,18 @@
 //
 // The commands, the coordinator, the agent and verify import it to recognise or describe a model. It imports
 // the family packages, and must not import a file format, protobuf or an engine.
+//
+// A checkpoint may use the tensor names of ComfyUI, of the model's maker or of diffusers:
+//
+//   - A name may have a prefix, such as "model.diffusion_model.", "model.", "net.", "transformer." or
+//     "_orig_mod.".
+//   - The query and key norms may end in ".scale" or in ".weight", which ComfyUI has written since February
+//     2026.
+//   - diffusers splits some weights into several tensors: q, k and v, and also the MLP in FLUX's single blocks.
+//     Their rows are concatenated, and each part may have its own quantisation. The halves of norm_out.linear
+//     are swapped.
+//   - In GGUF files, five-dimensional kernels may be folded into four dimensions. Under ComfyUI's names, tables
+//     and one-row matrices may omit their leading 1. Keys that describe language models are ignored.
 package families
 
 import (

@@ -11,4 +11,23 @@
 //
 // model/checkpoint imports it, and other packages import it for [Form]. It must not import a file format: the
 // caller's reader does all I/O. The input is untrusted, so lengths are checked before use.
+//
+// # Formats
+//
+// The format of a layer L comes from the metadata key _quantization_metadata, otherwise from the JSON tensor
+// L.comfy_quant, otherwise from the older marker L.scale_weight. With s as the scale of the row or of the whole
+// tensor, an element has this value and dtype:
+//
+//   - float8_e4m3fn, float8_e5m2: code·s, as F8_E4M3 or F8_E5M2, or as F8_E4M3_B64 if each row has a scale.
+//   - int8_tensorwise: code·s, as I8_B64. With convrot it is s·(codes·H), as I8_H256, I8_H64 or I8_H16.
+//   - convrot_w4a4, asym_w4a8_int8, w6a8_int8: the same, with the int8 codes that the narrow codes stand for.
+//     The dtype is I4_H…, I4S_H… or I6S_H…, as narrow as in the file. Layers with codebooks, F32 scales or
+//     groups below 16 use I8_H….
+//   - mxfp8: code·2^(e − 127), with one e per 32 columns, as F8_MX32.
+//   - nvfp4: code·(scale of 16 columns)·(global scale), as F4_NV64. Input factors (pre_quant_scale) are folded
+//     into the weight, which is then F32.
+//
+// H undoes the rotation of each group of G = 16, 64 or 256 columns. It is the Hadamard matrix A⊗A⊗…/√G, with A
+// = [+ + + −; + + − +; + − + +; − + + +]. Each value is rounded once to float32, and once more if the compute
+// dtype is bf16. Each block holds its scales followed by its codes.
 package quantised
