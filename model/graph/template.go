@@ -20,7 +20,7 @@ func Resolve(template string, i int) string {
 }
 
 // parseTemplate splits a template around its first "{i}" or "{i+N}". more is N, or 0 for "{i}". ok is
-// false if there is no valid placeholder.
+// false if the template contains neither form.
 func parseTemplate(template string) (before string, more int, after string, ok bool) {
 	before, after, ok = strings.Cut(template, "{i")
 	if !ok {
