@@ -92,14 +92,14 @@ func (d *batchDefinition) findInputs(prompt json.RawMessage) error {
 func (s *Server) readFirstVariation(graph jsontext.Value, extra json.RawMessage) (*entry, error) {
 	submission := fields("prompt", graph, "number", 0)
 	if len(extra) > 0 {
-		submission.set("extra_data", jsontext.Value(extra))
+		submission.Set("extra_data", jsontext.Value(extra))
 	}
-	e, answered, refused, err := s.read(submission.value(), "")
+	e, answered, refused, err := s.read(submission.JSON(), "")
 	switch {
 	case err != nil:
 		return nil, err
-	case refused != nil && refused.nodes != nil && len(refused.nodes.members) > 0:
-		return nil, describeNodeErrors(refused.nodes.value())
+	case refused != nil && refused.nodes != nil && len(refused.nodes.Members()) > 0:
+		return nil, describeNodeErrors(refused.nodes.JSON())
 	case refused != nil:
 		return nil, errors.New(strings.TrimSpace(refused.message + " " + refused.details))
 	}
@@ -113,20 +113,20 @@ func (s *Server) readFirstVariation(graph jsontext.Value, extra json.RawMessage)
 // describeNodeErrors returns ComfyUI's node_errors as one error, or nil if there are none.
 func describeNodeErrors(nodeErrors jsontext.Value) error {
 	nodes, err := readObject(nodeErrors)
-	if err != nil || len(nodes.members) == 0 {
+	if err != nil || len(nodes.Members()) == 0 {
 		return err
 	}
 	var all []string
-	for _, m := range nodes.members {
+	for _, m := range nodes.Members() {
 		var n struct {
 			Class  string `json:"class_type"`
 			Errors []struct{ Message, Details string }
 		}
-		if err := json.Unmarshal(m.value, &n); err != nil {
+		if err := json.Unmarshal(m.Value, &n); err != nil {
 			return err
 		}
 		for _, e := range n.Errors {
-			all = append(all, fmt.Sprintf("node %s (%s): %s: %s", m.name, n.Class, e.Message, plaintext.Truncate(e.Details, 500, "…")))
+			all = append(all, fmt.Sprintf("node %s (%s): %s: %s", m.Name, n.Class, e.Message, plaintext.Truncate(e.Details, 500, "…")))
 		}
 	}
 	return fmt.Errorf("the first prompt of the batch is invalid: %s", plaintext.List(all, 5))
@@ -232,7 +232,7 @@ func (d *batchDefinition) vary(graph jsontext.Value, index int) (jsontext.Value,
 	for axis, at := range d.variations.Positions(index) {
 		err = errors.Join(err, setInput(nodes, d.Axes[axis].Input, d.Axes[axis].Values[at]))
 	}
-	return nodes.value(), err
+	return nodes.JSON(), err
 }
 
 func setInput(nodes *object, in batch.Input, value json.RawMessage) error {
@@ -244,9 +244,9 @@ func setInput(nodes *object, in batch.Input, value json.RawMessage) error {
 	if err != nil {
 		return fmt.Errorf("inputs of node %s: %w", in.Node, err)
 	}
-	inputs.set(in.Name, jsontext.Value(value))
-	n.set("inputs", inputs.value())
-	nodes.set(in.Node, n.value())
+	inputs.Set(in.Name, jsontext.Value(value))
+	n.Set("inputs", inputs.JSON())
+	nodes.Set(in.Node, n.JSON())
 	return nil
 }
 

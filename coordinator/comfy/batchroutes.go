@@ -142,11 +142,11 @@ func contentDigest(r batch.Request) (digest string, withKeys json.RawMessage, er
 			return "", nil, fmt.Errorf("extra_data: %w", err)
 		}
 	}
-	public := extra.without(secrets()...)
-	if len(public.members) < len(extra.members) {
-		withKeys = json.RawMessage(extra.value())
+	public := extra.Without(secrets()...)
+	if len(public.Members()) < len(extra.Members()) {
+		withKeys = json.RawMessage(extra.JSON())
 	}
-	r.Name, r.Key, r.ExtraData = "", "", json.RawMessage(public.value())
+	r.Name, r.Key, r.ExtraData = "", "", json.RawMessage(public.JSON())
 	content, err := json.Marshal(r)
 	sum := sha256.Sum256(content)
 	return hex.EncodeToString(sum[:]), withKeys, err

@@ -67,7 +67,7 @@ func workflowID(extra jsontext.Value) jsontext.Value {
 		if err != nil {
 			return nil
 		}
-		if at, _ = o.at(name); at == nil {
+		if at, _ = o.Get(name); at == nil {
 			return nil
 		}
 	}

@@ -86,13 +86,13 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 		return nil, fmt.Errorf("object_info of %s: %w", name, err)
 	}
 	c := &class{name: name}
-	inputs, _ := o.at("input")
+	inputs, _ := o.Get("input")
 	groups, err := readObject(inputs)
 	if err != nil {
 		return nil, fmt.Errorf("object_info of %s: input: %w", name, err)
 	}
 	for _, group := range []string{"required", "optional"} {
-		members, ok := groups.at(group)
+		members, ok := groups.Get(group)
 		if !ok || members.Kind() == 'n' {
 			continue
 		}
@@ -100,26 +100,26 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 		if err != nil {
 			return nil, fmt.Errorf("object_info of %s: %s: %w", name, group, err)
 		}
-		for _, m := range named.members {
+		for _, m := range named.Members() {
 			in, err := readInput(name, m)
 			if err != nil {
-				return nil, fmt.Errorf("object_info of %s: input %s: %w", name, m.name, err)
+				return nil, fmt.Errorf("object_info of %s: input %s: %w", name, m.Name, err)
 			}
 			in.required = group == "required"
 			c.dynamic = c.dynamic || dynamicType(in.kind)
 			c.inputs = append(c.inputs, in)
 		}
 	}
-	if outputs, ok := o.at("output"); ok && outputs.Kind() == '[' {
+	if outputs, ok := o.Get("output"); ok && outputs.Kind() == '[' {
 		parsed, err := parse(outputs)
 		if err != nil {
 			return nil, fmt.Errorf("object_info of %s: output: %w", name, err)
 		}
 		c.outputs, _ = parsed.([]any)
 	}
-	flag, _ := o.at("output_node")
+	flag, _ := o.Get("output_node")
 	c.output = flag.Kind() == 't'
-	module, _ := o.at("python_module")
+	module, _ := o.Get("python_module")
 	path, _ := asText(module)
 	c.custom = strings.HasPrefix(path, "custom_nodes.")
 	c.untyped = c.custom || name == "TripoConversionNode"
@@ -130,9 +130,9 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 }
 
 func readInput(class string, m member) (in input, err error) {
-	in = input{name: m.name, checks: fileInput(class, m.name)}
+	in = input{name: m.Name, checks: fileInput(class, m.Name)}
 	in.file = in.checks != ""
-	parts, err := elements(m.value)
+	parts, err := elements(m.Value)
 	if err != nil {
 		return in, err
 	}
@@ -145,7 +145,7 @@ func readInput(class string, m member) (in input, err error) {
 			return in, err
 		}
 	}
-	in.config = array(parts[0], options.value())
+	in.config = array(parts[0], options.JSON())
 	if in.kind, err = parse(parts[0]); err != nil {
 		return in, err
 	}
@@ -154,7 +154,7 @@ func readInput(class string, m member) (in input, err error) {
 	case parts[0].Kind() == '[':
 		choices = parts[0]
 	case in.kind == "COMBO":
-		choices, _ = options.at("options")
+		choices, _ = options.Get("options")
 	}
 	if choices.Kind() == '[' {
 		parsed, err := parse(choices)
@@ -164,7 +164,7 @@ func readInput(class string, m member) (in input, err error) {
 		in.options, in.choice = parsed.([]any)
 	}
 	for _, bound := range []string{"min", "max"} {
-		if v, ok := options.at(bound); ok {
+		if v, ok := options.Get(bound); ok {
 			parsed, err := parse(v)
 			if err != nil {
 				return in, err
@@ -175,13 +175,13 @@ func readInput(class string, m member) (in input, err error) {
 			in.bounds[bound] = parsed
 		}
 	}
-	for _, o := range options.members {
+	for _, o := range options.Members() {
 		switch {
-		case strings.HasSuffix(o.name, "_upload") && o.value.Kind() == 't':
+		case strings.HasSuffix(o.Name, "_upload") && o.Value.Kind() == 't':
 			in.file = true
-		case o.name == "multiselect":
-			in.several = o.value.Kind() == 't'
-		case o.name == "remote" && o.value.Kind() == '{': // the list is fetched by the client
+		case o.Name == "multiselect":
+			in.several = o.Value.Kind() == 't'
+		case o.Name == "remote" && o.Value.Kind() == '{': // the list is fetched by the client
 			in.choice = false
 		}
 	}
@@ -237,9 +237,9 @@ func (c *catalogue) info(name string) []byte {
 	c.refresh()
 	o := &object{}
 	if info, ok := c.infos[name]; ok {
-		o.set(name, jsontext.Value(info))
+		o.Set(name, jsontext.Value(info))
 	}
-	return o.value()
+	return o.JSON()
 }
 
 // everything is GET /object_info.
@@ -250,9 +250,9 @@ func (c *catalogue) everything() []byte {
 	if c.all == nil {
 		o := &object{}
 		for _, name := range slices.Sorted(maps.Keys(c.infos)) {
-			o.set(name, jsontext.Value(c.infos[name]))
+			o.Set(name, jsontext.Value(c.infos[name]))
 		}
-		c.all = o.value()
+		c.all = o.JSON()
 	}
 	return c.all
 }

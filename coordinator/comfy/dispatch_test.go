@@ -307,7 +307,7 @@ func TestOneIDTwice(t *testing.T) {
 	}
 	for !strings.Contains(string(waitRecord(t, s, "same").item), `{"n":2}`) {
 	}
-	if o, err := readObject(mustCompact(t, get(t, base+"/history"))); err != nil || len(o.members) != 1 {
+	if o, err := readObject(mustCompact(t, get(t, base+"/history"))); err != nil || len(o.Members()) != 1 {
 		t.Errorf("%v: %v", o, err)
 	}
 }

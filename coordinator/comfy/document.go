@@ -6,27 +6,17 @@ package comfy
 import (
 	"bytes"
 	"fmt"
-	"slices"
 	"strconv"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonobject"
 )
 
-// object is a JSON object whose keys keep their order and whose values keep their
-// text, so that numbers stay exact. A key that comes twice has its first place and
-// its last value, as in a Python dict.
-type object struct {
-	members []member
-	places  map[string]int // by name; nil while members are few
-}
-
-type member struct {
-	name  string
-	value jsontext.Value
-}
-
-// linear is how many members are looked up one by one.
-const linear = 16
+type (
+	object = jsonobject.Object[jsontext.Value]
+	member = jsonobject.Member[jsontext.Value]
+)
 
 // compact checks one JSON document and returns it without white space.
 func compact(text []byte) (jsontext.Value, error) {
@@ -38,106 +28,20 @@ func compact(text []byte) (jsontext.Value, error) {
 	return v, nil
 }
 
-// readObject reads one level of a compact object; the values are parts of v.
+// readObject parses one level of an object. The values share memory with v.
 func readObject(v jsontext.Value) (*object, error) {
 	if v.Kind() != '{' {
 		return nil, fmt.Errorf("%s where an object is expected", kindName(v))
 	}
-	d := jsontext.NewDecoder(bytes.NewReader(v), jsontext.AllowDuplicateNames(true))
-	if _, err := d.ReadToken(); err != nil {
-		return nil, err
-	}
-	o := &object{}
-	for d.PeekKind() != '}' {
-		name, err := d.ReadToken()
-		if err != nil {
-			return nil, err
-		}
-		key := name.String()
-		value, err := d.ReadValue()
-		if err != nil {
-			return nil, err
-		}
-		end := int(d.InputOffset())
-		o.set(key, v[end-len(value):end:end])
-	}
-	return o, nil
+	return jsonobject.Parse(v)
 }
-
-func (o *object) place(name string) (int, bool) {
-	if o.places != nil {
-		i, ok := o.places[name]
-		return i, ok
-	}
-	for i := range o.members {
-		if o.members[i].name == name {
-			return i, true
-		}
-	}
-	return 0, false
-}
-
-func (o *object) at(name string) (jsontext.Value, bool) {
-	if o == nil {
-		return nil, false
-	}
-	i, ok := o.place(name)
-	if !ok {
-		return nil, false
-	}
-	return o.members[i].value, true
-}
-
-func (o *object) set(name string, value jsontext.Value) {
-	if i, ok := o.place(name); ok {
-		o.members[i].value = value
-		return
-	}
-	o.members = append(o.members, member{name, value})
-	switch {
-	case o.places != nil:
-		o.places[name] = len(o.members) - 1
-	case len(o.members) > linear:
-		o.places = make(map[string]int, 2*len(o.members))
-		for i := range o.members {
-			o.places[o.members[i].name] = i
-		}
-	}
-}
-
-// without is o less some of its names; o itself when it has none of them.
-func (o *object) without(names ...string) *object {
-	if !slices.ContainsFunc(names, func(name string) bool { _, found := o.at(name); return found }) {
-		return o
-	}
-	out := &object{}
-	for _, m := range o.members {
-		if !slices.Contains(names, m.name) {
-			out.set(m.name, m.value)
-		}
-	}
-	return out
-}
-
-func (o *object) append(b []byte) []byte {
-	b = append(b, '{')
-	for i, m := range o.members {
-		if i > 0 {
-			b = append(b, ',')
-		}
-		b = append(append(appendText(b, m.name), ':'), m.value...)
-	}
-	return append(b, '}')
-}
-
-func (o *object) value() jsontext.Value { return o.append(nil) }
 
 // fields makes an object of names and values in turn.
 func fields(pairs ...any) *object {
 	o := &object{}
 	for i := 0; i < len(pairs); i += 2 {
 		name, _ := pairs[i].(string)
-		o.set(name, encode(pairs[i+1]))
+		o.Set(name, encode(pairs[i+1]))
 	}
 	return o
 }
@@ -150,7 +54,7 @@ func encode(v any) jsontext.Value {
 	case jsontext.Value:
 		return x
 	case *object:
-		return x.value()
+		return x.JSON()
 	case string:
 		return text(x)
 	case bool:

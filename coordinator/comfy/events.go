@@ -31,7 +31,7 @@ func failureText(failure jsontext.Value) string {
 	if err != nil {
 		return ""
 	}
-	message, _ := o.at("exception_message")
+	message, _ := o.Get("exception_message")
 	said, _ := asText(message)
 	return said
 }

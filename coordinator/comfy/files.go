@@ -126,7 +126,7 @@ func (s *Server) upload(w http.ResponseWriter, r *http.Request, mask bool) {
 	if err == nil {
 		var ref FileRef
 		if ref, err = s.cfg.Backend.Upload(r.Context(), u); err == nil {
-			answer(w, http.StatusOK, fields("name", ref.Name, "subfolder", ref.Subfolder, "type", ref.Type).value())
+			answer(w, http.StatusOK, fields("name", ref.Name, "subfolder", ref.Subfolder, "type", ref.Type).JSON())
 			return
 		}
 		if s.refuseForStorage(w, err) {

@@ -27,7 +27,7 @@ type record struct {
 }
 
 func (r *record) value() jsontext.Value {
-	return fields("prompt", r.item, "outputs", r.outputs, "status", r.status, "meta", r.meta).value()
+	return fields("prompt", r.item, "outputs", r.outputs, "status", r.status, "meta", r.meta).JSON()
 }
 
 func (r *record) size() int64 {

@@ -29,9 +29,9 @@ func textFrame(kind string, data jsontext.Value) frame {
 func statusFrame(remaining int, sid string) frame {
 	data := fields("status", fields("exec_info", fields("queue_remaining", remaining)))
 	if sid != "" {
-		data.set("sid", text(sid))
+		data.Set("sid", text(sid))
 	}
-	f := textFrame("status", data.value())
+	f := textFrame("status", data.JSON())
 	f.status = sid == ""
 	return f
 }
@@ -163,7 +163,7 @@ func (h *hub) log(e logEntry) {
 	if err != nil {
 		return
 	}
-	f := textFrame("logs", fields("entries", jsontext.Value(entries), "size", nil).value())
+	f := textFrame("logs", fields("entries", jsontext.Value(entries), "size", nil).JSON())
 	for client := range h.logs {
 		if s := h.sockets[client]; s != nil {
 			s.queue(f)

@@ -47,19 +47,19 @@ func (j *job) object() *object {
 		ms   int64
 	}{{"execution_start_time", j.began}, {"execution_end_time", j.ended}} {
 		if at.ms != 0 {
-			o.set(at.name, encode(at.ms))
+			o.Set(at.name, encode(at.ms))
 		}
 	}
 	if j.failure != nil {
-		o.set("execution_error", j.failure)
+		o.Set("execution_error", j.failure)
 	}
-	o.set("outputs_count", encode(j.outputs))
-	o.set("previewable_outputs_count", encode(j.previewable))
+	o.Set("outputs_count", encode(j.outputs))
+	o.Set("previewable_outputs_count", encode(j.previewable))
 	if j.preview != nil {
-		o.set("preview_output", j.preview)
+		o.Set("preview_output", j.preview)
 	}
 	if j.workflow != nil && j.workflow.Kind() != 'n' {
-		o.set("workflow_id", j.workflow)
+		o.Set("workflow_id", j.workflow)
 	}
 	return o
 }
@@ -95,7 +95,7 @@ func (s *Server) jobs(ctx context.Context) ([]job, error) {
 }
 
 func jobProblem(w http.ResponseWriter, status int, message string) {
-	answer(w, status, fields("error", message).value())
+	answer(w, status, fields("error", message).JSON())
 }
 
 // listJobs is GET /api/jobs.
@@ -160,10 +160,10 @@ func (s *Server) listJobs(w http.ResponseWriter, r *http.Request) {
 	}
 	items := make([]jsontext.Value, len(page))
 	for i := range page {
-		items[i] = page[i].object().value()
+		items[i] = page[i].object().JSON()
 	}
 	answer(w, http.StatusOK, fields("jobs", items,
-		"pagination", fields("offset", offset, "limit", shownLimit, "total", total, "has_more", offset+len(page) < total)).value())
+		"pagination", fields("offset", offset, "limit", shownLimit, "total", total, "has_more", offset+len(page) < total)).JSON())
 }
 
 // oneJob is GET /api/jobs/{id}.
@@ -178,9 +178,9 @@ func (s *Server) oneJob(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if parts, err := elements(item); err == nil && len(parts) == 5 {
-		o.set("workflow", fields("prompt", parts[2], "extra_data", parts[3]).value())
+		o.Set("workflow", fields("prompt", parts[2], "extra_data", parts[3]).JSON())
 	}
-	answer(w, http.StatusOK, o.value())
+	answer(w, http.StatusOK, o.JSON())
 }
 
 // findJob returns a job and its item as queue and history list it, or nil if there is none.
@@ -200,8 +200,8 @@ func (s *Server) findJob(ctx context.Context, id string) (*object, jsontext.Valu
 		return nil, nil, err
 	case len(done) > 0:
 		o := done[0].job.object()
-		o.set("outputs", shownOutputs(done[0].outputs))
-		o.set("execution_status", done[0].status)
+		o.Set("outputs", shownOutputs(done[0].outputs))
+		o.Set("execution_status", done[0].status)
 		return o, done[0].item, nil
 	}
 	b, err := s.loadBody(ctx, e)
@@ -228,7 +228,7 @@ func (s *Server) cancelAll(w http.ResponseWriter, ids []string) {
 		}
 		cancelled = cancelled || found
 	}
-	answer(w, http.StatusOK, fields("cancelled", cancelled).value())
+	answer(w, http.StatusOK, fields("cancelled", cancelled).JSON())
 }
 
 var uuidText = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
@@ -256,7 +256,7 @@ func (s *Server) cancelJobs(w http.ResponseWriter, r *http.Request) {
 		names = append(names, id)
 	}
 	if invalid != nil {
-		answer(w, http.StatusBadRequest, fields("error", "job_ids contains invalid id(s)", "invalid_ids", invalid).value())
+		answer(w, http.StatusBadRequest, fields("error", "job_ids contains invalid id(s)", "invalid_ids", invalid).JSON())
 		return
 	}
 	s.cancelAll(w, names)
@@ -271,6 +271,6 @@ func (s *Server) knows(id string) bool {
 }
 
 func firstOf(o *object, name string) jsontext.Value {
-	v, _ := o.at(name)
+	v, _ := o.Get(name)
 	return v
 }

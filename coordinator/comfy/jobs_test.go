@@ -264,7 +264,7 @@ func TestAnswersWithoutTheLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = s.root.Close() }()
-	empty := (&object{}).value()
+	empty := (&object{}).JSON()
 	s.history.add(&record{id: "p", item: []byte(`[0,"p",{},{},[]]`), outputs: empty, status: empty, meta: empty, job: job{id: "p", number: []byte("0")}})
 	for _, tc := range []struct{ method, path, body string }{
 		{http.MethodGet, "/api/jobs/p", ""},

@@ -91,7 +91,7 @@ func (s *Server) finish(ctx context.Context, r *run, lease Lease, outcome error)
 	s.tellFinished(e, lease.Worker(), record.job.status, failureText(record.job.failure))
 	s.note("prompt %s on %s: %s", e.id, lease.Worker(), record.job.status)
 	if e.hasClient {
-		s.hub.send(e.client, textFrame("executing", fields("node", nil, "prompt_id", e.id).value()))
+		s.hub.send(e.client, textFrame("executing", fields("node", nil, "prompt_id", e.id).JSON()))
 	}
 }
 

@@ -35,7 +35,7 @@ func (v *validation) literal(n *node, in *input, raw jsontext.Value, out *verdic
 		value = converted
 		if encoded := encodeAny(value); string(encoded) != string(raw) {
 			raw = encoded
-			n.inputs.set(in.name, raw)
+			n.inputs.Set(in.name, raw)
 			n.changed = true
 		}
 	}
@@ -99,7 +99,7 @@ const longList = 20
 func choose(n *node, in *input, value any, raw jsontext.Value, out *verdict) {
 	if other, ok := respelt(in.options, value); ok {
 		value, n.changed = other, true
-		n.inputs.set(in.name, encodeAny(other))
+		n.inputs.Set(in.name, encodeAny(other))
 	}
 	picked := []any{value}
 	if l, ok := value.([]any); ok && in.several {
@@ -197,9 +197,9 @@ func encodeAny(v any) jsontext.Value {
 	case *pyDict:
 		o := &object{}
 		for _, k := range x.keys {
-			o.set(k, encodeAny(x.values[k]))
+			o.Set(k, encodeAny(x.values[k]))
 		}
-		return o.value()
+		return o.JSON()
 	default:
 		return encode(v)
 	}
@@ -217,8 +217,8 @@ func (v *validation) graph() (graph, shown jsontext.Value) {
 		graph = append(appendText(graph, n.id), ':')
 		wrapped = wrapped || n.wrapped
 		if n.changed {
-			n.fields.set("inputs", n.inputs.value())
-			n.text = n.fields.value()
+			n.fields.Set("inputs", n.inputs.JSON())
+			n.text = n.fields.JSON()
 		}
 		graph = append(graph, n.text...)
 	}
@@ -230,15 +230,15 @@ func (v *validation) graph() (graph, shown jsontext.Value) {
 	for _, n := range v.nodes {
 		if n.wrapped {
 			inputs := &object{}
-			for _, m := range n.inputs.members {
-				inputs.set(m.name, unwrap(m.value))
+			for _, m := range n.inputs.Members() {
+				inputs.Set(m.Name, unwrap(m.Value))
 			}
-			n.fields.set("inputs", inputs.value())
-			n.text = n.fields.value()
+			n.fields.Set("inputs", inputs.JSON())
+			n.text = n.fields.JSON()
 		}
-		o.set(n.id, n.text)
+		o.Set(n.id, n.text)
 	}
-	return graph, o.value()
+	return graph, o.JSON()
 }
 
 func unwrap(v jsontext.Value) jsontext.Value {
@@ -249,7 +249,7 @@ func unwrap(v jsontext.Value) jsontext.Value {
 	if err != nil {
 		return v
 	}
-	if inner, ok := o.at("__value__"); ok {
+	if inner, ok := o.Get("__value__"); ok {
 		return inner
 	}
 	return v

@@ -32,11 +32,11 @@ func (j *job) summarise(outputs *object) {
 			return
 		}
 		best = rank
-		o.set("nodeId", text(node))
-		if _, has := o.at("mediaType"); !has {
-			o.set("mediaType", text(kind))
+		o.Set("nodeId", text(node))
+		if _, has := o.Get("mediaType"); !has {
+			o.Set("mediaType", text(kind))
 		}
-		j.preview = o.value()
+		j.preview = o.JSON()
 	}
 	eachOutput(outputs, func(node, kind string, item jsontext.Value) jsontext.Value {
 		o, err := readObject(asFile(item))
@@ -62,29 +62,29 @@ func shownOutputs(outputs jsontext.Value) jsontext.Value {
 	if err != nil {
 		return outputs
 	}
-	return eachOutput(o, func(_, _ string, item jsontext.Value) jsontext.Value { return asFile(item) }).value()
+	return eachOutput(o, func(_, _ string, item jsontext.Value) jsontext.Value { return asFile(item) }).JSON()
 }
 
 // eachOutput passes what the nodes gave by f, which returns what stands in its place.
 func eachOutput(outputs *object, f func(node, kind string, item jsontext.Value) jsontext.Value) *object {
 	out := &object{}
-	for _, node := range outputs.members {
-		out.set(node.name, node.value)
-		kinds, err := readObject(node.value)
+	for _, node := range outputs.Members() {
+		out.Set(node.Name, node.Value)
+		kinds, err := readObject(node.Value)
 		if err != nil {
 			continue
 		}
-		for i, k := range kinds.members {
-			items, err := elements(k.value)
-			if err != nil || k.name == "animated" {
+		for i, k := range kinds.Members() {
+			items, err := elements(k.Value)
+			if err != nil || k.Name == "animated" {
 				continue
 			}
 			for at, item := range items {
-				items[at] = f(node.name, k.name, item)
+				items[at] = f(node.Name, k.Name, item)
 			}
-			kinds.members[i].value = array(items...)
+			kinds.Members()[i].Value = array(items...)
 		}
-		out.set(node.name, kinds.value())
+		out.Set(node.Name, kinds.JSON())
 	}
 	return out
 }
@@ -101,7 +101,7 @@ func asFile(item jsontext.Value) jsontext.Value {
 	if !ok || !isModel3D(name) {
 		return item
 	}
-	return fields("filename", name, "type", "output", "subfolder", "", "mediaType", "3d").value()
+	return fields("filename", name, "type", "output", "subfolder", "", "mediaType", "3d").JSON()
 }
 
 func textPreview(item jsontext.Value) *object {
@@ -112,7 +112,7 @@ func textPreview(item jsontext.Value) *object {
 	content := []rune(pyStr(value))
 	o := fields("content", string(content[:min(len(content), maxPreviewText)]))
 	if len(content) > maxPreviewText {
-		o.set("truncated", encode(true))
+		o.Set("truncated", encode(true))
 	}
 	return o
 }

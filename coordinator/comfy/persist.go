@@ -108,7 +108,7 @@ func (e *entry) change() records.Change {
 		stored.Told = map[string]jsontext.Value{}
 		free := maxToldBytes
 		for _, node := range slices.Sorted(maps.Keys(e.delivered)) {
-			if message := e.delivered[node].value(); len(message) <= free {
+			if message := e.delivered[node].JSON(); len(message) <= free {
 				stored.Told[node] = message
 				free -= len(message)
 			}

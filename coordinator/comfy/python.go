@@ -69,10 +69,10 @@ func parse(v jsontext.Value) (any, error) {
 		if err != nil {
 			return nil, err
 		}
-		d := &pyDict{values: make(map[string]any, len(o.members))}
-		for _, m := range o.members {
-			d.keys = append(d.keys, m.name)
-			if d.values[m.name], err = parse(m.value); err != nil {
+		d := &pyDict{values: make(map[string]any, len(o.Members()))}
+		for _, m := range o.Members() {
+			d.keys = append(d.keys, m.Name)
+			if d.values[m.Name], err = parse(m.Value); err != nil {
 				return nil, err
 			}
 		}

@@ -147,7 +147,7 @@ func TestObjectsKeepOrderAndText(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, want := string(o.value()), `{"b":[1,2e0],"a":18446744073709551615,"c":"\u00e9\/"}`; got != want {
+	if got, want := string(o.JSON()), `{"b":[1,2e0],"a":18446744073709551615,"c":"\u00e9\/"}`; got != want {
 		t.Errorf("%s, want %s", got, want)
 	}
 	rapid.Check(t, func(t *rapid.T) { // more than are looked up one by one
@@ -158,15 +158,15 @@ func TestObjectsKeepOrderAndText(t *testing.T) {
 				order = append(order, n)
 			}
 			places[n] = i
-			o.set(n, encode(i))
+			o.Set(n, encode(i))
 		}
-		back, err := readObject(o.value())
-		if err != nil || len(back.members) != len(order) {
-			t.Fatalf("%v: %d members, want %d", err, len(back.members), len(order))
+		back, err := readObject(o.JSON())
+		if err != nil || len(back.Members()) != len(order) {
+			t.Fatalf("%v: %d members, want %d", err, len(back.Members()), len(order))
 		}
 		for i, n := range order {
-			if back.members[i].name != n || string(back.members[i].value) != string(encode(places[n])) {
-				t.Fatalf("member %d is %s: %s", i, back.members[i].name, back.members[i].value)
+			if back.Members()[i].Name != n || string(back.Members()[i].Value) != string(encode(places[n])) {
+				t.Fatalf("member %d is %s: %s", i, back.Members()[i].Name, back.Members()[i].Value)
 			}
 		}
 	})

@@ -172,14 +172,14 @@ func replayReading(t *testing.T, l ledger) {
 	}
 	folders, _ := readObject(jsontext.Value(paths + "}"))
 	var names []string
-	for _, m := range folders.members {
-		names = append(names, m.name)
+	for _, m := range folders.Members() {
+		names = append(names, m.Name)
 	}
 	b.answers = map[string][]byte{
 		"/": []byte("<html>"), "/embeddings": []byte("[]"), "/models": encode(names), "/models/loras": []byte(`["a.safetensors"]`),
 		"/models/nothing": nil, "/experiment/models": []byte(`[{"name":"checkpoints","folders":["/m/checkpoints"]}]`),
 		"/view_metadata/loras": nil, "/extensions": []byte(`["/extensions/core/a.js"]`), "/workflow_templates": []byte("{}"),
-		"/i18n": []byte("{}"), "/internal/folder_paths": folders.value(), "/internal/files/output": []byte(`["a.png"]`),
+		"/i18n": []byte("{}"), "/internal/folder_paths": folders.JSON(), "/internal/files/output": []byte(`["a.png"]`),
 	}
 	_, base := serve(t, Config{Backend: b})
 	l.each(t, "http-reading", func(t *testing.T, item recorded) { replay(t, base, item, &marks{}) })
@@ -215,9 +215,9 @@ func replayAccepted(t *testing.T, l ledger) {
 			t.Fatal(err)
 		}
 		out := fields("number", parts[0], "prompt", parts[2], "extra_data", parts[3], "outputs", parts[4])
-		for _, n := range graph.members {
-			o, _ := readObject(n.value)
-			out.set("inputs of "+n.name, firstOf(o, "inputs"))
+		for _, n := range graph.Members() {
+			o, _ := readObject(n.Value)
+			out.Set("inputs of "+n.Name, firstOf(o, "inputs"))
 		}
 		return out
 	}

@@ -42,31 +42,31 @@ func (v *validation) replaced(graph *object) *object {
 	}
 	out, moved := &object{}, map[string][]ReplacedOutput{}
 	changed := false
-	for _, m := range graph.members {
-		n, err := readObject(m.value)
+	for _, m := range graph.Members() {
+		n, err := readObject(m.Value)
 		if err != nil {
-			out.set(m.name, m.value)
+			out.Set(m.Name, m.Value)
 			continue
 		}
 		name, _ := asText(firstOf(n, "class_type"))
 		by, ok := known[name]
 		if c, err := v.class(name); !ok || c != nil || err != nil {
-			out.set(m.name, m.value)
+			out.Set(m.Name, m.Value)
 			continue
 		}
-		n.set("class_type", text(by.Class))
+		n.Set("class_type", text(by.Class))
 		if inputs, err := readObject(firstOf(n, "inputs")); err == nil {
-			n.set("inputs", by.inputs(inputs).value())
+			n.Set("inputs", by.inputs(inputs).JSON())
 		}
-		moved[m.name], changed = by.Outputs, true
-		out.set(m.name, n.value())
+		moved[m.Name], changed = by.Outputs, true
+		out.Set(m.Name, n.JSON())
 	}
 	if !changed {
 		return nil
 	}
-	for i, m := range out.members {
-		if n, err := readObject(m.value); err == nil && relink(n, moved) {
-			out.members[i].value = n.value()
+	for i, m := range out.Members() {
+		if n, err := readObject(m.Value); err == nil && relink(n, moved) {
+			out.Members()[i].Value = n.JSON()
 		}
 	}
 	return out
@@ -79,9 +79,9 @@ func (r Replacement) inputs(old *object) *object {
 	out := &object{}
 	for _, in := range r.Inputs {
 		if in.Value != nil {
-			out.set(in.Name, jsontext.Value(in.Value))
-		} else if value, ok := old.at(in.From); ok {
-			out.set(in.Name, value)
+			out.Set(in.Name, jsontext.Value(in.Value))
+		} else if value, ok := old.Get(in.From); ok {
+			out.Set(in.Name, value)
 		}
 	}
 	return out
@@ -93,21 +93,21 @@ func relink(n *object, moved map[string][]ReplacedOutput) (changed bool) {
 	if err != nil {
 		return false
 	}
-	for i, m := range inputs.members {
-		parts, err := elements(orNull(m.value))
+	for i, m := range inputs.Members() {
+		parts, err := elements(orNull(m.Value))
 		if err != nil || len(parts) != 2 {
 			continue
 		}
 		from, _ := asText(parts[0])
 		for _, o := range moved[from] {
 			if string(parts[1]) == string(encode(o.From)) && o.From != o.To {
-				inputs.members[i].value, changed = array(parts[0], encode(o.To)), true
+				inputs.Members()[i].Value, changed = array(parts[0], encode(o.To)), true
 				break
 			}
 		}
 	}
 	if changed {
-		n.set("inputs", inputs.value())
+		n.Set("inputs", inputs.JSON())
 	}
 	return changed
 }

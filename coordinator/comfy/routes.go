@@ -56,7 +56,7 @@ func (s *Server) queueLength(w http.ResponseWriter, _ *http.Request) {
 	s.mu.Lock()
 	n := s.queue.remaining()
 	s.mu.Unlock()
-	answer(w, http.StatusOK, fields("exec_info", fields("queue_remaining", n)).value())
+	answer(w, http.StatusOK, fields("exec_info", fields("queue_remaining", n)).JSON())
 }
 
 // showQueue is GET /queue.
@@ -70,7 +70,7 @@ func (s *Server) showQueue(w http.ResponseWriter, r *http.Request) {
 		s.refuse(w, err)
 		return
 	}
-	answer(w, http.StatusOK, fields("queue_running", items[:running], "queue_pending", items[running:]).value())
+	answer(w, http.StatusOK, fields("queue_running", items[:running], "queue_pending", items[running:]).JSON())
 }
 
 // editQueue is POST /queue.
@@ -109,14 +109,14 @@ func (s *Server) edit(w http.ResponseWriter, r *http.Request, remove func(all bo
 }
 
 func clearAndDelete(o *object) (clear bool, ids []string, err error) {
-	if v, ok := o.at("clear"); ok {
+	if v, ok := o.Get("clear"); ok {
 		value, err := parse(v)
 		if err != nil {
 			return false, nil, err
 		}
 		clear = pyBool(value)
 	}
-	if v, ok := o.at("delete"); ok {
+	if v, ok := o.Get("delete"); ok {
 		parts, err := elements(v)
 		if err != nil {
 			return false, nil, err
@@ -168,9 +168,9 @@ func (s *Server) showHistory(w http.ResponseWriter, r *http.Request, page ...*re
 	}
 	o := &object{}
 	for _, rec := range page {
-		o.set(rec.id, rec.value())
+		o.Set(rec.id, rec.value())
 	}
-	answer(w, http.StatusOK, o.value())
+	answer(w, http.StatusOK, o.JSON())
 }
 
 // editHistory is POST /history.
@@ -192,7 +192,7 @@ func (s *Server) postInterrupt(w http.ResponseWriter, r *http.Request) {
 			s.trouble(w, r, err)
 			return
 		}
-		if at, has := o.at("prompt_id"); has {
+		if at, has := o.Get("prompt_id"); has {
 			value, err := parse(at)
 			if err != nil {
 				s.trouble(w, r, err)
@@ -216,7 +216,7 @@ func (s *Server) free(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	if err := s.cfg.Backend.Free(r.Context(), []byte(o.value())); err != nil {
+	if err := s.cfg.Backend.Free(r.Context(), []byte(o.JSON())); err != nil {
 		s.log.Warn("cannot free the workers' memory", "err", err)
 		s.note("free: %v", err)
 	}
@@ -238,9 +238,9 @@ func (s *Server) showFeatures(w http.ResponseWriter, _ *http.Request) {
 func (s *Server) features() []byte {
 	o := fields("supports_preview_metadata", true, "max_upload_size", s.cfg.MaxUploadBytes)
 	if s.release() >= withReplacements {
-		o.set("node_replacements", encode(true))
+		o.Set("node_replacements", encode(true))
 	}
-	return o.value()
+	return o.JSON()
 }
 
 // elsewhere answers what no route does: files of the web frontend, of a worker.

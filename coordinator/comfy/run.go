@@ -85,11 +85,11 @@ func (r *run) Text(m Message) {
 	case "status":
 		return
 	case "executing":
-		node, _ := o.at("node")
+		node, _ := o.Get("node")
 		if node.Kind() != '"' {
 			return // the end, which is said when history has the prompt
 		}
-		display, _ := o.at("display_node")
+		display, _ := o.Get("display_node")
 		r.setNode(node, display)
 	case "progress_state":
 		r.states(o)
@@ -104,9 +104,9 @@ func (r *run) Text(m Message) {
 	case "execution_start", "execution_cached":
 		r.keepMessage(m.Type, o, data)
 	case "execution_success", "execution_error", "execution_interrupted":
-		if _, has := o.at("current_inputs"); has && r.e.needsKey { // they include the key
-			o.set("current_inputs", jsontext.Value("{}"))
-			data = o.value()
+		if _, has := o.Get("current_inputs"); has && r.e.needsKey { // they include the key
+			o.Set("current_inputs", jsontext.Value("{}"))
+			data = o.JSON()
 		}
 		r.keepMessage(m.Type, o, data)
 		return
@@ -121,7 +121,7 @@ func (r *run) keepMessage(kind string, o *object, data jsontext.Value) {
 	}
 	r.messages = append(r.messages, array(text(kind), data))
 	r.seen[kind] = true
-	at, _ := o.at("timestamp")
+	at, _ := o.Get("timestamp")
 	switch kind {
 	case "execution_start":
 		r.began = milliseconds(at)
@@ -155,35 +155,35 @@ func (r *run) setNode(node, display jsontext.Value) {
 
 // states reads who a node is, for the meta of its outputs.
 func (r *run) states(o *object) {
-	nodes, _ := o.at("nodes")
+	nodes, _ := o.Get("nodes")
 	all, err := readObject(nodes)
 	if err != nil {
 		return
 	}
-	for _, m := range all.members {
-		if _, known := r.nodes[m.name]; known {
+	for _, m := range all.Members() {
+		if _, known := r.nodes[m.Name]; known {
 			continue
 		}
-		state, err := readObject(m.value)
+		state, err := readObject(m.Value)
 		if err != nil {
 			continue
 		}
 		n := nodeState{parent: jsontext.Value("null")}
-		display, _ := state.at("display_node_id")
+		display, _ := state.Get("display_node_id")
 		n.display, _ = asText(display)
-		real, _ := state.at("real_node_id")
+		real, _ := state.Get("real_node_id")
 		n.real, _ = asText(real)
-		if parent, ok := state.at("parent_node_id"); ok {
+		if parent, ok := state.Get("parent_node_id"); ok {
 			n.parent = parent
 		}
-		r.nodes[m.name] = n
+		r.nodes[m.Name] = n
 	}
 }
 
 // toldBefore keeps the output that the client was told of before a worker was lost,
 // and says so: the picture of a second try would come as a second picture.
 func (r *run) toldBefore(o *object) bool {
-	node, _ := o.at("node")
+	node, _ := o.Get("node")
 	id, _ := asText(node)
 	if before, ok := r.e.delivered[id]; ok && !r.isTold[id] {
 		r.keepOutput(before)
@@ -197,14 +197,14 @@ func (r *run) toldBefore(o *object) bool {
 }
 
 func (r *run) keepOutput(o *object) {
-	node, _ := o.at("node")
+	node, _ := o.Get("node")
 	id, ok := asText(node)
-	output, has := o.at("output")
+	output, has := o.Get("output")
 	if !ok || !has || output.Kind() != '{' {
 		return
 	}
-	r.outputs.set(id, output)
-	display, _ := o.at("display_node")
+	r.outputs.Set(id, output)
+	display, _ := o.Get("display_node")
 	shown, ok := asText(display)
 	if !ok {
 		shown = id
@@ -213,7 +213,7 @@ func (r *run) keepOutput(o *object) {
 	if !known {
 		state = nodeState{real: id, parent: jsontext.Value("null")}
 	}
-	r.meta.set(id, fields("node_id", id, "display_node", shown, "parent_node", state.parent, "real_node_id", state.real).value())
+	r.meta.Set(id, fields("node_id", id, "display_node", shown, "parent_node", state.parent, "real_node_id", state.real).JSON())
 }
 
 // relay sends a frame to whom ComfyUI sends it: the client that queued the prompt.
@@ -285,7 +285,7 @@ func plainPreview(data []byte) []byte {
 	info := describedBy(data)
 	format := uint32(formatJPEG)
 	if o, err := readObject(info); err == nil {
-		kind, _ := o.at("image_type")
+		kind, _ := o.Get("image_type")
 		if s, _ := asText(kind); s == "image/png" {
 			format = formatPNG
 		}
@@ -306,7 +306,7 @@ func (r *run) describedPreview(data []byte) []byte {
 		state = nodeState{display: r.node, real: r.node, parent: jsontext.Value("null")}
 	}
 	info := fields("node_id", r.node, "prompt_id", r.e.id, "display_node_id", state.display,
-		"parent_node_id", state.parent, "real_node_id", state.real, "image_type", kind).value()
+		"parent_node_id", state.parent, "real_node_id", state.real, "image_type", kind).JSON()
 	out := binary.BigEndian.AppendUint32(nil, eventPreviewDescribe)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(info)))
 	return append(append(out, info...), data[8:]...)
@@ -333,8 +333,8 @@ func (r *run) end(err error) *record {
 		state = "success"
 	}
 	rec := &record{
-		id: r.e.id, item: r.e.item(r.body), outputs: r.outputs.value(), meta: r.meta.value(),
-		status: fields("status_str", state, "completed", done, "messages", r.messages).value(),
+		id: r.e.id, item: r.e.item(r.body), outputs: r.outputs.JSON(), meta: r.meta.JSON(),
+		status: fields("status_str", state, "completed", done, "messages", r.messages).JSON(),
 		job:    r.e.job(jobRunning),
 	}
 	rec.job.began, rec.job.ended, rec.job.failure = r.began, r.at, r.failure
@@ -350,7 +350,7 @@ func (r *run) end(err error) *record {
 	return rec
 }
 
-func (r *run) say(kind string, o *object) { r.keepMessage(kind, o, o.value()) }
+func (r *run) say(kind string, o *object) { r.keepMessage(kind, o, o.JSON()) }
 
 // relayEnd sends the frame that ended the run, and a preview that still waits.
 func (r *run) relayEnd() {

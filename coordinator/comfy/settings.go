@@ -26,8 +26,8 @@ func (s *Server) forgetConnection() error {
 	if err != nil {
 		return err
 	}
-	if clean := o.without(connectionSetting); clean != o {
-		return s.writeFile(context.Background(), settingsFile, clean.value())
+	if clean := o.Without(connectionSetting); clean != o {
+		return s.writeFile(context.Background(), settingsFile, clean.JSON())
 	}
 	return nil
 }
@@ -71,7 +71,7 @@ func (s *Server) readSettings(w http.ResponseWriter, r *http.Request) (*object, 
 // allSettings is GET /settings.
 func (s *Server) allSettings(w http.ResponseWriter, r *http.Request) {
 	if o, ok := s.readSettings(w, r); ok {
-		answer(w, http.StatusOK, o.value())
+		answer(w, http.StatusOK, o.JSON())
 	}
 }
 
@@ -81,7 +81,7 @@ func (s *Server) oneSetting(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	v, has := o.at(r.PathValue("id"))
+	v, has := o.Get(r.PathValue("id"))
 	if !has {
 		v = encode(nil)
 	}
@@ -91,7 +91,7 @@ func (s *Server) oneSetting(w http.ResponseWriter, r *http.Request) {
 // mergeSettings is POST /settings.
 func (s *Server) mergeSettings(w http.ResponseWriter, r *http.Request) {
 	if o, ok := s.readJSON(w, r); ok {
-		s.keepSettings(w, r, o.members)
+		s.keepSettings(w, r, o.Members())
 	}
 }
 
@@ -106,7 +106,7 @@ func (s *Server) setSetting(w http.ResponseWriter, r *http.Request) {
 		s.trouble(w, r, err)
 		return
 	}
-	s.keepSettings(w, r, []member{{r.PathValue("id"), v}})
+	s.keepSettings(w, r, []member{{Name: r.PathValue("id"), Value: v}})
 }
 
 func (s *Server) keepSettings(w http.ResponseWriter, r *http.Request, members []member) {
@@ -116,14 +116,14 @@ func (s *Server) keepSettings(w http.ResponseWriter, r *http.Request, members []
 	elsewhere := false
 	if err == nil {
 		for _, m := range members {
-			if m.name == connectionSetting {
-				given, _ := parse(m.value)
+			if m.Name == connectionSetting {
+				given, _ := parse(m.Value)
 				elsewhere = pyBool(given)
 				continue
 			}
-			o.set(m.name, m.value)
+			o.Set(m.Name, m.Value)
 		}
-		err = s.writeFile(r.Context(), settingsFile, o.value())
+		err = s.writeFile(r.Context(), settingsFile, o.JSON())
 	}
 	if err != nil {
 		s.trouble(w, r, err)

@@ -163,7 +163,7 @@ func (s *Server) joinSocket(k *socket) (old *socket) {
 	first := []frame{statusFrame(s.queue.remaining(), k.id)}
 	for _, e := range slices.Backward(s.queue.running) {
 		if e.hasClient && e.client == k.id && e.node != "" {
-			first = append(first, textFrame("executing", fields("node", e.node).value()))
+			first = append(first, textFrame("executing", fields("node", e.node).JSON()))
 			break
 		}
 	}

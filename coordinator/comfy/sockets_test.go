@@ -223,11 +223,11 @@ func submissionOf(t *testing.T, m *marks, history map[string]json.RawMessage) (i
 		}
 		id = m.inText(mark)
 		extra, _ := readObject(parts[3])
-		out := fields("prompt", parts[2], "prompt_id", id, "extra_data", extra.without("client_id"))
-		if c, ok := extra.at("client_id"); ok {
-			out.set("client_id", c)
+		out := fields("prompt", parts[2], "prompt_id", id, "extra_data", extra.Without("client_id"))
+		if c, ok := extra.Get("client_id"); ok {
+			out.Set("client_id", c)
 		}
-		return id, m.fill(out.value())
+		return id, m.fill(out.JSON())
 	}
 	t.Fatal("no history")
 	return "", nil
@@ -420,8 +420,8 @@ func replayWithoutClient(t *testing.T, b *fakeBackend, base string, item recorde
 			if i == len(messages)-1 {
 				whole.Frames = append(whole.Frames, workerFrames(item.Frames)...)
 				outputs, _ := readObject(firstOf(o, "outputs"))
-				for _, n := range outputs.members {
-					data := fields("node", n.name, "display_node", n.name, "output", n.value, "prompt_id", "<prompt:11>").value()
+				for _, n := range outputs.Members() {
+					data := fields("node", n.Name, "display_node", n.Name, "output", n.Value, "prompt_id", "<prompt:11>").JSON()
 					whole.Frames = append(whole.Frames, textFrame("executing", data).data, textFrame("executed", data).data)
 				}
 			}
@@ -512,7 +512,7 @@ func replayQueue(t *testing.T, l ledger) {
 		t.Fatal(err)
 	}
 	for _, id := range []string{"prompt:1", "prompt:2", "prompt:3"} {
-		body := m.fill(fields("prompt", graphs["<"+id+">"], "prompt_id", "<"+id+">", "client_id", "<client:1>", "front", id == "prompt:3").value())
+		body := m.fill(fields("prompt", graphs["<"+id+">"], "prompt_id", "<"+id+">", "client_id", "<client:1>", "front", id == "prompt:3").JSON())
 		post(t, base+"/prompt", body, http.StatusOK)
 		if id == "prompt:1" {
 			waitRunning(t, s, "prompt-1")
@@ -571,8 +571,8 @@ func decodeQueue(raw []byte) (map[string]jsontext.Value, error) {
 		return nil, err
 	}
 	out := map[string]jsontext.Value{}
-	for _, m := range o.members {
-		items, err := elements(m.value)
+	for _, m := range o.Members() {
+		items, err := elements(m.Value)
 		if err != nil {
 			return nil, err
 		}
@@ -604,7 +604,7 @@ func replayHistory(t *testing.T, l ledger) {
 	}
 	for i := 4; i <= 6; i++ {
 		body := fields("prompt", mustCompact(t, one.Entry.Prompt[2]), "prompt_id", fmt.Sprintf("prompt-%d", i), "client_id", m.inText("<client:2>"))
-		post(t, base+"/prompt", body.value(), http.StatusOK)
+		post(t, base+"/prompt", body.JSON(), http.StatusOK)
 		waitRecord(t, s, fmt.Sprintf("prompt-%d", i))
 	}
 	inOrder := func(t *testing.T, at string) []byte {
@@ -613,8 +613,8 @@ func replayHistory(t *testing.T, l ledger) {
 			t.Fatal(err)
 		}
 		var ids []string
-		for _, r := range o.members {
-			ids = append(ids, r.name)
+		for _, r := range o.Members() {
+			ids = append(ids, r.Name)
 		}
 		return encode(ids)
 	}

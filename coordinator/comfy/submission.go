@@ -42,20 +42,20 @@ func readSubmission(body []byte) (s submission, err error) {
 	if err != nil {
 		return s, fmt.Errorf("the body is %s, not an object", kindName(v))
 	}
-	s.prompt, _ = o.at("prompt")
-	if number, ok := o.at("number"); ok {
+	s.prompt, _ = o.Get("prompt")
+	if number, ok := o.Get("number"); ok {
 		if s.number, err = queueNumber(number); err != nil {
 			return s, err
 		}
 	}
-	if front, ok := o.at("front"); ok {
+	if front, ok := o.Get("front"); ok {
 		value, err := parse(front)
 		if err != nil {
 			return s, err
 		}
 		s.front = pyBool(value)
 	}
-	if id, ok := o.at("prompt_id"); ok && id.Kind() != 'n' {
+	if id, ok := o.Get("prompt_id"); ok && id.Kind() != 'n' {
 		value, err := parse(id)
 		if err != nil {
 			return s, err
@@ -65,19 +65,19 @@ func readSubmission(body []byte) (s submission, err error) {
 	} else {
 		s.canonical = true
 	}
-	if t, ok := o.at("partial_execution_targets"); ok && t.Kind() != 'n' {
+	if t, ok := o.Get("partial_execution_targets"); ok && t.Kind() != 'n' {
 		s.targets = t
 	}
 	s.extra = &object{}
-	if extra, ok := o.at("extra_data"); ok {
+	if extra, ok := o.Get("extra_data"); ok {
 		if s.extra, err = readObject(extra); err != nil {
 			return s, fmt.Errorf("extra_data is %s, not an object", kindName(extra))
 		}
 	}
-	if client, ok := o.at("client_id"); ok {
-		s.extra.set("client_id", client)
+	if client, ok := o.Get("client_id"); ok {
+		s.extra.Set("client_id", client)
 	}
-	if client, ok := s.extra.at("client_id"); ok && client.Kind() != 'n' {
+	if client, ok := s.extra.Get("client_id"); ok && client.Kind() != 'n' {
 		s.client, s.hasClient = pyClient(client), true
 	}
 	return s, nil

@@ -73,13 +73,13 @@ func (s *Server) read(request []byte, source string) (*entry, []byte, *refusal, 
 	if refused != nil || err != nil {
 		return nil, nil, refused, err
 	}
-	if _, named := sub.extra.at("comfy_usage_source"); !named && source != "" {
-		sub.extra.set("comfy_usage_source", text(source))
+	if _, named := sub.extra.Get("comfy_usage_source"); !named && source != "" {
+		sub.extra.Set("comfy_usage_source", text(source))
 	}
 	now := time.Now()
 	p := &Prompt{
 		ID: sub.id, Graph: []byte(c.graph), Classes: c.classes, Choices: c.choices, Outputs: c.outputs,
-		ExtraData: []byte(sub.extra.value()), Assigned: AssignedWorkers([]byte(c.graph)),
+		ExtraData: []byte(sub.extra.JSON()), Assigned: AssignedWorkers([]byte(c.graph)),
 	}
 	if p.ID == "" {
 		p.ID = newUUID()
@@ -95,13 +95,13 @@ func (s *Server) read(request []byte, source string) (*entry, []byte, *refusal, 
 		}
 		return nil, nil, &refusal{kind: "invalid_prompt", message: message, details: none.Error()}, nil
 	}
-	extra := sub.extra.without(secrets()...)
+	extra := sub.extra.Without(secrets()...)
 	if speaks >= withCreateTime {
-		extra.set("create_time", encode(now.UnixMilli()))
+		extra.Set("create_time", encode(now.UnixMilli()))
 	}
-	e := newEntry(&body{prompt: p, shown: c.shown, extra: extra.value()}, number, now)
+	e := newEntry(&body{prompt: p, shown: c.shown, extra: extra.JSON()}, number, now)
 	e.client, e.hasClient, e.needsKey = sub.client, sub.hasClient, s.usesPaidService(p, sub.extra)
-	return e, fields("prompt_id", p.ID, "number", number, "node_errors", c.nodeErrors).value(), nil, nil
+	return e, fields("prompt_id", p.ID, "number", number, "node_errors", c.nodeErrors).JSON(), nil, nil
 }
 
 // unknown refuses prompts as long as the first worker of all is yet to say what it has.

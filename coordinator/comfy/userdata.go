@@ -79,7 +79,7 @@ func (s *Server) listUserData(w http.ResponseWriter, r *http.Request) {
 			if err != nil {
 				return nil //nolint:nilerr // deleted meanwhile
 			}
-			items = append(items, fileInfo(name, info, speaks).value())
+			items = append(items, fileInfo(name, info, speaks).JSON())
 		case on("split"):
 			items = append(items, encode(append([]string{name}, strings.Split(name, "/")...)))
 		default:
@@ -121,10 +121,10 @@ func (s *Server) walkUserData(w http.ResponseWriter, r *http.Request) {
 		}
 		o := fields("name", d.Name(), "path", at, "type", "directory")
 		if !d.IsDir() {
-			o.set("type", text("file"))
+			o.Set("type", text("file"))
 			if info, err := d.Info(); err == nil {
-				o.set("size", encode(info.Size()))
-				o.set("modified", encodeAny(float64(info.ModTime().UnixMicro())/1e6))
+				o.Set("size", encode(info.Size()))
+				o.Set("modified", encodeAny(float64(info.ModTime().UnixMicro())/1e6))
 			}
 		}
 		items = append(items, item{d.IsDir(), strings.ToLower(d.Name()), o})
@@ -145,7 +145,7 @@ func (s *Server) walkUserData(w http.ResponseWriter, r *http.Request) {
 	})
 	values := make([]jsontext.Value, len(items))
 	for i := range items {
-		values[i] = items[i].o.value()
+		values[i] = items[i].o.JSON()
 	}
 	answer(w, http.StatusOK, array(values...))
 }
@@ -276,7 +276,7 @@ func (s *Server) answerUserFile(w http.ResponseWriter, r *http.Request, at strin
 		s.trouble(w, r, err)
 		return
 	}
-	answer(w, http.StatusOK, fileInfo(at, info, s.release()).value())
+	answer(w, http.StatusOK, fileInfo(at, info, s.release()).JSON())
 }
 
 // deleteUserData is DELETE /userdata/{file}.
@@ -325,10 +325,10 @@ func (s *Server) moveUserData(w http.ResponseWriter, r *http.Request) {
 
 // users is GET /users; there is one user.
 func (s *Server) users(w http.ResponseWriter, _ *http.Request) {
-	answer(w, http.StatusOK, fields("storage", "server", "migrated", true).value())
+	answer(w, http.StatusOK, fields("storage", "server", "migrated", true).JSON())
 }
 
 // addUser is POST /users, which means something to servers of several users alone.
 func (s *Server) addUser(w http.ResponseWriter, _ *http.Request) {
-	answer(w, http.StatusBadRequest, fields("error", "this server has one user").value())
+	answer(w, http.StatusBadRequest, fields("error", "this server has one user").JSON())
 }

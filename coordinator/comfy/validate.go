@@ -31,7 +31,7 @@ func (r *refusal) body() []byte {
 		info = &object{}
 	}
 	return fields("error", fields("type", r.kind, "message", r.message, "details", r.details, "extra_info", info),
-		"node_errors", nodes).value()
+		"node_errors", nodes).JSON()
 }
 
 // node is one node of a prompt.
@@ -57,7 +57,7 @@ type verdict struct {
 
 func (v *verdict) add(kind, message, details string, info *object) {
 	v.valid = false
-	v.errors = append(v.errors, fields("type", kind, "message", message, "details", details, "extra_info", info).value())
+	v.errors = append(v.errors, fields("type", kind, "message", message, "details", details, "extra_info", info).JSON())
 	v.text = append(v.text, message+": "+details)
 }
 
@@ -114,9 +114,9 @@ func (v *validation) check(prompt jsontext.Value, want func(id string) bool) (*c
 
 // readAll reads the nodes and returns the output nodes that are wanted.
 func (v *validation) readAll(graph *object, want func(id string) bool) (outputs []*node, _ *refusal, _ error) {
-	v.nodes, v.byID = nil, make(map[string]*node, len(graph.members))
+	v.nodes, v.byID = nil, make(map[string]*node, len(graph.Members()))
 	v.done, v.open = map[string]*verdict{}, map[string]bool{}
-	for _, m := range graph.members {
+	for _, m := range graph.Members() {
 		n, r, err := v.read(m)
 		if r != nil || err != nil {
 			return nil, r, err
@@ -135,19 +135,19 @@ func noOutputs() *refusal {
 }
 
 func (v *validation) read(m member) (*node, *refusal, error) {
-	n := &node{id: m.name, text: m.value}
-	switch m.value.Kind() {
+	n := &node{id: m.Name, text: m.Value}
+	switch m.Value.Kind() {
 	case '{':
 	case '[', '"':
 		return nil, v.missing(n, nil, ""), nil
 	default:
-		return nil, nil, fmt.Errorf("node %s is %s, not an object", m.name, kindName(m.value))
+		return nil, nil, fmt.Errorf("node %s is %s, not an object", m.Name, kindName(m.Value))
 	}
 	var err error
-	if n.fields, err = readObject(m.value); err != nil {
+	if n.fields, err = readObject(m.Value); err != nil {
 		return nil, nil, err
 	}
-	kind, ok := n.fields.at("class_type")
+	kind, ok := n.fields.Get("class_type")
 	if !ok {
 		return nil, v.missing(n, nil, ""), nil
 	}
@@ -157,7 +157,7 @@ func (v *validation) read(m member) (*node, *refusal, error) {
 	}
 	switch value.(type) {
 	case []any, *pyDict:
-		return nil, nil, fmt.Errorf("class_type of node %s is %s, not a string", m.name, kindName(kind))
+		return nil, nil, fmt.Errorf("class_type of node %s is %s, not a string", m.Name, kindName(kind))
 	}
 	name, _ := value.(string)
 	c, err := v.class(name)
@@ -168,7 +168,7 @@ func (v *validation) read(m member) (*node, *refusal, error) {
 		return nil, v.missing(n, kind, ": "+(&NoWorkerError{Classes: []string{pyStr(value)}}).Error()), nil
 	}
 	n.class = c
-	if inputs, ok := n.fields.at("inputs"); ok && inputs.Kind() == '{' {
+	if inputs, ok := n.fields.Get("inputs"); ok && inputs.Kind() == '{' {
 		if n.inputs, err = readObject(inputs); err != nil {
 			return nil, nil, err
 		}
@@ -188,10 +188,10 @@ func (v *validation) missing(n *node, class jsontext.Value, way string) *refusal
 		return r
 	}
 	r.kind = "missing_node_type"
-	about, _ := n.fields.at("_meta")
+	about, _ := n.fields.Get("_meta")
 	title := class
 	if o, err := readObject(about); err == nil {
-		if given, ok := o.at("title"); ok {
+		if given, ok := o.Get("title"); ok {
 			title = given
 		}
 	}
@@ -245,11 +245,11 @@ func (v *validation) judge(outputs []*node) (*checked, *refusal, error) {
 // verdictOf is the verdict of a node whose validation raised; info is what the
 // error says besides.
 func verdictOf(e *exception, kind, message string, info *object) *verdict {
-	if len(info.members) > 0 {
-		info.set("exception_message", text(e.message))
+	if len(info.Members()) > 0 {
+		info.Set("exception_message", text(e.message))
 	}
-	info.set("exception_type", text(e.class))
-	info.set("traceback", encode([]string{"  distorch: " + e.class + ": " + e.message + "\n"}))
+	info.Set("exception_type", text(e.class))
+	info.Set("traceback", encode([]string{"  distorch: " + e.class + ": " + e.message + "\n"}))
 	v := &verdict{}
 	v.add(kind, message, e.message, info)
 	return v
@@ -274,7 +274,7 @@ func (v *validation) node(n *node, depth int) (*verdict, *exception) {
 		v.path = v.path[:len(v.path)-1]
 	}()
 	if n.inputs == nil {
-		inputs, ok := n.fields.at("inputs")
+		inputs, ok := n.fields.Get("inputs")
 		switch {
 		case !ok:
 			return nil, raise("KeyError", "'inputs'")
@@ -291,11 +291,11 @@ func (v *validation) node(n *node, depth int) (*verdict, *exception) {
 		}
 	}
 	if n.class.dynamic {
-		for _, m := range n.inputs.members {
-			if slices.ContainsFunc(n.class.inputs, func(in input) bool { return in.name == m.name }) || m.value.Kind() != '[' {
+		for _, m := range n.inputs.Members() {
+			if slices.ContainsFunc(n.class.inputs, func(in input) bool { return in.name == m.Name }) || m.Value.Kind() != '[' {
 				continue
 			}
-			any := input{name: m.name, kind: "*", config: array(text("*"), (&object{}).value())}
+			any := input{name: m.Name, kind: "*", config: array(text("*"), (&object{}).JSON())}
 			if raised := v.input(n, &any, out, depth); raised != nil {
 				return nil, raised
 			}
@@ -310,7 +310,7 @@ func (v *validation) node(n *node, depth int) (*verdict, *exception) {
 }
 
 func (v *validation) input(n *node, in *input, out *verdict, depth int) *exception {
-	value, ok := n.inputs.at(in.name)
+	value, ok := n.inputs.Get(in.name)
 	if !ok {
 		if in.required && !dynamicType(in.kind) {
 			out.add("required_input_missing", "Required input is missing", in.name, fields("input_name", in.name))
@@ -341,7 +341,7 @@ func (v *validation) nodeErrors(bad []*node) *object {
 	out := &object{}
 	for _, n := range v.nodes {
 		if d := v.done[n.id]; d != nil && len(d.errors) > 0 && len(dependents[n.id]) > 0 {
-			out.set(n.id, fields("errors", d.errors, "dependent_outputs", dependents[n.id], "class_type", n.class.name).value())
+			out.Set(n.id, fields("errors", d.errors, "dependent_outputs", dependents[n.id], "class_type", n.class.name).JSON())
 		}
 	}
 	return out
@@ -379,11 +379,11 @@ func (v *validation) links(n *node) []*node {
 		return n.links
 	}
 	n.links = []*node{}
-	for _, m := range n.inputs.members {
-		if m.value.Kind() != '[' {
+	for _, m := range n.inputs.Members() {
+		if m.Value.Kind() != '[' {
 			continue
 		}
-		parts, err := elements(m.value)
+		parts, err := elements(m.Value)
 		if err != nil || len(parts) != 2 {
 			continue
 		}

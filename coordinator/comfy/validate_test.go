@@ -73,14 +73,14 @@ func outcome(t testing.TB, prompt string) string {
 		}
 		errors = c.nodeErrors
 	}
-	for _, n := range errors.members {
-		o, _ := readObject(n.value)
+	for _, n := range errors.Members() {
+		o, _ := readObject(n.Value)
 		all, _ := elements(firstOf(o, "errors"))
 		for _, e := range all {
 			o, _ := readObject(e)
 			kind, _ := asText(firstOf(o, "type"))
 			details, _ := asText(firstOf(o, "details"))
-			fmt.Fprintf(&b, "\n%s %s: %s", n.name, kind, details)
+			fmt.Fprintf(&b, "\n%s %s: %s", n.Name, kind, details)
 		}
 	}
 	return b.String()

@@ -193,7 +193,7 @@ func (r *run) resume(ctx context.Context) error {
 // recall gives the journal the frames that an adopted prompt began with.
 func (r *run) recall(kind string, raw json.RawMessage) {
 	if data, ok := asObject(raw); ok && r.isAdopted {
-		data = r.alias.apply(kind, data.with("prompt_id", quote(r.prompt.ID)))
-		r.journal.Recall(comfy.Message{Type: kind, Data: data.raw()})
+		data = r.alias.apply(kind, data.With("prompt_id", quote(r.prompt.ID)))
+		r.journal.Recall(comfy.Message{Type: kind, Data: data.JSON()})
 	}
 }

@@ -280,7 +280,7 @@ func (a api) prompt(ctx context.Context, body any) (string, error) {
 }
 
 // history is the entry of one prompt; ok says whether it has ended.
-func (a api) history(ctx context.Context, id string) (entry object, ok bool, err error) {
+func (a api) history(ctx context.Context, id string) (entry *object, ok bool, err error) {
 	raw, err := a.read(ctx, http.MethodGet, "/history/"+url.PathEscape(id), nil, nil, maxAnswerBytes)
 	if err != nil {
 		return nil, false, err
@@ -289,7 +289,7 @@ func (a api) history(ctx context.Context, id string) (entry object, ok bool, err
 	if err != nil {
 		return nil, false, fmt.Errorf("/history: %w", err)
 	}
-	v, ok := all.at(id)
+	v, ok := all.Get(id)
 	if !ok {
 		return nil, false, nil
 	}

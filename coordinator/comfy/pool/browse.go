@@ -93,7 +93,7 @@ func linkedPaths(path string, text []byte) (out []string) {
 		for _, f := range folders {
 			name, ok := asText(f)
 			if o, isObject := asObject(f); !ok && isObject {
-				name = o.text("name")
+				name = o.Text("name")
 			}
 			if name != "" && !strings.ContainsAny(name, "/?#%") {
 				out = append(out, path+"/"+name)

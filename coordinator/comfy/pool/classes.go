@@ -47,13 +47,13 @@ func parseClasses(raw []byte) (map[string]class, error) {
 	if err != nil {
 		return nil, fmt.Errorf("object_info: %w", err)
 	}
-	if len(all) > maxClasses {
-		return nil, fmt.Errorf("object_info has %d node classes; the limit is %d", len(all), maxClasses)
+	if len(all.Members()) > maxClasses {
+		return nil, fmt.Errorf("object_info has %d node classes; the limit is %d", len(all.Members()), maxClasses)
 	}
-	out := make(map[string]class, len(all))
-	for _, m := range all {
-		c := class{raw: m.value, inputs: map[string]input{}}
-		info, ok := asObject(m.value)
+	out := make(map[string]class, len(all.Members()))
+	for _, m := range all.Members() {
+		c := class{raw: m.Value, inputs: map[string]input{}}
+		info, ok := asObject(m.Value)
 		if !ok {
 			continue
 		}
@@ -61,37 +61,37 @@ func parseClasses(raw []byte) (map[string]class, error) {
 			c.inputs[name] = parseInput(spec)
 			return spec
 		})
-		types, _ := info.at("output")
+		types, _ := info.Get("output")
 		list, _ := asList(types)
 		for _, t := range list {
 			kind, _ := asText(t)
 			c.outputs = append(c.outputs, kind)
 		}
-		out[m.name] = c
+		out[m.Name] = c
 	}
 	return out, nil
 }
 
 // eachInput passes the required and optional inputs of a node class by fn, which
 // returns what stands in their place.
-func eachInput(info object, fn func(group, name string, spec json.RawMessage) json.RawMessage) object {
-	raw, _ := info.at("input")
+func eachInput(info *object, fn func(group, name string, spec json.RawMessage) json.RawMessage) *object {
+	raw, _ := info.Get("input")
 	groups, ok := asObject(raw)
 	if !ok {
 		return info
 	}
 	for _, group := range []string{"required", "optional"} {
-		raw, found := groups.at(group)
+		raw, found := groups.Get(group)
 		inputs, ok := asObject(raw)
 		if !found || !ok {
 			continue
 		}
-		for i, m := range inputs {
-			inputs[i].value = fn(group, m.name, m.value)
+		for _, m := range inputs.Members() {
+			inputs.Set(m.Name, fn(group, m.Name, m.Value))
 		}
-		groups = groups.with(group, inputs.raw())
+		groups = groups.With(group, inputs.JSON())
 	}
-	return info.with("input", groups.raw())
+	return info.With("input", groups.JSON())
 }
 
 // parseInput reads [[choices...], {...}], ["COMBO", {"options": [...]}] or
@@ -99,8 +99,8 @@ func eachInput(info object, fn func(group, name string, spec json.RawMessage) js
 func parseInput(spec json.RawMessage) input {
 	choices, options := choicesOf(spec)
 	in := input{}
-	for _, m := range options {
-		if strings.HasSuffix(m.name, "upload") && string(m.value) == "true" {
+	for _, m := range options.Members() {
+		if strings.HasSuffix(m.Name, "upload") && string(m.Value) == "true" {
 			in.brings = true
 		}
 	}
@@ -109,7 +109,7 @@ func parseInput(spec json.RawMessage) input {
 			in.files = append(in.files, s)
 		}
 	}
-	_, remote := options.at("remote")
+	_, remote := options.Get("remote")
 	if choices == nil || in.brings || remote {
 		return in
 	}
@@ -121,7 +121,7 @@ func parseInput(spec json.RawMessage) input {
 }
 
 // choicesOf is nil for an input that is no choice.
-func choicesOf(spec json.RawMessage) (choices []json.RawMessage, options object) {
+func choicesOf(spec json.RawMessage) (choices []json.RawMessage, options *object) {
 	l, ok := asList(spec)
 	if !ok || len(l) == 0 {
 		return nil, nil
@@ -133,7 +133,7 @@ func choicesOf(spec json.RawMessage) (choices []json.RawMessage, options object)
 		return append([]json.RawMessage{}, choices...), options
 	}
 	if kind, _ := asText(l[0]); kind == "COMBO" {
-		raw, _ := options.at("options")
+		raw, _ := options.Get("options")
 		if choices, ok := asList(raw); ok {
 			return choices, options
 		}
@@ -155,7 +155,7 @@ func withChoices(spec json.RawMessage, choices []json.RawMessage) json.RawMessag
 		l[0] = raw
 	} else if len(l) > 1 {
 		options, _ := asObject(l[1])
-		l[1] = options.with("options", raw).raw()
+		l[1] = options.With("options", raw).JSON()
 	}
 	out, err := json.Marshal(l)
 	if err != nil {
@@ -231,5 +231,5 @@ func withMore(raw json.RawMessage, more func(group, input string) []json.RawMess
 	if !changed {
 		return raw
 	}
-	return info.raw()
+	return info.JSON()
 }

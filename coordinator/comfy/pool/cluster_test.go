@@ -70,7 +70,7 @@ func named(name string) string {
 func offeredBy(t *testing.T, p *Pool, class string) (out []string) {
 	t.Helper()
 	info, _ := p.ObjectInfo()
-	classes, err := parseClasses(object{{class, info[class]}}.raw())
+	classes, err := parseClasses(objectOf(field(class, info[class])).JSON())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -40,7 +40,7 @@ func emptyListReason(loader json.RawMessage) (reason string, isEmpty bool) {
 	eachInput(info, func(_, name string, spec json.RawMessage) json.RawMessage {
 		if choices, options := choicesOf(spec); name == modelInput && len(choices) == 1 {
 			only, _ := asText(choices[0])
-			reason, isEmpty = options.text("tooltip"), only == noCluster
+			reason, isEmpty = options.Text("tooltip"), only == noCluster
 		}
 		return spec
 	})
@@ -115,7 +115,7 @@ func (a api) packLoader(ctx context.Context) (json.RawMessage, error) {
 		return nil, err
 	}
 	classes, _ := asObject(raw)
-	loader, _ := classes.at(DefaultLoader)
+	loader, _ := classes.Get(DefaultLoader)
 	return loader, nil
 }
 

@@ -37,11 +37,11 @@ func assign(t *testing.T, text string, pairs ...string) *comfy.Prompt {
 	g, _ := parseGraph([]byte(text))
 	for pair := range slices.Chunk(pairs, 2) {
 		n := g.nodes[pair[0]]
-		meta := object{{"title", quote("Node @" + pair[1])}}
+		meta := objectOf(field("title", quote("Node @"+pair[1])))
 		if name, ok := strings.CutPrefix(pair[1], "field:"); ok {
-			meta = object{{"distorch_worker", quote(name)}}
+			meta = objectOf(field("distorch_worker", quote(name)))
 		}
-		n.rest = n.rest.with("_meta", meta.raw())
+		n.rest = n.rest.With("_meta", meta.JSON())
 		g.nodes[pair[0]] = n
 	}
 	pr := prompted(t, "split", string(g.raw()))
@@ -111,13 +111,13 @@ func TestSplitPromptLooksLikeOne(t *testing.T) {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
 	for _, m := range h.messages {
-		if data, _ := asObject(m.Data); strings.Contains(string(m.Data), "distorch") || data.text("prompt_id") != pr.ID {
+		if data, _ := asObject(m.Data); strings.Contains(string(m.Data), "distorch") || data.Text("prompt_id") != pr.ID {
 			t.Errorf("the client sees a part: %s", m.Data)
 		}
 	}
-	raw, _ := h.last("progress_state").at("nodes")
-	if states, _ := asObject(raw); len(states) != 8 {
-		t.Errorf("the last progress_state has %v", states.names())
+	raw, _ := h.last("progress_state").Get("nodes")
+	if states, _ := asObject(raw); len(states.Members()) != 8 {
+		t.Errorf("the last progress_state has %v", states.Names())
 	}
 	if info, _ := p.ObjectInfo(); info[sendClass] != nil || info[receiveClass] != nil {
 		t.Error("clients see the transfer classes")
@@ -132,7 +132,7 @@ func TestSplitPromptLooksLikeOne(t *testing.T) {
 	requireIdle(t, p)
 
 	h, _, err = ran(t, p, pr)
-	raw, _ = h.last("execution_cached").at("nodes")
+	raw, _ = h.last("execution_cached").Get("nodes")
 	if cached, _ := asList(raw); err != nil || len(cached) != 8 || slices.Contains(h.kinds(), "executing 3") {
 		t.Errorf("the second run is not cached: %v, %s, %v", err, raw, h.kinds())
 	}
@@ -315,9 +315,9 @@ func TestTransferErrorsNameTheClientsNode(t *testing.T) {
 	p := started(t, Config{}, transferring(t, nil), transferring(t, full))
 	h, _, err := ran(t, p, assign(t, basic, "6", "a", "3", "b"))
 	frame := h.last("execution_error")
-	executed, _ := frame.at("executed")
-	if err == nil || frame.text("node_id") != "3" || frame.text("node_type") != "KSampler" || strings.Contains(string(frame.raw()), "distorch") || !strings.Contains(string(executed), `"6"`) {
-		t.Errorf("got %v and %s", err, frame.raw())
+	executed, _ := frame.Get("executed")
+	if err == nil || frame.Text("node_id") != "3" || frame.Text("node_type") != "KSampler" || strings.Contains(string(frame.JSON()), "distorch") || !strings.Contains(string(executed), `"6"`) {
+		t.Errorf("got %v and %s", err, frame.JSON())
 	}
 	p = started(t, Config{Storage: 16}, transferring(t, nil), transferring(t, nil))
 	_, _, err = ran(t, p, assign(t, basic, "6", "a", "3", "b"))

@@ -40,7 +40,7 @@ func (r *partRun) Binary(frame []byte) {
 // Text implements comfy.Sink. It holds back the part's last frame and drops those of added nodes.
 func (r *partRun) Text(m comfy.Message) {
 	data, _ := asObject(m.Data)
-	f, node := r.frames, data.text("node")
+	f, node := r.frames, data.Text("node")
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if _, isAdded := r.added[node]; isAdded {
@@ -62,10 +62,10 @@ func (r *partRun) Text(m comfy.Message) {
 		if !f.mergeCached(r, data) {
 			return
 		}
-		m.Data = data.with("nodes", textList(f.cached)).raw()
+		m.Data = data.With("nodes", textList(f.cached)).JSON()
 	case "progress_state":
 		f.mergeStates(r, data)
-		m.Data = data.with("nodes", f.states.raw()).raw()
+		m.Data = data.With("nodes", f.states.JSON()).JSON()
 	case "executing":
 		f.started[node] = true
 	case "executed":
@@ -78,25 +78,25 @@ func (r *partRun) Text(m comfy.Message) {
 }
 
 // noteValue records the file that a sendClass node has written.
-func (r *partRun) noteValue(node string, executed object) {
-	raw, _ := executed.at("output")
+func (r *partRun) noteValue(node string, executed *object) {
+	raw, _ := executed.Get("output")
 	output, _ := asObject(raw)
-	raw, _ = output.at(valuesOutput)
+	raw, _ = output.Get(valuesOutput)
 	items, _ := asList(raw)
 	if v, isSend := r.sends[node]; isSend && len(items) > 0 {
 		item, _ := asObject(items[0])
-		r.reported[v] = file{Name: item.text("filename"), Subfolder: strings.ReplaceAll(item.text("subfolder"), `\`, "/"), Type: cmp.Or(item.text("type"), kindTemp)}
+		r.reported[v] = file{Name: item.Text("filename"), Subfolder: strings.ReplaceAll(item.Text("subfolder"), `\`, "/"), Type: cmp.Or(item.Text("type"), kindTemp)}
 	}
 }
 
 // mergeCached adds a part's cached nodes to the list, and reports whether the client needs the list.
 // A node that an earlier part has run is not cached from the client's point of view.
-func (f *frameMerger) mergeCached(part *partRun, data object) bool {
+func (f *frameMerger) mergeCached(part *partRun, data *object) bool {
 	isNews := f.cached == nil
 	if isNews {
 		f.cached = []string{}
 	}
-	raw, _ := data.at("nodes")
+	raw, _ := data.Get("nodes")
 	nodes, _ := asList(raw)
 	for _, n := range nodes {
 		if id, _ := asText(n); slices.Contains(part.Nodes, id) && !f.started[id] && !slices.Contains(f.cached, id) {
@@ -107,21 +107,17 @@ func (f *frameMerger) mergeCached(part *partRun, data object) bool {
 }
 
 // mergeStates takes in the progress of a part's nodes.
-func (f *frameMerger) mergeStates(part *partRun, data object) {
-	raw, _ := data.at("nodes")
+func (f *frameMerger) mergeStates(part *partRun, data *object) {
+	raw, _ := data.Get("nodes")
 	nodes, _ := asObject(raw)
-	for _, n := range nodes {
-		if _, isAdded := part.added[n.name]; isAdded {
+	for _, n := range nodes.Members() {
+		if _, isAdded := part.added[n.Name]; isAdded {
 			continue
 		}
-		if i := slices.IndexFunc(f.states, func(m member) bool { return m.name == n.name }); i >= 0 {
-			f.states[i] = n
-		} else {
-			f.states = append(f.states, n)
-		}
-		if f.started[n.name] && !slices.Contains(f.finished, n.name) {
-			if state, _ := asObject(n.value); state.text("state") == "finished" {
-				f.finished = append(f.finished, n.name)
+		f.states.Set(n.Name, n.Value)
+		if f.started[n.Name] && !slices.Contains(f.finished, n.Name) {
+			if state, _ := asObject(n.Value); state.Text("state") == "finished" {
+				f.finished = append(f.finished, n.Name)
 			}
 		}
 	}
@@ -138,12 +134,12 @@ func (f *frameMerger) finish(part *partRun) {
 	m := *part.end
 	if m.Type != "execution_success" {
 		data, _ := asObject(m.Data)
-		id, class := part.clientNode(data.text("node_id"), data.text("node_type"))
-		if id != data.text("node_id") && m.Type == "execution_error" {
-			data = data.with("current_inputs", object{}.raw())
+		id, class := part.clientNode(data.Text("node_id"), data.Text("node_type"))
+		if id != data.Text("node_id") && m.Type == "execution_error" {
+			data = data.With("current_inputs", []byte("{}"))
 		}
-		data = data.with("node_id", quote(id)).with("node_type", quote(class)).with("executed", textList(f.finished))
-		m.Data = aliases{added: part.added}.prune(data, "current_outputs").raw()
+		data = data.With("node_id", quote(id)).With("node_type", quote(class)).With("executed", textList(f.finished))
+		m.Data = aliases{added: part.added}.prune(data, "current_outputs").JSON()
 	}
 	f.sink.Text(m)
 }

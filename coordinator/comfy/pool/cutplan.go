@@ -77,7 +77,7 @@ func (pl *planner) assigned(id string) string {
 	if len(pl.demand.Assigned) == 0 {
 		return ""
 	}
-	meta, _ := pl.graph.nodes[id].rest.at("_meta")
+	meta, _ := pl.graph.nodes[id].rest.Get("_meta")
 	a := cut.ReadAssignment(meta)
 	if a.InTitle && pl.pool.workers[a.Worker] == nil { // an ordinary title, such as "Style by @artist"
 		return ""
@@ -133,10 +133,10 @@ func (pl *planner) problem() *cut.Problem {
 	out.Workers = slices.Sorted(maps.Keys(out.CanTransfer))
 	for _, id := range pl.graph.ids {
 		n := cut.Node{ID: id, Class: pl.graph.nodes[id].class, Assigned: pl.assigned(id)}
-		for _, m := range pl.graph.nodes[id].inputs {
-			if from, slot, ok := link(m.value); ok {
+		for _, m := range pl.graph.nodes[id].inputs.Members() {
+			if from, slot, ok := link(m.Value); ok {
 				v := cut.Value{Node: from, Slot: slot}
-				n.Links = append(n.Links, cut.Link{Input: m.name, From: v, Type: pl.outputType(workers, v)})
+				n.Links = append(n.Links, cut.Link{Input: m.Name, From: v, Type: pl.outputType(workers, v)})
 			}
 		}
 		for _, w := range workers {

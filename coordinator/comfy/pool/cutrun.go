@@ -274,7 +274,7 @@ func (r *partRun) prompt(files map[cut.Value]string) *comfy.Prompt {
 		}
 	}
 	r.sends, r.added, r.reported = map[string]cut.Value{}, map[string]string{}, map[cut.Value]file{}
-	add := func(class, serves string, inputs object) string {
+	add := func(class, serves string, inputs *object) string {
 		id := "distorch_" + strconv.Itoa(len(r.added))
 		for whole.nodes[id].class != "" {
 			id += "_"
@@ -285,15 +285,15 @@ func (r *partRun) prompt(files map[cut.Value]string) *comfy.Prompt {
 	receivers := map[cut.Value]string{}
 	for _, c := range r.Receives {
 		if receivers[c.From] == "" {
-			receivers[c.From] = add(receiveClass, c.To, object{{"file", quote(files[c.From])}})
+			receivers[c.From] = add(receiveClass, c.To, objectOf(field("file", quote(files[c.From]))))
 		}
 		n := g.nodes[c.To]
-		n.inputs = n.inputs.with(c.Input, linkTo(cut.Value{Node: receivers[c.From]}))
+		n.inputs = n.inputs.With(c.Input, linkTo(cut.Value{Node: receivers[c.From]}))
 		g.nodes[c.To] = n
 	}
 	targets := slices.Clone(r.Outputs)
 	for _, v := range r.Sends {
-		id := add(sendClass, v.Node, object{{"value", linkTo(v)}, {"key", quote(rand.Text())}})
+		id := add(sendClass, v.Node, objectOf(field("value", linkTo(v)), field("key", quote(rand.Text()))))
 		r.sends[id], targets = v, append(targets, id)
 	}
 	return &comfy.Prompt{ID: client.ID, Graph: g.raw(), Outputs: targets, ExtraData: client.ExtraData}

@@ -29,17 +29,17 @@ func (r *run) collect(ctx context.Context, output json.RawMessage, cached bool) 
 	if !ok {
 		return output, nil
 	}
-	for i, m := range ui {
-		items, ok := asList(m.value)
-		if !ok || m.name == valuesOutput { // the values of a split prompt are not results
+	for _, m := range ui.Members() {
+		items, ok := asList(m.Value)
+		if !ok || m.Name == valuesOutput { // the values of a split prompt are not results
 			continue
 		}
 		for j, item := range items {
 			o, ok := asObject(item)
-			if !ok || o.text("filename") == "" {
+			if !ok || o.Text("filename") == "" {
 				continue
 			}
-			theirs := file{Name: o.text("filename"), Subfolder: strings.ReplaceAll(o.text("subfolder"), `\`, "/"), Type: o.text("type")}
+			theirs := file{Name: o.Text("filename"), Subfolder: strings.ReplaceAll(o.Text("subfolder"), `\`, "/"), Type: o.Text("type")}
 			if theirs.Type == "" {
 				theirs.Type = kindOutput
 			}
@@ -48,20 +48,20 @@ func (r *run) collect(ctx context.Context, output json.RawMessage, cached bool) 
 				return nil, fmt.Errorf("copy %s: %w", nameOf(theirs), err)
 			}
 			if ours != theirs {
-				o = o.with("filename", quote(ours.Name))
+				o = o.With("filename", quote(ours.Name))
 				if ours.Subfolder != theirs.Subfolder {
-					o = o.with("subfolder", quote(ours.Subfolder))
+					o = o.With("subfolder", quote(ours.Subfolder))
 				}
 			}
-			items[j] = o.raw()
+			items[j] = o.JSON()
 		}
 		raw, err := json.Marshal(items)
 		if err != nil {
 			return nil, err
 		}
-		ui[i].value = raw
+		ui.Set(m.Name, raw)
 	}
-	return ui.raw(), nil
+	return ui.JSON(), nil
 }
 
 // fetch copies one file of the worker. A node that was cached names the file of an
@@ -229,8 +229,8 @@ func (r *run) uploadInputs(ctx context.Context, g graph) (graph, error) {
 	out := g.copied()
 	for _, id := range g.ids {
 		n := out.nodes[id]
-		for i, m := range n.inputs {
-			value, ok := asText(m.value)
+		for _, m := range n.inputs.Members() {
+			value, ok := asText(m.Value)
 			if !ok || value == "" || len(value) > maxNameLen {
 				continue
 			}
@@ -250,7 +250,7 @@ func (r *run) uploadInputs(ctx context.Context, g graph) (graph, error) {
 				return g, fmt.Errorf("upload to the worker %s: %w", nameOf(f), err)
 			}
 			if theirs != f {
-				n.inputs[i].value = quote(annotation(theirs, value))
+				n.inputs.Set(m.Name, quote(annotation(theirs, value)))
 			}
 		}
 		out.nodes[id] = n

@@ -122,9 +122,9 @@ func prompted(t *testing.T, id, text string) *comfy.Prompt {
 	for _, id := range g.ids {
 		n := g.nodes[id]
 		classes[n.class] = true
-		for _, m := range n.inputs {
-			if v, ok := asText(m.value); ok && (strings.HasSuffix(m.name, "_name") || m.name == "image") {
-				p.Choices = append(p.Choices, comfy.Choice{Node: id, Class: n.class, Input: m.name, Value: v})
+		for _, m := range n.inputs.Members() {
+			if v, ok := asText(m.Value); ok && (strings.HasSuffix(m.Name, "_name") || m.Name == "image") {
+				p.Choices = append(p.Choices, comfy.Choice{Node: id, Class: n.class, Input: m.Name, Value: v})
 			}
 		}
 		if strings.HasPrefix(n.class, "Save") || strings.HasPrefix(n.class, "Preview") {
@@ -167,7 +167,7 @@ func (h *heard) kinds() (out []string) {
 			continue
 		}
 		o, _ := asObject(m.Data)
-		node := o.text("node") + o.text("node_id")
+		node := o.Text("node") + o.Text("node_id")
 		if node != "" {
 			node = " " + node
 		}
@@ -176,7 +176,7 @@ func (h *heard) kinds() (out []string) {
 	return out
 }
 
-func (h *heard) last(kind string) (out object) {
+func (h *heard) last(kind string) (out *object) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, m := range h.messages {
@@ -189,7 +189,7 @@ func (h *heard) last(kind string) (out object) {
 
 // image is the first picture of the last executed message.
 func (h *heard) image() comfy.FileRef {
-	raw, _ := h.last("executed").at("output")
+	raw, _ := h.last("executed").Get("output")
 	var out struct {
 		Images []struct{ Filename, Subfolder, Type string } `json:"images"`
 	}

@@ -57,7 +57,7 @@ func (r *run) relayFrame(ctx context.Context, f frame) error {
 func (r *run) message(ctx context.Context, m comfy.Message) error {
 	data, ok := asObject(m.Data)
 	id := r.promptID()
-	if !ok || id == "" || data.text("prompt_id") != id {
+	if !ok || id == "" || data.Text("prompt_id") != id {
 		return nil
 	}
 	r.started = true
@@ -65,7 +65,7 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		r.quiet = quietPolls // the worker's history has the missed outputs, so the run ends from there
 		return nil
 	}
-	node := data.text("node")
+	node := data.Text("node")
 	switch m.Type {
 	case "status":
 		return nil
@@ -74,7 +74,7 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 			return nil
 		}
 	case "execution_error":
-		said := data.text("exception_message")
+		said := data.Text("exception_message")
 		if r.alias.said && firstForward.MatchString(said) {
 			return errUnplaced
 		}
@@ -85,13 +85,13 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 			return errRefused
 		}
 		const fix = "copy the model's file to a ComfyUI worker, which then runs it itself"
-		data = data.with("exception_message", quote(strings.NewReplacer(refusalMark, fix, recordedRefusalMark, fix).Replace(said)))
+		data = data.With("exception_message", quote(strings.NewReplacer(refusalMark, fix, recordedRefusalMark, fix).Replace(said)))
 	case "executing":
 		if node == "" { // the end; a ComfyUI before 2024 has no other
 			return r.pollPrompt(ctx)
 		}
 	case "execution_cached":
-		raw, _ := data.at("nodes")
+		raw, _ := data.Get("nodes")
 		nodes, _ := asList(raw)
 		for _, n := range nodes {
 			if s, ok := asText(n); ok {
@@ -105,16 +105,16 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		if r.delivered[node] || r.isAdopted && r.journal.IsDelivered(node) {
 			return nil
 		}
-		raw, _ := data.at("output")
+		raw, _ := data.Get("output")
 		output, err := r.collect(ctx, raw, r.cached[node])
 		if err != nil {
 			return err
 		}
-		data = data.with("output", output)
+		data = data.With("output", output)
 		r.delivered[node] = true
 	}
 	data = r.alias.apply(m.Type, data)
-	m.Data = bytes.ReplaceAll(data.raw(), quote(id), quote(r.prompt.ID))
+	m.Data = bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID))
 	r.sink.Text(m)
 	switch m.Type {
 	case "execution_success":
@@ -127,12 +127,12 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 	return nil
 }
 
-func promptError(data object) error {
+func promptError(data *object) error {
 	out := &comfy.PromptError{
-		Node: data.text("node_id"), NodeType: data.text("node_type"),
-		Type: data.text("exception_type"), Message: data.text("exception_message"),
+		Node: data.Text("node_id"), NodeType: data.Text("node_type"),
+		Type: data.Text("exception_type"), Message: data.Text("exception_message"),
 	}
-	raw, _ := data.at("traceback")
+	raw, _ := data.Get("traceback")
 	lines, _ := asList(raw)
 	for _, l := range lines {
 		s, _ := asText(l)
@@ -159,11 +159,11 @@ func (r *run) binary(body []byte) ([]byte, bool) {
 		return nil, false
 	}
 	data, ok := asObject(body[8 : 8+n])
-	if !ok || data.text("prompt_id") != r.promptID() {
+	if !ok || data.Text("prompt_id") != r.promptID() {
 		return nil, false
 	}
-	data = r.alias.apply("progress", data.with("prompt_id", quote(r.prompt.ID)))
-	meta := data.raw()
+	data = r.alias.apply("progress", data.With("prompt_id", quote(r.prompt.ID)))
+	meta := data.JSON()
 	out := make([]byte, 0, 8+len(meta)+len(body)-8-int(n))
 	out = binary.BigEndian.AppendUint32(out, eventPreviewMetadata)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(meta)))
@@ -180,43 +180,43 @@ type aliases struct {
 }
 
 // apply gives a message the client's nodes.
-func (a aliases) apply(kind string, data object) object {
+func (a aliases) apply(kind string, data *object) *object {
 	if len(a.added) == 0 && len(a.classes) == 0 {
 		return data
 	}
-	id := data.text("node_id")
+	id := data.Text("node_id")
 	if of, ok := a.added[id]; ok {
 		id = of
 	}
 	for _, name := range []string{"node", "display_node", "node_id", "display_node_id", "real_node_id"} {
-		if of, ok := a.added[data.text(name)]; ok {
-			data = data.with(name, quote(of))
+		if of, ok := a.added[data.Text(name)]; ok {
+			data = data.With(name, quote(of))
 		}
 	}
 	switch kind {
 	case "execution_error", "execution_interrupted":
 		if class, ok := a.classes[id]; ok {
-			data = data.with("node_type", quote(class))
+			data = data.With("node_type", quote(class))
 		}
 		data = a.prune(data, "executed")
 		return a.prune(data, "current_outputs")
 	case "execution_cached":
 		return a.prune(data, "nodes")
 	case "progress_state":
-		raw, _ := data.at("nodes")
+		raw, _ := data.Get("nodes")
 		nodes, ok := asObject(raw)
 		if !ok {
 			return data
 		}
-		nodes = slices.DeleteFunc(nodes, func(m member) bool { _, added := a.added[m.name]; return added })
-		return data.with("nodes", nodes.raw())
+		nodes = nodes.Filter(func(id string) bool { _, added := a.added[id]; return !added })
+		return data.With("nodes", nodes.JSON())
 	}
 	return data
 }
 
 // prune takes nodes that the client does not have off a list.
-func (a aliases) prune(data object, name string) object {
-	raw, _ := data.at(name)
+func (a aliases) prune(data *object, name string) *object {
+	raw, _ := data.Get(name)
 	list, ok := asList(raw)
 	if !ok {
 		return data
@@ -235,5 +235,5 @@ func (a aliases) prune(data object, name string) object {
 	if err != nil {
 		return data
 	}
-	return data.with(name, pruned)
+	return data.With(name, pruned)
 }

@@ -40,7 +40,7 @@ func FuzzWorker(f *testing.F) {
 		}
 		if o, ok := asObject(raw); ok {
 			for _, kind := range []string{"progress_state", "execution_error", "execution_cached", "executing"} {
-				if !json.Valid(r.alias.apply(kind, o).raw()) {
+				if !json.Valid(r.alias.apply(kind, o).JSON()) {
 					t.Errorf("%s of %s", kind, raw)
 				}
 			}

@@ -6,13 +6,15 @@ package pool
 import (
 	"encoding/json"
 	"fmt"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonobject"
 )
 
 // node is one node of a prompt in ComfyUI's API form.
 type node struct {
 	class  string
-	inputs object
-	rest   object // the node as it came
+	inputs *object
+	rest   *object // the node as it came
 }
 
 // graph is a prompt, its nodes in their order.
@@ -27,18 +29,18 @@ func parseGraph(raw []byte) (graph, error) {
 	if err != nil {
 		return graph{}, fmt.Errorf("prompt: %w", err)
 	}
-	g := graph{nodes: make(map[string]node, len(all))}
-	for _, m := range all {
-		rest, ok := asObject(m.value)
+	g := graph{nodes: make(map[string]node, len(all.Members()))}
+	for _, m := range all.Members() {
+		rest, ok := asObject(m.Value)
 		if !ok {
-			return graph{}, fmt.Errorf("prompt: node %.40q: %w", m.name, errNoObject)
+			return graph{}, fmt.Errorf("prompt: node %.40q: %w", m.Name, jsonobject.ErrNotObject)
 		}
-		n := node{class: rest.text("class_type"), rest: rest}
-		if raw, ok := rest.at("inputs"); ok {
+		n := node{class: rest.Text("class_type"), rest: rest}
+		if raw, ok := rest.Get("inputs"); ok {
 			n.inputs, _ = asObject(raw)
 		}
-		g.ids = append(g.ids, m.name)
-		g.nodes[m.name] = n
+		g.ids = append(g.ids, m.Name)
+		g.nodes[m.Name] = n
 	}
 	return g, nil
 }
@@ -48,17 +50,17 @@ func (g graph) raw() json.RawMessage {
 	var out object
 	for _, id := range g.ids {
 		n := g.nodes[id]
-		o := n.rest.with("class_type", quote(n.class)).with("inputs", n.inputs.raw())
-		out = append(out, member{id, o.raw()})
+		o := n.rest.With("class_type", quote(n.class)).With("inputs", n.inputs.JSON())
+		out.Set(id, o.JSON())
 	}
-	return out.raw()
+	return out.JSON()
 }
 
 // copied can be changed without the original.
 func (g graph) copied() graph {
 	out := graph{ids: append([]string{}, g.ids...), nodes: make(map[string]node, len(g.nodes))}
 	for id, n := range g.nodes {
-		n.inputs = append(object{}, n.inputs...)
+		n.inputs = n.inputs.Clone()
 		out.nodes[id] = n
 	}
 	return out

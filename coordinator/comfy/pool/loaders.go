@@ -67,19 +67,19 @@ func (l loader) folder() string {
 
 // settings are what a loader says of where the model lies, as our loader takes it:
 // an allocation string, or gigabytes that rest off the compute device.
-func (l loader) settings(in object) (allocation string, virtual float64) {
+func (l loader) settings(in *object) (allocation string, virtual float64) {
 	if l.kind != spread && l.kind != spreadGGUF {
 		return "", 0 // a device of the worker's says nothing of the cluster
 	}
-	compute := in.text(l.part + "compute_device")
+	compute := in.Text(l.part + "compute_device")
 	if compute == "" {
-		compute = in.text("device")
+		compute = in.Text("device")
 	}
-	raw, given := in.at(l.part + "virtual_vram_gb")
+	raw, given := in.Get(l.part + "virtual_vram_gb")
 	if json.Unmarshal(raw, &virtual) != nil && given {
 		virtual = 0
 	}
-	expert, donor := strings.TrimSpace(in.text(l.part+"expert_mode_allocations")), in.text(l.part+"donor_device")
+	expert, donor := strings.TrimSpace(in.Text(l.part+"expert_mode_allocations")), in.Text(l.part+"donor_device")
 	switch {
 	case expert != "":
 		if !strings.Contains(expert, "#") && compute != "" {
@@ -99,42 +99,42 @@ func (l loader) settings(in object) (allocation string, virtual float64) {
 // described is object_info of a loader that no worker has but the cluster stands in
 // for, made of that of its base.
 func (l loader) described(class string, names []json.RawMessage, base json.RawMessage) json.RawMessage {
-	required := object{{l.input, quoted([]any{names})}}
+	required := objectOf(field(l.input, quoted([]any{names})))
 	if l.base == ggufAdvanced {
 		dtypes := []string{"default", "target", "float32", "float16", "bfloat16"}
-		required = append(required, member{"dequant_dtype", quoted([]any{dtypes, map[string]any{"default": "default"}})},
-			member{"patch_dtype", quoted([]any{dtypes, map[string]any{"default": "default"}})},
-			member{"patch_on_device", quoted([]any{"BOOLEAN", map[string]any{"default": false}})})
+		required = required.Merge(field("dequant_dtype", quoted([]any{dtypes, map[string]any{"default": "default"}})),
+			field("patch_dtype", quoted([]any{dtypes, map[string]any{"default": "default"}})),
+			field("patch_on_device", quoted([]any{"BOOLEAN", map[string]any{"default": false}})))
 	}
 	if info, ok := asObject(base); ok {
-		raw, _ := info.at("input")
+		raw, _ := info.Get("input")
 		groups, _ := asObject(raw)
-		raw, _ = groups.at("required")
+		raw, _ = groups.Get("required")
 		if of, ok := asObject(raw); ok {
 			required = of
 		}
 	}
 	text := func(value string) json.RawMessage { return quoted([]any{"STRING", map[string]any{"default": value}}) }
 	most := quoted([]any{"FLOAT", map[string]any{"default": 4.0, "min": 0.0, "max": 128.0, "step": 0.1}})
-	virtual := member{"virtual_vram_gb", most}
+	virtual := field("virtual_vram_gb", most)
 	flag := func(on bool) json.RawMessage { return quoted([]any{"BOOLEAN", map[string]any{"default": on}}) }
-	optional := object{}
+	optional := objectOf()
 	switch l.kind + l.part {
 	case onDevice + modelPart:
-		required = append(required, member{"unet_device", text("cuda:0")}, member{"clip_device", text("cuda:0")}, member{"vae_device", text("cuda:0")})
+		required = required.Merge(field("unet_device", text("cuda:0")), field("clip_device", text("cuda:0")), field("vae_device", text("cuda:0")))
 	case spread + modelPart:
 		for _, part := range []string{"unet", "clip"} {
-			required = append(required, member{part + "_compute_device", text("cuda:0")}, member{part + "_virtual_vram_gb", most}, member{part + "_donor_device", text("cpu")})
-			optional = append(optional, member{part + "_expert_mode_allocations", text("")})
+			required = required.Merge(field(part+"_compute_device", text("cuda:0")), field(part+"_virtual_vram_gb", most), field(part+"_donor_device", text("cpu")))
+			optional = optional.Merge(field(part+"_expert_mode_allocations", text("")))
 		}
-		required = append(required, member{"vae_device", text("cuda:0")})
-		optional = append(optional, member{"high_precision_loras", flag(true)}, member{"eject_models", flag(true)})
+		required = required.Merge(field("vae_device", text("cuda:0")))
+		optional = optional.Merge(field("high_precision_loras", flag(true)), field("eject_models", flag(true)))
 	case onDevice:
-		optional = object{{"device", text("cuda:0")}}
+		optional = objectOf(field("device", text("cuda:0")))
 	case spread:
-		optional = object{{"compute_device", text("cuda:0")}, virtual, {"donor_device", text("cpu")}, {"expert_mode_allocations", text("")}, {"eject_models", flag(true)}}
+		optional = objectOf(field("compute_device", text("cuda:0")), virtual, field("donor_device", text("cpu")), field("expert_mode_allocations", text("")), field("eject_models", flag(true)))
 	case spreadGGUF:
-		optional = object{{"device", text("cuda:0")}, virtual, {"use_other_vram", flag(false)}, {"expert_mode_allocations", text("")}}
+		optional = objectOf(field("device", text("cuda:0")), virtual, field("use_other_vram", flag(false)), field("expert_mode_allocations", text("")))
 	}
 	outputs := []string{"MODEL"}
 	if l.base == checkpointLoader {
@@ -142,14 +142,14 @@ func (l loader) described(class string, names []json.RawMessage, base json.RawMe
 	} else if part, ok := partLoaders[l.base]; ok {
 		outputs = []string{part.output}
 	}
-	return object{
-		{"input", object{{"required", required.raw()}, {"optional", optional.raw()}}.raw()},
-		{"input_order", quoted(map[string][]string{"required": required.names(), "optional": optional.names()})},
-		{"output", quoted(outputs)}, {"output_is_list", quoted(make([]bool, len(outputs)))}, {"output_name", quoted(outputs)},
-		{"name", quote(class)}, {"display_name", quote(class)},
-		{"description", quote("Loads a model on the distorch cluster.")}, {"python_module", quote("distorch")},
-		{"category", quote("distorch")}, {"output_node", quoted(false)},
-	}.raw()
+	return objectOf(
+		field("input", objectOf(field("required", required.JSON()), field("optional", optional.JSON())).JSON()),
+		field("input_order", quoted(map[string][]string{"required": required.Names(), "optional": optional.Names()})),
+		field("output", quoted(outputs)), field("output_is_list", quoted(make([]bool, len(outputs)))), field("output_name", quoted(outputs)),
+		field("name", quote(class)), field("display_name", quote(class)),
+		field("description", quote("Loads a model on the distorch cluster.")), field("python_module", quote("distorch")),
+		field("category", quote("distorch")), field("output_node", quoted(false)),
+	).JSON()
 }
 
 // quoted is v, of which JSON can be made, as JSON.

@@ -77,7 +77,7 @@ func (p *Pool) placePart(v *view, id string, l partLoader) (out place) {
 		if c, ok := w.classes[name]; ok {
 			out.class = name
 			out.own = !slices.ContainsFunc(l.files, func(input string) bool {
-				_, listed := c.inputs[input].spelt(n.inputs.text(input))
+				_, listed := c.inputs[input].spelt(n.inputs.Text(input))
 				return !listed && c.inputs[input].options != nil
 			})
 			break
@@ -86,44 +86,44 @@ func (p *Pool) placePart(v *view, id string, l partLoader) (out place) {
 	if !v.runsRecorded || v.how == none || l.ours == ourCheckpoint && v.refused(id) != "" {
 		return out
 	}
-	inputs := object{{compareInput, quoted(true)}}
+	inputs := objectOf(field(compareInput, quoted(true)))
 	for _, input := range l.files {
 		// The menu of the worker's node pack lists the cluster's files.
-		file, listed := w.classes[l.ours].inputs[l.ourInput(input)].spelt(n.inputs.text(input))
+		file, listed := w.classes[l.ours].inputs[l.ourInput(input)].spelt(n.inputs.Text(input))
 		if !listed {
 			return out
 		}
-		inputs = append(inputs, member{l.ourInput(input), quote(file)})
+		inputs.Set(l.ourInput(input), quote(file))
 	}
-	if kind, ok := n.inputs.at("type"); ok {
-		inputs = append(inputs, member{"type", kind})
+	if kind, ok := n.inputs.Get("type"); ok {
+		inputs.Set("type", kind)
 	}
 	if l.ours == ourCheckpoint {
-		inputs = append(inputs, p.precisionInputs(n.inputs)...)
+		inputs = inputs.Merge(p.precisionInputs(n.inputs)...)
 	}
-	var placement object
+	var placement []member
 	if v.how == asSaid {
 		placement = l.placementInputs(n.inputs)
 	}
-	out.ours, out.inputs, out.said = l.ours, append(inputs, placement...), placement != nil
+	out.ours, out.inputs, out.said = l.ours, inputs.Merge(placement...), placement != nil
 	return out
 }
 
 // placementInputs translates a loader's DisTorch settings into inputs of the node pack's class.
-func (l partLoader) placementInputs(given object) (out object) {
+func (l partLoader) placementInputs(given *object) (out []member) {
 	if allocation, virtual := l.settings(given); allocation != "" {
-		out = append(out, member{allocationInput, quote(allocation)})
+		out = append(out, field(allocationInput, quote(allocation)))
 	} else if virtual > 0 {
-		out = append(out, member{virtualInput, quoted(virtual)})
+		out = append(out, field(virtualInput, quoted(virtual)))
 	}
 	if l.part == "" {
 		return out
 	}
 	l.part = "clip_"
 	if allocation, virtual := l.settings(given); allocation != "" {
-		out = append(out, member{clipAllocationInput, quote(allocation)})
+		out = append(out, field(clipAllocationInput, quote(allocation)))
 	} else if virtual > 0 {
-		out = append(out, member{clipAllocationInput, quote("virtual_vram=" + strconv.FormatFloat(virtual, 'f', -1, 64) + "gb")})
+		out = append(out, field(clipAllocationInput, quote("virtual_vram="+strconv.FormatFloat(virtual, 'f', -1, 64)+"gb")))
 	}
 	return out
 }

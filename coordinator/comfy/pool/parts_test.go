@@ -46,7 +46,7 @@ func withNode(t *testing.T, id, class, inputs string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return string(all.with(id, json.RawMessage(`{"class_type": "`+class+`", "inputs": {`+inputs+`}}`)).raw())
+	return string(all.With(id, json.RawMessage(`{"class_type": "`+class+`", "inputs": {`+inputs+`}}`)).JSON())
 }
 
 func TestPartLoadersAreReplaced(t *testing.T) {

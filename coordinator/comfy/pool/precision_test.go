@@ -26,9 +26,9 @@ func TestReplacedLoaderGetsThePrecision(t *testing.T) {
 		w := &worker{classes: classes}
 		model := offered{Model: Model{File: "flux.safetensors", Deployment: c.deployment}}
 		l, _ := loaderOf(unetLoader)
-		in, _ := p.loaderInputs(p.ourLoader(w), model, l, object{{"weight_dtype", quote(c.weights)}})
-		if got := in.text(precisionInput) + "|" + in.text(kernelsInput); in == nil || got != c.want {
-			t.Errorf("%s: got %s, want %q", c.name, in.raw(), c.want)
+		in, _ := p.loaderInputs(p.ourLoader(w), model, l, objectOf(field("weight_dtype", quote(c.weights))))
+		if got := in.Text(precisionInput) + "|" + in.Text(kernelsInput); in == nil || got != c.want {
+			t.Errorf("%s: got %s, want %q", c.name, in.JSON(), c.want)
 		}
 	}
 }

@@ -332,7 +332,7 @@ func (p *Pool) Free(ctx context.Context, body json.RawMessage) error {
 	var g errgroup.Group
 	flags, _ := asObject(body)
 	isSet := func(name string) bool {
-		value, _ := flags.at(name)
+		value, _ := flags.Get(name)
 		return string(value) == "true"
 	}
 	if p.cfg.Free != nil { // there may be no worker, or none whose node pack passes it on

@@ -97,8 +97,8 @@ type view struct {
 func (p *Pool) view(w *worker, g graph) *view {
 	v := &view{worker: w, graph: g, ours: p.ourLoader(w), runsRecorded: p.canRecord(w), to: map[string][]edge{}, from: map[string][]edge{}, fed: map[string]string{}, meets: map[string]string{}}
 	for _, id := range g.ids {
-		for _, m := range g.nodes[id].inputs {
-			if from, slot, ok := link(m.value); ok {
+		for _, m := range g.nodes[id].inputs.Members() {
+			if from, slot, ok := link(m.Value); ok {
 				kind := w.output(g.nodes[from].class, slot)
 				v.to[from] = append(v.to[from], edge{id, kind, slot})
 				v.from[id] = append(v.from[id], edge{from, kind, slot})

@@ -54,12 +54,12 @@ func (how replacing) after() error {
 
 // place is where a loader's model runs.
 type place struct {
-	own    bool   // the worker has the file, and the class or that which it is made of
-	class  string // of the two, as which it loads it
-	ours   string // a loader of recorded models that replaces the whole node; empty: the diffusion model's loader
-	inputs object // of our loader in its place; nil: it is not replaced
-	said   bool   // they have what the loader says of the placement
-	why    string // it is not, though the cluster has the model
+	own    bool    // the worker has the file, and the class or that which it is made of
+	class  string  // of the two, as which it loads it
+	ours   string  // a loader of recorded models that replaces the whole node; empty: the diffusion model's loader
+	inputs *object // of our loader in its place; nil: it is not replaced
+	said   bool    // they have what the loader says of the placement
+	why    string  // it is not, though the cluster has the model
 }
 
 // isLoader reports whether nodes of a class can be replaced.
@@ -89,7 +89,7 @@ func (p *Pool) placed(v *view, id string) place {
 func (p *Pool) placeModel(v *view, id string) (out place) {
 	w, n := v.worker, v.graph.nodes[id]
 	l, _ := loaderOf(n.class)
-	value := n.inputs.text(l.input)
+	value := n.inputs.Text(l.input)
 	file := "" // of the worker's
 	for _, class := range []string{n.class, l.base} {
 		if c, there := w.classes[class]; there {
@@ -122,7 +122,7 @@ func (p *Pool) placeModel(v *view, id string) (out place) {
 		return out
 	}
 	if file != "" && v.ours.compares {
-		inputs = append(inputs, member{insteadInput, quote(file)})
+		inputs.Set(insteadInput, quote(file))
 	}
 	out.inputs, out.said = inputs, said
 	return out
@@ -178,7 +178,7 @@ func (p *Pool) replaced(w *worker, g graph, how replacing) (graph, aliases) {
 func (w *worker) plain(n node, class string) node {
 	known := w.classes[class].inputs
 	n.class = class
-	n.inputs = slices.DeleteFunc(slices.Clone(n.inputs), func(m member) bool { _, ok := known[m.name]; return !ok })
+	n.inputs = n.inputs.Filter(func(name string) bool { _, ok := known[name]; return ok })
 	return n
 }
 
@@ -188,9 +188,9 @@ func (g graph) relink(beside map[string]string) {
 		return
 	}
 	for _, n := range g.nodes {
-		for i, m := range n.inputs {
-			if source, slot, ok := link(m.value); ok && slot == 0 && beside[source] != "" {
-				n.inputs[i].value = json.RawMessage("[" + string(quote(beside[source])) + ",0]")
+		for _, m := range n.inputs.Members() {
+			if source, slot, ok := link(m.Value); ok && slot == 0 && beside[source] != "" {
+				n.inputs.Set(m.Name, json.RawMessage("["+string(quote(beside[source]))+",0]"))
 			}
 		}
 	}
@@ -215,13 +215,13 @@ func (in input) spelt(value string) (string, bool) {
 // spell writes the choices of a node as the worker lists them.
 func (w *worker) spell(n node) {
 	c := w.classes[n.class]
-	for i, m := range n.inputs {
-		value, ok := asText(m.value)
+	for _, m := range n.inputs.Members() {
+		value, ok := asText(m.Value)
 		if !ok || !strings.ContainsAny(value, `/\`) {
 			continue
 		}
-		if other, ok := c.inputs[m.name].spelt(value); ok && other != value {
-			n.inputs[i].value = quote(other)
+		if other, ok := c.inputs[m.Name].spelt(value); ok && other != value {
+			n.inputs.Set(m.Name, quote(other))
 		}
 	}
 }
@@ -253,25 +253,25 @@ func (p *Pool) ourLoader(w *worker) *ourLoader {
 	info, _ := asObject(c.raw)
 	out := &ourLoader{}
 	_, out.hasPrecision = c.inputs[precisionInput]
-	raw, _ := info.at("input")
+	raw, _ := info.Get("input")
 	groups, _ := asObject(raw)
-	raw, _ = groups.at("hidden")
+	raw, _ = groups.Get("hidden")
 	hidden, _ := asObject(raw)
-	_, out.compares = hidden.at(insteadInput)
+	_, out.compares = hidden.Get(insteadInput)
 	eachInput(info, func(group, name string, spec json.RawMessage) json.RawMessage {
 		choices, options := choicesOf(spec)
-		switch value, ok := options.at("default"); {
+		switch value, ok := options.Get("default"); {
 		case name == modelInput:
-			out.inputs = append(out.inputs, member{name, nil})
+			out.inputs.Set(name, nil)
 			for _, c := range choices {
 				s, _ := asText(c)
 				out.models = append(out.models, s)
 			}
 		case group != "required":
 		case ok:
-			out.inputs = append(out.inputs, member{name, value})
+			out.inputs.Set(name, value)
 		case len(choices) > 0:
-			out.inputs = append(out.inputs, member{name, choices[0]})
+			out.inputs.Set(name, choices[0])
 		}
 		return spec
 	})
@@ -282,7 +282,7 @@ func (p *Pool) ourLoader(w *worker) *ourLoader {
 // says of the placement: a deployment has its own. They are nil for a worker whose
 // loader lists neither the model nor its deployment: it is connected to another
 // cluster, or none.
-func (p *Pool) loaderInputs(ours *ourLoader, model offered, l loader, given object) (out object, said bool) {
+func (p *Pool) loaderInputs(ours *ourLoader, model offered, l loader, given *object) (out *object, said bool) {
 	if ours == nil {
 		return nil, false
 	}
@@ -294,31 +294,31 @@ func (p *Pool) loaderInputs(ours *ourLoader, model offered, l loader, given obje
 	if !deployed {
 		allocation, virtual = l.settings(given)
 	}
-	out = slices.Clone(ours.inputs)
-	for i, m := range out {
+	out = ours.inputs.Clone()
+	for _, m := range out.Members() {
 		switch {
-		case m.name == modelInput:
-			out[i].value = quote(chosen)
-		case m.name == virtualInput && virtual > 0:
-			out[i].value = quoted(virtual)
-		case m.name == allocationInput && allocation != "":
-			out[i].value = quote(allocation)
+		case m.Name == modelInput:
+			out.Set(m.Name, quote(chosen))
+		case m.Name == virtualInput && virtual > 0:
+			out.Set(m.Name, quoted(virtual))
+		case m.Name == allocationInput && allocation != "":
+			out.Set(m.Name, quote(allocation))
 		}
 	}
 	if ours.hasPrecision && !deployed {
-		out = append(out, p.precisionInputs(given)...)
+		out = out.Merge(p.precisionInputs(given)...)
 	}
 	return out, allocation != "" || virtual > 0
 }
 
 // precisionInputs returns the inputs of our loader that choose its kernels. A client's loader that
 // asks for fp8 products gets them on the GPUs that have them.
-func (p *Pool) precisionInputs(given object) (out object) {
+func (p *Pool) precisionInputs(given *object) (out []member) {
 	if p.cfg.Precision != "" && p.cfg.Precision != string(kernels.Exact) {
-		out = append(out, member{precisionInput, quote(p.cfg.Precision)})
+		out = append(out, field(precisionInput, quote(p.cfg.Precision)))
 	}
-	if given.text("weight_dtype") == "fp8_e4m3fn_fast" {
-		out = append(out, member{kernelsInput, quote(kernels.Set{kernels.FP8: kernels.UseFastest}.String())})
+	if given.Text("weight_dtype") == "fp8_e4m3fn_fast" {
+		out = append(out, field(kernelsInput, quote(kernels.Set{kernels.FP8: kernels.UseFastest}.String())))
 	}
 	return out
 }

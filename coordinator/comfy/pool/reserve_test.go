@@ -252,8 +252,8 @@ func TestReplacedCheckpoint(t *testing.T) {
 	if !ok || failed.Node != "1" || failed.NodeType != "CheckpointLoaderSimple" {
 		t.Errorf("error of the loader in its place: %+v", failed)
 	}
-	if d := h.last("execution_error"); strings.Contains(string(d.raw()), "_distorch") {
-		t.Errorf("the client hears %s", d.raw())
+	if d := h.last("execution_error"); strings.Contains(string(d.JSON()), "_distorch") {
+		t.Errorf("the client hears %s", d.JSON())
 	}
 }
 

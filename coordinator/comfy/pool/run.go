@@ -353,22 +353,22 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 }
 
 // conclude ends a run whose last frames were missed, by its history.
-func (r *run) conclude(ctx context.Context, entry object) error {
+func (r *run) conclude(ctx context.Context, entry *object) error {
 	r.isConcluding = true
-	raw, _ := entry.at("outputs")
+	raw, _ := entry.Get("outputs")
 	outputs, _ := asObject(raw)
-	for _, m := range outputs {
-		if r.delivered[m.name] {
+	for _, m := range outputs.Members() {
+		if r.delivered[m.Name] {
 			continue
 		}
-		data := object{{"node", quote(m.name)}, {"display_node", quote(m.name)}, {"output", m.value}, {"prompt_id", quote(r.promptID())}}
-		if err := r.message(ctx, comfy.Message{Type: "executed", Data: data.raw()}); err != nil {
+		data := objectOf(field("node", quote(m.Name)), field("display_node", quote(m.Name)), field("output", m.Value), field("prompt_id", quote(r.promptID())))
+		if err := r.message(ctx, comfy.Message{Type: "executed", Data: data.JSON()}); err != nil {
 			return err
 		}
 	}
-	raw, _ = entry.at("status")
+	raw, _ = entry.Get("status")
 	status, _ := asObject(raw)
-	raw, _ = status.at("messages")
+	raw, _ = status.Get("messages")
 	messages, _ := asList(raw)
 	for _, m := range messages {
 		pair, _ := asList(m)
@@ -382,7 +382,7 @@ func (r *run) conclude(ctx context.Context, entry object) error {
 			return r.message(ctx, comfy.Message{Type: kind, Data: pair[1]})
 		}
 	}
-	switch state := status.text("status_str"); state {
+	switch state := status.Text("status_str"); state {
 	case "success":
 		return errDone
 	default:

@@ -74,8 +74,8 @@ func TestRun(t *testing.T) {
 		t.Error(d)
 	}
 	for _, m := range h.messages {
-		if o, _ := asObject(m.Data); o.text("prompt_id") != "their id" {
-			t.Errorf("%s is of prompt %q", m.Type, o.text("prompt_id"))
+		if o, _ := asObject(m.Data); o.Text("prompt_id") != "their id" {
+			t.Errorf("%s is of prompt %q", m.Type, o.Text("prompt_id"))
 		}
 		if bytes.Contains(m.Data, []byte("-4")) && m.Type == "progress_state" && !bytes.Contains(m.Data, []byte(`"prompt_id":"their id"`)) {
 			t.Errorf("%s has the worker's id inside: %s", m.Type, m.Data)
