@@ -7,6 +7,11 @@ A child process for each idle PC runs a queued prompt up to its output nodes. At
 results in its cache, and runs the rest. A second executor in ComfyUI's own process would be unsafe, because progress,
 interrupts and the random generator are global.
 
+A PC takes the first prompt that it is forecast to finish before that prompt's turn, by its measured steps. At the end of
+the queue, ComfyUI waits for a PC of its own speed if that is sooner than computing the prompt. While other PCs have work,
+ComfyUI's own prompt samples and decodes on its PC alone. The first child starts at a low CPU priority with the first
+queue, and stays. A VAE in ComfyUI continues with the child's random state, so one that adds noise gives the same image.
+
 graph, fingerprints, forecast, schedule, reasons and pool decide without ComfyUI. dispatcher owns the state. hooks, turn
 and local run on ComfyUI's execution thread. child and worker run in a child.
 """

@@ -157,12 +157,12 @@ func inline(t *testing.T, value *yaml.Node) string {
 
 var metric = regexp.MustCompile(`distorch_[a-z_]+`)
 
-// TestChartWatches: the chart's alerts are those of docs/guides/monitoring.md, and its dashboard
-// asks for metrics that there are.
+// TestChartWatches: docs/guides/monitoring.md links the chart's alerts, and the alerts and
+// the dashboard query only metrics that exist.
 func TestChartWatches(t *testing.T) {
 	alerts := contents(t, "charts/distorch/files/alerts.yaml")
-	if !strings.Contains(contents(t, "docs/guides/monitoring.md"), "```yaml\n"+alerts+"```") {
-		t.Error("charts/distorch/files/alerts.yaml is not the distorch.rules.yml of docs/guides/monitoring.md; make them the same")
+	if !strings.Contains(contents(t, "docs/guides/monitoring.md"), "charts/distorch/files/alerts.yaml)") {
+		t.Error("docs/guides/monitoring.md does not link charts/distorch/files/alerts.yaml")
 	}
 	var source strings.Builder
 	for _, file := range []string{"events", "gauges", "metrics"} {
