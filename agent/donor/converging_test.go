@@ -11,7 +11,9 @@ import (
 
 // A replaced stage still holds the RAM when the request arrives. The request waits for it
 // only while the node is converging.
-func TestClaimWaitsForReplacedStages(t *testing.T) {
+func TestClaimWaitsForReplacedStages(t *testing.T) { simulate(t, testClaimWaitsForReplacedStages) }
+
+func testClaimWaitsForReplacedStages(t *testing.T) {
 	const size = 4 << 20
 	d := newDonor(t, listen(t, "127.0.0.1:0"), size, size, 2)
 	if err := d.ram.Take(size); err != nil {

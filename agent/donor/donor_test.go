@@ -32,6 +32,23 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
+// networks maps the name of each running simulation to its in-memory network.
+var networks sync.Map
+
+// simulate runs a test in virtual time and on an in-memory network. The test cannot call t.Run.
+func simulate(t *testing.T, test func(*testing.T)) {
+	networks.Store(t.Name(), new(memnet.Network))
+	defer networks.Delete(t.Name())
+	synctest.Test(t, test)
+}
+
+// networkOf returns the network of a simulation, or nil for a test on real sockets.
+func networkOf(t *testing.T) network.Network {
+	stored, _ := networks.Load(t.Name())
+	n, _ := stored.(network.Network)
+	return n
+}
+
 // ram is an account with real memory.
 type ram struct{ *engine.Account }
 
@@ -57,7 +74,7 @@ func (r ram) HostAccount() (used, peak, limit tensor.Bytes) { return r.Use() }
 
 // cables are the connections of a process, which a test can cut.
 type cables struct {
-	virtual *memnet.Network // nil for real sockets
+	virtual network.Network // nil for real sockets
 
 	mu    sync.Mutex
 	conns []net.Conn
@@ -70,10 +87,7 @@ func (c *cables) dial(ctx context.Context, addr string) (net.Conn, error) {
 	if c.pull {
 		return nil, errors.New("the cable is pulled")
 	}
-	if c.virtual != nil {
-		ctx = network.With(ctx, c.virtual)
-	}
-	conn, err := network.Dialer{}.DialContext(ctx, "tcp", addr)
+	conn, err := network.Dialer{}.DialContext(network.With(ctx, c.virtual), "tcp", addr)
 	if err == nil {
 		c.conns = append(c.conns, conn)
 	}
@@ -113,13 +127,17 @@ func (s service) Donate(stream pb.StageService_DonateServer) error { return s.m.
 
 func host(t *testing.T, c *cables) *transport.Host {
 	t.Helper()
-	h, err := transport.New(transport.Config{
+	cfg := transport.Config{
 		PeerFrom: func(context.Context) (string, string, error) { return "a", "agent", nil },
 		Credentials: func(transport.NodeID) (credentials.TransportCredentials, error) {
 			return insecure.NewCredentials(), nil
 		},
 		DialContext: c.dial, RedialFor: 300 * time.Millisecond,
-	})
+	}
+	if c.virtual = networkOf(t); c.virtual == nil {
+		cfg.RedialFor, cfg.SilentFor = time.Minute, time.Minute // only against hanging
+	}
+	h, err := transport.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,8 +149,8 @@ func host(t *testing.T, c *cables) *transport.Host {
 	return h
 }
 
-// newDonor serves a donor on ln until the test ends or stop is called. It keeps
-// memory for longer than a busy machine needs to dial again.
+// newDonor serves a donor on ln until the test ends or stop is called. It keeps the memory of a
+// disconnected owner for 10 s.
 func newDonor(t *testing.T, ln net.Listener, offer, limit tensor.Bytes, incarnation byte) *donor {
 	t.Helper()
 	return newDonorKeeping(t, ln, offer, limit, incarnation, 10*time.Second)
@@ -168,7 +186,7 @@ func newDonorKeeping(t *testing.T, ln net.Listener, offer, limit tensor.Bytes, i
 
 func listen(t *testing.T, addr string) net.Listener {
 	t.Helper()
-	ln, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", addr)
+	ln, err := network.ListenConfig{}.Listen(network.With(t.Context(), networkOf(t)), "tcp", addr)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -257,6 +275,7 @@ func check(t *testing.T, c *Claim, blocks [][]byte) {
 	}
 }
 
+// TestBlocksComeBack uses real sockets.
 func TestBlocksComeBack(t *testing.T) {
 	d := newDonor(t, listen(t, "127.0.0.1:0"), 8<<20, 0, 2)
 	d.Plans(plan(4, 1))
@@ -279,7 +298,9 @@ func TestBlocksComeBack(t *testing.T) {
 }
 
 // Whoever asks must be in a plan, and there must be room; numbers say how much.
-func TestRefusals(t *testing.T) {
+func TestRefusals(t *testing.T) { simulate(t, testRefusals) }
+
+func testRefusals(t *testing.T) {
 	d := newDonor(t, listen(t, "127.0.0.1:0"), 8e6, 9e6, 2)
 	d.Plans(plan(4, 1))
 	o := owner(t, &cables{}, 1)
@@ -305,13 +326,11 @@ func TestRefusals(t *testing.T) {
 		{"restarted owner", owner(t, &cables{}, 5), want(d, 4, 1000), ErrRefused, "restarted"},
 		{"restarted donor", o, edit(func(w *Want) { w.Incarnation = id(7) }), ErrLost, "agent den was restarted"},
 	} {
-		t.Run(tc.name, func(t *testing.T) {
-			_, err := tc.owner.Claim(t.Context(), tc.want)
-			var named *Error
-			if !errors.Is(err, tc.err) || !errors.As(err, &named) || named.Culprit() != "b" || !strings.Contains(err.Error(), tc.words) || !strings.Contains(err.Error(), "node den at "+d.addr) {
-				t.Errorf("got %v", err)
-			}
-		})
+		_, err := tc.owner.Claim(t.Context(), tc.want)
+		var named *Error
+		if !errors.Is(err, tc.err) || !errors.As(err, &named) || named.Culprit() != "b" || !strings.Contains(err.Error(), tc.words) || !strings.Contains(err.Error(), "node den at "+d.addr) {
+			t.Errorf("%s: got %v", tc.name, err)
+		}
 	}
 	// Stages of the node itself have taken the rest.
 	own, err := d.ram.HostBuffer(1.5e6)
@@ -337,29 +356,33 @@ func TestMemoryIsFreed(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			d := newDonorKeeping(t, listen(t, "127.0.0.1:0"), 8<<20, 0, 2, time.Second)
-			d.Plans(plan(4, 1))
-			cable := &cables{}
-			c := claim(t, owner(t, cable, 1), want(d, 4, 1<<20))
-			defer c.Close()
-			fill(t, c)
-			end(t, d, cable)
-			eventually(t, "not freed", func() bool { used, _ := d.Memory.Use(); return used == 0 })
-			select {
-			case <-c.Lost():
-			case <-time.After(10 * time.Second):
-				t.Fatal("the owner was not told")
-			}
-			err := c.Reader(0).Read(t.Context(), make([]byte, 1<<20))
-			if named, ok := errors.AsType[*Error](err); !ok || !errors.Is(err, ErrLost) || named.Node != "b" {
-				t.Errorf("got %v", err)
-			}
+			simulate(t, func(t *testing.T) {
+				d := newDonorKeeping(t, listen(t, "127.0.0.1:0"), 8<<20, 0, 2, time.Second)
+				d.Plans(plan(4, 1))
+				cable := &cables{}
+				c := claim(t, owner(t, cable, 1), want(d, 4, 1<<20))
+				defer c.Close()
+				fill(t, c)
+				end(t, d, cable)
+				eventually(t, "not freed", func() bool { used, _ := d.Memory.Use(); return used == 0 })
+				select {
+				case <-c.Lost():
+				case <-time.After(10 * time.Second):
+					t.Fatal("the owner was not told")
+				}
+				err := c.Reader(0).Read(t.Context(), make([]byte, 1<<20))
+				if named, ok := errors.AsType[*Error](err); !ok || !errors.Is(err, ErrLost) || named.Node != "b" {
+					t.Errorf("got %v", err)
+				}
+			})
 		})
 	}
 }
 
 // A connection that comes back within Keep costs nothing.
-func TestCutIsSurvived(t *testing.T) {
+func TestCutIsSurvived(t *testing.T) { simulate(t, testCutIsSurvived) }
+
+func testCutIsSurvived(t *testing.T) {
 	d := newDonor(t, listen(t, "127.0.0.1:0"), 8<<20, 0, 2)
 	d.Plans(plan(4, 1))
 	cable := &cables{}
@@ -390,7 +413,9 @@ func TestCutIsSurvived(t *testing.T) {
 }
 
 // Memory of an owner that is gone is not kept from one that needs it.
-func TestBrokenSessionsMakeRoom(t *testing.T) {
+func TestBrokenSessionsMakeRoom(t *testing.T) { simulate(t, testBrokenSessionsMakeRoom) }
+
+func testBrokenSessionsMakeRoom(t *testing.T) {
 	d := newDonor(t, listen(t, "127.0.0.1:0"), 2<<20, 0, 2)
 	d.cfg.Keep = time.Hour
 	d.Plans(plan(4, 1))
@@ -407,7 +432,9 @@ func TestBrokenSessionsMakeRoom(t *testing.T) {
 	claim(t, owner(t, &cables{}, 1), want(d, 4, 3<<19)).Close()
 }
 
-func TestRestartedDonor(t *testing.T) {
+func TestRestartedDonor(t *testing.T) { simulate(t, testRestartedDonor) }
+
+func testRestartedDonor(t *testing.T) {
 	ln := listen(t, "127.0.0.1:0")
 	d := newDonor(t, ln, 8<<20, 0, 2)
 	d.Plans(plan(4, 1))
@@ -431,22 +458,17 @@ func TestRestartedDonor(t *testing.T) {
 	}
 }
 
-func TestDeadDonor(t *testing.T) { synctest.Test(t, testDeadDonor) }
+func TestDeadDonor(t *testing.T) { simulate(t, testDeadDonor) }
 
 func testDeadDonor(t *testing.T) {
-	link := &cables{virtual: new(memnet.Network)}
-	ln, err := link.virtual.Listen("127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	d := newDonor(t, ln, 8<<20, 0, 2)
+	d := newDonor(t, listen(t, "127.0.0.1:0"), 8<<20, 0, 2)
 	d.Plans(plan(4, 1))
-	c := claim(t, owner(t, link, 1), want(d, 4, 1<<20))
+	c := claim(t, owner(t, &cables{}, 1), want(d, 4, 1<<20))
 	defer c.Close()
 	fill(t, c)
 	d.stop()
 	began := time.Now()
-	err = c.Reader(0).Read(t.Context(), make([]byte, 1<<20))
+	err := c.Reader(0).Read(t.Context(), make([]byte, 1<<20))
 	if _, ok := errors.AsType[transport.ErrPeerUnreachable](err); !ok && !errors.Is(err, ErrLost) || time.Since(began) > 3*time.Second {
 		t.Errorf("after %v: %v", time.Since(began), err)
 	}
@@ -486,7 +508,9 @@ func weights(n tensor.Bytes, seed uint64) []byte {
 	return b
 }
 
-func TestCompressedBlocks(t *testing.T) {
+func TestCompressedBlocks(t *testing.T) { simulate(t, testCompressedBlocks) }
+
+func testCompressedBlocks(t *testing.T) {
 	d := newDonor(t, listen(t, "127.0.0.1:0"), 64<<20, 0, 2)
 	d.Plans(plan(4, 1))
 	cable := &cables{}
@@ -585,7 +609,9 @@ func TestMisuse(t *testing.T) {
 }
 
 // The plan may reach the owner before the donor.
-func TestRequestWaitsForThePlan(t *testing.T) {
+func TestRequestWaitsForThePlan(t *testing.T) { simulate(t, testRequestWaitsForThePlan) }
+
+func testRequestWaitsForThePlan(t *testing.T) {
 	d := newDonor(t, listen(t, "127.0.0.1:0"), 8<<20, 0, 2)
 	d.Plans(plan(3, 1))
 	o := owner(t, &cables{}, 1)
@@ -597,6 +623,7 @@ func TestRequestWaitsForThePlan(t *testing.T) {
 		}
 		got <- err
 	}()
+	synctest.Wait() // the request has reached the donor
 	d.Plans(plan(4, 1))
 	if err := <-got; err != nil {
 		t.Error(err)

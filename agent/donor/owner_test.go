@@ -11,7 +11,9 @@ import (
 )
 
 // The network comes back after the claim's first dial has failed.
-func TestClaimOutlastsAFailedDial(t *testing.T) {
+func TestClaimOutlastsAFailedDial(t *testing.T) { simulate(t, testClaimOutlastsAFailedDial) }
+
+func testClaimOutlastsAFailedDial(t *testing.T) {
 	d := newDonor(t, listen(t, "127.0.0.1:0"), 1<<20, 0, 2)
 	d.Plans(plan(4, 1))
 	network := &cables{pull: true}
