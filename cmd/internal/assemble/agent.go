@@ -78,6 +78,9 @@ type Agent struct {
 	Drain <-chan struct{}
 	// Metrics are the process's metrics. They may be nil.
 	Metrics *metrics.Metrics
+
+	// wrapEngine decorates the engine that the configuration names; for tests. It may be nil.
+	wrapEngine func(engine.Engine) engine.Engine
 }
 
 // Calibrations returns the folder of a data directory that holds the calibration.
@@ -346,6 +349,9 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	}
 	defer a.during("looking for GPUs and starting PyTorch, which takes a while on a cold disk")()
 	cfg.Engine, cfg.EngineName, err = engineFactory{a.Config, cfg.Host, threads, a.Log, cfg.Shown}.engines(ctx)
+	if err == nil && a.wrapEngine != nil {
+		cfg.Engine = a.wrapEngine(cfg.Engine)
+	}
 	return cfg, err
 }
 

@@ -114,7 +114,7 @@ func startAgent(t testing.TB, name, token, dataDir string) *process {
 	return startAgentWith(t, name, token, testConfig(dataDir))
 }
 
-func startAgentWith(t testing.TB, name, token string, cfg *config.Config) *process {
+func startAgentWith(t testing.TB, name, token string, cfg *config.Config, change ...func(*Agent)) *process {
 	t.Helper()
 	own := *cfg // as startCoordinator's
 	cfg = &own
@@ -129,7 +129,11 @@ func startAgentWith(t testing.TB, name, token string, cfg *config.Config) *proce
 				return err
 			}
 		}
-		return Agent{Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Measure: rates, Ready: ready}.Run(ctx)
+		a := Agent{Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Measure: rates, Ready: ready}
+		for _, f := range change {
+			f(&a)
+		}
+		return a.Run(ctx)
 	})
 	p.dir = dir
 	return p

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -20,12 +21,10 @@ const comfyPrompt = `{"prompt": {
  "9": {"class_type": "SaveImage", "inputs": {"images": ["1", 0], "filename_prefix": "here"}}}}`
 
 // TestComfyWorkerIsRegistered: from `comfy add` to the picture of a prompt.
-func TestComfyWorkerIsRegistered(t *testing.T) {
-	w, err := comfyworker.Start(comfyworker.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(w.Kill)
+func TestComfyWorkerIsRegistered(t *testing.T) { simulate(t, testComfyWorkerIsRegistered) }
+
+func testComfyWorkerIsRegistered(t *testing.T) {
+	w := startComfyWorker(t, comfyworker.Config{})
 	cfg := testConfig(t.TempDir())
 	cfg.Comfy.Listen = "127.0.0.1:0"
 	control := pb.NewControlClient(operator(t, startCoordinator(t, cfg)))
@@ -74,13 +73,26 @@ func TestComfyWorkerIsRegistered(t *testing.T) {
 	}
 }
 
-func httpBody(t *testing.T, method, url, body string) []byte {
+// startComfyWorker starts a fake ComfyUI on the test's network.
+func startComfyWorker(t *testing.T, cfg comfyworker.Config) *comfyworker.Worker {
 	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), method, url, bytes.NewReader([]byte(body)))
+	cfg.Network = network.From(testContext(t))
+	w, err := comfyworker.Start(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
-	resp, err := http.DefaultClient.Do(req)
+	t.Cleanup(w.Kill)
+	return w
+}
+
+func httpBody(t *testing.T, method, url, body string) []byte {
+	t.Helper()
+	req, err := http.NewRequestWithContext(testContext(t), method, url, bytes.NewReader([]byte(body)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	client := http.Client{Transport: &http.Transport{DialContext: network.Dialer{}.DialContext, DisableKeepAlives: true}}
+	resp, err := client.Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}

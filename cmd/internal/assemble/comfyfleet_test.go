@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -77,7 +78,7 @@ func (s *studio) have(n int) {
 		s.workers = s.workers[:len(s.workers)-1]
 	}
 	for len(s.workers) < n {
-		w, err := comfyworker.Start(comfyworker.Config{})
+		w, err := comfyworker.Start(comfyworker.Config{Network: network.From(testContext(s.t))})
 		if err != nil {
 			s.t.Error(err)
 			return
@@ -107,9 +108,12 @@ func account(t *testing.T, server *httptest.Server) string {
 
 // TestComfyWorkersScale: the first worker says what there is, then none runs until a
 // prompt comes.
-func TestComfyWorkersScale(t *testing.T) {
+func TestComfyWorkersScale(t *testing.T) { simulate(t, testComfyWorkersScale) }
+
+func testComfyWorkersScale(t *testing.T) {
 	s := &studio{t: t}
-	server := httptest.NewTLSServer(s)
+	server := &httptest.Server{Listener: listen(t), Config: &http.Server{Handler: s}}
+	server.StartTLS()
 	t.Cleanup(func() { server.Close(); s.have(0) })
 	cfg := testConfig(t.TempDir())
 	cfg.Comfy.Listen = "127.0.0.1:0"

@@ -17,20 +17,17 @@ import (
 var unconnectedPack = map[string]json.RawMessage{"DistorchLoadDiffusionModel": json.RawMessage(
 	`{"input": {"required": {"model": [["(no cluster)"], {"tooltip": "no cluster is set: put a connection line into a file"}]}}, "output": ["MODEL"]}`)}
 
-func TestComfyWorkerJoinsWithItsAgent(t *testing.T) {
+func TestComfyWorkerJoinsWithItsAgent(t *testing.T) { simulate(t, testComfyWorkerJoinsWithItsAgent) }
+
+func testComfyWorkerJoinsWithItsAgent(t *testing.T) {
 	startWorker := func(address string) *comfyworker.Worker {
-		w, err := comfyworker.Start(comfyworker.Config{Classes: unconnectedPack, Listen: address})
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(w.Kill)
-		return w
+		return startComfyWorker(t, comfyworker.Config{Classes: unconnectedPack, Listen: address})
 	}
 	cfg := testConfig(t.TempDir())
 	cfg.Comfy.Listen = "127.0.0.1:0"
 	conn := operator(t, startCoordinator(t, cfg))
 	control := pb.NewControlClient(conn)
-	address := freeAddress(t)
+	address := closedPort(t)
 	cfg = testConfig(t.TempDir())
 	_, cfg.Agent.ComfyWorker, _ = net.SplitHostPort(address)
 	agent := startAgentWith(t, "den", token(t, conn), cfg)

@@ -69,7 +69,9 @@ func awaitDevice(t testing.TB, conn *grpc.ClientConn, what string, ok func(*pb.D
 // An agent whose device is far slower than its calibration says: it
 // finds that out by itself, measures again when it is idle, and later plans
 // are forecast by what it learned. A plan that runs stays.
-func TestFeedback(t *testing.T) {
+func TestFeedback(t *testing.T) { simulate(t, testFeedback) }
+
+func testFeedback(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	var measured atomic.Int32
@@ -82,7 +84,7 @@ func TestFeedback(t *testing.T) {
 				return err
 			}
 			return Agent{
-				Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Ready: ready,
+				Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Ready: ready, wrapEngine: pace,
 				Measure: func(_ context.Context, _ engine.Session, d tensor.DType) ([]measure.Rates, error) {
 					v := rate / float64(1+measured.Add(1)/2) // both dtypes take their turn
 					return []measure.Rates{{DType: d, Tokens: 1024, Elements: 1 << 20, Linear: v, Attention: v, Elementwise: v, Expand: v}}, nil
@@ -134,7 +136,9 @@ func TestFeedback(t *testing.T) {
 
 // Members that share tokens find out as well, the one that leads and the other, and the next plan
 // is forecast by it, though they are never idle for long enough to be measured again.
-func TestFeedbackOfMembers(t *testing.T) {
+func TestFeedbackOfMembers(t *testing.T) { simulate(t, testFeedbackOfMembers) }
+
+func testFeedbackOfMembers(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	for _, name := range []string{"a", "b"} {
@@ -146,7 +150,7 @@ func TestFeedbackOfMembers(t *testing.T) {
 				return err
 			}
 			return Agent{
-				Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Ready: ready,
+				Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Ready: ready, wrapEngine: pace,
 				Measure: func(_ context.Context, _ engine.Session, d tensor.DType) ([]measure.Rates, error) {
 					const v = 1e13 // no CPU does that
 					return []measure.Rates{{DType: d, Tokens: 1024, Elements: 1 << 20, Linear: v, Attention: v, Elementwise: v, Expand: v}}, nil

@@ -14,7 +14,9 @@ import (
 )
 
 // An operator may have a link measured that was not there when a node started.
-func TestMeasureLink(t *testing.T) {
+func TestMeasureLink(t *testing.T) { simulate(t, testMeasureLink) }
+
+func testMeasureLink(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	control := pb.NewControlClient(conn)

@@ -68,7 +68,9 @@ func generateVideo(t *testing.T, conn *grpc.ClientConn, first, second string) *f
 
 // Both models of a pair make a picture on a node that holds one of them at a time, with
 // the bits of two deployments that have memory of their own.
-func TestPairOnOneNode(t *testing.T) {
+func TestPairOnOneNode(t *testing.T) { simulate(t, testPairOnOneNode) }
+
+func testPairOnOneNode(t *testing.T) {
 	dir := t.TempDir()
 	videoFile(t, filepath.Join(dir, "wan_high_noise.safetensors"), 100)
 	videoFile(t, filepath.Join(dir, "wan_low_noise.safetensors"), 900)
@@ -82,7 +84,7 @@ func TestPairOnOneNode(t *testing.T) {
 		conn := operator(t, co)
 		cfg := testConfig(t.TempDir())
 		cfg.Agent.Memory, cfg.Models.Dirs = config.Bytes(memory), []string{dir}
-		startAgentWith(t, "a", token(t, conn), cfg)
+		startAgentWith(t, "a", token(t, conn), cfg, withPace)
 		control := pb.NewControlClient(conn)
 		for _, s := range specs {
 			eventually(t, "deployment "+s.Name, func() bool {

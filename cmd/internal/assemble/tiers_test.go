@@ -51,17 +51,19 @@ func tiersOf(p *pb.Plan) string {
 // TestTiersOfACluster deploys the demo model on simulated devices of little
 // memory: its blocks rest in every kind of tier, and the picture is the one that
 // a device with room for all gives.
-func TestTiersOfACluster(t *testing.T) {
+func TestTiersOfACluster(t *testing.T) { simulate(t, testTiersOfACluster) }
+
+func testTiersOfACluster(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	gpu := testConfig(t.TempDir())
 	gpu.Agent.Devices = []config.Device{
 		{Name: "sim:0", Memory: 14e6, H2D: 4e8}, {Name: "sim:1", Memory: 12e6, H2D: 4e8}, {Name: "sim:2", Memory: 60e6, H2D: 4e8},
 	}
-	startAgentWith(t, "gpu", token(t, conn), gpu)
+	startAgentWith(t, "gpu", token(t, conn), gpu, withPace)
 	ram := testConfig(t.TempDir())
 	ram.Models.Dirs, ram.Agent.Memory = nil, 5e8
-	donor := startAgentWith(t, "ram", token(t, conn), ram)
+	donor := startAgentWith(t, "ram", token(t, conn), ram, withPace)
 	var resident []byte
 	var class string // of its numerics; a simulated device computes natively, whatever the others have
 	for _, c := range []struct {
@@ -77,7 +79,7 @@ func TestTiersOfACluster(t *testing.T) {
 		{"automatic", &pb.DeploymentSpec{Split: "layers"}, ""},
 		{"fp8", &pb.DeploymentSpec{Storage: "fp8", Allocation: "gpu/sim:0,20%;gpu/cpu,80%#gpu/sim:0"}, "ram"},
 	} {
-		t.Run(c.name, func(t *testing.T) {
+		phase(t, c.name, func(t *testing.T) {
 			spec, err := deployAs(t, conn, c.spec)
 			if err != nil {
 				t.Fatal(err)
@@ -121,7 +123,7 @@ func TestTiersOfACluster(t *testing.T) {
 			}
 		})
 	}
-	t.Run("the donor leaves", func(t *testing.T) { donorLeaves(t, conn, donor) })
+	phase(t, "the donor leaves", func(t *testing.T) { donorLeaves(t, conn, donor) })
 }
 
 // donorLeaves stops the node that keeps blocks, which a person named: the

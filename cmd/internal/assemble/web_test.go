@@ -18,6 +18,7 @@ import (
 	"net/http"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -393,10 +394,12 @@ func testWebScopes(t *testing.T) {
 
 // TestWebCancel: a forward that its client cancels, by a call or by closing its
 // connection, ends at once, on the stages too, and the run goes on.
-func TestWebCancel(t *testing.T) {
+func TestWebCancel(t *testing.T) { simulate(t, testWebCancel) }
+
+func testWebCancel(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
-	startAgent(t, "a", token(t, conn), t.TempDir())
+	pc := startReplicaPC(t, conn, "a", false)
 	c := newWebClient(t, conn, "comfy")
 	const pixels = 1024
 	c.json("PUT", "/v1/deployments/demo", map[string]any{"model": "demo", "workload": map[string]int64{"width": pixels, "height": pixels, "text_tokens": 5, "in_flight": 1}})
@@ -406,38 +409,41 @@ func TestWebCancel(t *testing.T) {
 	body := safetensorsOf(t, tensor.F32, map[string]string{"run": "r", "id": "f"}, append(slices.Clone(cond), large...)...)
 	const path = "/v1/deployments/demo/forward"
 
-	type answer struct {
-		code int
-		body []byte
+	// held starts a forward, and returns when the stage is computing it. The stage then waits for release.
+	held := func(post func()) (ended <-chan struct{}, release func()) {
+		gate, done := make(chan struct{}), make(chan struct{})
+		before := pc.waiting.Load()
+		pc.hold.Store(&gate)
+		go func() {
+			defer close(done)
+			post()
+		}()
+		eventually(t, "the stage computes", func() bool { return pc.waiting.Load() > before })
+		return done, func() { pc.hold.Store(nil); close(gate) }
 	}
-	done := make(chan answer, 1)
-	go func() {
-		code, out := c.do("POST", path, body)
-		done <- answer{code, out}
-	}()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for canceled := false; !canceled; <-tick.C {
-		code, _ := c.do("POST", "/v1/forwards/f/cancel", nil)
-		canceled = code == http.StatusOK
-		select {
-		case a := <-done:
-			if !canceled {
-				t.Fatalf("answered before it could be canceled: %d", a.code)
-			}
-			done <- a
-		default:
+	ended, release := held(func() {
+		if code, out := c.do("POST", path, body); code != 499 || !bytes.Contains(out, []byte("canceled by its client")) {
+			t.Errorf("canceled by a call: %d %s", code, out)
 		}
+	})
+	if code, out := c.do("POST", "/v1/forwards/f/cancel", nil); code != http.StatusOK {
+		t.Errorf("cancel: %d %s", code, out)
 	}
-	if a := <-done; a.code != 499 || !bytes.Contains(a.body, []byte("canceled by its client")) {
-		t.Errorf("canceled by a call: %d %s", a.code, a.body)
-	}
-	ctx, leave := context.WithTimeout(t.Context(), 50*time.Millisecond)
-	defer leave()
-	if res, err := c.http.Do(c.request(ctx, "POST", path, body)); err == nil {
-		_ = res.Body.Close()
-		t.Errorf("one whose client left was answered: %d", res.StatusCode)
-	}
+	<-ended
+	release()
+	synctest.Wait() // the stage has ended the forward
+
+	ctx, leave := context.WithCancel(t.Context())
+	ended, release = held(func() {
+		if res, err := c.http.Do(c.request(ctx, "POST", path, body)); err == nil {
+			_ = res.Body.Close()
+			t.Errorf("one whose client left was answered: %d", res.StatusCode)
+		}
+	})
+	leave()
+	<-ended
+	synctest.Wait() // the endpoint has seen the closed connection
+	release()
 	// The one slot is free again for the next forward of the run.
 	if _, _, err := c.forward("demo", tensor.F32, map[string]string{"run": "r"}, append(slices.Clone(cond), step...)...); err != nil {
 		t.Error(err)

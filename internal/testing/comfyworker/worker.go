@@ -23,6 +23,8 @@ import (
 	"time"
 
 	"github.com/coder/websocket"
+
+	"github.com/distorch/distorch/internal/base/network"
 )
 
 // classes are node classes of ComfyUI 0.3.64, texts and file lists left out.
@@ -56,6 +58,12 @@ type Config struct {
 	Pages map[string]string
 	// Listen is where it answers; a free port of loopback unless set.
 	Listen string
+	// Network is the network to listen on. Nil selects the operating system's.
+	Network network.Network
+}
+
+func (c Config) listen(address string) (net.Listener, error) {
+	return network.ListenConfig{}.Listen(network.With(context.Background(), c.Network), "tcp", address)
 }
 
 // Node is a node that runs.
@@ -133,8 +141,7 @@ func Start(cfg Config) (*Worker, error) {
 		w.classes[name] = c
 	}
 	w.fill()
-	var lc net.ListenConfig
-	l, err := lc.Listen(context.Background(), "tcp", cmp.Or(cfg.Listen, "127.0.0.1:0"))
+	l, err := cfg.listen(cmp.Or(cfg.Listen, "127.0.0.1:0"))
 	if err != nil {
 		return nil, err
 	}
@@ -150,8 +157,7 @@ func Restart(cfg Config, address string) (*Worker, error) {
 		return nil, err
 	}
 	w.Kill()
-	var lc net.ListenConfig
-	l, err := lc.Listen(context.Background(), "tcp", address)
+	l, err := cfg.listen(address)
 	if err != nil {
 		return nil, err
 	}
