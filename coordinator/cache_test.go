@@ -48,8 +48,9 @@ func isAt(entry, location string) func(*store.State) bool {
 	}
 }
 
-func TestClaimsOfAllCoordinatorsCount(t *testing.T) {
-	t.Parallel()
+func TestClaimsOfAllCoordinatorsCount(t *testing.T) { simulate(t, testClaimsOfAllCoordinatorsCount) }
+
+func testClaimsOfAllCoordinatorsCount(t *testing.T) {
 	c := newCacheCluster(t, "x", "y")
 	leader, _ := c.run("one:1")
 	endRun := c.hold(leader, "den", "x")
@@ -115,17 +116,19 @@ func TestOperatorsDeployLoadsAnEntry(t *testing.T) {
 	t.Parallel()
 	for _, ifChanged := range []bool{false, true} {
 		t.Run(fmt.Sprint("ifChanged=", ifChanged), func(t *testing.T) {
-			c := newCacheCluster(t)
-			co, _ := c.run("one:1")
-			made, err := co.Deploy(OnBehalf(t.Context(), "comfy"), &pb.DeployRequest{Spec: spec("x", "m")})
-			if err != nil {
-				t.Fatal(err)
-			}
-			again, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: made.Spec, IfChanged: ifChanged})
-			if err != nil || again.Spec.Client != "comfy" {
-				t.Fatalf("%v, %v", again, err)
-			}
-			c.until("x is placed", isAt("x", view.OnGPU))
+			simulate(t, func(t *testing.T) {
+				c := newCacheCluster(t)
+				co, _ := c.run("one:1")
+				made, err := co.Deploy(OnBehalf(t.Context(), "comfy"), &pb.DeployRequest{Spec: spec("x", "m")})
+				if err != nil {
+					t.Fatal(err)
+				}
+				again, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: made.Spec, IfChanged: ifChanged})
+				if err != nil || again.Spec.Client != "comfy" {
+					t.Fatalf("%v, %v", again, err)
+				}
+				c.until("x is placed", isAt("x", view.OnGPU))
+			})
 		})
 	}
 }
@@ -169,7 +172,10 @@ func TestOldCoordinatorTurnsTheCacheOff(t *testing.T) {
 }
 
 func TestOldestUnloadedEntriesAreRemoved(t *testing.T) {
-	t.Parallel()
+	simulate(t, testOldestUnloadedEntriesAreRemoved)
+}
+
+func testOldestUnloadedEntriesAreRemoved(t *testing.T) {
 	var names []string
 	for i := range modelcache.MaxUnloaded + 2 {
 		names = append(names, fmt.Sprint("e", i))

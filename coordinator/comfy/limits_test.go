@@ -123,10 +123,13 @@ func TestCutOffUploads(t *testing.T) {
 
 // TestStalledBodies: clients that send the beginning of a body and nothing more hold
 // neither the places of uploads nor the room for large bodies.
-func TestStalledBodies(t *testing.T) {
-	_, base := serve(t, Config{Backend: newFake(t, 0, nil), MaxUploadBytes: 2 << 20, BodyPause: 50 * time.Millisecond})
+func TestStalledBodies(t *testing.T) { synctest.Test(t, testStalledBodies) }
+
+func testStalledBodies(t *testing.T) {
+	ctx := network.With(t.Context(), new(memnet.Network))
+	_, base := serveOn(ctx, t, Config{Backend: newFake(t, 0, nil), MaxUploadBytes: 2 << 20, BodyPause: 50 * time.Millisecond})
 	for i := range uploadsAtOnce + 1 {
-		c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", strings.TrimPrefix(base, "http://"))
+		c, err := network.Dialer{}.DialContext(ctx, "tcp", strings.TrimPrefix(base, "http://"))
 		if err != nil {
 			t.Fatal(err)
 		}
