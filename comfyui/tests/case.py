@@ -5,6 +5,7 @@
 
 import os
 import unittest
+import unittest.mock
 
 import torch
 
@@ -13,6 +14,16 @@ import server
 from comfy.samplers import Guider
 from comfyui import nodes
 
+HANG_SECONDS = 60  # a deadline that only a hanging test reaches
+# These limits of a few seconds would expire on a busy machine. A test of one of them sets it itself.
+SHORT_LIMITS = (
+    "comfyui.cluster.FIRST_SECONDS",
+    "comfyui.cluster.LIST_TIMEOUT",
+    "comfyui.late.LONG_SECONDS",
+    "comfyui.machine.TIMEOUT_SECONDS",
+    "comfyui.replicas.TIMEOUT_SECONDS",
+)
+
 
 class Connected(unittest.TestCase):
     """A test on a fake cluster with one deployment, called there."""
@@ -20,6 +31,10 @@ class Connected(unittest.TestCase):
     model = None
 
     def setUp(self):
+        for name in SHORT_LIMITS:
+            limit = unittest.mock.patch(name, HANG_SECONDS)
+            limit.start()
+            self.addCleanup(limit.stop)
         self.server = server.Server(self.model)
         self.addCleanup(self.server.close)
         self.server.deployments["there"] = {

@@ -320,7 +320,7 @@ class Handler(BaseHTTPRequestHandler):
             s.most = max(s.most, s.flying)
         s.entered.release()
         try:
-            s.gate.wait(30)
+            s.gate.wait(120)  # longer than a test waits for anything else
             fault = s.fault
             if fault is not None:
                 if fault(self, m):

@@ -163,9 +163,11 @@ class Connections(case.Connected):
         self.assertEqual(c.name, self.server.address)
         thawed = threading.Event()
         self.addCleanup(thawed.set)
-        wait = freeze(self.server, thawed)
+        wait, watch = freeze(self.server, thawed), c._watch
         with (
-            unittest.mock.patch.object(client, "FROZEN_SECONDS", 0.2),
+            unittest.mock.patch.object(client, "FROZEN_SECONDS", 0.01),
+            # The short limit applies only to the frozen coordinator, so the other one may be slow.
+            unittest.mock.patch.object(c, "_watch", lambda at, *args: watch(at, *args) if at == 0 else None),
             unittest.mock.patch.multiple(server.Handler, do_GET=wait, do_POST=wait),
         ):
             c.call(*call, timeout=60)

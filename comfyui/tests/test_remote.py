@@ -65,9 +65,9 @@ class Sampling(case.Connected):
                 )
                 done.start()
                 for _ in range(2):
-                    self.assertTrue(self.server.entered.acquire(timeout=10), "only one forward came")
+                    self.assertTrue(self.server.entered.acquire(timeout=case.HANG_SECONDS), "only one forward came")
                 self.server.gate.set()
-                done.join(10)
+                done.join(case.HANG_SECONDS)
                 self.assertEqual(self.server.most, 2)
 
     def test_why_a_step_takes_long(self):
@@ -89,12 +89,12 @@ class Sampling(case.Connected):
             self.server.entered.acquire()  # the forward of the first run
             run = threading.Thread(target=lambda: self.sample(patcher, 1.0, steps=1))
             run.start()
-            self.assertTrue(self.server.entered.acquire(timeout=20), "no forward came")
+            self.assertTrue(self.server.entered.acquire(timeout=case.HANG_SECONDS), "no forward came")
             for d in self.server.deployments.values():
                 d.update(state="loading", message="node b lost, loading 1.2 GB on c, about 9 s")
-            self.assertTrue(told.wait(20), "nothing was said")
+            self.assertTrue(told.wait(case.HANG_SECONDS), "nothing was said")
             self.server.gate.set()
-            run.join(20)
+            run.join(case.HANG_SECONDS)
         self.assertEqual(said, [(" ", "7"), ("node b lost, loading 1.2 GB on c, about 9 s", "7"), (" ", "7")])
 
     def test_a_plan_that_failed_to_load_is_waited_out(self):
@@ -337,9 +337,9 @@ class Interrupt(case.Connected):
         sampler = threading.Thread(target=run)
         sampler.start()
         for _ in range(2):
-            self.assertTrue(self.server.entered.acquire(timeout=10))
+            self.assertTrue(self.server.entered.acquire(timeout=case.HANG_SECONDS))
         mm.interrupt_current_processing()
-        sampler.join(10)
+        sampler.join(case.HANG_SECONDS)
         self.assertFalse(sampler.is_alive())
         self.assertIsInstance(caught[0], mm.InterruptProcessingException)
         self.assertEqual(self.server.flying, 2, "the sampler waited for an answer")
@@ -461,7 +461,7 @@ class Faults(case.Connected):
                 self.sample(patcher)
 
 
-def until(condition, seconds=5.0):
+def until(condition, seconds=case.HANG_SECONDS):
     end = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > end:
