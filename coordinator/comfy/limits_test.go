@@ -126,6 +126,7 @@ func TestCutOffUploads(t *testing.T) {
 func TestStalledBodies(t *testing.T) { synctest.Test(t, testStalledBodies) }
 
 func testStalledBodies(t *testing.T) {
+	defer time.Sleep(time.Second) // net/http lingers for 500 ms before it closes a connection
 	ctx := network.With(t.Context(), new(memnet.Network))
 	_, base := serveOn(ctx, t, Config{Backend: newFake(t, 0, nil), MaxUploadBytes: 2 << 20, BodyPause: 50 * time.Millisecond})
 	for i := range uploadsAtOnce + 1 {

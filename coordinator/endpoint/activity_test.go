@@ -6,6 +6,7 @@ package endpoint
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -13,6 +14,10 @@ import (
 
 // The test's agents report only two durations, as those of the last release do.
 func TestActivityOfOwnAndRelayedForwards(t *testing.T) {
+	synctest.Test(t, testActivityOfOwnAndRelayedForwards)
+}
+
+func testActivityOfOwnAndRelayedForwards(t *testing.T) {
 	var w *stages
 	s, w := newStages(t, func(c *Config) {
 		c.Driven = func(context.Context, string, *Forward, []*pb.Tensor) (*Answer, error) {

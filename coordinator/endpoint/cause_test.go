@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -16,7 +17,9 @@ import (
 )
 
 // The causes that agents send are tested with real agents, in cmd/internal/assemble.
-func TestCausesOfEndpoints(t *testing.T) {
+func TestCausesOfEndpoints(t *testing.T) { synctest.Test(t, testCausesOfEndpoints) }
+
+func testCausesOfEndpoints(t *testing.T) {
 	s, w := newStages(t, func(c *Config) {
 		c.Driven = func(context.Context, string, *Forward, []*pb.Tensor) (*Answer, error) { return nil, ErrDriverGone }
 	})

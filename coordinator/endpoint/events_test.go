@@ -28,7 +28,7 @@ func TestEventsOfALoss(t *testing.T) {
 			w.frozen["b"], w.dead["b"] = true, context.DeadlineExceeded
 		},
 	} {
-		t.Run(name, func(t *testing.T) {
+		runVirtual(t, name, func(t *testing.T) {
 			var mu sync.Mutex
 			var told []string
 			s, w := newStages(t, func(c *Config) {

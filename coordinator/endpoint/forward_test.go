@@ -31,7 +31,9 @@ func must(t testing.TB, s *Server, f *Forward) *Answer {
 
 // TestRunIsAnnouncedOnce: stages are told of a run and its conditioning once, whatever
 // the number of steps, and of each size.
-func TestRunIsAnnouncedOnce(t *testing.T) {
+func TestRunIsAnnouncedOnce(t *testing.T) { synctest.Test(t, testRunIsAnnouncedOnce) }
+
+func testRunIsAnnouncedOnce(t *testing.T) {
 	s, w := newStages(t)
 	for step := range uint32(3) {
 		a := must(t, s, w.forward(s, "r", step))
@@ -63,7 +65,7 @@ func TestLostStage(t *testing.T) {
 		"another file":        {"native/1/f32", "y", "g", "changed at step 8 (the file of m holds something else than before)"},
 		"a file not read yet": {"native/1/f32", "", "g", "changed at step 8 if the file of m holds something else than before, which is not known yet"},
 	} {
-		t.Run(name, func(t *testing.T) {
+		runVirtual(t, name, func(t *testing.T) {
 			s, w := newStages(t)
 			w.now.Plan.Content, w.now.Plan.Graph = "x", "g"
 			next := planOf(2, c.class, "a", "c")
@@ -102,7 +104,9 @@ func TestLostStage(t *testing.T) {
 
 // TestSameNumerics: a run that may not change waits for a plan of its class, also at an
 // endpoint that has not seen it before.
-func TestSameNumerics(t *testing.T) {
+func TestSameNumerics(t *testing.T) { synctest.Test(t, testSameNumerics) }
+
+func testSameNumerics(t *testing.T) {
 	s, w := newStages(t)
 	f := w.forward(s, "r", 1)
 	f.SameNumerics, f.Class = true, "torch/2.9/cpu/f32"
@@ -137,7 +141,7 @@ func TestRepeats(t *testing.T) {
 		"an engine always":          {[]error{engine(), engine(), engine()}, "deployment d: stage 1 on node b (blocks 4-7): out of memory", 3},
 		"a link that broke":         {[]error{unreached}, "", 2},
 	} {
-		t.Run(name, func(t *testing.T) {
+		runVirtual(t, name, func(t *testing.T) {
 			s, w := newStages(t)
 			w.onWrite = func(n int) error {
 				if n <= len(c.errs) {
@@ -187,7 +191,9 @@ func testPatience(t *testing.T) {
 }
 
 // TestCutOff: a coordinator that hears nobody sends on who can ask another one; others wait.
-func TestCutOff(t *testing.T) {
+func TestCutOff(t *testing.T) { synctest.Test(t, testCutOff) }
+
+func testCutOff(t *testing.T) {
 	s, w := newStages(t, func(c *Config) { c.CutOff = func() bool { return true } })
 	must(t, s, w.forward(s, "r", 0))
 	w.mu.Lock()
@@ -215,7 +221,9 @@ func TestCutOff(t *testing.T) {
 }
 
 // TestRunWithoutAName keeps to the plan that it began on.
-func TestRunWithoutAName(t *testing.T) {
+func TestRunWithoutAName(t *testing.T) { synctest.Test(t, testRunWithoutAName) }
+
+func testRunWithoutAName(t *testing.T) {
 	s, w := newStages(t)
 	f := w.forward(s, "", 0)
 	begin := func() string {
@@ -262,7 +270,9 @@ func TestRunWithoutAName(t *testing.T) {
 // TestMadeAnew: a deployment that is undeployed and deployed again has another owner at
 // once. Runs without a name end with the one that they began on, and take nothing from
 // the others.
-func TestMadeAnew(t *testing.T) {
+func TestMadeAnew(t *testing.T) { synctest.Test(t, testMadeAnew) }
+
+func testMadeAnew(t *testing.T) {
 	s, w := newStages(t)
 	f := w.forward(s, "", 0)
 	forward := func(run string) error {
@@ -295,7 +305,9 @@ func TestMadeAnew(t *testing.T) {
 }
 
 // TestEndOfARun ends its forwards.
-func TestEndOfARun(t *testing.T) {
+func TestEndOfARun(t *testing.T) { synctest.Test(t, testEndOfARun) }
+
+func testEndOfARun(t *testing.T) {
 	s, w := newStages(t)
 	w.onWrite = func(int) error { return errNothing }
 	done := make(chan error, 1)
@@ -311,7 +323,9 @@ func TestEndOfARun(t *testing.T) {
 }
 
 // TestRunLimits: the run that was idle longest makes room.
-func TestRunLimits(t *testing.T) {
+func TestRunLimits(t *testing.T) { synctest.Test(t, testRunLimits) }
+
+func testRunLimits(t *testing.T) {
 	s, w := newStages(t, func(c *Config) { c.MaxRuns = 2 })
 	for _, run := range []string{"1", "2", "3"} {
 		must(t, s, w.forward(s, run, 0))
@@ -336,7 +350,9 @@ func (s *Server) newName() string {
 }
 
 // TestIdleRunsEnd by themselves.
-func TestIdleRunsEnd(t *testing.T) {
+func TestIdleRunsEnd(t *testing.T) { synctest.Test(t, testIdleRunsEnd) }
+
+func testIdleRunsEnd(t *testing.T) {
 	s, w := newStages(t, func(c *Config) { c.RunIdle = 20 * time.Millisecond })
 	must(t, s, w.forward(s, "r", 0))
 	w.until("the run to end", func() bool { return !s.Begun("c", "d", "r") })
@@ -362,7 +378,9 @@ func TestConditioningsAreBounded(t *testing.T) {
 
 // TestLackingLoRA: whoever brought a LoRA is told that the plan lacks it, whatever strength
 // they gave.
-func TestLackingLoRA(t *testing.T) {
+func TestLackingLoRA(t *testing.T) { synctest.Test(t, testLackingLoRA) }
+
+func testLackingLoRA(t *testing.T) {
 	s, w := newStages(t)
 	f := w.forward(s, "r", 0)
 	f.LoRAs, f.Strengths = []string{"x"}, []map[string]float32{{"x": 0.5}}
@@ -375,7 +393,7 @@ func TestLackingLoRA(t *testing.T) {
 // two are blamed, and the forward goes on with the next plan.
 func TestRanksThatDoNotReachEachOther(t *testing.T) {
 	for name, way := range map[string][2]string{"two further ones": {"n-b", "n-c"}, "to the first": {"n-b", "n-a"}, "from the first": {"n-a", "n-c"}} {
-		t.Run(name, func(t *testing.T) {
+		runVirtual(t, name, func(t *testing.T) {
 			underSuspicion := make(chan Blame, 1)
 			s, w := newStages(t, func(c *Config) {
 				c.Blame = func(b Blame) {

@@ -5,12 +5,15 @@ package endpoint
 
 import (
 	"testing"
+	"testing/synctest"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // The first answer without a member says so, whether it was lost in that forward or before.
-func TestLostMemberIsToldOnce(t *testing.T) {
+func TestLostMemberIsToldOnce(t *testing.T) { synctest.Test(t, testLostMemberIsToldOnce) }
+
+func testLostMemberIsToldOnce(t *testing.T) {
 	s, w := newStages(t)
 	w.now.Plan.Stages[0].Members = []*pb.Member{{Node: "n-a", NodeName: "a", Share: 0.5}, {Node: "n-c", NodeName: "c", Share: 0.5}}
 	const absent = "node c is not taking part; the others compute its tokens too (`distorch status d` says why)"

@@ -19,7 +19,7 @@ func TestOverflowIsAnError(t *testing.T) {
 		"bf16 via f16": {"bf16", "torch/2/x/bf16/efficient/via-f16", "node a multiplies in f16"},
 		"bf16":         {"bf16", "torch/2/x/bf16/flash", ""},
 	} {
-		t.Run(name, func(t *testing.T) {
+		runVirtual(t, name, func(t *testing.T) {
 			s, w := newStages(t)
 			w.now.Plan = planOf(1, c.class, "a", "b")
 			w.now.Plan.Dtype = c.dtype

@@ -6,6 +6,7 @@ package endpoint
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -26,7 +27,9 @@ func (w *stages) branch(t *testing.T, s *Server, run string, step, branch uint32
 // A plan serves by the pipeline that is loaded, and by the others as they come. Where they
 // compute other bits than each other, each branch has its own, and the sentence says from
 // which step on that is not so.
-func TestPipelinesServeAsTheyLoad(t *testing.T) {
+func TestPipelinesServeAsTheyLoad(t *testing.T) { synctest.Test(t, testPipelinesServeAsTheyLoad) }
+
+func testPipelinesServeAsTheyLoad(t *testing.T) {
 	s, w := newStages(t)
 	pair := func(epoch uint64) *pb.Plan {
 		p := planOf(epoch, "native/1/f32", "a", "b")

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -52,6 +53,10 @@ func (w *stages) recordedForward(s *Server, c recordedtest.Chain, step uint32, k
 }
 
 func TestRecordedRunsAreReusedAndBounded(t *testing.T) {
+	synctest.Test(t, testRecordedRunsAreReusedAndBounded)
+}
+
+func testRecordedRunsAreReusedAndBounded(t *testing.T) {
 	s, w := newRecordedStages(t)
 	w.maxRuns = maxRecordedRuns // a further run would be refused, and announced again
 	for step := range uint32(3) {
@@ -110,6 +115,10 @@ func TestKeptInputsAreBoundedBySize(t *testing.T) {
 }
 
 func TestRefusedGraphIsFinalAndBlamesNoNode(t *testing.T) {
+	synctest.Test(t, testRefusedGraphIsFinalAndBlamesNoNode)
+}
+
+func testRefusedGraphIsFinalAndBlamesNoNode(t *testing.T) {
 	s, w := newRecordedStages(t)
 	w.onWrite = func(n int) error {
 		if n == 1 {
@@ -128,6 +137,10 @@ func TestRefusedGraphIsFinalAndBlamesNoNode(t *testing.T) {
 }
 
 func TestReplicaThatRefusesAGraphIsReported(t *testing.T) {
+	synctest.Test(t, testReplicaThatRefusesAGraphIsReported)
+}
+
+func testReplicaThatRefusesAGraphIsReported(t *testing.T) {
 	for _, isGraphAtFault := range []bool{false, true} {
 		s, w := newRecordedStages(t)
 		replica := planOf(1, "native/1/f32", "c").Stages[0]
@@ -159,6 +172,10 @@ func TestReplicaThatRefusesAGraphIsReported(t *testing.T) {
 }
 
 func TestRecordedForwardMovesToTheNextPlan(t *testing.T) {
+	synctest.Test(t, testRecordedForwardMovesToTheNextPlan)
+}
+
+func testRecordedForwardMovesToTheNextPlan(t *testing.T) {
 	s, w := newRecordedStages(t)
 	next := planOf(2, "native/1/f32", "a", "c")
 	w.onWrite = func(n int) error {
@@ -175,7 +192,9 @@ func TestRecordedForwardMovesToTheNextPlan(t *testing.T) {
 }
 
 // Another coordinator sends a recording with BeginRun, and never ends its handles.
-func TestRelayedRecording(t *testing.T) {
+func TestRelayedRecording(t *testing.T) { synctest.Test(t, testRelayedRecording) }
+
+func testRelayedRecording(t *testing.T) {
 	s, w := newRecordedStages(t)
 	begin := func(r *pb.Recording) (*pb.BeginRunResponse, error) {
 		return s.BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "d", Name: "handed-on", HandedOn: true, Recording: r})

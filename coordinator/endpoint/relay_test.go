@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -18,7 +19,9 @@ import (
 
 // TestDrivenElsewhere: forwards go to the coordinator that drives the stages, without
 // asking those each time, and come back when it is lost.
-func TestDrivenElsewhere(t *testing.T) {
+func TestDrivenElsewhere(t *testing.T) { synctest.Test(t, testDrivenElsewhere) }
+
+func testDrivenElsewhere(t *testing.T) {
 	handed, gone := 0, false
 	var w *stages
 	s, w := newStages(t, func(c *Config) {
@@ -61,7 +64,9 @@ func TestDrivenElsewhere(t *testing.T) {
 // TestRelayedInVain: a coordinator that is asked to relay a forward and does not reach the
 // driver either says so, for the next one to be asked. Whoever relays tells that from the
 // relay's own end, and so does a build that knows only the code.
-func TestRelayedInVain(t *testing.T) {
+func TestRelayedInVain(t *testing.T) { synctest.Test(t, testRelayedInVain) }
+
+func testRelayedInVain(t *testing.T) {
 	handed := 0
 	s, w := newStages(t, func(c *Config) {
 		c.Driven = func(_ context.Context, coordinator string, _ *Forward, _ []*pb.Tensor) (*Answer, error) {
@@ -96,7 +101,9 @@ func TestRelayedInVain(t *testing.T) {
 
 // TestBeginAfterAnother: a stage notices a moment late that the coordinator that drove it is
 // gone; a run without a name waits for that.
-func TestBeginAfterAnother(t *testing.T) {
+func TestBeginAfterAnother(t *testing.T) { synctest.Test(t, testBeginAfterAnother) }
+
+func testBeginAfterAnother(t *testing.T) {
 	s, w := newStages(t)
 	refused := 0
 	w.onDrive = func() error {

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -27,6 +28,11 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // waitLimit is how long a test waits for what must happen.
 const waitLimit = 30 * time.Second
+
+// runVirtual runs a subtest in virtual time.
+func runVirtual(t *testing.T, name string, test func(*testing.T)) {
+	t.Run(name, func(t *testing.T) { synctest.Test(t, test) })
+}
 
 var tiny = flux.Model{Channels: 4, Hidden: 128, Heads: 4, MLP: 512, Context: 8, Vector: 6, Double: 3, Single: 5, Axes: []int64{8, 12, 12}, Guidance: true}
 

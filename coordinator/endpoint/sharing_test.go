@@ -10,13 +10,16 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/model/graph"
 )
 
 // Runs that nobody ends fill the stages' memory. New runs evict them, and concurrent ones take turns.
-func TestFullStagesEvictRuns(t *testing.T) {
+func TestFullStagesEvictRuns(t *testing.T) { synctest.Test(t, testFullStagesEvictRuns) }
+
+func testFullStagesEvictRuns(t *testing.T) {
 	for _, maxRuns := range []int{1, 3} {
 		s, w := newStages(t)
 		w.maxRuns = maxRuns
@@ -55,6 +58,10 @@ func TestFullStagesEvictRuns(t *testing.T) {
 }
 
 func TestPortraitNeedsNodesThatAdmitByCost(t *testing.T) {
+	synctest.Test(t, testPortraitNeedsNodesThatAdmitByCost)
+}
+
+func testPortraitNeedsNodesThatAdmitByCost(t *testing.T) {
 	s, w := newStages(t)
 	d, err := w.Deployment(t.Context(), "d")
 	if err != nil {
@@ -71,7 +78,9 @@ func TestPortraitNeedsNodesThatAdmitByCost(t *testing.T) {
 	}
 }
 
-func TestRunKeepsToItsWeights(t *testing.T) {
+func TestRunKeepsToItsWeights(t *testing.T) { synctest.Test(t, testRunKeepsToItsWeights) }
+
+func testRunKeepsToItsWeights(t *testing.T) {
 	s, w := newStages(t)
 	load := func(epoch uint64, hash string) {
 		w.mu.Lock()

@@ -265,7 +265,9 @@ func TestPartThatKillsEveryWorkerFails(t *testing.T) {
 	requireIdle(t, p)
 }
 
-func TestAssignedPartIsNotMoved(t *testing.T) {
+func TestAssignedPartIsNotMoved(t *testing.T) { simulate(t, testAssignedPartIsNotMoved) }
+
+func testAssignedPartIsNotMoved(t *testing.T) {
 	workers := dying(t, 2, 1)
 	p := started(t, Config{Grace: 10 * time.Millisecond}, workers...)
 	_, _, err := ran(t, p, assign(t, basic, "6", "a", "3", "b"))

@@ -26,7 +26,7 @@ import (
 
 func uploaded(t *testing.T, p *Pool, f file, overwrite bool, content string) file {
 	t.Helper()
-	got, err := p.Upload(t.Context(), &comfy.Upload{FileRef: f, Overwrite: overwrite, Content: strings.NewReader(content), Size: int64(len(content))})
+	got, err := p.Upload(testContext(t), &comfy.Upload{FileRef: f, Overwrite: overwrite, Content: strings.NewReader(content), Size: int64(len(content))})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -13,14 +13,34 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/internal/testing/memnet"
 )
 
 // limit is how long a test waits for what must come.
 const limit = 20 * time.Second
+
+// networks maps the name of each running simulation to its in-memory network.
+var networks sync.Map
+
+// simulate runs a test in virtual time and on an in-memory network. Use it where a timeout must expire.
+func simulate(t *testing.T, test func(*testing.T)) {
+	networks.Store(t.Name(), new(memnet.Network))
+	defer networks.Delete(t.Name())
+	synctest.Test(t, test)
+}
+
+// testContext is t.Context with the network of a simulation, if t is one.
+func testContext(t *testing.T) context.Context {
+	stored, _ := networks.Load(t.Name())
+	n, _ := stored.(network.Network)
+	return network.With(t.Context(), n)
+}
 
 // usual are the files that a worker of a test has.
 func usual() map[string][]string {
@@ -35,6 +55,7 @@ func scripted(t *testing.T, cfg comfyworker.Config) *comfyworker.Worker {
 	if cfg.Files == nil {
 		cfg.Files = usual()
 	}
+	cfg.Network = network.From(testContext(t))
 	w, err := comfyworker.Start(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -67,7 +88,7 @@ func started(t *testing.T, cfg Config, workers ...*comfyworker.Worker) *Pool {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithCancel(t.Context())
+	ctx, cancel := context.WithCancel(testContext(t))
 	done := make(chan error, 1)
 	go func() { done <- p.Run(ctx) }()
 	t.Cleanup(func() {
@@ -213,7 +234,7 @@ func ran(t *testing.T, p *Pool, pr *comfy.Prompt) (*heard, string, error) {
 
 func runOf(t *testing.T, l comfy.Lease, h *heard) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), limit)
+	ctx, cancel := context.WithTimeout(testContext(t), limit)
 	defer cancel()
 	return l.Run(ctx, h)
 }

@@ -266,30 +266,32 @@ func TestFilesThatStick(t *testing.T) {
 			{"interrupt", time.Hour, time.Millisecond, true, comfy.ErrInterrupted},
 		} {
 			t.Run(tc.name+strings.ReplaceAll(route, "/", " "), func(t *testing.T) {
-				w := scripted(t, comfyworker.Config{})
-				way := stuck{newTransport(), route, make(chan struct{}, 10)}
-				p := started(t, Config{Silence: tc.silence, Halt: tc.halt, Transport: way}, w)
-				graph := basic
-				if route == "/upload/image" {
-					uploaded(t, p, file{Type: "input", Name: "cat.png"}, false, "cat")
-					uploaded(t, p, file{Type: "input", Subfolder: "sub", Name: "dog.png"}, false, "dog")
-					graph = withImage
-				}
-				l, err := p.Reserve(prompted(t, "p", graph))
-				if err != nil {
-					t.Fatal(err)
-				}
-				defer l.Release()
-				if tc.interrupt {
-					go func() { <-way.reached; l.Interrupt() }()
-				}
-				err = runOf(t, l, &heard{})
-				if route == "/view" && tc.interrupt && err == nil {
-					return // the picture was the last that the prompt made
-				}
-				if !errors.Is(err, tc.want) {
-					t.Errorf("%v, want %v", err, tc.want)
-				}
+				simulate(t, func(t *testing.T) {
+					w := scripted(t, comfyworker.Config{})
+					way := stuck{newTransport(), route, make(chan struct{}, 10)}
+					p := started(t, Config{Silence: tc.silence, Halt: tc.halt, Transport: way}, w)
+					graph := basic
+					if route == "/upload/image" {
+						uploaded(t, p, file{Type: "input", Name: "cat.png"}, false, "cat")
+						uploaded(t, p, file{Type: "input", Subfolder: "sub", Name: "dog.png"}, false, "dog")
+						graph = withImage
+					}
+					l, err := p.Reserve(prompted(t, "p", graph))
+					if err != nil {
+						t.Fatal(err)
+					}
+					defer l.Release()
+					if tc.interrupt {
+						go func() { <-way.reached; l.Interrupt() }()
+					}
+					err = runOf(t, l, &heard{})
+					if route == "/view" && tc.interrupt && err == nil {
+						return // the picture was the last that the prompt made
+					}
+					if !errors.Is(err, tc.want) {
+						t.Errorf("%v, want %v", err, tc.want)
+					}
+				})
 			})
 		}
 	}
