@@ -17,15 +17,15 @@ const waitTime = 5 * time.Millisecond
 // pacedEngine lets a simulation measure durations. Other engines take no virtual time.
 type pacedEngine struct{ engine.Engine }
 
-// fullSession has the optional methods that the agent uses on native and simulated devices.
-type fullSession interface {
+// localSession has the optional methods that the agent uses on native and simulated devices.
+type localSession interface {
 	engine.Session
 	engine.ExpansionHolder
 	RestartPeak()
 	PausePeak() (resume func())
 }
 
-type pacedSession struct{ fullSession }
+type pacedSession struct{ localSession }
 
 func pace(e engine.Engine) engine.Engine { return pacedEngine{e} }
 
@@ -37,11 +37,11 @@ func (e pacedEngine) Open(ctx context.Context, id engine.DeviceID) (engine.Sessi
 	if err != nil {
 		return nil, err
 	}
-	return pacedSession{s.(fullSession)}, nil
+	return pacedSession{s.(localSession)}, nil
 }
 
 // Wait is the only call that may take time, because callers of the others can hold a mutex.
 func (s pacedSession) Wait(ctx context.Context, e engine.Event) error {
 	backoff.Sleep(ctx, waitTime)
-	return s.fullSession.Wait(ctx, e)
+	return s.localSession.Wait(ctx, e)
 }
