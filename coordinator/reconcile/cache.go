@@ -169,7 +169,7 @@ func (w *reconciler) unload(e *entry, reason string) {
 // discard unloads an entry whose stages are of no further use. Unlike an eviction, that is not for lack of memory.
 func (w *reconciler) discard(e *entry, why cause) {
 	for _, s := range e.specs {
-		w.setPlan(w.evictedPlan(s, &Eviction{Reason: why.text}), cause{class: event.CauseUnloaded, text: why.text, trigger: why.class})
+		w.setPlan(w.evictedPlan(s, &Eviction{Reason: why.text}), cause{class: event.CauseUnloaded, text: why.text, trigger: why.class, node: why.node, device: why.device})
 	}
 }
 
@@ -305,8 +305,8 @@ func (w *reconciler) unusableReason(e *entry) cause {
 		if why := w.staleReason(spec.asPlanned(p), p); why != (cause{}) {
 			return why
 		}
-		if why := w.graphRefusal(p); why != "" {
-			return cause{class: event.CauseFailed, text: why}
+		if why := w.graphRefusal(p); why != (cause{}) {
+			return why
 		}
 		for _, id := range p.nodes() {
 			if n := w.node[id]; n != nil && w.leaveReason(n) != "" {

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -143,26 +144,26 @@ func (w *reconciler) holderNames(f file) string {
 	return plaintext.ListAnd(names, most)
 }
 
-// staleCopyReason returns why a plan's nodes have different copies of a file, or not the copy that the plan
-// was made for. It returns "" if the copies are in order.
-func (w *reconciler) staleCopyReason(spec *Spec, p *Plan) string {
+// staleCopyCause returns why a plan's nodes have different copies of a file, or not the copy that the plan
+// was made for. It returns the zero cause if the copies are in order.
+func (w *reconciler) staleCopyCause(spec *Spec, p *Plan) cause {
 	files := w.filesOf(spec)
 	for _, s := range p.assignments() {
 		if why := w.copyMismatch(s.Node, files); why != "" {
-			return "node " + s.Name + ": " + why
+			return cause{class: event.CauseFiles, node: s.Name, text: "node " + s.Name + ": " + why}
 		}
 		for _, id := range spec.weightFiles() {
 			if h, wanted := w.holderOf(id, s.Node), p.wantedContent(id); wanted != "" && h != nil && h.Content != "" && !h.hasContent(wanted) {
-				return "node " + s.Name + " has another content of " + w.fileName(id) + " than when it was placed"
+				return cause{class: event.CauseFiles, node: s.Name, text: "node " + s.Name + " has another content of " + w.fileName(id) + " than when it was placed"}
 			}
 		}
 		for _, f := range files {
 			if h := w.holderOf(f.id, s.Node); h != nil && len(h.Others) > 0 && p.wantedContent(f.id) == "" {
-				return "node " + s.Name + " has several files of " + f.name + ", which differ, and the plan names none"
+				return cause{class: event.CauseFiles, node: s.Name, text: "node " + s.Name + " has several files of " + f.name + ", which differ, and the plan names none"}
 			}
 		}
 	}
-	return ""
+	return cause{}
 }
 
 // wantedContent returns the content that a plan requires of one of its files.

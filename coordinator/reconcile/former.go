@@ -258,7 +258,7 @@ func (w *reconciler) returnEffects(spec *Spec, now, p *Plan) []Effect {
 			if spec.Cache != nil && w.specs[i].Cache.LastUsed > spec.Cache.LastUsed {
 				return nil
 			}
-			out = append(out, Effect{Deployment: name, Plan: trial.next[name], Why: trial.why[name].text, Cause: trial.why[name].class})
+			out = append(out, trial.why[name].effect(name, trial.next[name]))
 		}
 	}
 	return append(out, Effect{Deployment: spec.Name, Plan: p, Why: p.Cause, Cause: event.CauseReturned})

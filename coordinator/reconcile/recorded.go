@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -160,13 +161,13 @@ func (w *reconciler) otherFormWait(spec *Spec) *Eviction {
 	return nil
 }
 
-// graphRefusal returns the reason for which a node refused a plan's recorded graph, or "". Other nodes
+// graphRefusal returns the reason for which a node refused a plan's recorded graph, or the zero cause. Other nodes
 // would refuse it too, so the plan is not replaced.
-func (w *reconciler) graphRefusal(p *Plan) string {
+func (w *reconciler) graphRefusal(p *Plan) cause {
 	for _, s := range p.assignments() {
 		if o := w.observed[[2]string{p.Deployment, s.Node}]; o != nil && o.Refused && o.DeploymentID == p.DeploymentID && o.Epoch == p.Epoch {
-			return "node " + s.Name + " refused its graph: " + o.Message
+			return cause{class: event.CauseFailed, node: s.Name, text: "node " + s.Name + " refused its graph: " + o.Message}
 		}
 	}
-	return ""
+	return cause{}
 }

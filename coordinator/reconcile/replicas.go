@@ -239,7 +239,7 @@ func (s *replicaSet) lossReason(spec *Spec, p *Plan, r Replica) string {
 			return c.text
 		}
 	}
-	return s.staleCopyReason(spec, r.asPlan(p))
+	return s.staleCopyCause(spec, r.asPlan(p)).text
 }
 
 // yieldReason returns why a replica must free its memory, or "".
@@ -353,7 +353,7 @@ func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *
 		return nil
 	}
 	// Agents check the files against the contents that p names.
-	if !slices.Equal(out.nodes(), []string{n.ID}) || out.Stages[0].Device != device || s.staleCopyReason(spec, Replica(out.Stages).asPlan(p)) != "" {
+	if !slices.Equal(out.nodes(), []string{n.ID}) || out.Stages[0].Device != device || s.staleCopyCause(spec, Replica(out.Stages).asPlan(p)) != (cause{}) {
 		return nil
 	}
 	return &out

@@ -45,7 +45,7 @@ func (w *reconciler) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle
 	}
 	p.LoRAs, p.Kernels = slices.Clone(p.LoRAs), scratch.Kernels
 	w.setContents(&p, in)
-	if !p.isForSpec(spec) || w.hasOutdatedGraph(&p) || w.staleCopyReason(spec, &p) != "" || !w.isSupported(spec, &p) || !w.fitsWith(spec, &p, nil) {
+	if !p.isForSpec(spec) || w.hasOutdatedGraph(&p) || w.staleCopyCause(spec, &p) != (cause{}) || !w.isSupported(spec, &p) || !w.fitsWith(spec, &p, nil) {
 		return nil, obstacle{text: "the deployment, its files or its nodes have changed", allBack: true, outdated: true}
 	}
 	in.before = loadedPlan(spec, now)

@@ -22,6 +22,8 @@ type Effect struct {
 	Cause      event.Cause // the class of Why
 	Trigger    event.Cause // see event.PlanChanged
 	Turn       int         // lower turns are applied first; effects of one turn may be applied in any order
+	// FailedNode and FailedDevice name the subject of a failure. See event.PlanChanged.
+	FailedNode, FailedDevice string
 	// Amends means that only the on-demand replicas change. The plan keeps its epoch, and Cause is empty.
 	Amends bool
 	// Model and Graph are set if the effect corrects the graph in a model's record. Deployment is empty then.
@@ -48,7 +50,7 @@ func Step(s Snapshot) []Effect {
 	}
 	out = append(out, w.reconcileReplicas()...)
 	for name, p := range w.next {
-		out = append(out, Effect{Deployment: name, Plan: p, Why: w.why[name].text, Cause: w.why[name].class, Trigger: w.why[name].trigger})
+		out = append(out, w.why[name].effect(name, p))
 	}
 	wanted := map[string]bool{}
 	for i := range w.specs {
@@ -140,9 +142,15 @@ func sameRefusal(a, b *Plan) bool {
 type cause struct {
 	class event.Cause
 	text  string
-	lost  string // name of the node that was lost
 
+	node    string      // name of the node that failed, if there is one
+	device  string      // its lost device, with event.CauseDevice
 	trigger event.Cause // see event.PlanChanged
+}
+
+// effect returns the write of a plan that has this cause.
+func (c cause) effect(deployment string, p *Plan) Effect {
+	return Effect{Deployment: deployment, Plan: p, Why: c.text, Cause: c.class, Trigger: c.trigger, FailedNode: c.node, FailedDevice: c.device}
 }
 
 // summary returns the cause as a short text for clients that wait for the next plan, or "" for a routine cause.
@@ -150,8 +158,8 @@ func (c cause) summary() string {
 	switch {
 	case c.class == event.CauseFirst, c.class == event.CauseChanged, c.class == event.CauseRoom, c.class == event.CauseRequested:
 		return ""
-	case c.lost != "":
-		return "node " + c.lost + " lost"
+	case c.node != "" && (c.class == event.CauseLeft || c.class == event.CauseUnreachable):
+		return "node " + c.node + " lost"
 	}
 	return c.text
 }
@@ -175,7 +183,7 @@ func (w *reconciler) staleReason(spec *Spec, p *Plan) cause {
 	}
 	for _, s := range p.assignments() { // a stage tolerates a lost member, but not one that reported a failure
 		if o := w.reportedFailure(p, &s); o != nil {
-			return cause{class: event.CauseFailed, text: "node " + s.Name + " failed: " + o.Message}
+			return cause{class: event.CauseFailed, node: s.Name, text: "node " + s.Name + " failed: " + o.Message}
 		}
 	}
 	if p.usesRemoteRAM() { // no successor can be loaded beside it later, so replace it now
@@ -186,10 +194,7 @@ func (w *reconciler) staleReason(spec *Spec, p *Plan) cause {
 	if a, b := w.partitionedLink(p); a != nil {
 		return cause{class: event.CauseUnreachable, text: "nodes " + a.Name + " and " + b.Name + " do not reach each other"}
 	}
-	if why := w.staleCopyReason(spec, p); why != "" {
-		return cause{class: event.CauseFiles, text: why}
-	}
-	return cause{}
+	return w.staleCopyCause(spec, p)
 }
 
 // staleStage returns why a stage cannot stay where the plan has it, or the zero cause.
@@ -207,24 +212,24 @@ func (w *reconciler) staleAssignment(p *Plan, s *Stage) cause {
 	n := w.node[s.Node]
 	switch {
 	case n == nil:
-		return cause{class: event.CauseLeft, text: "node " + s.Name + " left the cluster", lost: s.Name}
+		return cause{class: event.CauseLeft, node: s.Name, text: "node " + s.Name + " left the cluster"}
 	case n.Incarnation != s.Incarnation:
-		return cause{class: event.CauseRestarted, text: "node " + s.Name + " restarted"}
+		return cause{class: event.CauseRestarted, node: s.Name, text: "node " + s.Name + " restarted"}
 	case n.Address != s.Address:
-		return cause{class: event.CauseMoved, text: "node " + s.Name + " has another address"}
+		return cause{class: event.CauseMoved, node: s.Name, text: "node " + s.Name + " has another address"}
 	case w.nodeQuarantine(n) != nil:
-		return cause{class: event.CauseUnreachable, text: "node " + s.Name + " cannot be reached at " + n.Address + ": " + w.nodeQuarantine(n).Why, lost: s.Name}
+		return cause{class: event.CauseUnreachable, node: s.Name, text: "node " + s.Name + " cannot be reached at " + n.Address + ": " + w.nodeQuarantine(n).Why}
 	}
 	for _, name := range s.devices() {
 		if n.device(name) == nil {
-			return cause{class: event.CauseDevice, text: "node " + s.Name + " lost device " + name + n.lossDetail(name)}
+			return cause{class: event.CauseDevice, node: s.Name, device: name, text: "node " + s.Name + " lost device " + name + n.lossDetail(name)}
 		}
 	}
 	if c := w.staleTier(n, s); c != (cause{}) {
 		return c
 	}
 	if o := w.reportedFailure(p, s); o != nil {
-		return cause{class: event.CauseFailed, text: "node " + s.Name + " failed: " + o.Message}
+		return cause{class: event.CauseFailed, node: s.Name, text: "node " + s.Name + " failed: " + o.Message}
 	}
 	return cause{}
 }
@@ -244,7 +249,7 @@ func (w *reconciler) staleTier(n *Node, s *Stage) cause {
 	for _, t := range s.Tiers {
 		o := w.node[t.Node]
 		if t.Kind == placement.TierDonor && n.device(t.Device) == nil {
-			return cause{class: event.CauseDevice, text: "node " + s.Name + " lost device " + t.Device + n.lossDetail(t.Device)}
+			return cause{class: event.CauseDevice, node: s.Name, device: t.Device, text: "node " + s.Name + " lost device " + t.Device + n.lossDetail(t.Device)}
 		}
 		if t.Kind != placement.TierRemote {
 			continue
@@ -252,13 +257,13 @@ func (w *reconciler) staleTier(n *Node, s *Stage) cause {
 		keeper := "node " + t.Name + ", which keeps blocks, "
 		switch {
 		case o == nil:
-			return cause{class: event.CauseLeft, text: keeper + "left the cluster", lost: t.Name}
+			return cause{class: event.CauseLeft, node: t.Name, text: keeper + "left the cluster"}
 		case o.Incarnation != t.Incarnation:
-			return cause{class: event.CauseRestarted, text: keeper + "restarted"}
+			return cause{class: event.CauseRestarted, node: t.Name, text: keeper + "restarted"}
 		case o.Address != t.Address:
-			return cause{class: event.CauseMoved, text: keeper + "has another address"}
+			return cause{class: event.CauseMoved, node: t.Name, text: keeper + "has another address"}
 		case w.nodeQuarantine(o) != nil:
-			return cause{class: event.CauseUnreachable, text: keeper + "cannot be reached: " + w.nodeQuarantine(o).Why, lost: t.Name}
+			return cause{class: event.CauseUnreachable, node: t.Name, text: keeper + "cannot be reached: " + w.nodeQuarantine(o).Why}
 		}
 	}
 	return cause{}

@@ -205,14 +205,14 @@ func TestDonorsAndDevicesThatLeave(t *testing.T) {
 		t.Errorf("a donor that restarted: %s", show(effects))
 	}
 	c.drop("b")
-	if effects = c.step(t); len(effects) != 1 || effects[0].Why != "node b, which keeps blocks, left the cluster" || remote() {
+	if effects = c.step(t); len(effects) != 1 || effects[0].Why != "node b, which keeps blocks, left the cluster" || effects[0].FailedNode != "b" || remote() {
 		t.Errorf("a donor that left: %s", show(effects))
 	}
 	n := c.find("a")
 	n.Devices, n.Lost = n.Devices[:1], []Lost{{"cuda:0", "the driver stopped answering"}}
 	c.touch(n)
 	effects = c.step(t)
-	if len(effects) != 1 || effects[0].Why != "node a lost device cuda:0: the driver stopped answering" {
+	if len(effects) != 1 || effects[0].Why != "node a lost device cuda:0: the driver stopped answering" || effects[0].FailedNode != "a" || effects[0].FailedDevice != "cuda:0" {
 		t.Errorf("a device that is lost: %s", show(effects))
 	}
 }

@@ -51,6 +51,9 @@ type PlanChanged struct {
 	Split      string        `json:"split,omitempty"`     // what devices share of a stage: tokens, tensor, sums
 	// Trigger is set with CauseUnloaded if the plan became unusable, and is the class of Why. It is empty for an eviction.
 	Trigger Cause `json:"trigger,omitempty"`
+	// FailedNode is the name of the node whose failure is the cause or the trigger. It is empty for a broken link.
+	FailedNode   string `json:"failed_node,omitempty"`
+	FailedDevice string `json:"failed_device,omitempty"` // with CauseDevice
 }
 
 // Kind implements Event.

@@ -99,9 +99,8 @@ func machineTroubles(st *store.State, d *pb.DeploymentStatus) (all []live.Troubl
 		}
 		return append(all, t)
 	}
-	if outage := readiness.Outage(st, p); outage != "" {
-		what, fix, _ := strings.Cut(outage, "; runs resume")
-		all = append(all, live.Trouble{Level: live.Error, What: sentence(what), Fix: sentence("runs resume" + fix), Command: "distorch doctor"})
+	if cause := readiness.OutageCause(st, p); cause != "" {
+		all = append(all, live.Trouble{Level: live.Error, What: sentence(cause), Fix: sentence(readiness.OutageFix), Command: "distorch doctor"})
 	}
 	return all
 }

@@ -29,8 +29,8 @@ func describeRemoval(e *Entry, f facts) {
 		e.Cause = ""
 	}
 	if isFailure(f.Trigger) {
-		e.Machine = machineIn(f.Why)
-		e.Cause = describeFailure(f.Trigger, f.Why)
+		e.Machine = f.FailedNode
+		e.Cause = describeFailure(f.Trigger, f)
 	}
 }
 

@@ -152,8 +152,8 @@ func (x *explainer) explainPlan(r *record) {
 	}
 	e := t.entry
 	if isFailure(f.Cause) && !t.entry.isUnplaced {
-		e.Machine = cmp.Or(machineIn(f.Why), e.Machine)
-		e.Cause = describeFailure(f.Cause, f.Why)
+		e.Machine = cmp.Or(f.FailedNode, e.Machine)
+		e.Cause = describeFailure(f.Cause, f)
 	}
 	if f.NoRoom != "" {
 		t.entry.isUnplaced = true
@@ -172,26 +172,16 @@ func (x *explainer) explainPlan(r *record) {
 	t.epoch, t.entry.isUnplaced = f.Epoch, false
 }
 
-// machineIn returns the machine with which a reason of the leader begins, or "".
-func machineIn(why string) string {
-	rest, ok := strings.CutPrefix(why, "node ")
-	if !ok {
-		return ""
-	}
-	name, _, _ := strings.Cut(rest, " ")
-	return strings.TrimSuffix(name, ",")
-}
-
 // describeFailure returns a failure as a sentence, without the error of the network or the device.
 // The entry's events keep that error.
-func describeFailure(cause event.Cause, why string) string {
-	switch machine := machineIn(why); {
-	case cause == event.CauseUnreachable && machine != "":
-		return "Machine " + machine + " stopped answering."
-	case cause == event.CauseDevice:
-		why, _, _ = strings.Cut(why, ": ")
+func describeFailure(cause event.Cause, f facts) string {
+	switch {
+	case cause == event.CauseUnreachable && f.FailedNode != "":
+		return "Machine " + f.FailedNode + " stopped answering."
+	case cause == event.CauseDevice && f.FailedDevice != "":
+		return "Machine " + f.FailedNode + " lost device " + f.FailedDevice + "."
 	}
-	return sentence(why)
+	return sentence(f.Why)
 }
 
 func describePlanCause(f facts) string {

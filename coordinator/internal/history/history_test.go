@@ -51,6 +51,24 @@ func TestOnlyLackOfMemoryIsAnEviction(t *testing.T) {
 	}
 }
 
+func TestFailuresOfReleasedLeaders(t *testing.T) {
+	for _, c := range []struct {
+		cause              event.Cause
+		why, machine, want string
+	}{
+		{event.CauseUnreachable, "node den cannot be reached at den:1: refused", "den", "Machine den stopped answering."},
+		{event.CauseUnreachable, "node den, which keeps blocks, cannot be reached: refused", "den", "Machine den stopped answering."},
+		{event.CauseUnreachable, "nodes den and attic do not reach each other", "", "Machines den and attic do not reach each other."},
+		{event.CauseDevice, "node den lost device cuda:0: the driver failed", "den", "Machine den lost device cuda:0."},
+		{event.CauseFiles, "node den: its copy differs", "den", "Machine den: its copy differs."},
+	} {
+		e := logOf(t, event.PlanChanged{Deployment: "flux", Cause: c.cause, Why: c.why}).Page(Query{Limit: 1}, start).Entries[0]
+		if e.Machine != c.machine || e.Cause != c.want {
+			t.Errorf("%q: machine %q, cause %q", c.why, e.Machine, e.Cause)
+		}
+	}
+}
+
 // process numbers its events like a journal, gap apart.
 type process struct {
 	name     string

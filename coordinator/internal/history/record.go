@@ -58,6 +58,8 @@ type facts struct {
 	Trigger         event.Cause      `json:"trigger"`
 	Outcome         event.Outcome    `json:"outcome"`
 	Why             string           `json:"why"`
+	FailedNode      string           `json:"failed_node"`
+	FailedDevice    string           `json:"failed_device"`
 	NoRoom          string           `json:"no_room"`
 	Failed          string           `json:"failed"`
 	Lost            string           `json:"lost"`
@@ -82,6 +84,9 @@ func newRecord(e *pb.EventRecord) *record {
 
 func (r *record) decodeFacts() {
 	_ = json.Unmarshal(r.Fields, &r.facts) // a field of another type stays empty
+	if r.Kind == kindPlanChanged && r.facts.FailedNode == "" {
+		r.facts.FailedNode, r.facts.FailedDevice = releasedFailure(r.facts.Why)
+	}
 }
 
 // truncate keeps s valid UTF-8, which gRPC requires.

@@ -165,14 +165,24 @@ func Refusal(st *store.State, p *pb.Plan) string {
 // Outage describes a quarantined node or link that a plan still uses because nothing else fits. It
 // returns "" if there is none.
 func Outage(st *store.State, p *pb.Plan) string {
-	const until = "; runs resume when this is fixed, or when another node has enough free memory"
+	if cause := OutageCause(st, p); cause != "" {
+		return cause + "; " + OutageFix
+	}
+	return ""
+}
+
+// OutageFix is the second half of an Outage.
+const OutageFix = "runs resume when this is fixed, or when another node has enough free memory"
+
+// OutageCause returns the first half of an Outage, or "".
+func OutageCause(st *store.State, p *pb.Plan) string {
 	for _, s := range store.Seats(p) {
 		if b := quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()); s.Needed() && b != nil {
-			return fmt.Sprintf("node %s at %s: %s", s.GetNodeName(), s.GetAddress(), b.GetWhy()) + until
+			return fmt.Sprintf("node %s at %s: %s", s.GetNodeName(), s.GetAddress(), b.GetWhy())
 		}
 	}
 	if b := quarantine.OfPlanLink(st, p); b != nil {
-		return fmt.Sprintf("node %s does not reach node %s: %s", clusterstate.NodeName(st, b.Node), clusterstate.NodeName(st, b.Peer), b.Why) + until
+		return fmt.Sprintf("node %s does not reach node %s: %s", clusterstate.NodeName(st, b.Node), clusterstate.NodeName(st, b.Peer), b.Why)
 	}
 	return ""
 }
