@@ -132,7 +132,7 @@ func (v *verifier) runCase(dir string) {
 		err = v.dispatch(c)
 	}
 	if err != nil {
-		v.emit(Record{Case: c.Name, Failure: err.Error()})
+		v.emit(Record{Case: c.Name, Failure: err.Error(), Err: err})
 	}
 }
 

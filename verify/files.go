@@ -27,7 +27,7 @@ func (v *verifier) refusals(dir string) {
 		why, err := refusal(filepath.Join(dir, file))
 		switch {
 		case err != nil:
-			r.Failure = err.Error()
+			r.Failure, r.Err = err.Error(), err
 		case why == "":
 			r.Failure = "the invalid file was accepted"
 			if fault := faults[filepath.Base(dir)+"/"+file]; fault != "" {
@@ -108,7 +108,7 @@ func (v *verifier) dtypes(dir string) {
 			err = v.readable(name, filepath.Join(dir, file))
 		}
 		if err != nil {
-			v.emit(Record{Case: name, Output: file, Failure: err.Error()})
+			v.emit(Record{Case: name, Output: file, Failure: err.Error(), Err: err})
 		}
 	}
 }
@@ -133,7 +133,7 @@ func (v *verifier) expanded(name, stored, values string) error {
 		r := Record{Case: name, Output: t.Name}
 		got, _, err := s.Float32s(t.Name)
 		if err != nil {
-			r.Failure = err.Error()
+			r.Failure, r.Err = err.Error(), err
 		} else {
 			r.Error, r.Digest = unequal(got, want), digest(bytesOf(got))
 		}
@@ -176,7 +176,7 @@ func (v *verifier) readable(name, path string) error {
 		raw, _, err := f.Read(t.Name)
 		r := Record{Case: name, Output: base + "." + t.Name, DType: t.DType.String(), Digest: digest(raw)}
 		if err != nil {
-			r.Failure = err.Error()
+			r.Failure, r.Err = err.Error(), err
 		}
 		if want, known := unusual()[t.Name]; known && base == "unusual" {
 			got, err := numbers(f, t)

@@ -150,7 +150,7 @@ func (v *verifier) forward(c *goldenCase) error {
 		}
 		if _, ok := c.io.Lookup(p.output); ok {
 			if err := v.pass(c, cp, m, at, p.inputs(in), p); err != nil {
-				v.emit(Record{Case: c.Name, Output: p.output, DType: dtypeName(p.compute), Failure: err.Error()})
+				v.emit(Record{Case: c.Name, Output: p.output, DType: dtypeName(p.compute), Failure: err.Error(), Err: err})
 			}
 		}
 	}

@@ -55,7 +55,7 @@ func (v *verifier) layers(c *goldenCase) error {
 			r := Record{Case: c.Name, Output: check.output}
 			r.Tolerance, _ = c.tolerance(check.output)
 			if err := check.do(&r); err != nil {
-				r.Failure = err.Error()
+				r.Failure, r.Err = err.Error(), err
 			}
 			v.emit(r)
 		}

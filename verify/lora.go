@@ -146,7 +146,7 @@ type loraCase struct {
 func (l *loraCase) record(r Record, err error) {
 	r.Case = l.c.Name
 	if err != nil {
-		r.Failure = err.Error()
+		r.Failure, r.Err = err.Error(), err
 	}
 	var notes []string
 	for _, n := range l.patch.Unused {

@@ -25,6 +25,7 @@ type Record struct {
 	Digest      string // BLAKE3 of the output's bytes as computed, row-major
 	Note        string // what else is to be known: the reason of a refusal that was due
 	Failure     string // why the case or output could not be compared
+	Err         error  // the error that Failure describes, or nil if no error occurred
 }
 
 // OK says whether the output and the inner values before it are right.

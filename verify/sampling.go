@@ -83,7 +83,7 @@ func (v *verifier) sampling(c *goldenCase) (err error) {
 			got, err = s.sample(v.ctx, w)
 		}
 		if err != nil {
-			v.emit(Record{Case: c.Name, Output: name, DType: dtypeName(compute), Failure: err.Error()})
+			v.emit(Record{Case: c.Name, Output: name, DType: dtypeName(compute), Failure: err.Error(), Err: err})
 			continue
 		}
 		if err := v.compareRun(c, name, dtypeName(compute), got); err != nil {
@@ -246,7 +246,7 @@ func (v *verifier) schedules(c *goldenCase) error {
 		r := Record{Case: c.Name, Output: t.Name, DType: "f32", Tolerance: tol}
 		got, err := c.levels(t.Name)
 		if err != nil {
-			r.Failure = err.Error()
+			r.Failure, r.Err = err.Error(), err
 		} else {
 			r.Error, r.Digest = relative(got, want), digest(bytesOf(got))
 		}

@@ -44,7 +44,7 @@ func (v *verifier) tables(c *goldenCase) error {
 		}
 		r.Case, r.Output = c.Name, t.Name
 		if err != nil {
-			r.Failure = err.Error()
+			r.Failure, r.Err = err.Error(), err
 		}
 		v.emit(r)
 	}
@@ -268,7 +268,7 @@ func (v *verifier) noise(c *goldenCase) error {
 		text, _, _ := strings.Cut(strings.TrimPrefix(t.Name, "seed"), ".")
 		seed, parse := strconv.ParseUint(text, 10, 64)
 		if err = errors.Join(err, parse); err != nil {
-			r.Failure = err.Error()
+			r.Failure, r.Err = err.Error(), err
 		} else {
 			got := sampling.Randn(seed, len(want))
 			r.Error, r.Digest = relative(got, want), digest(bytesOf(got))

@@ -38,7 +38,7 @@ func (v *verifier) stored(c *goldenCase) error {
 	for _, name := range c.names("") {
 		r := Record{Case: c.Name, Output: name}
 		if err := v.storedTensor(c, f, s, &r); err != nil {
-			r.Failure = err.Error()
+			r.Failure, r.Err = err.Error(), err
 		}
 		v.emit(r)
 	}

@@ -213,8 +213,8 @@ func checkFaultyLibraries(t *testing.T, e *torchtest.Products, s engine.Session)
 	} {
 		e.Set(t, torchtest.ProductSettings{Fault: c.fault})
 		_, err := s.Compile(t.Context(), layerCase{tensor.I8H256, tensor.BF16, 8, 32, 256, c.kernels, false}.segment(t))
-		if err == nil || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%s: got %v, want an error with %q", c.fault, err, c.want)
+		if err == nil || !strings.Contains(err.Error(), c.want) || strings.Contains(err.Error(), "UnavailableError") {
+			t.Errorf("%s: got %v, want an error with %q and without Python's exception type", c.fault, err, c.want)
 		}
 	}
 	e.Set(t, torchtest.ProductSettings{Fault: "missing"})

@@ -5,9 +5,7 @@ package torch
 
 import (
 	"context"
-	"errors"
 	"log/slog"
-	"strings"
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -54,9 +52,6 @@ func (s *session) Libraries(ctx context.Context) (string, error) {
 
 func (s *session) LoadKernel(ctx context.Context, k kernels.Kernel) (library string, rowAlignment int, err error) {
 	a, err := s.worker.ask(ctx, map[string]any{"op": "kernel", "s": s.id, "role": k.Role, "name": k.Name}, nil)
-	if reason, ok := strings.CutPrefix(a.Err, "UnavailableError: "); ok && !errors.Is(err, engine.ErrNoMemory) {
-		err = errors.New(reason)
-	}
 	return a.Library, a.RowAlignment, err
 }
 

@@ -164,7 +164,7 @@ type answer struct {
 	Event   uint64 `json:"e"`
 	Micros  int64  `json:"us"`
 	Root    uint64 `json:"root"` // the event at whose fault this one failed
-	Kind    string `json:"kind"` // of an error: error, memory, lost, refused
+	Kind    string `json:"kind"` // of an error: error, memory, lost, refused, unavailable
 	Err     string `json:"err"`
 
 	Library      string // that provides a kernel

@@ -109,8 +109,10 @@ func (r *rig) firstBlame() endpoint.Blame {
 	defer cancel()
 	var first atomic.Pointer[endpoint.Blame]
 	s := r.endpointWith(endpoint.Config{Blame: func(b endpoint.Blame) {
-		first.CompareAndSwap(nil, &b)
-		cancel()
+		if b.Incarnation != "" { // more than a suspicion
+			first.CompareAndSwap(nil, &b)
+			cancel()
+		}
 	}})
 	if _, err := s.Ask(ctx, r.namedForward(s, "r")); first.Load() == nil {
 		r.t.Fatalf("no node was reported, and the forward ended with %v", err)

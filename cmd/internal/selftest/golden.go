@@ -46,7 +46,7 @@ func runGoldenCases(ctx context.Context, g *oneGPU, req Request, out *Reporter) 
 		}
 		passes[i] = slices.DeleteFunc(passes[i], func(r verify.Record) bool { return r.DType == "bf16" && !slices.Contains(g.device.DTypes, tensor.BF16) })
 	}
-	if slices.ContainsFunc(slices.Concat(passes[:]...), func(r verify.Record) bool { return strings.Contains(r.Failure, engine.ErrNoMemory.Error()) }) {
+	if slices.ContainsFunc(slices.Concat(passes[:]...), func(r verify.Record) bool { return errors.Is(r.Err, engine.ErrNoMemory) }) {
 		return engine.ErrNoMemory
 	}
 	f, measurements, err := judgeGolden(len(cases), passes[0], passes[1])

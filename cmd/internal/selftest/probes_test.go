@@ -4,6 +4,8 @@
 package selftest
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"math"
 	"strings"
@@ -14,6 +16,7 @@ import (
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/sim"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/cmd/internal/config"
@@ -68,6 +71,45 @@ func TestJudgeGolden(t *testing.T) {
 	} {
 		f, _, err := judgeGolden(1, []verify.Record{good}, []verify.Record{second})
 		requireLines(t, fmt.Sprintf("%s %s %v", f.Severity, f.Text, err), want)
+	}
+}
+
+// fullEngine is an engine whose sessions have no memory, and report that in unusual words.
+type fullEngine struct{ engine.Engine }
+
+type fullSession struct{ engine.Session }
+
+type rewordedError struct{ error }
+
+func (rewordedError) Error() string   { return "other words" }
+func (e rewordedError) Unwrap() error { return e.error }
+
+func (e fullEngine) Open(ctx context.Context, id engine.DeviceID) (engine.Session, error) {
+	s, err := e.Engine.Open(ctx, id)
+	return fullSession{s}, err
+}
+
+func (fullSession) Buffer(tensor.Bytes) (engine.Buffer, error) {
+	return nil, rewordedError{engine.ErrNoMemory}
+}
+
+func TestGoldenCasesReportAFullGPU(t *testing.T) {
+	e, err := native.New(native.Config{Threads: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	devices, err := e.Devices(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	g := &oneGPU{Engine: fullEngine{e}, GPU: GPU{ID: devices[0].ID}, device: devices[0]}
+	var got error
+	probe := func(ctx context.Context, req Request, out *Reporter) error {
+		got = runGoldenCases(ctx, g, req, out)
+		return nil
+	}
+	if err := runProbe(t.Context(), probe, Request{Scratch: t.TempDir(), Timeout: time.Hour}, new(recorder).send); err != nil || !errors.Is(got, engine.ErrNoMemory) {
+		t.Errorf("got %v and %v, want ErrNoMemory", got, err)
 	}
 }
 

@@ -302,7 +302,7 @@ class Session:
             self.worker.do(self, cmd)
         except Exception as err:  # noqa: BLE001: every fault belongs to its event
             found = failure(err)
-            lost = self.m and found["kind"] == "error" and driver.is_device_error(err)
+            lost = self.m and found["kind"] in ("error", "unavailable") and driver.is_device_error(err)
             return (cmd["e"], "lost" if lost else found["kind"], found["err"])
         return None
 
@@ -471,7 +471,11 @@ def failure(err):
     """Returns the fields of a reply that reports an exception."""
     if isinstance(err, calls.RefusedError):
         return {"kind": "refused", "err": str(err)[:2000]}
-    return {"kind": "memory" if driver.is_out_of_memory(err) else "error", "err": brief(err)}
+    if driver.is_out_of_memory(err):
+        return {"kind": "memory", "err": brief(err)}
+    if isinstance(err, kernels.UnavailableError):
+        return {"kind": "unavailable", "err": str(err).partition("\n")[0][:2000]}
+    return {"kind": "error", "err": brief(err)}
 
 
 def brief(err):
