@@ -24,7 +24,7 @@ import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
-from . import discovery
+from . import discovery, released
 from .connection import Connection
 from .errors import NEW_LINE, Cancelled, ClusterError, Unreachable
 
@@ -398,7 +398,7 @@ def _error(status: int, body, source: str) -> ClusterError:
         code, message, details = str(e.get("code") or code), str(e.get("message") or ""), e.get("details") or {}
     except (ValueError, KeyError, TypeError, AttributeError):
         pass
-    if code == "internal" and message.startswith("stopped by signal"):  # as older coordinators end in order
+    if released.is_stopping(code, message):
         code = "unavailable"
     if not message and code == "unauthenticated":  # an answer to HEAD has no words
         message = f"its token is unknown, revoked or expired; {NEW_LINE}"

@@ -16,7 +16,7 @@ import threading
 import time
 import urllib.parse
 
-from . import connection, machine, precision
+from . import connection, machine, precision, released
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 
@@ -39,9 +39,10 @@ log = logging.getLogger("distorch")
 class Listing:
     """What menus show."""
 
-    def __init__(self, models=(), deployments=(), problem="", forecasts=None, files=()):
+    def __init__(self, models=(), deployments=(), problem="", forecasts=None, files=(), problem_code="internal"):
         self.models = [m for m in models if m.get("architecture") != "lora"]  # those come from ComfyUI's own loaders
         self.deployments, self.problem = list(deployments), problem
+        self.problem_code = problem_code
         self.forecasts = forecasts or {}  # model id to a sentence
         self.files = list(files)  # of all families and folders
         self.at = time.monotonic()
@@ -57,6 +58,10 @@ class Listing:
         if self.problem:
             return [NOTHING]  # coordinators recognise an unconnected worker by this menu
         return list(dict.fromkeys([*found, DEMO]))  # a replaced file may be listed beside its successor
+
+    def menu_options(self) -> dict:
+        """Returns the options of a menu of models. Coordinators read distorch_problem to connect a worker."""
+        return {"tooltip": self.tooltip(), **({"distorch_problem": self.problem_code} if self.problem else {})}
 
     def tooltip(self) -> str:
         if self.problem:
@@ -109,7 +114,9 @@ class Cluster:
         if known is None:
             refresh.join(FIRST_SECONDS)
         with self._lock:
-            return self._listing or Listing(problem="the cluster has not answered yet; press R to refresh the list")
+            return self._listing or Listing(
+                problem="the cluster has not answered yet; press R to refresh the list", problem_code="pending"
+            )
 
     def _fetch(self):
         try:
@@ -119,7 +126,7 @@ class Cluster:
             forecasts = self._listing.forecasts if self._listing else {}
             known = Listing(models, deployments, forecasts=forecasts, files=_list_files(client))
         except ClusterError as e:
-            known = Listing(problem=str(e))
+            known = Listing(problem=str(e), problem_code=e.code or "internal")
         except Exception as e:  # a menu is not worth a traceback at ComfyUI's start
             known = Listing(problem=f"the cluster's lists could not be read: {e}")
         with self._lock:
@@ -476,7 +483,7 @@ def _list_files(client: Client) -> list[dict]:
 
 def lacks_route(e: ClusterError) -> bool:
     """Whether an error is an older coordinator's answer to a route that it does not have."""
-    return e.code == "not_found" and str(e).startswith("there is no route ")
+    return e.code == "not_found" and (e.details.get("unknown_route") is True or released.is_unknown_route(e))
 
 
 def covers(have: dict, need: dict) -> bool:

@@ -18,9 +18,22 @@ NEW_LINE = "`distorch token create --client NAME` on the coordinator prints a co
 class ClusterError(Exception):
     """An answer of the cluster, or none; its text names the thing at fault and the way out."""
 
+    # The farm reads these two from the exception's type. See for_comfyui.
+    needs_local_model = False  # ComfyUI's own loader could run the workflow
+    is_first_step = False  # the first forward failed, which places the deployment
+
     def __init__(self, message: str, code: str = "", details: dict | None = None):
         super().__init__(message)
         self.code, self.details = code, details or {}
+
+
+class NeedsLocalModel(ClusterError):
+    """A workflow that only a model inside ComfyUI can run."""
+
+    needs_local_model = True
+
+    def __init__(self, message: str):
+        super().__init__(message, "unsupported")
 
 
 class Unreachable(ClusterError):
@@ -31,6 +44,21 @@ class Cancelled(ClusterError):
     """The caller has given the call up."""
 
 
+# Type names by (needs_local_model, is_first_step). Coordinators decide by them, so they must not change.
+_TYPE_NAMES = {
+    (True, False): "DistorchNeedsLocalModel",
+    (False, True): "DistorchFirstStepFailed",
+    (True, True): "DistorchNotPlaced",
+}
+
+
+def for_comfyui(e: ClusterError, base: type = RuntimeError) -> Exception:
+    """Returns an error as an instance of base. Its type names the cause, because ComfyUI reports only type and text."""
+    name = _TYPE_NAMES.get((e.needs_local_model, e.is_first_step))
+    # With any other module, ComfyUI would put the pack's path before the name.
+    return (type(name, (base,), {"__module__": "builtins"}) if name else base)(str(e))
+
+
 def shown(f):
     """f with a ClusterError as RuntimeError, without a chain of causes."""
 
@@ -39,6 +67,6 @@ def shown(f):
         try:
             return f(*args, **kwargs)
         except ClusterError as e:
-            raise RuntimeError(str(e)) from None
+            raise for_comfyui(e) from None
 
     return wrapped

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from . import inputs, inside, recording, refuse
-from .errors import ClusterError, shown
+from .errors import ClusterError, NeedsLocalModel, shown
 from .merging import Merger
 from .recording.deployment import Deployment, NoRoom
 from .remote import RemoteModel, Run, not_compiled
@@ -85,7 +85,9 @@ class Forms:
             if isinstance(cause, recording.Refused):
                 raise refuse.refusal([f"{cause.what} ({cause.where})"]) from None
             if self.reasons and (isinstance(cause, NoRoom) or getattr(cause, "code", "") == "forbidden"):
-                raise refuse.Refusal(self.reasons, f"it needs a recorded graph: {cause}") from None
+                refusal = refuse.Refusal(self.reasons, f"it needs a recorded graph: {cause}")
+                refusal.is_first_step = getattr(cause, "is_first_step", False)
+                raise refusal from None
             raise
 
     def _divert(self, cls: type, name: str) -> Method:
@@ -128,4 +130,4 @@ def _public_methods(cls: type) -> set[str]:
 
 @shown
 def _refuse_copy(memo: Any) -> None:
-    raise ClusterError(refuse.COPY, "unsupported")
+    raise NeedsLocalModel(refuse.COPY)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 import torch
 
 from . import refuse, speed
-from .errors import ClusterError, shown
+from .errors import ClusterError, for_comfyui, shown
 
 SAID = 3  # changes that a refusal names
 DEVICE = torch.Tensor.device.__get__
@@ -38,7 +38,7 @@ class Weight(torch.Tensor):
         except (NotImplementedError, RuntimeError) as e:
             if "meta" not in str(e):
                 raise
-        raise RuntimeError(refuse.WEIGHTS)
+        raise for_comfyui(refuse.weights_are_remote())
 
 
 def weight(shape, dtype: torch.dtype) -> Weight:

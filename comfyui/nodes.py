@@ -28,7 +28,7 @@ GENERATIONS = stale.Generations()
 def choice(*before: str):
     """The menu of deployments and models, as INPUT_TYPES gives it."""
     known = CLUSTER.listing()
-    return ([*before, *known.names()], {"tooltip": known.tooltip()})
+    return ([*before, *known.names()], known.menu_options())
 
 
 def loader_choice():
@@ -37,7 +37,7 @@ def loader_choice():
     files = [name for folder in diffusion.FOLDERS for name in known.file_names(folder)]
     names = [name for name in dict.fromkeys([*known.names(), *files]) if name != NOTHING]
     names.sort(key=DEMO.__eq__)  # the first entry is the default, which should be one of the user's models
-    return (names or [NOTHING], {"tooltip": known.tooltip()})
+    return (names or [NOTHING], known.menu_options())
 
 
 def placement_inputs() -> dict:

@@ -21,7 +21,7 @@ import torch
 
 from . import merging, recording, refuse
 from .deferred import loops, prefetch
-from .errors import ClusterError, shown
+from .errors import ClusterError, NeedsLocalModel, for_comfyui, shown
 from .recording import loading
 from .recording.deployment import Deployment, NoRoom
 
@@ -78,7 +78,7 @@ class PartPatcher(comfy.model_patcher.ModelPatcher):
 
     @shown
     def deepclone_multigpu(self, *args: Any, **kwargs: Any) -> None:
-        raise ClusterError(refuse.COPY, "unsupported")
+        raise NeedsLocalModel(refuse.COPY)
 
     get_key_patches = state_dict_for_saving = model_state_dict_for_saving = _refuse_weights
 
@@ -151,9 +151,10 @@ def _connect_control_lora(control: Any, is_placed: bool) -> None:
         twin.__class__ = type(self)
         return twin
 
+    @shown
     def pre_run(self: Any, model: Any, *args: Any) -> None:
         if not any(map(recording.is_remote, model.diffusion_model.parameters())):
-            raise RuntimeError(
+            raise NeedsLocalModel(
                 "a Control-LoRA on the cluster needs the weights of a MODEL on the cluster: use a distorch loader for "
                 "the MODEL too, or load the model with ComfyUI's own loader"
             )
@@ -217,7 +218,7 @@ def _run_or_tile(deployment: Deployment, function: Any, /, *args: Any, **kwargs:
         return prefetch.call(deployment, function, *args, **kwargs)
     except NoRoom as e:
         log.info("distorch: %s", e)
-        raise comfy.model_management.OOM_EXCEPTION(str(e)) from None
+        raise for_comfyui(e, comfy.model_management.OOM_EXCEPTION) from None
 
 
 def _largest_memory(deployment: Deployment) -> int:

@@ -16,7 +16,7 @@ from comfy.patcher_extension import WrappersMP
 from . import batching, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
 from . import progress, speed, versions
 from .deferred import windows
-from .errors import ClusterError, shown
+from .errors import ClusterError, NeedsLocalModel, shown
 from .remote import RemoteModel, Run, end, tokens
 
 log = logging.getLogger("distorch")
@@ -47,7 +47,7 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
     @shown
     def clone(self, *args, **kwargs):
         if kwargs.get("force_deepcopy"):
-            raise ClusterError(refuse.COPY, "unsupported")
+            raise NeedsLocalModel(refuse.COPY)
         n = super().clone(*args, **kwargs)
         n.distorch_loras, n.distorch_injected = list(self.distorch_loras), dict(self.distorch_injected)
         n.distorch_patch_count, n.distorch_reasons = self.distorch_patch_count, list(self.distorch_reasons)
@@ -55,7 +55,7 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
 
     @shown
     def deepclone_multigpu(self, *args, **kwargs):
-        raise ClusterError(refuse.COPY, "unsupported")
+        raise NeedsLocalModel(refuse.COPY)
 
     @property
     def loras(self) -> list[lora.LoRA]:

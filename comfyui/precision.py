@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from . import speed
+from . import released, speed
 from .errors import ClusterError
 
 COMFYUI, EXACT, FASTEST = "comfyui", "exact", "fastest"
@@ -92,7 +92,7 @@ def send(request: Callable[[Spec], Spec], spec: Spec) -> tuple[Spec, bool]:
     try:
         return request(spec), True
     except ClusterError as e:
-        if e.code != "bad_request" or not any(f'unknown field "{name}"' in str(e) for name in FIELDS):
+        if e.code != "bad_request" or not released.rejects_field(e, *FIELDS):
             raise
     return request(without_fields(spec)), False
 

@@ -13,7 +13,7 @@ import comfy.model_sampling
 from comfy.patcher_extension import WrappersMP
 
 from . import easycache, speed
-from .errors import ClusterError
+from .errors import ClusterError, NeedsLocalModel
 
 WAY_OUT = "remove the node that adds it, or use a local MODEL"
 WEIGHTS = "the weights of a distorch MODEL are on the cluster, so ComfyUI cannot merge, save or train them; use a local MODEL for that"
@@ -39,13 +39,13 @@ SAMPLINGS = {
 }
 
 
-class Refusal(ClusterError):
+class Refusal(NeedsLocalModel):
     """A part of a workflow that the cluster cannot run. During a hand-written sampling, it starts a recorded one."""
 
     def __init__(self, found: list[str], obstacle: str = ""):
         self.found = list(dict.fromkeys(found))
         way_out = f"{obstacle}, or {WAY_OUT}" if obstacle else WAY_OUT
-        super().__init__(f"distorch cannot run this on the cluster: {', '.join(self.found)}; {way_out}", "unsupported")
+        super().__init__(f"distorch cannot run this on the cluster: {', '.join(self.found)}; {way_out}")
 
 
 def refusal(found: list[str]) -> ClusterError:
@@ -58,7 +58,7 @@ def cause(e: Exception) -> BaseException | None:
 
 
 def weights_are_remote() -> ClusterError:
-    return ClusterError(WEIGHTS, "unsupported")
+    return NeedsLocalModel(WEIGHTS)
 
 
 def check(found: list[str]):

@@ -24,7 +24,7 @@ import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
-from . import easycache, inputs, inside, interrupt, late, lora, outcome, precision, refuse, replicas, speed, wire
+from . import easycache, inputs, inside, interrupt, late, lora, outcome, precision, refuse, released, replicas, speed, wire
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable
 
@@ -429,7 +429,10 @@ class Request:
             if isinstance(e, Unreachable) or e.code in ("unavailable", "deadline", "internal")
             else ""
         )
-        return ClusterError(f"distorch, deployment {self.target.part}, step {self.step + 1}: {e}{out}", e.code, e.details)
+        named = ClusterError(f"distorch, deployment {self.target.part}, step {self.step + 1}: {e}{out}", e.code, e.details)
+        named.is_first_step = self.step == 0
+        named.needs_local_model = e.needs_local_model or (named.is_first_step and e.details.get("feasible") is False)
+        return named
 
     def _run(self) -> list[torch.Tensor]:
         repeats, begin = 0, time.monotonic()
@@ -499,7 +502,7 @@ class Forward(Request):
         self.conditioning = ""  # its digest
 
     def named(self, e: ClusterError) -> ClusterError:
-        if WITHOUT_GUIDANCE in str(e):  # an older coordinator or agent does not know the word
+        if released.cannot_disable_guidance(e):
             e = ClusterError(
                 f"a PC of the cluster cannot disable guidance ({e}); install this node pack's version of distorch on every PC, or remove Flux Disable Guidance",
                 "unsupported",

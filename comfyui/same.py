@@ -20,7 +20,7 @@ import numpy as np
 
 import folder_paths
 
-from .errors import ClusterError
+from .errors import NeedsLocalModel
 
 LABEL = b"distorch quick id 1"
 PREFIX = 64 << 10  # bytes of each tensor
@@ -56,10 +56,7 @@ def check(file: str, model: dict):
     path = folder_paths.get_full_path(folder, name) if name else None
     found = identity(path) if path else ""
     if found and found != model.get("id"):
-        raise ClusterError(
-            f"{name} in this ComfyUI differs from the cluster's {model.get('name')}; use a local MODEL",
-            "unsupported",
-        )
+        raise NeedsLocalModel(f"{name} in this ComfyUI differs from the cluster's {model.get('name')}; use a local MODEL")
 
 
 def identity(path: str) -> str:

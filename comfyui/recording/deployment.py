@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from .. import remote, sharing
+from .. import released, remote, sharing
 from ..client import Call
 from ..cluster import Target
 from ..errors import ClusterError
@@ -89,7 +89,7 @@ class RecordedTarget(Target):
             try:
                 return super()._acquire(need, earlier, call, run, wanted)
             except ClusterError as e:
-                if 'unknown field "recorded"' in str(e):
+                if released.rejects_field(e, "recorded"):
                     raise ClusterError(OLD_COORDINATOR, "unsupported") from None
                 if e.code == "missing_blobs" and attempts_left:
                     client.forget_blobs(e.details.get("missing") or ())
@@ -247,7 +247,9 @@ class Branch:
             if is_too_large or e.code == "bad_request":  # it would spoil the next request for a deployment
                 self.parent.target.drop_graphs(lambda blob: blob is forward.blob)
             if is_too_large:
-                raise NoRoom(str(e), e.code, e.details) from None
+                no_room = NoRoom(str(e), e.code, e.details)
+                no_room.needs_local_model, no_room.is_first_step = e.needs_local_model, e.is_first_step
+                raise no_room from None
             raise
 
 

@@ -13,7 +13,7 @@ from types import FrameType
 
 import torch
 
-from ..errors import ClusterError
+from ..errors import NeedsLocalModel
 
 _PACK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _TORCH = os.path.dirname(torch.__file__) + os.sep
@@ -21,14 +21,14 @@ _OWN_FOLDERS = (_PACK, os.path.join(_PACK, "recording"), os.path.dirname(traceba
 _FIX = "remove the node that does this, or load the model with ComfyUI's own loader"
 
 
-class Refused(ClusterError):
+class Refused(NeedsLocalModel):
     """Names an operation that the cluster cannot compute, and the line that asked for it."""
 
     def __init__(self, what: str, frames: Iterable[tuple[FrameType, int]] | None = None):
         """frames are searched for the caller, innermost first. None means the current stack."""
         self.what = what
         self.where = _find_caller(traceback.walk_stack(sys._getframe()) if frames is None else frames)
-        super().__init__(f"distorch cannot run {what} on the cluster ({self.where}); {_FIX}", "unsupported")
+        super().__init__(f"distorch cannot run {what} on the cluster ({self.where}); {_FIX}")
 
 
 def _find_caller(frames: Iterable[tuple[FrameType, int]]) -> str:

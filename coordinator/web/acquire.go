@@ -155,5 +155,7 @@ func (t *changeTurns) enter(run endpoint.OpenRun, open []endpoint.OpenRun, chang
 }
 
 func noRoute(r *http.Request) error {
-	return fail(CodeNotFound, "there is no route %.10s %.80s; GET /v1/openapi.yaml lists them", r.Method, r.URL.Path)
+	err := fail(CodeNotFound, "there is no route %.10s %.80s; GET /v1/openapi.yaml lists them", r.Method, r.URL.Path)
+	err.Details = map[string]any{"unknown_route": true}
+	return err
 }

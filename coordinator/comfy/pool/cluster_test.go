@@ -180,7 +180,7 @@ func TestRefusedWhileRunning(t *testing.T) {
 			Classes: map[string]json.RawMessage{"UnknownPatch": json.RawMessage(patcher)},
 			Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 				if n.Class == "KSampler" && strings.Contains(string((*w).Prompts()[len((*w).Prompts())-1]), DefaultLoader) {
-					return errors.New("distorch cannot run this on the cluster: the model patch x; remove the node that adds it, or " + refusalMark)
+					return errors.New("distorch cannot run this on the cluster: the model patch x; remove the node that adds it, or " + releasedRefusal)
 				}
 				return nil
 			},
@@ -202,7 +202,7 @@ func TestRefusedWhileRunning(t *testing.T) {
 	cfg.Files["UNETLoader.unet_name"] = nil
 	lacks = packed(t, cfg, "flux.safetensors")
 	_, _, err = ran(t, clustered(t, models, lacks), prompted(t, "p", patched("UnknownPatch")))
-	if err == nil || strings.Contains(err.Error(), refusalMark) || !strings.Contains(err.Error(), "copy the model's file to a ComfyUI worker") {
+	if err == nil || strings.Contains(err.Error(), releasedRefusal) || !strings.Contains(err.Error(), "copy the model's file to a ComfyUI worker") {
 		t.Errorf("without the file: %v", err)
 	}
 }
@@ -215,7 +215,7 @@ func TestAnotherContent(t *testing.T) {
 			Classes: map[string]json.RawMessage{DefaultLoader: json.RawMessage(strings.Replace(ours, `"optional": {`, `"hidden": {"instead_of": ["STRING", {}]}, "optional": {`, 1))},
 			Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 				if n.Class == DefaultLoader && (!same || string(n.Inputs["instead_of"]) != `"diffusion_models/flux.safetensors"`) {
-					return errors.New("flux.safetensors of this ComfyUI has other content than the cluster's; " + refusalMark)
+					return errors.New("flux.safetensors of this ComfyUI has other content than the cluster's; " + releasedRefusal)
 				}
 				return nil
 			},
@@ -236,8 +236,8 @@ func TestRefusalMark(t *testing.T) {
 	}
 	for _, sentence := range []string{"WAY_OUT", "WEIGHTS", "COPY"} {
 		_, rest, found := strings.Cut(string(text), "\n"+sentence+" = ")
-		if line, _, _ := strings.Cut(rest, "\n"); !found || !strings.Contains(line, refusalMark) {
-			t.Errorf("comfyui/refuse.py: %s says nothing of %q", sentence, refusalMark)
+		if line, _, _ := strings.Cut(rest, "\n"); !found || !strings.Contains(line, releasedRefusal) {
+			t.Errorf("comfyui/refuse.py: %s says nothing of %q", sentence, releasedRefusal)
 		}
 	}
 	for class, want := range map[string]bool{"ModelMergeFlux1": true, "ModelSave": true, "IPAdapterAdvanced": true, "KSampler": false, "LoraLoader": false, "RescaleCFG": false, "ModelSamplingFlux": false} {

@@ -4,54 +4,48 @@
 package pool
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"net/http"
 	"slices"
-	"strings"
 
 	"github.com/distorch/distorch/model/naming"
 )
 
-// What the node pack's loader shows when it lists no model.
-const (
-	noCluster          = "(no cluster)" // its only choice
-	noModelsTooltip    = "the cluster has no models"
-	noAnswerTooltip    = "the cluster has not answered yet"
-	noLineTooltip      = "no cluster is set"
-	refusedLineTooltip = "the cluster does not accept the connection line"
-)
+// noCluster is the only choice of the node pack's loader when it lists no model.
+const noCluster = "(no cluster)"
 
 // connectionProblem says why a worker's node pack cannot use the cluster, and how to connect it.
 // loader is the pack's loader as /object_info describes it. The result is empty if the pack is
 // connected, or has not found out yet.
 func connectionProblem(worker string, loader json.RawMessage) string {
-	reason, isEmpty := emptyListReason(loader)
-	if !isEmpty || strings.HasPrefix(reason, noModelsTooltip) || strings.HasPrefix(reason, noAnswerTooltip) {
+	if problem := menuProblemOf(loader); problem == problemNone || problem == problemPending {
 		return ""
 	}
 	return "its node pack is not connected to the cluster" + connectAdvice(worker)
 }
 
-// emptyListReason returns the tooltip of the pack's loader, if that lists no model.
-func emptyListReason(loader json.RawMessage) (reason string, isEmpty bool) {
+// menuProblemOf returns why the pack's loader lists no model, or problemNone.
+func menuProblemOf(loader json.RawMessage) (problem menuProblem) {
 	info, _ := asObject(loader)
 	eachInput(info, func(_, name string, spec json.RawMessage) json.RawMessage {
 		if choices, options := choicesOf(spec); name == modelInput && len(choices) == 1 {
-			only, _ := asText(choices[0])
-			reason, isEmpty = options.Text("tooltip"), only == noCluster
+			if only, _ := asText(choices[0]); only == noCluster {
+				problem = cmp.Or(menuProblem(options.Text(problemOption)), releasedMenuProblem(options.Text("tooltip")))
+			}
 		}
 		return spec
 	})
-	return reason, isEmpty
+	return problem
 }
 
 // needsLine reports whether a pack has no connection line, or one whose token is refused. Any
 // other line is never replaced, because its cluster may only be down.
 func needsLine(loader json.RawMessage) bool {
-	reason, isEmpty := emptyListReason(loader)
-	return isEmpty && (strings.HasPrefix(reason, noLineTooltip) || strings.HasPrefix(reason, refusedLineTooltip))
+	problem := menuProblemOf(loader)
+	return problem == problemNoLine || problem == problemRefusedLine
 }
 
 // sendLine gives a worker's node pack a connection line. The pack keeps it only if it works.

@@ -26,8 +26,8 @@ func TestConnectPack(t *testing.T) {
 		worker        *comfyworker.Worker
 		line, problem string
 	}{
-		"no line":                {unconnected(t, noLineTooltip+": put one into a file"), "line", ""},
-		"a revoked token":        {unconnected(t, refusedLineTooltip+" in a file"), "line", ""},
+		"no line":                {unconnected(t, releasedNoLine+": put one into a file"), "line", ""},
+		"a revoked token":        {unconnected(t, releasedRefusedLine+" in a file"), "line", ""},
 		"a cluster that is down": {unconnected(t, "no coordinator answers"), "", "not connected to the cluster"},
 		"a working line":         {packed(t, comfyworker.Config{}, "flux.safetensors"), "", ""},
 		"no pack":                {scripted(t, comfyworker.Config{}), "", "distorch comfy install"},
@@ -41,7 +41,7 @@ func TestConnectPack(t *testing.T) {
 
 func TestFailedConnectionIsListed(t *testing.T) {
 	refuse := func(context.Context) (string, error) { return "", errors.New("too many tokens") }
-	p := started(t, Config{Connection: refuse, ConnectRegistered: true}, unconnected(t, noLineTooltip))
+	p := started(t, Config{Connection: refuse, ConnectRegistered: true}, unconnected(t, releasedNoLine))
 	if got := p.State()[0]; got.Replaces || !strings.Contains(got.Problem, "cannot connect its node pack to the cluster: too many tokens") {
 		t.Errorf("replaces loaders: %v, problem %q", got.Replaces, got.Problem)
 	}

@@ -8,9 +8,7 @@ import (
 	"context"
 	"encoding/binary"
 	"encoding/json"
-	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 )
@@ -21,21 +19,6 @@ const (
 	eventText            = 3
 	eventPreviewMetadata = 4
 )
-
-// refusalMark is in each sentence by which the node pack refuses what a MODEL of the
-// cluster cannot do. A client whose own loader was replaced has no such MODEL to use.
-const refusalMark = "use a local MODEL"
-
-// recordedRefusalMark is in each sentence by which the node pack refuses what a recorded model cannot do.
-const recordedRefusalMark = "load the model with ComfyUI's own loader"
-
-// firstForward begins the node pack's errors of what a deployment is placed by.
-var firstForward = regexp.MustCompile(`distorch, deployment \S+, step 1: `)
-
-// isOutOfMemory says whether the node pack's error is that a model has no room on the cluster.
-func isOutOfMemory(said string) bool {
-	return firstForward.MatchString(said) && (strings.Contains(said, " fits nowhere: ") || strings.Contains(said, " is infeasible: "))
-}
 
 // relayFrame passes one frame on if it is of this prompt.
 func (r *run) relayFrame(ctx context.Context, f frame) error {
@@ -74,18 +57,18 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 			return nil
 		}
 	case "execution_error":
-		said := data.Text("exception_message")
-		if r.alias.said && firstForward.MatchString(said) {
+		text := data.Text("exception_message")
+		cause := failureCauseOf(data.Text("exception_type"), text)
+		if r.alias.said && cause.isFirstStep {
 			return errUnplaced
 		}
-		if !r.alias.ours || !strings.Contains(said, refusalMark) && !strings.Contains(said, recordedRefusalMark) && !isOutOfMemory(said) {
+		if !r.alias.ours || !cause.needsLocalModel {
 			break
 		}
 		if r.alias.own {
 			return errRefused
 		}
-		const fix = "copy the model's file to a ComfyUI worker, which then runs it itself"
-		data = data.With("exception_message", quote(strings.NewReplacer(refusalMark, fix, recordedRefusalMark, fix).Replace(said)))
+		data = data.With("exception_message", quote(withWorkerAdvice(text, cause)))
 	case "executing":
 		if node == "" { // the end; a ComfyUI before 2024 has no other
 			return r.pollPrompt(ctx)

@@ -110,12 +110,12 @@ func TestRecordingDecidesWhatIsReplaced(t *testing.T) {
 
 func TestRefusedPartIsLoadedByTheWorker(t *testing.T) {
 	source, err := os.ReadFile("../../../comfyui/recording/refusal.py")
-	if err != nil || !strings.Contains(string(source), recordedRefusalMark) {
-		t.Errorf("the node pack's refusals lack %q: %v", recordedRefusalMark, err)
+	if err != nil || !strings.Contains(string(source), releasedRecordedRefusal) {
+		t.Errorf("the node pack's refusals lack %q: %v", releasedRecordedRefusal, err)
 	}
 	w := recordingWorker(t, comfyworker.Config{Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 		if n.Class == "DistorchLoadVAE" {
-			return errors.New("distorch cannot run this on the cluster; " + recordedRefusalMark)
+			return errors.New("distorch cannot run this on the cluster; " + releasedRecordedRefusal)
 		}
 		return nil
 	}})

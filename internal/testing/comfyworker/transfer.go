@@ -22,7 +22,15 @@ const (
 // ErrLiveObject makes a DistorchSend node refuse its value as the node pack does. Config.Node returns it.
 var ErrLiveObject = errors.New("value[0] is a scripted.Model, which is not data")
 
+// Exception is an error with a Python type. Config.Node may return it.
+type Exception struct{ Type, Message string }
+
+func (e *Exception) Error() string { return e.Message }
+
 func exceptionType(err error) string {
+	if e, ok := errors.AsType[*Exception](err); ok {
+		return e.Type
+	}
 	if errors.Is(err, ErrLiveObject) {
 		return "DistorchLiveObject"
 	}

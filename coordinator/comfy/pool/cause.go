@@ -1,0 +1,53 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import "strings"
+
+// failureCause classifies an exception of the node pack. The zero value is any other exception.
+type failureCause struct {
+	needsLocalModel bool // the worker could run the prompt with ComfyUI's own loader
+	isFirstStep     bool // the first forward failed, which places the deployment
+}
+
+// failureCauses maps the exception types of comfyui/errors.py. ComfyUI reports only an exception's
+// type and text, so the type is the code.
+var failureCauses = map[string]failureCause{
+	"DistorchNeedsLocalModel": {needsLocalModel: true},
+	"DistorchFirstStepFailed": {isFirstStep: true},
+	"DistorchNotPlaced":       {needsLocalModel: true, isFirstStep: true},
+}
+
+func failureCauseOf(exceptionType, text string) failureCause {
+	if cause, ok := failureCauses[exceptionType]; ok {
+		return cause
+	}
+	return releasedFailureCause(text)
+}
+
+// withWorkerAdvice returns a refusal for a client whose own loader was replaced. The pack's advice
+// to use that loader would not help such a client.
+func withWorkerAdvice(text string, cause failureCause) string {
+	const fix = "copy the model's file to a ComfyUI worker, which then runs it itself"
+	replaced := strings.NewReplacer(releasedRefusal, fix, releasedRecordedRefusal, fix).Replace(text)
+	if replaced == text && !cause.isFirstStep {
+		return strings.TrimSpace(text) + "; " + fix
+	}
+	return replaced
+}
+
+// menuProblem is the reason why the node pack's loader lists no model. Values other than these
+// constants are codes of other errors, such as that of a cluster that is down.
+type menuProblem string
+
+// problemOption is the option of the loader's menu that holds a menuProblem.
+const problemOption = "distorch_problem"
+
+const (
+	problemNone        menuProblem = ""
+	problemPending     menuProblem = "pending" // the cluster has not answered yet
+	problemNoLine      menuProblem = "no_connection"
+	problemRefusedLine menuProblem = "unauthenticated"
+	problemUnavailable menuProblem = "unavailable"
+)

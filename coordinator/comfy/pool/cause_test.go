@@ -1,0 +1,88 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/distorch/distorch/internal/testing/comfyworker"
+)
+
+// packCauses returns the codes that comfyui/tests/test_causes.py requires of the real node pack.
+func packCauses(t *testing.T) (exceptions map[string]string, menus map[string]json.RawMessage) {
+	t.Helper()
+	raw, err := os.ReadFile("../../../comfyui/tests/testdata/causes.json")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var causes struct {
+		Exceptions map[string]string
+		Menus      map[string]json.RawMessage
+	}
+	if err := json.Unmarshal(raw, &causes); err != nil {
+		t.Fatal(err)
+	}
+	return causes.Exceptions, causes.Menus
+}
+
+func TestExceptionsDecideByType(t *testing.T) {
+	exceptions, _ := packCauses(t)
+	const allocated = `"UNETLoaderDisTorch2MultiGPU", "inputs": {"expert_mode_allocations": "cuda:0,6gb;cpu,*", `
+	for _, c := range []struct {
+		cause    string
+		lacks    bool // the worker has no file of the model
+		attempts int
+		want     string // in the prompt's error; empty for success
+	}{
+		{"refused", false, 2, ""},
+		{"refused", true, 1, "other words; copy the model's file to a ComfyUI worker"},
+		{"first step", false, 2, "other words"},     // again without the allocation
+		{"first step without memory", false, 3, ""}, // and then with the worker's own loader
+		{"later step", false, 1, "other words"},
+	} {
+		cfg := comfyworker.Config{Files: usual(), Node: func(_ context.Context, n comfyworker.Node, _ int) error {
+			if n.Class == DefaultLoader {
+				return &comfyworker.Exception{Type: exceptions[c.cause], Message: "other words"}
+			}
+			return nil
+		}}
+		if c.lacks {
+			cfg.Files["UNETLoader.unet_name"] = nil
+		}
+		prompt := basic
+		if c.cause != "refused" {
+			prompt = strings.Replace(basic, `"UNETLoader", "inputs": {`, allocated, 1)
+		}
+		w := packed(t, cfg, "flux.safetensors")
+		_, _, err := ran(t, clustered(t, []Model{{File: "flux.safetensors"}}, w), prompted(t, "p", prompt))
+		if len(w.Prompts()) != c.attempts || (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%+v: %v after %d attempts", c, err, len(w.Prompts()))
+		}
+	}
+}
+
+func TestMenusDecideByCode(t *testing.T) {
+	_, menus := packCauses(t)
+	for cause, c := range map[string]struct {
+		released              string
+		needsLine, hasProblem bool
+	}{
+		"no line":       {"no cluster is set: put a connection line into a file", true, true},
+		"refused line":  {"the cluster does not accept the connection line in a file: its token is unknown", true, true},
+		"cluster down":  {"the cluster of a file does not answer", false, true},
+		"no answer yet": {"the cluster has not answered yet; press R to refresh the list", false, false},
+	} {
+		for _, options := range []string{string(menus[cause]), fmt.Sprintf(`{"tooltip": %q}`, c.released)} {
+			loader := fmt.Appendf(nil, `{"input": {"required": {"model": [["(no cluster)"], %s]}}}`, options)
+			if problem := connectionProblem("den", loader); needsLine(loader) != c.needsLine || (problem != "") != c.hasProblem {
+				t.Errorf("%s: needs a line %v, problem %q", options, needsLine(loader), problem)
+			}
+		}
+	}
+}
