@@ -4,6 +4,7 @@
 package assemble
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -28,6 +29,8 @@ type errorRewrite struct {
 	text          string // if not empty, it replaces every error's text
 	dropsCause    bool   // as in a released agent
 	refusesAttach bool   // a stage cannot attach to the next one
+
+	onCommand func(*pb.StageCommand) // may be nil
 }
 
 func (w *errorRewrite) apply(text *string, cause **pb.ErrorCause) {
@@ -64,6 +67,14 @@ func (s rewritingService) Drive(stream pb.StageService_DriveServer) error {
 type rewritingStream struct {
 	pb.StageService_DriveServer
 	rewrite *errorRewrite
+}
+
+func (s rewritingStream) Recv() (*pb.StageCommand, error) {
+	c, err := s.StageService_DriveServer.Recv()
+	if err == nil && s.rewrite.onCommand != nil {
+		s.rewrite.onCommand(c)
+	}
+	return c, err
 }
 
 func (s rewritingStream) Send(e *pb.StageEvent) error {
@@ -155,7 +166,7 @@ func TestCauseDrivenByOther(t *testing.T) {
 	})
 }
 
-// fullEngine is an engine whose next allocation fails after isFull was set.
+// fullEngine is an engine whose allocations fail while isFull is set.
 type fullEngine struct {
 	engine.Engine
 	isFull *atomic.Bool
@@ -172,7 +183,7 @@ func (e fullEngine) Open(ctx context.Context, id engine.DeviceID) (engine.Sessio
 }
 
 func (s fullSession) Buffer(n tensor.Bytes) (engine.Buffer, error) {
-	if s.isFull.Swap(false) {
+	if s.isFull.Load() {
 		return nil, fmt.Errorf("%w: %v asked", engine.ErrNoMemory, n)
 	}
 	return s.Session.Buffer(n)
@@ -183,10 +194,18 @@ func TestCauseOutOfMemory(t *testing.T) {
 		var isFull atomic.Bool
 		r := newRig(t, "bf16", []int{6}, func(_ int, e engine.Engine) engine.Engine { return fullEngine{e, &isFull} })
 		r.rewrite = rewrite
+		idle := "" // the first run; only its eviction frees memory
+		r.rewrite.onCommand = func(c *pb.StageCommand) {
+			if idle = cmp.Or(idle, c.GetBeginRun().GetRun()); idle != "" && c.GetEndRun() == idle {
+				isFull.Store(false)
+			}
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
 		for _, run := range []string{"idle", "next"} {
 			isFull.Store(run == "next")
-			if a, err := r.server.Ask(t.Context(), r.namedForward(r.server, run)); err != nil || a.Attempts != 1 || isFull.Load() {
-				t.Fatalf("run %s must succeed at once, if necessary by an eviction: %v, failure pending %v", run, err, isFull.Load())
+			if a, err := r.server.Ask(ctx, r.namedForward(r.server, run)); err != nil || a.Attempts != 1 || isFull.Load() {
+				t.Fatalf("run %s must succeed at once, if necessary by an eviction: %v, still full: %v", run, err, isFull.Load())
 			}
 		}
 	})
