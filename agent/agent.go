@@ -360,6 +360,11 @@ func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 		return err
 	}
 	before := a.previousRecord(ctx)
+	if before != nil {
+		if err := store.DeleteStaleHolders(ctx, lease, a.ID()); err != nil {
+			a.log.Warn("cannot withdraw the files of this node's previous process; they expire with its lease", "error", err)
+		}
+	}
 	a.announced.Store(a.record)
 	if err := store.PutLeased(ctx, lease, store.NodeKey(a.ID()), a.record); err != nil {
 		return err

@@ -87,3 +87,34 @@ func PutHolders(ctx context.Context, l *Lease, holders []*distorchv1.HolderRecor
 	}
 	return nil
 }
+
+// DeleteStaleHolders deletes the node's holder records that are not in the lease's set. A process that
+// crashed leaves its records behind until its lease expires, and their files may have changed since.
+func DeleteStaleHolders(ctx context.Context, l *Lease, node string) error {
+	ctx, cancel := l.store.call(ctx)
+	defer cancel()
+	prefix := root + kindHolders + "/"
+	resp, err := l.store.client.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
+	if err != nil {
+		return fmt.Errorf("list the holders: %w", explain(err))
+	}
+	if err := l.enter(ctx, prefix); err != nil {
+		return err
+	}
+	defer l.leave()
+	var stale []clientv3.Op
+	l.mu.Lock()
+	for _, kv := range resp.Kvs {
+		key := string(kv.Key)
+		if _, isWanted := l.want[key]; !isWanted && !l.taken && owns(node, key) {
+			stale = append(stale, clientv3.OpDelete(key))
+		}
+	}
+	l.mu.Unlock()
+	for batch := range slices.Chunk(stale, maxBatch) {
+		if _, err := l.store.commit(ctx, "delete stale holders", ErrConflict, nil, batch...); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -17,6 +17,7 @@ import (
 
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
 )
 
 // listedModels returns the names of the cluster's models and LoRAs, in the coordinator's order.
@@ -133,4 +134,48 @@ func testNodeWithManyLoRAsRegistersFirst(t *testing.T) {
 		t.Errorf("announced at the next start: %v; want the deployed LoRA and few others", held)
 	}
 	await(t, conn, "ready again", ready)
+}
+
+func TestRestartWithdrawsStaleFiles(t *testing.T) { simulate(t, testRestartWithdrawsStaleFiles) }
+
+// testRestartWithdrawsStaleFiles restarts an agent while the records of its crashed process still exist.
+func testRestartWithdrawsStaleFiles(t *testing.T) {
+	co, ctx, dataDir := startCoordinator(t, testConfig(t.TempDir())), testContext(t), t.TempDir()
+	conn, st := operator(t, co), storeOf(t, co)
+	den := startAgent(t, "den", token(t, conn), dataDir)
+	nodes, err := store.List(ctx, st, store.Nodes())
+	if err != nil {
+		t.Fatal(err)
+	}
+	var crashed *pb.NodeRecord
+	for _, e := range nodes.Entries {
+		crashed = e.Value
+	}
+	den.stop()
+	lease, err := st.NewLease(store.LeaseConfig{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	start(t, "lease", func(ctx context.Context, ready func(string)) error { ready(""); return lease.Run(ctx) })
+	if err := store.PutLeased(ctx, lease, store.NodeKey(crashed.Id), crashed); err != nil {
+		t.Fatal(err)
+	}
+	if err := store.PutHolders(ctx, lease, []*pb.HolderRecord{{Model: "replaced", Node: crashed.Id}, {Model: "replaced", Node: "other"}}); err != nil {
+		t.Fatal(err)
+	}
+
+	startAgent(t, "den", "", dataDir)
+	holders, err := store.List(ctx, st, store.Holders("replaced"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var got []string
+	for _, e := range holders.Entries {
+		got = append(got, e.Value.Node)
+	}
+	if !slices.Equal(got, []string{"other"}) {
+		t.Errorf("the replaced file is held by %v, want only the other node", got)
+	}
+	deploy(t, conn)
+	await(t, conn, "ready", ready)
 }
