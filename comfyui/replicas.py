@@ -125,10 +125,14 @@ class _Deployment:
             if any(r["on_demand"] for r in self._listed):
                 self._missed = 0
 
-    def record(self, stage: _Stage, size: int, seconds: float, is_independent: bool) -> None:
-        """Adds the computing time of a forward whose output has size bytes."""
+    def count_forward(self, is_independent: bool) -> None:
+        """Adds a forward to the work that could repay a replica. Trials are not work."""
         with self._lock:
             self._missed, self._single = self._missed + is_independent, self._single + 1
+
+    def record(self, stage: _Stage, size: int, seconds: float) -> None:
+        """Adds the computing time of a forward whose output has size bytes."""
+        with self._lock:
             times = self._measured[size] = self._measured.pop(size, {})
             name = stage.device if any(r["name"] == stage.device for r in self._listed) else stage.node
             times.setdefault(name, collections.deque(maxlen=SAMPLES)).append(seconds)
@@ -341,7 +345,7 @@ class Routing:
         try:
             metadata, size = repeat({HEADER: urllib.parse.quote(node), HEADER_ONLY: "1"}, TRIAL_BRANCH, call)
             if stages := _stages_of(metadata):
-                _deployment_of(target).record(stages[0], size, max(s.seconds for s in stages), is_independent=False)
+                _deployment_of(target).record(stages[0], size, max(s.seconds for s in stages))
         except (ClusterError, Malformed) as e:
             log.debug("distorch: cannot measure the replica on %s: %s", node, e)
         finally:
@@ -363,7 +367,9 @@ class Routing:
             elif bound and bound in self._assigned.get(target.part, ()):
                 self._computed.setdefault((bound, numerics), set()).add(row)
             is_independent = self._demand is not None and self._demand.ready > 1
-        _deployment_of(target).record(stages[0], size, max(s.seconds for s in stages), is_independent)
+        deployment = _deployment_of(target)
+        deployment.count_forward(is_independent)
+        deployment.record(stages[0], size, max(s.seconds for s in stages))
 
     def describe(self) -> list[str]:
         """Returns a line for each PC that computed rows of the batch in another numerics class."""
