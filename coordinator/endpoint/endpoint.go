@@ -133,6 +133,7 @@ type Server struct {
 	owners      map[string]*owner // by the deployment's name
 	deployments map[string]cachedDeployment
 	runs        map[string]*run
+	uses        uint64                    // logical clock for run.lastUse
 	grpcRuns    map[string]*runParameters // by the id that BeginRun returned
 	pending     map[string]int            // number of unanswered forwards, by deployment
 	drained     chan struct{}             // nil until Drain; closed when no forward is pending

@@ -28,6 +28,7 @@ type run struct {
 	weights weightsPin
 	loras   []string // ids of the LoRAs that its forwards have named
 	used    time.Time
+	lastUse uint64   // Server.uses at the last use; it orders runs whose times are equal
 	plan    *pb.Plan // of the newest answer
 	active  int      // number of calls in progress
 	handles int      // number of BeginRun calls of clients without an EndRun
@@ -62,7 +63,7 @@ func (s *Server) acquireRun(f *Forward) (release func(), err error) {
 		}
 	}
 	r.active++
-	r.used = time.Now()
+	s.markUsed(r)
 	s.mu.Unlock()
 	if old != nil {
 		s.endAtOwner(old, "it was evicted for other runs")
@@ -71,8 +72,14 @@ func (s *Server) acquireRun(f *Forward) (release func(), err error) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		r.active--
-		r.used = time.Now()
+		s.markUsed(r)
 	}, nil
+}
+
+// markUsed makes r the most recently used run. It needs s.mu.
+func (s *Server) markUsed(r *run) {
+	s.uses++
+	r.used, r.lastUse = time.Now(), s.uses
 }
 
 func (r *run) key() string { return r.deployment + " " + r.client + "/" + r.name }
@@ -81,7 +88,7 @@ func (r *run) key() string { return r.deployment + " " + r.client + "/" + r.name
 // s.mu.
 func (s *Server) oldestIdleRun() (old *run) {
 	for _, r := range s.runs {
-		if r.active == 0 && r.handles == 0 && (old == nil || r.used.Before(old.used)) {
+		if r.active == 0 && r.handles == 0 && (old == nil || r.lastUse < old.lastUse) {
 			old = r
 		}
 	}
