@@ -24,6 +24,9 @@ _lock = threading.Lock()
 @contextlib.contextmanager
 def sharing() -> Iterator[None]:
     """Provides the shared folder. Outside this context, each agent measures its own devices."""
+    if VARIABLE in os.environ:  # a parent process provides it
+        yield
+        return
     with tempfile.TemporaryDirectory(prefix="distorch-calibrations-") as folder:
         os.environ[VARIABLE] = folder
         try:

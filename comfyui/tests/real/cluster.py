@@ -6,6 +6,7 @@
 import json
 import os
 import pathlib
+import shutil
 import subprocess
 
 import calibrations
@@ -42,6 +43,21 @@ class Cluster:
         with calibrations.starting_agent(self.folder / name):
             self.agents[name], _ = self._start(name, [
                 "agent", "--name", name, "--listen", "127.0.0.1:0", "--join-file", token, "--models", self.models, "--memory", memory, "--threads", "1", *flags])
+
+    def stop_agent(self, name: str):
+        """Stops an agent if it is running."""
+        if name in self.agents:
+            self.agents.pop(name).stop()
+
+    def reset_agent(self, name: str, memory: str):
+        """Starts or restarts an agent with the shared calibration and without correction factors.
+
+        An agent learns its speed from its forwards. On a busy machine, the forecasts of equal agents therefore
+        drift far apart, and the coordinator gives the slower one no replica or no forwards.
+        """
+        self.stop_agent(name)
+        shutil.rmtree(self.folder / name / "calibration", ignore_errors=True)
+        self.agent(name, memory)
 
     def command(self, *args) -> str:
         """What a command of an operator prints."""

@@ -13,7 +13,6 @@ import json
 import logging
 import os
 import pathlib
-import shutil
 import signal
 import sys
 import time
@@ -29,6 +28,7 @@ sys.path += [str(HERE / "classes"), str(HERE.parents[2])]
 sys.argv[1:] = ["--cpu", "--use-pytorch-cross-attention", "--base-directory", str(FOLDER)]
 importlib.import_module("comfy.options").enable_args_parsing()
 
+import calibrations  # noqa: E402
 import comfy.sample  # noqa: E402
 import comfy.utils  # noqa: E402
 import diffusion_cases  # noqa: E402
@@ -119,15 +119,13 @@ def write_models():
 
 
 class Household:
-    """Two equal agents. Agent b is cordoned while a case runs on one agent."""
+    """Two equal agents. Agent b is stopped while a case runs on one agent."""
 
     def __init__(self, cluster: Cluster):
         self.cluster, self.answers, self.on_answer = cluster, [], None
         engine = {"DISTORCH_AGENT_ENGINE": "torch", "DISTORCH_AGENT_TORCH_PYTHON": sys.executable}
         cluster.env.update(engine, DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all")
         cluster.agent("a", "2GB")
-        shutil.copytree(cluster.folder / "a" / "calibration", cluster.folder / "b" / "calibration")
-        (cluster.folder / "b").chmod(0o700)
         os.environ["DISTORCH_CONNECTION"] = cluster.connection("overlap")
         self.pack = importlib.import_module("comfyui")
         # Small models repay no replica, and on loopback the planner would use both agents for each forward.
@@ -159,16 +157,15 @@ class Household:
 
     def check(self, prepare, has_sizes: bool) -> str:
         """has_sizes is set for a list of images of different sizes, which may need a new plan."""
-        if "b" not in self.cluster.agents:
-            self.cluster.agent("b", "2GB")
         self.cluster.undeploy_all()
-        self.cluster.command("cordon", "b")
+        self.cluster.stop_agent("b")  # a failed case may have left it running
         run, deferred = prepare(harness.Side(self.pack)), self.pack.deferred
         with mock.patch.object(deferred.pacing, "has_capacity", return_value=False):
             want, calls = self.observe(run), len(self.answers)
         assert all(t.isfinite().all() and t.std() > 0 for t in want), "the result is constant or not finite"
         self.cluster.undeploy_all()
-        self.cluster.command("uncordon", "b")
+        for name in ("a", "b"):
+            self.cluster.reset_agent(name, "2GB")
         harness.assert_identical(self.observe(run), want, "in a new deployment")
         assert has_sizes or len({a["epoch"] for a in self.answers}) == 1, "a later tile or window needed a new plan"
         for _ in range(ATTEMPTS):
@@ -209,4 +206,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with calibrations.sharing():
+        sys.exit(main())

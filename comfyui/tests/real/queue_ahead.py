@@ -19,7 +19,7 @@ from graph import Graph
 from PIL import Image
 from processes import wait_for
 from safetensors.torch import save_file
-from world import MODEL, World
+from world import MODEL, PINS, World
 
 STEPS, MILLISECONDS, SIDE = 8, 40, 32
 TEXT = "large red circle on blue"
@@ -142,7 +142,12 @@ class Base(unittest.TestCase):
             found = {entry["machine"] for entry in self.status()["prompts"][1:]} - {""}
             return found if len(found) >= count else None
 
-        return wait_for(f"jobs on {count} PCs", WAIT_SECONDS, find, 0.2)
+        try:
+            return wait_for(f"jobs on {count} PCs", WAIT_SECONDS, find, 0.2)
+        except TimeoutError as e:
+            plans = [self.world.cluster.status(d["name"])["plan"] for d in self.world.cluster.deployments()]
+            forecasts = [(stage["node"], stage["compute_seconds"]) for plan in plans for stage in plan["stages"]]
+            raise TimeoutError(f"{e}, with {len(self.children())} children and the forecasts {forecasts}") from None
 
     def find_child(self, tag):
         lines = (self.input / "journal").read_text(encoding="utf-8").splitlines()
@@ -398,8 +403,21 @@ class QueueAhead(Base):
         if name not in self.world.cluster.agents:
             self.agents.enter_context(patches.torch_agent(self.world.cluster, name))
 
+    def deploy_on_reset_agent(self):
+        """Places the model on a native agent, with forecasts that do not depend on the timing of earlier checks."""
+        cluster = self.world.cluster
+        cluster.undeploy_all()
+        for name in PINS:
+            cluster.reset_agent(name, "1GB")
+        cluster.command("cordon", "torch")
+        try:
+            self.image(*self.queue([self.prompt(0, is_paced=False)]))  # too few forwards for a correction factor
+        finally:
+            cluster.command("uncordon", "torch")
+
     def test_o_other_numerics_class(self):
         self.add_torch_agent("torch")
+        self.deploy_on_reset_agent()
         self.saves_latents = True
         self.load_replicas(2)
         (self.input / "hold-child").touch()
