@@ -10,7 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -55,7 +54,8 @@ type link struct {
 	number      uint64                  // of the last frame that was taken for the session
 	breakStream context.CancelCauseFunc // nil between sessions
 	railed      bool                    // the session's streams are rails
-	raw         net.Conn                // newest connection that gRPC dialled
+	raw         *heardConn              // newest connection that gRPC dialled
+	broken      []*heardConn            // connections that this link broke, and that gRPC may not have closed yet
 	outage      outage                  // since when nothing was acknowledged
 	busy        time.Time               // since when something is expected of the peer
 	watch       *time.Timer             // breaks the session of a silent peer; nil: not armed
@@ -198,6 +198,9 @@ func (l *link) release(t *transfer) {
 		}
 		timer.Reset(sourceGrace)
 	}
+	if slices.ContainsFunc(holds, (*hold).isLent) {
+		l.awaitBroken()
+	}
 }
 
 // breakConnection ends the session and its connections, so that nothing waits for the
@@ -208,9 +211,7 @@ func (l *link) breakConnection() {
 	if l.breakStream != nil {
 		l.breakStream(errStalled)
 	}
-	if l.raw != nil {
-		_ = l.raw.Close() // the reader reports what matters
-	}
+	l.breakRaw()
 }
 
 // run owns the link until the Host closes.
@@ -555,10 +556,7 @@ func (l *link) settle(cause error) time.Duration {
 		// The HTTP/2 connection is gone. gRPC does not count down what such a
 		// connection had queued, but nothing reads it any more either. TLS would
 		// first say farewell to a peer that takes nothing.
-		if l.raw != nil {
-			_ = l.raw.Close()
-			l.raw = nil
-		}
+		l.breakRaw()
 		for _, t := range l.pending {
 			for _, h := range t.holds {
 				h.abandon()

@@ -7,6 +7,8 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"slices"
+	"sync"
 	"time"
 )
 
@@ -15,14 +17,52 @@ import (
 type heardConn struct {
 	net.Conn
 	link *link
+	once sync.Once
+	done chan struct{} // closed when gRPC has closed the connection
 }
 
-func (c heardConn) Read(p []byte) (int, error) {
+func (c *heardConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if n > 0 {
 		c.link.alive()
 	}
 	return n, err
+}
+
+// Close is called by gRPC after its writer has stopped, and so has stopped reading source buffers.
+func (c *heardConn) Close() error {
+	defer c.once.Do(func() { close(c.done) })
+	return c.Conn.Close()
+}
+
+func (c *heardConn) isDone() bool {
+	select {
+	case <-c.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// breakRaw closes the socket below gRPC's newest connection. It needs the mutex.
+func (l *link) breakRaw() {
+	if l.raw == nil {
+		return
+	}
+	_ = l.raw.Conn.Close() // gRPC's reader reports the error
+	l.broken = append(slices.DeleteFunc(l.broken, (*heardConn).isDone), l.raw)
+	l.raw = nil
+}
+
+// awaitBroken waits until gRPC has closed every connection that breakRaw broke. Until then, its
+// writer may still copy from a source buffer.
+func (l *link) awaitBroken() {
+	l.mu.Lock()
+	broken := slices.Clone(l.broken)
+	l.mu.Unlock()
+	for _, c := range broken {
+		<-c.done
+	}
 }
 
 // alive notes a sign of life.
@@ -36,8 +76,8 @@ func (l *link) dial(ctx context.Context, addr string) (net.Conn, error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.raw = c
-	return heardConn{c, l}, nil
+	l.raw = &heardConn{Conn: c, link: l, done: make(chan struct{})}
+	return l.raw, nil
 }
 
 // silenceTimeout returns how long a peer may be unresponsive while an answer is expected. It is 0 if gRPC's

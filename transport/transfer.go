@@ -133,6 +133,13 @@ func (h *hold) abandon() {
 	h.signal()
 }
 
+// isLent reports whether gRPC has buffers that it has not put back.
+func (h *hold) isLent() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.lent > 0
+}
+
 // free needs the mutex.
 func (h *hold) free() bool { return h.own == 0 && (h.lent == 0 || h.void) }
 
