@@ -9484,19 +9484,21 @@ func (x *ComfyWorkerRecord) GetNode() string {
 // ComfyWorker is a registered worker and, where the coordinator that answers has
 // ComfyUI's API on, what it knows of it.
 type ComfyWorker struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Record        *ComfyWorkerRecord     `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
-	Live          bool                   `protobuf:"varint,2,opt,name=live,proto3" json:"live,omitempty"`
-	Problem       string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`     // why it is not live
-	Version       string                 `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`     // of ComfyUI
-	Classes       uint32                 `protobuf:"varint,5,opt,name=classes,proto3" json:"classes,omitempty"`    // node classes that it has
-	Busy          bool                   `protobuf:"varint,6,opt,name=busy,proto3" json:"busy,omitempty"`          // runs a prompt of ours
-	Queued        uint32                 `protobuf:"varint,7,opt,name=queued,proto3" json:"queued,omitempty"`      // prompts of others in its own queue
-	Prompts       uint64                 `protobuf:"varint,8,opt,name=prompts,proto3" json:"prompts,omitempty"`    // given to it since the coordinator started
-	Lost          uint64                 `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`          // of these, lost with it
-	Replaces      bool                   `protobuf:"varint,10,opt,name=replaces,proto3" json:"replaces,omitempty"` // has the node that runs models of the cluster
-	Devices       []string               `protobuf:"bytes,11,rep,name=devices,proto3" json:"devices,omitempty"`
-	Scaled        bool                   `protobuf:"varint,12,opt,name=scaled,proto3" json:"scaled,omitempty"` // it comes and goes with the queue, and nobody registered it
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Record   *ComfyWorkerRecord     `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
+	Live     bool                   `protobuf:"varint,2,opt,name=live,proto3" json:"live,omitempty"`
+	Problem  string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`     // why it is not live
+	Version  string                 `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`     // of ComfyUI
+	Classes  uint32                 `protobuf:"varint,5,opt,name=classes,proto3" json:"classes,omitempty"`    // node classes that it has
+	Busy     bool                   `protobuf:"varint,6,opt,name=busy,proto3" json:"busy,omitempty"`          // runs a prompt of ours
+	Queued   uint32                 `protobuf:"varint,7,opt,name=queued,proto3" json:"queued,omitempty"`      // prompts of others in its own queue
+	Prompts  uint64                 `protobuf:"varint,8,opt,name=prompts,proto3" json:"prompts,omitempty"`    // given to it since the coordinator started
+	Lost     uint64                 `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`          // of these, lost with it
+	Replaces bool                   `protobuf:"varint,10,opt,name=replaces,proto3" json:"replaces,omitempty"` // has the node that runs models of the cluster
+	Devices  []string               `protobuf:"bytes,11,rep,name=devices,proto3" json:"devices,omitempty"`
+	Scaled   bool                   `protobuf:"varint,12,opt,name=scaled,proto3" json:"scaled,omitempty"` // it comes and goes with the queue, and nobody registered it
+	// Sentences that name how it differs from other workers in node inputs and files.
+	Differences   []string `protobuf:"bytes,13,rep,name=differences,proto3" json:"differences,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -9613,6 +9615,13 @@ func (x *ComfyWorker) GetScaled() bool {
 		return x.Scaled
 	}
 	return false
+}
+
+func (x *ComfyWorker) GetDifferences() []string {
+	if x != nil {
+		return x.Differences
+	}
+	return nil
 }
 
 type AddComfyWorkerRequest struct {
@@ -11092,7 +11101,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1d\n" +
 	"\n" +
 	"added_unix\x18\x03 \x01(\x03R\taddedUnix\x12\x13\n" +
-	"\x04node\x18\xc6\x05 \x01(\tR\x04node\"\xcf\x02\n" +
+	"\x04node\x18\xc6\x05 \x01(\tR\x04node\"\xf1\x02\n" +
 	"\vComfyWorker\x126\n" +
 	"\x06record\x18\x01 \x01(\v2\x1e.distorch.v1.ComfyWorkerRecordR\x06record\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x18\n" +
@@ -11106,7 +11115,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\breplaces\x18\n" +
 	" \x01(\bR\breplaces\x12\x18\n" +
 	"\adevices\x18\v \x03(\tR\adevices\x12\x16\n" +
-	"\x06scaled\x18\f \x01(\bR\x06scaled\"[\n" +
+	"\x06scaled\x18\f \x01(\bR\x06scaled\x12 \n" +
+	"\vdifferences\x18\r \x03(\tR\vdifferences\"[\n" +
 	"\x15AddComfyWorkerRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1c\n" +
