@@ -102,6 +102,12 @@ type Prompt struct {
 	ExtraData json.RawMessage
 	// Assigned is AssignedWorkers of Graph. Without it the backend ignores assignments.
 	Assigned []string
+	// Owner is an opaque name. The results belong to it, and the inputs may. Empty means shared.
+	Owner string `json:",omitzero"`
+	// Bindings are the stored files that the prompt named when it was accepted. They are valid if IsBound.
+	// The backend binds any other prompt when it runs it.
+	Bindings []Binding `json:",omitzero"`
+	IsBound  bool      `json:",omitzero"`
 }
 
 // Choice is a text that an input takes from a list, which not every worker need have.
@@ -131,6 +137,8 @@ type View struct {
 type Upload struct {
 	FileRef
 	Overwrite bool
+	// Owner is an opaque name, or empty for a shared file. An upload never replaces another owner's file.
+	Owner string
 	// Original is the file whose picture gets the alpha channel of Content
 	// (POST /upload/mask), or nil.
 	Original *FileRef

@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -28,12 +29,14 @@ type batchDefinition struct {
 	SeedInputs []batch.Input  `json:"seed_inputs"`
 	Axes       []batch.Axis   `json:"axes"`    // with values converted to their inputs' types
 	Choices    [][][]Choice   `json:"choices"` // by axis and by position of the value
+	// Bindings are those of the varied values, by axis and by position of the value.
+	Bindings []map[int][]Binding `json:"bindings,omitzero"`
 
 	variations *batch.Variations
 }
 
 // defineBatch validates a request and each of its values.
-func (s *Server) defineBatch(r *batch.Request) (*batchDefinition, error) {
+func (s *Server) defineBatch(ctx context.Context, r *batch.Request) (*batchDefinition, error) {
 	variations, err := batch.NewVariations(r.Seeds, r.Vary, min(batch.MaxPrompts, s.cfg.MaxPending))
 	if err != nil {
 		return nil, err
@@ -49,7 +52,7 @@ func (s *Server) defineBatch(r *batch.Request) (*batchDefinition, error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot read the workflow: %w", err)
 	}
-	first, err := s.readFirstVariation(graph, r.ExtraData)
+	first, err := s.readFirstVariation(ctx, graph, r.ExtraData)
 	if err != nil {
 		return nil, err
 	}
@@ -60,6 +63,9 @@ func (s *Server) defineBatch(r *batch.Request) (*batchDefinition, error) {
 		return slices.ContainsFunc(d.Axes, func(a batch.Axis) bool { return a.Node == c.Node && a.Name == c.Input })
 	})
 	if err := s.checkValues(d); err != nil {
+		return nil, err
+	}
+	if err := s.bindBatch(ctx, d); err != nil {
 		return nil, err
 	}
 	return d, s.checkCombinations(d)
@@ -89,12 +95,12 @@ func (d *batchDefinition) findInputs(prompt json.RawMessage) error {
 
 // readFirstVariation validates a graph as POST /prompt does. Unlike that route, it refuses a graph of
 // which only some outputs are valid.
-func (s *Server) readFirstVariation(graph jsontext.Value, extra json.RawMessage) (*entry, error) {
+func (s *Server) readFirstVariation(ctx context.Context, graph jsontext.Value, extra json.RawMessage) (*entry, error) {
 	submission := fields("prompt", graph, "number", 0)
 	if len(extra) > 0 {
 		submission.Set("extra_data", jsontext.Value(extra))
 	}
-	e, answered, refused, err := s.read(submission.JSON(), "")
+	e, answered, refused, err := s.read(ctx, submission.JSON(), "")
 	switch {
 	case err != nil:
 		return nil, err
@@ -259,6 +265,7 @@ func (d *batchDefinition) body(index int, promptID string, withKeys json.RawMess
 	p := d.Prompt
 	p.ID, p.Graph, p.ExtraData = promptID, json.RawMessage(graph), withKeys
 	p.Choices = slices.Concat(p.Choices, d.variedChoices(index))
+	p.Bindings = d.bindings(index)
 	b := &body{prompt: &p, shown: graph, extra: d.Extra}
 	if withKeys == nil {
 		p.ExtraData = json.RawMessage(d.Extra)

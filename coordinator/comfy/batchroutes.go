@@ -193,7 +193,10 @@ func (s *Server) submitBatch(w http.ResponseWriter, r *http.Request) error {
 
 // createBatch validates and stores a batch, and returns its id. batches.control is held.
 func (s *Server) createBatch(ctx context.Context, h batchstore.Header, request *batch.Request) (string, error) {
-	d, err := s.defineBatch(request)
+	d, err := s.defineBatch(ctx, request)
+	if errors.Is(err, errCannotBind) {
+		return "", err
+	}
 	if _, ok := errors.AsType[*batch.TooLargeError](err); ok {
 		return "", &batchError{http.StatusRequestEntityTooLarge, "too_large", err}
 	}

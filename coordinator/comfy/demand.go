@@ -34,13 +34,16 @@ func demandKey(p *Prompt, files []FileRef) string {
 	return base64.RawURLEncoding.EncodeToString(sum[:16])
 }
 
-// namedFiles returns the files that a prompt may name. Loaders of node packs take a file's name
-// as plain text, so every short text with an extension counts.
+// namedFiles returns the files that a prompt may name. Without bindings, every short text with an
+// extension counts, because loaders of node packs take a file's name as plain text.
 func namedFiles(p *Prompt) (files []FileRef) {
 	add := func(name string) {
 		if f, err := annotated(name, "input"); err == nil && !slices.Contains(files, f) {
 			files = append(files, f)
 		}
+	}
+	if p.IsBound {
+		return boundFiles(p.Bindings)
 	}
 	for _, c := range p.Choices {
 		if c.File {

@@ -45,7 +45,7 @@ func FuzzPrompt(f *testing.F) {
 
 // readTwice holds a prompt that was read against itself read again.
 func readTwice(t *testing.T, s *Server, body []byte) {
-	e, answered, refused, err := s.read(body, "")
+	e, answered, refused, err := s.read(t.Context(), body, "")
 	switch {
 	case err != nil:
 		return
@@ -59,7 +59,7 @@ func readTwice(t *testing.T, s *Server, body []byte) {
 		t.Fatalf("answered %s for %s", answered, e.item(e.body.Load()))
 	}
 	again := fields("prompt", jsontext.Value(e.body.Load().prompt.Graph), "partial_execution_targets", e.body.Load().prompt.Outputs, "number", e.number).JSON()
-	e2, _, refused, err := s.read(again, "")
+	e2, _, refused, err := s.read(t.Context(), again, "")
 	if err != nil || refused != nil {
 		t.Fatalf("%s is not valid again: %v, %v", again, refused, err)
 	}

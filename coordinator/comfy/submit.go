@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -21,8 +22,11 @@ func (s *Server) submit(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	e, answered, refused, err := s.read(body, r.Header.Get("Comfy-Usage-Source"))
+	e, answered, refused, err := s.read(r.Context(), body, r.Header.Get("Comfy-Usage-Source"))
 	switch {
+	case errors.Is(err, errCannotBind):
+		s.refuse(w, err)
+		return
 	case err != nil:
 		s.trouble(w, r, err)
 		return
@@ -45,7 +49,7 @@ func (s *Server) submit(w http.ResponseWriter, r *http.Request) {
 // read makes an entry of a body, and the answer that it gets once it is queued. It
 // errs where ComfyUI answers 500. The source is what the client calls itself, for
 // paid nodes.
-func (s *Server) read(request []byte, source string) (*entry, []byte, *refusal, error) {
+func (s *Server) read(ctx context.Context, request []byte, source string) (*entry, []byte, *refusal, error) {
 	sub, err := readSubmission(request)
 	if err != nil {
 		return nil, nil, nil, err
@@ -94,6 +98,9 @@ func (s *Server) read(request []byte, source string) (*entry, []byte, *refusal, 
 			message = "Cannot execute because the prompt cannot be split among the workers as it asks."
 		}
 		return nil, nil, &refusal{kind: "invalid_prompt", message: message, details: none.Error()}, nil
+	}
+	if err := s.bind(ctx, p); err != nil {
+		return nil, nil, nil, err
 	}
 	extra := sub.extra.Without(secrets()...)
 	if speaks >= withCreateTime {

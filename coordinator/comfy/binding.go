@@ -1,0 +1,128 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/go-json-experiment/json/jsontext"
+)
+
+// errCannotBind marks a failure of the store, as opposed to an invalid request.
+var errCannotBind = errors.New("cannot read the input files")
+
+// ReplacedType is the Type of a FileRef that names the content of an overwritten upload. Its Name is the
+// content's digest. Only pins use it: no client can name such a file.
+const ReplacedType = "replaced"
+
+// StoredFile is a name together with the content that it had at one time.
+type StoredFile struct {
+	File FileRef `json:"file"`
+	// Digest is the SHA-256 of the content, in hexadecimal. In a binding it is empty if the farm has given
+	// the name out but cannot supply the content to this prompt.
+	Digest string `json:"sha256,omitzero"`
+	Size   int64  `json:"size,omitzero"`  // in bytes
+	Owner  string `json:"owner,omitzero"` // opaque; empty: shared
+}
+
+// IsUsableBy reports whether a prompt of the given owner may have the file as an input.
+func (f StoredFile) IsUsableBy(owner string) bool { return f.Owner == "" || f.Owner == owner }
+
+// Binding fixes the content of the stored files that one input of a node names.
+type Binding struct {
+	Node  string `json:"node"`
+	Input string `json:"input"`
+	// IsFolder is true if the input names a folder. Otherwise Files has one element.
+	IsFolder bool         `json:"folder,omitzero"`
+	Files    []StoredFile `json:"files"`
+}
+
+// FileStore is a Backend that identifies files by content.
+type FileStore interface {
+	// Bind returns the current content of the stored files that p names, as far as p.Owner may use them.
+	// It considers the nodes that lead to p.Outputs, or all nodes if there are no outputs.
+	Bind(ctx context.Context, p *Prompt) ([]Binding, error)
+	// Stat describes a stored file. The error matches fs.ErrNotExist if it is not stored. It may read a blob.
+	Stat(ctx context.Context, f FileRef) (StoredFile, error)
+	// FreeSpace evicts old files of about size bytes after the blob store has reported that it is full.
+	// It reports whether it evicted any, so that a retry can succeed.
+	FreeSpace(ctx context.Context, size int64) bool
+}
+
+// bind fixes the content of the files of a prompt that is about to be accepted.
+func (s *Server) bind(ctx context.Context, p *Prompt) (err error) {
+	store, ok := s.cfg.Backend.(FileStore)
+	if !ok {
+		return nil
+	}
+	if p.Bindings, err = store.Bind(ctx, p); err != nil {
+		return fmt.Errorf("%w: %w", errCannotBind, err)
+	}
+	p.IsBound = true
+	return nil
+}
+
+// boundFiles returns what the bindings must pin: each name, and its content in case the name is overwritten.
+func boundFiles(bindings []Binding) (files []FileRef) {
+	for _, b := range bindings {
+		for _, f := range b.Files {
+			if f.Digest != "" {
+				files = append(files, f.File, FileRef{Type: ReplacedType, Name: f.Digest})
+			}
+		}
+	}
+	return files
+}
+
+// bindBatch fixes the content of the files that the varied values of a batch name. The first variation is
+// bound already.
+func (s *Server) bindBatch(ctx context.Context, d *batchDefinition) error {
+	if !d.Prompt.IsBound {
+		return nil
+	}
+	nodes, err := readObject(jsontext.Value(d.Prompt.Graph))
+	if err != nil {
+		return err
+	}
+	d.Bindings = make([]map[int][]Binding, len(d.Axes))
+	for axis, a := range d.Axes {
+		d.Prompt.Bindings = slices.DeleteFunc(d.Prompt.Bindings, func(b Binding) bool { return b.Node == a.Node && b.Input == a.Name })
+		d.Bindings[axis] = map[int][]Binding{}
+		n, err := readObject(firstOf(nodes, a.Node))
+		if err != nil {
+			return err
+		}
+		for i, value := range a.Values {
+			if jsontext.Value(value).Kind() != '"' {
+				continue
+			}
+			one := Prompt{Owner: d.Prompt.Owner, Choices: d.Choices[axis][i]}
+			one.Graph = []byte(fields(a.Node, n.With("inputs", fields(a.Name, jsontext.Value(value)).JSON())).JSON())
+			if slices.Contains(d.Prompt.Outputs, a.Node) {
+				one.Outputs = []string{a.Node}
+			}
+			if err := s.bind(ctx, &one); err != nil {
+				return err
+			}
+			if len(one.Bindings) > 0 {
+				d.Bindings[axis][i] = one.Bindings
+			}
+		}
+	}
+	return nil
+}
+
+// bindings returns the bindings of one prompt of a batch.
+func (d *batchDefinition) bindings(index int) []Binding {
+	all := slices.Clone(d.Prompt.Bindings)
+	for axis, at := range d.variations.Positions(index) {
+		if axis < len(d.Bindings) { // a batch of 0.2.0-beta.2 has none
+			all = append(all, d.Bindings[axis][at]...)
+		}
+	}
+	return all
+}
