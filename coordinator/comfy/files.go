@@ -13,7 +13,6 @@ import (
 	"mime/multipart"
 	"net/http"
 	"os"
-	"path"
 	"path/filepath"
 	"strings"
 
@@ -33,13 +32,13 @@ func (s *Server) view(w http.ResponseWriter, r *http.Request) {
 		empty(w, http.StatusBadRequest)
 		return
 	}
-	if !inside(q.Get("subfolder")) {
+	if _, err := NewFileRef(kind, q.Get("subfolder"), "file"); err != nil {
 		empty(w, http.StatusForbidden)
 		return
 	}
-	ref := FileRef{Name: path.Base(name), Subfolder: q.Get("subfolder"), Type: kind}
-	if ref.Check() != nil {
-		empty(w, http.StatusBadRequest)
+	ref, err := NewFileRef(kind, q.Get("subfolder"), name[strings.LastIndexByte(name, '/')+1:]) // ComfyUI ignores folders in the name
+	if err != nil {
+		empty(w, http.StatusNotFound)
 		return
 	}
 	resp, err := s.cfg.Backend.View(r.Context(), View{File: ref, Query: q, Range: r.Header.Get("Range")})
@@ -225,15 +224,13 @@ func (f *form) upload(mask bool) (*Upload, error) {
 	if f.file == nil || f.name == "" {
 		return nil, errors.New("no file in the field image")
 	}
-	overwrite := f.values["overwrite"]
-	u := &Upload{
-		FileRef:   FileRef{Name: f.name, Subfolder: f.values["subfolder"], Type: cmp.Or(f.values["type"], "input")},
-		Overwrite: overwrite == "true" || overwrite == "1",
-		Content:   f.file, Size: f.size,
-	}
-	if err := u.Check(); err != nil {
+	// The answer is JSON, which cannot return other bytes than UTF-8 to the client.
+	ref, err := NewFileRef(cmp.Or(f.values["type"], "input"), strings.ToValidUTF8(f.values["subfolder"], "_"), strings.ToValidUTF8(f.name, "_"))
+	if err != nil {
 		return nil, err
 	}
+	overwrite := f.values["overwrite"]
+	u := &Upload{FileRef: ref, Overwrite: overwrite == "true" || overwrite == "1", Content: f.file, Size: f.size}
 	if _, err := f.file.Seek(0, io.SeekStart); err != nil {
 		return nil, err
 	}
@@ -248,11 +245,8 @@ func (f *form) upload(mask bool) (*Upload, error) {
 	if err := json.Unmarshal([]byte(f.values["original_ref"]), &original); err != nil {
 		return nil, fmt.Errorf("original_ref: %w", err)
 	}
-	ref, err := annotated(original.Name, cmp.Or(original.Type, "output"))
-	if err != nil {
-		return nil, err
-	}
-	ref.Subfolder = path.Join(original.Subfolder, ref.Subfolder)
+	name, kind := cutAnnotation(original.Name, cmp.Or(original.Type, "output"))
+	ref, err = NewFileRef(kind, original.Subfolder, name)
 	u.Original = &ref
-	return u, ref.Check()
+	return u, err
 }

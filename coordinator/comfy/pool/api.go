@@ -14,6 +14,7 @@ import (
 	"mime"
 	"mime/multipart"
 	"net/http"
+	"net/textproto"
 	"net/url"
 	"slices"
 	"strconv"
@@ -317,7 +318,11 @@ func (a api) view(ctx context.Context, f file, q url.Values) (*http.Response, er
 }
 
 func (a api) viewRange(ctx context.Context, f file, v comfy.View) (*http.Response, error) {
-	all := url.Values{"filename": {f.Name}, "subfolder": {f.Subfolder}, "type": {f.Type}}
+	name := f.Name
+	if strings.HasSuffix(name, "]") { // ComfyUI removes one annotation, which must not be a part of the name
+		name += " [" + f.Type + "]"
+	}
+	all := url.Values{"filename": {name}, "subfolder": {f.Subfolder}, "type": {f.Type}}
 	for _, k := range []string{"preview", "channel"} {
 		if x := v.Query.Get(k); x != "" {
 			all.Set(k, x)
@@ -375,7 +380,7 @@ func writeForm(form *multipart.Writer, f file, overwrite bool, fields map[string
 			return err
 		}
 	}
-	part, err := form.CreateFormFile("image", f.Name)
+	part, err := form.CreatePart(textproto.MIMEHeader{"Content-Disposition": {fileDisposition(f.Name)}, "Content-Type": {"application/octet-stream"}})
 	if err != nil {
 		return err
 	}
@@ -383,6 +388,15 @@ func writeForm(form *multipart.Writer, f file, overwrite bool, fields map[string
 		return err
 	}
 	return form.Close()
+}
+
+// fileDisposition returns the Content-Disposition of an upload's file. It uses RFC 5987's encoding for
+// names that ComfyUI's parser, aiohttp, would misread in a quoted string.
+func fileDisposition(name string) string {
+	if strings.ContainsFunc(name, func(r rune) bool { return r < ' ' || r == 0x7f || strings.ContainsRune(`;"\`, r) }) {
+		return `form-data; name="image"; filename*=UTF-8''` + strings.ReplaceAll(url.QueryEscape(name), "+", "%20")
+	}
+	return `form-data; name="image"; filename="` + name + `"`
 }
 
 // contentType is by a file's name, as ComfyUI's own.

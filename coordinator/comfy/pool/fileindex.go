@@ -123,7 +123,7 @@ func fileAt(e *list.Element) *storedFile { return e.Value.(*storedFile) } //noli
 
 func (s *fileStore) listOldestFirst(ctx context.Context, prefix, kind string) (all []*storedFile, err error) {
 	err = s.blobs.List(ctx, prefix+kind+"/", func(info blobstore.Info) error {
-		if f, ok := parseName(strings.TrimPrefix(info.Key, prefix)); ok {
+		if f, ok := s.keys.load(strings.TrimPrefix(info.Key, prefix)); ok {
 			all = append(all, &storedFile{file: f, size: info.Size, version: info.Modified})
 		}
 		return nil
@@ -264,16 +264,29 @@ func (s *fileStore) delete(ctx context.Context, victim *storedFile) error {
 	s.mu.Unlock()
 	var errs []error
 	if needsTombstone {
-		errs = append(errs, blobstore.PutBytes(ctx, s.blobs, s.prefix+tombstoneFolder+nameOf(f), nil))
+		errs = append(errs, blobstore.PutBytes(ctx, s.blobs, s.prefix+tombstoneFolder+s.keys.key(f), nil))
 	}
 	for _, old := range dropped {
-		errs = append(errs, s.blobs.Delete(ctx, s.prefix+tombstoneFolder+nameOf(old)))
+		errs = append(errs, s.blobs.Delete(ctx, s.prefix+tombstoneFolder+s.keys.key(old)))
+		s.forgetKey(old)
 	}
 	err := s.blobs.Delete(ctx, s.key(f))
+	if err == nil && !needsTombstone {
+		s.keys.forget(f)
+	}
 	if err != nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.insert(victim, s.order.PushBack)
 	}
 	return errors.Join(append(errs, err)...)
+}
+
+// forgetKey releases the key of a file whose tombstone was dropped, unless the name is in use again.
+func (s *fileStore) forgetKey(f file) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.files[f] == nil && s.changing[f] == nil {
+		s.keys.forget(f)
+	}
 }

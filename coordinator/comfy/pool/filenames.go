@@ -4,11 +4,13 @@
 package pool
 
 import (
+	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
 	"path"
-	"path/filepath"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 )
@@ -20,48 +22,150 @@ const (
 	kindTemp   = "temp"
 )
 
-const maxDepth = 16
-
-// file names one file of a ComfyUI: type, subfolder (with slashes) and filename.
-type file = comfy.FileRef
-
-func nameOf(f file) string { return path.Join(f.Type, f.Subfolder, f.Name) }
-
-// valid refuses what would leave the folder, on any system.
-func valid(f file) error {
-	bad := func() error {
-		return fmt.Errorf("%w: type %.20q, subfolder %.80q, filename %.80q", comfy.ErrBadFile, f.Type, f.Subfolder, f.Name)
-	}
-	if f.Type != kindInput && f.Type != kindOutput && f.Type != kindTemp {
-		return bad()
-	}
-	var parts []string
-	if f.Subfolder != "" {
-		parts = strings.Split(f.Subfolder, "/")
-	}
-	parts = append(parts, f.Name)
-	if len(parts) > maxDepth || len(f.Subfolder)+len(f.Name) > maxNameLen {
-		return bad()
-	}
-	for _, p := range parts {
-		if p == "" || p == "." || p == ".." || len(p) > 240 || strings.HasSuffix(p, partial) || strings.ContainsFunc(p, func(r rune) bool {
-			return r < ' ' || r == 0x7f || strings.ContainsRune(`/\:*?"<>|`, r)
-		}) || !filepath.IsLocal(p) {
-			return bad()
-		}
-	}
-	return nil
-}
-
 // partial ends the name of a file that is being written.
 const partial = ".distorch-part"
 
-// parseName is the inverse of nameOf. It reports whether the name is valid.
-func parseName(name string) (file, bool) {
-	kind, rest, _ := strings.Cut(name, "/")
-	folder, base := path.Split(rest)
-	f := file{Type: kind, Subfolder: strings.TrimSuffix(folder, "/"), Name: base}
-	return f, valid(f) == nil
+const (
+	// maxResultPath limits a result's escaped path in bytes, so that its key fits S3's 1,024 bytes below a prefix.
+	maxResultPath = 780
+	// maxLinuxPart is the longest name of a file or folder on Linux, in bytes, less space for a copy number.
+	maxLinuxPart = 245
+	// maxWindowsPart limits a name and a subfolder in bytes. Windows allows 260 characters for an absolute path.
+	maxWindowsPart = 90
+	// maxExtension is the length in bytes up to which the end of a name counts as an extension worth keeping.
+	maxExtension = 16
+)
+
+// windowsForbidden are the printable characters that Windows does not allow in a name.
+const windowsForbidden = `\:*?"<>|`
+
+// file names one file of a ComfyUI. It is canonical (see comfy.NewFileRef), unless a worker reported it.
+type file = comfy.FileRef
+
+// nameOf returns the path of a file below ComfyUI's base folder.
+func nameOf(f file) string { return path.Join(f.Type, f.Subfolder, f.Name) }
+
+// valid returns comfy.ErrBadFile unless f is canonical and stays inside its folder on every system.
+func valid(f file) error { return f.Check() }
+
+// resultName returns the canonical name under which to store a file that a worker reported.
+// It shortens a path that is too long for a blob key, and keeps the counter and the extension.
+func resultName(theirs file) (file, error) {
+	subfolder, name := strings.ToValidUTF8(theirs.Subfolder, "_"), strings.ToValidUTF8(theirs.Name, "_")
+	if len(escapePath(subfolder+"/"+name)) > maxResultPath {
+		const maxPart = maxResultPath / 7 // escaping at most triples each of the two parts
+		subfolder, name = shorten(subfolder, maxPart), shorten(name, maxPart)
+	}
+	return comfy.NewFileRef(theirs.Type, subfolder, name)
+}
+
+// storableName returns the name under which to send f to the worker. It differs from f only if the
+// worker's system cannot hold that name. Files of one subfolder stay together. The pool's lock is not held.
+func (w *worker) storableName(f file) file {
+	w.pool.mu.Lock()
+	isWindows := w.isWindows()
+	w.pool.mu.Unlock()
+	return storableName(f, isWindows)
+}
+
+// isWindows reports whether the worker runs on Windows. Older ComfyUIs report os.name, and newer
+// ones sys.platform. The pool's lock is held.
+func (w *worker) isWindows() bool { return w.stats.System.OS == "nt" || w.stats.System.OS == "win32" }
+
+func storableName(f file, isWindows bool) file {
+	convert := func(part string) string { return shorten(part, maxLinuxPart) }
+	if isWindows {
+		convert = func(part string) string { return shorten(windowsName(part), maxWindowsPart) }
+	}
+	f.Name = convert(f.Name)
+	if f.Subfolder == "" {
+		return f
+	}
+	parts := strings.Split(f.Subfolder, "/")
+	for i, part := range parts {
+		parts[i] = convert(part)
+	}
+	if f.Subfolder = strings.Join(parts, "/"); isWindows && len(f.Subfolder) > maxWindowsPart {
+		f.Subfolder = shortHash(f.Subfolder)
+	}
+	return f
+}
+
+// isWindowsName reports whether Windows stores a file or folder under exactly this name.
+func isWindowsName(part string) bool {
+	stem, _, _ := strings.Cut(part, ".")
+	return !strings.ContainsFunc(part, isForbidden) && strings.TrimRight(part, ". ") == part && !isDeviceName(strings.TrimRight(stem, " "))
+}
+
+func isForbidden(r rune) bool {
+	return r < ' ' || r == 0x7f || strings.ContainsRune(windowsForbidden, r)
+}
+
+// isDeviceName reports whether Windows reserves a name, with any extension, for a device.
+func isDeviceName(stem string) bool {
+	if len(stem) < 3 || len(stem) > len("CONOUT$") {
+		return false
+	}
+	switch stem = strings.ToUpper(stem); stem {
+	case "CON", "PRN", "AUX", "NUL", "CONIN$", "CONOUT$":
+		return true
+	}
+	number, isPort := strings.CutPrefix(stem, "COM")
+	if !isPort {
+		number, isPort = strings.CutPrefix(stem, "LPT")
+	}
+	return isPort && utf8.RuneCountInString(number) == 1 && strings.Contains("0123456789¹²³", number)
+}
+
+// windowsName returns a name that Windows accepts. A changed name gets a hash, so that two names stay distinct.
+func windowsName(part string) string {
+	if isWindowsName(part) {
+		return part
+	}
+	stem, ext := splitExtension(strings.TrimRight(strings.Map(func(r rune) rune {
+		if isForbidden(r) {
+			return '_'
+		}
+		return r
+	}, part), ". "))
+	return strings.ReplaceAll(stem, ".", "_") + "-" + shortHash(part) + ext
+}
+
+// shorten replaces the middle of a name by a hash if the name exceeds limit bytes. It keeps ComfyUI's
+// counter and the extension.
+func shorten(name string, limit int) string {
+	if len(name) <= limit {
+		return name
+	}
+	stem, tail := splitExtension(name)
+	if before, _, _, ok := numbered(name); ok {
+		stem, tail = before, name[len(before)-1:]
+	}
+	if len(tail) > maxExtension+len("_000000000_") {
+		stem, tail = name, ""
+	}
+	tail = "-" + shortHash(stem) + tail
+	return cutAtRune(stem, limit-len(tail)) + tail
+}
+
+// cutAtRune returns the longest prefix of s with at most limit bytes that does not split a character.
+func cutAtRune(s string, limit int) string {
+	if len(s) <= limit {
+		return s
+	}
+	end := limit
+	for end > limit-utf8.UTFMax && !utf8.RuneStart(s[end]) {
+		end--
+	}
+	return s[:end]
+}
+
+// shortHashLen is the length of the result of shortHash.
+const shortHashLen = 16
+
+func shortHash(s string) string {
+	sum := sha256.Sum256([]byte(s))
+	return hex.EncodeToString(sum[:shortHashLen/2])
 }
 
 // withCopyNumber turns a.png into "a (n).png".

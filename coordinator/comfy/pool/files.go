@@ -13,7 +13,6 @@ import (
 	"io"
 	"io/fs"
 	"net/http"
-	"strings"
 	"sync"
 	"time"
 
@@ -39,7 +38,7 @@ func (r *run) collect(ctx context.Context, output json.RawMessage, cached bool) 
 			if !ok || o.Text("filename") == "" {
 				continue
 			}
-			theirs := file{Name: o.Text("filename"), Subfolder: strings.ReplaceAll(o.Text("subfolder"), `\`, "/"), Type: o.Text("type")}
+			theirs := file{Name: o.Text("filename"), Subfolder: o.Text("subfolder"), Type: o.Text("type")}
 			if theirs.Type == "" {
 				theirs.Type = kindOutput
 			}
@@ -69,7 +68,7 @@ func (r *run) collect(ctx context.Context, output json.RawMessage, cached bool) 
 // that is larger than the file store or slower than an interrupt, keeps its name and is relayed when asked for.
 func (r *run) fetch(ctx context.Context, theirs file, cached bool) (file, error) {
 	p, w := r.pool, r.worker
-	if valid(theirs) != nil || theirs.Type == kindInput {
+	if _, err := resultName(theirs); err != nil || theirs.Type == kindInput {
 		return theirs, nil
 	}
 	p.mu.Lock()
@@ -95,13 +94,12 @@ func (r *run) fetch(ctx context.Context, theirs file, cached bool) (file, error)
 // storeResult stores one file of the worker under a new name, and returns that name.
 func (r *run) storeResult(ctx context.Context, theirs file) (file, error) {
 	p, w := r.pool, r.worker
-	ours, err := p.store.claim(ctx, theirs)
+	ours, err := resultName(theirs)
+	if err == nil {
+		ours, err = p.store.claim(ctx, ours)
+	}
 	if err != nil {
 		return theirs, err
-	}
-	if valid(ours) != nil { // the number has made the name too long
-		p.store.release(ours)
-		return theirs, nil
 	}
 	p.remember(w, theirs, ours)
 	err = r.copyOf(ctx, theirs, ours)
@@ -289,7 +287,7 @@ func (r *run) upload(ctx context.Context, f file) (file, error) {
 	defer content.Close()
 	tctx, stalled, end := r.transfer(ctx)
 	defer end()
-	theirs, err = r.api.upload(tctx, "/upload/image", f, false, nil, &progressReader{content, stalled, p.cfg.Silence})
+	theirs, err = r.api.upload(tctx, "/upload/image", w.storableName(f), false, nil, &progressReader{content, stalled, p.cfg.Silence})
 	if err != nil {
 		if isStoreError(err) {
 			return f, err

@@ -136,8 +136,8 @@ func TestBadNames(t *testing.T) {
 	for _, f := range []file{
 		{Type: "input", Name: "../x"}, {Type: "input", Name: ".."}, {Type: "input", Name: ""}, {Type: "input", Subfolder: "../..", Name: "x"},
 		{Type: "input", Subfolder: "/etc", Name: "passwd"}, {Type: "input", Subfolder: "a//b", Name: "x"}, {Type: "other", Name: "x"}, {Type: "", Name: "x"},
-		{Type: "input", Name: "a\x00b"}, {Type: "input", Name: `a\b`}, {Type: "input", Name: "c:x"}, {Type: "input", Name: strings.Repeat("x", 241)},
-		{Type: "input", Subfolder: strings.Repeat("a/", 20) + "a", Name: "x"}, {Type: "input", Name: "x" + partial},
+		{Type: "input", Name: "a\x00b"}, {Type: "input", Name: `a\b`}, {Type: "input", Subfolder: "c:", Name: "x"}, {Type: "input", Name: strings.Repeat("x", 1026)},
+		{Type: "input", Subfolder: `..\..`, Name: "x"},
 	} {
 		if _, err := p.Upload(t.Context(), &comfy.Upload{FileRef: f, Content: strings.NewReader("x")}); !errors.Is(err, comfy.ErrBadFile) {
 			t.Errorf("upload %+v: %v", f, err)

@@ -32,6 +32,7 @@ type fileStore struct {
 	limit  int64  // in bytes
 	pinned func(file) bool
 	log    *slog.Logger
+	keys   keyTable
 
 	evicting sync.Mutex // held for one round of eviction; taken before mu
 
@@ -79,7 +80,7 @@ func openFileStore(ctx context.Context, cfg Config) (s *fileStore, err error) {
 	return s, nil
 }
 
-func (s *fileStore) key(f file) string { return s.prefix + nameOf(f) }
+func (s *fileStore) key(f file) string { return s.prefix + s.keys.key(f) }
 
 // count makes later names have higher numbers. s.mu is held.
 func (s *fileStore) count(f file) {
@@ -169,6 +170,7 @@ func (s *fileStore) put(ctx context.Context, f file, content io.Reader) error {
 	hash := sha256.New()
 	counted := &boundedReader{r: io.TeeReader(content, hash), limit: s.limit}
 	var err error
+	s.keys.assign(f)
 	if isNew {
 		err = blobstore.Create(ctx, s.blobs, s.key(f), counted, -1)
 	} else {
@@ -235,9 +237,15 @@ func (s *fileStore) open(ctx context.Context, f file) (io.ReadSeekCloser, error)
 		return nil, fs.ErrNotExist
 	}
 	s.mu.Lock()
-	stored := s.files[f]
+	stored, isIndexed := s.files[f], s.isIndexed[f.Type]
 	s.mu.Unlock()
 	r, err := s.blobs.Get(ctx, s.key(f))
+	if errors.Is(err, fs.ErrNotExist) && !isIndexed { // the listing may show another key for f
+		if err := s.awaitIndex(ctx, f); err != nil {
+			return nil, err
+		}
+		return s.open(ctx, f)
+	}
 	if errors.Is(err, fs.ErrNotExist) { // another program has removed it
 		s.mu.Lock()
 		defer s.mu.Unlock()

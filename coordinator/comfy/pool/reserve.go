@@ -265,20 +265,10 @@ func (l *lease) isInterrupted() bool {
 	return l.interrupted
 }
 
-// annotated reads the name of a file as loaders have it: sub/name.png, perhaps
-// with [input], [output] or [temp] behind it.
+// annotated returns the file that a loader's input names, such as "sub/name.png [output]".
+// The result is not valid if the input names no file.
 func annotated(value string) file {
-	f := file{Type: kindInput}
-	for _, kind := range []string{kindInput, kindOutput, kindTemp} {
-		if before, ok := strings.CutSuffix(value, "["+kind+"]"); ok {
-			value, f.Type = strings.TrimSuffix(before, " "), kind
-			break
-		}
-	}
-	if i := strings.LastIndexByte(value, '/'); i >= 0 {
-		f.Subfolder, value = value[:i], value[i+1:]
-	}
-	f.Name = value
+	f, _ := comfy.ParseFileName(value, kindInput) //nolint:errcheck // valid reports the same error
 	return f
 }
 

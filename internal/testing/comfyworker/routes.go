@@ -276,8 +276,14 @@ func (w *Worker) view(rw http.ResponseWriter, r *http.Request) {
 	if kind == "" {
 		kind = "output"
 	}
+	name := q.Get("filename")
+	for _, annotated := range []string{"input", "output", "temp"} {
+		if rest, ok := strings.CutSuffix(q.Get("filename"), " ["+annotated+"]"); ok {
+			name, kind = rest, annotated
+		}
+	}
 	w.mu.Lock()
-	content, ok := w.files[key(kind, q.Get("subfolder"), q.Get("filename"))]
+	content, ok := w.files[key(kind, q.Get("subfolder"), name)]
 	w.mu.Unlock()
 	if !ok {
 		rw.WriteHeader(http.StatusNotFound)
