@@ -482,8 +482,8 @@ func TestUploadPlaces(t *testing.T) {
 	b := newFake(t, 1, succeed)
 	_, base := serve(t, Config{Backend: b})
 	for _, tc := range []struct{ name, sub, kind string }{
-		{"x.png", "/etc", "input"}, {"x.png", `..\..`, "input"}, {"x.png", "a/../../b", "temp"}, {`a\b.png`, "", "input"},
-		{"a/b.png", "", "input"}, {"..", "", "input"}, {"", "", "input"}, {"x.png", "", "models"}, {"x\x00.png", "", "input"}, {"x.png", "C:/x", "input"},
+		{"x.png", "/etc", "input"}, {"x.png", `..\..`, "input"}, {"x.png", "a/../../b", "temp"}, {`..\b.png`, "", "input"},
+		{"a/../../b.png", "", "input"}, {"..", "", "input"}, {"", "", "input"}, {"x.png", "", "models"}, {"x\x00.png", "", "input"}, {"x.png", "C:/x", "input"},
 	} {
 		var body bytes.Buffer
 		w := multipart.NewWriter(&body)
