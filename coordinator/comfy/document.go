@@ -11,6 +11,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonobject"
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 type (
@@ -18,9 +19,9 @@ type (
 	member = jsonobject.Member[jsontext.Value]
 )
 
-// compact checks one JSON document and returns it without white space.
+// compact checks one JSON document and returns it without white space. It escapes Python's non-finite numbers.
 func compact(text []byte) (jsontext.Value, error) {
-	v := jsontext.Value(bytes.Clone(text))
+	v := jsontext.Value(bytes.Clone(pyjson.Escape(text)))
 	// Unlike Compact this refuses text that is no UTF-8, as Python does.
 	if err := v.Format(jsontext.AllowDuplicateNames(true), jsontext.PreserveRawStrings(true)); err != nil {
 		return nil, err

@@ -72,7 +72,7 @@ func TestBodies(t *testing.T) {
 		{"a number of a million digits", "/prompt", "", strings.NewReader(`{"prompt":{},"number":` + strings.Repeat("9", 1_000_000) + `}`), 0, http.StatusInternalServerError},
 		{"an input of a million digits", "/prompt", "", strings.NewReader(`{"prompt":{"1":{"class_type":"EmptyImage","inputs":{"width":` + strings.Repeat("9", 1_000_000) + `}},"2":{"class_type":"PreviewImage","inputs":{"images":["1",0]}}}}`), 0, http.StatusBadRequest},
 		{"two values", "/prompt", "", strings.NewReader(`{}{}`), 0, http.StatusInternalServerError},
-		{"NaN", "/prompt", "", strings.NewReader(`{"prompt":{},"number":NaN}`), 0, http.StatusInternalServerError},
+		{"NaN", "/prompt", "", strings.NewReader(`{"prompt":{},"number":NaN}`), 0, http.StatusBadRequest},
 		{"a list of ids that is none", "/queue", "", strings.NewReader(`{"delete":5}`), 0, http.StatusInternalServerError},
 		{"extra data that is a list", "/prompt", "", strings.NewReader(`{"prompt":{},"extra_data":[]}`), 0, http.StatusInternalServerError},
 	} {

@@ -187,7 +187,7 @@ func encodeAny(v any) jsontext.Value {
 	case *big.Int:
 		return jsontext.Value(x.String())
 	case float64:
-		return jsontext.Value(pyFloat(x))
+		return floatJSON(x)
 	case []any:
 		parts := make([]jsontext.Value, len(x))
 		for i := range x {

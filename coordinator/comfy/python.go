@@ -13,6 +13,8 @@ import (
 	"unicode"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 // What ComfyUI's validation does to values is what Python's int, float, str, bool
@@ -81,6 +83,9 @@ func parse(v jsontext.Value) (any, error) {
 }
 
 func parseNumber(s string) (any, error) {
+	if s == pyjson.NaN {
+		return math.NaN(), nil
+	}
 	if strings.ContainsAny(s, ".eE") {
 		f, err := strconv.ParseFloat(s, 64)
 		if err != nil && !math.IsInf(f, 0) {
@@ -209,8 +214,10 @@ func pyFloat(f float64) string {
 }
 
 var (
-	integerText = regexp.MustCompile(`^[+-]?[0-9]+(_[0-9]+)*$`)
-	floatText   = regexp.MustCompile(`^[+-]?([0-9]+(_[0-9]+)*\.?([0-9]+(_[0-9]+)*)?|\.[0-9]+(_[0-9]+)*)([eE][+-]?[0-9]+(_[0-9]+)*)?$`)
+	nanText      = regexp.MustCompile(`^[+-]?(?i:nan)$`)
+	infinityText = regexp.MustCompile(`^[+-]?(?i:inf|infinity)$`)
+	integerText  = regexp.MustCompile(`^[+-]?[0-9]+(_[0-9]+)*$`)
+	floatText    = regexp.MustCompile(`^[+-]?([0-9]+(_[0-9]+)*\.?([0-9]+(_[0-9]+)*)?|\.[0-9]+(_[0-9]+)*)([eE][+-]?[0-9]+(_[0-9]+)*)?$`)
 )
 
 // pyInt is int(v).
@@ -224,6 +231,9 @@ func pyInt(v any) (*big.Int, *exception) {
 		}
 		return new(big.Int), nil
 	case float64:
+		if math.IsNaN(x) {
+			return nil, raise("ValueError", "cannot convert float NaN to integer")
+		}
 		if math.IsInf(x, 0) {
 			return nil, raise("OverflowError", "cannot convert float infinity to integer")
 		}
@@ -244,38 +254,53 @@ func pyInt(v any) (*big.Int, *exception) {
 	}
 }
 
-// toFloat is float(v), but for values that JSON has no number for, which it refuses.
+// toFloat is float(v).
 func toFloat(v any) (float64, *exception) {
-	var f float64
 	switch x := v.(type) {
 	case float64:
-		f = x
+		return x, nil
 	case bool:
 		if x {
-			f = 1
+			return 1, nil
 		}
+		return 0, nil
 	case *big.Int:
-		f, _ = new(big.Float).SetInt(x).Float64()
+		f, _ := new(big.Float).SetInt(x).Float64()
 		if math.IsInf(f, 0) {
 			return 0, raise("OverflowError", "int too large to convert to float")
 		}
+		return f, nil
 	case string:
 		s := strings.TrimSpace(x)
-		word := strings.ToLower(strings.TrimLeft(s, "+-"))
-		if word == "inf" || word == "infinity" || word == "nan" {
-			return 0, raise("ValueError", "%s is not a finite number", quote(x))
+		if nanText.MatchString(s) {
+			return math.NaN(), nil
 		}
-		if !floatText.MatchString(s) {
+		if !floatText.MatchString(s) && !infinityText.MatchString(s) {
 			return 0, raise("ValueError", "could not convert string to float: %s", quote(x))
 		}
-		f, _ = strconv.ParseFloat(strings.ReplaceAll(s, "_", ""), 64)
+		f, _ := strconv.ParseFloat(strings.ReplaceAll(s, "_", ""), 64) // an overflow gives an infinity, as in Python
+		return f, nil
 	default:
 		return 0, raise("TypeError", "float() argument must be a string or a real number, not '%s'", pyType(v))
 	}
-	if math.IsInf(f, 0) {
-		return 0, raise("ValueError", "%s is not a finite number", pyRepr(v))
+}
+
+// floatJSON returns f as a JSON number. A non-finite one is escaped, as package pyjson describes.
+func floatJSON(f float64) jsontext.Value {
+	switch {
+	case math.IsNaN(f):
+		return jsontext.Value(pyjson.NaN)
+	case math.IsInf(f, 1):
+		return jsontext.Value(pyjson.Infinity)
+	case math.IsInf(f, -1):
+		return jsontext.Value(pyjson.NegativeInfinity)
 	}
-	return f, nil
+	return jsontext.Value(pyFloat(f))
+}
+
+func isNaN(v any) bool {
+	f, ok := v.(float64)
+	return ok && math.IsNaN(f)
 }
 
 // pyBool is bool(v).
@@ -311,6 +336,9 @@ func exact(v any) (*big.Float, bool) {
 	case *big.Int:
 		return new(big.Float).SetInt(x), true
 	case float64:
+		if math.IsNaN(x) { // callers test isNaN
+			return new(big.Float), true
+		}
 		return big.NewFloat(x), true
 	default:
 		return nil, false
@@ -318,10 +346,14 @@ func exact(v any) (*big.Float, bool) {
 }
 
 // pyCompare is the order of a and b; sign is how Python writes the comparison.
+// The order is 0 if a number is NaN, which is neither smaller nor bigger than any other.
 func pyCompare(a, b any, sign string) (int, *exception) {
 	x, numberA := exact(a)
 	y, numberB := exact(b)
 	if numberA && numberB {
+		if isNaN(a) || isNaN(b) {
+			return 0, nil
+		}
 		return x.Cmp(y), nil
 	}
 	s, textA := a.(string)
@@ -335,7 +367,7 @@ func pyCompare(a, b any, sign string) (int, *exception) {
 // pyEqual is a == b.
 func pyEqual(a, b any) bool {
 	if c, err := pyCompare(a, b, "=="); err == nil {
-		return c == 0
+		return c == 0 && !isNaN(a) && !isNaN(b)
 	}
 	switch x := a.(type) {
 	case nil:

@@ -11,6 +11,8 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
+
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 func value(t testing.TB, text string) any {
@@ -47,7 +49,10 @@ func TestPythonConversions(t *testing.T) {
 		`".5"`:                   {"ValueError: invalid literal for int() with base 10: '.5'", "0.5", ".5", "True"},
 		`"5."`:                   {"ValueError: invalid literal for int() with base 10: '5.'", "5.0", "5.", "True"},
 		`""`:                     {"ValueError: invalid literal for int() with base 10: ''", "ValueError: could not convert string to float: ''", "", "False"},
-		`"nan"`:                  {"ValueError: invalid literal for int() with base 10: 'nan'", "ValueError: 'nan' is not a finite number", "nan", "True"},
+		`"nan"`:                  {"ValueError: invalid literal for int() with base 10: 'nan'", "nan", "nan", "True"},
+		`"-Infinity"`:            {"ValueError: invalid literal for int() with base 10: '-Infinity'", "-inf", "-Infinity", "True"},
+		pyjson.NaN:               {"ValueError: cannot convert float NaN to integer", "nan", "nan", "True"},
+		pyjson.Infinity:          {"OverflowError: cannot convert float infinity to integer", "inf", "inf", "True"},
 		`"it's"`:                 {`ValueError: invalid literal for int() with base 10: "it's"`, `ValueError: could not convert string to float: "it's"`, "it's", "True"},
 		`{"a":[1,"b",null,2.0]}`: {"TypeError: int() argument must be a string, a bytes-like object or a real number, not 'dict'", "TypeError: float() argument must be a string or a real number, not 'dict'", "{'a': [1, 'b', None, 2.0]}", "True"},
 		`{}`:                     {"TypeError: int() argument must be a string, a bytes-like object or a real number, not 'dict'", "TypeError: float() argument must be a string or a real number, not 'dict'", "{}", "False"},

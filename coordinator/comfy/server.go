@@ -25,6 +25,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/pyjson"
 	"github.com/distorch/distorch/internal/farm/records"
 )
 
@@ -217,11 +218,11 @@ func NewHTTPServer(ctx context.Context, h http.Handler, log *slog.Logger) *http.
 	}
 }
 
-// answer writes JSON.
+// answer writes JSON as Python does, with NaN and Infinity. Routes with standard JSON use farmJSON.
 func answer(w http.ResponseWriter, status int, body []byte) {
 	w.Header().Set("Content-Type", "application/json; charset=utf-8")
 	w.WriteHeader(status)
-	_, _ = w.Write(body) // a client that went away needs no answer
+	_, _ = w.Write(pyjson.Restore(body)) // a client that went away needs no answer
 }
 
 // empty answers with a status alone.

@@ -9,6 +9,8 @@ import (
 	"io"
 	"net/http"
 	"os"
+
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 const settingsFile = "comfy.settings.json"
@@ -27,7 +29,7 @@ func (s *Server) forgetConnection() error {
 		return err
 	}
 	if clean := o.Without(connectionSetting); clean != o {
-		return s.writeFile(context.Background(), settingsFile, clean.JSON())
+		return s.writeFile(context.Background(), settingsFile, pyjson.Restore(clean.JSON()))
 	}
 	return nil
 }
@@ -123,7 +125,7 @@ func (s *Server) keepSettings(w http.ResponseWriter, r *http.Request, members []
 			}
 			o.Set(m.Name, m.Value)
 		}
-		err = s.writeFile(r.Context(), settingsFile, o.JSON())
+		err = s.writeFile(r.Context(), settingsFile, pyjson.Restore(o.JSON()))
 	}
 	if err != nil {
 		s.trouble(w, r, err)

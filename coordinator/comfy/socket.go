@@ -15,6 +15,8 @@ import (
 
 	"github.com/coder/websocket"
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 const (
@@ -110,6 +112,9 @@ func (s *socket) write(ctx context.Context, c *websocket.Conn) {
 func writeFrame(ctx context.Context, c *websocket.Conn, kind websocket.MessageType, data []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, writeTime)
 	defer cancel()
+	if kind == websocket.MessageText {
+		data = pyjson.Restore(data)
+	}
 	return c.Write(ctx, kind, data)
 }
 

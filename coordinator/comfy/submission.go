@@ -5,6 +5,7 @@ package comfy
 
 import (
 	"fmt"
+	"math"
 	"math/big"
 	"strings"
 
@@ -99,10 +100,10 @@ func queueNumber(v jsontext.Value) (jsontext.Value, error) {
 	if raised != nil {
 		return nil, fmt.Errorf("number: %w", raised)
 	}
-	return jsontext.Value(pyFloat(f)), nil
+	return floatJSON(f), nil
 }
 
-// numberOrder is the number that the queue is ordered by.
+// numberOrder is the number that the queue is ordered by. It is finite, and 0 for NaN.
 func numberOrder(v jsontext.Value) float64 {
 	value, err := parse(v)
 	if err != nil {
@@ -113,7 +114,9 @@ func numberOrder(v jsontext.Value) float64 {
 		f, _ := new(big.Float).SetInt(x).Float64()
 		return f
 	case float64:
-		return x
+		if !math.IsNaN(x) {
+			return max(-math.MaxFloat64, min(x, math.MaxFloat64))
+		}
 	}
 	return 0
 }

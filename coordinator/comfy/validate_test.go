@@ -11,6 +11,8 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
+
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 // testClasses are classes with what the recorded ones do not have.
@@ -117,7 +119,9 @@ func TestValidation(t *testing.T) {
 		{"too big", sink(`"float":"1e-4"`), bad + "[Value 0.0001 bigger than max of 1e-05: float]\nk value_bigger_than_max: float"},
 		{"far too big", sink(`"int":18446744073709551616`), bad + "[Value 18446744073709551616 bigger than max of 10: int]\nk value_bigger_than_max: int"},
 		{"a bound of what is no number", sink(`"odd":"x"`), bad + "[Exception when validating node: '<' not supported between instances of 'str' and 'int']\nk exception_during_validation: '<' not supported between instances of 'str' and 'int'"},
-		{"no finite number", sink(`"float":"inf"`), bad + "[Failed to convert an input value to a FLOAT value: float, inf, 'inf' is not a finite number]\nk invalid_input_type: float, inf, 'inf' is not a finite number"},
+		{"infinity exceeds a bound", sink(`"float":"inf"`), bad + "[Value inf bigger than max of 1e-05: float]\nk value_bigger_than_max: float"},
+		{"NaN exceeds no bound", sink(`"float":NaN,"text":-Infinity`), good(`"float":` + pyjson.NaN + `,"text":"-inf"`)},
+		{"NaN is in no list", sink(`"combo":NaN`), bad + "[Value not in list: combo: 'nan' not in ['x', 'y']]\nk value_not_in_list: combo: 'nan' not in ['x', 'y']"},
 
 		{"in a list", sink(`"list":"b","combo":"y"`), good(`"list":"b","combo":"y"`) + " Sink.list=b Sink.combo=y"},
 		{"as equal as Python has it", sink(`"list":1`), good(`"list":1`)},

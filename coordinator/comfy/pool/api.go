@@ -24,6 +24,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/loopguard"
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 // Sizes of a worker's answers.
@@ -128,7 +129,7 @@ func (a api) read(ctx context.Context, method, path string, q url.Values, body a
 		if err != nil {
 			return nil, err
 		}
-		r, contentType = bytes.NewReader(raw), "application/json"
+		r, contentType = bytes.NewReader(pyjson.Restore(raw)), "application/json"
 	}
 	resp, err := a.request(ctx, method, path, q, contentType, r)
 	if err != nil {
@@ -140,7 +141,7 @@ func (a api) read(ctx context.Context, method, path string, q url.Values, body a
 	}
 	if resp.StatusCode != http.StatusOK {
 		text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) //nolint:errcheck // what there is of it is shown
-		return nil, &statusError{path, resp.StatusCode, text}
+		return nil, &statusError{path, resp.StatusCode, pyjson.Escape(text)}
 	}
 	raw, err := io.ReadAll(io.LimitReader(resp.Body, limit+1))
 	if err != nil {
@@ -149,7 +150,7 @@ func (a api) read(ctx context.Context, method, path string, q url.Values, body a
 	if int64(len(raw)) > limit {
 		return nil, fmt.Errorf("%s: the answer is longer than %d bytes", path, limit)
 	}
-	return raw, nil
+	return pyjson.Escape(raw), nil
 }
 
 func (a api) objectInfo(ctx context.Context) ([]byte, error) {

@@ -11,6 +11,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 // Binary events.
@@ -29,8 +30,12 @@ func (r *run) relayFrame(ctx context.Context, f frame) error {
 		return nil
 	}
 	var m comfy.Message
-	if json.Unmarshal(f.body, &m) != nil {
-		return nil // not ComfyUI's: a pack's own words
+	if err := json.Unmarshal(pyjson.Escape(f.body), &m); err != nil {
+		// Node packs may send any text. Only a lost output of this prompt matters.
+		if bytes.Contains(f.body, []byte(`"executed"`)) && bytes.Contains(f.body, quote(r.promptID())) {
+			r.outputError = err
+		}
+		return nil
 	}
 	return r.message(ctx, m)
 }
@@ -55,6 +60,13 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 	case "execution_start":
 		if r.again {
 			return nil
+		}
+	case "execution_success":
+		if r.outputError != nil {
+			return &comfy.PromptError{
+				Type:    "UnreadableOutput",
+				Message: "The worker sent a node's output that is not JSON (" + r.outputError.Error() + "). Update or remove the node pack of that output node.",
+			}
 		}
 	case "execution_error":
 		text := data.Text("exception_message")

@@ -36,6 +36,7 @@ type run struct {
 	isAccepted   bool          // the worker is known to have had the prompt
 	isAdopted    bool          // an earlier pool submitted it, so frames were missed
 	isConcluding bool          // frames come from the worker's history
+	outputError  error         // why an executed frame could not be parsed, or nil
 
 	cached    map[string]bool // nodes that the worker did not run again
 	delivered map[string]bool // nodes whose outputs went to the sink
