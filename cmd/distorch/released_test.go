@@ -31,7 +31,7 @@ const releasedDigest = "c4e842e6ea0098812aec5cd482e88a9e4c8f8ea1425292c026502ebe
 // worker. The subtests run in turn, because all archives name the same ports.
 func TestReleasedStateOpens(t *testing.T) {
 	t.Parallel()
-	// Six agents start here. They share one calibration instead of measuring this machine six times.
+	// Eight agents start here. They share one calibration instead of measuring this machine six times.
 	measured := t.TempDir()
 	distorch(t, measured, "calibrate", "--quick", "--threads", "1")
 	for _, c := range []struct {
@@ -42,6 +42,7 @@ func TestReleasedStateOpens(t *testing.T) {
 		{name: "49e9627", release: "49e9627", deployments: []string{"picture"}},
 		{name: "35ddda7", release: "35ddda7", deployments: []string{"picture", "shared"}},
 		{name: "backup of 35ddda7", release: "35ddda7", deployments: []string{"picture", "shared"}, backup: "cluster.backup"},
+		{name: "9163430", release: "9163430", deployments: []string{"picture", "shared"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
