@@ -37,7 +37,7 @@ func (c *Coordinator) SetClientMachine(ctx context.Context, nodes []string) erro
 }
 
 // ComfyConnection returns the connection string with which the coordinator's own ComfyUI workers
-// reach the cluster. They act as one client, so that they share deployments. It reuses the secret
+// reach the cluster. It reuses the secret
 // of kept while that is valid, with the current addresses.
 func (c *Coordinator) ComfyConnection(ctx context.Context, client, kept string) (string, error) {
 	return c.tokens.comfyConnection(ctx, client, kept)

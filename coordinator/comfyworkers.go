@@ -164,8 +164,8 @@ func (r *comfyRegistry) remove(ctx context.Context, req *pb.RemoveComfyWorkerReq
 	if !slices.Contains(names, name) {
 		return nil, toStatus(&UnknownError{Kind: kindComfyWorker, Name: name, Nearest: nearest(name, names), Advice: "none is registered; `distorch comfy add URL` adds one"})
 	}
-	if err := store.Delete(ctx, r.store, store.ComfyWorkerKey(name), 0); err != nil {
-		return nil, toStatus(fmt.Errorf("remove ComfyUI worker %s: %w", name, err))
+	if err := r.store.RemoveComfyWorker(ctx, name); err != nil {
+		return nil, toStatus(err)
 	}
 	r.log.Info("comfyui worker removed", "name", name)
 	return &pb.RemoveComfyWorkerResponse{}, nil

@@ -310,12 +310,15 @@ func (s *Store) forgetNode(ctx context.Context, what, id string) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
-	var ops []clientv3.Op
 	for _, e := range workers.Entries {
-		if e.Value.GetNode() == id {
-			ops = append(ops, clientv3.OpDelete(e.Key))
+		if e.Value.GetNode() != id {
+			continue
+		}
+		if err := s.RemoveComfyWorker(ctx, e.Value.GetName()); err != nil {
+			return fmt.Errorf("%s: %w", what, err)
 		}
 	}
+	var ops []clientv3.Op
 	for of, e := range st.Holders {
 		if of.Node == id {
 			ops = append(ops, clientv3.OpDelete(e.Key))

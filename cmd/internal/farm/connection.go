@@ -17,15 +17,37 @@ import (
 
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/distorch/distorch/coordinator/comfy/pool"
 	"github.com/distorch/distorch/store"
 )
 
-// workersClient is the client whose token the workers get, unless they are autoscaled.
-const workersClient = "comfy-workers"
+// scaledConnection returns the connection line for the node packs of autoscaled workers, which act as one client.
+func (f *Farm) scaledConnection(ctx context.Context) (string, error) {
+	return f.connection(ctx, cmp.Or(f.cfg.Settings.Comfy.Scale.StatefulSet, store.SharedWorkersClient))
+}
 
-// connection returns the connection line for the workers' node packs. All workers act as one
-// client. The line is kept in etcd, encrypted, so that every coordinator hands out the same one.
-func (f *Farm) connection(ctx context.Context) (string, error) {
+// workerConnection returns a registered worker's own connection line. The pool learns of a removal late, so
+// the registration is checked after the token exists: either the removal or this check revokes the token.
+func (f *Farm) workerConnection(ctx context.Context, worker pool.Registration) (string, error) {
+	line, err := f.connection(ctx, store.ComfyWorkerClient(worker.Name))
+	if err != nil {
+		return "", err
+	}
+	record, err := store.Get(ctx, f.cfg.Store, store.ComfyWorkerKey(worker.Name))
+	switch {
+	case errors.Is(err, store.ErrNotFound):
+		return "", errors.Join(fmt.Errorf("worker %s was removed", worker.Name), f.cfg.Store.RevokeComfyWorkerLine(ctx, worker.Name))
+	case err != nil:
+		return "", err
+	case record.Value.GetUrl() != worker.URL:
+		return "", fmt.Errorf("worker %s is no longer at %s", worker.Name, worker.URL)
+	}
+	return line, nil
+}
+
+// connection returns a client's connection line for node packs. The line is kept in etcd, encrypted, so that
+// every coordinator hands out the same one.
+func (f *Farm) connection(ctx context.Context, client string) (string, error) {
 	co := f.cluster.Load()
 	if co == nil {
 		return "", errors.New("the coordinator is still starting")
@@ -36,7 +58,6 @@ func (f *Farm) connection(ctx context.Context) (string, error) {
 	}
 	f.connectionMu.Lock()
 	defer f.connectionMu.Unlock()
-	client := cmp.Or(f.cfg.Settings.Comfy.Scale.StatefulSet, workersClient)
 	stored, err := store.Get(ctx, f.cfg.Store, store.ComfyConnectionKey(client))
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return "", err

@@ -17,7 +17,9 @@ import (
 
 // ProbePack connects a worker's node pack if it has no line, and returns why it cannot use the cluster, or "".
 func (f *Farm) ProbePack(ctx context.Context, worker, url string) string {
-	return pool.ConnectPack(ctx, worker, url, f.connection)
+	return pool.ConnectPack(ctx, worker, url, func(ctx context.Context) (string, error) {
+		return f.connection(ctx, store.ComfyWorkerClient(worker))
+	})
 }
 
 // Parse implements coordinator.ComfyWorkers.

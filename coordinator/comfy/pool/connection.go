@@ -60,6 +60,14 @@ func sendLine(ctx context.Context, to api, connection func(context.Context) (str
 	return nil
 }
 
+// connectionLine returns the line for the node pack of a registered worker.
+func (w *worker) connectionLine(ctx context.Context) (string, error) {
+	if own := w.pool.cfg.WorkerConnection; own != nil {
+		return own(ctx, w.registration)
+	}
+	return w.pool.cfg.Connection(ctx)
+}
+
 // connectRegistered connects the node pack of a registered worker, if it needs a line.
 func (w *worker) connectRegistered(ctx context.Context) {
 	p := w.pool
@@ -70,7 +78,7 @@ func (w *worker) connectRegistered(ctx context.Context) {
 	if p.cfg.ConnectRegistered && !w.registration.Scaled && needsLine(loader) {
 		ctx, cancel := context.WithTimeout(ctx, 2*callTimeout)
 		defer cancel()
-		if err := sendLine(ctx, w.api, p.cfg.Connection); err != nil {
+		if err := sendLine(ctx, w.api, w.connectionLine); err != nil {
 			problem = err.Error()
 		} else {
 			w.refetchClassesSoon()

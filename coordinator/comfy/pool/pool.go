@@ -72,6 +72,8 @@ type Config struct {
 	// Connection is the line by which the node pack of scaled workers reaches the
 	// cluster; nil: they have their own.
 	Connection func(ctx context.Context) (string, error)
+	// WorkerConnection returns a registered worker's own line. If it is nil, such workers get Connection.
+	WorkerConnection func(ctx context.Context, worker Registration) (string, error)
 	// ConnectRegistered gives Connection also to registered workers whose node pack has no line.
 	ConnectRegistered bool
 	// Storage bounds the bytes of files that are kept, the least recently used
