@@ -172,8 +172,17 @@ func TestWhoMayConnect(t *testing.T) {
 			})
 		}()
 		<-began
+		if _, err := Put(t.Context(), admin, ComfyWorkerKey("pc3"), &distorchv1.ComfyWorkerRecord{Name: "pc3", Node: id}); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := Put(t.Context(), admin, ClientKey(ComfyWorkerClient("pc3")), &distorchv1.ClientRecord{}); err != nil {
+			t.Fatal(err)
+		}
 		if err := admin.RemoveNode(t.Context(), "pc3"); err != nil {
 			t.Fatal(err)
+		}
+		if _, err := Get(t.Context(), admin, ClientKey(ComfyWorkerClient("pc3"))); !errors.Is(err, ErrNotFound) {
+			t.Errorf("the token of the node's ComfyUI worker remains: %v", err)
 		}
 		if err := <-watching; !errors.Is(err, ErrDenied) {
 			t.Errorf("it goes on watching: %v", err)
