@@ -144,17 +144,17 @@ func (s *Server) commitEntries(entries []*entry) error {
 
 // refuse answers a request whose change the queue could not take or store.
 func (s *Server) refuse(w http.ResponseWriter, err error) {
-	status, refused := http.StatusServiceUnavailable, &refusal{kind: "storage_unavailable", message: "The queue's storage is unavailable", details: err.Error()}
+	status, refused := http.StatusServiceUnavailable, &refusal{Kind: "storage_unavailable", Message: "The queue's storage is unavailable", Details: err.Error()}
 	switch {
 	case errors.Is(err, errQueueFull):
-		status, refused.kind, refused.message = http.StatusTooManyRequests, "queue_full", "The queue is full"
+		status, refused.Kind, refused.Message = http.StatusTooManyRequests, "queue_full", "The queue is full"
 	case errors.Is(err, errLongIDs):
-		status, refused.kind, refused.message = http.StatusBadRequest, "invalid_prompt", "The prompt's ids are too long"
+		status, refused.Kind, refused.Message = http.StatusBadRequest, "invalid_prompt", "The prompt's ids are too long"
 	case errors.Is(err, blobstore.ErrFull):
-		status, refused.kind, refused.message = http.StatusInsufficientStorage, "storage_full", "The queue's storage is full"
+		status, refused.Kind, refused.Message = http.StatusInsufficientStorage, "storage_full", "The queue's storage is full"
 	}
 	if status >= http.StatusInternalServerError {
 		s.log.Warn("cannot use the queue's storage", "error", err)
 	}
-	answer(w, status, refused.body())
+	answer(w, status, refused.Body())
 }

@@ -110,15 +110,6 @@ type Prompt struct {
 	IsBound  bool      `json:",omitzero"`
 }
 
-// Choice is a text that an input takes from a list, which not every worker need have.
-type Choice struct {
-	Node, Class, Input string
-	Value              string
-	// File: it names a file, in the input folder unless it ends in " [output]" or
-	// " [temp]". A worker's list need not have it if HasFile does.
-	File bool
-}
-
 // FileRef is a file as the API names it. Its Type is input, output or temp.
 type FileRef struct {
 	Name      string `json:"name"`

@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 
@@ -104,10 +103,10 @@ func (s *Server) readFirstVariation(ctx context.Context, graph jsontext.Value, e
 	switch {
 	case err != nil:
 		return nil, err
-	case refused != nil && refused.nodes != nil && len(refused.nodes.Members()) > 0:
-		return nil, describeNodeErrors(refused.nodes.JSON())
+	case refused != nil && refused.Nodes != nil && len(refused.Nodes.Members()) > 0:
+		return nil, describeNodeErrors(refused.Nodes.JSON())
 	case refused != nil:
-		return nil, errors.New(strings.TrimSpace(refused.message + " " + refused.details))
+		return nil, errors.New(strings.TrimSpace(refused.Message + " " + refused.Details))
 	}
 	o, err := readObject(answered)
 	if err != nil {
@@ -140,22 +139,21 @@ func describeNodeErrors(nodeErrors jsontext.Value) error {
 
 // checkValues validates the seeds and every varied value. It converts the values and sets Choices.
 func (s *Server) checkValues(d *batchDefinition) error {
-	v := &validation{class: s.cat.class, hasFile: s.cfg.Backend.HasFile, speaks: s.release()}
+	v := newValidator(s.cfg.Backend, &s.cat, s.release())
 	graph, err := readObject(jsontext.Value(d.Prompt.Graph))
 	if err != nil {
 		return err
 	}
-	if _, refused, err := v.readAll(graph, func(string) bool { return true }); refused != nil || err != nil {
+	used, err := v.Load(graph, d.Prompt.Outputs)
+	if used == nil {
 		return errors.Join(err, errors.New("a worker with a node class of this workflow has just left; send the batch again"))
 	}
-	used := map[string]bool{}
-	v.upstream(d.Prompt.Outputs, func(n *node) bool { used[n.id] = true; return true })
 	if d.SeedInputs != nil && !slices.ContainsFunc(d.SeedInputs, func(in batch.Input) bool { return used[in.Node] }) {
 		return errors.New("seeds: no node with a seed leads to an output; connect the sampler, or omit the seeds")
 	}
 	for _, in := range d.SeedInputs {
 		for _, seed := range d.variations.SeedBounds() {
-			if _, _, err := v.checkValue(in, jsontext.Value(seed)); err != nil {
+			if _, _, err := v.CheckValue(in.Node, in.Name, jsontext.Value(seed)); err != nil {
 				return fmt.Errorf("seed %s does not fit %s: %w", seed, in, err)
 			}
 		}
@@ -166,7 +164,7 @@ func (s *Server) checkValues(d *batchDefinition) error {
 		}
 		choices := make([][]Choice, len(a.Values))
 		for i, value := range a.Values {
-			converted, chosen, err := v.checkValue(a.Input, jsontext.Value(value))
+			converted, chosen, err := v.CheckValue(a.Node, a.Name, jsontext.Value(value))
 			if err != nil {
 				return fmt.Errorf("value %d of %s, %s, is invalid: %w", i+1, a.Input, plaintext.Truncate(string(value), 80, "…"), err)
 			}
@@ -175,29 +173,6 @@ func (s *Server) checkValues(d *batchDefinition) error {
 		d.Choices = append(d.Choices, choices)
 	}
 	return nil
-}
-
-// checkValue validates one value of an input. It returns the converted value and its choices.
-func (v *validation) checkValue(at batch.Input, value jsontext.Value) (jsontext.Value, []Choice, error) {
-	class := v.byID[at.Node].class
-	i := slices.IndexFunc(class.inputs, func(in input) bool { return in.name == at.Name })
-	switch {
-	case i < 0 && (class.dynamic || class.custom): // Only the worker knows all inputs of such a class.
-		return value, nil, nil
-	case i < 0:
-		return nil, nil, fmt.Errorf("the class %s has no such input", class.name)
-	}
-	if f := numberOrder(value); class.inputs[i].kind == "INT" && f != math.Trunc(f) {
-		return nil, nil, errors.New("the input takes whole numbers")
-	}
-	n, out := &node{id: at.Node, class: class, inputs: fields(at.Name, value)}, &verdict{valid: true}
-	if raised := v.literal(n, &class.inputs[i], value, out); raised != nil {
-		return nil, nil, raised
-	}
-	if !out.valid {
-		return nil, nil, errors.New(plaintext.Truncate(strings.Join(out.text, "; "), 1000, "…"))
-	}
-	return firstOf(n.inputs, at.Name), n.choices, nil
 }
 
 // checkCombinations checks that one worker has all choices of a prompt, for every distinct set of them.

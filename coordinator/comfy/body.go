@@ -82,7 +82,7 @@ func (s *Server) usesPaidService(p *Prompt, extra *object) bool {
 		return key != ""
 	})
 	return hasKey && slices.ContainsFunc(p.Classes, func(class string) bool {
-		return bytes.Contains(s.cat.info(class), []byte(`_COMFY_ORG"`)) // the type of a hidden input
+		return bytes.Contains(s.cat.Info(class), []byte(`_COMFY_ORG"`)) // the type of a hidden input
 	})
 }
 

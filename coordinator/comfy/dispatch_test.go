@@ -93,7 +93,7 @@ func TestStaleDecisionStartsNothing(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer s.root.Close()
+	defer s.user.Close()
 	defer s.runs.Wait()
 	queue := func(id, extra string) {
 		s.Handler().ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(t.Context(), "POST", "/prompt", bytes.NewReader(imagePrompt(id, extra))))

@@ -50,8 +50,8 @@ func readTwice(t *testing.T, s *Server, body []byte) {
 	case err != nil:
 		return
 	case refused != nil:
-		if !json.Valid(refused.body()) {
-			t.Fatalf("refused with %s", refused.body())
+		if !json.Valid(refused.Body()) {
+			t.Fatalf("refused with %s", refused.Body())
 		}
 		return
 	}
@@ -66,27 +66,6 @@ func readTwice(t *testing.T, s *Server, body []byte) {
 	if string(e2.body.Load().prompt.Graph) != string(e.body.Load().prompt.Graph) || e2.order != e.order {
 		t.Fatalf("%s is %s the second time", e.body.Load().prompt.Graph, e2.body.Load().prompt.Graph)
 	}
-}
-
-// FuzzObjectInfo: what a worker says of a class is read or refused.
-func FuzzObjectInfo(f *testing.F) {
-	for _, info := range recordedClasses(f) {
-		f.Add([]byte(info))
-	}
-	for _, info := range testClasses() {
-		f.Add([]byte(info))
-	}
-	f.Fuzz(func(t *testing.T, info []byte) {
-		c, err := readClass("X", info)
-		if err != nil {
-			return
-		}
-		v := testValidation(nil)
-		v.class = func(string) (*class, error) { c.output = true; return c, nil }
-		if _, _, err := v.check(jsontext.Value(`{"1":{"class_type":"X","inputs":{"a":1,"image":"b","model":["1",0]}}}`), func(string) bool { return true }); err != nil {
-			t.Fatal(err)
-		}
-	})
 }
 
 // FuzzFrames: whatever a worker sends, clients get frames and history stays JSON.

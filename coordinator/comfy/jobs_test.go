@@ -263,7 +263,7 @@ func TestAnswersWithoutTheLock(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = s.root.Close() }()
+	defer func() { _ = s.user.Close() }()
 	empty := (&object{}).JSON()
 	s.history.add(&record{id: "p", item: []byte(`[0,"p",{},{},[]]`), outputs: empty, status: empty, meta: empty, job: job{id: "p", number: []byte("0")}})
 	for _, tc := range []struct{ method, path, body string }{

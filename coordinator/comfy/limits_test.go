@@ -24,6 +24,7 @@ import (
 
 	"github.com/coder/websocket"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/userdata"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/testing/memnet"
 )
@@ -356,7 +357,7 @@ func TestGuard(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			defer s.root.Close()
+			defer s.user.Close()
 			local := net.TCPAddrFromAddrPort(netip.MustParseAddrPort(tc.local))
 			ctx := context.WithValue(t.Context(), http.LocalAddrContextKey, local)
 			r, err := http.NewRequestWithContext(ctx, http.MethodGet, "/prompt", nil)
@@ -430,7 +431,7 @@ func TestUserDataIsBounded(t *testing.T) {
 	if err := os.WriteFile(large, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Truncate(large, maxUserData-10); err != nil { // a hole, which takes no disk
+	if err := os.Truncate(large, userdata.MaxBytes-10); err != nil { // a hole, which takes no disk
 		t.Fatal(err)
 	}
 	if got := string(post(t, base+"/userdata/more.json", make([]byte, 11), http.StatusBadRequest)); !strings.Contains(got, "delete some") {

@@ -4,7 +4,6 @@
 package comfy
 
 import (
-	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
@@ -16,6 +15,8 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
+
+	comfyversion "github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // asked makes a request and returns the status and the answer.
@@ -49,22 +50,14 @@ func within(t *testing.T, text string, names ...string) string {
 		if o, err = readObject(v); err != nil {
 			break
 		}
-		v = orNull(firstOf(o, name))
+		if v = firstOf(o, name); v == nil {
+			v = encode(nil)
+		}
 	}
 	if err != nil {
 		t.Fatalf("%v at %v of %s", err, names, text)
 	}
 	return string(v)
-}
-
-func TestReleases(t *testing.T) {
-	for text, want := range map[string]release{
-		"0.3.64": 3_064, "v0.33.0": 33_000, "0.27": 27_000, "1.2.3-rc1": 1_002_003, "": newest, "unknown": newest,
-	} {
-		if got := parseRelease(text); got != want {
-			t.Errorf("%q is %d, want %d", text, got, want)
-		}
-	}
 }
 
 const picture = `{"1":{"class_type":"EmptyImage","inputs":{"width":64,"height":64,"batch_size":1,"color":%d}},"2":{"class_type":"PreviewImage","inputs":{"images":["1",0]}}}`
@@ -89,7 +82,7 @@ func TestPromptIDs(t *testing.T) {
 			seen[given] = true
 			waitRecord(t, s, given)
 		}
-		canonical := parseRelease(b.version) >= withCanonicalIDs
+		canonical := comfyversion.Parse(b.version) >= comfyversion.WithCanonicalIDs
 		for _, id := range []string{`"job-1"`, `"9A2F3C00-0000-4000-8000-000000000001"`, `"9a2f3c00000040008000000000000001"`, `7`, `""`} {
 			status, _, body := asked(t, "POST", base+"/prompt", `{"prompt":`+fmt.Sprintf(picture, 9)+`,"prompt_id":`+id+`}`, nil)
 			if refused := status == http.StatusBadRequest && within(t, body, "error", "type") == `"invalid_prompt_id"`; refused != canonical {
@@ -165,76 +158,6 @@ func TestCycles(t *testing.T) {
 	}
 	if status, _, body = asked(t, "POST", base+"/prompt", `{"prompt":`+ring(5000)+`}`, nil); status != http.StatusBadRequest || len(body) > 1<<20 || !strings.Contains(body, "4968 more") {
 		t.Errorf("a long one: %d, %d bytes", status, len(body))
-	}
-}
-
-// TestReplacedClasses: a class that is gone is read as the one that took its place.
-func TestReplacedClasses(t *testing.T) {
-	classes := testClasses()
-	classes["New"] = json.RawMessage(`{"input":{"required":{"b":["INT"],"way":["STRING"]}},"output":["INT","STRING"],"name":"New"}`)
-	known := map[string]Replacement{}
-	if err := json.Unmarshal([]byte(`{
- "Old":{"new_node_id":"New","old_widget_ids":["a"],"input_mapping":[{"new_id":"b","old_id":"a"},{"new_id":"way","set_value":"up"}],"output_mapping":[{"new_idx":1,"old_idx":0}]},
- "Sink ":{"new_node_id":"Sink","old_widget_ids":null,"input_mapping":null,"output_mapping":null},
- "Source":{"new_node_id":"New","input_mapping":null,"output_mapping":null}}`), &known); err != nil {
-		t.Fatal(err)
-	}
-	for _, tc := range []struct{ name, prompt, want string }{
-		{
-			"inputs, values and outputs", `{"o":{"class_type":"Old","inputs":{"a":3,"gone":1},"_meta":{"title":"x"}},"k":{"class_type":"Sink ","inputs":{"text":["o",0],"int":["s",0]}},"s":{"class_type":"Source","inputs":{}}}`,
-			`{"o":{"class_type":"New","inputs":{"b":3,"way":"up"},"_meta":{"title":"x"}},"k":{"class_type":"Sink","inputs":{"text":["o",1],"int":["s",0]}},"s":{"class_type":"Source","inputs":{}}}`,
-		},
-		{"an input that is missing", `{"o":{"class_type":"Old","inputs":{}},"k":{"class_type":"Sink","inputs":{"text":["o",0]}}}`, ""},
-		{"one that nothing replaced", `{"k":{"class_type":"Sink ","inputs":{}},"x":{"class_type":"Lost","inputs":{}}}`, ""},
-	} {
-		v := testValidation(classes)
-		v.replacements = func() map[string]Replacement { return known }
-		c, refused, err := v.check(mustCompact(t, []byte(tc.prompt)), func(string) bool { return true })
-		switch {
-		case err != nil:
-			t.Errorf("%s: %v", tc.name, err)
-		case tc.want == "" && refused == nil:
-			t.Errorf("%s: accepted", tc.name)
-		case tc.want != "" && refused != nil:
-			t.Errorf("%s: %s", tc.name, refused.body())
-		case tc.want != "":
-			if d := cmp.Diff(tc.want, string(c.graph)); d != "" {
-				t.Errorf("%s: %s", tc.name, d)
-			}
-		}
-	}
-}
-
-// TestPacksJudge: what a node pack allows cannot be seen from outside.
-func TestPacksJudge(t *testing.T) {
-	classes := testClasses()
-	classes["Combine"] = json.RawMessage(`{"input":{"required":{"images":["IMAGE"],"frame_rate":["FLOAT",{"min":1,"max":60}]}},"output":["FILES"],"output_node":true,"python_module":"custom_nodes.video"}`)
-	classes["Bypass"] = json.RawMessage(`{"input":{},"output":["FLOW"],"python_module":"custom_nodes.loops"}`)
-	classes["AnyOf"] = json.RawMessage(`{"input":{"required":{"v":["IMAGE,*"]}},"output":[],"output_node":true,"python_module":"comfy_extras.nodes_x"}`)
-	classes["CustomCombo"] = json.RawMessage(`{"input":{"required":{"choice":["COMBO",{"options":[]}]}},"output":["STRING"],"output_node":true,"python_module":"comfy_extras.nodes_logic"}`)
-	classes["Loader"] = json.RawMessage(`{"input":{"required":{"name":[["flux/dev.safetensors","wan\\x.gguf"]]}},"output":["MODEL"],"output_node":true,"python_module":"nodes"}`)
-	for _, tc := range []struct{ name, node, want string }{
-		{"an INT where FLOAT is listed", `"Combine","inputs":{"images":["s",0],"frame_rate":["s",0]}`, ""},
-		{"beyond the bounds", `"Combine","inputs":{"images":["s",0],"frame_rate":0.5}`, ""},
-		{"no number", `"Combine","inputs":{"images":["s",0],"frame_rate":"x"}`, "invalid_input_type"},
-		{"a slot that is not listed", `"Sink","inputs":{"model":["b",7]}`, ""},
-		{"such a slot of ComfyUI's own", `"Sink","inputs":{"model":["s",7]}`, "exception_during_validation"},
-		{"* among the types", `"AnyOf","inputs":{"v":["s",0]}`, ""},
-		{"a list that the class checks", `"CustomCombo","inputs":{"choice":"mine"}`, ""},
-		{"slashes of Windows", `"Loader","inputs":{"name":"flux\\dev.safetensors"}`, ""},
-		{"slashes of Linux", `"Loader","inputs":{"name":"wan/x.gguf"}`, ""},
-		{"another file", `"Loader","inputs":{"name":"wan/y.gguf"}`, "value_not_in_list"},
-	} {
-		prompt := `{"s":{"class_type":"Source","inputs":{}},"b":{"class_type":"Bypass","inputs":{}},"k":{"class_type":` + tc.node + `}}`
-		c, refused, err := testValidation(classes).check(mustCompact(t, []byte(prompt)), func(string) bool { return true })
-		switch {
-		case err != nil:
-			t.Errorf("%s: %v", tc.name, err)
-		case refused == nil != (tc.want == "") || refused != nil && !strings.Contains(string(refused.body()), tc.want):
-			t.Errorf("%s: want %q, got %+v", tc.name, tc.want, refused)
-		case refused == nil && strings.HasPrefix(tc.name, "slashes") && (len(c.choices) != 1 || !strings.Contains(string(c.graph), string(text(c.choices[0].Value)))):
-			t.Errorf("%s: %s with %v", tc.name, c.graph, c.choices)
-		}
 	}
 }
 
@@ -322,7 +245,7 @@ func TestConnectionIsNotKept(t *testing.T) {
 	if err := os.MkdirAll(filepath.Join(dir, "user"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	file := filepath.Join(dir, "user", settingsFile)
+	file := filepath.Join(dir, "user", "comfy.settings.json")
 	if err := os.WriteFile(file, []byte(`{"Comfy.Theme":"dark","distorch.connection":"OLDSECRET"}`), 0o600); err != nil {
 		t.Fatal(err)
 	}

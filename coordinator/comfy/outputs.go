@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 )
 
 // maxPreviewText is how many characters of a text a job's preview has.
@@ -108,8 +110,8 @@ func textPreview(item jsontext.Value) *object {
 	if parts, err := elements(item); err == nil && len(parts) > 0 {
 		item = parts[0]
 	}
-	value, _ := parse(item)
-	content := []rune(pyStr(value))
+	value, _ := python.Parse(item)
+	content := []rune(python.Str(value))
 	o := fields("content", string(content[:min(len(content), maxPreviewText)]))
 	if len(content) > maxPreviewText {
 		o.Set("truncated", encode(true))

@@ -4,11 +4,15 @@
 package comfy
 
 import (
+	"maps"
 	"net/http"
 	"path"
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/python"
+	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // handler is Handler behind the server's own guard.
@@ -17,7 +21,7 @@ func (s *Server) handler() http.Handler { return Guard(s.cfg.Allow, s.cfg.Origin
 // Handler serves every route, and the same under /api. Requests must have passed Guard.
 func (s *Server) Handler() http.Handler {
 	mux := http.NewServeMux()
-	for pattern, h := range map[string]http.HandlerFunc{
+	routes := map[string]http.HandlerFunc{
 		"GET /ws":      s.serveSocket,
 		"GET /prompt":  s.queueLength,
 		"POST /prompt": s.submit,
@@ -27,15 +31,11 @@ func (s *Server) Handler() http.Handler {
 		"GET /object_info": s.objectInfo, "GET /object_info/{class}": s.oneObjectInfo,
 		"GET /system_stats": s.systemStats, "GET /features": s.showFeatures,
 		"GET /view": s.view, "POST /upload/image": s.uploadImage, "POST /upload/mask": s.uploadMask,
-		"GET /users": s.users, "POST /users": s.addUser,
-		"GET /settings": s.allSettings, "POST /settings": s.mergeSettings,
-		"GET /settings/{id}": s.oneSetting, "POST /settings/{id}": s.setSetting,
-		"GET /userdata": s.listUserData, "GET /v2/userdata": s.walkUserData,
-		"GET /userdata/{file}": s.readUserData, "POST /userdata/{file}": s.writeUserData,
-		"DELETE /userdata/{file}": s.deleteUserData, "POST /userdata/{file}/move/{dest}": s.moveUserData,
 		"GET /internal/logs": s.logText, "GET /internal/logs/raw": s.logLines, "PATCH /internal/logs/subscribe": s.subscribeLogs,
 		"GET /jobs": s.listJobs, "GET /jobs/{id}": s.oneJob, "POST /jobs/{id}/cancel": s.cancelJob, "POST /jobs/cancel": s.cancelJobs,
-	} {
+	}
+	maps.Copy(routes, s.user.Routes())
+	for pattern, h := range routes {
 		method, at, _ := strings.Cut(pattern, " ")
 		if !strings.HasPrefix(at, "/jobs") {
 			mux.HandleFunc(pattern, h)
@@ -110,11 +110,11 @@ func (s *Server) edit(w http.ResponseWriter, r *http.Request, remove func(all bo
 
 func clearAndDelete(o *object) (clear bool, ids []string, err error) {
 	if v, ok := o.Get("clear"); ok {
-		value, err := parse(v)
+		value, err := python.Parse(v)
 		if err != nil {
 			return false, nil, err
 		}
-		clear = pyBool(value)
+		clear = python.Bool(value)
 	}
 	if v, ok := o.Get("delete"); ok {
 		parts, err := elements(v)
@@ -193,13 +193,13 @@ func (s *Server) postInterrupt(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 		if at, has := o.Get("prompt_id"); has {
-			value, err := parse(at)
+			value, err := python.Parse(at)
 			if err != nil {
 				s.trouble(w, r, err)
 				return
 			}
-			if pyBool(value) {
-				id = pyStr(value)
+			if python.Bool(value) {
+				id = python.Str(value)
 			}
 		}
 	}
@@ -224,11 +224,11 @@ func (s *Server) free(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) objectInfo(w http.ResponseWriter, _ *http.Request) {
-	answer(w, http.StatusOK, s.cat.everything())
+	answer(w, http.StatusOK, s.cat.All())
 }
 
 func (s *Server) oneObjectInfo(w http.ResponseWriter, r *http.Request) {
-	answer(w, http.StatusOK, s.cat.info(r.PathValue("class")))
+	answer(w, http.StatusOK, s.cat.Info(r.PathValue("class")))
 }
 
 func (s *Server) showFeatures(w http.ResponseWriter, _ *http.Request) {
@@ -237,7 +237,7 @@ func (s *Server) showFeatures(w http.ResponseWriter, _ *http.Request) {
 
 func (s *Server) features() []byte {
 	o := fields("supports_preview_metadata", true, "max_upload_size", s.cfg.MaxUploadBytes)
-	if s.release() >= withReplacements {
+	if s.release() >= version.WithReplacements {
 		o.Set("node_replacements", encode(true))
 	}
 	return o.JSON()

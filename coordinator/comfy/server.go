@@ -8,7 +8,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -23,9 +22,11 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
+	"github.com/distorch/distorch/coordinator/comfy/internal/reply"
+	"github.com/distorch/distorch/coordinator/comfy/internal/userdata"
+	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/pyjson"
 	"github.com/distorch/distorch/internal/farm/records"
 )
 
@@ -89,8 +90,8 @@ type Server struct {
 	cfg  Config
 	log  *slog.Logger
 	hub  *hub
-	cat  catalogue
-	root *os.Root // user data
+	cat  validate.Catalogue
+	user *userdata.Store
 	logs logRing
 
 	sockets *semaphore.Weighted
@@ -98,8 +99,7 @@ type Server struct {
 	uploads *semaphore.Weighted
 	open    sync.WaitGroup // sockets
 
-	settingsMu sync.Mutex
-	asked      atomic.Bool // for a page or nodes that nobody could give
+	asked atomic.Bool // for a page or nodes that nobody could give
 
 	// These are nil without Config.Records.
 	writer                    *records.Writer
@@ -144,12 +144,8 @@ func New(cfg Config) (*Server, error) {
 	if err := os.MkdirAll(filepath.Join(cfg.Dir, "tmp"), 0o700); err != nil {
 		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}
-	root, err := openUserData(context.Background(), cfg)
-	if err != nil {
-		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
-	}
 	s := &Server{
-		cfg: cfg, log: cfg.Log, hub: newHub(), cat: catalogue{backend: cfg.Backend}, root: root,
+		cfg: cfg, log: cfg.Log, hub: newHub(), cat: validate.Catalogue{Source: cfg.Backend.ObjectInfo},
 		sockets: semaphore.NewWeighted(int64(cfg.MaxSockets)),
 		bodies:  semaphore.NewWeighted(max(cfg.MaxUploadBytes, smallBody)),
 		uploads: semaphore.NewWeighted(uploadsAtOnce),
@@ -159,11 +155,16 @@ func New(cfg Config) (*Server, error) {
 	if cfg.Records != nil {
 		s.bodyFolder, s.historyFolder = documents.NewFolder(cfg.Blobs, bodiesPrefix), documents.NewFolder(cfg.Blobs, historyPrefix)
 	}
+	var err error
 	if s.batches, err = newBatches(s); err != nil {
 		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}
-	if err := s.forgetConnection(); err != nil {
-		return nil, fmt.Errorf("settings of the ComfyUI API: %w", err)
+	s.user, err = userdata.Open(context.Background(), userdata.Config{
+		Dir: cfg.Dir, Blobs: cfg.Blobs, MaxBodyBytes: cfg.MaxUploadBytes, Log: cfg.Log, Release: s.release, Notify: s.note,
+		Query: query, ReadBody: s.body, ReadObject: s.readJSON, Fail: s.trouble, RefuseForStorage: s.refuseForStorage,
+	})
+	if err != nil {
+		return nil, fmt.Errorf("user data of the ComfyUI API: %w", err)
 	}
 	return s, nil
 }
@@ -196,7 +197,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 // It calls ready once they may be used. The contexts of their requests must end with ctx.
 // It returns records.ErrFenced if another server takes the queue over.
 func (s *Server) RunQueue(ctx context.Context, ready func()) error {
-	defer s.root.Close()
+	defer s.user.Close()
 	if err := s.runTerm(ctx, ready); err != nil {
 		return err // sockets stay open until the caller ends ctx
 	}
@@ -218,29 +219,12 @@ func NewHTTPServer(ctx context.Context, h http.Handler, log *slog.Logger) *http.
 	}
 }
 
-// answer writes JSON as Python does, with NaN and Infinity. Routes with standard JSON use farmJSON.
-func answer(w http.ResponseWriter, status int, body []byte) {
-	w.Header().Set("Content-Type", "application/json; charset=utf-8")
-	w.WriteHeader(status)
-	_, _ = w.Write(pyjson.Restore(body)) // a client that went away needs no answer
-}
-
-// empty answers with a status alone.
-func empty(w http.ResponseWriter, status int) {
-	if status != http.StatusNoContent {
-		w.Header().Set("Content-Type", "application/octet-stream")
-	}
-	w.WriteHeader(status)
-}
-
-func plain(w http.ResponseWriter, status int, message string) {
-	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	w.WriteHeader(status)
-	_, _ = io.WriteString(w, message)
-}
-
 // trouble is ComfyUI's answer to what it cannot read, and why.
 func (s *Server) trouble(w http.ResponseWriter, r *http.Request, err error) {
 	s.log.Debug("request refused", "path", r.URL.Path, "err", err)
 	plain(w, http.StatusInternalServerError, "500 Internal Server Error\n\nServer got itself in trouble: "+err.Error())
 }
+
+func answer(w http.ResponseWriter, status int, body []byte)   { reply.JSON(w, status, body) }
+func empty(w http.ResponseWriter, status int)                 { reply.Empty(w, status) }
+func plain(w http.ResponseWriter, status int, message string) { reply.Plain(w, status, message) }

@@ -7,9 +7,10 @@ import (
 	"fmt"
 	"math"
 	"math/big"
-	"strings"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 )
 
 // secrets are the keys of extra_data that go to a worker and are shown to no one.
@@ -50,18 +51,18 @@ func readSubmission(body []byte) (s submission, err error) {
 		}
 	}
 	if front, ok := o.Get("front"); ok {
-		value, err := parse(front)
+		value, err := python.Parse(front)
 		if err != nil {
 			return s, err
 		}
-		s.front = pyBool(value)
+		s.front = python.Bool(value)
 	}
 	if id, ok := o.Get("prompt_id"); ok && id.Kind() != 'n' {
-		value, err := parse(id)
+		value, err := python.Parse(id)
 		if err != nil {
 			return s, err
 		}
-		s.id = pyStr(value)
+		s.id = python.Str(value)
 		s.canonical = id.Kind() == '"' && uuidText.MatchString(s.id)
 	} else {
 		s.canonical = true
@@ -92,20 +93,20 @@ func pyClient(v jsontext.Value) string {
 
 // queueNumber is float(number) as JSON.
 func queueNumber(v jsontext.Value) (jsontext.Value, error) {
-	value, err := parse(v)
+	value, err := python.Parse(v)
 	if err != nil {
 		return nil, err
 	}
-	f, raised := toFloat(value)
+	f, raised := python.Float(value)
 	if raised != nil {
 		return nil, fmt.Errorf("number: %w", raised)
 	}
-	return floatJSON(f), nil
+	return python.Encode(f), nil
 }
 
 // numberOrder is the number that the queue is ordered by. It is finite, and 0 for NaN.
 func numberOrder(v jsontext.Value) float64 {
-	value, err := parse(v)
+	value, err := python.Parse(v)
 	if err != nil {
 		return 0
 	}
@@ -119,31 +120,4 @@ func numberOrder(v jsontext.Value) float64 {
 		}
 	}
 	return 0
-}
-
-// wanted says whether an output node is among the targets.
-func wanted(targets jsontext.Value) (func(id string) bool, error) {
-	if targets == nil {
-		return func(string) bool { return true }, nil
-	}
-	value, err := parse(targets)
-	if err != nil {
-		return nil, err
-	}
-	switch x := value.(type) {
-	case string: // Python's in
-		return func(id string) bool { return strings.Contains(x, id) }, nil
-	case *pyDict:
-		return func(id string) bool { _, ok := x.values[id]; return ok }, nil
-	case []any:
-		ids := make(map[string]bool, len(x))
-		for _, e := range x {
-			if s, ok := e.(string); ok {
-				ids[s] = true
-			}
-		}
-		return func(id string) bool { return ids[id] }, nil
-	default:
-		return nil, fmt.Errorf("partial_execution_targets is %s, not a list", kindName(targets))
-	}
 }

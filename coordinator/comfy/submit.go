@@ -14,6 +14,9 @@ import (
 	"time"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
+	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // submit is POST /prompt.
@@ -33,9 +36,9 @@ func (s *Server) submit(w http.ResponseWriter, r *http.Request) {
 	case refused != nil:
 		if s.cfg.Resting != nil && s.cfg.Resting() {
 			s.asked.Store(true)
-			refused.details = strings.TrimPrefix(refused.details+"; a ComfyUI worker is starting and may have more nodes or models than the last one: send the prompt again when it is ready", "; ")
+			refused.Details = strings.TrimPrefix(refused.Details+"; a ComfyUI worker is starting and may have more nodes or models than the last one: send the prompt again when it is ready", "; ")
 		}
-		answer(w, http.StatusBadRequest, refused.body())
+		answer(w, http.StatusBadRequest, refused.Body())
 		return
 	}
 	e.owner = Caller(r.Context())
@@ -56,24 +59,24 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	}
 	number := s.numberOf(sub)
 	if sub.prompt == nil {
-		return nil, nil, &refusal{kind: "no_prompt", message: "No prompt provided", details: "No prompt provided"}, nil
+		return nil, nil, &refusal{Kind: "no_prompt", Message: "No prompt provided", Details: "No prompt provided"}, nil
 	}
 	speaks := s.release()
-	if !sub.canonical && speaks >= withCanonicalIDs {
+	if !sub.canonical && speaks >= version.WithCanonicalIDs {
 		return nil, nil, &refusal{
-			kind: "invalid_prompt_id", message: "prompt_id is not a UUID in ComfyUI's format",
-			details: "write it in lower case with hyphens, or omit it so that the server generates one",
+			Kind: "invalid_prompt_id", Message: "prompt_id is not a UUID in ComfyUI's format",
+			Details: "write it in lower case with hyphens, or omit it so that the server generates one",
 		}, nil
 	}
 	if refused := s.unknown(); refused != nil {
 		return nil, nil, refused, nil
 	}
-	want, err := wanted(sub.targets)
+	want, err := validate.Wanted(sub.targets)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	v := &validation{class: s.cat.class, hasFile: s.cfg.Backend.HasFile, speaks: speaks, replacements: s.cfg.Backend.Replacements}
-	c, refused, err := v.check(sub.prompt, want)
+	v := newValidator(s.cfg.Backend, &s.cat, speaks)
+	c, refused, err := v.Check(sub.prompt, want)
 	if refused != nil || err != nil {
 		return nil, nil, refused, err
 	}
@@ -82,8 +85,8 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	}
 	now := time.Now()
 	p := &Prompt{
-		ID: sub.id, Graph: []byte(c.graph), Classes: c.classes, Choices: c.choices, Outputs: c.outputs,
-		ExtraData: []byte(sub.extra.JSON()), Assigned: AssignedWorkers([]byte(c.graph)),
+		ID: sub.id, Graph: []byte(c.Graph), Classes: c.Classes, Choices: c.Choices, Outputs: c.Outputs,
+		ExtraData: []byte(sub.extra.JSON()), Assigned: AssignedWorkers([]byte(c.Graph)),
 	}
 	if p.ID == "" {
 		p.ID = newUUID()
@@ -97,18 +100,18 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 		if none.Reason != "" && len(none.Classes) == 0 {
 			message = "Cannot execute because the prompt cannot be split among the workers as it asks."
 		}
-		return nil, nil, &refusal{kind: "invalid_prompt", message: message, details: none.Error()}, nil
+		return nil, nil, &refusal{Kind: "invalid_prompt", Message: message, Details: none.Error()}, nil
 	}
 	if err := s.bind(ctx, p); err != nil {
 		return nil, nil, nil, err
 	}
 	extra := sub.extra.Without(secrets()...)
-	if speaks >= withCreateTime {
+	if speaks >= version.WithCreateTime {
 		extra.Set("create_time", encode(now.UnixMilli()))
 	}
-	e := newEntry(&body{prompt: p, shown: c.shown, extra: extra.JSON()}, number, now)
+	e := newEntry(&body{prompt: p, shown: c.Shown, extra: extra.JSON()}, number, now)
 	e.client, e.hasClient, e.needsKey = sub.client, sub.hasClient, s.usesPaidService(p, sub.extra)
-	return e, fields("prompt_id", p.ID, "number", number, "node_errors", c.nodeErrors).JSON(), nil, nil
+	return e, fields("prompt_id", p.ID, "number", number, "node_errors", c.NodeErrors).JSON(), nil, nil
 }
 
 // unknown refuses prompts as long as the first worker of all is yet to say what it has.
@@ -117,7 +120,7 @@ func (s *Server) unknown() *refusal {
 	if s.cfg.Resting == nil || !errors.As(s.cfg.Backend.Check(&Prompt{}), &none) {
 		return nil
 	}
-	return &refusal{kind: "no_worker_yet", message: "No ComfyUI worker has connected yet", details: "once the first one has, prompts wait for a worker"}
+	return &refusal{Kind: "no_worker_yet", Message: "No ComfyUI worker has connected yet", Details: "once the first one has, prompts wait for a worker"}
 }
 
 // numberOf is the prompt's place in the queue: its own number, or the next one,

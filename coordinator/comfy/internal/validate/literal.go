@@ -1,39 +1,41 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package validate
 
 import (
 	"fmt"
-	"math/big"
 	"slices"
 	"strings"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
+	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 )
 
 // literal validates an input whose value stands in the prompt, and converts it.
-func (v *validation) literal(n *node, in *input, raw jsontext.Value, out *verdict) *exception {
-	value, err := parse(raw)
+func (v *Validator) literal(n *node, in *input, raw jsontext.Value, out *verdict) *python.Exception {
+	value, err := python.Parse(raw)
 	if err != nil {
-		return raise("ValueError", "%s", err.Error())
+		return python.Raise("ValueError", "%s", err.Error())
 	}
-	if d, ok := value.(*pyDict); ok {
-		if inner, has := d.values["__value__"]; has {
+	if d, ok := value.(*python.Dict); ok {
+		if inner, has := d.Values["__value__"]; has {
 			value, n.wrapped = inner, true
-			raw = encodeAny(inner)
+			raw = python.Encode(inner)
 		}
 	}
 	converted, raised := convert(in, value)
 	if raised != nil {
 		out.add("invalid_input_type", fmt.Sprintf("Failed to convert an input value to a %s value", in.kind),
-			fmt.Sprintf("%s, %s, %s", in.name, pyStr(value), raised.message),
-			fields("input_name", in.name, "input_config", in.config, "received_value", raw, "exception_message", raised.message))
+			fmt.Sprintf("%s, %s, %s", in.name, python.Str(value), raised.Message),
+			jsonvalue.Fields("input_name", in.name, "input_config", in.config, "received_value", raw, "exception_message", raised.Message))
 		return nil
 	}
 	if converted != nil {
 		value = converted
-		if encoded := encodeAny(value); string(encoded) != string(raw) {
+		if encoded := python.Encode(value); string(encoded) != string(raw) {
 			raw = encoded
 			n.inputs.Set(in.name, raw)
 			n.changed = true
@@ -54,13 +56,13 @@ func (v *validation) literal(n *node, in *input, raw jsontext.Value, out *verdic
 		if !ok || in.judged {
 			continue
 		}
-		order, raised := pyCompare(value, bound, b.sign)
+		order, raised := python.Compare(value, bound, b.sign)
 		if raised != nil {
 			return raised
 		}
 		if order == b.wrong {
-			out.add(b.kind, fmt.Sprintf("Value %s %s of %s", pyStr(value), b.words, pyStr(bound)), in.name,
-				fields("input_name", in.name, "input_config", in.config, "received_value", raw))
+			out.add(b.kind, fmt.Sprintf("Value %s %s of %s", python.Str(value), b.words, python.Str(bound)), in.name,
+				jsonvalue.Fields("input_name", in.name, "input_config", in.config, "received_value", raw))
 			return nil
 		}
 	}
@@ -71,24 +73,24 @@ func (v *validation) literal(n *node, in *input, raw jsontext.Value, out *verdic
 }
 
 // convert is the value as its input's type, or nil where that converts nothing.
-func convert(in *input, value any) (any, *exception) {
+func convert(in *input, value any) (any, *python.Exception) {
 	switch in.kind {
 	case "INT":
-		i, raised := pyInt(value)
+		i, raised := python.Int(value)
 		if raised != nil {
 			return nil, raised
 		}
 		return i, nil
 	case "FLOAT":
-		f, raised := toFloat(value)
+		f, raised := python.Float(value)
 		if raised != nil {
 			return nil, raised
 		}
 		return f, nil
 	case "STRING":
-		return pyStr(value), nil
+		return python.Str(value), nil
 	case "BOOLEAN":
-		return pyBool(value), nil
+		return python.Bool(value), nil
 	}
 	return nil, nil
 }
@@ -99,7 +101,7 @@ const longList = 20
 func choose(n *node, in *input, value any, raw jsontext.Value, out *verdict) {
 	if other, ok := respelt(in.options, value); ok {
 		value, n.changed = other, true
-		n.inputs.Set(in.name, encodeAny(other))
+		n.inputs.Set(in.name, python.Encode(other))
 	}
 	picked := []any{value}
 	if l, ok := value.([]any); ok && in.several {
@@ -138,28 +140,27 @@ func respelt(options []any, value any) (any, bool) {
 func slashed(path string) string { return strings.ReplaceAll(path, `\`, "/") }
 
 func notListed(in *input, value any, raw jsontext.Value, out *verdict) {
-	config, options := in.config, pyRepr(in.options)
+	config, options := in.config, python.Repr(in.options)
 	if len(in.options) > longList {
 		config, options = jsontext.Value("null"), fmt.Sprintf("(list of length %d)", len(in.options))
 	}
-	out.add("value_not_in_list", "Value not in list", fmt.Sprintf("%s: '%s' not in %s", in.name, pyStr(value), options),
-		fields("input_name", in.name, "input_config", config, "received_value", raw))
+	out.add("value_not_in_list", "Value not in list", fmt.Sprintf("%s: '%s' not in %s", in.name, python.Str(value), options),
+		jsonvalue.Fields("input_name", in.name, "input_config", config, "received_value", raw))
 }
 
 // file validates an input that names a file: of the list, or one that was uploaded
 // or made since.
-func (v *validation) file(n *node, in *input, value any, raw jsontext.Value, out *verdict) {
+func (v *Validator) file(n *node, in *input, value any, raw jsontext.Value, out *verdict) {
 	picked := []any{value}
 	if l, ok := value.([]any); ok {
 		picked = l
 	}
 	for _, p := range picked {
-		name := pyStr(p)
+		name := python.Str(p)
 		if s, ok := p.(string); ok {
 			n.choices = append(n.choices, Choice{Node: n.id, Class: n.class.name, Input: in.name, Value: s, File: true})
 		}
-		ref, err := annotated(name, "input")
-		if contains(in.options, p) || n.class.custom || err == nil && v.hasFile(ref) {
+		if contains(in.options, p) || n.class.custom || v.hasFile(name) {
 			continue
 		}
 		if in.checks == "" {
@@ -167,54 +168,30 @@ func (v *validation) file(n *node, in *input, value any, raw jsontext.Value, out
 			return
 		}
 		out.add("custom_validation_failed", "Custom validation failed for node",
-			fmt.Sprintf("%s - Invalid %s file: %s", in.name, in.checks, name), fields("input_name", in.name))
+			fmt.Sprintf("%s - Invalid %s file: %s", in.name, in.checks, name), jsonvalue.Fields("input_name", in.name))
 		return
 	}
 }
 
 func contains(options []any, value any) bool {
 	for _, o := range options {
-		if pyEqual(o, value) {
+		if python.Equal(o, value) {
 			return true
 		}
 	}
 	return false
 }
 
-// encodeAny is v as JSON, floats as Python writes them.
-func encodeAny(v any) jsontext.Value {
-	switch x := v.(type) {
-	case *big.Int:
-		return jsontext.Value(x.String())
-	case float64:
-		return floatJSON(x)
-	case []any:
-		parts := make([]jsontext.Value, len(x))
-		for i := range x {
-			parts[i] = encodeAny(x[i])
-		}
-		return array(parts...)
-	case *pyDict:
-		o := &object{}
-		for _, k := range x.keys {
-			o.Set(k, encodeAny(x.values[k]))
-		}
-		return o.JSON()
-	default:
-		return encode(v)
-	}
-}
-
 // graph writes the prompt with its values converted: as a worker takes it, and as it
 // is shown, which differ in that ComfyUI shows a wrapped value without its wrapper.
-func (v *validation) graph() (graph, shown jsontext.Value) {
+func (v *Validator) graph() (graph, shown jsontext.Value) {
 	wrapped := false
 	graph = append(graph, '{')
 	for i, n := range v.nodes {
 		if i > 0 {
 			graph = append(graph, ',')
 		}
-		graph = append(appendText(graph, n.id), ':')
+		graph = append(jsonvalue.AppendText(graph, n.id), ':')
 		wrapped = wrapped || n.wrapped
 		if n.changed {
 			n.fields.Set("inputs", n.inputs.JSON())
@@ -226,10 +203,10 @@ func (v *validation) graph() (graph, shown jsontext.Value) {
 	if !wrapped {
 		return graph, graph
 	}
-	o := &object{}
+	o := &jsonvalue.Object{}
 	for _, n := range v.nodes {
 		if n.wrapped {
-			inputs := &object{}
+			inputs := &jsonvalue.Object{}
 			for _, m := range n.inputs.Members() {
 				inputs.Set(m.Name, unwrap(m.Value))
 			}
@@ -245,7 +222,7 @@ func unwrap(v jsontext.Value) jsontext.Value {
 	if v.Kind() != '{' {
 		return v
 	}
-	o, err := readObject(v)
+	o, err := jsonvalue.ReadObject(v)
 	if err != nil {
 		return v
 	}

@@ -1,7 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+// Package python converts and compares JSON values as Python does, for ComfyUI's validation.
+// A value is nil, bool, string, *big.Int, float64, []any or *Dict.
+package python
 
 import (
 	"fmt"
@@ -14,31 +16,31 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
-// What ComfyUI's validation does to values is what Python's int, float, str, bool
-// and comparisons do. A value here is nil, bool, string, *big.Int (a number without
-// point and exponent), float64, []any, or *pyDict.
-
-type pyDict struct {
-	keys   []string
-	values map[string]any
+// Dict is a dict with string keys, in order.
+type Dict struct {
+	Keys   []string
+	Values map[string]any
 }
 
-// exception is what Python would raise.
-type exception struct{ class, message string }
+// Exception is what Python would raise.
+type Exception struct{ Class, Message string }
 
-func (e *exception) Error() string { return e.message }
+func (e *Exception) Error() string { return e.Message }
 
-func raise(class, format string, args ...any) *exception {
-	return &exception{class, fmt.Sprintf(format, args...)}
+// Raise returns an exception of the given class.
+func Raise(class, format string, args ...any) *Exception {
+	return &Exception{class, fmt.Sprintf(format, args...)}
 }
 
 // maxDigits is Python's bound on the digits of an integer that is read from text.
 const maxDigits = 4300
 
-func parse(v jsontext.Value) (any, error) {
+// Parse is json.loads(v).
+func Parse(v jsontext.Value) (any, error) {
 	switch v.Kind() {
 	case 'n':
 		return nil, nil
@@ -47,34 +49,34 @@ func parse(v jsontext.Value) (any, error) {
 	case 'f':
 		return false, nil
 	case '"':
-		s, ok := asText(v)
+		s, ok := jsonvalue.AsText(v)
 		if !ok {
-			return nil, raise("ValueError", "a string that is not valid UTF-8")
+			return nil, Raise("ValueError", "a string that is not valid UTF-8")
 		}
 		return s, nil
 	case '0':
 		return parseNumber(string(v))
 	case '[':
-		parts, err := elements(v)
+		parts, err := jsonvalue.Elements(v)
 		if err != nil {
 			return nil, err
 		}
 		out := make([]any, len(parts))
 		for i, p := range parts {
-			if out[i], err = parse(p); err != nil {
+			if out[i], err = Parse(p); err != nil {
 				return nil, err
 			}
 		}
 		return out, nil
 	default:
-		o, err := readObject(v)
+		o, err := jsonvalue.ReadObject(v)
 		if err != nil {
 			return nil, err
 		}
-		d := &pyDict{values: make(map[string]any, len(o.Members()))}
+		d := &Dict{Values: make(map[string]any, len(o.Members()))}
 		for _, m := range o.Members() {
-			d.keys = append(d.keys, m.Name)
-			if d.values[m.Name], err = parse(m.Value); err != nil {
+			d.Keys = append(d.Keys, m.Name)
+			if d.Values[m.Name], err = Parse(m.Value); err != nil {
 				return nil, err
 			}
 		}
@@ -94,16 +96,17 @@ func parseNumber(s string) (any, error) {
 		return f, nil
 	}
 	if len(s) > maxDigits {
-		return nil, raise("ValueError", "an integer of %d digits; the limit is %d", len(s), maxDigits)
+		return nil, Raise("ValueError", "an integer of %d digits; the limit is %d", len(s), maxDigits)
 	}
 	i, ok := new(big.Int).SetString(s, 10)
 	if !ok {
-		return nil, raise("ValueError", "%q is not a number", s)
+		return nil, Raise("ValueError", "%q is not a number", s)
 	}
 	return i, nil
 }
 
-func pyType(v any) string {
+// TypeName is type(v).__name__.
+func TypeName(v any) string {
 	switch v.(type) {
 	case nil:
 		return "NoneType"
@@ -122,8 +125,8 @@ func pyType(v any) string {
 	}
 }
 
-// pyRepr is repr(v).
-func pyRepr(v any) string {
+// Repr is repr(v).
+func Repr(v any) string {
 	switch x := v.(type) {
 	case nil:
 		return "None"
@@ -141,13 +144,13 @@ func pyRepr(v any) string {
 	case []any:
 		parts := make([]string, len(x))
 		for i := range x {
-			parts[i] = pyRepr(x[i])
+			parts[i] = Repr(x[i])
 		}
 		return "[" + strings.Join(parts, ", ") + "]"
-	case *pyDict:
-		parts := make([]string, len(x.keys))
-		for i, k := range x.keys {
-			parts[i] = quote(k) + ": " + pyRepr(x.values[k])
+	case *Dict:
+		parts := make([]string, len(x.Keys))
+		for i, k := range x.Keys {
+			parts[i] = quote(k) + ": " + Repr(x.Values[k])
 		}
 		return "{" + strings.Join(parts, ", ") + "}"
 	default:
@@ -155,12 +158,12 @@ func pyRepr(v any) string {
 	}
 }
 
-// pyStr is str(v).
-func pyStr(v any) string {
+// Str is str(v).
+func Str(v any) string {
 	if s, ok := v.(string); ok {
 		return s
 	}
-	return pyRepr(v)
+	return Repr(v)
 }
 
 func quote(s string) string {
@@ -220,8 +223,8 @@ var (
 	floatText    = regexp.MustCompile(`^[+-]?([0-9]+(_[0-9]+)*\.?([0-9]+(_[0-9]+)*)?|\.[0-9]+(_[0-9]+)*)([eE][+-]?[0-9]+(_[0-9]+)*)?$`)
 )
 
-// pyInt is int(v).
-func pyInt(v any) (*big.Int, *exception) {
+// Int is int(v).
+func Int(v any) (*big.Int, *Exception) {
 	switch x := v.(type) {
 	case *big.Int:
 		return x, nil
@@ -232,30 +235,30 @@ func pyInt(v any) (*big.Int, *exception) {
 		return new(big.Int), nil
 	case float64:
 		if math.IsNaN(x) {
-			return nil, raise("ValueError", "cannot convert float NaN to integer")
+			return nil, Raise("ValueError", "cannot convert float NaN to integer")
 		}
 		if math.IsInf(x, 0) {
-			return nil, raise("OverflowError", "cannot convert float infinity to integer")
+			return nil, Raise("OverflowError", "cannot convert float infinity to integer")
 		}
 		i, _ := new(big.Float).SetFloat64(x).Int(nil)
 		return i, nil
 	case string:
 		s := strings.TrimSpace(x)
 		if !integerText.MatchString(s) {
-			return nil, raise("ValueError", "invalid literal for int() with base 10: %s", quote(x))
+			return nil, Raise("ValueError", "invalid literal for int() with base 10: %s", quote(x))
 		}
 		if len(s) > maxDigits {
-			return nil, raise("ValueError", "Exceeds the limit (%d digits) for integer string conversion: value has %d digits", maxDigits, len(s))
+			return nil, Raise("ValueError", "Exceeds the limit (%d digits) for integer string conversion: value has %d digits", maxDigits, len(s))
 		}
 		i, _ := new(big.Int).SetString(strings.ReplaceAll(strings.TrimPrefix(s, "+"), "_", ""), 10)
 		return i, nil
 	default:
-		return nil, raise("TypeError", "int() argument must be a string, a bytes-like object or a real number, not '%s'", pyType(v))
+		return nil, Raise("TypeError", "int() argument must be a string, a bytes-like object or a real number, not '%s'", TypeName(v))
 	}
 }
 
-// toFloat is float(v).
-func toFloat(v any) (float64, *exception) {
+// Float is float(v).
+func Float(v any) (float64, *Exception) {
 	switch x := v.(type) {
 	case float64:
 		return x, nil
@@ -267,7 +270,7 @@ func toFloat(v any) (float64, *exception) {
 	case *big.Int:
 		f, _ := new(big.Float).SetInt(x).Float64()
 		if math.IsInf(f, 0) {
-			return 0, raise("OverflowError", "int too large to convert to float")
+			return 0, Raise("OverflowError", "int too large to convert to float")
 		}
 		return f, nil
 	case string:
@@ -276,12 +279,12 @@ func toFloat(v any) (float64, *exception) {
 			return math.NaN(), nil
 		}
 		if !floatText.MatchString(s) && !infinityText.MatchString(s) {
-			return 0, raise("ValueError", "could not convert string to float: %s", quote(x))
+			return 0, Raise("ValueError", "could not convert string to float: %s", quote(x))
 		}
 		f, _ := strconv.ParseFloat(strings.ReplaceAll(s, "_", ""), 64) // an overflow gives an infinity, as in Python
 		return f, nil
 	default:
-		return 0, raise("TypeError", "float() argument must be a string or a real number, not '%s'", pyType(v))
+		return 0, Raise("TypeError", "float() argument must be a string or a real number, not '%s'", TypeName(v))
 	}
 }
 
@@ -303,8 +306,8 @@ func isNaN(v any) bool {
 	return ok && math.IsNaN(f)
 }
 
-// pyBool is bool(v).
-func pyBool(v any) bool {
+// Bool is bool(v).
+func Bool(v any) bool {
 	switch x := v.(type) {
 	case nil:
 		return false
@@ -318,8 +321,8 @@ func pyBool(v any) bool {
 		return x != 0
 	case []any:
 		return len(x) > 0
-	case *pyDict:
-		return len(x.keys) > 0
+	case *Dict:
+		return len(x.Keys) > 0
 	default:
 		return true
 	}
@@ -345,9 +348,9 @@ func exact(v any) (*big.Float, bool) {
 	}
 }
 
-// pyCompare is the order of a and b; sign is how Python writes the comparison.
+// Compare is the order of a and b; sign is how Python writes the comparison.
 // The order is 0 if a number is NaN, which is neither smaller nor bigger than any other.
-func pyCompare(a, b any, sign string) (int, *exception) {
+func Compare(a, b any, sign string) (int, *Exception) {
 	x, numberA := exact(a)
 	y, numberB := exact(b)
 	if numberA && numberB {
@@ -361,12 +364,12 @@ func pyCompare(a, b any, sign string) (int, *exception) {
 	if textA && textB {
 		return strings.Compare(s, t), nil
 	}
-	return 0, raise("TypeError", "'%s' not supported between instances of '%s' and '%s'", sign, pyType(a), pyType(b))
+	return 0, Raise("TypeError", "'%s' not supported between instances of '%s' and '%s'", sign, TypeName(a), TypeName(b))
 }
 
-// pyEqual is a == b.
-func pyEqual(a, b any) bool {
-	if c, err := pyCompare(a, b, "=="); err == nil {
+// Equal is a == b.
+func Equal(a, b any) bool {
+	if c, err := Compare(a, b, "=="); err == nil {
 		return c == 0 && !isNaN(a) && !isNaN(b)
 	}
 	switch x := a.(type) {
@@ -378,24 +381,48 @@ func pyEqual(a, b any) bool {
 			return false
 		}
 		for i := range x {
-			if !pyEqual(x[i], y[i]) {
+			if !Equal(x[i], y[i]) {
 				return false
 			}
 		}
 		return true
-	case *pyDict:
-		y, ok := b.(*pyDict)
-		if !ok || len(x.keys) != len(y.keys) {
+	case *Dict:
+		y, ok := b.(*Dict)
+		if !ok || len(x.Keys) != len(y.Keys) {
 			return false
 		}
-		for k, v := range x.values {
-			w, has := y.values[k]
-			if !has || !pyEqual(v, w) {
+		for k, v := range x.Values {
+			w, has := y.Values[k]
+			if !has || !Equal(v, w) {
 				return false
 			}
 		}
 		return true
 	default:
 		return false
+	}
+}
+
+// Encode is v as JSON, floats as Python writes them.
+func Encode(v any) jsontext.Value {
+	switch x := v.(type) {
+	case *big.Int:
+		return jsontext.Value(x.String())
+	case float64:
+		return floatJSON(x)
+	case []any:
+		parts := make([]jsontext.Value, len(x))
+		for i := range x {
+			parts[i] = Encode(x[i])
+		}
+		return jsonvalue.Array(parts...)
+	case *Dict:
+		o := &jsonvalue.Object{}
+		for _, k := range x.Keys {
+			o.Set(k, Encode(x.Values[k]))
+		}
+		return o.JSON()
+	default:
+		return jsonvalue.Encode(v)
 	}
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package python
 
 import (
 	"math"
@@ -12,12 +12,13 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 func value(t testing.TB, text string) any {
 	t.Helper()
-	v, err := parse(jsontext.Value(text))
+	v, err := Parse(jsontext.Value(text))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,14 +59,14 @@ func TestPythonConversions(t *testing.T) {
 		`{}`:                     {"TypeError: int() argument must be a string, a bytes-like object or a real number, not 'dict'", "TypeError: float() argument must be a string or a real number, not 'dict'", "{}", "False"},
 	} {
 		v := value(t, text)
-		got := result{Str: pyStr(v), Bool: pyStr(pyBool(v))}
-		if i, raised := pyInt(v); raised != nil {
-			got.Int = raised.class + ": " + raised.message
+		got := result{Str: Str(v), Bool: Str(Bool(v))}
+		if i, raised := Int(v); raised != nil {
+			got.Int = raised.Class + ": " + raised.Message
 		} else {
 			got.Int = i.String()
 		}
-		if f, raised := toFloat(v); raised != nil {
-			got.Float = raised.class + ": " + raised.message
+		if f, raised := Float(v); raised != nil {
+			got.Float = raised.Class + ": " + raised.Message
 		} else {
 			got.Float = pyFloat(f)
 		}
@@ -80,7 +81,7 @@ func TestPythonRepr(t *testing.T) {
 		`"plain"`: `'plain'`, `"it's"`: `"it's"`, `"both ' and \""`: `'both \' and "'`, `"a\nb\tc\rd\\"`: `'a\nb\tc\rd\\'`,
 		`"\u0001\u007f\u00a0é\ud83d\ude00"`: `'\x01\x7f\xa0é😀'`, `"\u200b"`: `'\u200b'`,
 	} {
-		if got := pyRepr(value(t, text)); got != want {
+		if got := Repr(value(t, text)); got != want {
 			t.Errorf("repr of %s is %s, want %s", text, got, want)
 		}
 	}
@@ -100,13 +101,13 @@ func TestPythonComparison(t *testing.T) {
 		{`null`, `null`, true, "TypeError: '<' not supported between instances of 'NoneType' and 'NoneType'"},
 	} {
 		a, b := value(t, tc.a), value(t, tc.b)
-		if pyEqual(a, b) != tc.equal || pyEqual(b, a) != tc.equal {
+		if Equal(a, b) != tc.equal || Equal(b, a) != tc.equal {
 			t.Errorf("%s == %s: want %v", tc.a, tc.b, tc.equal)
 		}
-		order, raised := pyCompare(a, b, "<")
-		got := string(encode(order))
+		order, raised := Compare(a, b, "<")
+		got := string(jsonvalue.Encode(order))
 		if raised != nil {
-			got = raised.class + ": " + raised.message
+			got = raised.Class + ": " + raised.Message
 		}
 		if got != tc.order {
 			t.Errorf("%s compared with %s: %s, want %s", tc.a, tc.b, got, tc.order)
@@ -116,13 +117,13 @@ func TestPythonComparison(t *testing.T) {
 
 // TestIntegersAreBounded: as many digits as Python takes.
 func TestIntegersAreBounded(t *testing.T) {
-	if _, err := parse(jsontext.Value(strings.Repeat("9", maxDigits))); err != nil {
+	if _, err := Parse(jsontext.Value(strings.Repeat("9", maxDigits))); err != nil {
 		t.Error(err)
 	}
-	if _, err := parse(jsontext.Value(strings.Repeat("9", maxDigits+1))); err == nil {
+	if _, err := Parse(jsontext.Value(strings.Repeat("9", maxDigits+1))); err == nil {
 		t.Error("no error")
 	}
-	if _, raised := pyInt(strings.Repeat("9", maxDigits+1)); raised == nil {
+	if _, raised := Int(strings.Repeat("9", maxDigits+1)); raised == nil {
 		t.Error("no exception")
 	}
 }
@@ -134,7 +135,7 @@ func TestFloatsReadBack(t *testing.T) {
 		if math.IsInf(f, 0) || math.IsNaN(f) {
 			return
 		}
-		v, err := parse(jsontext.Value(pyFloat(f)))
+		v, err := Parse(jsontext.Value(pyFloat(f)))
 		if got, ok := v.(float64); err != nil || !ok || got != f {
 			t.Fatalf("%v is written %s, which is %v (%v)", f, pyFloat(f), v, err)
 		}
@@ -144,11 +145,11 @@ func TestFloatsReadBack(t *testing.T) {
 // TestObjectsKeepOrderAndText: keys in order, the last value of a key that comes
 // twice, numbers to the digit.
 func TestObjectsKeepOrderAndText(t *testing.T) {
-	v, err := compact([]byte(" {\"b\" : 1.50, \"a\": 18446744073709551615, \"b\": [1, 2e0], \"\\u0063\": \"\\u00e9\\/\"} "))
+	v, err := jsonvalue.Compact([]byte(" {\"b\" : 1.50, \"a\": 18446744073709551615, \"b\": [1, 2e0], \"\\u0063\": \"\\u00e9\\/\"} "))
 	if err != nil {
 		t.Fatal(err)
 	}
-	o, err := readObject(v)
+	o, err := jsonvalue.ReadObject(v)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -157,20 +158,20 @@ func TestObjectsKeepOrderAndText(t *testing.T) {
 	}
 	rapid.Check(t, func(t *rapid.T) { // more than are looked up one by one
 		names := rapid.SliceOfN(rapid.StringMatching(`[a-e]{1,3}`), 0, 60).Draw(t, "names")
-		o, places, order := &object{}, map[string]int{}, []string{}
+		o, places, order := &jsonvalue.Object{}, map[string]int{}, []string{}
 		for i, n := range names {
 			if _, ok := places[n]; !ok {
 				order = append(order, n)
 			}
 			places[n] = i
-			o.Set(n, encode(i))
+			o.Set(n, jsonvalue.Encode(i))
 		}
-		back, err := readObject(o.JSON())
+		back, err := jsonvalue.ReadObject(o.JSON())
 		if err != nil || len(back.Members()) != len(order) {
 			t.Fatalf("%v: %d members, want %d", err, len(back.Members()), len(order))
 		}
 		for i, n := range order {
-			if back.Members()[i].Name != n || string(back.Members()[i].Value) != string(encode(places[n])) {
+			if back.Members()[i].Name != n || string(back.Members()[i].Value) != string(jsonvalue.Encode(places[n])) {
 				t.Fatalf("member %d is %s: %s", i, back.Members()[i].Name, back.Members()[i].Value)
 			}
 		}

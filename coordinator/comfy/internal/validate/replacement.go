@@ -1,12 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package validate
 
 import (
 	"encoding/json"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 )
 
 // Replacement is a node class that took the place of one that is gone, as
@@ -35,27 +37,27 @@ type ReplacedOutput struct {
 
 // replaced is the graph with the classes that are gone replaced, or nil where
 // there is none of them.
-func (v *validation) replaced(graph *object) *object {
+func (v *Validator) replaced(graph *jsonvalue.Object) *jsonvalue.Object {
 	known := v.replacements()
 	if len(known) == 0 {
 		return nil
 	}
-	out, moved := &object{}, map[string][]ReplacedOutput{}
+	out, moved := &jsonvalue.Object{}, map[string][]ReplacedOutput{}
 	changed := false
 	for _, m := range graph.Members() {
-		n, err := readObject(m.Value)
+		n, err := jsonvalue.ReadObject(m.Value)
 		if err != nil {
 			out.Set(m.Name, m.Value)
 			continue
 		}
-		name, _ := asText(firstOf(n, "class_type"))
+		name, _ := jsonvalue.AsText(jsonvalue.Get(n, "class_type"))
 		by, ok := known[name]
 		if c, err := v.class(name); !ok || c != nil || err != nil {
 			out.Set(m.Name, m.Value)
 			continue
 		}
-		n.Set("class_type", text(by.Class))
-		if inputs, err := readObject(firstOf(n, "inputs")); err == nil {
+		n.Set("class_type", jsonvalue.Text(by.Class))
+		if inputs, err := jsonvalue.ReadObject(jsonvalue.Get(n, "inputs")); err == nil {
 			n.Set("inputs", by.inputs(inputs).JSON())
 		}
 		moved[m.Name], changed = by.Outputs, true
@@ -65,18 +67,18 @@ func (v *validation) replaced(graph *object) *object {
 		return nil
 	}
 	for i, m := range out.Members() {
-		if n, err := readObject(m.Value); err == nil && relink(n, moved) {
+		if n, err := jsonvalue.ReadObject(m.Value); err == nil && relink(n, moved) {
 			out.Members()[i].Value = n.JSON()
 		}
 	}
 	return out
 }
 
-func (r Replacement) inputs(old *object) *object {
+func (r Replacement) inputs(old *jsonvalue.Object) *jsonvalue.Object {
 	if r.Inputs == nil {
 		return old
 	}
-	out := &object{}
+	out := &jsonvalue.Object{}
 	for _, in := range r.Inputs {
 		if in.Value != nil {
 			out.Set(in.Name, jsontext.Value(in.Value))
@@ -88,20 +90,20 @@ func (r Replacement) inputs(old *object) *object {
 }
 
 // relink changes the links of a node to outputs that have another place now.
-func relink(n *object, moved map[string][]ReplacedOutput) (changed bool) {
-	inputs, err := readObject(firstOf(n, "inputs"))
+func relink(n *jsonvalue.Object, moved map[string][]ReplacedOutput) (changed bool) {
+	inputs, err := jsonvalue.ReadObject(jsonvalue.Get(n, "inputs"))
 	if err != nil {
 		return false
 	}
 	for i, m := range inputs.Members() {
-		parts, err := elements(orNull(m.Value))
+		parts, err := jsonvalue.Elements(orNull(m.Value))
 		if err != nil || len(parts) != 2 {
 			continue
 		}
-		from, _ := asText(parts[0])
+		from, _ := jsonvalue.AsText(parts[0])
 		for _, o := range moved[from] {
-			if string(parts[1]) == string(encode(o.From)) && o.From != o.To {
-				inputs.Members()[i].Value, changed = array(parts[0], encode(o.To)), true
+			if string(parts[1]) == string(jsonvalue.Encode(o.From)) && o.From != o.To {
+				inputs.Members()[i].Value, changed = jsonvalue.Array(parts[0], jsonvalue.Encode(o.To)), true
 				break
 			}
 		}

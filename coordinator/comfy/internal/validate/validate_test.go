@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package validate
 
 import (
 	"encoding/json"
@@ -12,6 +12,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
@@ -31,9 +32,9 @@ func testClasses() map[string]json.RawMessage {
 	}
 }
 
-func testValidation(classes map[string]json.RawMessage) *validation {
+func testValidation(classes map[string]json.RawMessage) *Validator {
 	known := map[string]*class{}
-	return &validation{
+	return &Validator{
 		class: func(name string) (c *class, err error) {
 			if c, ok := known[name]; ok {
 				return c, nil
@@ -44,44 +45,43 @@ func testValidation(classes map[string]json.RawMessage) *validation {
 			}
 			return c, err
 		},
-		replacements: func() map[string]Replacement { return nil },
-		hasFile: func(f FileRef) bool {
-			return f == FileRef{"up.png", "sub", "input"} || f == FileRef{"made.png", "", "output"}
-		},
+		replacements:   func() map[string]Replacement { return nil },
+		hasFile:        func(name string) bool { return name == "sub/up.png" || name == "made.png [output]" },
+		explainMissing: func(class string) string { return "no worker has " + class },
 	}
 }
 
 // outcome is what validation says of a prompt, in one line an error.
 func outcome(t testing.TB, prompt string) string {
 	t.Helper()
-	c, refused, err := testValidation(testClasses()).check(mustCompact(t, []byte(prompt)), func(string) bool { return true })
+	c, refused, err := testValidation(testClasses()).Check(mustCompact(t, []byte(prompt)), func(string) bool { return true })
 	if err != nil {
 		return "500 " + err.Error()
 	}
 	var b strings.Builder
-	errors := &object{}
+	errors := &jsonvalue.Object{}
 	if refused != nil {
-		fmt.Fprintf(&b, "400 %s: %s [%s]", refused.kind, refused.message, refused.details)
-		if refused.nodes != nil {
-			errors = refused.nodes
+		fmt.Fprintf(&b, "400 %s: %s [%s]", refused.Kind, refused.Message, refused.Details)
+		if refused.Nodes != nil {
+			errors = refused.Nodes
 		}
 	} else {
-		fmt.Fprintf(&b, "200 %s outputs %v", c.shown, c.outputs)
-		if string(c.graph) != string(c.shown) {
-			fmt.Fprintf(&b, " worker's %s", c.graph)
+		fmt.Fprintf(&b, "200 %s outputs %v", c.Shown, c.Outputs)
+		if string(c.Graph) != string(c.Shown) {
+			fmt.Fprintf(&b, " worker's %s", c.Graph)
 		}
-		for _, ch := range c.choices {
+		for _, ch := range c.Choices {
 			fmt.Fprintf(&b, " %s.%s=%s", ch.Class, ch.Input, ch.Value)
 		}
-		errors = c.nodeErrors
+		errors = c.NodeErrors
 	}
 	for _, n := range errors.Members() {
-		o, _ := readObject(n.Value)
-		all, _ := elements(firstOf(o, "errors"))
+		o, _ := jsonvalue.ReadObject(n.Value)
+		all, _ := jsonvalue.Elements(jsonvalue.Get(o, "errors"))
 		for _, e := range all {
-			o, _ := readObject(e)
-			kind, _ := asText(firstOf(o, "type"))
-			details, _ := asText(firstOf(o, "details"))
+			o, _ := jsonvalue.ReadObject(e)
+			kind, _ := jsonvalue.AsText(jsonvalue.Get(o, "type"))
+			details, _ := jsonvalue.AsText(jsonvalue.Get(o, "details"))
 			fmt.Fprintf(&b, "\n%s %s: %s", n.Name, kind, details)
 		}
 	}
@@ -104,7 +104,7 @@ func TestValidation(t *testing.T) {
 		{"a number", `7`, "500 prompt is a number, not an object"},
 		{"a node that is a number", `{"1":5}`, "500 node 1 is a number, not an object"},
 		{"a node that is a list", `{"1":[]}`, "400 invalid_prompt: Cannot execute because a node is missing the class_type property. [Node ID '#1']"},
-		{"a class that is a number", `{"1":{"class_type":5}}`, "400 invalid_prompt: Cannot execute because node 5 does not exist. [Node ID '#1': no ComfyUI worker has 5; add one that does with `distorch comfy add URL`]"},
+		{"a class that is a number", `{"1":{"class_type":5}}`, "400 invalid_prompt: Cannot execute because node 5 does not exist. [Node ID '#1': no worker has 5]"},
 		{"a class that is a list", `{"1":{"class_type":[]}}`, "500 class_type of node 1 is a list, not a string"},
 		{"a class that cannot be read", `{"1":{"class_type":"Broken"}}`, "400 invalid_prompt: Cannot execute because node Broken does not exist. [Node ID '#1': its worker describes it in a way that cannot be read: object_info of Broken: input: a number where an object is expected]"},
 		{"no output node", `{"1":{"class_type":"Source","inputs":{}}}`, "400 prompt_no_outputs: Prompt has no outputs []"},
@@ -196,8 +196,8 @@ func TestChainsAndCycles(t *testing.T) {
 	}
 	// Asked for from its far end first, as a map of Python may have it.
 	v := testValidation(testClasses())
-	_, refused, err := v.check(mustCompact(t, []byte(chain(3*deepest, false))), func(id string) bool { return id == fmt.Sprint(3*deepest-1) })
-	if err != nil || refused == nil || refused.kind != "prompt_outputs_failed_validation" {
+	_, refused, err := v.Check(mustCompact(t, []byte(chain(3*deepest, false))), func(id string) bool { return id == fmt.Sprint(3*deepest-1) })
+	if err != nil || refused == nil || refused.Kind != "prompt_outputs_failed_validation" {
 		t.Errorf("a chain of %d: %v, %v", 3*deepest, refused, err)
 	}
 }
@@ -212,11 +212,11 @@ func TestManyErrorsAreBounded(t *testing.T) {
 		fmt.Fprintf(&b, `,"%d":{"class_type":"Custom","inputs":{"file":["bad",0]}}`, i)
 	}
 	b.WriteByte('}')
-	_, refused, err := testValidation(testClasses()).check(mustCompact(t, []byte(b.String())), func(string) bool { return true })
+	_, refused, err := testValidation(testClasses()).Check(mustCompact(t, []byte(b.String())), func(string) bool { return true })
 	if err != nil || refused == nil {
 		t.Fatal(refused, err)
 	}
-	if size := len(refused.body()); size > 10<<20 {
+	if size := len(refused.Body()); size > 10<<20 {
 		t.Errorf("an answer of %d bytes", size)
 	}
 }
@@ -227,14 +227,111 @@ func TestPartialTargets(t *testing.T) {
 		`["3"]`: "[3]", `["3","12","9"]`: "[12 3]", `"123"`: "[12 3]", `{"12":0}`: "[12]", `[]`: "none", `[3]`: "none", `5`: "err", `true`: "err",
 	} {
 		got := "none"
-		choose, err := wanted(jsontext.Value(targets))
+		choose, err := Wanted(jsontext.Value(targets))
 		if err != nil {
 			got = "err"
-		} else if c, _, _ := testValidation(testClasses()).check(prompt, choose); c != nil {
-			got = fmt.Sprint(c.outputs)
+		} else if c, _, _ := testValidation(testClasses()).Check(prompt, choose); c != nil {
+			got = fmt.Sprint(c.Outputs)
 		}
 		if got != want {
 			t.Errorf("targets %s: %s, want %s", targets, got, want)
 		}
 	}
+}
+
+// TestReplacedClasses: a class that is gone is read as the one that took its place.
+func TestReplacedClasses(t *testing.T) {
+	classes := testClasses()
+	classes["New"] = json.RawMessage(`{"input":{"required":{"b":["INT"],"way":["STRING"]}},"output":["INT","STRING"],"name":"New"}`)
+	known := map[string]Replacement{}
+	if err := json.Unmarshal([]byte(`{
+ "Old":{"new_node_id":"New","old_widget_ids":["a"],"input_mapping":[{"new_id":"b","old_id":"a"},{"new_id":"way","set_value":"up"}],"output_mapping":[{"new_idx":1,"old_idx":0}]},
+ "Sink ":{"new_node_id":"Sink","old_widget_ids":null,"input_mapping":null,"output_mapping":null},
+ "Source":{"new_node_id":"New","input_mapping":null,"output_mapping":null}}`), &known); err != nil {
+		t.Fatal(err)
+	}
+	for _, tc := range []struct{ name, prompt, want string }{
+		{
+			"inputs, values and outputs", `{"o":{"class_type":"Old","inputs":{"a":3,"gone":1},"_meta":{"title":"x"}},"k":{"class_type":"Sink ","inputs":{"text":["o",0],"int":["s",0]}},"s":{"class_type":"Source","inputs":{}}}`,
+			`{"o":{"class_type":"New","inputs":{"b":3,"way":"up"},"_meta":{"title":"x"}},"k":{"class_type":"Sink","inputs":{"text":["o",1],"int":["s",0]}},"s":{"class_type":"Source","inputs":{}}}`,
+		},
+		{"an input that is missing", `{"o":{"class_type":"Old","inputs":{}},"k":{"class_type":"Sink","inputs":{"text":["o",0]}}}`, ""},
+		{"one that nothing replaced", `{"k":{"class_type":"Sink ","inputs":{}},"x":{"class_type":"Lost","inputs":{}}}`, ""},
+	} {
+		v := testValidation(classes)
+		v.replacements = func() map[string]Replacement { return known }
+		c, refused, err := v.Check(mustCompact(t, []byte(tc.prompt)), func(string) bool { return true })
+		switch {
+		case err != nil:
+			t.Errorf("%s: %v", tc.name, err)
+		case tc.want == "" && refused == nil:
+			t.Errorf("%s: accepted", tc.name)
+		case tc.want != "" && refused != nil:
+			t.Errorf("%s: %s", tc.name, refused.Body())
+		case tc.want != "":
+			if d := cmp.Diff(tc.want, string(c.Graph)); d != "" {
+				t.Errorf("%s: %s", tc.name, d)
+			}
+		}
+	}
+}
+
+// TestPacksJudge: what a node pack allows cannot be seen from outside.
+func TestPacksJudge(t *testing.T) {
+	classes := testClasses()
+	classes["Combine"] = json.RawMessage(`{"input":{"required":{"images":["IMAGE"],"frame_rate":["FLOAT",{"min":1,"max":60}]}},"output":["FILES"],"output_node":true,"python_module":"custom_nodes.video"}`)
+	classes["Bypass"] = json.RawMessage(`{"input":{},"output":["FLOW"],"python_module":"custom_nodes.loops"}`)
+	classes["AnyOf"] = json.RawMessage(`{"input":{"required":{"v":["IMAGE,*"]}},"output":[],"output_node":true,"python_module":"comfy_extras.nodes_x"}`)
+	classes["CustomCombo"] = json.RawMessage(`{"input":{"required":{"choice":["COMBO",{"options":[]}]}},"output":["STRING"],"output_node":true,"python_module":"comfy_extras.nodes_logic"}`)
+	classes["Loader"] = json.RawMessage(`{"input":{"required":{"name":[["flux/dev.safetensors","wan\\x.gguf"]]}},"output":["MODEL"],"output_node":true,"python_module":"nodes"}`)
+	for _, tc := range []struct{ name, node, want string }{
+		{"an INT where FLOAT is listed", `"Combine","inputs":{"images":["s",0],"frame_rate":["s",0]}`, ""},
+		{"beyond the bounds", `"Combine","inputs":{"images":["s",0],"frame_rate":0.5}`, ""},
+		{"no number", `"Combine","inputs":{"images":["s",0],"frame_rate":"x"}`, "invalid_input_type"},
+		{"a slot that is not listed", `"Sink","inputs":{"model":["b",7]}`, ""},
+		{"such a slot of ComfyUI's own", `"Sink","inputs":{"model":["s",7]}`, "exception_during_validation"},
+		{"* among the types", `"AnyOf","inputs":{"v":["s",0]}`, ""},
+		{"a list that the class checks", `"CustomCombo","inputs":{"choice":"mine"}`, ""},
+		{"slashes of Windows", `"Loader","inputs":{"name":"flux\\dev.safetensors"}`, ""},
+		{"slashes of Linux", `"Loader","inputs":{"name":"wan/x.gguf"}`, ""},
+		{"another file", `"Loader","inputs":{"name":"wan/y.gguf"}`, "value_not_in_list"},
+	} {
+		prompt := `{"s":{"class_type":"Source","inputs":{}},"b":{"class_type":"Bypass","inputs":{}},"k":{"class_type":` + tc.node + `}}`
+		c, refused, err := testValidation(classes).Check(mustCompact(t, []byte(prompt)), func(string) bool { return true })
+		switch {
+		case err != nil:
+			t.Errorf("%s: %v", tc.name, err)
+		case refused == nil != (tc.want == "") || refused != nil && !strings.Contains(string(refused.Body()), tc.want):
+			t.Errorf("%s: want %q, got %+v", tc.name, tc.want, refused)
+		case refused == nil && strings.HasPrefix(tc.name, "slashes") && (len(c.Choices) != 1 || !strings.Contains(string(c.Graph), string(jsonvalue.Text(c.Choices[0].Value)))):
+			t.Errorf("%s: %s with %v", tc.name, c.Graph, c.Choices)
+		}
+	}
+}
+
+// FuzzObjectInfo: what a worker says of a class is read or refused.
+func FuzzObjectInfo(f *testing.F) {
+	for _, info := range testClasses() {
+		f.Add([]byte(info))
+	}
+	f.Fuzz(func(t *testing.T, info []byte) {
+		c, err := readClass("X", info)
+		if err != nil {
+			return
+		}
+		v := testValidation(nil)
+		v.class = func(string) (*class, error) { c.output = true; return c, nil }
+		if _, _, err := v.Check(jsontext.Value(`{"1":{"class_type":"X","inputs":{"a":1,"image":"b","model":["1",0]}}}`), func(string) bool { return true }); err != nil {
+			t.Fatal(err)
+		}
+	})
+}
+
+func mustCompact(t testing.TB, raw []byte) jsontext.Value {
+	t.Helper()
+	v, err := jsonvalue.Compact(raw)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return v
 }

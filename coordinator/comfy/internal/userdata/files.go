@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package userdata
 
 import (
 	"context"
@@ -16,45 +16,52 @@ import (
 	"strings"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
+	"github.com/distorch/distorch/coordinator/comfy/internal/python"
+	"github.com/distorch/distorch/coordinator/comfy/internal/reply"
+	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // userPath is a path below the user's folder, without a leading slash; "." is the
 // folder itself. os.Root keeps what is done with it inside.
 func userPath(p string) (string, bool) {
 	p = strings.ReplaceAll(p, `\`, "/")
-	if !inside(p) {
+	clean := path.Clean(p)
+	isAbsolute := strings.HasPrefix(p, "/") || len(p) > 1 && p[1] == ':'
+	if isAbsolute || strings.ContainsRune(p, 0) || clean == ".." || strings.HasPrefix(clean, "../") {
 		return "", false
 	}
-	return path.Clean(p), true
+	return clean, true
 }
 
 // fileInfo describes a file; name is as it is to be shown.
-func fileInfo(name string, info fs.FileInfo, speaks release) *object {
-	at := encodeAny(float64(info.ModTime().UnixMicro()) / 1e6)
-	if speaks >= withMilliseconds {
-		at = encode(info.ModTime().UnixMilli())
+func fileInfo(name string, info fs.FileInfo, speaks version.Release) *jsonvalue.Object {
+	at := python.Encode(float64(info.ModTime().UnixMicro()) / 1e6)
+	if speaks >= version.WithMilliseconds {
+		at = jsonvalue.Encode(info.ModTime().UnixMilli())
 	}
-	return fields("path", name, "size", info.Size(), "modified", at, "created", at)
+	return jsonvalue.Fields("path", name, "size", info.Size(), "modified", at, "created", at)
 }
 
 // listUserData is GET /userdata?dir=.
-func (s *Server) listUserData(w http.ResponseWriter, r *http.Request) {
-	q := query(r)
+func (s *Store) listUserData(w http.ResponseWriter, r *http.Request) {
+	q := s.cfg.Query(r)
 	if q.Get("dir") == "" {
-		plain(w, http.StatusBadRequest, "Directory not provided")
+		reply.Plain(w, http.StatusBadRequest, "Directory not provided")
 		return
 	}
 	dir, ok := userPath(q.Get("dir"))
 	if !ok {
-		plain(w, http.StatusForbidden, "Invalid directory")
+		reply.Plain(w, http.StatusForbidden, "Invalid directory")
 		return
 	}
 	if _, err := s.root.Stat(dir); err != nil {
-		plain(w, http.StatusNotFound, "Directory not found")
+		reply.Plain(w, http.StatusNotFound, "Directory not found")
 		return
 	}
 	on := func(name string) bool { return strings.EqualFold(q.Get(name), "true") }
-	items, speaks := []jsontext.Value{}, s.release()
+	items, speaks := []jsontext.Value{}, s.cfg.Release()
 	err := fs.WalkDir(s.root.FS(), dir, func(at string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil || at == dir:
@@ -81,57 +88,57 @@ func (s *Server) listUserData(w http.ResponseWriter, r *http.Request) {
 			}
 			items = append(items, fileInfo(name, info, speaks).JSON())
 		case on("split"):
-			items = append(items, encode(append([]string{name}, strings.Split(name, "/")...)))
+			items = append(items, jsonvalue.Encode(append([]string{name}, strings.Split(name, "/")...)))
 		default:
-			items = append(items, text(name))
+			items = append(items, jsonvalue.Text(name))
 		}
 		return nil
 	})
 	if err != nil {
-		s.trouble(w, r, err)
+		s.cfg.Fail(w, r, err)
 		return
 	}
-	answer(w, http.StatusOK, array(items...))
+	reply.JSON(w, http.StatusOK, jsonvalue.Array(items...))
 }
 
 // walkUserData is GET /v2/userdata?path=.
-func (s *Server) walkUserData(w http.ResponseWriter, r *http.Request) {
-	dir, ok := userPath(query(r).Get("path"))
+func (s *Store) walkUserData(w http.ResponseWriter, r *http.Request) {
+	dir, ok := userPath(s.cfg.Query(r).Get("path"))
 	if !ok {
-		plain(w, http.StatusBadRequest, "Invalid path requested")
+		reply.Plain(w, http.StatusBadRequest, "Invalid path requested")
 		return
 	}
 	switch info, err := s.root.Stat(dir); {
 	case err != nil:
-		plain(w, http.StatusNotFound, "Requested path not found")
+		reply.Plain(w, http.StatusNotFound, "Requested path not found")
 		return
 	case !info.IsDir():
-		plain(w, http.StatusBadRequest, "Requested path is not a directory")
+		reply.Plain(w, http.StatusBadRequest, "Requested path is not a directory")
 		return
 	}
 	type item struct {
 		dir  bool
 		name string
-		o    *object
+		o    *jsonvalue.Object
 	}
 	var items []item
 	err := fs.WalkDir(s.root.FS(), dir, func(at string, d fs.DirEntry, err error) error {
 		if err != nil || at == dir {
 			return err
 		}
-		o := fields("name", d.Name(), "path", at, "type", "directory")
+		o := jsonvalue.Fields("name", d.Name(), "path", at, "type", "directory")
 		if !d.IsDir() {
-			o.Set("type", text("file"))
+			o.Set("type", jsonvalue.Text("file"))
 			if info, err := d.Info(); err == nil {
-				o.Set("size", encode(info.Size()))
-				o.Set("modified", encodeAny(float64(info.ModTime().UnixMicro())/1e6))
+				o.Set("size", jsonvalue.Encode(info.Size()))
+				o.Set("modified", python.Encode(float64(info.ModTime().UnixMicro())/1e6))
 			}
 		}
 		items = append(items, item{d.IsDir(), strings.ToLower(d.Name()), o})
 		return nil
 	})
 	if err != nil {
-		s.trouble(w, r, err)
+		s.cfg.Fail(w, r, err)
 		return
 	}
 	slices.SortStableFunc(items, func(a, b item) int {
@@ -147,39 +154,39 @@ func (s *Server) walkUserData(w http.ResponseWriter, r *http.Request) {
 	for i := range items {
 		values[i] = items[i].o.JSON()
 	}
-	answer(w, http.StatusOK, array(values...))
+	reply.JSON(w, http.StatusOK, jsonvalue.Array(values...))
 }
 
 // userFile is the path that a route names; it has answered when ok is false.
 func userFile(w http.ResponseWriter, r *http.Request, name string) (at string, ok bool) {
 	at, ok = userPath(r.PathValue(name))
 	if !ok || at == "." {
-		empty(w, http.StatusForbidden)
+		reply.Empty(w, http.StatusForbidden)
 		return "", false
 	}
 	return at, true
 }
 
 // readUserData is GET /userdata/{file}.
-func (s *Server) readUserData(w http.ResponseWriter, r *http.Request) {
+func (s *Store) readUserData(w http.ResponseWriter, r *http.Request) {
 	at, ok := userFile(w, r, "file")
 	if !ok {
 		return
 	}
 	f, err := s.root.Open(at)
-	if errors.Is(err, fs.ErrNotExist) && at == "user.css" && s.release() >= withUserCSS {
+	if errors.Is(err, fs.ErrNotExist) && at == "user.css" && s.cfg.Release() >= version.WithUserCSS {
 		w.Header().Set("Content-Type", "text/css")
 		w.WriteHeader(http.StatusOK)
 		return
 	}
 	if err != nil {
-		empty(w, http.StatusNotFound)
+		reply.Empty(w, http.StatusNotFound)
 		return
 	}
 	defer func() { _ = f.Close() }()
 	info, err := f.Stat()
 	if err != nil || info.IsDir() {
-		empty(w, http.StatusNotFound)
+		reply.Empty(w, http.StatusNotFound)
 		return
 	}
 	kind := mime.TypeByExtension(path.Ext(at))
@@ -194,42 +201,42 @@ func (s *Server) readUserData(w http.ResponseWriter, r *http.Request) {
 }
 
 // writeUserData is POST /userdata/{file}.
-func (s *Server) writeUserData(w http.ResponseWriter, r *http.Request) {
+func (s *Store) writeUserData(w http.ResponseWriter, r *http.Request) {
 	at, ok := userFile(w, r, "file")
 	if !ok {
 		return
 	}
-	q := query(r)
+	q := s.cfg.Query(r)
 	if _, err := s.root.Stat(at); err == nil && q.Get("overwrite") == "false" {
-		plain(w, http.StatusConflict, "File already exists")
+		reply.Plain(w, http.StatusConflict, "File already exists")
 		return
 	}
-	b, ok := s.body(w, r)
+	b, ok := s.cfg.ReadBody(w, r)
 	if !ok {
 		return
 	}
 	if err := s.writeFile(r.Context(), at, b); err != nil {
-		if s.refuseForStorage(w, err) {
+		if s.cfg.RefuseForStorage(w, err) {
 			return
 		}
-		s.log.Warn("cannot write user data", "file", at, "err", err)
-		plain(w, http.StatusBadRequest, "cannot write "+at+": "+err.Error())
+		s.cfg.Log.Warn("cannot write user data", "file", at, "err", err)
+		reply.Plain(w, http.StatusBadRequest, "cannot write "+at+": "+err.Error())
 		return
 	}
 	s.answerUserFile(w, r, at)
 }
 
-// maxUserData bounds what all files of the user come to.
-const maxUserData = 1 << 30
+// MaxBytes bounds what all files of the user come to.
+const MaxBytes = 1 << 30
 
 // writeFile replaces a file whole.
-func (s *Server) writeFile(ctx context.Context, at string, b []byte) error {
+func (s *Store) writeFile(ctx context.Context, at string, b []byte) error {
 	size, err := s.userBytes()
 	if err != nil {
 		return err
 	}
-	if size+int64(len(b)) > maxUserData {
-		return fmt.Errorf("user data has %d bytes; the limit is %d, so delete some", size, maxUserData)
+	if size+int64(len(b)) > MaxBytes {
+		return fmt.Errorf("user data has %d bytes; the limit is %d, so delete some", size, MaxBytes)
 	}
 	if err := s.root.MkdirAll(path.Dir(at), 0o700); err != nil {
 		return err
@@ -237,7 +244,7 @@ func (s *Server) writeFile(ctx context.Context, at string, b []byte) error {
 	next := path.Join(path.Dir(at), rand.Text()+".new")
 	err = s.root.WriteFile(next, b, 0o600)
 	if err == nil {
-		err = s.mirror().upload(ctx, s.root, next, at)
+		err = s.mirror.upload(ctx, s.root, next, at)
 	}
 	if err == nil {
 		err = s.root.Rename(next, at)
@@ -249,7 +256,7 @@ func (s *Server) writeFile(ctx context.Context, at string, b []byte) error {
 }
 
 // userBytes is the size of all files of the user.
-func (s *Server) userBytes() (n int64, err error) {
+func (s *Store) userBytes() (n int64, err error) {
 	err = fs.WalkDir(s.root.FS(), ".", func(_ string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
 			var info fs.FileInfo
@@ -266,40 +273,40 @@ func (s *Server) userBytes() (n int64, err error) {
 }
 
 // answerUserFile says where a file is, or all of it with full_info.
-func (s *Server) answerUserFile(w http.ResponseWriter, r *http.Request, at string) {
-	if !strings.EqualFold(query(r).Get("full_info"), "true") {
-		answer(w, http.StatusOK, text(at))
+func (s *Store) answerUserFile(w http.ResponseWriter, r *http.Request, at string) {
+	if !strings.EqualFold(s.cfg.Query(r).Get("full_info"), "true") {
+		reply.JSON(w, http.StatusOK, jsonvalue.Text(at))
 		return
 	}
 	info, err := s.root.Stat(at)
 	if err != nil {
-		s.trouble(w, r, err)
+		s.cfg.Fail(w, r, err)
 		return
 	}
-	answer(w, http.StatusOK, fileInfo(at, info, s.release()).JSON())
+	reply.JSON(w, http.StatusOK, fileInfo(at, info, s.cfg.Release()).JSON())
 }
 
 // deleteUserData is DELETE /userdata/{file}.
-func (s *Server) deleteUserData(w http.ResponseWriter, r *http.Request) {
+func (s *Store) deleteUserData(w http.ResponseWriter, r *http.Request) {
 	at, ok := userFile(w, r, "file")
 	if !ok {
 		return
 	}
 	if _, err := s.root.Stat(at); err == nil {
-		if err := s.mirror().delete(r.Context(), at); err != nil {
-			s.trouble(w, r, err)
+		if err := s.mirror.delete(r.Context(), at); err != nil {
+			s.cfg.Fail(w, r, err)
 			return
 		}
 	}
 	if err := s.root.Remove(at); err != nil {
-		empty(w, http.StatusNotFound)
+		reply.Empty(w, http.StatusNotFound)
 		return
 	}
-	empty(w, http.StatusNoContent)
+	reply.Empty(w, http.StatusNoContent)
 }
 
 // moveUserData is POST /userdata/{file}/move/{dest}.
-func (s *Server) moveUserData(w http.ResponseWriter, r *http.Request) {
+func (s *Store) moveUserData(w http.ResponseWriter, r *http.Request) {
 	from, ok := userFile(w, r, "file")
 	if !ok {
 		return
@@ -309,26 +316,26 @@ func (s *Server) moveUserData(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if _, err := s.root.Stat(from); err != nil {
-		empty(w, http.StatusNotFound)
+		reply.Empty(w, http.StatusNotFound)
 		return
 	}
-	if _, err := s.root.Stat(to); err == nil && query(r).Get("overwrite") == "false" {
-		plain(w, http.StatusConflict, "File already exists")
+	if _, err := s.root.Stat(to); err == nil && s.cfg.Query(r).Get("overwrite") == "false" {
+		reply.Plain(w, http.StatusConflict, "File already exists")
 		return
 	}
-	if err := s.mirror().move(r.Context(), s.root, from, to); err != nil {
-		s.trouble(w, r, err)
+	if err := s.mirror.move(r.Context(), s.root, from, to); err != nil {
+		s.cfg.Fail(w, r, err)
 		return
 	}
 	s.answerUserFile(w, r, to)
 }
 
 // users is GET /users; there is one user.
-func (s *Server) users(w http.ResponseWriter, _ *http.Request) {
-	answer(w, http.StatusOK, fields("storage", "server", "migrated", true).JSON())
+func (s *Store) users(w http.ResponseWriter, _ *http.Request) {
+	reply.JSON(w, http.StatusOK, jsonvalue.Fields("storage", "server", "migrated", true).JSON())
 }
 
 // addUser is POST /users, which means something to servers of several users alone.
-func (s *Server) addUser(w http.ResponseWriter, _ *http.Request) {
-	answer(w, http.StatusBadRequest, fields("error", "this server has one user").JSON())
+func (s *Store) addUser(w http.ResponseWriter, _ *http.Request) {
+	reply.JSON(w, http.StatusBadRequest, jsonvalue.Fields("error", "this server has one user").JSON())
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package validate
 
 import (
 	"encoding/json"
@@ -12,6 +12,9 @@ import (
 	"sync"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
+	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 )
 
 // class is a node class, as object_info describes it.
@@ -77,17 +80,17 @@ func dynamicType(kind any) bool {
 }
 
 func readClass(name string, info json.RawMessage) (*class, error) {
-	v, err := compact(info)
+	v, err := jsonvalue.Compact(info)
 	if err != nil {
 		return nil, fmt.Errorf("object_info of %s: %w", name, err)
 	}
-	o, err := readObject(v)
+	o, err := jsonvalue.ReadObject(v)
 	if err != nil {
 		return nil, fmt.Errorf("object_info of %s: %w", name, err)
 	}
 	c := &class{name: name}
 	inputs, _ := o.Get("input")
-	groups, err := readObject(inputs)
+	groups, err := jsonvalue.ReadObject(inputs)
 	if err != nil {
 		return nil, fmt.Errorf("object_info of %s: input: %w", name, err)
 	}
@@ -96,7 +99,7 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 		if !ok || members.Kind() == 'n' {
 			continue
 		}
-		named, err := readObject(members)
+		named, err := jsonvalue.ReadObject(members)
 		if err != nil {
 			return nil, fmt.Errorf("object_info of %s: %s: %w", name, group, err)
 		}
@@ -111,7 +114,7 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 		}
 	}
 	if outputs, ok := o.Get("output"); ok && outputs.Kind() == '[' {
-		parsed, err := parse(outputs)
+		parsed, err := python.Parse(outputs)
 		if err != nil {
 			return nil, fmt.Errorf("object_info of %s: output: %w", name, err)
 		}
@@ -120,7 +123,7 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 	flag, _ := o.Get("output_node")
 	c.output = flag.Kind() == 't'
 	module, _ := o.Get("python_module")
-	path, _ := asText(module)
+	path, _ := jsonvalue.AsText(module)
 	c.custom = strings.HasPrefix(path, "custom_nodes.")
 	c.untyped = c.custom || name == "TripoConversionNode"
 	for i := range c.inputs {
@@ -129,24 +132,24 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 	return c, nil
 }
 
-func readInput(class string, m member) (in input, err error) {
+func readInput(class string, m jsonvalue.Member) (in input, err error) {
 	in = input{name: m.Name, checks: fileInput(class, m.Name)}
 	in.file = in.checks != ""
-	parts, err := elements(m.Value)
+	parts, err := jsonvalue.Elements(m.Value)
 	if err != nil {
 		return in, err
 	}
 	if len(parts) == 0 {
 		return in, fmt.Errorf("no type")
 	}
-	options := &object{}
+	options := &jsonvalue.Object{}
 	if len(parts) > 1 && parts[1].Kind() == '{' {
-		if options, err = readObject(parts[1]); err != nil {
+		if options, err = jsonvalue.ReadObject(parts[1]); err != nil {
 			return in, err
 		}
 	}
-	in.config = array(parts[0], options.JSON())
-	if in.kind, err = parse(parts[0]); err != nil {
+	in.config = jsonvalue.Array(parts[0], options.JSON())
+	if in.kind, err = python.Parse(parts[0]); err != nil {
 		return in, err
 	}
 	choices := jsontext.Value(nil)
@@ -157,7 +160,7 @@ func readInput(class string, m member) (in input, err error) {
 		choices, _ = options.Get("options")
 	}
 	if choices.Kind() == '[' {
-		parsed, err := parse(choices)
+		parsed, err := python.Parse(choices)
 		if err != nil {
 			return in, err
 		}
@@ -165,7 +168,7 @@ func readInput(class string, m member) (in input, err error) {
 	}
 	for _, bound := range []string{"min", "max"} {
 		if v, ok := options.Get(bound); ok {
-			parsed, err := parse(v)
+			parsed, err := python.Parse(v)
 			if err != nil {
 				return in, err
 			}
@@ -188,10 +191,11 @@ func readInput(class string, m member) (in input, err error) {
 	return in, nil
 }
 
-// catalogue is object_info of the live workers: read class by class when asked for,
+// Catalogue is object_info of the live workers: read class by class when asked for,
 // and again when it changes.
-type catalogue struct {
-	backend Backend
+type Catalogue struct {
+	// Source returns the classes, and a channel that is closed when they change.
+	Source func() (map[string]json.RawMessage, <-chan struct{})
 
 	mu      sync.Mutex
 	changed <-chan struct{}
@@ -200,7 +204,7 @@ type catalogue struct {
 	all     []byte // GET /object_info
 }
 
-func (c *catalogue) refresh() {
+func (c *Catalogue) refresh() {
 	if c.changed != nil {
 		select {
 		case <-c.changed:
@@ -208,13 +212,13 @@ func (c *catalogue) refresh() {
 			return
 		}
 	}
-	c.infos, c.changed = c.backend.ObjectInfo()
+	c.infos, c.changed = c.Source()
 	c.classes = make(map[string]*class)
 	c.all = nil
 }
 
 // class is nil where no worker has it or what the worker says of it cannot be read.
-func (c *catalogue) class(name string) (*class, error) {
+func (c *Catalogue) class(name string) (*class, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.refresh()
@@ -230,25 +234,25 @@ func (c *catalogue) class(name string) (*class, error) {
 	return k, err
 }
 
-// info is GET /object_info/{class}: an object, empty for an unknown class.
-func (c *catalogue) info(name string) []byte {
+// Info is GET /object_info/{class}: an object, empty for an unknown class.
+func (c *Catalogue) Info(name string) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.refresh()
-	o := &object{}
+	o := &jsonvalue.Object{}
 	if info, ok := c.infos[name]; ok {
 		o.Set(name, jsontext.Value(info))
 	}
 	return o.JSON()
 }
 
-// everything is GET /object_info.
-func (c *catalogue) everything() []byte {
+// All is GET /object_info.
+func (c *Catalogue) All() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.refresh()
 	if c.all == nil {
-		o := &object{}
+		o := &jsonvalue.Object{}
 		for _, name := range slices.Sorted(maps.Keys(c.infos)) {
 			o.Set(name, jsontext.Value(c.infos[name]))
 		}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package validate
 
 import (
 	"fmt"
@@ -10,17 +10,21 @@ import (
 	"strings"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
+	"github.com/distorch/distorch/coordinator/comfy/internal/python"
+	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // link validates an input that another node gives: [node_id, slot].
-func (v *validation) link(n *node, in *input, value jsontext.Value, out *verdict, depth int) *exception {
-	parts, err := elements(value)
+func (v *Validator) link(n *node, in *input, value jsontext.Value, out *verdict, depth int) *python.Exception {
+	parts, err := jsonvalue.Elements(value)
 	if err != nil {
-		return raise("ValueError", "%s", err.Error())
+		return python.Raise("ValueError", "%s", err.Error())
 	}
 	if len(parts) != 2 {
 		out.add("bad_linked_input", "Bad linked input, must be a length-2 list of [node_id, slot_index]", in.name,
-			fields("input_name", in.name, "input_config", in.config, "received_value", value))
+			jsonvalue.Fields("input_name", in.name, "input_config", in.config, "received_value", value))
 		return nil
 	}
 	from, raised := v.linked(parts[0])
@@ -35,15 +39,15 @@ func (v *validation) link(n *node, in *input, value jsontext.Value, out *verdict
 	// show; the worker judges.
 	if !n.class.untyped && !from.class.custom && !dynamicType(in.kind) && !matches(received, in) {
 		out.add("return_type_mismatch", "Return type mismatch between linked nodes",
-			fmt.Sprintf("%s, received_type(%s) mismatch input_type(%s)", in.name, pyStr(received), pyStr(in.kind)),
-			fields("input_name", in.name, "input_config", in.config, "received_type", encodeAny(received), "linked_node", value))
+			fmt.Sprintf("%s, received_type(%s) mismatch input_type(%s)", in.name, python.Str(received), python.Str(in.kind)),
+			jsonvalue.Fields("input_name", in.name, "input_config", in.config, "received_type", python.Encode(received), "linked_node", value))
 		return nil
 	}
 	verdict, raised := v.node(from, depth+1)
 	if raised != nil {
 		out.valid = false
 		v.done[from.id] = verdictOf(raised, "exception_during_inner_validation", "Exception when validating inner node",
-			fields("input_name", in.name, "input_config", in.config, "linked_node", value))
+			jsonvalue.Fields("input_name", in.name, "input_config", in.config, "linked_node", value))
 		return nil
 	}
 	if !verdict.valid {
@@ -52,43 +56,43 @@ func (v *validation) link(n *node, in *input, value jsontext.Value, out *verdict
 	return nil
 }
 
-func (v *validation) linked(id jsontext.Value) (*node, *exception) {
-	value, err := parse(id)
+func (v *Validator) linked(id jsontext.Value) (*node, *python.Exception) {
+	value, err := python.Parse(id)
 	if err != nil {
-		return nil, raise("ValueError", "%s", err.Error())
+		return nil, python.Raise("ValueError", "%s", err.Error())
 	}
 	switch value.(type) {
-	case []any, *pyDict:
-		return nil, raise("TypeError", "unhashable type: '%s'", pyType(value))
+	case []any, *python.Dict:
+		return nil, python.Raise("TypeError", "unhashable type: '%s'", python.TypeName(value))
 	}
 	name, ok := value.(string)
 	if n := v.byID[name]; ok && n != nil {
 		return n, nil
 	}
-	return nil, raise("KeyError", "%s", pyRepr(value))
+	return nil, python.Raise("KeyError", "%s", python.Repr(value))
 }
 
 // outputType is the type of a class's output, counted from the end where slot is negative.
-func outputType(c *class, slot jsontext.Value) (any, *exception) {
-	value, err := parse(slot)
+func outputType(c *class, slot jsontext.Value) (any, *python.Exception) {
+	value, err := python.Parse(slot)
 	if err != nil {
-		return nil, raise("ValueError", "%s", err.Error())
+		return nil, python.Raise("ValueError", "%s", err.Error())
 	}
 	var at *big.Int
 	switch x := value.(type) {
 	case *big.Int:
 		at = x
 	case bool:
-		at, _ = pyInt(x)
+		at, _ = python.Int(x)
 	default:
-		return nil, raise("TypeError", "tuple indices must be integers or slices, not %s", pyType(value))
+		return nil, python.Raise("TypeError", "tuple indices must be integers or slices, not %s", python.TypeName(value))
 	}
 	n := int64(len(c.outputs))
 	if !at.IsInt64() || at.Int64() >= n || at.Int64() < -n {
 		if c.custom { // it may have more than it lists
 			return "*", nil
 		}
-		return nil, raise("IndexError", "tuple index out of range")
+		return nil, python.Raise("IndexError", "tuple index out of range")
 	}
 	return c.outputs[(at.Int64()+n)%n], nil
 }
@@ -102,7 +106,7 @@ func matches(received any, in *input) bool {
 		return true
 	}
 	if !textA || !textB {
-		return a == "COMBO" || b == "COMBO" || pyEqual(received, in.kind)
+		return a == "COMBO" || b == "COMBO" || python.Equal(received, in.kind)
 	}
 	have := map[string]bool{}
 	for t := range strings.SplitSeq(a, ",") {
@@ -121,8 +125,8 @@ const shownCycle = 32
 
 // cycle is the verdict of a node that is linked to itself by way of others. Releases
 // before withCycles say nothing of what is wrong.
-func (v *validation) cycle(n *node) *verdict {
-	if v.speaks < withCycles {
+func (v *Validator) cycle(n *node) *verdict {
+	if v.speaks < version.WithCycles {
 		return &verdict{}
 	}
 	round := v.path[slices.Index(v.path, n):]
@@ -140,7 +144,7 @@ func (v *validation) cycle(n *node) *verdict {
 		v.done[m.id] = &verdict{}
 	}
 	for _, m := range named {
-		v.done[m.id].add("dependency_cycle", "The node needs its own output", way, fields("node_id", m.id, "cycle_nodes", ids))
+		v.done[m.id].add("dependency_cycle", "The node needs its own output", way, jsonvalue.Fields("node_id", m.id, "cycle_nodes", ids))
 	}
 	return v.done[n.id]
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package userdata
 
 import (
 	"context"
@@ -23,8 +23,6 @@ import (
 // Requests read a local copy, and write to the store first. Without a shared store, blobs is nil and the
 // local folder is the only copy.
 type userMirror struct{ blobs blobstore.Store }
-
-func (s *Server) mirror() userMirror { return newUserMirror(s.cfg.Blobs) }
 
 func newUserMirror(blobs blobstore.Store) userMirror {
 	if blobs == nil || !blobs.IsShared() {

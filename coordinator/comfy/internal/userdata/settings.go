@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package comfy
+package userdata
 
 import (
 	"context"
@@ -10,6 +10,9 @@ import (
 	"net/http"
 	"os"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
+	"github.com/distorch/distorch/coordinator/comfy/internal/python"
+	"github.com/distorch/distorch/coordinator/comfy/internal/reply"
 	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
@@ -23,7 +26,7 @@ const connectionElsewhere = connectionSetting + " was not saved: this page belon
 	"Open that worker's own page (`distorch comfy list` has its address) and set it there, or write the line into distorch.txt in its user directory."
 
 // forgetConnection removes a secret that an earlier release kept.
-func (s *Server) forgetConnection() error {
+func (s *Store) forgetConnection() error {
 	o, err := s.settings()
 	if err != nil {
 		return err
@@ -35,83 +38,83 @@ func (s *Server) forgetConnection() error {
 }
 
 // settings reads what POST /settings wrote. s.settingsMu is held.
-func (s *Server) settings() (*object, error) {
+func (s *Store) settings() (*jsonvalue.Object, error) {
 	f, err := s.root.Open(settingsFile)
 	if errors.Is(err, os.ErrNotExist) {
-		return &object{}, nil
+		return &jsonvalue.Object{}, nil
 	}
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = f.Close() }()
-	b, err := io.ReadAll(io.LimitReader(f, s.cfg.MaxUploadBytes))
+	b, err := io.ReadAll(io.LimitReader(f, s.cfg.MaxBodyBytes))
 	if err != nil {
 		return nil, err
 	}
-	v, err := compact(b)
+	v, err := jsonvalue.Compact(b)
 	if err != nil {
-		return &object{}, nil //nolint:nilerr // a broken file is as none, for ComfyUI too
+		return &jsonvalue.Object{}, nil //nolint:nilerr // a broken file is as none, for ComfyUI too
 	}
-	o, err := readObject(v)
+	o, err := jsonvalue.ReadObject(v)
 	if err != nil {
-		return &object{}, nil //nolint:nilerr // likewise
+		return &jsonvalue.Object{}, nil //nolint:nilerr // likewise
 	}
 	return o, nil
 }
 
-func (s *Server) readSettings(w http.ResponseWriter, r *http.Request) (*object, bool) {
+func (s *Store) readSettings(w http.ResponseWriter, r *http.Request) (*jsonvalue.Object, bool) {
 	s.settingsMu.Lock()
 	defer s.settingsMu.Unlock()
 	o, err := s.settings()
 	if err != nil {
-		s.trouble(w, r, err)
+		s.cfg.Fail(w, r, err)
 		return nil, false
 	}
 	return o, true
 }
 
 // allSettings is GET /settings.
-func (s *Server) allSettings(w http.ResponseWriter, r *http.Request) {
+func (s *Store) allSettings(w http.ResponseWriter, r *http.Request) {
 	if o, ok := s.readSettings(w, r); ok {
-		answer(w, http.StatusOK, o.JSON())
+		reply.JSON(w, http.StatusOK, o.JSON())
 	}
 }
 
 // oneSetting is GET /settings/{id}: null for an unknown one.
-func (s *Server) oneSetting(w http.ResponseWriter, r *http.Request) {
+func (s *Store) oneSetting(w http.ResponseWriter, r *http.Request) {
 	o, ok := s.readSettings(w, r)
 	if !ok {
 		return
 	}
 	v, has := o.Get(r.PathValue("id"))
 	if !has {
-		v = encode(nil)
+		v = jsonvalue.Encode(nil)
 	}
-	answer(w, http.StatusOK, v)
+	reply.JSON(w, http.StatusOK, v)
 }
 
 // mergeSettings is POST /settings.
-func (s *Server) mergeSettings(w http.ResponseWriter, r *http.Request) {
-	if o, ok := s.readJSON(w, r); ok {
+func (s *Store) mergeSettings(w http.ResponseWriter, r *http.Request) {
+	if o, ok := s.cfg.ReadObject(w, r); ok {
 		s.keepSettings(w, r, o.Members())
 	}
 }
 
 // setSetting is POST /settings/{id}.
-func (s *Server) setSetting(w http.ResponseWriter, r *http.Request) {
-	b, ok := s.body(w, r)
+func (s *Store) setSetting(w http.ResponseWriter, r *http.Request) {
+	b, ok := s.cfg.ReadBody(w, r)
 	if !ok {
 		return
 	}
-	v, err := compact(b)
+	v, err := jsonvalue.Compact(b)
 	if err != nil {
-		s.trouble(w, r, err)
+		s.cfg.Fail(w, r, err)
 		return
 	}
-	s.keepSettings(w, r, []member{{Name: r.PathValue("id"), Value: v}})
+	s.keepSettings(w, r, []jsonvalue.Member{{Name: r.PathValue("id"), Value: v}})
 }
 
-func (s *Server) keepSettings(w http.ResponseWriter, r *http.Request, members []member) {
+func (s *Store) keepSettings(w http.ResponseWriter, r *http.Request, members []jsonvalue.Member) {
 	s.settingsMu.Lock()
 	defer s.settingsMu.Unlock()
 	o, err := s.settings()
@@ -119,8 +122,8 @@ func (s *Server) keepSettings(w http.ResponseWriter, r *http.Request, members []
 	if err == nil {
 		for _, m := range members {
 			if m.Name == connectionSetting {
-				given, _ := parse(m.Value)
-				elsewhere = pyBool(given)
+				given, _ := python.Parse(m.Value)
+				elsewhere = python.Bool(given)
 				continue
 			}
 			o.Set(m.Name, m.Value)
@@ -128,13 +131,13 @@ func (s *Server) keepSettings(w http.ResponseWriter, r *http.Request, members []
 		err = s.writeFile(r.Context(), settingsFile, pyjson.Restore(o.JSON()))
 	}
 	if err != nil {
-		s.trouble(w, r, err)
+		s.cfg.Fail(w, r, err)
 		return
 	}
 	if elsewhere {
-		s.note("%s", connectionElsewhere)
-		plain(w, http.StatusBadRequest, connectionElsewhere)
+		s.cfg.Notify("%s", connectionElsewhere)
+		reply.Plain(w, http.StatusBadRequest, connectionElsewhere)
 		return
 	}
-	empty(w, http.StatusOK)
+	reply.Empty(w, http.StatusOK)
 }

@@ -1,0 +1,34 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package reply writes HTTP answers with ComfyUI's headers.
+package reply
+
+import (
+	"io"
+	"net/http"
+
+	"github.com/distorch/distorch/internal/farm/pyjson"
+)
+
+// JSON writes JSON as Python does, with NaN and Infinity.
+func JSON(w http.ResponseWriter, status int, body []byte) {
+	w.Header().Set("Content-Type", "application/json; charset=utf-8")
+	w.WriteHeader(status)
+	_, _ = w.Write(pyjson.Restore(body)) // a client that went away needs no answer
+}
+
+// Empty answers with a status alone.
+func Empty(w http.ResponseWriter, status int) {
+	if status != http.StatusNoContent {
+		w.Header().Set("Content-Type", "application/octet-stream")
+	}
+	w.WriteHeader(status)
+}
+
+// Plain answers with a text.
+func Plain(w http.ResponseWriter, status int, message string) {
+	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	w.WriteHeader(status)
+	_, _ = io.WriteString(w, message)
+}

@@ -1,0 +1,34 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
+	"github.com/distorch/distorch/coordinator/comfy/internal/version"
+)
+
+type (
+	// Choice is a text that an input takes from a list, which not every worker need have.
+	Choice = validate.Choice
+	// Replacement is a node class that took the place of another, as GET /node_replacements lists it.
+	Replacement = validate.Replacement
+	// ReplacedInput is an input of a Replacement's new class.
+	ReplacedInput = validate.ReplacedInput
+	// ReplacedOutput is an output's old and new position.
+	ReplacedOutput = validate.ReplacedOutput
+
+	refusal = validate.Refusal
+)
+
+// newValidator returns a validator for the classes and files of a backend.
+func newValidator(backend Backend, classes *validate.Catalogue, release version.Release) *validate.Validator {
+	return validate.New(validate.Config{
+		Catalogue: classes, Release: release, Replacements: backend.Replacements,
+		HasFile: func(name string) bool {
+			ref, err := annotated(name, "input")
+			return err == nil && backend.HasFile(ref)
+		},
+		ExplainMissing: func(class string) string { return (&NoWorkerError{Classes: []string{class}}).Error() },
+	})
+}
