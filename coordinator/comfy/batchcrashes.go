@@ -25,10 +25,10 @@ func (s *Server) countCrash(e *entry, outcome error) {
 	b.mu.Lock()
 	if ok && failure.Type == workerLostType {
 		b.crashes[e.batch]++
-	} else if b.crashes[e.batch] < maxCrashingPrompts {
+	} else {
 		delete(b.crashes, e.batch)
 	}
-	isDue := ok && failure.Type == workerLostType && b.crashes[e.batch] == maxCrashingPrompts
+	isDue := ok && failure.Type == workerLostType && b.crashes[e.batch] >= maxCrashingPrompts
 	b.mu.Unlock()
 	if !isDue {
 		return
@@ -36,7 +36,8 @@ func (s *Server) countCrash(e *entry, outcome error) {
 	b.control.Lock()
 	defer b.control.Unlock()
 	s.log.Warn("pausing a batch whose prompts crash their workers", "batch", e.batch)
-	if err := b.store.SetPaused(e.batch, true); err != nil {
+	reason := fmt.Sprintf("the workers were lost with %d prompts in a row; check their logs before you resume the batch", maxCrashingPrompts)
+	if err := b.store.Pause(e.batch, reason); err != nil {
 		s.log.Warn("cannot pause the batch", "batch", e.batch, "error", err)
 	}
 	s.applyPause(e.batch)
@@ -49,12 +50,9 @@ func (b *batches) forgetCrashes(id string) {
 	delete(b.crashes, id)
 }
 
-// problemOf returns why a batch makes no progress, or "".
+// problemOf returns why a batch's prompts cannot be queued, or "".
 func (b *batches) problemOf(id string) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.crashes[id] >= maxCrashingPrompts {
-		return fmt.Sprintf("the workers were lost with %d prompts in a row; check their logs before you resume the batch", maxCrashingPrompts)
-	}
 	return b.problems[id]
 }

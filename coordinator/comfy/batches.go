@@ -35,6 +35,7 @@ var errDefinitionLost = errors.New("the batch's definition is lost")
 // made from the batch's definition.
 type batches struct {
 	store *batchstore.Store
+	files FileStore // nil if the backend does not identify files by content
 	// control is held while a batch is created, changed or fed into the queue. It is taken before Server.mu.
 	control sync.Mutex
 	wake    chan struct{} // holds one
@@ -60,7 +61,9 @@ func newBatches(s *Server) (*batches, error) {
 		}
 	}
 	write := func(changes ...records.Change) error { return s.writer.Submit(changes...).Wait() }
+	files, _ := s.cfg.Backend.(FileStore)
 	return &batches{
+		files: files,
 		store: batchstore.New(write, blobs), wake: make(chan struct{}, 1), pins: map[string]bool{},
 		definitions: map[string]*batchDefinition{}, withKeys: map[string]json.RawMessage{}, problems: map[string]string{},
 		crashes: map[string]int{},
@@ -113,7 +116,7 @@ func (b *batches) definition(ctx context.Context, id string) (*batchDefinition, 
 		return d, nil
 	}
 	document, err := b.store.Definition(ctx, id)
-	if err != nil && !errors.Is(err, blobstore.ErrNotFound) {
+	if err != nil && !errors.Is(err, blobstore.ErrNotFound) && !errors.Is(err, batchstore.ErrDamaged) {
 		return nil, err
 	}
 	d = &batchDefinition{}
@@ -124,7 +127,7 @@ func (b *batches) definition(ctx context.Context, id string) (*batchDefinition, 
 		d.variations, err = batch.NewVariations(d.Seeds, d.Axes, batch.MaxPrompts)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w; delete batch %s", errDefinitionLost, err, id)
+		return nil, fmt.Errorf("%w: %w; run `distorch comfy batches delete %s` and submit the batch again", errDefinitionLost, err, id)
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -165,7 +168,33 @@ func (b *batches) recordEnd(ctx context.Context, e *entry, r *record) error {
 	case jobFailed:
 		outcome, output.Error, output.Files = batch.Failed, describeFailure(r.job.failure), nil
 	}
-	return b.store.End(ctx, e.batch, outcome, output, e.index)
+	b.addDigests(ctx, output.Files)
+	for {
+		err := b.store.End(ctx, e.batch, outcome, output, e.index)
+		if !errors.Is(err, batchstore.ErrOutputRefused) {
+			return err
+		}
+		if !errors.Is(err, blobstore.ErrFull) || b.files == nil || !b.files.FreeSpace(ctx, maxResultTexts*maxResultTextBytes) {
+			// Waiting for this blob would hold the worker. A failed prompt can be retried.
+			return b.store.EndWithoutOutput(e.batch, batch.Failed, e.index)
+		}
+	}
+}
+
+// addDigests sets the digest and the size of each stored file, so that a client can verify its download.
+func (b *batches) addDigests(ctx context.Context, files []batch.File) {
+	if b.files == nil {
+		return
+	}
+	for i, f := range files {
+		ref, err := NewFileRef(f.Type, f.Subfolder, f.Name)
+		if err != nil {
+			continue
+		}
+		if stored, err := b.files.Stat(ctx, ref); err == nil {
+			files[i].Digest, files[i].Size = stored.Digest, stored.Size
+		}
+	}
 }
 
 // recordWithdrawal marks the prompts of batches among entries as cancelled, so that they are not queued again.
@@ -209,7 +238,7 @@ func collectOutput(outputs jsontext.Value) (output batch.Output) {
 	eachOutput(nodes, func(node, kind string, item jsontext.Value) jsontext.Value {
 		file := batch.File{Type: "output"}
 		err := json.Unmarshal(asFile(item), &file)
-		file.Node = node
+		file.Node, file.Digest, file.Size = node, "", 0 // Only the file store is trusted with these.
 		switch content, isText := asText(item); {
 		case err == nil && file.Name != "" && file.Type == "output":
 			output.Files = append(output.Files, file)

@@ -52,7 +52,7 @@ func (s *Server) addBatchRoutes(mux *http.ServeMux) {
 		"GET /v1/batches":              s.listBatches,
 		"GET /v1/batches/{id}":         s.showBatch,
 		"DELETE /v1/batches/{id}":      s.changeBatch(s.deleteBatch),
-		"POST /v1/batches/{id}/pause":  s.changeBatch(func(id string) error { return store.SetPaused(id, true) }),
+		"POST /v1/batches/{id}/pause":  s.changeBatch(func(id string) error { return store.Pause(id, "") }),
 		"POST /v1/batches/{id}/resume": s.changeBatch(s.resumeBatch),
 		"POST /v1/batches/{id}/retry":  s.changeBatch(store.Retry),
 		"POST /v1/batches/{id}/cancel": s.changeBatch(s.cancelBatch),
@@ -257,7 +257,7 @@ func (s *Server) withProgress(statuses ...batch.Status) []batch.Status {
 		}
 		st.Running = min(running[st.ID], st.Waiting)
 		st.Waiting -= st.Running
-		st.Problem = s.batches.problemOf(st.ID)
+		st.Problem = cmp.Or(st.Problem, s.batches.problemOf(st.ID))
 	}
 	return statuses
 }
@@ -332,7 +332,7 @@ func (s *Server) resumeBatch(id string) error {
 	if header, _ := s.batches.store.Header(id); header.IsCancelled {
 		return &batchError{http.StatusConflict, "conflict", fmt.Errorf("batch %[1]s is cancelled; `distorch comfy batches retry %[1]s` runs its remaining prompts", id)}
 	}
-	return s.batches.store.SetPaused(id, false)
+	return s.batches.store.Resume(id)
 }
 
 func (s *Server) cancelBatch(id string) error {
@@ -386,13 +386,16 @@ func (s *Server) serveBatchFile(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+	if errIndex == nil && result.Outcome == batch.Done && result.Error != "" {
+		return &batchError{http.StatusNotFound, "not_found", errors.New(result.Error)}
+	}
 	if errIndex != nil || errPosition != nil || position < 0 || position >= len(result.Files) {
 		return &batchError{http.StatusNotFound, "not_found", fmt.Errorf("batch %s has no such file; its results list the files", status.ID)}
 	}
 	file := result.Files[position]
-	ref := FileRef{Name: file.Name, Subfolder: file.Subfolder, Type: file.Type}
-	gone := &batchError{http.StatusNotFound, "not_found", fmt.Errorf("the file %s is no longer stored; it was evicted (comfy.storage), or a restored backup had no results", plaintext.Quote(file.Name))}
-	if ref.Check() != nil {
+	ref, err := NewFileRef(file.Type, file.Subfolder, file.Name)
+	gone := &batchError{http.StatusNotFound, "not_found", fmt.Errorf("the file %s is no longer stored; it was evicted (comfy.storage) or damaged, or a restored backup had no results", plaintext.Quote(file.Name))}
+	if err != nil {
 		return gone
 	}
 	response, err := s.cfg.Backend.View(r.Context(), View{File: ref})

@@ -1390,6 +1390,8 @@ components:
                     filename: {type: string}
                     subfolder: {type: string}
                     type: {type: string}
+                    sha256: {type: string, description: "of the content, in hexadecimal; absent for results of 0.2.0-beta.2"}
+                    size: {type: integer, description: in bytes}
     HistoryCategory: {enum: [failover, plan, eviction, slow_step, machine, model, prompt, access, other]}
     HistoryEntry:
       description: One occurrence, joined from its related events. Later events can complete it.

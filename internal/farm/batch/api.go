@@ -104,6 +104,9 @@ type File struct {
 	Name      string `json:"filename"`
 	Subfolder string `json:"subfolder"`
 	Type      string `json:"type"`
+	// Digest is the SHA-256 of the content, in hexadecimal. It is empty for a result of 0.2.0-beta.2.
+	Digest string `json:"sha256,omitempty"`
+	Size   int64  `json:"size,omitempty"` // in bytes; known if Digest is
 }
 
 // Output is the record of a prompt that ran.

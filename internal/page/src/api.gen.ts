@@ -125,6 +125,10 @@ export type BatchResults = {
     files?: Array<{
       filename: string;
       node: string;
+      /** of the content, in hexadecimal; absent for results of 0.2.0-beta.2 */
+      sha256?: string;
+      /** in bytes */
+      size?: number;
       subfolder: string;
       type: string;
     }>;

@@ -4,8 +4,8 @@
 package batchstore
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"maps"
 	"slices"
@@ -41,6 +41,9 @@ func (s *Store) change(id string, apply func(b *state) error) error {
 // commit writes outcomes by index and then the header, and applies both in memory. It calls applied, if
 // that is not nil, under the same hold of s.mu. b.write is held.
 func (s *Store) commit(b *state, h Header, changed map[int]byte, applied func()) error {
+	if !h.IsPaused {
+		h.PauseReason = ""
+	}
 	chunks := map[string][]byte{}
 	for index, outcome := range changed {
 		name, first := chunkName(h.ID, index), index/chunkSize*chunkSize
@@ -74,20 +77,22 @@ func (s *Store) commit(b *state, h Header, changed map[int]byte, applied func())
 }
 
 // End records that prompts have left the queue with an outcome. The first outcome of a prompt is final
-// until a retry, so End is idempotent. It ignores an unknown batch.
+// until a retry, so End is idempotent. It ignores an unknown batch. After ErrOutputRefused, the prompts
+// are still pending.
 func (s *Store) End(ctx context.Context, id string, outcome batch.Outcome, output batch.Output, indexes ...int) error {
 	for _, index := range indexes {
 		if outcome == batch.Cancelled || s.Outcome(id, index) != batch.Pending {
 			continue
 		}
-		content, err := json.Marshal(output)
-		if err != nil {
-			return err
-		}
-		if err := blobstore.PutBytes(ctx, s.blobs, outputKey(id, index, outcome), content); err != nil {
+		if err := s.putOutput(ctx, outputKey(id, index, outcome), output); err != nil {
 			return err
 		}
 	}
+	return s.EndWithoutOutput(id, outcome, indexes...)
+}
+
+// EndWithoutOutput is End without a record of the results. It needs no blob store.
+func (s *Store) EndWithoutOutput(id string, outcome batch.Outcome, indexes ...int) error {
 	err := s.change(id, func(b *state) error {
 		changed := map[int]byte{}
 		s.mu.Lock()
@@ -117,11 +122,23 @@ func (s *Store) End(ctx context.Context, id string, outcome batch.Outcome, outpu
 	return err
 }
 
-// SetPaused pauses or resumes a batch. It does nothing to a batch that has ended.
-func (s *Store) SetPaused(id string, isPaused bool) error {
+// Pause pauses a batch, unless it has ended. The reason is empty for a client's request, which leaves an
+// earlier reason in place.
+func (s *Store) Pause(id, reason string) error {
 	return s.change(id, func(b *state) error {
 		h := b.header
-		h.IsPaused = isPaused && b.counts[pending] > 0
+		if b.counts[pending] > 0 {
+			h.IsPaused, h.PauseReason = true, cmp.Or(reason, h.PauseReason)
+		}
+		return s.commit(b, h, nil, nil)
+	})
+}
+
+// Resume ends the pause of a batch.
+func (s *Store) Resume(id string) error {
+	return s.change(id, func(b *state) error {
+		h := b.header
+		h.IsPaused = false
 		return s.commit(b, h, nil, nil)
 	})
 }

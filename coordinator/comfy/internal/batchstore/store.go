@@ -5,7 +5,9 @@
 //
 // A batch has a small header record and one outcome byte for each prompt, in records of 512 prompts. These
 // fenced records decide what has happened. The definition and the outputs are blobs, which are written
-// before the record that refers to them. Only package comfy imports this package.
+// before the record that refers to them. Each blob is verified when it is read.
+//
+// Only package comfy imports this package.
 package batchstore
 
 import (
@@ -45,7 +47,12 @@ type Header struct {
 	Ended   time.Time `json:"ended,omitzero"`
 	Retries int       `json:"retries,omitempty"`
 
+	// DefinitionDigest is the SHA-256 of the definition. It is empty if 0.2.0-beta.2 wrote the header.
+	DefinitionDigest string `json:"definition_sha256,omitempty"`
+
 	IsPaused bool `json:"paused,omitempty"`
+	// PauseReason says why the coordinator paused the batch. It is empty if a client did.
+	PauseReason string `json:"pause_reason,omitempty"`
 	// IsCancelled makes every prompt without a recorded outcome a cancelled one.
 	IsCancelled bool `json:"cancelled,omitempty"`
 	// IsTombstone marks a batch that is deleted or was never completely written. Purge removes it.
@@ -171,7 +178,7 @@ func headerChange(h Header) records.Change {
 func (s *Store) Create(ctx context.Context, h Header, definition []byte) (string, error) {
 	var id [6]byte
 	_, _ = rand.Read(id[:]) // never fails
-	h.ID = hex.EncodeToString(id[:])
+	h.ID, h.DefinitionDigest = hex.EncodeToString(id[:]), digestOf(definition)
 	tombstone := Header{ID: h.ID, IsTombstone: true}
 	err := s.write(headerChange(tombstone)) // A crash then leaves no blob without a record.
 	if err == nil {
@@ -188,11 +195,6 @@ func (s *Store) Create(ctx context.Context, h Header, definition []byte) (string
 	}
 	s.batches[h.ID] = newState(h)
 	return h.ID, nil
-}
-
-// Definition returns the definition that Create stored.
-func (s *Store) Definition(ctx context.Context, id string) ([]byte, error) {
-	return blobstore.GetBytes(ctx, s.blobs, definitionKey(id))
 }
 
 // Header returns the header of a batch.
@@ -251,7 +253,7 @@ func (b *state) status() batch.Status {
 	case st.Waiting == 0:
 		st.State = batch.StateFinished
 	case h.IsPaused:
-		st.State = batch.StatePaused
+		st.State, st.Problem = batch.StatePaused, h.PauseReason
 	}
 	return st
 }
@@ -264,22 +266,4 @@ func (s *Store) Outcome(id string, index int) batch.Outcome {
 		return outcomes[b.outcomes[index]]
 	}
 	return batch.Cancelled
-}
-
-// Result returns the outcome and the output of a prompt.
-func (s *Store) Result(ctx context.Context, id string, index int) (batch.Result, error) {
-	r := batch.Result{Index: index, Outcome: s.Outcome(id, index)}
-	if r.Outcome != batch.Done && r.Outcome != batch.Failed {
-		return r, nil
-	}
-	content, err := blobstore.GetBytes(ctx, s.blobs, outputKey(id, index, r.Outcome))
-	if errors.Is(err, blobstore.ErrNotFound) {
-		r.Error = fmt.Sprintf("the record of this result is missing from %s", s.blobs)
-		return r, nil
-	}
-	if err != nil {
-		return r, err
-	}
-	err = json.Unmarshal(content, &r.Output)
-	return r, err
 }

@@ -1,0 +1,117 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package batchstore
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+)
+
+var (
+	// ErrDamaged means that a blob does not have the content that was written.
+	ErrDamaged = errors.New("damaged")
+	// ErrOutputRefused means that the blob store answers, but has not stored the record of a result.
+	ErrOutputRefused = errors.New("cannot store the record of the result")
+)
+
+// digestMember starts the record of a result. The digest is a member of the JSON object because
+// 0.2.0-beta.2 ignores unknown members. It covers the blob's key and all bytes after the digest.
+const digestMember = `{"sha256":"`
+
+func digestOf(content []byte) string {
+	sum := sha256.Sum256(content)
+	return hex.EncodeToString(sum[:])
+}
+
+// encodeOutput returns the blob that holds output under key.
+func encodeOutput(key string, output batch.Output) ([]byte, error) {
+	object, err := json.Marshal(output)
+	if err != nil {
+		return nil, err
+	}
+	rest := []byte(`"}`)
+	if len(object) > len("{}") {
+		rest = slices.Concat([]byte(`",`), object[1:])
+	}
+	return slices.Concat([]byte(digestMember+digestOf(slices.Concat([]byte(key), rest))), rest), nil
+}
+
+// decodeOutput reverts encodeOutput, or returns ErrDamaged. A record of 0.2.0-beta.2 has no digest. It
+// must have no unknown member either, or damage to the digest's name would switch the check off.
+func decodeOutput(key string, blob []byte) (output batch.Output, _ error) {
+	const digits = 2 * sha256.Size
+	decoder := json.NewDecoder(bytes.NewReader(blob))
+	if rest, ok := bytes.CutPrefix(blob, []byte(digestMember)); !ok {
+		decoder.DisallowUnknownFields()
+	} else if len(rest) < digits || string(rest[:digits]) != digestOf(slices.Concat([]byte(key), rest[digits:])) {
+		return output, ErrDamaged
+	}
+	if decoder.Decode(&output) != nil || !json.Valid(blob) {
+		return batch.Output{}, ErrDamaged
+	}
+	return output, nil
+}
+
+// isStoreDown reports whether err concerns all blobs, so that the caller should try again later.
+func isStoreDown(ctx context.Context, err error) bool {
+	return ctx.Err() != nil || errors.Is(err, blobstore.ErrUnreachable)
+}
+
+// putOutput stores the record of a result.
+func (s *Store) putOutput(ctx context.Context, key string, output batch.Output) error {
+	blob, err := encodeOutput(key, output)
+	if err == nil {
+		err = blobstore.PutBytes(ctx, s.blobs, key, blob)
+	}
+	if err != nil && !isStoreDown(ctx, err) {
+		return fmt.Errorf("%w: %w", ErrOutputRefused, err)
+	}
+	return err
+}
+
+// Definition returns the definition that Create stored. The error matches blobstore.ErrNotFound or
+// ErrDamaged if a retry cannot help.
+func (s *Store) Definition(ctx context.Context, id string) ([]byte, error) {
+	h, _ := s.Header(id)
+	definition, err := blobstore.GetBytes(ctx, s.blobs, definitionKey(id))
+	if err == nil && h.DefinitionDigest != "" && digestOf(definition) != h.DefinitionDigest {
+		return nil, fmt.Errorf("%s in %s is %w", definitionKey(id), s.blobs, ErrDamaged)
+	}
+	return definition, err
+}
+
+// Result returns the outcome and the output of a prompt. If only this result's record is missing,
+// damaged or unreadable, the result's Error says so, and the returned error is nil.
+func (s *Store) Result(ctx context.Context, id string, index int) (batch.Result, error) {
+	r := batch.Result{Index: index, Outcome: s.Outcome(id, index)}
+	if r.Outcome != batch.Done && r.Outcome != batch.Failed {
+		return r, nil
+	}
+	key := outputKey(id, index, r.Outcome)
+	blob, err := blobstore.GetBytes(ctx, s.blobs, key)
+	if err == nil {
+		r.Output, err = decodeOutput(key, blob)
+	}
+	switch {
+	case err == nil:
+	case isStoreDown(ctx, err):
+		return r, err
+	case errors.Is(err, blobstore.ErrNotFound):
+		r.Error = fmt.Sprintf("the record of this result is missing from %s; it was deleted, or the store was full or refused it", s.blobs)
+	case errors.Is(err, ErrDamaged):
+		r.Error = fmt.Sprintf("the record of this result, %s in %s, is damaged", key, s.blobs)
+	default:
+		r.Error = fmt.Sprintf("cannot read the record of this result: %v", err)
+	}
+	return r, nil
+}
