@@ -8,6 +8,8 @@
 // reverts that where a document goes to ComfyUI or to one of its clients. In between, and in
 // storage, every document is standard JSON. The reserved numbers overflow a float64, so they
 // stand for no finite value. Parsers that accept an overflow read the two infinities correctly.
+//
+// The farm's server, its pool and its commands import it. It must import only the standard library.
 package pyjson
 
 import "bytes"

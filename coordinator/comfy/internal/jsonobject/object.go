@@ -5,7 +5,7 @@
 // ComfyUI shows inputs in that order. Values keep their exact text, because seeds have 64 bits.
 // A repeated name has its first position and its last value, as in a Python dict.
 //
-// Only coordinator/comfy and coordinator/comfy/pool import it.
+// Only coordinator/comfy and the packages below it import it.
 package jsonobject
 
 import (

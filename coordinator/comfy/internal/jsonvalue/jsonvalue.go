@@ -2,6 +2,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package jsonvalue reads and builds the JSON documents of ComfyUI's API, and keeps their bytes.
+//
+// Only coordinator/comfy and its internal packages import it.
 package jsonvalue
 
 import (

@@ -3,6 +3,8 @@
 
 // Package python converts and compares JSON values as Python does, for ComfyUI's validation.
 // A value is nil, bool, string, *big.Int, float64, []any or *Dict.
+//
+// Only coordinator/comfy and its internal packages import it.
 package python
 
 import (

@@ -2,6 +2,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package reply writes HTTP answers with ComfyUI's headers.
+//
+// Only coordinator/comfy and its internal packages import it.
 package reply
 
 import (

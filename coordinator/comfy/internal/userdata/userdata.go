@@ -3,6 +3,8 @@
 
 // Package userdata serves ComfyUI's settings and saved workflows from a folder. With a shared blob
 // store, the folder is a cache of that store.
+//
+// Only coordinator/comfy imports it.
 package userdata
 
 import (

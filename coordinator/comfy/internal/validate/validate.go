@@ -3,6 +3,8 @@
 
 // Package validate checks prompts and converts their values as ComfyUI does, with the same errors.
 // It does no I/O: the caller supplies the node classes and the files.
+//
+// Only coordinator/comfy imports it.
 package validate
 
 import (

@@ -2,6 +2,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package version lists the releases of ComfyUI that changed its API.
+//
+// Only coordinator/comfy and its internal packages import it.
 package version
 
 import (
