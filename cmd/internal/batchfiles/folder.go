@@ -37,6 +37,7 @@ var ownName = regexp.MustCompile(`^([0-9]{4,6}(-[0-9]+)?\.[a-z0-9]+|index(-[0-9]
 // Programs and web pages are not among them.
 var mediaKinds = map[string]string{
 	".png": "img", ".jpg": "img", ".jpeg": "img", ".webp": "img", ".gif": "img", ".avif": "img", ".bmp": "img",
+	".jfif": "img", ".apng": "img", ".m4v": "video", ".aac": "audio",
 	".mp4": "video", ".webm": "video", ".mov": "video", ".mkv": "video",
 	".flac": "audio", ".mp3": "audio", ".wav": "audio", ".opus": "audio", ".ogg": "audio", ".m4a": "audio",
 	".tif": "", ".tiff": "", ".exr": "", ".avi": "", ".latent": "", ".safetensors": "", ".txt": "", ".json": "",
@@ -46,7 +47,7 @@ var mediaKinds = map[string]string{
 // IsMedia reports whether name has the extension of an image, video, sound or latent.
 func IsMedia(name string) bool {
 	extension := strings.ToLower(path.Ext(name))
-	return mediaKinds[extension] != "" || strings.Contains(" .tif .tiff .exr .avi .latent ", " "+extension+" ")
+	return mediaKinds[extension] != "" || strings.Contains(" .tif .tiff .exr .avi .latent .heic .heif .jxl .tga .hdr .psd .mpg .mpeg .wmv .flv .aif .aiff .wma ", " "+extension+" ")
 }
 
 // Folder is the output folder of one batch. A file that exists in it is complete.

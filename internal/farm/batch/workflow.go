@@ -4,15 +4,18 @@
 package batch
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 	"strings"
 
 	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 // Node is a node of a workflow in ComfyUI's API format.
@@ -34,7 +37,12 @@ const maxListed = 12
 func ParseWorkflow(text []byte) (Workflow, error) {
 	const export = "in ComfyUI, choose File > Export (API) and use that file"
 	var members map[string]json.RawMessage
-	if err := json.Unmarshal(text, &members); err != nil || len(members) == 0 {
+	text = pyjson.Escape(text)
+	err := json.Unmarshal(text, &members)
+	if syntax, ok := errors.AsType[*json.SyntaxError](err); ok && len(bytes.TrimSpace(text)) > 0 {
+		return nil, explainSyntaxError(text, syntax)
+	}
+	if err != nil || len(members) == 0 {
 		return nil, errors.New("the workflow is not a JSON object with nodes; " + export)
 	}
 	if IsLink(members["nodes"]) {
@@ -49,6 +57,26 @@ func ParseWorkflow(text []byte) (Workflow, error) {
 		w[id] = n
 	}
 	return w, nil
+}
+
+// explainSyntaxError returns an error with the line of a syntax error, and its cause if that is a common one.
+func explainSyntaxError(text []byte, syntax *json.SyntaxError) error {
+	at := min(max(int(syntax.Offset)-1, 0), len(text)-1)
+	before, rest := bytes.TrimSpace(text[:at]), string(text[at:])
+	problem := syntax.Error() + "; correct it, or export the workflow again"
+	switch {
+	case errors.Is(json.NewDecoder(bytes.NewReader(text)).Decode(new(json.RawMessage)), io.ErrUnexpectedEOF):
+		at, problem = len(bytes.TrimRight(text, " \t\r\n")), "the text ends too early; copy or export the whole workflow again"
+	case bytes.HasSuffix(before, []byte(",")) && (rest[0] == '}' || rest[0] == ']'):
+		at, problem = bytes.LastIndexByte(text[:at], ','), fmt.Sprintf("a comma is not allowed before %c; delete it", rest[0])
+	case rest[0] == '/' || rest[0] == '#':
+		problem = "comments are not allowed; delete this one"
+	case rest[0] == '\'' || strings.HasPrefix(rest, "“") || strings.HasPrefix(rest, "„"):
+		problem = `text must be in plain double quotes (")`
+	case rest[0] == '`':
+		problem = "the line with ``` is Markdown's; delete it"
+	}
+	return fmt.Errorf("line %d: the workflow is not valid JSON: %s", 1+bytes.Count(text[:at], []byte("\n")), problem)
 }
 
 // IsLink reports whether an input's value is a JSON array, which ComfyUI reads as a link to another node.
@@ -71,31 +99,6 @@ func source(link json.RawMessage) string {
 		return ""
 	}
 	return fmt.Sprint(parts[0])
-}
-
-// SeedInputs returns the inputs that hold a seed: numbers named seed or ending in _seed, and the values
-// of primitive nodes that are linked to such an input. It omits the inputs in varied.
-func (w Workflow) SeedInputs(varied []Axis) ([]Input, error) {
-	var found []Input
-	for _, id := range w.IDs() {
-		for _, name := range slices.Sorted(maps.Keys(w[id].Inputs)) {
-			if name != "seed" && !strings.HasSuffix(name, "_seed") {
-				continue
-			}
-			in := Input{id, name}
-			if value := w[id].Inputs[name]; IsLink(value) {
-				in = Input{source(value), "value"}
-			}
-			isVaried := slices.ContainsFunc(varied, func(a Axis) bool { return a.Input == in })
-			if IsNumber(w[in.Node].Inputs[in.Name]) && !isVaried && !slices.Contains(found, in) {
-				found = append(found, in)
-			}
-		}
-	}
-	if found == nil {
-		return nil, errors.New("seeds: the workflow has no input named seed or noise_seed that is not varied already; omit the seeds, and vary the input by its name")
-	}
-	return found, nil
 }
 
 // CheckInput returns an error unless the workflow has a value, and not a link, for the input.

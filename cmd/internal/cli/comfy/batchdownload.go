@@ -5,6 +5,8 @@ package comfy
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -26,6 +28,8 @@ const (
 	// stallTimeout is how long a download may receive nothing before it is started again.
 	stallTimeout     = time.Minute
 	maxShownFailures = 5
+	// maxFileAttempts is how often one file is requested from a coordinator that lists its result.
+	maxFileAttempts = 3
 )
 
 // download follows a batch and saves its results.
@@ -37,7 +41,8 @@ type download struct {
 	status     batch.Status
 	rows       map[int]batchfiles.Row // prompts that have ended and whose files are saved, by index
 	downloaded int                    // files
-	missing    int                    // prompts with a file that is no longer stored
+	missing    int                    // prompts with a file that is missing or damaged
+	attempts   map[string]int         // failed downloads, by file
 	failures   int                    // rows of failed prompts
 	notice     string                 // the last one printed
 }
@@ -45,7 +50,7 @@ type download struct {
 // follow returns when the batch has ended and all results are saved. It waits for an unreachable
 // coordinator until ctx ends.
 func (d *download) follow(ctx context.Context) error {
-	d.rows = map[int]batchfiles.Row{}
+	d.rows, d.attempts = map[int]batchfiles.Row{}, map[string]int{}
 	for {
 		err := d.poll(ctx)
 		switch {
@@ -139,7 +144,9 @@ func (d *download) savePage(ctx context.Context, first, count int) error {
 				d.progress.Line("prompt %d failed: %s", row.Index+1, output.Clean(row.Error))
 			}
 		case row.Error != "":
-			d.missing++
+			if d.missing++; d.missing <= maxShownFailures {
+				d.progress.Line("prompt %d was not downloaded: %s", row.Index+1, output.Clean(row.Error))
+			}
 		}
 		d.showProgress()
 	}
@@ -152,8 +159,11 @@ func (d *download) saveResult(ctx context.Context, result batch.Result) (batchfi
 	for file := range result.Files {
 		name := d.folder.FileName(result, file)
 		if !d.folder.Has(name) {
-			err := d.saveFile(ctx, name, fmt.Sprintf("%s/results/%d/files/%d", batchPath(d.status.ID), result.Index, file))
-			if cmdutil.ExitCode(err) == cmdutil.ExitNotFound {
+			err := d.saveFile(ctx, name, result.Files[file].Digest, fmt.Sprintf("%s/results/%d/files/%d", batchPath(d.status.ID), result.Index, file))
+			if cmdutil.ExitCode(err) == cmdutil.ExitUnreachable && ctx.Err() == nil {
+				d.attempts[name]++
+			}
+			if cmdutil.ExitCode(err) == cmdutil.ExitNotFound || err != nil && d.attempts[name] >= maxFileAttempts {
 				row.Error = err.Error()
 				continue
 			}
@@ -167,7 +177,8 @@ func (d *download) saveResult(ctx context.Context, result batch.Result) (batchfi
 	return row, nil
 }
 
-func (d *download) saveFile(ctx context.Context, name, path string) error {
+// saveFile downloads one file. It keeps the file only if it has the digest, unless that is empty.
+func (d *download) saveFile(ctx context.Context, name, digest, path string) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	stalled := time.AfterFunc(stallTimeout, func() { cancel(cmdutil.UnreachableError(errors.New("the download has stalled"))) })
@@ -178,7 +189,11 @@ func (d *download) saveFile(ctx context.Context, name, path string) error {
 	}
 	defer response.Body.Close()
 	return d.folder.Write(name, func(w io.Writer) error {
-		_, err := io.Copy(w, responseReader{response.Body, stalled})
+		hash := sha256.New()
+		_, err := io.Copy(io.MultiWriter(w, hash), responseReader{response.Body, stalled})
+		if err == nil && digest != "" && hex.EncodeToString(hash.Sum(nil)) != digest {
+			err = cmdutil.UnreachableError(errors.New("the file is damaged: its SHA-256 is not the one that was recorded"))
+		}
 		return err
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"path"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -27,7 +28,20 @@ import (
 const maxLocalFileBytes = 256 << 20
 
 // fileInputName matches the names of inputs that take an uploaded file.
-var fileInputName = regexp.MustCompile(`(?i)image|video|audio|mask|latent|^file$`)
+var fileInputName = regexp.MustCompile(`(?i)image|video|audio|mask|latent|(^|_)file$`)
+
+var (
+	// annotation matches the suffix with which ComfyUI names a file's folder.
+	annotation = regexp.MustCompile(` ?\[(input|output|temp)\]$`)
+	// fileName matches a name with an extension.
+	fileName = regexp.MustCompile(`[^./\\]\.[0-9A-Za-z_]{1,12}$`)
+)
+
+// listedFile is a value of an input that came from a folder or a pattern.
+type listedFile struct {
+	input batch.Input
+	path  string
+}
 
 // batchDraft is a batch that has been checked locally and not yet sent.
 type batchDraft struct {
@@ -36,6 +50,7 @@ type batchDraft struct {
 	total    int
 	inputs   string            // folder of input images
 	labels   map[string]string // headings of parameters
+	listed   map[listedFile]bool
 }
 
 func readLocalFile(path string) ([]byte, error) {
@@ -51,17 +66,14 @@ func (o submitOptions) draft(path string, progress *output.Progress) (*batchDraf
 	if err != nil {
 		return nil, fmt.Errorf("cannot read the workflow: %w", err)
 	}
-	if batchfiles.IsMedia(path) {
-		return nil, fmt.Errorf("%s is not a workflow file; open it in ComfyUI, choose File > Export (API) and use that file", path)
-	}
-	text, err := plaintext.Decode(content)
+	prompt, extra, err := batchfiles.ReadWorkflow(path, content)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	name := plaintext.Truncate(strings.TrimSuffix(filepath.Base(path), filepath.Ext(path)), 120, "…")
 	d := &batchDraft{
-		request: batch.Request{Name: cmp.Or(o.name, name), Key: o.key, Prompt: json.RawMessage(text), Seeds: o.seeds},
-		inputs:  cmp.Or(o.inputs, filepath.Dir(path)), labels: map[string]string{},
+		request: batch.Request{Name: cmp.Or(o.name, name), Key: o.key, Prompt: prompt, ExtraData: extra, Seeds: o.seeds},
+		inputs:  cmp.Or(o.inputs, filepath.Dir(path)), labels: map[string]string{}, listed: map[listedFile]bool{},
 	}
 	if _, err := os.Stat(d.inputs); err != nil {
 		return nil, fmt.Errorf("--inputs: %w", err)
@@ -94,12 +106,7 @@ func (d *batchDraft) addAxis(flag string, progress *output.Progress) error {
 	if err != nil {
 		return err
 	}
-	var values []batchfiles.Value
-	if path, isFile := strings.CutPrefix(list, "@"); isFile {
-		values, err = readValues(path, in, progress)
-	} else {
-		values, err = batchfiles.ParseList(list)
-	}
+	values, err := d.parseValues(in, list, progress)
 	if err != nil {
 		return err
 	}
@@ -113,6 +120,61 @@ func (d *batchDraft) addAxis(flag string, progress *output.Progress) error {
 	d.request.Vary = append(d.request.Vary, batch.Axis{Input: in, Values: encoded})
 	d.labels[in.String()] = name
 	return nil
+}
+
+// parseValues returns the values that the text after the equals sign of --vary stands for.
+func (d *batchDraft) parseValues(in batch.Input, list string, progress *output.Progress) ([]batchfiles.Value, error) {
+	path, hasAt := strings.CutPrefix(list, "@")
+	if hasAt && !batchfiles.IsFolder(path) && (batchfiles.IsFile(path) || !batchfiles.IsPattern(path)) {
+		return readValues(path, in, progress)
+	}
+	if hasAt {
+		return d.listFiles(in, path)
+	}
+	typed, err := batchfiles.ParseList(list)
+	// Without @, a folder or a pattern is expanded only for an input that loads one file. For any other
+	// input it is a valid value: a text, or the folder that the node reads.
+	if err != nil || !d.loadsOneFile(in) {
+		return typed, err
+	}
+	var values []batchfiles.Value
+	for _, v := range typed {
+		files := []batchfiles.Value{v}
+		isFolder := v.Text != "" && (batchfiles.IsFolder(v.Text) || batchfiles.IsFolder(filepath.Join(d.inputs, v.Text)))
+		if isFolder || batchfiles.IsPattern(v.Text) && d.findFile(v.Text, true) == "" {
+			if files, err = d.listFiles(in, v.Text); err != nil {
+				return nil, err
+			}
+		}
+		values = append(values, files...)
+	}
+	return values, nil
+}
+
+// loadsOneFile reports whether the workflow has the name of a single file in an input for files.
+func (d *batchDraft) loadsOneFile(in batch.Input) bool {
+	var name string
+	return fileInputName.MatchString(in.Name) && json.Unmarshal(d.workflow[in.Node].Inputs[in.Name], &name) == nil &&
+		fileName.MatchString(annotation.ReplaceAllString(name, "")) && !batchfiles.IsPattern(name)
+}
+
+// listFiles returns the files of a folder or a pattern, and marks them for upload. It looks in the inputs
+// folder first, like findFile.
+func (d *batchDraft) listFiles(in batch.Input, pattern string) ([]batchfiles.Value, error) {
+	var paths []string
+	if filepath.IsLocal(pattern) {
+		paths = batchfiles.ListFiles(filepath.Join(d.inputs, pattern))
+	}
+	if len(paths) == 0 {
+		paths = batchfiles.ListFiles(pattern)
+	}
+	if len(paths) == 0 {
+		return nil, fmt.Errorf("%s has no files; name a folder with input files, or a pattern such as photos/*.png", plaintext.Quote(pattern))
+	}
+	return cmdutil.Map(paths, func(path string) batchfiles.Value {
+		d.listed[listedFile{in, path}] = true
+		return batchfiles.Value{Text: path}
+	}), nil
 }
 
 func readValues(path string, in batch.Input, progress *output.Progress) ([]batchfiles.Value, error) {
@@ -135,25 +197,39 @@ func (d *batchDraft) digest() string {
 	return fmt.Sprintf("%x", sha256.Sum256(content))
 }
 
-// localInput returns the path of the local file that an input's value names, or "". A workflow may come
-// from a stranger, so it can name only media inside the inputs folder. Values that the user typed may
-// also be paths.
+// localInput returns the path of the local file that an input's value names, or "". A name that ends in
+// [output] or [temp] is a result on the farm, and never a local file.
 func (d *batchDraft) localInput(in batch.Input, value json.RawMessage, isTyped bool) string {
 	var name string
-	if !fileInputName.MatchString(in.Name) || json.Unmarshal(value, &name) != nil || !batchfiles.IsMedia(name) {
+	if json.Unmarshal(value, &name) != nil {
 		return ""
 	}
-	var candidates []string
-	if local := filepath.FromSlash(strings.ReplaceAll(name, `\`, "/")); filepath.IsLocal(local) {
-		candidates = append(candidates, filepath.Join(d.inputs, local))
+	if d.listed[listedFile{in, name}] {
+		return name
 	}
-	if isTyped {
-		candidates = append(candidates, name)
-	}
-	for _, path := range candidates {
-		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
-			return path
+	if m := annotation.FindStringSubmatch(name); m != nil {
+		if m[1] != "input" {
+			return ""
 		}
+		name = strings.TrimSuffix(name, m[0])
+	}
+	if !fileInputName.MatchString(in.Name) || !fileName.MatchString(name) {
+		return ""
+	}
+	return d.findFile(name, isTyped)
+}
+
+// findFile returns the path of a local file, or "". A workflow may come from a stranger, so it can name
+// only files inside the inputs folder, and hidden ones only if they are media. Values that the user typed may be any path.
+func (d *batchDraft) findFile(name string, isTyped bool) string {
+	slashed := path.Clean(strings.ReplaceAll(name, `\`, "/"))
+	local := filepath.FromSlash(slashed)
+	isAllowed := filepath.IsLocal(local) && (isTyped || batchfiles.IsMedia(name) || !strings.Contains("/"+slashed, "/."))
+	if inside := filepath.Join(d.inputs, local); isAllowed && batchfiles.IsFile(inside) {
+		return inside
+	}
+	if isTyped && batchfiles.IsFile(name) {
+		return name
 	}
 	return ""
 }
@@ -164,6 +240,9 @@ func (d *batchDraft) uploadInputs(ctx context.Context, farm *cmdutil.Farm, progr
 	stored := map[string]json.RawMessage{} // by path
 	upload := func(path string) (name json.RawMessage, err error) {
 		if stored[path] == nil {
+			if !batchfiles.IsMedia(path) {
+				progress.Line("%s", output.Clean("uploading "+path))
+			}
 			stored[path], err = uploadFile(ctx, farm, path)
 		}
 		return stored[path], err

@@ -30,7 +30,9 @@ type submitView struct {
 	batch.Status
 	Out        string `json:"out,omitempty"`
 	Downloaded int    `json:"downloaded"` // files, by this run of the command
-	Missing    int    `json:"missing"`    // results whose files the coordinator no longer has
+	Missing    int    `json:"missing"`    // results whose files are missing or damaged
+	// Warnings describe results that are probably not the intended ones.
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 func newComfySubmit(env *cmdutil.Env) *cobra.Command {
@@ -38,8 +40,8 @@ func newComfySubmit(env *cmdutil.Env) *cobra.Command {
 		Use:   "submit WORKFLOW.json",
 		Short: "Run a workflow with many seeds or values, and download the results",
 		Long: `Sends a batch: one prompt for each combination of the seeds and the varied values.
-The workflow must be in API format, which ComfyUI writes with File > Export (API).
-Images that the workflow names are uploaded if they are in its folder.
+The workflow is a PNG that ComfyUI saved, a file from File > Export (API), or a body
+of POST /prompt. Files that it names are uploaded if they are in its folder.
 
 The command shows the progress and downloads each result into --out, with a table
 of parameters (results.csv) and a contact sheet (index.html). It waits through a
@@ -52,6 +54,9 @@ distorch comfy submit flux.json --seeds 1..500 --out seeds
 # Run each line of a file with four seeds.
 distorch comfy submit sd.json --seeds 1..4 --vary 6.text=@lines.txt --out grid
 
+# Run each image of a folder.
+distorch comfy submit upscale.png --vary LoadImage.image=@photos --out large
+
 # Compare three guidance scales. KSampler is the title of a node.
 distorch comfy submit flux.json --vary KSampler.cfg=3,4.5,6 --out cfg`,
 		Args: cmdutil.Args(1, "WORKFLOW.json"),
@@ -60,7 +65,7 @@ distorch comfy submit flux.json --vary KSampler.cfg=3,4.5,6 --out cfg`,
 	o := submitOptions{format: cmdutil.AddOutputFlag(cmd)}
 	flags := cmd.Flags()
 	flags.StringVar(&o.seeds, "seeds", "", "`list` of seeds for all seed inputs, as in 1..500 or 7,42 (default: the workflow's own)")
-	flags.StringArrayVar(&o.vary, "vary", nil, "`NODE.INPUT=VALUES` to vary, where NODE is an id or a title, and VALUES is a,b,c or @FILE with one value on each line; repeatable")
+	flags.StringArrayVar(&o.vary, "vary", nil, "`NODE.INPUT=VALUES` to vary, where NODE is an id or a title, and VALUES is a,b,c, or @FILE with one value on each line, or @FOLDER or @PATTERN of input files; repeatable")
 	flags.StringVar(&o.out, "out", "", "`folder` for the results")
 	flags.StringVar(&o.inputs, "inputs", "", "`folder` with the input images (default: the workflow's folder)")
 	flags.StringVar(&o.name, "name", "", "`name` of the batch (default: the workflow's file name)")
@@ -120,14 +125,36 @@ func (o submitOptions) run(env *cmdutil.Env, cmd *cobra.Command, workflowPath st
 func (o submitOptions) report(env *cmdutil.Env, d *download) error {
 	s := d.status
 	line := fmt.Sprintf("%s; %s downloaded to %s, with %s and %s", describeBatch(s), cmdutil.Pluralize(d.downloaded, "file"), o.out, batchfiles.TableName, batchfiles.SheetName)
-	if err := env.PrintLine(*o.format, submitView{s, o.out, d.downloaded, d.missing}, line); err != nil {
+	warnings := findWarnings(d.folder, d.sortedRows())
+	if err := env.PrintLine(*o.format, submitView{s, o.out, d.downloaded, d.missing, warnings}, line); err != nil {
 		return err
+	}
+	for _, warning := range warnings {
+		d.progress.Line("warning: %s", warning)
 	}
 	switch {
 	case s.Done < s.Total:
 		return fmt.Errorf("%d of %d prompts failed or were cancelled; to run them again, use `distorch comfy batches retry %s` and repeat this command", s.Total-s.Done, s.Total, output.Clean(s.ID))
 	case d.missing > 0:
-		return fmt.Errorf("the files of %s are no longer stored, and %s lists them; they were evicted (comfy.storage) or missing from a restored backup, so run the batch again with a new --key", cmdutil.Pluralize(d.missing, "prompt"), batchfiles.TableName)
+		return fmt.Errorf("the files of %s are damaged or no longer stored, and %s has the reasons; if repeating this command does not help, run the batch again with a new --key", cmdutil.Pluralize(d.missing, "prompt"), batchfiles.TableName)
 	}
 	return nil
+}
+
+// findWarnings describes the prompts that succeeded without a file, and seeds that changed nothing.
+func findWarnings(folder *batchfiles.Folder, rows []batchfiles.Row) (warnings []string) {
+	empty := 0
+	for _, row := range rows {
+		if row.Outcome == batch.Done && row.Error == "" && len(row.Files) == 0 {
+			empty++
+		}
+	}
+	if empty > 0 {
+		warnings = append(warnings, fmt.Sprintf("%s saved no file; to get images, use a node such as Save Image, because a batch does not keep images that are only sent over the WebSocket", cmdutil.Pluralize(empty, "prompt")))
+	}
+	if pairs := folder.FindIdentical(rows); len(pairs) > 0 {
+		warnings = append(warnings, fmt.Sprintf("different seeds gave identical results: %s repeated an earlier one, such as prompts %d and %d; check that a seed affects the saved output",
+			cmdutil.Pluralize(len(pairs), "prompt"), pairs[0][0]+1, pairs[0][1]+1))
+	}
+	return warnings
 }
