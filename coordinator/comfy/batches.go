@@ -19,12 +19,15 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/farm/batch"
 	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/farm/pyjson"
+	"github.com/distorch/distorch/internal/farm/queueview"
 	"github.com/distorch/distorch/internal/farm/records"
 )
 
 const (
 	maxCachedDefinitionBytes = 64 << 20
 	maxResultTextBytes       = 16 << 10
+	maxParameterBytes        = 200 // of a value in the queue's listings
 	maxResultTexts           = 16
 )
 
@@ -137,6 +140,25 @@ func (b *batches) definition(ctx context.Context, id string) (*batchDefinition, 
 	}
 	b.definitions[id] = d
 	return d, nil
+}
+
+// describeParameters returns the varied values of a batch's prompt. It does no I/O, so it returns nil if
+// the definition is not cached. Server.mu may be held.
+func (b *batches) describeParameters(id string, index int) (described []queueview.Parameter) {
+	b.mu.Lock()
+	d := b.definitions[id]
+	b.mu.Unlock()
+	if d == nil {
+		return nil
+	}
+	for _, p := range d.variations.Parameters(index) {
+		value, isText := asText(jsontext.Value(p.Value))
+		if !isText {
+			value = string(pyjson.Restore(p.Value))
+		}
+		described = append(described, queueview.Parameter{Name: p.Name, Text: plaintext.Truncate(value, maxParameterBytes, "…")})
+	}
+	return described
 }
 
 // expand returns the body of a batch's entry. An error is temporary.

@@ -255,3 +255,17 @@ func TestBatchPinsFilesOfPromptsThatAreNotQueuedYet(t *testing.T) {
 	d.asClient("ada", "POST", path+"/cancel", "", 200)
 	s.await("the end of the pins", func() bool { return !isPinned("b.png") })
 }
+
+func TestQueueShowsTheValuesOfABatch(t *testing.T) {
+	d := newSite(t).start()
+	d.pause(true)
+	d.addBatch(colourBatch("save", "7,8", ""))
+	d.awaitQueued(2)
+	d.kill()
+	d = d.start()
+	d.await("the values", func() bool {
+		w := httptest.NewRecorder()
+		d.server.FarmHandler().ServeHTTP(w, httptest.NewRequestWithContext(comfy.WithCaller(t.Context(), "ada", false), "GET", "/v1/prompts", nil))
+		return strings.Contains(w.Body.String(), `"parameters":[{"name":"empty.color","text":"8"}]`)
+	})
+}

@@ -25,6 +25,7 @@ const (
 // describePrompt describes a waiting or running prompt. s.mu is held.
 func (s *Server) describePrompt(e *entry, f *forecast) queueview.Prompt {
 	p := queueview.Prompt{ID: e.id, State: queueview.Running, Client: e.owner, Batch: e.batch, Created: e.created.UTC(), Attempts: e.attempts}
+	p.Parameters = s.batches.describeParameters(e.batch, e.index)
 	if e.isPending() {
 		s.describeWait(&p, e, f)
 		return p

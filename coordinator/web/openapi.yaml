@@ -1227,6 +1227,16 @@ components:
         state: {enum: [waiting, running, done, failed, cancelled]}
         client: {type: string, description: "a token's name, else the sender's address"}
         batch: {type: string}
+        parameters:
+          type: array
+          description: the varied values of a batch's prompt, with the seed last
+          items:
+            type: object
+            required: [name, text]
+            additionalProperties: false
+            properties:
+              name: {type: string, description: NODE.INPUT or seed}
+              text: {type: string, description: "the value, shortened if it is long"}
         position: {type: integer, description: 1 for the next waiting prompt}
         worker: {type: string, description: "runs the prompt, or is expected to run it"}
         created: {type: string, format: date-time}

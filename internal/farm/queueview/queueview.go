@@ -45,6 +45,8 @@ type Prompt struct {
 	State  string `json:"state"`
 	Client string `json:"client,omitempty"`
 	Batch  string `json:"batch,omitempty"`
+	// Parameters are the varied values of a batch's prompt. The seed is last.
+	Parameters []Parameter `json:"parameters,omitempty"`
 	// Position is 1 for the next waiting prompt, and 0 for a prompt that does not wait.
 	Position int `json:"position,omitempty"`
 	// Worker runs the prompt, or is expected to run it.
@@ -59,6 +61,13 @@ type Prompt struct {
 	Steps    int       `json:"steps,omitempty"`
 	Previews int       `json:"previews,omitempty"` // received so far
 	Attempts int       `json:"attempts,omitempty"` // workers lost with the prompt
+}
+
+// Parameter is a varied value for display. Text is a string because a seed does not fit into a
+// JavaScript number. A long text is shortened.
+type Parameter struct {
+	Name string `json:"name"` // NODE.INPUT or "seed"
+	Text string `json:"text"`
 }
 
 // Page is the answer of GET /v1/prompts.

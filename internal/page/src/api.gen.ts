@@ -1717,6 +1717,13 @@ export type QueuePrompt = {
   id: string;
   /** the id of the running node */
   node?: string;
+  /** the varied values of a batch's prompt, with the seed last */
+  parameters?: Array<{
+    /** NODE.INPUT or seed */
+    name: string;
+    /** the value, shortened if it is long */
+    text: string;
+  }>;
   /** 1 for the next waiting prompt */
   position?: number;
   /** previews received so far; GET /v1/prompts/{id}/preview returns the latest */

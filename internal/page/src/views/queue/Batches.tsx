@@ -101,6 +101,7 @@ function Row({ batch }: { batch: Batch }) {
 }
 
 function BatchStatus({ batch }: { batch: Batch }) {
+  if (batch.state === "running" && batch.running === 0) return <Status tone="waiting">Waiting</Status>;
   if (batch.state === "running") return <Status tone="good">Running</Status>;
   if (batch.state === "paused") return <Status tone="waiting">Paused</Status>;
   if (batch.state === "cancelled") return <Status tone="idle">Cancelled</Status>;

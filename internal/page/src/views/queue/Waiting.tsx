@@ -6,7 +6,7 @@ import { replaceQuery } from "../../router";
 import { objects } from "../../state/live";
 import { Card, Failure, Loading, Name, Sentence } from "../../ui";
 import { useFetched } from "../history/useFetched";
-import { CancelPrompt, count, Expected, PromptName } from "./common";
+import { CancelPrompt, count, Expected, Parameters, PromptName } from "./common";
 
 const PAGE_SIZE = 10;
 
@@ -70,6 +70,7 @@ function Prompts({ prompts, offset }: { prompts: QueuePrompt[]; offset: number }
             <PromptName prompt={prompt} />
           </div>
           <div class="queue-wide">
+            <Parameters prompt={prompt} />
             <p class={prompt.reason === "no_worker" ? "bad" : undefined}>
               <Sentence text={prompt.why ?? ""} />
             </p>

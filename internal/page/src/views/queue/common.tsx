@@ -57,6 +57,20 @@ export function PromptName({ prompt }: { prompt: QueuePrompt }) {
   );
 }
 
+/** Shows the seed and the varied values of a batch's prompt. It renders nothing for other prompts. */
+export function Parameters({ prompt }: { prompt: QueuePrompt }) {
+  if (!prompt.parameters) return null;
+  return (
+    <p class="queue-parameters">
+      {prompt.parameters.map(({ name, text }) => (
+        <span key={name} title={text}>
+          <span class="soft">{name}</span> <bdi>{text}</bdi>
+        </span>
+      ))}
+    </p>
+  );
+}
+
 /** A button that cancels a waiting or running prompt. */
 export function CancelPrompt({ prompt }: { prompt: QueuePrompt }) {
   // A client chooses the id, so only a harmless one goes into a command that may be pasted into a shell.
