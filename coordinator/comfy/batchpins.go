@@ -47,13 +47,10 @@ func (s *Server) pinBatchFiles(ctx context.Context, statuses []batch.Status) {
 // files returns the files that any prompt of the batch may name. It may repeat a file.
 func (d *batchDefinition) files() []FileRef {
 	files := namedFiles(&d.Prompt)
-	if d.Prompt.IsBound {
-		for _, values := range d.Bindings {
-			for _, bindings := range values {
-				files = append(files, boundFiles(bindings)...)
-			}
+	for _, values := range d.Bindings {
+		for _, bindings := range values {
+			files = append(files, boundFiles(bindings)...)
 		}
-		return files
 	}
 	add := func(name string) {
 		if f, err := annotated(name, "input"); err == nil {

@@ -34,7 +34,7 @@ func demandKey(p *Prompt, files []FileRef) string {
 	return base64.RawURLEncoding.EncodeToString(sum[:16])
 }
 
-// namedFiles returns the files that a prompt may name. Without bindings, every short text with an
+// namedFiles returns the files that a prompt has bound or may name. Every short text with an
 // extension counts, because loaders of node packs take a file's name as plain text.
 func namedFiles(p *Prompt) (files []FileRef) {
 	add := func(name string) {
@@ -42,9 +42,7 @@ func namedFiles(p *Prompt) (files []FileRef) {
 			files = append(files, f)
 		}
 	}
-	if p.IsBound {
-		return boundFiles(p.Bindings)
-	}
+	files = boundFiles(p.Bindings)
 	for _, c := range p.Choices {
 		if c.File {
 			add(c.Value)

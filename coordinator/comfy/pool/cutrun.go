@@ -296,7 +296,10 @@ func (r *partRun) prompt(files map[cut.Value]string) *comfy.Prompt {
 		id := add(sendClass, v.Node, objectOf(field("value", linkTo(v)), field("key", quote(rand.Text()))))
 		r.sends[id], targets = v, append(targets, id)
 	}
-	return &comfy.Prompt{ID: client.ID, Graph: g.raw(), Outputs: targets, ExtraData: client.ExtraData}
+	return &comfy.Prompt{
+		ID: client.ID, Graph: g.raw(), Outputs: targets, ExtraData: client.ExtraData,
+		Owner: client.Owner, Bindings: client.Bindings, IsBound: client.IsBound,
+	}
 }
 
 func linkTo(v cut.Value) []byte { return fmt.Appendf(nil, "[%s,%d]", quote(v.Node), v.Slot) }

@@ -90,7 +90,7 @@ func (s *valueSpool) Write(b []byte) (int, error) {
 
 // download copies a value from the worker that has computed it.
 func (s *valueSpool) download(ctx context.Context, l *lease, theirs file) (*spooledValue, error) {
-	ctx, stalled, end := (&run{lease: l}).transfer(ctx)
+	ctx, stalled, end := l.copier().transfer(ctx)
 	defer end()
 	resp, err := l.worker.api.view(ctx, theirs, nil)
 	if err != nil {
@@ -119,7 +119,7 @@ func (s *valueSpool) download(ctx context.Context, l *lease, theirs file) (*spoo
 // The names come from the content, so ComfyUI's cache skips the nodes below an unchanged value.
 // They also depend on the worker, because two ComfyUIs may share one input folder.
 func (v *spooledValue) upload(ctx context.Context, l *lease, pieceBytes int64) (string, error) {
-	ctx, stalled, end := (&run{lease: l}).transfer(ctx)
+	ctx, stalled, end := l.copier().transfer(ctx)
 	defer end()
 	stem := sha256.Sum256(append([]byte(l.Worker()), v.sum...))
 	var names []string

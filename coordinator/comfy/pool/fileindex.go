@@ -4,28 +4,30 @@
 package pool
 
 import (
+	"cmp"
 	"container/list"
 	"context"
 	"errors"
+	"path"
 	"slices"
 	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 const (
-	// tombstoneFolder holds an empty blob for each of the last evicted results whose name could be assigned again.
-	tombstoneFolder = "evicted/"
-	maxTombstones   = 10_000
+	// maxTombstones bounds the names of evicted files that are remembered. A numbered series needs one.
+	maxTombstones = 100_000
 	// storeRetry is the interval between attempts to use an unreachable blob store.
 	storeRetry = time.Second
 )
 
-// tombstones are the names of evicted results. History entries may still refer to them.
+// tombstones are the names of evicted and lost files. History entries may still refer to them.
 type tombstones struct {
 	names map[file]bool
 	order []file // oldest first
@@ -42,13 +44,91 @@ func (t *tombstones) add(f file) {
 	}
 }
 
-// trim removes and returns the oldest names beyond maxTombstones, two at most, to bound one eviction's work.
+// trim removes and returns the oldest names beyond maxTombstones, two at most.
 func (t *tombstones) trim() (dropped []file) {
 	for len(t.order) > maxTombstones && len(dropped) < 2 {
 		delete(t.names, t.order[0])
 		dropped, t.order = append(dropped, t.order[0]), t.order[1:]
 	}
 	return dropped
+}
+
+// series is the state of the results that differ only in ComfyUI's counter.
+type series struct {
+	claimed int // the highest number that was reserved
+	stored  int // the highest number that has a blob or a tombstone
+}
+
+// count makes later names have higher numbers. s.mu is held.
+func (s *fileStore) count(f file, isStored bool) {
+	before, n, _, ok := numbered(f.Name)
+	if !ok || f.Type == kindInput {
+		return
+	}
+	one := s.series[counter(f, before)]
+	if one.claimed = max(one.claimed, n); isStored {
+		one.stored = max(one.stored, n)
+	}
+	s.series[counter(f, before)] = one
+}
+
+// wasUsed reports whether the name has or had content. s.mu is held.
+func (s *fileStore) wasUsed(f file) bool {
+	before, n, _, isNumbered := numbered(f.Name)
+	one, isKnown := s.series[counter(f, before)]
+	return s.files[f] != nil || s.tombstones.has(f) || isNumbered && isKnown && n <= one.stored
+}
+
+// isIssued reports whether the farm may have given the name out, so that a worker's file of that name must not
+// stand in for it. That holds for a whole series, because a restored backup does not know its later numbers.
+// It never waits for the store.
+func (s *fileStore) isIssued(f file) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	before, _, _, isNumbered := numbered(f.Name)
+	_, isKnown := s.series[counter(f, before)]
+	return s.wasUsed(f) || isNumbered && isKnown || !s.isIndexed[f.Type]
+}
+
+// checkIssued is isIssued, but also finds a result whose blob vanished from a bucket before this process started.
+func (s *fileStore) checkIssued(ctx context.Context, f file) (bool, error) {
+	if isIssued := s.isIssued(f); isIssued || s.listsRecords(f.Type) {
+		return isIssued, nil
+	}
+	_, err := blobstore.GetBytes(ctx, s.blobs, s.recordKey(f))
+	if errors.Is(err, blobstore.ErrNotFound) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// listsRecords reports whether the index knows the records of a kind that have no blob. For the results in a
+// bucket that would double the time of a start, and a conditional write of the record protects their names.
+func (s *fileStore) listsRecords(kind string) bool { return kind == kindInput || !s.blobs.IsShared() }
+
+// filesBelow returns the input files at or below a subfolder, sorted.
+func (s *fileStore) filesBelow(folder string) (files []file) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.folders[folder] == 0 {
+		return nil
+	}
+	for f := range s.files {
+		if f.Type == kindInput && (f.Subfolder == folder || strings.HasPrefix(f.Subfolder, folder+"/")) {
+			files = append(files, f)
+		}
+	}
+	slices.SortFunc(files, func(a, b file) int { return cmp.Or(cmp.Compare(a.Subfolder, b.Subfolder), cmp.Compare(a.Name, b.Name)) })
+	return files
+}
+
+// countInFolders adds delta to the folders of an input file. s.mu is held.
+func (s *fileStore) countInFolders(f file, delta int) {
+	for folder := f.Subfolder; f.Type == kindInput && folder != "" && folder != "."; folder = path.Dir(folder) {
+		if s.folders[folder] += delta; s.folders[folder] == 0 {
+			delete(s.folders, folder)
+		}
+	}
 }
 
 // loadIndex lists the store until that succeeds or ctx ends.
@@ -87,24 +167,16 @@ func (s *fileStore) listKind(ctx context.Context, kind string) error {
 	if done {
 		return nil
 	}
-	evicted, err := s.listOldestFirst(ctx, s.prefix+tombstoneFolder, kind)
-	if err != nil {
-		return err
-	}
-	stored, err := s.listOldestFirst(ctx, s.prefix, kind)
+	stored, retired, err := s.listBlobs(ctx, kind)
 	if err != nil {
 		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, found := range evicted {
-		s.count(found.file)
-		s.tombstones.add(found.file)
-	}
-	// Merge by age with the kinds that are indexed already. Files written since then have no version and stay last.
+	// Merge by age with the kinds that are indexed already. Files written since then have no time and stay last.
 	at := s.order.Front()
 	for _, found := range stored {
-		for at != nil && !fileAt(at).version.IsZero() && !fileAt(at).version.After(found.version) {
+		for at != nil && !fileAt(at).modified.IsZero() && !fileAt(at).modified.After(found.modified) {
 			at = at.Next()
 		}
 		s.insert(found, func(v any) *list.Element {
@@ -114,6 +186,12 @@ func (s *fileStore) listKind(ctx context.Context, kind string) error {
 			return s.order.InsertBefore(v, at)
 		})
 	}
+	for _, found := range retired {
+		if s.files[found.file] == nil {
+			s.count(found.file, true)
+			s.tombstones.add(found.file)
+		}
+	}
 	s.isIndexed[kind] = true
 	s.notifyIndexed()
 	return nil
@@ -121,15 +199,36 @@ func (s *fileStore) listKind(ctx context.Context, kind string) error {
 
 func fileAt(e *list.Element) *storedFile { return e.Value.(*storedFile) } //nolint:errcheck // the list holds no other type
 
-func (s *fileStore) listOldestFirst(ctx context.Context, prefix, kind string) (all []*storedFile, err error) {
-	err = s.blobs.List(ctx, prefix+kind+"/", func(info blobstore.Info) error {
-		if f, ok := s.keys.load(strings.TrimPrefix(info.Key, prefix)); ok {
-			all = append(all, &storedFile{file: f, size: info.Size, version: info.Modified})
-		}
-		return nil
-	})
-	slices.SortStableFunc(all, func(a, b *storedFile) int { return a.version.Compare(b.version) })
-	return all, err
+// listBlobs returns the files of a kind, and its tombstones and records, each oldest first.
+// Replaced files count as inputs.
+func (s *fileStore) listBlobs(ctx context.Context, kind string) (stored, retired []*storedFile, err error) {
+	list := func(to *[]*storedFile, folder, kind string) error {
+		return s.blobs.List(ctx, s.prefix+folder+kind+"/", func(info blobstore.Info) error {
+			key := strings.TrimPrefix(info.Key, s.prefix+folder)
+			f, ok := replacedFile(path.Base(key)), true
+			if kind != comfy.ReplacedType {
+				f, ok = s.keys.load(key)
+			}
+			if ok {
+				*to = append(*to, &storedFile{file: f, size: info.Size, modified: info.Modified})
+			}
+			return nil
+		})
+	}
+	err = list(&retired, tombstoneFolder, kind)
+	if err == nil && s.listsRecords(kind) {
+		err = list(&retired, recordFolder, kind)
+	}
+	if err == nil && kind == kindInput {
+		err = list(&stored, "", comfy.ReplacedType)
+	}
+	if err == nil {
+		err = list(&stored, "", kind)
+	}
+	for _, all := range [][]*storedFile{stored, retired} {
+		slices.SortStableFunc(all, func(a, b *storedFile) int { return a.modified.Compare(b.modified) })
+	}
+	return stored, retired, err
 }
 
 // notifyIndexed wakes the callers of awaitIndex. s.mu is held.
@@ -169,7 +268,8 @@ func (s *fileStore) insert(stored *storedFile, place func(any) *list.Element) {
 	s.remove(stored.file)
 	s.files[stored.file], stored.at = stored, place(stored)
 	s.bytes += stored.size
-	s.count(stored.file)
+	s.count(stored.file, true)
+	s.countInFolders(stored.file, 1)
 }
 
 // remove deletes a file from the index. s.mu is held.
@@ -178,115 +278,6 @@ func (s *fileStore) remove(f file) {
 		s.order.Remove(stored.at)
 		s.bytes -= stored.size
 		delete(s.files, f)
-	}
-}
-
-// chooseVictims returns the least recently used files that must go so that f fits with size bytes, and
-// whether that is enough. A negative size means that f is indexed already.
-// Pinned files count as used now, so that later calls do not visit them again.
-func (s *fileStore) chooseVictims(f file, size int64) (victims []*storedFile, fits bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	excess := s.bytes - s.limit
-	if size >= 0 {
-		if excess += size; s.files[f] != nil {
-			excess -= s.files[f].size
-		}
-	}
-	seen := map[file]bool{f: true}
-	for batchSize := 16; excess > 0; batchSize *= 2 {
-		var batch, pinned []*storedFile
-		for at := s.order.Front(); at != nil && len(batch) < batchSize; at = at.Next() {
-			if stored := fileAt(at); !seen[stored.file] {
-				seen[stored.file], batch = true, append(batch, stored)
-			}
-		}
-		if len(batch) == 0 {
-			break
-		}
-		for _, stored := range batch {
-			if excess <= 0 {
-				break
-			}
-			s.mu.Unlock() // the callback takes the queue's lock, under which has is called
-			isPinned := s.isPinned(stored.file)
-			s.mu.Lock()
-			if isPinned {
-				pinned = append(pinned, stored)
-			} else {
-				victims, excess = append(victims, stored), excess-stored.size
-			}
-		}
-		for _, stored := range pinned {
-			s.order.MoveToBack(stored.at)
-		}
-	}
-	return victims, excess <= 0
-}
-
-func (s *fileStore) isPinned(f file) bool { return s.pinned != nil && s.pinned(f) }
-
-// evict deletes files until the store is within its limit, except pinned files and the one just stored.
-// It runs only after a write, because pins are unknown while a restarted queue is being recovered.
-func (s *fileStore) evict(ctx context.Context, stored file) {
-	s.evicting.Lock()
-	defer s.evicting.Unlock()
-	victims, _ := s.chooseVictims(stored, -1)
-	for _, victim := range victims {
-		if err := s.delete(ctx, victim); err != nil && ctx.Err() == nil {
-			s.log.Warn("cannot evict a comfyui file", "file", nameOf(victim.file), "error", err)
-			if errors.Is(err, blobstore.ErrUnreachable) {
-				return
-			}
-		}
-	}
-}
-
-// delete removes a file unless it was replaced or pinned meanwhile.
-func (s *fileStore) delete(ctx context.Context, victim *storedFile) error {
-	f := victim.file
-	defer s.lockFile(f)()
-	if s.isPinned(f) {
-		return nil
-	}
-	s.mu.Lock()
-	if s.files[f] != victim {
-		s.mu.Unlock()
-		return nil
-	}
-	s.remove(f) // from now on, prompts that name the file are refused
-	before, n, _, isNumbered := numbered(f.Name)
-	needsTombstone := f.Type != kindInput && (!isNumbered || n >= s.counters[counter(f, before)])
-	if needsTombstone {
-		s.tombstones.add(f)
-	}
-	dropped := s.tombstones.trim()
-	s.mu.Unlock()
-	var errs []error
-	if needsTombstone {
-		errs = append(errs, blobstore.PutBytes(ctx, s.blobs, s.prefix+tombstoneFolder+s.keys.key(f), nil))
-	}
-	for _, old := range dropped {
-		errs = append(errs, s.blobs.Delete(ctx, s.prefix+tombstoneFolder+s.keys.key(old)))
-		s.forgetKey(old)
-	}
-	err := s.blobs.Delete(ctx, s.key(f))
-	if err == nil && !needsTombstone {
-		s.keys.forget(f)
-	}
-	if err != nil {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.insert(victim, s.order.PushBack)
-	}
-	return errors.Join(append(errs, err)...)
-}
-
-// forgetKey releases the key of a file whose tombstone was dropped, unless the name is in use again.
-func (s *fileStore) forgetKey(f file) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.files[f] == nil && s.changing[f] == nil {
-		s.keys.forget(f)
+		s.countInFolders(f, -1)
 	}
 }

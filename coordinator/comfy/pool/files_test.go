@@ -57,7 +57,7 @@ func TestInputFiles(t *testing.T) {
 		t.Errorf("%d uploads to the worker, want 2", n)
 	}
 	sent := string(w.Prompts()[0])
-	if !strings.Contains(sent, `"cat (1).png"`) || !strings.Contains(sent, `"sub/dog.png [input]"`) {
+	if !strings.Contains(sent, `/cat.png"`) || !strings.Contains(sent, `"sub/dog.png [input]"`) {
 		t.Errorf("the worker has a cat of its own; it was sent %s", sent)
 	}
 	if status, body := viewed(t, p, comfy.View{File: cat}); status != 200 || body != "cat" {
@@ -112,7 +112,7 @@ func TestUploadsOfOneName(t *testing.T) {
 	for i := range clients {
 		g.Go(func() (err error) {
 			<-meet
-			names[i], err = s.keep(t.Context(), file{Type: kindInput, Name: "cat.png"}, false, strings.NewReader(fmt.Sprint("cat ", i)))
+			names[i], err = s.keep(t.Context(), &comfy.Upload{FileRef: file{Type: kindInput, Name: "cat.png"}, Content: strings.NewReader(fmt.Sprint("cat ", i))})
 			return err
 		})
 	}
@@ -155,7 +155,7 @@ func TestFileStoreIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	put := func(name string, n int) error {
-		return s.put(t.Context(), file{Type: kindOutput, Name: name}, strings.NewReader(strings.Repeat("x", n)))
+		return s.put(t.Context(), file{Type: kindOutput, Name: name}, "", strings.NewReader(strings.Repeat("x", n)), -1)
 	}
 	if err := put("large", 11); !errors.Is(err, errTooLarge) {
 		t.Errorf("a file larger than the limit: %v", err)
@@ -212,7 +212,7 @@ func TestFileStoreIsBounded(t *testing.T) {
 // TestClaimedNamesDiffer: whatever workers call their files, two have never one name.
 func TestClaimedNamesDiffer(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s := &fileStore{isIndexed: map[string]bool{kindOutput: true}, taken: map[file]bool{}, counters: map[string]int{}}
+		s := &fileStore{isIndexed: map[string]bool{kindOutput: true}, taken: map[file]bool{}, series: map[string]series{}}
 		seen := map[file]bool{}
 		for _, name := range rapid.SliceOfN(rapid.SampledFrom([]string{"a_00001_.png", "a_00002_.png", "a_00003_.png", "b.png", "b (1).png", "c", "a_00001.mp4", "a_99999_.png"}), 1, 60).Draw(t, "names") {
 			f, err := s.claim(t.Context(), file{Type: kindOutput, Name: name})

@@ -6,8 +6,6 @@ package pool
 import (
 	"container/list"
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -17,15 +15,22 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
-const maxCounters = 100_000
+const (
+	// recordFolder holds a fileRecord for each file, under the file's own key. An evicted upload keeps its record.
+	recordFolder = "records/"
+	// tombstoneFolder holds an empty blob for each evicted file whose name could otherwise be assigned again.
+	tombstoneFolder = "evicted/"
+)
 
-var errTooLarge = errors.New("larger than the storage limit for all ComfyUI files")
-
-// fileStore stores uploads and results in a blob store under ComfyUI's own names, assigns unique names
-// to new files, and evicts the least recently used files. Its index is in memory (see fileindex.go).
+// fileStore stores uploads and results in a blob store under ComfyUI's own names, verifies them when they
+// are read, assigns unique names to new files, and evicts the least recently used files.
+//
+// Its index is in memory and comes from listings (see fileindex.go). A file's record is read on first use,
+// so a start needs no request per file.
 type fileStore struct {
 	blobs  blobstore.Store
 	prefix string // of all keys
@@ -34,27 +39,35 @@ type fileStore struct {
 	log    *slog.Logger
 	keys   keyTable
 
-	evicting sync.Mutex // held for one round of eviction; taken before mu
+	evicting  sync.Mutex // held for one round of eviction; taken before lockFile and mu
+	lastSweep time.Time  // of replaced files; guarded by evicting
 
 	mu         sync.Mutex
 	files      map[file]*storedFile
 	order      list.List              // of *storedFile, least recently used first
 	bytes      int64                  // of all files
+	folders    map[string]int         // number of input files at or below each subfolder
 	taken      map[file]bool          // names reserved for files that are not stored yet
-	changing   map[file]chan struct{} // files being written or deleted; closed afterwards
-	counters   map[string]int         // last number assigned, by kind, folder and prefix
+	held       map[file]int           // results of running prompts, which are not evicted
+	changing   map[file]chan struct{} // files that lockFile has locked; closed afterwards
+	series     map[string]series      // by kind, folder and prefix
 	tombstones tombstones
 	isIndexed  map[string]bool // by kind
 	indexErr   error           // of the last listing, while the index is incomplete
 	indexed    chan struct{}   // closed and replaced when isIndexed or indexErr changes
 }
 
+// storedFile is an entry of the index. fileStore.mu guards it.
 type storedFile struct {
 	file
-	size    int64
-	at      *list.Element
-	digest  string    // SHA-256 in hexadecimal; empty until computed
-	version time.Time // modification time of the local file that has this digest
+	size     int64
+	at       *list.Element
+	modified time.Time   // from the listing; zero for a file that this process wrote
+	record   *fileRecord // nil until it is read
+	// isBound is true once a prompt has bound the content, which must then survive an overwrite.
+	isBound bool
+	// isDamaged is true once a read has failed midway, so that later requests fail before they start.
+	isDamaged bool
 }
 
 // openFileStore opens the files in cfg.Blobs, or else in cfg.Dir. It indexes a folder at once.
@@ -62,8 +75,11 @@ type storedFile struct {
 func openFileStore(ctx context.Context, cfg Config) (s *fileStore, err error) {
 	s = &fileStore{
 		blobs: cfg.Blobs, prefix: "files/", limit: cfg.Storage, pinned: cfg.Pinned, log: cfg.Log,
-		files: map[file]*storedFile{}, taken: map[file]bool{}, changing: map[file]chan struct{}{}, counters: map[string]int{},
-		isIndexed: map[string]bool{}, indexed: make(chan struct{}),
+		files: map[file]*storedFile{}, folders: map[string]int{}, taken: map[file]bool{}, held: map[file]int{},
+		changing: map[file]chan struct{}{}, series: map[string]series{}, isIndexed: map[string]bool{}, indexed: make(chan struct{}),
+	}
+	if s.log == nil {
+		s.log = slog.New(slog.DiscardHandler)
 	}
 	if s.blobs == nil {
 		s.prefix = ""
@@ -80,65 +96,15 @@ func openFileStore(ctx context.Context, cfg Config) (s *fileStore, err error) {
 	return s, nil
 }
 
-func (s *fileStore) key(f file) string { return s.prefix + s.keys.key(f) }
+func (s *fileStore) key(f file) string          { return s.prefix + s.keys.key(f) }
+func (s *fileStore) recordKey(f file) string    { return s.prefix + recordFolder + s.keys.key(f) }
+func (s *fileStore) tombstoneKey(f file) string { return s.prefix + tombstoneFolder + s.keys.key(f) }
 
-// count makes later names have higher numbers. s.mu is held.
-func (s *fileStore) count(f file) {
-	if before, n, _, ok := numbered(f.Name); ok {
-		key := counter(f, before)
-		if _, known := s.counters[key]; !known && len(s.counters) >= maxCounters {
-			clear(s.counters) // free names are still looked for in the index
-		}
-		s.counters[key] = max(s.counters[key], n)
-	}
-}
+// replacedFile names the copy that keeps the content of an overwritten upload for the prompts that bound it.
+func replacedFile(digest string) file { return file{Type: comfy.ReplacedType, Name: digest} }
 
-// claim reserves a name that no other file has or had: the file's own if that is free, else
-// ComfyUI's next number, or a number in parentheses.
-func (s *fileStore) claim(ctx context.Context, f file) (file, error) {
-	if err := s.awaitIndex(ctx, f); err != nil {
-		return file{}, err
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	wanted := f
-	before, n, after, ok := numbered(f.Name)
-	if ok {
-		n = max(n, s.counters[counter(f, before)]+1)
-		f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
-	}
-	for i := 1; s.taken[f] || s.files[f] != nil || s.tombstones.has(f); i++ {
-		if ok {
-			n++
-			f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
-			continue
-		}
-		f.Name = withCopyNumber(wanted.Name, i)
-	}
-	s.count(f)
-	s.taken[f] = true
-	return f, nil
-}
-
-// take reserves exactly this name, and reports whether it was free.
-func (s *fileStore) take(f file) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.taken[f] || s.files[f] != nil {
-		return false
-	}
-	s.taken[f] = true
-	return true
-}
-
-// release frees a reserved name whose file was not stored.
-func (s *fileStore) release(f file) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.taken, f)
-}
-
-// lockFile waits until f is neither being written nor deleted, so that index and store agree.
+// lockFile gives exclusive access to the blob and the record of f, so that they and the index agree.
+// Its holder must not evict.
 func (s *fileStore) lockFile(f file) (unlock func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -157,62 +123,6 @@ func (s *fileStore) lockFile(f file) (unlock func()) {
 	}
 }
 
-// put stores a file durably and then evicts others. Under a reserved name it returns blobstore.ErrExists
-// if an earlier dispatcher has written that name meanwhile. Under any other name it overwrites.
-func (s *fileStore) put(ctx context.Context, f file, content io.Reader) error {
-	if err := s.awaitIndex(ctx, f); err != nil {
-		return err
-	}
-	unlock := s.lockFile(f)
-	s.mu.Lock()
-	isNew := s.taken[f]
-	s.mu.Unlock()
-	hash := sha256.New()
-	counted := &boundedReader{r: io.TeeReader(content, hash), limit: s.limit}
-	var err error
-	s.keys.assign(f)
-	if isNew {
-		err = blobstore.Create(ctx, s.blobs, s.key(f), counted, -1)
-	} else {
-		err = s.blobs.Put(ctx, s.key(f), counted, -1)
-	}
-	s.mu.Lock()
-	if err == nil {
-		delete(s.taken, f)
-		s.insert(&storedFile{file: f, size: counted.bytes, digest: hex.EncodeToString(hash.Sum(nil))}, s.order.PushBack)
-	} else if errors.Is(err, blobstore.ErrExists) {
-		delete(s.taken, f)
-		s.insert(&storedFile{file: f}, s.order.PushBack) // the next listing has its size
-	}
-	s.mu.Unlock()
-	unlock()
-	if errors.Is(err, errTooLarge) {
-		return s.tooLarge(f)
-	}
-	if err == nil {
-		s.evict(ctx, f)
-	}
-	return err
-}
-
-func (s *fileStore) tooLarge(f file) error {
-	return fmt.Errorf("%s is %w: %d bytes (comfy.storage)", nameOf(f), errTooLarge, s.limit)
-}
-
-// boundedReader counts bytes, and fails with errTooLarge beyond its limit.
-type boundedReader struct {
-	r            io.Reader
-	bytes, limit int64
-}
-
-func (b *boundedReader) Read(p []byte) (int, error) {
-	n, err := b.r.Read(p)
-	if b.bytes += int64(n); b.bytes > b.limit {
-		return 0, errTooLarge
-	}
-	return n, err
-}
-
 // has reports whether a file is stored, and marks it as used. While its kind is not indexed yet, has
 // reports true, so that no valid prompt is refused after a restart. It never waits for the store.
 func (s *fileStore) has(f file) bool {
@@ -228,120 +138,225 @@ func (s *fileStore) has(f file) bool {
 	return stored != nil || !s.isIndexed[f.Type]
 }
 
-// open opens a file and marks it as used. It returns fs.ErrNotExist if the file is not stored.
-func (s *fileStore) open(ctx context.Context, f file) (io.ReadSeekCloser, error) {
-	if err := valid(f); err != nil {
+// entry returns a copy of the index entry of f, and reports whether there is one.
+func (s *fileStore) entry(f file) (storedFile, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if stored := s.files[f]; stored != nil {
+		return *stored, true
+	}
+	return storedFile{}, false
+}
+
+// update changes the index entry of f, if there is one.
+func (s *fileStore) update(f file, change func(*storedFile)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if stored := s.files[f]; stored != nil {
+		change(stored)
+	}
+}
+
+// readRecord returns the record of f. A file without one gets a record without a digest. f is locked.
+func (s *fileStore) readRecord(ctx context.Context, f file) (*fileRecord, error) {
+	if known, _ := s.entry(f); known.record != nil {
+		return known.record, nil
+	}
+	record := &fileRecord{}
+	blob, err := blobstore.GetBytes(ctx, s.blobs, s.recordKey(f))
+	if err == nil {
+		if record, err = decodeRecord(blob); err != nil {
+			return nil, fmt.Errorf("the record of the stored file %s is %w", nameOf(f), err)
+		}
+	} else if !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
-	if !s.has(f) {
-		return nil, fs.ErrNotExist
-	}
-	s.mu.Lock()
-	stored, isIndexed := s.files[f], s.isIndexed[f.Type]
-	s.mu.Unlock()
-	r, err := s.blobs.Get(ctx, s.key(f))
-	if errors.Is(err, fs.ErrNotExist) && !isIndexed { // the listing may show another key for f
-		if err := s.awaitIndex(ctx, f); err != nil {
+	if previous := record.Previous; previous != nil { // an overwrite was cut short
+		found, err := s.hashBlob(ctx, f)
+		if err != nil {
 			return nil, err
 		}
-		return s.open(ctx, f)
-	}
-	if errors.Is(err, fs.ErrNotExist) { // another program has removed it
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		if s.files[f] == stored {
-			s.remove(f)
+		if record.Previous = nil; found.Digest == previous.Digest {
+			record = previous
 		}
 	}
+	s.cacheRecord(f, record)
+	return record, nil
+}
+
+func (s *fileStore) cacheRecord(f file, record *fileRecord) {
+	s.update(f, func(stored *storedFile) {
+		if stored.record = record; record.Digest != "" {
+			s.bytes += record.Size - stored.size
+			stored.size = record.Size
+		}
+	})
+}
+
+// identify is readRecord, but gives a stored file of 0.2.0-beta.2 its digest. f is locked.
+func (s *fileStore) identify(ctx context.Context, f file) (*fileRecord, error) {
+	record, err := s.readRecord(ctx, f)
+	if _, isStored := s.entry(f); err != nil || record.Digest != "" || !isStored {
+		return record, err
+	}
+	if record, err = s.hashBlob(ctx, f); err != nil {
+		return nil, err
+	}
+	if err := blobstore.PutBytes(ctx, s.blobs, s.recordKey(f), record.encode()); err != nil {
+		s.log.Warn("cannot store the digest of a comfyui file", "file", nameOf(f), "error", err)
+	}
+	s.cacheRecord(f, record)
+	return record, nil
+}
+
+func (s *fileStore) hashBlob(ctx context.Context, f file) (*fileRecord, error) {
+	blob, err := s.openBlob(ctx, f)
+	if err != nil {
+		return nil, err
+	}
+	defer blob.Close()
+	return recordOf(blob)
+}
+
+// openBlob opens the blob of f unverified. If another program has removed it, the name is retired. f is locked.
+func (s *fileStore) openBlob(ctx context.Context, f file) (io.ReadSeekCloser, error) {
+	blob, err := s.blobs.Get(ctx, s.key(f))
+	if !errors.Is(err, fs.ErrNotExist) {
+		return blob, err
+	}
+	if _, isStored := s.entry(f); isStored {
+		s.log.Warn("a stored comfyui file is missing", "file", nameOf(f))
+		if _, err := s.evictLocked(ctx, f, true); err != nil {
+			s.log.Warn("cannot record a missing comfyui file", "file", nameOf(f), "error", err)
+		}
+	}
+	return nil, err
+}
+
+// openVerified opens the blob of f, which has the given record. f is locked.
+func (s *fileStore) openVerified(ctx context.Context, f file, record *fileRecord) (io.ReadSeekCloser, error) {
+	if known, _ := s.entry(f); known.isDamaged {
+		return nil, fmt.Errorf("the stored file %s is %w", nameOf(f), errDamaged)
+	}
+	blob, err := s.openBlob(ctx, f)
+	if err != nil || record.Digest == "" {
+		return blob, err
+	}
+	r, err := verify(blob, nameOf(f), record)
+	if err != nil {
+		return nil, err
+	}
+	r.onDamaged = func() {
+		s.log.Warn("a stored comfyui file is damaged", "file", nameOf(f))
+		s.update(f, func(stored *storedFile) { stored.isDamaged = stored.isDamaged || stored.record == record })
+	}
+	return r, nil
+}
+
+// open opens a file and marks it as used. It returns fs.ErrNotExist if the file is not stored. It or the
+// reader returns errDamaged instead of wrong bytes.
+func (s *fileStore) open(ctx context.Context, f file) (io.ReadSeekCloser, error) {
+	r, _, err := s.openWithRecord(ctx, f)
 	return r, err
 }
 
-// sum returns the SHA-256 of a file in hexadecimal. It is computed again after a user has edited a local file.
-func (s *fileStore) sum(ctx context.Context, f file) (string, error) {
-	var known storedFile
-	s.mu.Lock()
-	stored := s.files[f]
-	if stored != nil {
-		known = *stored
+func (s *fileStore) openWithRecord(ctx context.Context, f file) (r io.ReadSeekCloser, record *fileRecord, err error) {
+	if err := valid(f); err != nil {
+		return nil, nil, err
 	}
-	s.mu.Unlock()
-	if known.digest != "" && s.blobs.IsShared() {
-		return known.digest, nil
+	if !s.has(f) {
+		return nil, nil, fs.ErrNotExist
 	}
-	r, err := s.open(ctx, f)
-	if err != nil {
-		return "", err
+	_, isIndexed := s.entry(f)
+	unlock := s.lockFile(f)
+	if record, err = s.readRecord(ctx, f); err == nil {
+		r, err = s.openVerified(ctx, f, record)
 	}
-	defer r.Close()
-	var version time.Time
-	if local, ok := r.(*os.File); ok {
-		info, err := local.Stat()
-		if err != nil {
-			return "", err
+	unlock()
+	if errors.Is(err, fs.ErrNotExist) && !isIndexed { // the listing may show another key for f
+		if err := s.awaitIndex(ctx, f); err != nil {
+			return nil, nil, err
 		}
-		if version = info.ModTime(); known.digest != "" && version.Equal(known.version) && info.Size() == known.size {
-			return known.digest, nil
-		}
+		return s.openWithRecord(ctx, f)
 	}
-	digest, size, err := digestOf(r)
-	if err != nil {
-		return "", err
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if stored != nil && s.files[f] == stored {
-		s.bytes += size - stored.size
-		stored.digest, stored.version, stored.size = digest, version, size
-	}
-	return digest, nil
+	return r, record, err
 }
 
-// digestOf returns the SHA-256 and the size of content, and rewinds it.
-func digestOf(content io.ReadSeeker) (digest string, size int64, err error) {
-	hash := sha256.New()
-	if size, err = io.Copy(hash, content); err == nil {
-		_, err = content.Seek(0, io.SeekStart)
+// stat describes a stored file. The digest of a file of 0.2.0-beta.2 may be empty.
+func (s *fileStore) stat(ctx context.Context, f file) (comfy.StoredFile, error) {
+	if known, _ := s.entry(f); known.record != nil {
+		return comfy.StoredFile{File: f, Digest: known.record.Digest, Size: known.size, Owner: known.record.Owner}, nil
 	}
-	return hex.EncodeToString(hash.Sum(nil)), size, err
+	r, record, err := s.openWithRecord(ctx, f)
+	if errors.Is(err, errDamaged) && record != nil {
+		return comfy.StoredFile{File: f, Digest: record.Digest, Size: record.Size, Owner: record.Owner}, nil
+	}
+	if errors.Is(err, errDamaged) { // its owner is unknown, and nothing can read it
+		err = fmt.Errorf("%w: %w", fs.ErrNotExist, err)
+	}
+	if err != nil {
+		return comfy.StoredFile{}, err
+	}
+	size, err := r.Seek(0, io.SeekEnd)
+	return comfy.StoredFile{File: f, Digest: record.Digest, Size: size, Owner: record.Owner}, errors.Join(err, r.Close())
 }
 
-// keep stores an upload. Without overwrite, it reuses a file of the same name and content, and numbers one of
-// other content. It returns blobstore.ErrFull if pinned files leave no space.
-func (s *fileStore) keep(ctx context.Context, f file, overwrite bool, content io.ReadSeeker) (file, error) {
+// identifyStored returns the current content of a stored file. With bind, that content survives an overwrite.
+func (s *fileStore) identifyStored(ctx context.Context, f file, bind bool) (comfy.StoredFile, error) {
 	if err := s.awaitIndex(ctx, f); err != nil {
-		return file{}, err
+		return comfy.StoredFile{}, err
 	}
-	digest, size, err := digestOf(content)
+	defer s.lockFile(f)()
+	if !s.has(f) {
+		return comfy.StoredFile{}, fs.ErrNotExist
+	}
+	record, err := s.identify(ctx, f)
 	if err != nil {
-		return file{}, err
+		return comfy.StoredFile{}, err
 	}
-	if size > s.limit {
-		return file{}, s.tooLarge(f)
-	}
-	wanted := f
-	for i := 1; !overwrite && !s.take(f); i++ {
-		sum, err := s.sum(ctx, f)
-		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return file{}, err
-		}
-		if sum == digest {
-			return f, nil
-		}
-		f.Name = withCopyNumber(wanted.Name, i)
-	}
-	if _, fits := s.chooseVictims(f, size); fits {
-		err = s.put(ctx, f, content)
-	} else {
-		err = fmt.Errorf("%w: the files of queued prompts fill the %d bytes of comfy.storage: raise it, or wait for the queue", blobstore.ErrFull, s.limit)
-	}
-	if errors.Is(err, blobstore.ErrExists) { // put has indexed that file, so the next attempt compares with it
-		if _, err := content.Seek(0, io.SeekStart); err != nil {
-			return file{}, err
-		}
-		return s.keep(ctx, wanted, overwrite, content)
-	}
-	if err != nil && !overwrite {
-		s.release(f)
-	}
-	return f, err
+	s.update(f, func(stored *storedFile) { stored.isBound = stored.isBound || bind })
+	return comfy.StoredFile{File: f, Digest: record.Digest, Size: record.Size, Owner: record.Owner}, nil
 }
+
+// openBound opens the content that identifyStored returned, even if its name has been overwritten since.
+// The reader must be read from its start.
+func (s *fileStore) openBound(ctx context.Context, bound comfy.StoredFile) (io.ReadSeekCloser, error) {
+	r, record, err := s.openWithRecord(ctx, bound.File)
+	switch {
+	case err == nil && record.Digest == bound.Digest:
+		return r, nil
+	case err == nil && record.Digest == "": // its record is lost
+		return s.verifyBound(r, bound)
+	case err == nil:
+		_ = r.Close() //nolint:errcheck // it was only read
+		err = fmt.Errorf("%s was overwritten, and its earlier content: %w", nameOf(bound.File), fs.ErrNotExist)
+	}
+	blob, replacedErr := s.blobs.Get(ctx, s.key(replacedFile(bound.Digest)))
+	if errors.Is(replacedErr, fs.ErrNotExist) {
+		return nil, err
+	}
+	if replacedErr != nil {
+		return nil, replacedErr
+	}
+	return s.verifyBound(blob, bound)
+}
+
+func (*fileStore) verifyBound(blob io.ReadSeekCloser, bound comfy.StoredFile) (io.ReadSeekCloser, error) {
+	r, err := verify(blob, nameOf(bound.File), &fileRecord{Digest: bound.Digest, Size: bound.Size})
+	if err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// readToEnd verifies all of a file that an open function returned, and closes it.
+func readToEnd(r io.ReadSeekCloser, err error) error {
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(io.Discard, r)
+	return errors.Join(err, r.Close())
+}
+
+// isLost reports whether an error means that a stored file is missing or damaged, so that a retry cannot help.
+func isLost(err error) bool { return errors.Is(err, fs.ErrNotExist) || errors.Is(err, errDamaged) }

@@ -30,7 +30,7 @@ type sharedFolder struct {
 func (sharedFolder) IsShared() bool { return true }
 
 func (s sharedFolder) Create(ctx context.Context, key string, r io.Reader, size int64) error {
-	if s.beforeCreate != nil {
+	if s.beforeCreate != nil && !strings.Contains(key, recordFolder) {
 		if err := s.beforeCreate(); err != nil {
 			return err
 		}
@@ -73,7 +73,7 @@ func storedResult(t *testing.T, s *fileStore, name, content string) file {
 	t.Helper()
 	f, err := s.claim(t.Context(), file{Type: kindOutput, Name: name})
 	if err == nil {
-		err = s.put(t.Context(), f, strings.NewReader(content))
+		err = s.put(t.Context(), f, "", strings.NewReader(content), -1)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -102,7 +102,7 @@ func TestPinnedFilesAreNotEvicted(t *testing.T) {
 	blobs := blobFolder(t, t.TempDir())
 	var s *fileStore
 	s = openedFiles(t, Config{Blobs: blobs, Storage: 10, Pinned: func(f file) bool { return s.has(f) && f.Name == "pinned" }})
-	pinned, err := s.keep(t.Context(), file{Type: kindInput, Name: "pinned"}, false, strings.NewReader("123456"))
+	pinned, err := s.keep(t.Context(), &comfy.Upload{FileRef: file{Type: kindInput, Name: "pinned"}, Content: strings.NewReader("123456")})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -111,7 +111,7 @@ func TestPinnedFilesAreNotEvicted(t *testing.T) {
 		t.Errorf("stored: %v", s.files)
 	}
 	large := file{Type: kindInput, Name: "large"}
-	_, err = s.keep(t.Context(), large, false, strings.NewReader("12345"))
+	_, err = s.keep(t.Context(), &comfy.Upload{FileRef: large, Content: strings.NewReader("12345")})
 	if !errors.Is(err, blobstore.ErrFull) || !strings.Contains(err.Error(), "comfy.storage") {
 		t.Errorf("an upload that does not fit beside the pinned file: %v", err)
 	}
@@ -149,7 +149,7 @@ func TestResultSurvivesAnOutageAndADeposedDispatcher(t *testing.T) {
 		if calls.Add(1) == 1 {
 			return blobstore.ErrUnreachable
 		}
-		return blobstore.PutBytes(t.Context(), folder, strings.Replace(contested, "1", "2", 1), []byte("theirs"))
+		return blobstore.PutBytes(t.Context(), folder, contested, []byte("theirs"))
 	}}}, scripted(t, comfyworker.Config{}))
 	h, _, err := ran(t, p, prompted(t, "p", basic))
 	if err != nil {

@@ -8,6 +8,7 @@ import (
 	"context"
 	"encoding/binary"
 	"encoding/json"
+	"errors"
 	"slices"
 
 	"github.com/distorch/distorch/coordinator/comfy"
@@ -62,6 +63,9 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 			return nil
 		}
 	case "execution_success":
+		if len(r.stale) > 0 {
+			return errStaleOutput
+		}
 		if r.outputError != nil {
 			return &comfy.PromptError{
 				Type:    "UnreadableOutput",
@@ -86,22 +90,19 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 			return r.pollPrompt(ctx)
 		}
 	case "execution_cached":
-		raw, _ := data.Get("nodes")
-		nodes, _ := asList(raw)
-		for _, n := range nodes {
-			if s, ok := asText(n); ok {
-				r.cached[s] = true
-			}
-		}
+		r.markCached(data)
 		if r.again {
 			return nil
 		}
 	case "executed":
 		if r.delivered[node] || r.isAdopted && r.journal.IsDelivered(node) {
+			r.delivered[node] = true
 			return nil
 		}
-		raw, _ := data.Get("output")
-		output, err := r.collect(ctx, raw, r.cached[node])
+		output, err := r.collect(ctx, data)
+		if errors.Is(err, errStaleOutput) { // the other nodes finish first
+			return nil
+		}
 		if err != nil {
 			return err
 		}
@@ -110,6 +111,9 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 	}
 	data = r.alias.apply(m.Type, data)
 	m.Data = bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID))
+	if bytes.Contains(m.Data, []byte(relocatedFolder)) {
+		m.Data = relocation.ReplaceAll(m.Data, nil)
+	}
 	r.sink.Text(m)
 	switch m.Type {
 	case "execution_success":

@@ -4,6 +4,7 @@
 package pool
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -13,7 +14,6 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"strconv"
 	"strings"
 
 	"golang.org/x/sync/errgroup"
@@ -23,15 +23,11 @@ import (
 
 // HasFile implements comfy.Backend.
 func (p *Pool) HasFile(f comfy.FileRef) bool {
-	if p.store.has(f) {
-		return true
+	if isStored := p.store.has(f); isStored || p.store.isIssued(f) {
+		return isStored
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if o, ok := p.origins[f]; ok {
-		w := p.workers[o.worker]
-		return w != nil && w.live
-	}
 	if f.Type != kindInput {
 		return false
 	}
@@ -44,130 +40,10 @@ func (p *Pool) HasFile(f comfy.FileRef) bool {
 	return false
 }
 
-// View implements comfy.Backend. A file that is kept is answered from the blob store; a
-// preview of it is made by a worker. Others are asked for on
-// the workers: that which made the file, or all.
-func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
-	f := v.File
-	if err := valid(f); err != nil {
-		return nil, err
-	}
-	plain := v.Query.Get("preview") == "" && v.Query.Get("channel") == "" ||
-		p.memory != nil && len(p.living()) == 0 // a picture in full is better than none
-	if plain {
-		r, err := p.store.open(ctx, f)
-		if err == nil {
-			size, err := r.Seek(0, io.SeekEnd)
-			if err == nil {
-				_, err = r.Seek(0, io.SeekStart)
-			}
-			if err != nil {
-				return nil, errors.Join(err, r.Close())
-			}
-			out := answer(http.StatusOK, contentType(f.Name), nil)
-			out.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", f.Name))
-			return serveRange(out, r, size, v.Range), nil
-		}
-		if !errors.Is(err, fs.ErrNotExist) {
-			return nil, err
-		}
-	}
-	p.mu.Lock()
-	made, known := p.origins[f]
-	maker := p.workers[made.worker]
-	if known && (maker == nil || !maker.live) {
-		maker = nil
-	}
-	others := p.alive()
-	p.mu.Unlock()
-	if maker != nil {
-		if resp := maker.tryView(ctx, made.file, v); resp != nil {
-			return resp, nil
-		}
-	}
-	if !plain && p.store.has(f) {
-		return p.converted(ctx, v, others)
-	}
-	if known { // another worker's file of that name is another one
-		return answer(http.StatusNotFound, "", nil), nil
-	}
-	for _, w := range others {
-		if resp := w.tryView(ctx, f, v); resp != nil {
-			return resp, nil
-		}
-	}
-	return answer(http.StatusNotFound, "", nil), nil
-}
-
-// serveRange gives a response a file as body, or the one range of it that was asked for.
-func serveRange(out *http.Response, f io.ReadSeekCloser, size int64, asked string) *http.Response {
-	out.Body, out.ContentLength = f, size
-	out.Header.Set("Accept-Ranges", "bytes")
-	from, to, ok := strings.Cut(strings.TrimPrefix(asked, "bytes="), "-")
-	if !ok || !strings.HasPrefix(asked, "bytes=") {
-		return out
-	}
-	first, err := strconv.ParseInt(from, 10, 64)
-	last := size - 1
-	switch {
-	case from == "": // the last bytes
-		n, e := strconv.ParseInt(to, 10, 64)
-		first, err = max(0, size-n), e
-	case to != "" && err == nil:
-		var n int64
-		n, err = strconv.ParseInt(to, 10, 64)
-		last = min(last, n)
-	}
-	if err != nil || first < 0 {
-		return out // not one range: all of it
-	}
-	if first > last {
-		out.StatusCode, out.Status = http.StatusRequestedRangeNotSatisfiable, ""
-		out.Header.Set("Content-Range", fmt.Sprintf("bytes */%d", size))
-		_ = f.Close() //nolint:errcheck // it was not read
-		out.Body, out.ContentLength = http.NoBody, 0
-		return out
-	}
-	if _, err := f.Seek(first, io.SeekStart); err != nil {
-		return out
-	}
-	out.StatusCode, out.Status = http.StatusPartialContent, ""
-	out.Header.Set("Content-Range", fmt.Sprintf("bytes %d-%d/%d", first, last, size))
-	out.ContentLength = last - first + 1
-	out.Body = struct {
-		io.Reader
-		io.Closer
-	}{io.LimitReader(f, out.ContentLength), f}
-	return out
-}
-
 func drop(resp *http.Response) {
 	if resp != nil {
 		_ = resp.Body.Close() //nolint:errcheck // nobody reads it
 	}
-}
-
-// converted has some worker make the preview of a file that is kept here.
-func (p *Pool) converted(ctx context.Context, v comfy.View, workers []*worker) (*http.Response, error) {
-	for _, w := range workers {
-		content, err := p.store.open(ctx, v.File)
-		if err != nil {
-			return answer(http.StatusNotFound, "", nil), nil //nolint:nilerr // dropped meanwhile
-		}
-		lent := file{Type: kindTemp, Subfolder: "distorch", Name: v.File.Name}
-		theirs, err := w.api.upload(ctx, "/upload/image", lent, false, nil, content)
-		err = errors.Join(err, content.Close())
-		if err != nil {
-			continue
-		}
-		if resp := w.tryView(ctx, theirs, v); resp != nil {
-			return resp, nil
-		}
-	}
-	if len(workers) == 0 {
-		return nil, &comfy.NoWorkerError{}
-	}
-	return answer(http.StatusNotFound, "", nil), nil
 }
 
 // Upload implements comfy.Backend. A mask is put on its picture by a worker, as
@@ -177,7 +53,7 @@ func (p *Pool) Upload(ctx context.Context, u *comfy.Upload) (comfy.FileRef, erro
 		return comfy.FileRef{}, err
 	}
 	if u.Original == nil {
-		return p.store.keep(ctx, u.FileRef, u.Overwrite, u.Content)
+		return p.store.keep(ctx, u)
 	}
 	original, err := p.store.open(ctx, *u.Original)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -227,17 +103,11 @@ func (p *Pool) masked(ctx context.Context, w *worker, u *comfy.Upload, original 
 	if resp.StatusCode != http.StatusOK {
 		return file{}, &statusError{"/view", resp.StatusCode, nil}
 	}
-	ours := u.FileRef
-	if !u.Overwrite {
-		if ours, err = p.store.claim(ctx, ours); err != nil {
-			return file{}, err
-		}
-	}
-	err = p.store.put(ctx, ours, resp.Body)
+	content, err := io.ReadAll(resp.Body)
 	if err != nil {
-		p.store.release(ours)
+		return file{}, err
 	}
-	return ours, err
+	return p.store.keep(ctx, &comfy.Upload{FileRef: u.FileRef, Overwrite: u.Overwrite, Owner: u.Owner, Content: bytes.NewReader(content)})
 }
 
 // Get implements comfy.Backend. Lists of several workers are one list, each element

@@ -44,6 +44,13 @@ type run struct {
 	again     bool // the client knows that it began
 	quiet     int  // polls without a frame
 	absent    int  // times in a row that the worker did not know the prompt
+
+	sent     graph         // as the worker got it; empty in an adopted run
+	postedIn int           // the session of the worker's connection at that time
+	placed   []placedInput // the inputs of sent
+	stale    []string      // nodes whose output was not delivered; see errStaleOutput
+	rerun    []string      // nodes that must not come from the worker's cache; nil in the first run
+	holds    []func()      // release the results for eviction
 }
 
 var (
@@ -70,15 +77,23 @@ func (l *lease) Run(ctx context.Context, sink comfy.Sink) error {
 	return r.complete(ctx, r.attempt(ctx, asSaid))
 }
 
-// complete takes the result of a first attempt. It retries with fewer loaders replaced where that can help.
+// complete takes the result of a first attempt. It retries with fewer loaders replaced where that can help,
+// and runs the nodes with stale outputs again.
 func (r *run) complete(ctx context.Context, err error) error {
-	for _, how := range []replacing{unplaced, none} {
-		if how <= r.how || !errors.Is(err, how.after()) {
-			continue
-		}
+	defer r.releaseResults()
+	retry := func(how replacing) error {
 		r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
-		r.cached, r.started, r.again, r.isAdopted, r.isConcluding = map[string]bool{}, false, true, false, false
-		err = r.attempt(ctx, how)
+		r.cached, r.stale, r.started, r.again, r.isAdopted, r.isConcluding = map[string]bool{}, nil, false, true, false, false
+		return r.attempt(ctx, how)
+	}
+	for _, how := range []replacing{unplaced, none} {
+		if how > r.how && errors.Is(err, how.after()) {
+			err = retry(how)
+		}
+	}
+	if errors.Is(err, errStaleOutput) {
+		r.rerun = r.stale
+		err = retry(r.how)
 	}
 	return r.ended(ctx, err)
 }
@@ -91,7 +106,7 @@ func (r *run) attempt(ctx context.Context, how replacing) error {
 	}
 	r.how, r.client = how, r.worker.client
 	g, r.alias = r.pool.replaced(r.worker, g, how)
-	if err := r.submit(ctx, g); err != nil {
+	if err := r.submit(ctx, g.uncached(r.rerun)); err != nil {
 		return err
 	}
 	return r.follow(ctx)
@@ -160,9 +175,9 @@ func (l *lease) name(id string) {
 // own, so that nothing of an earlier one is taken for it.
 func (r *run) submit(ctx context.Context, g graph) error {
 	for try := range 2 {
-		ready, err := r.uploadInputs(ctx, g)
+		ready, err := r.sendInputs(ctx, g, try > 0)
 		if err != nil {
-			return refusal(err)
+			return err
 		}
 		r.name(uuid())
 		if err := r.saveCheckpoint(ctx, false); err != nil {
@@ -177,7 +192,7 @@ func (r *run) submit(ctx context.Context, g graph) error {
 			r.worker.log.Info("no answer to a prompt", "prompt_id", r.prompt.ID, "error", err)
 			return nil
 		}
-		if refused.status != http.StatusBadRequest || try > 0 || !r.forgetFiles() {
+		if refused.status != http.StatusBadRequest || try > 0 || len(r.placed) == 0 {
 			r.name("") // it was not queued
 			r.worker.refetchClassesSoon()
 			return refusal(err)
@@ -200,7 +215,7 @@ func (r *run) post(ctx context.Context, g graph) error {
 	}{g.raw(), r.client, r.promptID(), extra, r.prompt.Outputs}
 	p := r.pool
 	p.mu.Lock()
-	r.session = r.worker.session
+	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
 	p.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
@@ -356,7 +371,17 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 // conclude ends a run whose last frames were missed, by its history.
 func (r *run) conclude(ctx context.Context, entry *object) error {
 	r.isConcluding = true
-	raw, _ := entry.Get("outputs")
+	raw, _ := entry.Get("status")
+	status, _ := asObject(raw)
+	raw, _ = status.Get("messages")
+	messages, _ := asList(raw)
+	for _, m := range messages {
+		if pair, _ := asList(m); len(pair) == 2 && string(pair[0]) == `"execution_cached"` {
+			data, _ := asObject(pair[1])
+			r.markCached(data)
+		}
+	}
+	raw, _ = entry.Get("outputs")
 	outputs, _ := asObject(raw)
 	for _, m := range outputs.Members() {
 		if r.delivered[m.Name] {
@@ -367,10 +392,6 @@ func (r *run) conclude(ctx context.Context, entry *object) error {
 			return err
 		}
 	}
-	raw, _ = entry.Get("status")
-	status, _ := asObject(raw)
-	raw, _ = status.Get("messages")
-	messages, _ := asList(raw)
 	for _, m := range messages {
 		pair, _ := asList(m)
 		if len(pair) != 2 {
@@ -385,8 +406,22 @@ func (r *run) conclude(ctx context.Context, entry *object) error {
 	}
 	switch state := status.Text("status_str"); state {
 	case "success":
+		if len(r.stale) > 0 {
+			return errStaleOutput
+		}
 		return errDone
 	default:
 		return &comfy.PromptError{Type: "worker_failed", Message: "the worker's history says " + state + " and no more"}
+	}
+}
+
+// markCached records the nodes of an "execution_cached" message.
+func (r *run) markCached(data *object) {
+	raw, _ := data.Get("nodes")
+	nodes, _ := asList(raw)
+	for _, n := range nodes {
+		if id, ok := asText(n); ok {
+			r.cached[id] = true
+		}
 	}
 }

@@ -63,15 +63,10 @@ type worker struct {
 	used           int64 // when it was last leased, in leases
 	prompts        int64
 	lost           int64
-	orphans        []string      // prompts that were given up: to be withdrawn
-	names          map[file]file // its output files: the coordinator's name
-	sent           map[sent]file // input files that it was given: its name
-}
+	orphans        []string // prompts that were given up: to be withdrawn
 
-// sent is an input file by name and content.
-type sent struct {
-	file file
-	sum  string
+	outputs map[file]storedOutput // its results on this connection, by its own name; may be nil
+	copies  map[file]workerCopy   // files that were sent to it or copied from it; may be nil
 }
 
 // run connects and polls until ctx ends, waiting longer after each failure.
@@ -124,7 +119,7 @@ func (w *worker) up() []string {
 	w.live, w.refused, w.problem = true, false, ""
 	w.session++
 	w.markCold()
-	clear(w.sent)
+	clear(w.outputs)
 	orphans := w.orphans
 	w.orphans = nil
 	if w.lease != nil {

@@ -1,0 +1,303 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+)
+
+var (
+	errTooLarge = errors.New("larger than the storage limit for all ComfyUI files")
+	// errNameInUse means that an upload needs another name.
+	errNameInUse = errors.New("the name belongs to other content")
+	// errPinnedFiles is a blobstore.ErrFull against which eviction cannot help.
+	errPinnedFiles = fmt.Errorf("%w: the files of queued prompts fill comfy.storage", blobstore.ErrFull)
+)
+
+// claim reserves a name that no other file has or had: the file's own if that is free, else
+// ComfyUI's next number, or a number in parentheses.
+func (s *fileStore) claim(ctx context.Context, f file) (file, error) {
+	if err := s.awaitIndex(ctx, f); err != nil {
+		return file{}, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	wanted := f
+	before, n, after, ok := numbered(f.Name)
+	if ok {
+		n = max(n, s.series[counter(f, before)].claimed+1)
+		f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
+	}
+	for i := 1; s.taken[f] || s.files[f] != nil || s.tombstones.has(f); i++ {
+		if ok {
+			n++
+			f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
+			continue
+		}
+		f.Name = withCopyNumber(wanted.Name, i)
+	}
+	s.count(f, false)
+	s.taken[f] = true
+	return f, nil
+}
+
+// release frees a reserved name whose file was not stored. The next claim of its series may get it.
+func (s *fileStore) release(f file) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.taken, f)
+	if before, n, _, ok := numbered(f.Name); ok {
+		if one := s.series[counter(f, before)]; one.claimed == n && one.stored < n {
+			one.claimed--
+			s.series[counter(f, before)] = one
+		}
+	}
+}
+
+// put stores a file durably under a name that claim has reserved, and then evicts others. size is negative
+// if it is unknown. put returns blobstore.ErrExists if an earlier dispatcher has written that name meanwhile.
+func (s *fileStore) put(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
+	unlock := s.lockFile(f)
+	err := s.create(ctx, f, owner, content, size)
+	unlock()
+	if err == nil {
+		s.evict(ctx, f)
+	}
+	return err
+}
+
+// create writes the blob and the record of a new name. f is locked.
+//
+// A blob without a record counts as shared, so the record of an owned file is durable before the blob is
+// committed. Otherwise both are written at once.
+func (s *fileStore) create(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
+	if size > s.limit {
+		return s.tooLarge(f)
+	}
+	s.keys.assign(f)
+	var record *fileRecord
+	var recording errgroup.Group
+	source := &sourceReader{r: content, size: size, limit: s.limit, recorder: newRecorder()}
+	source.atEnd = func() error {
+		record = source.recorder.record(owner)
+		blob := record.encode()
+		recording.Go(func() error {
+			return blobstore.Create(ctx, s.blobs, s.recordKey(f), bytes.NewReader(blob), int64(len(blob)))
+		})
+		if owner == "" {
+			return nil
+		}
+		return recording.Wait()
+	}
+	blobErr := blobstore.Create(ctx, s.blobs, s.key(f), source, size)
+	if blobErr == nil {
+		source.finish() // an empty blob may not have been read
+	}
+	recordErr := recording.Wait()
+	err := cmp.Or(source.err, blobErr, recordErr)
+	if record != nil && err != nil && !errors.Is(err, blobstore.ErrUnreachable) {
+		s.undoCreate(ctx, f, blobErr, recordErr)
+	}
+	switch {
+	case err == nil:
+		s.add(&storedFile{file: f, size: record.Size, record: record})
+	case errors.Is(err, blobstore.ErrExists):
+		s.add(&storedFile{file: f}) // its record or the next listing has its size
+	case errors.Is(err, errTooLarge):
+		return s.tooLarge(f)
+	}
+	return err
+}
+
+// undoCreate deletes the half of a new file that was written.
+func (s *fileStore) undoCreate(ctx context.Context, f file, blobErr, recordErr error) {
+	var err error
+	if !errors.Is(blobErr, blobstore.ErrExists) && (blobErr == nil || recordErr == nil) {
+		err = s.blobs.Delete(ctx, s.key(f))
+	}
+	if recordErr == nil && err == nil {
+		err = s.blobs.Delete(ctx, s.recordKey(f))
+	}
+	if err != nil && ctx.Err() == nil {
+		s.log.Warn("cannot delete an incomplete comfyui file", "file", nameOf(f), "error", err)
+	}
+}
+
+func (s *fileStore) add(stored *storedFile) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.taken, stored.file)
+	s.insert(stored, s.order.PushBack)
+}
+
+func (s *fileStore) tooLarge(f file) error {
+	return fmt.Errorf("%s is %w: raise comfy.storage, which is %d bytes", nameOf(f), errTooLarge, s.limit)
+}
+
+// sourceReader records the content of a new file, and calls atEnd before it returns the last bytes.
+type sourceReader struct {
+	r           io.Reader
+	size, limit int64 // size is negative if it is unknown
+	recorder    *recorder
+	atEnd       func() error // nil once it has been called
+	err         error        // of r or atEnd
+}
+
+func (s *sourceReader) Read(p []byte) (int, error) {
+	n, err := s.r.Read(p)
+	_, _ = s.recorder.Write(p[:n]) //nolint:errcheck // it does not fail
+	switch read, isEOF := s.recorder.size, errors.Is(err, io.EOF); {
+	case err != nil && !isEOF:
+		s.err = err
+	case read > s.limit:
+		s.err = errTooLarge
+	case isEOF && read < s.size:
+		s.err = io.ErrUnexpectedEOF
+	case isEOF || read == s.size:
+		s.finish()
+	}
+	if s.err != nil {
+		return 0, s.err
+	}
+	return n, err
+}
+
+func (s *sourceReader) finish() {
+	if atEnd := s.atEnd; atEnd != nil {
+		s.atEnd = nil
+		s.err = atEnd()
+	}
+}
+
+// keep stores an upload, and returns its name. It reuses a file of the same name and content. A name that has
+// or had other content is numbered, unless the owner overwrites it. A full store evicts old files first.
+func (s *fileStore) keep(ctx context.Context, u *comfy.Upload) (file, error) {
+	f := u.FileRef
+	if err := s.awaitIndex(ctx, f); err != nil {
+		return file{}, err
+	}
+	record, err := recordOf(u.Content)
+	if err != nil {
+		return file{}, err
+	}
+	if record.Owner = u.Owner; record.Size > s.limit {
+		return file{}, s.tooLarge(f)
+	}
+	for copies := 0; ; {
+		if _, err := u.Content.Seek(0, io.SeekStart); err != nil {
+			return file{}, err
+		}
+		switch err := s.keepAs(ctx, f, record, u.Content, u.Overwrite && copies == 0); {
+		case err == nil:
+			s.evict(ctx, f)
+			return f, nil
+		case errors.Is(err, errNameInUse):
+			copies++
+			f.Name = withCopyNumber(u.Name, copies)
+		case errors.Is(err, blobstore.ErrExists): // that file is indexed now, so the next attempt compares with it
+		case errors.Is(err, blobstore.ErrFull) && !errors.Is(err, errPinnedFiles) && s.freeSpace(ctx, record.Size):
+		default:
+			return file{}, err
+		}
+	}
+}
+
+// keepAs stores an upload under exactly the name f, or returns errNameInUse.
+func (s *fileStore) keepAs(ctx context.Context, f file, record *fileRecord, content io.Reader, overwrite bool) error {
+	defer s.lockFile(f)()
+	s.mu.Lock()
+	isTaken, wasUsed := s.taken[f], s.wasUsed(f)
+	s.mu.Unlock()
+	if isTaken {
+		return errNameInUse
+	}
+	if !wasUsed {
+		if err := s.checkFit(f, record.Size); err != nil {
+			return err
+		}
+		return s.create(ctx, f, record.Owner, content, record.Size)
+	}
+	old, err := s.identify(ctx, f)
+	if isLost(err) {
+		old, err = &fileRecord{Owner: record.Owner}, nil
+	}
+	switch {
+	case err != nil:
+		return err
+	case old.Digest == record.Digest && (comfy.StoredFile{Owner: old.Owner}).IsUsableBy(record.Owner):
+		if _, isStored := s.entry(f); isStored && s.has(f) && readToEnd(s.openVerified(ctx, f, old)) == nil {
+			return nil
+		}
+		record = old // the upload repairs the file
+	case !overwrite || old.Owner != record.Owner:
+		return errNameInUse
+	}
+	if err := s.checkFit(f, record.Size); err != nil {
+		return err
+	}
+	return s.replace(ctx, f, old, record, content)
+}
+
+func (s *fileStore) checkFit(f file, size int64) error {
+	if _, fits := s.chooseVictims(s.excess(f, size), func(other file) bool { return other != f }); !fits {
+		return fmt.Errorf("%w, which is %d bytes: raise it, or wait for the queue", errPinnedFiles, s.limit)
+	}
+	return nil
+}
+
+// replace overwrites a name that has been used. f is locked. The record names both contents meanwhile,
+// so that the name keeps one of them if the write fails or the process dies.
+func (s *fileStore) replace(ctx context.Context, f file, old, record *fileRecord, content io.Reader) error {
+	s.keys.assign(f)
+	known, isStored := s.entry(f)
+	isChange := isStored && old.Digest != "" && old.Digest != record.Digest
+	first := *record
+	if isChange {
+		first.Previous = old
+	}
+	if isChange && (known.isBound || s.isPinned(replacedFile(old.Digest))) {
+		if err := s.preserve(ctx, f, old); err != nil && !isLost(err) {
+			return err
+		}
+	}
+	s.update(f, func(stored *storedFile) { stored.record = nil })
+	if err := blobstore.PutBytes(ctx, s.blobs, s.recordKey(f), first.encode()); err != nil {
+		return err
+	}
+	if err := s.blobs.Put(ctx, s.key(f), content, record.Size); err != nil {
+		return err
+	}
+	s.add(&storedFile{file: f, size: record.Size, record: record, isBound: known.isBound && !isChange})
+	if !isChange {
+		return nil
+	}
+	return blobstore.PutBytes(ctx, s.blobs, s.recordKey(f), record.encode())
+}
+
+// preserve copies the content of f to its replacedFile. f is locked.
+func (s *fileStore) preserve(ctx context.Context, f file, record *fileRecord) error {
+	content, err := s.openVerified(ctx, f, record)
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+	replaced := replacedFile(record.Digest)
+	defer s.lockFile(replaced)()
+	if err := s.blobs.Put(ctx, s.key(replaced), content, record.Size); err != nil {
+		return err
+	}
+	s.add(&storedFile{file: replaced, size: record.Size, modified: time.Now()})
+	return nil
+}

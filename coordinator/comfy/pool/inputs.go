@@ -1,0 +1,198 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/farm/blobstore"
+)
+
+// An input goes to a worker under the client's name, so that nodes and saved metadata see that name. If the
+// worker has other content there, the input is relocated to "distorch-inputs/HASH/NAME", where HASH depends on
+// the content. A folder is always relocated, because the worker's folder may hold further files.
+// A loader that accepts only the files of its menu gets "distorch-inputs-HASH-NAME" instead.
+const relocatedFolder = "distorch-inputs"
+
+// relocation matches the part that relocating adds to a path.
+var relocation = regexp.MustCompile(relocatedFolder + `(?:/|-|\\\\)[0-9a-f]{16}(?:/|-|\\\\)`)
+
+// maxStoreFailures is how often a run tries one operation while the blob store is reachable.
+const maxStoreFailures = 3
+
+// isRelocated reports whether a name on a worker is that of a relocated input.
+func isRelocated(f file) bool {
+	return strings.HasPrefix(path.Join(f.Subfolder, f.Name), relocatedFolder)
+}
+
+// relocate returns the name on the worker for a file whose content has the given identity. The hash includes
+// the worker's name, because two ComfyUIs may share one input folder.
+func (c copier) relocate(f file, identity string, isFlat bool) file {
+	f = c.storableName(f)
+	hash := shortHash(c.registration.Name + " " + identity)
+	if isFlat && f.Subfolder == "" {
+		f.Name = relocatedFolder + "-" + hash + "-" + f.Name
+		return c.storableName(f)
+	}
+	f.Subfolder = path.Join(relocatedFolder, hash, f.Subfolder)
+	return f
+}
+
+// placedInput is a bound file under its name on the worker.
+type placedInput struct {
+	at   file
+	file comfy.StoredFile
+}
+
+// sendInputs makes the worker hold the bound files of the nodes in g, and returns g with the worker's names.
+func (r *run) sendInputs(ctx context.Context, g graph, isFlat bool) (graph, error) {
+	bindings := r.prompt.Bindings
+	if !r.prompt.IsBound {
+		err := r.retryStore(ctx, func() (err error) {
+			if bindings, err = r.pool.Bind(ctx, r.prompt); err != nil {
+				return storeError{err}
+			}
+			return nil
+		})
+		if err != nil {
+			return g, inputError(ctx, comfy.Binding{}, g, "", err)
+		}
+	}
+	r.placed = nil
+	if len(bindings) == 0 {
+		return g, nil
+	}
+	g = g.copied()
+	for _, b := range bindings {
+		n, ok := g.nodes[b.Node]
+		if !ok { // it belongs to another part of a split prompt
+			continue
+		}
+		value := n.inputs.Text(b.Input)
+		placed, err := r.sendBinding(ctx, g, b, value, isFlat)
+		if err != nil {
+			return g, err
+		}
+		if placed != value {
+			n.inputs.Set(b.Input, quote(placed))
+		}
+	}
+	return g, nil
+}
+
+// sendBinding sends the files of one input, and returns the value that names them on the worker.
+func (r *run) sendBinding(ctx context.Context, g graph, b comfy.Binding, value string, isFlat bool) (string, error) {
+	c := r.copier()
+	var identity strings.Builder
+	for _, f := range b.Files {
+		if f.Digest == "" {
+			return "", lostInput(b, g, nameOf(f.File), "it was evicted, lost, or belongs to another client")
+		}
+		fmt.Fprintf(&identity, "%q %s ", nameOf(f.File), f.Digest)
+	}
+	id := shortHash(identity.String())
+	var at file
+	for _, f := range b.Files {
+		err := r.retryStore(ctx, func() error {
+			if at = c.storableName(f.File); !b.IsFolder {
+				if isThere, err := c.offer(ctx, at, f); isThere || err != nil {
+					return err
+				}
+			}
+			at = c.relocate(f.File, id, isFlat)
+			return c.supply(ctx, at, f)
+		})
+		if err != nil {
+			return "", inputError(ctx, b, g, nameOf(f.File), err)
+		}
+		r.placed = append(r.placed, placedInput{at, f})
+	}
+	if b.IsFolder {
+		folder, _ := inputFolder(value)
+		trailing := value[len(strings.TrimRight(value, `/\`)):]
+		return c.relocate(file{Type: kindInput, Subfolder: folder, Name: "x"}, id, false).Subfolder + strings.ReplaceAll(trailing, `\`, "/"), nil
+	}
+	if at == b.Files[0].File && !strings.Contains(value, `\`) {
+		return value, nil
+	}
+	return annotation(at, value), nil
+}
+
+// inputError fails the prompt if the store cannot supply a file. Any other error is the worker's.
+func inputError(ctx context.Context, b comfy.Binding, g graph, name string, err error) error {
+	if _, ok := errors.AsType[storeError](err); ok && ctx.Err() == nil {
+		return lostInput(b, g, name, err.Error())
+	}
+	if refused, ok := errors.AsType[*comfy.PromptError](refusal(err)); ok {
+		refused.Message = fmt.Sprintf("cannot send the input file %s: %s", name, refused.Message)
+		return refused
+	}
+	return fmt.Errorf("send the input file %s: %w", name, err)
+}
+
+func lostInput(b comfy.Binding, g graph, name, reason string) error {
+	return &comfy.PromptError{
+		Node: b.Node, NodeType: g.nodes[b.Node].class, Type: "InputLost",
+		Message: fmt.Sprintf("The input file %s is not available: %s. Upload it and send the prompt again.", name, reason),
+	}
+}
+
+// recheckInputs returns an error if an input has changed on the worker since it was sent, so that an output
+// may come from other bytes.
+func (r *run) recheckInputs(ctx context.Context) error {
+	for _, in := range r.placed {
+		var state copyState
+		err := r.retryWorker(ctx, func() (err error) {
+			state, err = r.copier().compare(ctx, in.at, in.file, false)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		if state == copyDifferent {
+			return fmt.Errorf("its copy of the input file %s was overwritten during the prompt", nameOf(in.file.File))
+		}
+	}
+	return nil
+}
+
+// retryStore repeats op after a storeError that may pass: until the prompt is interrupted while the whole store
+// is unreachable, and otherwise a few times. An outage thus delays a prompt, and does not count as a lost worker.
+func (r *run) retryStore(ctx context.Context, op func() error) error {
+	for waits, failures := 0, 0; ; waits++ {
+		err := op()
+		_, isStore := errors.AsType[storeError](err)
+		if !errors.Is(err, blobstore.ErrUnreachable) {
+			failures++
+		}
+		if !isStore || isLost(err) || errors.Is(err, blobstore.ErrFull) || errors.Is(err, blobstore.ErrBadKey) || failures >= maxStoreFailures {
+			return err
+		}
+		if waits == 0 {
+			r.worker.log.Warn("a prompt waits for the blob store", "prompt_id", r.prompt.ID, "error", err)
+		}
+		if err := r.pause(ctx, storeRetry); err != nil {
+			return err
+		}
+	}
+}
+
+// pause waits before a retry. It returns an error if the prompt is interrupted or ctx ends.
+func (r *run) pause(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+		return nil
+	case <-r.halted:
+		return comfy.ErrInterrupted
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
