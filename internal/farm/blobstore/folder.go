@@ -28,16 +28,12 @@ const partialSuffix = ".distorch-part"
 // abandonedAfter is the age at which a partial file counts as left behind by a crash.
 const abandonedAfter = 10 * time.Minute
 
-// maxReserve is the free space that writes leave on the disk. etcd is on the same disk, and stops
-// for good if it cannot write. A small disk keeps a quarter of its size.
-const maxReserve = 256 << 20
-
 // folder is a Store in which a blob's key is its path below dir.
 //
 // Files are opened and renamed through os.Root, because Windows can then replace and delete open files.
 type folder struct {
 	dir       string
-	readSpace func(dir string) (free, total int64, err error)
+	readSpace spaceReader
 	mu        sync.Mutex // keeps an empty subfolder from being removed before its first file is created
 }
 
@@ -66,36 +62,28 @@ func (f *folder) explain(err error) error {
 	return fmt.Errorf("blob store in %s: %w", f, err)
 }
 
-// IsDiskFull reports whether err comes from a full disk or an exhausted disk quota.
+// IsDiskFull reports whether err comes from a full disk, an exhausted disk quota or etcd's reserve.
 func IsDiskFull(err error) bool {
 	const windowsDiskFull, windowsHandleDiskFull = syscall.Errno(112), syscall.Errno(39)
-	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) ||
+	return errors.As(err, new(reserveError)) || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) ||
 		runtime.GOOS == "windows" && (errors.Is(err, windowsDiskFull) || errors.Is(err, windowsHandleDiskFull))
-}
-
-// checkReserve returns ErrFull if writing size bytes would leave less than the reserve. If the free
-// space is unknown, the write goes ahead.
-func (f *folder) checkReserve(size int64) error {
-	free, total, err := f.readSpace(f.dir)
-	if reserve := min(maxReserve, total/4); err == nil && total > 0 && free-max(size, 0) < reserve {
-		return fmt.Errorf("%w: free space on the disk of %s (data_dir), or lower comfy.storage: %d MiB are free, and %d MiB are reserved for etcd", ErrFull, f, free>>20, reserve>>20)
-	}
-	return nil
 }
 
 func (f *folder) Put(ctx context.Context, key string, r io.Reader, size int64) error {
 	if err := errors.Join(checkKey(key), ctx.Err()); err != nil {
 		return err
 	}
-	if err := f.checkReserve(size); err != nil {
-		return err
+	guard := &reserveGuard{dir: f.dir, readSpace: f.readSpace, isOutcome: isOutcome(key, size)}
+	if err := guard.check(size); err != nil {
+		return f.explain(err)
 	}
 	temp := rand.Text() + partialSuffix
 	parent, file, err := f.createPartial(filepath.Dir(f.path(key)), temp)
 	if err != nil {
 		return f.explain(err)
 	}
-	if _, err = copyContent(file, r, size); err == nil {
+	guard.w = file
+	if _, err = copyContent(guard, r, size); err == nil {
 		err = file.Sync()
 	}
 	if err = errors.Join(err, file.Close(), ctx.Err()); err == nil {

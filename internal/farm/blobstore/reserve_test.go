@@ -4,7 +4,11 @@
 package blobstore
 
 import (
+	"bytes"
 	"errors"
+	"io"
+	"io/fs"
+	"os"
 	"strings"
 	"testing"
 
@@ -28,4 +32,46 @@ func TestFolderLeavesSpaceForEtcd(t *testing.T) {
 	if free, total, err := diskspace.Read(t.TempDir()); err != nil || free <= 0 || free > total {
 		t.Errorf("this disk has %d of %d bytes free: %v", free, total, err)
 	}
+}
+
+// smallDisk simulates a disk of total bytes that holds only the folder. It records the lowest free space.
+type smallDisk struct{ total, minFree int64 }
+
+func (d *smallDisk) readSpace(dir string) (free, total int64, err error) {
+	free = d.total
+	err = fs.WalkDir(os.DirFS(dir), ".", func(_ string, entry fs.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		info, err := entry.Info()
+		if err == nil {
+			free -= info.Size()
+		}
+		return err
+	})
+	d.minFree = min(d.minFree, free)
+	return free, d.total, err
+}
+
+func TestOnlyOutcomesUseTheReserve(t *testing.T) {
+	const total, reserve = 8 << 20, 2 << 20
+	disk := &smallDisk{total: total, minFree: total}
+	f := &folder{dir: t.TempDir(), readSpace: disk.readSpace}
+	putUnknownSize := func(size int) error {
+		return f.Put(t.Context(), "files/output/a", struct{ io.Reader }{bytes.NewReader(make([]byte, size))}, -1)
+	}
+	requireError(t, putUnknownSize(total-reserve+1), ErrFull, "reserved for etcd")
+	if free, _, _ := disk.readSpace(f.dir); free != total || disk.minFree < reserve {
+		t.Errorf("a refused result left %d bytes free, and %d while it was written", free, disk.minFree)
+	}
+	if err := putUnknownSize(total - reserve); err != nil {
+		t.Fatal(err)
+	}
+	for _, key := range []string{"files/output/b", "files/input/b", "bodies/b", "user/b"} {
+		requireError(t, PutBytes(t.Context(), f, key, []byte("x")), ErrFull, "comfy.storage")
+	}
+	for _, key := range []string{"history/a", "batches/a/0.done", "files/records/output/a", "files/evicted/output/a"} {
+		mustPut(t, f, key, strings.Repeat("x", reserve/8))
+	}
+	requireError(t, PutBytes(t.Context(), f, "history/b", []byte("x")), ErrFull, "reserved for etcd")
 }
