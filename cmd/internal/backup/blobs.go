@@ -11,6 +11,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -35,7 +36,7 @@ const (
 	blobPart = blobs.Folder + "/"
 	// tombstonePrefix is where the pool records the names of results that are gone, so that it never reuses them.
 	tombstonePrefix = "files/evicted/"
-	// maxTombstones matches the default number of history entries, which are what refers to those names.
+	// maxTombstones is the number of newest results that get a tombstone in any case. It matches the default history.
 	maxTombstones = 10_000
 )
 
@@ -66,6 +67,9 @@ func addBlobs(ctx context.Context, t *tar.Writer, dir identity.Dir, contents Con
 				omitted, omittedBytes = append(omitted, info), omittedBytes+info.Size
 				return nil
 			}
+			if contents == WithoutResults && (strings.HasPrefix(info.Key, "files/records/output/") || strings.HasPrefix(info.Key, "files/records/temp/")) {
+				return nil // the digests of the omitted results
+			}
 			return addBlob(ctx, t, store, info)
 		})
 		if err != nil {
@@ -73,12 +77,31 @@ func addBlobs(ctx context.Context, t *tar.Writer, dir identity.Dir, contents Con
 		}
 	}
 	slices.SortFunc(omitted, func(a, b blobstore.Info) int { return b.Modified.Compare(a.Modified) })
-	for _, info := range omitted[:min(len(omitted), maxTombstones)] {
+	for _, info := range needTombstones(omitted) {
 		if err := addBytes(t, blobPart+tombstonePrefix+strings.TrimPrefix(info.Key, "files/"), nil, info.Modified); err != nil {
 			return 0, err
 		}
 	}
 	return omittedBytes, nil
+}
+
+// numberedKey matches the key of a result with ComfyUI's counter. The first group names its series.
+var numberedKey = regexp.MustCompile(`^(.*_)(\d{5})_?\.[^./]+$`)
+
+// needTombstones selects from results that are sorted newest first. Beyond maxTombstones it leaves out a numbered
+// result if a higher number of its series is selected, because the pool continues after the highest.
+func needTombstones(results []blobstore.Info) (selected []blobstore.Info) {
+	highest := map[string]string{}
+	for i, info := range results {
+		if m := numberedKey.FindStringSubmatch(info.Key); m != nil && !strings.Contains(info.Key, "/.escaped/") {
+			if i >= maxTombstones && m[2] <= highest[m[1]] {
+				continue
+			}
+			highest[m[1]] = max(highest[m[1]], m[2])
+		}
+		selected = append(selected, info)
+	}
+	return selected
 }
 
 func addBlob(ctx context.Context, t *tar.Writer, store blobstore.Store, info blobstore.Info) error {
