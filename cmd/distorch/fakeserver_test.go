@@ -603,6 +603,7 @@ func (f *fakeServer) ListComfyWorkers(context.Context, *pb.ListComfyWorkersReque
 		{
 			Record: &pb.ComfyWorkerRecord{Name: "den", Url: "http://den:8188", AddedUnix: 1790000000}, Live: true, Busy: true, Version: "0.3.64", Classes: 612,
 			Prompts: 7, Lost: 1, Replaces: true, Devices: []string{"cuda:0 NVIDIA GeForce RTX 3090"},
+			Differences: []string{"lacks the embedding ink, which loft has"},
 		},
 		{Record: &pb.ComfyWorkerRecord{Name: "loft", Url: "http://loft:8188"}, Problem: "connection refused"},
 	}}, nil

@@ -15,6 +15,8 @@ import (
 	"sync"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/needs"
 )
 
 // maxFileValue is the length in bytes above which an input's text is not taken for a file's name.
@@ -29,6 +31,7 @@ func demandKey(p *Prompt, files []FileRef) string {
 	for _, c := range p.Choices {
 		fmt.Fprintf(&b, "choice %q%q%q", c.Class, c.Input, c.Value)
 	}
+	needs.WriteKey(&b, p.Graph)
 	fmt.Fprintf(&b, "assigned %q files %q", p.Assigned, files)
 	sum := sha256.Sum256(b.Bytes())
 	return base64.RawURLEncoding.EncodeToString(sum[:16])

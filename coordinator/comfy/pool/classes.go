@@ -27,6 +27,8 @@ type input struct {
 	options map[string]bool // by canonical
 	brings  bool            // names a file that clients upload
 	files   []string        // that the worker offers, if it brings
+
+	isRequired bool
 }
 
 // canonical is a JSON value's text, equal for equal strings however escaped.
@@ -57,8 +59,10 @@ func parseClasses(raw []byte) (map[string]class, error) {
 		if !ok {
 			continue
 		}
-		eachInput(info, func(_, name string, spec json.RawMessage) json.RawMessage {
-			c.inputs[name] = parseInput(spec)
+		eachInput(info, func(group, name string, spec json.RawMessage) json.RawMessage {
+			in := parseInput(spec)
+			in.isRequired = group == "required"
+			c.inputs[name] = in
 			return spec
 		})
 		types, _ := info.Get("output")

@@ -34,7 +34,11 @@ type cutLease struct {
 // leaseFor returns the lease that runs a prompt, starting on the free worker w. The error is
 // comfy.ErrBusy if the prompt cannot start there now. The lock is held.
 func (p *Pool) leaseFor(w *worker, pr *comfy.Prompt) (comfy.Lease, error) {
-	if len(pr.Assigned) == 0 && len(p.missing(w, &demand{Prompt: pr})) == 0 {
+	d := &demand{Prompt: pr}
+	if p.awaitsPeer(w, d) {
+		return nil, comfy.ErrBusy
+	}
+	if len(pr.Assigned) == 0 && len(p.missing(w, d)) == 0 {
 		return p.newLease(w, pr), nil
 	}
 	able, plan, _ := p.findStart(pr) //nolint:errcheck // an error leaves both empty, and Check reports it

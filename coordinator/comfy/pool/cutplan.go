@@ -58,6 +58,7 @@ func (pl *planner) forgetWorkers() { pl.demand.views = map[*worker]*view{} }
 // missing returns the class or the files that a worker lacks for one node.
 func (pl *planner) missing(w *worker, id string) []string {
 	d := *pl.demand
+	d.node = id
 	d.Prompt = &comfy.Prompt{Classes: []string{pl.graph.nodes[id].class}, Choices: pl.choices[id]}
 	return pl.pool.missing(w, &d)
 }

@@ -116,6 +116,7 @@ type Pool struct {
 	leases       int64         // given out so far: the order of use
 	origins      map[file]origin
 	cuts         cutState
+	uneven       unevenness // see Pool.unevenness
 	// adoptions counts the unreleased leases of Adopt, by worker.
 	adoptions map[string]int
 
@@ -363,12 +364,15 @@ type WorkerState struct {
 	Lost     int64 // prompts that it lost
 	Replaces bool  // has the node that loads a model of the cluster, and is connected
 	Devices  []comfy.DeviceStats
+	// Differences are sentences that name how it differs from other workers in node inputs and files.
+	Differences []string
 }
 
 // State is all workers by name.
 func (p *Pool) State() (out []WorkerState) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	report := p.newDifferenceReport()
 	for _, name := range slices.Sorted(maps.Keys(p.workers)) {
 		w := p.workers[name]
 		_, replaces := w.classes[p.cfg.Loader]
@@ -380,7 +384,7 @@ func (p *Pool) State() (out []WorkerState) {
 		out = append(out, WorkerState{
 			Registration: w.registration, Live: w.live, Problem: problem, Version: w.stats.System.ComfyUIVersion,
 			Classes: len(w.classes), Busy: w.lease != nil, Queued: w.foreign, Prompts: w.prompts, Lost: w.lost,
-			Replaces: replaces, Devices: w.stats.Devices,
+			Replaces: replaces, Devices: w.stats.Devices, Differences: report.describe(w),
 		})
 	}
 	return out

@@ -92,6 +92,7 @@ func (s WorkerState) Proto() *pb.ComfyWorker {
 	out := &pb.ComfyWorker{
 		Record: &pb.ComfyWorkerRecord{Name: s.Name, Url: s.URL}, Live: s.Live, Problem: s.Problem, Version: s.Version, Classes: uint32(s.Classes),
 		Busy: s.Busy, Queued: uint32(s.Queued), Prompts: uint64(s.Prompts), Lost: uint64(s.Lost), Replaces: s.Replaces, Scaled: s.Scaled,
+		Differences: s.Differences,
 	}
 	for _, d := range s.Devices {
 		out.Devices = append(out.Devices, d.Name)

@@ -19,9 +19,11 @@ type demand struct {
 	*comfy.Prompt
 	graph *graph // empty if it cannot be read
 	views map[*worker]*view
+	node  string // the one node of the graph that is asked about; empty: all nodes
 }
 
-func (d *demand) view(p *Pool, w *worker) *view {
+// parsed returns the graph, and parses it at the first call.
+func (d *demand) parsed() *graph {
 	if d.graph == nil {
 		g, err := parseGraph(d.Graph)
 		if err != nil {
@@ -29,8 +31,12 @@ func (d *demand) view(p *Pool, w *worker) *view {
 		}
 		d.graph, d.views = &g, map[*worker]*view{}
 	}
-	if d.views[w] == nil {
-		d.views[w] = p.view(w, *d.graph)
+	return d.graph
+}
+
+func (d *demand) view(p *Pool, w *worker) *view {
+	if g := d.parsed(); d.views[w] == nil {
+		d.views[w] = p.view(w, *g)
 	}
 	return d.views[w]
 }

@@ -39,7 +39,8 @@ func (p *Pool) missing(w *worker, d *demand) (out []string) {
 			out = append(out, lack)
 		}
 	}
-	return out
+	out = append(out, p.lackedByNodes(w, d)...)
+	return out[:min(len(out), maxMissing)]
 }
 
 // replacesClass reports whether our loader, or the class that they are made of, takes the

@@ -54,6 +54,7 @@ type worker struct {
 	has            map[modelFile]bool             // model files that its loaders list
 	sizes          map[modelFile]int64            // of those, where it says
 	renamed        map[string][]comfy.Replacement // of its node classes, by the old one
+	inventory      inventory
 	stats          comfy.SystemStats
 	foreign        int      // prompts in its queue that are not ours
 	recent         []string // ids of our last prompts on it
@@ -93,7 +94,7 @@ func (w *worker) down(err error, final bool) {
 	p := w.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	wasLive := w.live
+	wasLive, wasConnecting := w.live, w.session == 0 && w.problem == ""
 	w.live = false
 	w.refused = final || errors.Is(err, syscall.ECONNREFUSED)
 	if err != nil {
@@ -105,7 +106,7 @@ func (w *worker) down(err error, final bool) {
 	if wasLive && !final && !w.closing {
 		p.cfg.Events.Emit(event.WorkerChanged{Worker: w.registration.Name, URL: w.registration.URL, Lost: w.problem})
 	}
-	if wasLive {
+	if wasLive || wasConnecting { // see awaitsPeer
 		p.offer()
 		p.notify()
 	}
@@ -287,7 +288,7 @@ func (w *worker) connectPack(ctx context.Context) {
 	}
 }
 
-// fetchClasses asks for the node classes.
+// fetchClasses asks for the node classes and the inventory.
 func (w *worker) fetchClasses(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
 	defer cancel()
@@ -299,8 +300,8 @@ func (w *worker) fetchClasses(ctx context.Context) error {
 	p.mu.Lock()
 	same := w.digest == sha256.Sum256(raw)
 	p.mu.Unlock()
-	if same {
-		return nil
+	if err := w.fetchInventory(ctx, !same); err != nil || same {
+		return err
 	}
 	classes, err := parseClasses(raw)
 	if err != nil {

@@ -342,7 +342,7 @@ func (w *Worker) upload(rw http.ResponseWriter, r *http.Request) {
 func (w *Worker) models(rw http.ResponseWriter, r *http.Request) {
 	switch folder := r.PathValue("folder"); {
 	case strings.HasSuffix(r.URL.Path, "/embeddings"):
-		reply(rw, http.StatusOK, []string{})
+		reply(rw, http.StatusOK, append([]string{}, w.cfg.Embeddings...))
 	case folder == "":
 		reply(rw, http.StatusOK, []string{"checkpoints", "diffusion_models", "vae"})
 	case folder == "diffusion_models":

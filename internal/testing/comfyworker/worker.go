@@ -54,6 +54,8 @@ type Config struct {
 	// Sizes are those of model files, by name; nil: it does not tell them.
 	Sizes map[string]int64
 	Argv  []string // that it was started with; main.py unless set
+	// Embeddings are the names that /embeddings lists.
+	Embeddings []string
 	// Pages are further answers to GETs, by path.
 	Pages map[string]string
 	// Listen is where it answers; a free port of loopback unless set.

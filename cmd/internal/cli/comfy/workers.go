@@ -6,6 +6,7 @@ package comfy
 import (
 	"context"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"time"
@@ -38,6 +39,8 @@ type comfyWorkerView struct {
 	Lost     uint64   `json:"lost"`
 	Replaces bool     `json:"replaces_loaders"` // models of the cluster run on the cluster
 	Devices  []string `json:"devices"`
+	// Differences are sentences that name how it differs from other workers in node inputs and files.
+	Differences []string `json:"differences,omitempty"`
 }
 
 // comfyListView is what `comfy list` shows.
@@ -142,7 +145,8 @@ func newComfyList(env *cmdutil.Env) *cobra.Command {
 its state, its ComfyUI version and its number of node classes. The table also counts
 the prompts that a worker was given, those that were lost with it, and those that
 other clients queued there. MODELS says whether the worker runs the cluster's models
-on the cluster.`,
+on the cluster. A second table names how workers differ in node inputs,
+embeddings and the sizes of model files.`,
 		Example: `# List the workers.
 distorch comfy list
 
@@ -177,6 +181,7 @@ func newComfyWorkerView(w *pb.ComfyWorker) comfyWorkerView {
 	v := comfyWorkerView{
 		Name: w.GetRecord().GetName(), URL: w.GetRecord().GetUrl(), State: "idle", Problem: w.GetProblem(), Version: w.GetVersion(), Classes: w.GetClasses(),
 		Queued: w.GetQueued(), Prompts: w.GetPrompts(), Lost: w.GetLost(), Replaces: w.GetReplaces(), Devices: append([]string{}, w.GetDevices()...),
+		Differences: w.GetDifferences(),
 	}
 	if at := w.GetRecord().GetAddedUnix(); at > 0 {
 		v.Added = time.Unix(at, 0).UTC().Format(time.RFC3339)
@@ -212,7 +217,27 @@ func writeComfyWorkers(env *cmdutil.Env, v comfyListView) error {
 			w.Name, w.URL, w.State, w.Version, fmt.Sprint(w.Classes), fmt.Sprint(w.Prompts), fmt.Sprint(w.Lost), fmt.Sprint(w.Queued), loaders, strings.TrimSpace(w.Problem),
 		})
 	}
-	return output.WriteTable(env.Stdout, []string{"NAME", "URL", "STATE", "COMFYUI", "CLASSES", "PROMPTS", "LOST", "OTHERS", "MODELS", "PROBLEM"}, rows)
+	if err := output.WriteTable(env.Stdout, []string{"NAME", "URL", "STATE", "COMFYUI", "CLASSES", "PROMPTS", "LOST", "OTHERS", "MODELS", "PROBLEM"}, rows); err != nil {
+		return err
+	}
+	return writeDifferences(env.Stdout, v.Workers)
+}
+
+// writeDifferences lists how the workers differ, if they do.
+func writeDifferences(out io.Writer, workers []comfyWorkerView) error {
+	var rows [][]string
+	for _, w := range workers {
+		for _, difference := range w.Differences {
+			rows = append(rows, []string{w.Name, difference})
+		}
+	}
+	if len(rows) == 0 {
+		return nil
+	}
+	if _, err := fmt.Fprintln(out); err != nil {
+		return err
+	}
+	return output.WriteTable(out, []string{"WORKER", "DIFFERENCE"}, rows)
 }
 
 func newComfyRemove(env *cmdutil.Env) *cobra.Command {
