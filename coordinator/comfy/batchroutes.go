@@ -119,7 +119,7 @@ func (s *Server) uploadBatchInput(w http.ResponseWriter, r *http.Request) error 
 	}
 	sum, extension := sha256.Sum256(u.Content), path.Ext(u.Name)
 	ref := FileRef{Name: fmt.Sprintf("%s-%x%s", strings.TrimSuffix(u.Name, extension), sum[:4], extension), Type: "input"}
-	ref, err := s.cfg.Backend.Upload(r.Context(), &Upload{FileRef: ref, Content: bytes.NewReader(u.Content), Size: int64(len(u.Content))})
+	ref, err := s.cfg.Backend.Upload(r.Context(), &Upload{FileRef: ref, Owner: fileOwner(r.Context()), Content: bytes.NewReader(u.Content), Size: int64(len(u.Content))})
 	if errors.Is(err, ErrBadFile) {
 		return badBatch(fmt.Errorf("cannot store %s: %w; rename the file", plaintext.Quote(u.Name), err))
 	}
@@ -397,6 +397,9 @@ func (s *Server) serveBatchFile(w http.ResponseWriter, r *http.Request) error {
 	gone := &batchError{http.StatusNotFound, "not_found", fmt.Errorf("the file %s is no longer stored; it was evicted (comfy.storage) or damaged, or a restored backup had no results", plaintext.Quote(file.Name))}
 	if err != nil {
 		return gone
+	}
+	if isAllowed, err := s.mayDownload(r.Context(), ref); !isAllowed {
+		return cmp.Or(err, error(gone))
 	}
 	response, err := s.cfg.Backend.View(r.Context(), View{File: ref})
 	if _, ok := errors.AsType[*NoWorkerError](err); ok || errors.Is(err, ErrBadFile) {

@@ -18,7 +18,7 @@ func (s *Server) FarmHandler() http.Handler {
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		farmError(w, http.StatusNotFound, "not_found", "the dispatcher has no route %s %.200s; update distorch on all coordinators", r.Method, r.URL.Path)
 	})
-	return mux
+	return withFileOwner(mux)
 }
 
 // farmJSON answers with a value as JSON.

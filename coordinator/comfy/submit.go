@@ -88,6 +88,7 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 		ID: sub.id, Graph: []byte(c.Graph), Classes: c.Classes, Choices: c.Choices, Outputs: c.Outputs,
 		ExtraData: []byte(sub.extra.JSON()), Assigned: AssignedWorkers([]byte(c.Graph)),
 	}
+	p.Owner = fileOwner(ctx)
 	if p.ID == "" {
 		p.ID = newUUID()
 	}

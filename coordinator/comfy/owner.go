@@ -1,0 +1,44 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"net/http"
+)
+
+type fileOwnerKey struct{}
+
+// withFileOwner marks the requests of client tokens, so that their files belong to the token's name. An
+// operator's files stay shared, as do those of ComfyUI's port, whose requests do not pass here.
+func withFileOwner(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if ctx := r.Context(); !IsOperator(ctx) {
+			r = r.WithContext(context.WithValue(ctx, fileOwnerKey{}, "client/"+Caller(ctx)))
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// fileOwner returns the owner of the files that a request uploads or makes, or "" if they are shared.
+func fileOwner(ctx context.Context) string {
+	owner, _ := ctx.Value(fileOwnerKey{}).(string)
+	return owner
+}
+
+// mayDownload reports whether the caller may read a file that a result lists. A node can list any name, so
+// owning the result is not enough. A token reads only stored files, because workers do not know owners.
+func (s *Server) mayDownload(ctx context.Context, f FileRef) (bool, error) {
+	store, ok := s.cfg.Backend.(FileStore)
+	if !ok || fileOwner(ctx) == "" {
+		return true, nil
+	}
+	stored, err := store.Stat(ctx, f)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	return err == nil && stored.IsUsableBy(fileOwner(ctx)), err
+}
