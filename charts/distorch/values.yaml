@@ -226,6 +226,8 @@ comfyui:
   weights: {}
   # Space for images and videos, out of coordinator.storage.size or in the bucket.
   pictures: 4GB
+  # Size limit of one upload, at the coordinator and at the workers.
+  maxUploadSize: 100MiB
   # An S3-compatible bucket for prompts, history and files, so that any coordinator can serve
   # the API. Without one, they are on the first coordinator's claim.
   s3:

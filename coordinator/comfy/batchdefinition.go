@@ -61,7 +61,7 @@ func (s *Server) defineBatch(ctx context.Context, r *batch.Request) (*batchDefin
 	d.Prompt.Choices = slices.DeleteFunc(slices.Clone(d.Prompt.Choices), func(c Choice) bool {
 		return slices.ContainsFunc(d.Axes, func(a batch.Axis) bool { return a.Node == c.Node && a.Name == c.Input })
 	})
-	if err := s.checkValues(d); err != nil {
+	if err := s.checkValues(ctx, d); err != nil {
 		return nil, err
 	}
 	if err := s.bindBatch(ctx, d); err != nil {
@@ -138,8 +138,9 @@ func describeNodeErrors(nodeErrors jsontext.Value) error {
 }
 
 // checkValues validates the seeds and every varied value. It converts the values and sets Choices.
-func (s *Server) checkValues(d *batchDefinition) error {
-	v := newValidator(s.cfg.Backend, &s.cat, s.release())
+func (s *Server) checkValues(ctx context.Context, d *batchDefinition) error {
+	files := newFileFinder(s.cfg.Backend)
+	v := newValidator(ctx, files, &s.cat, s.release())
 	graph, err := readObject(jsontext.Value(d.Prompt.Graph))
 	if err != nil {
 		return err
@@ -168,6 +169,7 @@ func (s *Server) checkValues(d *batchDefinition) error {
 			if err != nil {
 				return fmt.Errorf("value %d of %s, %s, is invalid: %w", i+1, a.Input, plaintext.Truncate(string(value), 80, "…"), err)
 			}
+			files.locateChoices(ctx, chosen)
 			a.Values[i], choices[i] = json.RawMessage(converted), chosen
 		}
 		d.Choices = append(d.Choices, choices)

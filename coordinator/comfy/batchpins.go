@@ -53,7 +53,7 @@ func (d *batchDefinition) files() []FileRef {
 		}
 	}
 	add := func(name string) {
-		if f, err := annotated(name, "input"); err == nil {
+		if f, err := ParseFileName(name, "input"); err == nil {
 			files = append(files, f)
 		}
 	}

@@ -87,7 +87,7 @@ func (s *Server) readBatchJSON(w http.ResponseWriter, r *http.Request, limit int
 	if r.ContentLength > limit {
 		return tooLarge
 	}
-	weight := min(limit, s.cfg.MaxUploadBytes)
+	weight := min(limit, s.cfg.maxBufferedBytes())
 	if r.ContentLength >= 0 {
 		weight = min(weight, r.ContentLength)
 	}
@@ -111,7 +111,7 @@ func (s *Server) readBatchJSON(w http.ResponseWriter, r *http.Request, limit int
 // image makes a different batch, and no other client's file is replaced.
 func (s *Server) uploadBatchInput(w http.ResponseWriter, r *http.Request) error {
 	var u batch.Upload
-	if err := s.readBatchJSON(w, r, s.cfg.MaxUploadBytes/3*4+4096, &u); err != nil { // base64
+	if err := s.readBatchJSON(w, r, s.cfg.maxBufferedBytes()/3*4+4096, &u); err != nil { // base64
 		return err
 	}
 	if (FileRef{Name: u.Name, Type: "input"}).Check() != nil || len(u.Name) > maxBatchNameBytes || len(u.Content) == 0 {

@@ -41,7 +41,7 @@ func demandKey(p *Prompt, files []FileRef) string {
 // extension counts, because loaders of node packs take a file's name as plain text.
 func namedFiles(p *Prompt) (files []FileRef) {
 	add := func(name string) {
-		if f, err := annotated(name, "input"); err == nil && !slices.Contains(files, f) {
+		if f, err := ParseFileName(name, "input"); err == nil && !slices.Contains(files, f) {
 			files = append(files, f)
 		}
 	}

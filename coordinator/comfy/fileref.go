@@ -45,9 +45,6 @@ func ParseFileName(value, defaultKind string) (FileRef, error) {
 	return NewFileRef(kind, "", name)
 }
 
-// annotated is ParseFileName.
-func annotated(value, defaultKind string) (FileRef, error) { return ParseFileName(value, defaultKind) }
-
 // cutAnnotation removes a suffix such as " [output]" and returns its type, or kind without one.
 // Further spaces before the suffix belong to the name.
 func cutAnnotation(name, kind string) (string, string) {
@@ -86,16 +83,3 @@ func (e *badFileError) Error() string {
 }
 
 func (e *badFileError) Unwrap() error { return ErrBadFile }
-
-// inside says whether a path of a subfolder, which may be empty, leads out.
-func inside(sub string) bool {
-	if strings.ContainsRune(sub, 0) {
-		return false
-	}
-	sub = strings.ReplaceAll(sub, `\`, "/")
-	if strings.HasPrefix(sub, "/") || len(sub) > 1 && sub[1] == ':' {
-		return false
-	}
-	clean := path.Clean(sub)
-	return clean != ".." && !strings.HasPrefix(clean, "../")
-}

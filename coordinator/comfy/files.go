@@ -98,20 +98,20 @@ func (s *Server) uploadMask(w http.ResponseWriter, r *http.Request) { s.upload(w
 
 func (s *Server) upload(w http.ResponseWriter, r *http.Request, mask bool) {
 	if r.ContentLength > s.cfg.MaxUploadBytes {
-		s.tooLarge(w)
+		s.tooLarge(w, s.cfg.MaxUploadBytes)
 		return
 	}
 	if s.uploads.Acquire(r.Context(), 1) != nil {
 		return // the client went
 	}
 	defer s.uploads.Release(1)
-	r.Body = s.bodyOf(w, r)
+	r.Body = s.bodyOf(w, r, s.cfg.MaxUploadBytes)
 	form, err := s.readForm(r)
 	defer form.close()
 	tooLarge := (*http.MaxBytesError)(nil)
 	switch {
 	case errors.As(err, &tooLarge):
-		s.tooLarge(w)
+		s.tooLarge(w, s.cfg.MaxUploadBytes)
 		return
 	case blobstore.IsDiskFull(err):
 		s.refuseForStorage(w, fmt.Errorf("%w: free space on the disk of %s (data_dir): %w", blobstore.ErrFull, s.cfg.Dir, err))

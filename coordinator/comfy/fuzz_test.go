@@ -115,7 +115,7 @@ func FuzzUploadNames(f *testing.F) {
 		if (FileRef{name, sub, "input"}).Check() == nil && !localPath(sub, name) {
 			t.Errorf("%q in %q leads out", name, sub)
 		}
-		if ref, err := annotated(name, "input"); err == nil && !localPath(ref.Subfolder, ref.Name) {
+		if ref, err := ParseFileName(name, "input"); err == nil && !localPath(ref.Subfolder, ref.Name) {
 			t.Errorf("%q leads out: %+v", name, ref)
 		}
 	})

@@ -114,13 +114,13 @@ func sameOrigin(host, origin string) bool {
 
 // body reads a whole request; it has answered when ok is false.
 func (s *Server) body(w http.ResponseWriter, r *http.Request) (b []byte, ok bool) {
-	size := r.ContentLength
-	if size > s.cfg.MaxUploadBytes {
-		s.tooLarge(w)
+	size, limit := r.ContentLength, s.cfg.maxBufferedBytes()
+	if size > limit {
+		s.tooLarge(w, limit)
 		return nil, false
 	}
 	if size < 0 {
-		size = s.cfg.MaxUploadBytes
+		size = limit
 	}
 	if size > smallBody {
 		if err := s.bodies.Acquire(r.Context(), size); err != nil {
@@ -132,9 +132,9 @@ func (s *Server) body(w http.ResponseWriter, r *http.Request) (b []byte, ok bool
 	if r.ContentLength > 0 {
 		buf.Grow(int(min(size, 8<<20)))
 	}
-	_, err := io.Copy(&buf, s.bodyOf(w, r))
+	_, err := io.Copy(&buf, s.bodyOf(w, r, limit))
 	if tooLarge := (*http.MaxBytesError)(nil); errors.As(err, &tooLarge) {
-		s.tooLarge(w)
+		s.tooLarge(w, limit)
 		return nil, false
 	}
 	if err != nil {
@@ -146,9 +146,9 @@ func (s *Server) body(w http.ResponseWriter, r *http.Request) (b []byte, ok bool
 
 // bodyOf is a request's body, which ends with an error when it gets too large or
 // comes too slowly. The time begins with the call.
-func (s *Server) bodyOf(w http.ResponseWriter, r *http.Request) io.ReadCloser {
+func (s *Server) bodyOf(w http.ResponseWriter, r *http.Request, limit int64) io.ReadCloser {
 	b := &steadyBody{ReadCloser: r.Body, conn: http.NewResponseController(w), until: time.Now().Add(s.cfg.BodyPause)}
-	return http.MaxBytesReader(w, b, s.cfg.MaxUploadBytes)
+	return http.MaxBytesReader(w, b, limit)
 }
 
 type steadyBody struct {
@@ -168,9 +168,13 @@ func (b *steadyBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-func (s *Server) tooLarge(w http.ResponseWriter) {
+func (s *Server) tooLarge(w http.ResponseWriter, limit int64) {
+	advice := ""
+	if limit == s.cfg.MaxUploadBytes {
+		advice = "; comfy.max_upload_size raises it for uploads"
+	}
 	w.Header().Set("Connection", "close")
-	plain(w, http.StatusRequestEntityTooLarge, fmt.Sprintf("Maximum request body size exceeded: the limit is %d bytes", s.cfg.MaxUploadBytes))
+	plain(w, http.StatusRequestEntityTooLarge, fmt.Sprintf("Maximum request body size exceeded: the limit is %d bytes%s", limit, advice))
 }
 
 // readJSON reads a body that is a JSON object; it has answered when ok is false.

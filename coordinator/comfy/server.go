@@ -49,7 +49,7 @@ type Config struct {
 	// so that what they have is known from earlier; nil: there are no such workers.
 	Resting func() bool
 
-	MaxUploadBytes int64 // of one request's body, 100 MiB
+	MaxUploadBytes int64 // of one request's body, 100 MiB; only uploads may exceed maxBufferedBody
 	MaxPending     int   // prompts in the queue, 100,000
 	MaxQueueBytes  int64 // of all prompts in the queue, 512 MiB
 	HistoryEntries int   // 10,000
@@ -84,6 +84,11 @@ func (c Config) withDefaults() Config {
 	}
 	return c
 }
+
+// maxBufferedBody limits a body that is read into memory, in bytes. Uploads go to a file instead.
+const maxBufferedBody = 100 << 20
+
+func (c Config) maxBufferedBytes() int64 { return min(c.MaxUploadBytes, maxBufferedBody) }
 
 // Server is ComfyUI's API over a Backend.
 type Server struct {
@@ -147,7 +152,7 @@ func New(cfg Config) (*Server, error) {
 	s := &Server{
 		cfg: cfg, log: cfg.Log, hub: newHub(), cat: validate.Catalogue{Source: cfg.Backend.ObjectInfo},
 		sockets: semaphore.NewWeighted(int64(cfg.MaxSockets)),
-		bodies:  semaphore.NewWeighted(max(cfg.MaxUploadBytes, smallBody)),
+		bodies:  semaphore.NewWeighted(max(cfg.maxBufferedBytes(), smallBody)),
 		uploads: semaphore.NewWeighted(uploadsAtOnce),
 		queue:   newQueue(cfg), sched: newDispatcher(cfg.Backend), history: newHistory(cfg.HistoryEntries, cfg.HistoryBytes),
 		wake: make(chan struct{}, 1),
@@ -160,7 +165,7 @@ func New(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}
 	s.user, err = userdata.Open(context.Background(), userdata.Config{
-		Dir: cfg.Dir, Blobs: cfg.Blobs, MaxBodyBytes: cfg.MaxUploadBytes, Log: cfg.Log, Release: s.release, Notify: s.note,
+		Dir: cfg.Dir, Blobs: cfg.Blobs, MaxBodyBytes: cfg.maxBufferedBytes(), Log: cfg.Log, Release: s.release, Notify: s.note,
 		Query: query, ReadBody: s.body, ReadObject: s.readJSON, Fail: s.trouble, RefuseForStorage: s.refuseForStorage,
 	})
 	if err != nil {

@@ -75,11 +75,13 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	v := newValidator(s.cfg.Backend, &s.cat, speaks)
+	files := newFileFinder(s.cfg.Backend)
+	v := newValidator(ctx, files, &s.cat, speaks)
 	c, refused, err := v.Check(sub.prompt, want)
 	if refused != nil || err != nil {
 		return nil, nil, refused, err
 	}
+	files.locateChoices(ctx, c.Choices)
 	if _, named := sub.extra.Get("comfy_usage_source"); !named && source != "" {
 		sub.extra.Set("comfy_usage_source", text(source))
 	}

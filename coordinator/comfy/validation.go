@@ -4,6 +4,8 @@
 package comfy
 
 import (
+	"context"
+
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
 	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
@@ -22,12 +24,12 @@ type (
 )
 
 // newValidator returns a validator for the classes and files of a backend.
-func newValidator(backend Backend, classes *validate.Catalogue, release version.Release) *validate.Validator {
+func newValidator(ctx context.Context, files *fileFinder, classes *validate.Catalogue, release version.Release) *validate.Validator {
 	return validate.New(validate.Config{
-		Catalogue: classes, Release: release, Replacements: backend.Replacements,
+		Catalogue: classes, Release: release, Replacements: files.backend.Replacements,
 		HasFile: func(name string) bool {
-			ref, err := annotated(name, "input")
-			return err == nil && backend.HasFile(ref)
+			ref, err := ParseFileName(name, "input")
+			return err == nil && files.has(ctx, ref)
 		},
 		ExplainMissing: func(class string) string { return (&NoWorkerError{Classes: []string{class}}).Error() },
 	})

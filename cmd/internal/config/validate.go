@@ -178,6 +178,9 @@ func (c *Comfy) check(check func(key string, err error)) {
 	if c.Scale.StatefulSet != "" && c.Listen == "" {
 		check("comfy.scale.statefulset", errors.New("workers are scaled by the queue of ComfyUI's API; name its address in comfy.listen"))
 	}
+	if c.MaxUploadSize < 1_000_000 {
+		check("comfy.max_upload_size", fmt.Errorf("%s: want 1MB or more, with a unit, such as 500MB", c.MaxUploadSize))
+	}
 	if c.Storage < 100_000_000 {
 		check("comfy.storage", fmt.Errorf("%s: want 100MB or more", c.Storage))
 	}

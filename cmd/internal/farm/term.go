@@ -90,7 +90,7 @@ func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err er
 	workers.Pinned = func(file comfy.FileRef) bool { return t.server == nil || t.server.Pinned(file) }
 	isOwnEtcd := len(f.cfg.Settings.Coordinator.Etcd.Endpoints) == 0
 	queue := comfy.Config{Dir: f.cfg.Dir, Blobs: f.blobs, Records: fence.Records(isOwnEtcd), Events: f.cfg.Events, Log: f.cfg.Log}
-	queue.Order = settings.Order
+	queue.Order, queue.MaxUploadBytes = settings.Order, int64(settings.MaxUploadSize)
 	if queue.Weights, err = settings.WeightMap(); err != nil {
 		return nil, fmt.Errorf("comfy.weights: %w", err)
 	}

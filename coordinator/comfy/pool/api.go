@@ -319,6 +319,14 @@ func (a api) view(ctx context.Context, f file, q url.Values) (*http.Response, er
 }
 
 func (a api) viewRange(ctx context.Context, f file, v comfy.View) (*http.Response, error) {
+	req, err := a.viewRequest(ctx, f, v)
+	if err != nil {
+		return nil, err
+	}
+	return a.http.Do(req)
+}
+
+func (a api) viewRequest(ctx context.Context, f file, v comfy.View) (*http.Request, error) {
 	name := f.Name
 	if strings.HasSuffix(name, "]") { // ComfyUI removes one annotation, which must not be a part of the name
 		name += " [" + f.Type + "]"
@@ -336,7 +344,7 @@ func (a api) viewRange(ctx context.Context, f file, v comfy.View) (*http.Respons
 	if v.Range != "" {
 		req.Header.Set("Range", v.Range)
 	}
-	return a.http.Do(req)
+	return req, nil
 }
 
 // upload gives the worker a file. The worker may know it by another name, which

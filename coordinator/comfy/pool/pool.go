@@ -230,7 +230,7 @@ func (p *Pool) follow(ctx context.Context, g *errgroup.Group, all []Registration
 		w := &worker{
 			pool: p, registration: r, stop: stop, log: p.log.With("worker", r.Name),
 			api: api{base: r.URL, http: p.http}, client: "distorch-" + strings.ToLower(rand.Text()),
-			refresh: make(chan struct{}, 1),
+			refresh: make(chan struct{}, 1), own: newOwnFiles(),
 		}
 		p.workers[name] = w
 		g.Go(func() error { defer stop(); return w.run(wctx) })

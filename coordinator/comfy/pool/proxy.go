@@ -4,13 +4,9 @@
 package pool
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
-	"io/fs"
 	"net/http"
 	"net/url"
 	"slices"
@@ -28,16 +24,7 @@ func (p *Pool) HasFile(f comfy.FileRef) bool {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if f.Type != kindInput {
-		return false
-	}
-	name := annotation(f, "")
-	for _, w := range p.known() {
-		if w.listed[name] {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(p.known(), func(w *worker) bool { return w.lists(f) })
 }
 
 func drop(resp *http.Response) {
@@ -46,68 +33,15 @@ func drop(resp *http.Response) {
 	}
 }
 
-// Upload implements comfy.Backend. A mask is put on its picture by a worker, as
-// pictures are not read here.
+// Upload implements comfy.Backend.
 func (p *Pool) Upload(ctx context.Context, u *comfy.Upload) (comfy.FileRef, error) {
 	if err := valid(u.FileRef); err != nil {
 		return comfy.FileRef{}, err
 	}
-	if u.Original == nil {
-		return p.store.keep(ctx, u)
+	if u.Original != nil {
+		return p.uploadMask(ctx, u)
 	}
-	original, err := p.store.open(ctx, *u.Original)
-	if errors.Is(err, fs.ErrNotExist) {
-		return u.FileRef, nil // as ComfyUI answers: nothing is stored
-	}
-	if err != nil {
-		return comfy.FileRef{}, err
-	}
-	defer original.Close()
-	var last error = &comfy.NoWorkerError{}
-	for _, w := range p.living() {
-		if _, err := original.Seek(0, io.SeekStart); err != nil {
-			return comfy.FileRef{}, err
-		}
-		if _, err := u.Content.Seek(0, io.SeekStart); err != nil {
-			return comfy.FileRef{}, err
-		}
-		made, err := p.masked(ctx, w, u, original)
-		if err == nil {
-			return made, nil
-		}
-		last = err
-	}
-	return comfy.FileRef{}, fmt.Errorf("put a mask on %s: %w", nameOf(*u.Original), last)
-}
-
-func (p *Pool) masked(ctx context.Context, w *worker, u *comfy.Upload, original io.Reader) (file, error) {
-	lent := file{Type: kindTemp, Subfolder: "distorch", Name: u.Original.Name}
-	theirs, err := w.api.upload(ctx, "/upload/image", lent, false, nil, original)
-	if err != nil {
-		return file{}, err
-	}
-	ref, err := json.Marshal(map[string]string{"filename": theirs.Name, "subfolder": theirs.Subfolder, "type": theirs.Type})
-	if err != nil {
-		return file{}, err
-	}
-	mask := file{Type: kindTemp, Subfolder: "distorch", Name: u.Name}
-	theirs, err = w.api.upload(ctx, "/upload/mask", mask, true, map[string]string{"original_ref": string(ref)}, u.Content)
-	if err != nil {
-		return file{}, err
-	}
-	resp, err := w.api.view(ctx, theirs, nil)
-	if err != nil {
-		return file{}, err
-	}
-	defer resp.Body.Close()
-	if resp.StatusCode != http.StatusOK {
-		return file{}, &statusError{"/view", resp.StatusCode, nil}
-	}
-	content, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return file{}, err
-	}
-	return p.store.keep(ctx, &comfy.Upload{FileRef: u.FileRef, Overwrite: u.Overwrite, Owner: u.Owner, Content: bytes.NewReader(content)})
+	return p.store.keep(ctx, u)
 }
 
 // Get implements comfy.Backend. Lists of several workers are one list, each element

@@ -69,7 +69,7 @@ func (p *Pool) takes(w *worker, d *demand, c comfy.Choice) (why string, ok bool)
 	}
 	in := class.inputs[c.Input]
 	if in.brings || c.File {
-		return "", w.listed[c.Value] || p.store.has(annotated(c.Value)) || !p.listsElsewhere(w, c.Value)
+		return "", p.canLoad(w, c.Value)
 	}
 	if _, listed := in.spelt(c.Value); listed || in.options == nil {
 		return "", true
@@ -80,11 +80,6 @@ func (p *Pool) takes(w *worker, d *demand, c comfy.Choice) (why string, ok bool)
 		return at.why, at.inputs != nil
 	}
 	return "", false
-}
-
-// listsElsewhere reports whether another worker has an input file. The lock is held.
-func (p *Pool) listsElsewhere(w *worker, name string) bool {
-	return slices.ContainsFunc(p.known(), func(o *worker) bool { return o != w && o.listed[name] })
 }
 
 // find lists the workers that can run a prompt, or the first part of a split one. The lock is held.

@@ -55,6 +55,7 @@ type worker struct {
 	sizes          map[modelFile]int64            // of those, where it says
 	renamed        map[string][]comfy.Replacement // of its node classes, by the old one
 	inventory      inventory
+	own            ownFiles
 	stats          comfy.SystemStats
 	foreign        int      // prompts in its queue that are not ours
 	recent         []string // ids of our last prompts on it
@@ -158,6 +159,7 @@ func (w *worker) runConnection(ctx context.Context) error {
 	})
 	g.Go(func() error { return w.listen(gctx, s) })
 	g.Go(func() error { return w.ping(gctx, s) })
+	g.Go(func() error { return w.probeFiles(gctx) })
 	g.Go(func() error {
 		for _, id := range w.up() {
 			if err := w.within(gctx, func(ctx context.Context) error { return w.api.withdraw(ctx, id) }); err != nil {

@@ -33,6 +33,7 @@
 {{- fail "comfyui.weights have no effect in the order number; set comfyui.order to fair" }}
 {{- end }}
 - {name: DISTORCH_COMFY_STORAGE, value: {{ $c.pictures | quote }}}
+- {name: DISTORCH_COMFY_MAX_UPLOAD_SIZE, value: {{ default "100MiB" $c.maxUploadSize | quote }}}
 - {name: DISTORCH_COMFY_SCALE_STATEFULSET, value: {{ $name }}-comfyui}
 - {name: DISTORCH_COMFY_SCALE_MIN, value: {{ $c.workers.min | quote }}}
 - {name: DISTORCH_COMFY_SCALE_MAX, value: {{ $c.workers.max | quote }}}

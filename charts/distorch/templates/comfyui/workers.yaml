@@ -134,6 +134,10 @@ spec:
             - --temp-directory=/tmp
             - --database-url=sqlite:////comfyui/user/comfyui.db
             - --extra-model-paths-config=/etc/comfyui/paths.yaml
+            {{- $uploadMiB := div (include "distorch.bytes" (trimSuffix "B" (default "100MiB" $c.maxUploadSize)) | int64) 1048576 }}
+            {{- if gt $uploadMiB 100 }}
+            - --max-upload-size={{ add1 $uploadMiB }}
+            {{- end }}
             {{- range $c.args }}
             - {{ . | quote }}
             {{- end }}

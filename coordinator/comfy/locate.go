@@ -1,0 +1,62 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"context"
+	"time"
+)
+
+// maxLocateTime limits how long one prompt or batch waits for workers' answers about their own files.
+const maxLocateTime = 5 * time.Second
+
+// FileLocator is a Backend that can ask workers for their own files, which their menus may not list.
+type FileLocator interface {
+	// LocateFile asks all connected workers for a file that the farm does not store, and records the answers
+	// for Check and Reserve. It reports false only if no worker can have the file: a worker that has not
+	// answered when ctx or a short timeout ends may have it.
+	LocateFile(ctx context.Context, f FileRef) bool
+}
+
+// fileFinder finds the input files of one submission. It asks the workers at most once for each file.
+// It is not safe for concurrent use.
+type fileFinder struct {
+	backend   Backend
+	found     map[FileRef]bool // answers of LocateFile
+	remaining time.Duration    // of maxLocateTime
+}
+
+func newFileFinder(backend Backend) *fileFinder {
+	return &fileFinder{backend: backend, found: map[FileRef]bool{}, remaining: maxLocateTime}
+}
+
+// has reports whether the farm stores f or a worker may have it.
+func (d *fileFinder) has(ctx context.Context, f FileRef) bool {
+	return d.locate(ctx, f) || d.backend.HasFile(f)
+}
+
+// locateChoices asks the workers for all files that a prompt names, including those that validation found in a menu.
+func (d *fileFinder) locateChoices(ctx context.Context, choices []Choice) {
+	for _, c := range choices {
+		if f, err := ParseFileName(c.Value, "input"); c.File && err == nil {
+			d.locate(ctx, f)
+		}
+	}
+}
+
+func (d *fileFinder) locate(ctx context.Context, f FileRef) bool {
+	if fileOwner(ctx) != "" && f.Type != "input" { // a worker's results may belong to other clients
+		return false
+	}
+	locator, ok := d.backend.(FileLocator)
+	if found, isAsked := d.found[f]; isAsked || !ok {
+		return found
+	}
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, d.remaining)
+	defer cancel()
+	d.found[f] = locator.LocateFile(ctx, f)
+	d.remaining -= time.Since(began)
+	return d.found[f]
+}
