@@ -13,6 +13,7 @@ import (
 	"io/fs"
 	"net/http"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
@@ -72,7 +73,10 @@ func (w *worker) applyMask(ctx context.Context, u *comfy.Upload, original io.Rea
 	if err != nil {
 		return 0, err
 	}
-	ref, err := json.Marshal(map[string]string{"filename": source.Name + " [" + source.Type + "]", "subfolder": source.Subfolder, "type": source.Type})
+	if strings.HasSuffix(source.Name, "]") { // ComfyUI removes one annotation
+		source.Name += " [" + source.Type + "]"
+	}
+	ref, err := json.Marshal(map[string]string{"filename": source.Name, "subfolder": source.Subfolder, "type": source.Type})
 	if err = errors.Join(err, rewind(u.Content), rewind(out), out.Truncate(0)); err != nil {
 		return 0, err
 	}
