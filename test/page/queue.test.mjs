@@ -73,6 +73,7 @@ test("the queue of a real coordinator can be watched and controlled", async (t) 
   writeFileSync(join(cluster.dir, "posters.json"), JSON.stringify(readWorkflow()));
   await cluster.command("comfy", "submit", "posters.json", "--seeds", "1..14", "--name", "posters", "--detach");
   await text(page, "2 prompts running and 12 waiting");
+  await text(page, "seed 3");
   const body = JSON.stringify({ prompt: readWorkflow() });
   assert.equal((await fetch(`http://${api}/prompt`, { method: "POST", body })).status, 200);
   await text(page, "Clients take turns by weight");
@@ -95,6 +96,7 @@ test("the queue of a real coordinator can be watched and controlled", async (t) 
   await text(page, "14 cancelled");
   await confirm(page, "Retry posters", "Retry");
   await text(page, "0 of 14 done · 14 waiting");
+  await page.locator(".queue-batches").getByText("Waiting", { exact: true }).waitFor();
   await confirm(page, "Resume the queue");
   await text(page, "2 prompts running");
 });

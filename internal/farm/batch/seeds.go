@@ -9,6 +9,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
@@ -18,6 +19,8 @@ var (
 	seedName = regexp.MustCompile(`(?i)(^|[_. ])seed(_?(value|num|number|int)|_?[0-9]+)?$`)
 	// valueName matches the inputs in which primitive nodes hold their value.
 	valueName = regexp.MustCompile(`(?i)^(value|int|integer|number)$`)
+	// selectorName matches the inputs that choose the branch of a switch.
+	selectorName = regexp.MustCompile(`(?i)switch|select|index|bool|cond`)
 	// wholeNumber matches a JSON number or string with an integer, which ComfyUI converts to one.
 	wholeNumber = regexp.MustCompile(`^(-?[0-9]+(\.0+)?|"-?[0-9]+")$`)
 )
@@ -67,12 +70,12 @@ func (w Workflow) isSeed(in Input) bool {
 func (w Workflow) traceSeed(seed Input, isVaried func(Input) bool) ([]Input, error) {
 	first := source(w[seed.Node].Inputs[seed.Name])
 	var integers, constants []Input // upstream of the seed; constants are in nodes without links
-	hasVaried := false
+	hasSeed, hasVaried := false, false
 	for _, id := range w.upstream(first) {
 		for _, name := range slices.Sorted(maps.Keys(w[id].Inputs)) {
 			switch in := (Input{id, name}); {
 			case w.isSeed(in): // SeedInputs visits this one too.
-				return nil, nil
+				hasSeed = true
 			case isVaried(in):
 				hasVaried = true
 			case wholeNumber.Match(w[id].Inputs[name]):
@@ -84,6 +87,9 @@ func (w Workflow) traceSeed(seed Input, isVaried func(Input) bool) ([]Input, err
 		}
 	}
 	switch {
+	case hasSeed && !w.hasFixedBranch(first):
+		return nil, nil
+	case hasSeed: // The switch may select the fixed value.
 	case len(constants) == 1 && w.isSeedSource(constants[0].Node, first):
 		return constants, nil
 	case len(constants) == 0 && hasVaried:
@@ -95,6 +101,24 @@ func (w Workflow) traceSeed(seed Input, isVaried func(Input) bool) ([]Input, err
 		fix += ", or omit the seeds and vary one of " + plaintext.List(names, maxListed+1)
 	}
 	return nil, fmt.Errorf("seeds: input %s comes from node %s, and it is unclear which value is the seed; %s", seed, w.describe(first), fix)
+}
+
+// hasFixedBranch reports whether a switch at or upstream of a node can select a value without any seed.
+func (w Workflow) hasFixedBranch(id string) bool {
+	hasSeed := func(id string) bool {
+		return slices.ContainsFunc(slices.Collect(maps.Keys(w[id].Inputs)), func(name string) bool { return w.isSeed(Input{id, name}) })
+	}
+	for _, id := range w.upstream(id) {
+		if !strings.Contains(strings.ToLower(w[id].Class), "switch") {
+			continue
+		}
+		for name, value := range w[id].Inputs {
+			if IsLink(value) && !selectorName.MatchString(name) && !slices.ContainsFunc(w.upstream(source(value)), hasSeed) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // upstream returns a node and all nodes on which it depends, each once.

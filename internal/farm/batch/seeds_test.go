@@ -23,6 +23,8 @@ func TestSeedsAreFollowedThroughLinks(t *testing.T) {
 		{`"a":["3",0],"b":["4",0]|"seed":7|"value":1`, "", "[3.seed 9.noise_seed]"},
 		{`"value":7`, "2", "[9.noise_seed]"},
 		{`"a":["3",0],"b":["4",0]|"value":7|"value":1`, "", "vary one of 3.value, 4.value"},
+		{`"on_true":["3",0],"on_false":["4",0]|"seed":7|"value":1`, "", "comes from node 2 (Switch)"},
+		{`"on_true":["3",0],"on_false":["4",0],"switch":["5",0]|"seed":7|"seed":1|"value":true`, "", "[3.seed 4.seed 9.noise_seed]"},
 		{`"min":0,"max":9`, "", unclear},
 		{`"image":["3",0]|"width":["4",0]|"value":512`, "", unclear},
 		{`"text":"now"`, "", unclear},
@@ -32,6 +34,7 @@ func TestSeedsAreFollowedThroughLinks(t *testing.T) {
 		for i, inputs := range strings.Split(c.nodes, "|") {
 			text += fmt.Sprintf(`,"%d":{"class_type":"N","inputs":{%s}}`, i+2, inputs)
 		}
+		text = strings.Replace(text, `"N","inputs":{"on_true"`, `"Switch","inputs":{"on_true"`, 1)
 		w, err := ParseWorkflow([]byte(text + "}"))
 		if err != nil {
 			t.Fatal(err)
