@@ -197,11 +197,11 @@ test-chart: ## what the Helm chart writes, for each file of values in charts/dis
 test-image: $(BIN)/distorch ## the container image: its program run from nothing else, and a push to a registry of the test's (Linux)
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) -C tools test ./image ./packaging
 
-test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root), and 14 on the queue
+test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root), and 28 on the queue
 	$(GO) run ./test/chaos -seeds 1-37 -again -where-possible $(CHAOSFLAGS)
 	$(GO) run ./test/chaos/queue -distorch $(BIN)/distorch-chaos -last 14 -farms 2
 
-chaos-queue: $(BIN)/distorch ## 200 faults while ComfyUI's API has prompts queued and running (Linux)
+chaos-queue: $(BIN)/distorch ## 200 process faults and 200 file faults while ComfyUI's API has prompts queued and running (Linux)
 	$(GO) run ./test/chaos/queue $(CHAOSFLAGS)
 
 SEEDS ?= 1-300

@@ -12,40 +12,14 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"strconv"
 
 	"golang.org/x/sys/unix"
 )
 
-const diskBytes = 256 << 20
-
-// disk is a file system in RAM that is mounted nowhere: it lives as long as this
-// process has it open, and nothing of it is left after a kill.
-type disk struct{ root *os.File }
-
-func newDisk() (*disk, error) {
-	fs, err := unix.Fsopen("tmpfs", unix.FSOPEN_CLOEXEC)
-	if err != nil {
-		return nil, fmt.Errorf("a disk of its own for each process: %w; run as root", err)
-	}
-	defer unix.Close(fs)
-	if err := errors.Join(unix.FsconfigSetString(fs, "size", strconv.Itoa(diskBytes)), unix.FsconfigCreate(fs)); err != nil {
-		return nil, fmt.Errorf("a disk of %d bytes: %w", diskBytes, err)
-	}
-	fd, err := unix.Fsmount(fs, unix.FSMOUNT_CLOEXEC, 0)
-	if err != nil {
-		return nil, fmt.Errorf("a disk of %d bytes: %w", diskBytes, err)
-	}
-	return &disk{os.NewFile(uintptr(fd), "disk")}, nil
-}
-
-// path is the disk's folder for other processes.
-func (d *disk) path() string { return fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), d.root.Fd()) }
-
 const filler = "filler"
 
 func fillDisk(_ context.Context, w *world, name string) error {
-	f, err := os.Create(filepath.Join(w.disks[name].path(), filler))
+	f, err := os.Create(filepath.Join(w.disks[name].Path(), filler))
 	if err != nil {
 		return err
 	}
@@ -63,5 +37,5 @@ type zeroes struct{}
 func (zeroes) Read(b []byte) (int, error) { clear(b); return len(b), nil }
 
 func freeDisk(_ context.Context, w *world, name string) error {
-	return os.Remove(filepath.Join(w.disks[name].path(), filler))
+	return os.Remove(filepath.Join(w.disks[name].Path(), filler))
 }

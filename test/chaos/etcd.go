@@ -38,7 +38,7 @@ func (w *world) etcdLeader(ctx context.Context) (string, error) {
 
 // metrics is what a process tells Prometheus, on its host alone.
 func (w *world) metrics(ctx context.Context, name string) (string, error) {
-	raw, err := os.ReadFile(filepath.Join(w.disks[name].path(), "data", "health.json"))
+	raw, err := os.ReadFile(filepath.Join(w.disks[name].Path(), "data", "health.json"))
 	if err != nil {
 		return "", err
 	}

@@ -44,7 +44,7 @@ func (w *world) measure() (map[string]usage, error) {
 			text, _ := os.ReadFile(dir + "/task/" + t.Name() + "/children")
 			u.children += len(strings.Fields(string(text)))
 		}
-		err = filepath.WalkDir(filepath.Join(w.disks[p.Name].path(), "data"), func(path string, d fs.DirEntry, err error) error {
+		err = filepath.WalkDir(filepath.Join(w.disks[p.Name].Path(), "data"), func(path string, d fs.DirEntry, err error) error {
 			if err == nil && !d.IsDir() && strings.Contains(d.Name(), ".tmp") && !strings.Contains(path, "/etcd/") {
 				u.left = append(u.left, d.Name())
 			}

@@ -21,6 +21,7 @@ import (
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/chaos/internal/ramdisk"
 )
 
 const (
@@ -68,7 +69,7 @@ type world struct {
 	web          *cluster.Web
 	coordinators int
 	dir          string // of this cluster alone; close removes it
-	disks        map[string]*disk
+	disks        map[string]*ramdisk.Disk
 	original     *cluster.Deployment // before the fault
 	outages      map[string]int      // by node, since the coordinators started
 	pilot        *pilot
@@ -93,7 +94,7 @@ func (c worldConfig) models() string { return filepath.Join(c.dir, "models") }
 func (c worldConfig) calibrated() string { return filepath.Join(c.dir, "calibrated") }
 
 func newWorld(ctx context.Context, cfg worldConfig, s *setup) (_ *world, err error) {
-	w := &world{setup: s, coordinators: cfg.coordinators, disks: map[string]*disk{}, outages: map[string]int{}}
+	w := &world{setup: s, coordinators: cfg.coordinators, disks: map[string]*ramdisk.Disk{}, outages: map[string]int{}}
 	if w.dir, err = os.MkdirTemp(cfg.dir, "world-"); err != nil {
 		return nil, err
 	}
@@ -107,12 +108,12 @@ func newWorld(ctx context.Context, cfg worldConfig, s *setup) (_ *world, err err
 		Coordinators: cfg.coordinators, Client: s.clientHost(),
 		Env: []string{"DISTORCH_CHAOS_CLOCK=" + clockFile(w.dir), "DISTORCH_LOG_LEVEL=info"},
 		State: func(name string) (string, error) {
-			d, err := newDisk()
+			d, err := ramdisk.New()
 			if err != nil {
 				return "", err
 			}
 			w.disks[name] = d
-			return filepath.Join(d.path(), "data"), nil
+			return filepath.Join(d.Path(), "data"), nil
 		},
 	})
 	if err != nil {
@@ -234,7 +235,7 @@ func (w *world) close() error {
 		errs = append(errs, w.c.Stop())
 	}
 	for _, d := range w.disks {
-		errs = append(errs, d.root.Close())
+		errs = append(errs, d.Close())
 	}
 	return errors.Join(append(errs, os.RemoveAll(w.dir))...)
 }

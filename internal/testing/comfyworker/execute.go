@@ -86,11 +86,7 @@ func (w *Worker) problems(n Node) (out []any) {
 		}
 		if n.Class == "LoadImage" {
 			w.mu.Lock()
-			sub, file, found := strings.Cut(strings.TrimSuffix(value, " [input]"), "/")
-			if !found {
-				sub, file = "", strings.TrimSuffix(value, " [input]")
-			}
-			_, there := w.files[key("input", sub, file)]
+			_, there := w.files[loadedKey(value)]
 			w.mu.Unlock()
 			if there {
 				continue
@@ -102,6 +98,27 @@ func (w *Worker) problems(n Node) (out []any) {
 		})
 	}
 	return out
+}
+
+// loadedKey returns the key of the file that a loader's value names, such as "sub/a.png [output]".
+func loadedKey(value string) string {
+	for _, kind := range []string{"input", "output", "temp"} {
+		if name, ok := strings.CutSuffix(value, " ["+kind+"]"); ok {
+			return key(kind, "", name)
+		}
+	}
+	return key("input", "", value)
+}
+
+// loadImages reads the files of a prompt's LoadImage nodes for Config.Render. The lock is held.
+func (w *Worker) loadImages(it *item) {
+	it.loaded = map[string][]byte{}
+	for id, n := range it.nodes {
+		var value string
+		if w.cfg.Render != nil && n.Class == "LoadImage" && json.Unmarshal(n.Inputs["image"], &value) == nil {
+			it.loaded[id] = w.files[loadedKey(value)]
+		}
+	}
 }
 
 // links are the nodes that a node takes outputs of, in the order of their names.
@@ -137,6 +154,7 @@ func (it *item) signature(id string, memo map[string]string) string {
 	n := it.nodes[id]
 	var b strings.Builder
 	b.WriteString(n.Class)
+	b.Write(it.loaded[id])
 	for _, name := range slices.Sorted(maps.Keys(n.Inputs)) {
 		var l []json.RawMessage
 		var from string
@@ -227,6 +245,7 @@ func (w *Worker) run(process, ctx context.Context, it *item) {
 		return
 	}
 	w.mu.Lock()
+	w.loadImages(it)
 	w.tell(it, "execution_start", map[string]any{})
 	cached := []string{}
 	for _, id := range it.order {
@@ -417,6 +436,9 @@ func (w *Worker) save(it *item, n Node) json.RawMessage {
 	w.counters[kind+"/"+subfolder+"/"+prefix]++
 	name := fmt.Sprintf("%s_%05d_.png", prefix, w.counters[kind+"/"+subfolder+"/"+prefix])
 	w.files[key(kind, subfolder, name)] = picture(it.signature(n.ID, map[string]string{}), true)
+	if w.cfg.Render != nil {
+		w.files[key(kind, subfolder, name)] = w.cfg.Render(it.nodes, it.loaded)
+	}
 	ui, err := json.Marshal(map[string]any{"images": []any{map[string]any{"filename": name, "subfolder": subfolder, "type": kind}}})
 	if err != nil {
 		panic(err)

@@ -45,6 +45,11 @@ type Config struct {
 	// its error is the node's exception. step is 0, or counts the steps of a sampler
 	// from 1. An interrupt ends ctx.
 	Node func(ctx context.Context, n Node, step int) error
+	// Render, if not nil, returns the content of a saved image. loaded has the bytes that each LoadImage
+	// node has read, by node id. A changed file then also invalidates the cache, as in ComfyUI.
+	Render func(nodes map[string]Node, loaded map[string][]byte) []byte
+	// Intercept, if not nil, wraps the worker's routes.
+	Intercept func(http.Handler) http.Handler
 	// Begin is how long a prompt takes before its first message. A real ComfyUI needs
 	// some milliseconds, and clients have races that they win by these alone.
 	Begin   time.Duration
@@ -115,6 +120,7 @@ type item struct {
 	messages []any
 	state    string
 	received map[string]string // values, by DistorchReceive node
+	loaded   map[string][]byte // see Config.Render
 }
 
 // Start makes a worker that answers.
@@ -172,6 +178,9 @@ func (w *Worker) serve(l net.Listener) {
 	ctx, stop := context.WithCancel(context.Background())
 	w.stop, w.address = stop, l.Addr().String()
 	w.server = &http.Server{Handler: w.routes(), ReadHeaderTimeout: time.Minute}
+	if w.cfg.Intercept != nil {
+		w.server.Handler = w.cfg.Intercept(w.server.Handler)
+	}
 	served := make(chan struct{})
 	go func() {
 		defer close(served)

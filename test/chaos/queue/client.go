@@ -9,8 +9,10 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
+	"mime/multipart"
 	"net/http"
 	"sync"
 	"time"
@@ -37,10 +39,15 @@ type api struct{ address string }
 
 // call returns the body of an answer with status 200.
 func (a api) call(ctx context.Context, method, path string, body []byte) ([]byte, error) {
-	req, err := http.NewRequestWithContext(ctx, method, "http://"+a.address+path, bytes.NewReader(body))
+	return a.send(ctx, method, path, "application/json", bytes.NewReader(body))
+}
+
+func (a api) send(ctx context.Context, method, path, contentType string, body io.Reader) ([]byte, error) {
+	req, err := http.NewRequestWithContext(ctx, method, "http://"+a.address+path, body)
 	if err != nil {
 		return nil, err
 	}
+	req.Header.Set("Content-Type", contentType)
 	req.Close = true
 	res, err := http.DefaultClient.Do(req)
 	if err != nil {
@@ -52,6 +59,69 @@ func (a api) call(ctx context.Context, method, path string, body []byte) ([]byte
 		err = fmt.Errorf("%s %s: status %d: %.200s", method, path, res.StatusCode, answer)
 	}
 	return answer, err
+}
+
+// submit sends the body of a prompt, and returns its id.
+func (a api) submit(ctx context.Context, body []byte) (string, error) {
+	answer, err := a.call(ctx, http.MethodPost, "/prompt", body)
+	var accepted struct {
+		ID string `json:"prompt_id"`
+	}
+	if err == nil {
+		err = json.Unmarshal(answer, &accepted)
+	}
+	return accepted.ID, err
+}
+
+// upload stores an input file, and overwrites any file of that name.
+func (a api) upload(ctx context.Context, name string, content []byte) error {
+	body, contentType := uploadForm(name, content, map[string]string{"overwrite": "true"})
+	_, err := a.send(ctx, http.MethodPost, "/upload/image", contentType, body)
+	return err
+}
+
+// uploadForm returns the body of an upload. Its errors are ignored, because writing to memory cannot fail.
+func uploadForm(name string, content []byte, fields map[string]string) (body *bytes.Buffer, contentType string) {
+	body = new(bytes.Buffer)
+	form := multipart.NewWriter(body)
+	for key, value := range fields {
+		_ = form.WriteField(key, value)
+	}
+	part, _ := form.CreateFormFile("image", name)
+	_, _ = part.Write(content)
+	_ = form.Close()
+	return body, form.FormDataContentType()
+}
+
+// outcome is the part of a history entry that the checks read.
+type outcome struct {
+	Status  struct{ Completed bool }
+	Outputs map[string]struct{ Images []struct{ Filename string } }
+}
+
+func (a api) historyEntry(ctx context.Context, id string) (string, error) {
+	answer, err := a.call(ctx, http.MethodGet, "/history/"+id, nil)
+	if err != nil {
+		return "", err
+	}
+	var entries map[string]json.RawMessage
+	if err := json.Unmarshal(answer, &entries); err != nil || entries[id] == nil {
+		return "", errors.Join(err, errors.New("it is not in the history"))
+	}
+	return string(entries[id]), nil
+}
+
+func (a api) awaitEmptyQueue(ctx context.Context) error {
+	return retry(ctx, func() error {
+		answer, err := a.call(ctx, http.MethodGet, "/prompt", nil)
+		var status struct {
+			Info map[string]int `json:"exec_info"`
+		}
+		if err == nil && (json.Unmarshal(answer, &status) != nil || status.Info["queue_remaining"] != 0) {
+			err = fmt.Errorf("the queue does not become empty: %s", answer)
+		}
+		return err
+	})
 }
 
 // retry calls attempt until it succeeds. When ctx ends, it returns the last complete attempt's error.

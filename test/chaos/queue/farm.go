@@ -11,12 +11,14 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/chaos/internal/ramdisk"
 )
 
 const (
@@ -26,15 +28,20 @@ const (
 
 // farm is a coordinator with its workers.
 type farm struct {
+	binary  string
 	dir     string
+	dataDir string        // of the coordinator
+	disk    *ramdisk.Disk // holds dataDir; may be nil
 	api     api
 	cluster *cluster.Cluster
 	workers [workerCount]*comfyworker.Worker
 	runs    atomic.Int64 // samplings that workers began
+
+	copyFault atomic.Pointer[copyFault]
 }
 
-func startFarm(ctx context.Context, binary string) (_ *farm, err error) {
-	f := &farm{}
+func startFarm(ctx context.Context, binary string, needsRAMDisk bool) (_ *farm, err error) {
+	f := &farm{binary: binary}
 	defer func() {
 		if err != nil {
 			f.stop()
@@ -43,11 +50,19 @@ func startFarm(ctx context.Context, binary string) (_ *farm, err error) {
 	if f.dir, err = os.MkdirTemp("", "distorch-chaos-"); err != nil {
 		return nil, err
 	}
+	f.dataDir = filepath.Join(f.dir, "data")
+	if needsRAMDisk {
+		if f.disk, err = ramdisk.New(); err != nil {
+			return nil, err
+		}
+		f.dataDir = filepath.Join(f.disk.Path(), "data")
+	}
+	state := func(string) (string, error) { return f.dataDir, nil }
 	if f.api.address, err = cluster.FreeAddress(ctx); err != nil {
 		return nil, err
 	}
 	env := []string{"DISTORCH_COMFY_LISTEN=" + f.api.address, "DISTORCH_HEALTH_LISTEN=127.0.0.1:0", "DISTORCH_LOG_LEVEL=info"}
-	if f.cluster, err = cluster.Start(ctx, cluster.Config{Binary: binary, Dir: f.dir, Env: env}); err != nil {
+	if f.cluster, err = cluster.Start(ctx, cluster.Config{Binary: binary, Dir: f.dir, Env: env, State: state}); err != nil {
 		return nil, err
 	}
 	for i := range f.workers {
@@ -71,6 +86,7 @@ func (f *farm) workerConfig(index int) comfyworker.Config {
 		Files: map[string][]string{
 			"UNETLoader.unet_name": {"flux.safetensors"}, "CLIPLoader.clip_name": {"clip.safetensors"}, "VAELoader.vae_name": {"vae.safetensors"},
 		},
+		Render: render, Intercept: f.interceptCopies,
 		Node: func(ctx context.Context, _ comfyworker.Node, step int) error {
 			if step == 1 {
 				f.runs.Add(1)
@@ -96,6 +112,9 @@ func (f *farm) stop() {
 		if w != nil {
 			w.Kill()
 		}
+	}
+	if f.disk != nil {
+		_ = f.disk.Close()
 	}
 	_ = os.RemoveAll(f.dir)
 }
@@ -147,6 +166,11 @@ func killWorker(ctx context.Context, f *farm, random *rand.Rand) error {
 	i := random.IntN(workerCount)
 	f.workers[i].Kill()
 	sleepUpTo(ctx, random, 300*time.Millisecond)
+	return f.restartWorker(i)
+}
+
+// restartWorker starts a killed worker again, without its files.
+func (f *farm) restartWorker(i int) error {
 	w, err := comfyworker.Restart(f.workerConfig(i), f.workers[i].Address())
 	if err == nil {
 		f.workers[i] = w

@@ -87,15 +87,9 @@ func (t *trial) client() string { return fmt.Sprint("seed-", t.seed) }
 func (t *trial) submit(ctx context.Context, index uint64) error {
 	body := fmt.Appendf(nil, `{"client_id": %q, "prompt": `+workflow+`}`, t.client(), 100*t.seed+index)
 	return retry(ctx, func() error {
-		answer, err := t.api.call(ctx, http.MethodPost, "/prompt", body)
-		var accepted struct {
-			ID string `json:"prompt_id"`
-		}
+		id, err := t.api.submit(ctx, body)
 		if err == nil {
-			err = json.Unmarshal(answer, &accepted)
-		}
-		if err == nil {
-			t.accepted = append(t.accepted, accepted.ID)
+			t.accepted = append(t.accepted, id)
 		}
 		return err
 	})
@@ -110,23 +104,11 @@ func (t *trial) submitAndFollow(ctx context.Context) error {
 		}
 	}
 	for _, id := range t.accepted {
-		if err := retry(ctx, func() (err error) { t.entries[id], err = t.historyEntry(ctx, id); return err }); err != nil {
+		if err := retry(ctx, func() (err error) { t.entries[id], err = t.api.historyEntry(ctx, id); return err }); err != nil {
 			return fmt.Errorf("prompt %s was lost: %w", id, err)
 		}
 	}
 	return nil
-}
-
-func (t *trial) historyEntry(ctx context.Context, id string) (string, error) {
-	answer, err := t.api.call(ctx, http.MethodGet, "/history/"+id, nil)
-	if err != nil {
-		return "", err
-	}
-	var entries map[string]json.RawMessage
-	if err := json.Unmarshal(answer, &entries); err != nil || entries[id] == nil {
-		return "", errors.Join(err, errors.New("it is not in the history"))
-	}
-	return string(entries[id]), nil
 }
 
 // prepareBatch submits a batch, and returns a function that waits for it and checks its images.
@@ -153,16 +135,7 @@ func (t *trial) prepareBatch(ctx context.Context) (func() error, error) {
 
 // check waits for an empty queue, and then verifies that each accepted prompt ended once, with its image.
 func (t *trial) check(ctx context.Context) error {
-	err := retry(ctx, func() error {
-		answer, err := t.api.call(ctx, http.MethodGet, "/prompt", nil)
-		var status struct {
-			Info map[string]int `json:"exec_info"`
-		}
-		if err == nil && (json.Unmarshal(answer, &status) != nil || status.Info["queue_remaining"] != 0) {
-			err = fmt.Errorf("the queue does not become empty: %s", answer)
-		}
-		return err
-	})
+	err := t.api.awaitEmptyQueue(ctx)
 	for _, id := range t.accepted {
 		if problem := t.checkPrompt(ctx, id); problem != nil {
 			err = errors.Join(err, fmt.Errorf("prompt %s: %w", id, problem))
@@ -173,16 +146,13 @@ func (t *trial) check(ctx context.Context) error {
 
 func (t *trial) checkPrompt(ctx context.Context, id string) error {
 	var now string
-	if err := retry(ctx, func() (err error) { now, err = t.historyEntry(ctx, id); return err }); err != nil {
+	if err := retry(ctx, func() (err error) { now, err = t.api.historyEntry(ctx, id); return err }); err != nil {
 		return err
 	}
 	if ends := t.ends.count(id); ends > 1 || now != t.entries[id] {
 		return fmt.Errorf("it ended twice (%d final messages); its history entry was\n%s\nand is\n%s", ends, t.entries[id], now)
 	}
-	var entry struct {
-		Status  struct{ Completed bool }
-		Outputs map[string]struct{ Images []struct{ Filename string } }
-	}
+	var entry outcome
 	if err := json.Unmarshal([]byte(now), &entry); err != nil || !entry.Status.Completed || len(entry.Outputs["8"].Images) != 1 {
 		return fmt.Errorf("it did not end with one image: %s", now)
 	}
