@@ -269,3 +269,24 @@ func TestQueueShowsTheValuesOfABatch(t *testing.T) {
 		return strings.Contains(w.Body.String(), `"parameters":[{"name":"empty.color","text":"8"}]`)
 	})
 }
+
+// TestBatchWithoutDefinitionEnds loses the definition before any of the batch's prompts is in the queue.
+func TestBatchWithoutDefinitionEnds(t *testing.T) {
+	s := newSite(t)
+	s.db.refuse = func(changes []records.Change) error {
+		for _, c := range changes {
+			if strings.Contains(string(c.Value), `"batch":`) {
+				return errors.New("etcd is down")
+			}
+		}
+		return nil
+	}
+	d := s.start()
+	path := d.addBatch(colourBatch("save", "1,2,3", ""))
+	d.kill()
+	s.db.locked(func() { s.db.refuse = nil })
+	if err := s.blobs.Delete(t.Context(), "batches"+path+"/definition"); err != nil {
+		t.Fatal(err)
+	}
+	s.start().awaitBatch(path, "finished 0/0/3/0")
+}

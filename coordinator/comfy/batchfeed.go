@@ -70,6 +70,9 @@ func (s *Server) feedBatch(ctx context.Context, id string) error {
 		return nil
 	}
 	d, err := b.definition(ctx, id)
+	if errors.Is(err, errDefinitionLost) { // These prompts can never run, and a client may be waiting for them.
+		return errors.Join(err, b.store.EndWithoutOutput(id, batch.Failed, b.store.Unqueued(id, batch.MaxPrompts)...))
+	}
 	if err != nil {
 		return err
 	}
