@@ -1,0 +1,234 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+"""Sends the same seeded requests to a ComfyUI and to a farm of two ComfyUIs, and compares the answers.
+
+Run it with ComfyUI's Python: differential.py --comfyui DIR --distorch FILE [--seed N] [--rounds N]
+"""
+
+import argparse
+import contextlib
+import hashlib
+import http.client
+import io
+import json
+import math
+import os
+import random
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.parse
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from PIL import Image
+
+NAMES = ["a", "two words", "\u732b", "a#b&c", "50%", "a+b", "x:y", "CON", "it's", "a (1)", ".hidden", "A"]
+SUBFOLDERS = ["", "", "job", "job/", "a/b", "./c", "d e", "../out"]
+PREFIXES = ["p", "sub/p", "%date:yyyy-MM-dd%/a", "portraits\\face", "\u732b", "a b", "q?", "%width%x%height%"]
+VIEWS = [{}, {"channel": "rgb"}, {"channel": "a"}, {"preview": "jpeg;90"}, {"preview": "webp"}, {"filename": "absent.png"}]
+VALUES = [math.nan, math.inf, -math.inf, "nan", "-inf", "7", "x", 1.5, -1, 10**30, True, None, {}, [], ["9", 0], ["1", 5]]
+
+Graph = dict[str, dict[str, Any]]
+
+
+def wait_for(condition: Callable[[], Any], subject: str) -> Any:
+    """Returns the first true result of condition."""
+    deadline = time.monotonic() + 180
+    while time.monotonic() < deadline:
+        with contextlib.suppress(OSError):
+            if result := condition():
+                return result
+        time.sleep(0.02)
+    raise TimeoutError(f"timeout while waiting for {subject}")
+
+
+def node(class_type: str, **inputs: Any) -> dict[str, Any]:
+    """Returns a node in the API format."""
+    return {"class_type": class_type, "inputs": inputs}
+
+
+def random_png(rng: random.Random) -> bytes:
+    """Returns an image with random colours and alpha."""
+    out = io.BytesIO()
+    Image.frombytes("RGBA", (8, 8), rng.randbytes(256)).save(out, "PNG")
+    return out.getvalue()
+
+
+class Client:
+    """A client of ComfyUI's API that logs the comparable part of each answer."""
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self.log: list[str] = []
+
+    def note(self, *parts: Any) -> None:
+        """Logs one observation. It is text, because NaN is not equal to itself."""
+        self.log.append(json.dumps(parts, sort_keys=True))
+
+    def call(self, path: str, body: bytes | None = None, kind: str = "application/json") -> tuple[int, bytes]:
+        """Returns the status and the body."""
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)) as connection:
+            connection.request("GET" if body is None else "POST", path, body, {"Content-Type": kind})
+            answer = connection.getresponse()
+            return answer.status, answer.read()
+
+    def get(self, path: str) -> Any:
+        """Returns the JSON of a successful answer, or an empty dict."""
+        status, body = self.call(path)
+        return json.loads(body) if status == 200 else {}
+
+    def view(self, file: dict[str, str], options: dict[str, str]) -> None:
+        """Logs the status and the pixels of a file."""
+        status, body = self.call("/view?" + urllib.parse.urlencode(file | options))
+        pixels = None
+        if status == 200:
+            image = Image.open(io.BytesIO(body))
+            pixels = [image.format, image.mode, image.size, hashlib.sha256(image.tobytes()).hexdigest()[:16]]
+        self.note("view", options, status, pixels)
+
+    def upload(self, route: str, name: str, content: bytes, fields: dict[str, str]) -> dict[str, str] | None:
+        """Returns the stored file as /view names it, or None after a refusal."""
+        part = "--boundary\r\nContent-Disposition: form-data; name="
+        head = "".join(f'{part}"{key}"\r\n\r\n{value}\r\n' for key, value in fields.items())
+        body = f'{head}{part}"image"; filename="{name}"\r\n\r\n'.encode() + content + b"\r\n--boundary--\r\n"
+        status, body = self.call(route, body, "multipart/form-data; boundary=boundary")
+        answer = json.loads(body) if status == 200 else {}
+        # Intended difference: the farm returns the subfolder normalised.
+        subfolder = os.path.normpath(answer.get("subfolder", ""))
+        self.note(route, name, fields.get("subfolder"), status, answer.get("name"), subfolder, answer.get("type"))
+        return {"filename": answer["name"], "subfolder": answer["subfolder"], "type": answer["type"]} if answer else None
+
+    def execute(self, graph: Graph) -> list[dict[str, str]]:
+        """Logs a prompt's errors or outputs, and returns its images."""
+        status, body = self.call("/prompt", json.dumps({"prompt": graph}).encode())
+        answer = json.loads(body) if status in (200, 400) else {}
+        errors = {key: [e["type"] for e in value["errors"]] for key, value in answer.get("node_errors", {}).items()}
+        self.note("prompt", status, answer.get("error", {}).get("type"), errors)
+        if status != 200:
+            return []
+        prompt_id = answer["prompt_id"]
+        entry = wait_for(lambda: self.get(f"/history/{prompt_id}").get(prompt_id), "a prompt")
+        # Intended difference: results are numbered in the farm's own series, so their pixels are compared.
+        images = [file for _, output in sorted(entry["outputs"].items()) for file in output.pop("images", [])]
+        self.note("history", entry["status"]["status_str"], entry["outputs"], len(images))
+        for file in images:
+            self.view(file, {})
+        return images
+
+
+def load_and_save(client: Client, rng: random.Random, file: dict[str, str]) -> list[dict[str, str]]:
+    """Saves the colours and the mask of a stored file."""
+    name = os.path.join(file["subfolder"], file["filename"])
+    if rng.random() < 0.5 or file["type"] != "input":
+        name += f" [{file['type']}]"
+    return client.execute({
+        "1": node("LoadImage", image=name),
+        "2": node("SaveImage", images=["1", 0], filename_prefix=rng.choice(PREFIXES)),
+        "3": node("MaskToImage", mask=["1", 1]),
+        "4": node("PreviewImage", images=["3", 0]),
+    })
+
+
+def exercise_files(client: Client, rng: random.Random) -> None:
+    """Uploads an image, views and loads it, and then masks it and loads its result."""
+    fields = {"subfolder": rng.choice(SUBFOLDERS), "type": rng.choice(["input", "input", "temp", "output"])}
+    fields["overwrite"] = rng.choice(["true", "false", "1"])
+    file = client.upload("/upload/image", rng.choice(NAMES) + ".png", random_png(rng), fields)
+    if file is None:
+        return
+    client.view(file, rng.choice(VIEWS))
+    results = load_and_save(client, rng, file)
+    fields = {"subfolder": "clipspace", "original_ref": json.dumps(file)}
+    if masked := client.upload("/upload/mask", rng.choice(NAMES) + ".png", random_png(rng), fields):
+        load_and_save(client, rng, masked)
+    if results:
+        load_and_save(client, rng, results[0])
+
+
+def exercise_values(client: Client, rng: random.Random) -> None:
+    """Sends a prompt in which one input has an odd value or is missing."""
+    graph = {
+        "1": node("EmptyImage", width=8, height=8, batch_size=1, color=rng.randrange(1 << 24)),
+        "2": node("PreviewImage", images=["1", 0]),
+        "3": node("PrimitiveFloat", value=rng.random()),
+        "4": node("PreviewAny", source=["3", 0]),
+    }
+    graph["1"]["is_changed"] = [math.nan]
+    key, name = rng.choice([("1", "width"), ("1", "color"), ("2", "images"), ("3", "value"), ("3", "value"), ("4", "source")])
+    graph[key]["inputs"][name] = rng.choice(VALUES)
+    if rng.random() < 0.1:
+        del graph[key]["inputs"][name]
+    client.note("input", graph[key])
+    client.execute(graph)
+
+
+def free_ports(count: int) -> list[int]:
+    """Returns distinct free ports of the loopback interface."""
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) -> tuple[Client, Client]:
+    """Returns clients of the reference ComfyUI and of the farm. The stack stops all processes."""
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    env = {key: value for key, value in os.environ.items() if not key.startswith("DISTORCH_")}
+    env.update(HOME=str(folder), OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="1")
+
+    def spawn(*command: object) -> None:
+        process = subprocess.Popen(list(map(str, command)), cwd=comfyui, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        stack.callback(process.wait)
+        stack.callback(process.terminate)
+
+    ports = free_ports(8)
+    at = [f"127.0.0.1:{port}" for port in ports]
+    for port in ports[:3]:
+        base = folder / str(port)
+        for name in ("front", "user", "custom_nodes", "input"):
+            (base / name).mkdir(parents=True)
+        spawn(
+            sys.executable, "main.py", "--cpu", "--listen", "127.0.0.1", "--port", port, "--base-directory", base,
+            "--database-url", f"sqlite:///{base}/user/comfyui.db", "--disable-api-nodes", "--front-end-root", base / "front",
+        )
+    spawn(
+        distorch, "up", "--no-mdns", "--no-agent", "--data-dir", folder / "data", "--comfy-listen", at[3],
+        "--listen", at[4], "--etcd-listen", at[5], "--etcd-peer-listen", at[6], "--health-listen", at[7],
+    )
+    clients = [Client(port) for port in ports[:4]]
+    wait_for(lambda: all(client.get("/system_stats") for client in clients), "the servers to start")
+    for index in (1, 2):
+        command = [str(distorch), "comfy", "add", f"http://{at[index]}", "--name", f"worker-{index}"]
+        subprocess.run([*command, "--data-dir", str(folder / "data"), "--coordinator", at[4]], env=env, check=True, stdout=subprocess.DEVNULL)
+    wait_for(lambda: len(clients[3].get("/system_stats").get("devices", [])) == 2, "the workers to connect")
+    return clients[0], clients[3]
+
+
+def main() -> int:
+    """Returns 1 if any answer differs."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--comfyui", type=Path, required=True)
+    parser.add_argument("--distorch", type=Path, required=True)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--rounds", type=int, default=30)
+    args = parser.parse_args()
+    cases = [(exercise, f"{args.seed}/{n}") for n in range(args.rounds) for exercise in (exercise_files, exercise_values)]
+    failures = 0
+    with contextlib.ExitStack() as stack:
+        reference, farm = start_servers(stack, args.comfyui.resolve(), args.distorch.resolve())
+        for exercise, seed in cases:
+            for client in (reference, farm):
+                client.log = []
+                exercise(client, random.Random(seed))
+            if reference.log != farm.log:
+                failures += 1
+                want, got = next(pair for pair in zip([*reference.log, "end"], [*farm.log, "end"], strict=False) if pair[0] != pair[1])
+                print(f"{exercise.__name__} {seed}: {reference.log[0]}\n  ComfyUI: {want}\n  farm:    {got}", flush=True)
+    print(f"{len(cases) - failures} of {len(cases)} cases are equal")
+    return int(failures > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
