@@ -26,9 +26,13 @@ var (
 	ErrExists = errors.New("the blob exists already")
 	// ErrBadKey means that a key is not a safe relative path.
 	ErrBadKey = errors.New("invalid blob key")
+	// ErrDamaged means that user data in a bucket differs from the content that was stored.
+	// Other blobs are verified by their readers, against the digest in the record that names them.
+	ErrDamaged = errors.New("the blob is damaged")
 	// ErrFull means that the disk or the bucket has no free space.
 	ErrFull = errors.New("the blob store is full")
-	// ErrUnreachable means that the store does not respond, or refuses this client.
+	// ErrUnreachable means that the store does not respond, or refuses this client. The failure of
+	// one object does not match it, so a caller may wait for the store without holding up other work.
 	ErrUnreachable = errors.New("the blob store is unreachable")
 )
 

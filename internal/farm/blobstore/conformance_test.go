@@ -103,7 +103,7 @@ func testConformance(t *testing.T, many int, open func(*testing.T) Store) {
 		}
 	})
 	t.Run("large blob of unknown size", func(t *testing.T) {
-		s, content := open(t), bytes.Repeat([]byte(rand.Text()), 700_000) // more than one part of an S3 upload
+		s, content := open(t), bytes.Repeat([]byte(rand.Text()), 700_000) // a bucket buffers it in a file
 		if err := s.Put(t.Context(), "large", bytes.NewBuffer(content), -1); err != nil {
 			t.Fatal(err)
 		}

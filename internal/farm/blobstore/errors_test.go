@@ -15,6 +15,8 @@ import (
 	"testing"
 	"testing/iotest"
 	"time"
+
+	"github.com/minio/minio-go/v7"
 )
 
 func TestFullDiskLeavesNothing(t *testing.T) {
@@ -53,6 +55,9 @@ func openMockS3(t *testing.T, timeout time.Duration, handler http.HandlerFunc) S
 	if err != nil {
 		t.Fatal(err)
 	}
+	unit := minio.DefaultRetryUnit
+	t.Cleanup(func() { minio.DefaultRetryUnit = unit })
+	minio.DefaultRetryUnit, s.(*bucket).retryDelay = 0, 0
 	return s
 }
 

@@ -35,6 +35,17 @@ func TestS3Conforms(t *testing.T) {
 		}
 		requireContent(t, s, "a/b", "1")
 	})
+	t.Run("create in one large request and in parts", func(t *testing.T) {
+		for _, partBytes := range []int64{maxPartBytes, 8 << 20} {
+			s, content := open(t, bucket), strings.Repeat(rand.Text(), 700_000)
+			setPartBytes(s, partBytes)
+			if err := Create(t.Context(), s, "a", strings.NewReader(content), -1); err != nil {
+				t.Fatal(err)
+			}
+			requireError(t, Create(t.Context(), s, "a", strings.NewReader(content+"2"), -1), ErrExists, "")
+			requireContent(t, s, "a", content)
+		}
+	})
 	t.Run("missing bucket", func(t *testing.T) {
 		_, err := open(t, "missing").Get(t.Context(), "a")
 		requireError(t, err, ErrUnreachable, "comfy.s3.bucket")
@@ -44,3 +55,5 @@ func TestS3Conforms(t *testing.T) {
 		requireError(t, PutBytes(t.Context(), open(t, bucket), "a", nil), ErrUnreachable, "credentials")
 	})
 }
+
+func setPartBytes(s Store, n int64) { s.(*bucket).partBytes = n }

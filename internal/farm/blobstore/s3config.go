@@ -18,6 +18,7 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
+	"github.com/distorch/distorch/internal/base/diskspace"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
@@ -68,14 +69,14 @@ func OpenS3(cfg S3Config) (Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	client, err := minio.New(endpoint.Host, &minio.Options{
-		Creds: credentials.New(keys), Secure: endpoint.Scheme == "https", Transport: transport, MaxRetries: 3,
+	client, err := minio.NewCore(endpoint.Host, &minio.Options{
+		Creds: credentials.New(keys), Secure: endpoint.Scheme == "https", Transport: errorDetector{transport}, MaxRetries: 3,
 		Region: cmp.Or(cfg.Region, os.Getenv("AWS_REGION")),
 	})
 	if err != nil {
 		return nil, fmt.Errorf("comfy.s3.endpoint: %w", err)
 	}
-	return &bucket{cfg: cfg, client: client}, nil
+	return &bucket{cfg: cfg, client: *client, partBytes: maxPartBytes, retryDelay: 500 * time.Millisecond, readSpace: diskspace.Read}, nil
 }
 
 func newTransport(cfg S3Config) (*http.Transport, error) {
