@@ -42,6 +42,7 @@ import (
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/weights"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/event"
@@ -353,10 +354,10 @@ func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 	a.record.SeenDevices = a.detectGPUs(ctx)
 	link := a.links.measureAtStart(ctx, a)
 	// The node's record comes last, so that any reader of it also finds the other records.
-	if err := a.files.Announce(ctx, lease); err != nil {
+	if err := a.retryWhileUnavailable(ctx, func() error { return a.files.Announce(ctx, lease) }); err != nil {
 		return err
 	}
-	if err := store.PutLeased(ctx, lease, store.LinkKey(a.ID()), link); err != nil {
+	if err := a.retryWhileUnavailable(ctx, func() error { return store.PutLeased(ctx, lease, store.LinkKey(a.ID()), link) }); err != nil {
 		return err
 	}
 	before := a.previousRecord(ctx)
@@ -366,7 +367,7 @@ func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 		}
 	}
 	a.announced.Store(a.record)
-	if err := store.PutLeased(ctx, lease, store.NodeKey(a.ID()), a.record); err != nil {
+	if err := a.retryWhileUnavailable(ctx, func() error { return store.PutLeased(ctx, lease, store.NodeKey(a.ID()), a.record) }); err != nil {
 		return err
 	}
 	g.Go(func() error {
@@ -379,6 +380,22 @@ func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 		a.cfg.Ready(a.Address())
 	}
 	return nil
+}
+
+// retryWhileUnavailable repeats a step of the registration with exponential backoff until etcd
+// answers. It returns any other error at once, and the step's last error if ctx ends.
+func (a *Agent) retryWhileUnavailable(ctx context.Context, step func() error) error {
+	retry := backoff.Retry{First: time.Second, Max: 5 * time.Second}
+	for {
+		err := step()
+		if !errors.Is(err, store.ErrUnavailable) || ctx.Err() != nil {
+			return err
+		}
+		a.log.Warn("cannot register this node, retrying; check that a coordinator is running", "error", err)
+		if !backoff.Sleep(ctx, retry.Next()) {
+			return err
+		}
+	}
 }
 
 // emitJoined emits the event that this node has joined, or rejoined after its lease expired.
