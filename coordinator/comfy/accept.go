@@ -7,14 +7,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"net/http"
 	"strconv"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/farm/records"
 )
@@ -33,56 +32,43 @@ var (
 
 // accept makes entries durable and queues them. After an error, none of them is queued.
 // Fewer than records.MaxChanges entries are written atomically.
-func (s *Server) accept(ctx context.Context, entries ...*entry) error {
-	if delay := s.writer.Delay(); delay > maxWriteDelay {
+func (d *driver) accept(ctx context.Context, entries ...*entry) error {
+	if delay := d.writer.Delay(); delay > maxWriteDelay {
 		return fmt.Errorf("etcd has not confirmed a write for %s; check the coordinators with `distorch coordinators`, and send the prompt again", delay.Round(time.Second))
 	}
-	if err := s.reserve(ctx, entries); err != nil {
+	if err := d.reserve(ctx, entries); err != nil {
 		return err
 	}
-	err := s.storeEntries(ctx, entries)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.queue.reserved -= len(entries)
-	for _, e := range entries {
-		if err != nil {
-			s.unreserve(e)
-			continue
-		}
-		s.queue.add(e)
-		s.cfg.Events.Emit(event.PromptQueued{Prompt: e.id, Queue: s.queue.remaining()})
+	err := d.storeEntries(ctx, entries)
+	result := promptcore.Accepted
+	if err != nil {
+		result = promptcore.Refused
 	}
-	if err == nil {
-		s.tellQueue()
-		s.wakeUp()
-	}
+	d.sendTo(result, func() []*entry {
+		d.queue.reserved -= len(entries)
+		return entries
+	})
 	return err
 }
 
 // reserve counts entries against the queue's limits, gives them their sequence numbers and pins their files.
-func (s *Server) reserve(ctx context.Context, entries []*entry) error {
-	capacity := int64(math.MaxInt64)
+func (d *driver) reserve(ctx context.Context, entries []*entry) error {
 	var size, recordSize int64
 	for _, e := range entries {
 		size += e.size
-		if s.cfg.Records == nil {
-			continue
-		}
 		if e.recordSize = e.change().Size() + digestBytes; e.recordSize > maxRecordBytes {
 			return errLongIDs
 		}
 		recordSize += e.recordSize
 	}
-	if s.cfg.Records != nil {
-		capacity = s.cfg.Records.Capacity(ctx)
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	q := s.queue
-	if q.pending+q.reserved+len(entries) > s.cfg.MaxPending || q.bytes+size > s.cfg.MaxQueueBytes {
+	capacity := d.records.Capacity(ctx)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	q := d.queue
+	if q.pending+q.reserved+len(entries) > d.cfg.MaxPending || q.bytes+size > d.cfg.MaxQueueBytes {
 		return fmt.Errorf("%w: %d prompts of %d MiB are queued; send this one again when some are done", errQueueFull, q.pending, q.bytes>>20)
 	}
-	if q.recordBytes+s.history.recordBytes+recordSize > capacity {
+	if q.recordBytes+d.history.usedRecordBytes()+recordSize > capacity {
 		return fmt.Errorf("%w: etcd has no space for more than the %d queued prompts; send this one again when some are done, or raise coordinator.etcd.quota", errQueueFull, q.pending)
 	}
 	q.reserved += len(entries)
@@ -90,36 +76,33 @@ func (s *Server) reserve(ctx context.Context, entries []*entry) error {
 		e.seq = q.seq
 		q.seq++
 		q.count(e)
-		s.demands.retain(e, true)
+		d.demands.retain(e, true)
 	}
 	return nil
 }
 
-// unreserve returns what an entry counts against the limits. s.mu is held.
-func (s *Server) unreserve(e *entry) {
-	s.queue.uncount(e)
-	s.demands.release(e)
+// unreserve returns what an entry counts against the limits. d.mu is held.
+func (d *driver) unreserve(e *entry) {
+	d.queue.uncount(e)
+	d.demands.release(e)
 }
 
 // storeEntries writes the bodies, and then the records that name them.
-func (s *Server) storeEntries(ctx context.Context, entries []*entry) error {
-	if s.cfg.Records == nil {
-		return nil
-	}
+func (d *driver) storeEntries(ctx context.Context, entries []*entry) error {
 	var g errgroup.Group
 	g.SetLimit(parallelReads)
 	for _, e := range entries {
 		if e.batch == "" {
-			g.Go(func() error { return s.storeBody(ctx, e) })
+			g.Go(func() error { return d.storeBody(ctx, e) })
 		}
 	}
 	err := g.Wait()
 	if err == nil {
-		err = s.commitEntries(entries)
+		err = d.commitEntries(entries)
 	}
 	if err != nil && !errors.Is(err, errTermEnded) { // otherwise the records may exist
 		for _, e := range entries {
-			s.bodyFolder.Release(e.digest)
+			d.bodyFolder.Release(e.digest)
 		}
 	}
 	return err
@@ -127,17 +110,17 @@ func (s *Server) storeEntries(ctx context.Context, entries []*entry) error {
 
 // commitEntries writes the records of new entries and the next prompt number. It waits for the
 // outcome even if the client has gone.
-func (s *Server) commitEntries(entries []*entry) error {
+func (d *driver) commitEntries(entries []*entry) error {
 	changes := make([]records.Change, len(entries), len(entries)+1)
 	for i, e := range entries {
 		changes[i] = e.change()
 	}
-	s.mu.Lock()
-	receipt := s.writer.Submit(append(changes, records.Change{Key: numberKey, Value: strconv.AppendInt(nil, s.number, 10)})...)
-	s.mu.Unlock()
+	d.mu.Lock()
+	receipt := d.writer.Submit(append(changes, records.Change{Key: numberKey, Value: strconv.AppendInt(nil, d.number, 10)})...)
+	d.mu.Unlock()
 	err := receipt.Wait()
 	if err != nil && len(entries) > 1 { // they may have needed several transactions
-		return errors.Join(err, s.writer.Submit(deletions(entries)...).Wait())
+		return errors.Join(err, d.writer.Submit(deletions(entries)...).Wait())
 	}
 	return err
 }

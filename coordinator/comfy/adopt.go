@@ -45,7 +45,7 @@ func (l endedLease) Run(context.Context, Sink) error { return l.err }
 func (endedLease) Interrupt()                        {}
 func (endedLease) Release()                          {}
 
-// journal is the Sink of a run whose server has records.
+// journal is the Sink of a run whose server has durable records.
 type journal struct {
 	*run
 }
@@ -55,10 +55,8 @@ func (j journal) Prompt() *Prompt { return j.body.prompt }
 
 // Checkpoint implements Journal.
 func (j journal) Checkpoint(ctx context.Context, state json.RawMessage) error {
-	j.s.mu.Lock()
-	j.e.checkpoint = state
-	j.s.mu.Unlock()
-	return j.s.saveRunning(ctx, j.e)
+	j.update(func() { j.e.checkpoint = state })
+	return j.d.save(ctx, j.e)
 }
 
 // IsDelivered implements Journal.

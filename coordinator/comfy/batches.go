@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"strings"
 	"sync"
 
@@ -54,23 +53,16 @@ type batches struct {
 	crashes     map[string]int             // prompts in a row that failed with lost workers, by batch
 }
 
-// newBatches returns the batches of a server. Without Config.Blobs, they last as long as the server.
-func newBatches(s *Server) (*batches, error) {
-	blobs := s.cfg.Blobs
-	if blobs == nil {
-		var err error
-		if blobs, err = blobstore.OpenFolder(filepath.Join(s.cfg.Dir, "tmp")); err != nil {
-			return nil, err
-		}
-	}
+// newBatches returns the batches of a server.
+func newBatches(s *Server) *batches {
 	write := func(changes ...records.Change) error { return s.writer.Submit(changes...).Wait() }
 	files, _ := s.cfg.Backend.(FileStore)
 	return &batches{
 		files: files,
-		store: batchstore.New(write, blobs), wake: make(chan struct{}, 1), pins: map[string]bool{},
+		store: batchstore.New(write, s.blobs), wake: make(chan struct{}, 1), pins: map[string]bool{},
 		definitions: map[string]*batchDefinition{}, withKeys: map[string]json.RawMessage{}, problems: map[string]string{},
 		crashes: map[string]int{},
-	}, nil
+	}
 }
 
 func (b *batches) wakeUp() {
@@ -82,12 +74,12 @@ func (b *batches) wakeUp() {
 
 // restoreBatches reads the batches of an earlier server. It must run before the restored entries can start.
 func (s *Server) restoreBatches(ctx context.Context, restored []*entry) error {
-	if err := s.batches.store.Load(ctx, s.cfg.Records); err != nil {
+	if err := s.batches.store.Load(ctx, s.records); err != nil {
 		return err
 	}
 	for _, e := range restored {
 		s.batches.store.SetQueued(e.batch, true, e.index)
-		if header, _ := s.batches.store.Header(e.batch); e.interrupted && e.retries < header.Retries {
+		if header, _ := s.batches.store.Header(e.batch); e.interruptedAtRetry != nil && *e.interruptedAtRetry < header.Retries {
 			s.batches.store.SetFromBeforeRetry(e.batch, e.index)
 		}
 	}

@@ -265,7 +265,7 @@ func (s *Server) withProgress(statuses ...batch.Status) []batch.Status {
 // expectedBatchEnd returns the forecast for a batch's queued prompts, extrapolated to all of its pending
 // prompts. It returns zero without a forecast.
 func (s *Server) expectedBatchEnd(id string, pending int) time.Time {
-	end, ok := s.batchEnd(id)
+	end, ok := s.monitor.batchEnd(id)
 	queued := s.batches.store.Queued(id)
 	if !ok || queued == 0 {
 		return time.Time{}

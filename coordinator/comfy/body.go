@@ -8,12 +8,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
 	json "github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/internal/farm/schedule"
@@ -87,7 +87,7 @@ func (s *Server) usesPaidService(p *Prompt, extra *object) bool {
 }
 
 // storeBody writes the body of a new entry to the blob store, without keys of paid services.
-func (s *Server) storeBody(ctx context.Context, e *entry) error {
+func (s *storage) storeBody(ctx context.Context, e *entry) error {
 	b := e.body.Load()
 	stored := storedBody{Prompt: *b.prompt, Extra: b.extra}
 	if !bytes.Equal(b.shown, b.prompt.Graph) {
@@ -98,29 +98,20 @@ func (s *Server) storeBody(ctx context.Context, e *entry) error {
 	if err != nil {
 		return fmt.Errorf("encode prompt %s: %w", e.id, err)
 	}
-	e.digest, err = s.bodyFolder.Put(ctx, document)
+	e.digest, err = s.putDocument(ctx, s.bodyFolder, document)
 	return err
 }
 
-// promptOf returns the prompt of an entry. It may read a blob, so s.mu must not be held.
-func (s *Server) promptOf(ctx context.Context, e *entry) (*Prompt, error) {
-	b, err := s.loadBody(ctx, e)
-	if err != nil {
-		return nil, err
-	}
-	return b.prompt, nil
-}
-
-// loadBody returns the body of an entry and caches it. s.mu must not be held. An error is temporary:
+// loadBody returns the body of an entry and caches it. d.mu must not be held. An error is temporary:
 // a lost blob gives an empty prompt that fails when its turn comes.
-func (s *Server) loadBody(ctx context.Context, e *entry) (*body, error) {
+func (d *driver) loadBody(ctx context.Context, e *entry) (*body, error) {
 	if b := e.body.Load(); b != nil {
 		return b, nil
 	}
 	if e.batch != "" { // It is cheap to make again, so it is not cached.
-		return s.batches.expand(ctx, e)
+		return d.batches.expand(ctx, e)
 	}
-	b, err := s.readBody(ctx, e)
+	b, err := d.readBody(ctx, e)
 	if errors.Is(err, documents.ErrLost) {
 		b, err = lostBody(e, err), nil
 	}
@@ -131,7 +122,7 @@ func (s *Server) loadBody(ctx context.Context, e *entry) (*body, error) {
 	return b, nil
 }
 
-func (s *Server) readBody(ctx context.Context, e *entry) (*body, error) {
+func (s *storage) readBody(ctx context.Context, e *entry) (*body, error) {
 	document, err := s.bodyFolder.Get(ctx, e.digest)
 	if err != nil {
 		return nil, err
@@ -169,23 +160,29 @@ func (e *entry) item(b *body) jsontext.Value {
 	return array(e.number, text(e.id), b.shown, b.extra, encode(b.prompt.Outputs))
 }
 
-// items returns entries as GET /queue lists them. s.mu must not be held.
-func (s *Server) items(ctx context.Context, entries []*entry) ([]jsontext.Value, error) {
+// items returns entries as GET /queue lists them. A prompt whose body cannot be read is listed without
+// nodes, so that its client can still find and delete it. d.mu must not be held.
+func (d *driver) items(ctx context.Context, entries []*entry) ([]jsontext.Value, error) {
 	out := make([]jsontext.Value, len(entries))
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(parallelReads)
+	withoutBody := func(i int, err error) { out[i] = entries[i].item(lostBody(entries[i], err)) }
+	d.mu.Lock()
+	unreadable := maps.Clone(d.queue.unreadable)
+	d.mu.Unlock()
+	var unread []int
 	for i, e := range entries {
 		if b := e.body.Load(); b != nil {
 			out[i] = e.item(b)
-			continue
+		} else if err := unreadable[e]; err != nil {
+			withoutBody(i, err)
+		} else {
+			unread = append(unread, i)
 		}
-		g.Go(func() error {
-			b, err := s.loadBody(ctx, e)
-			if err == nil {
-				out[i] = e.item(b)
-			}
-			return err
-		})
 	}
-	return out, g.Wait()
+	return out, d.readEach(ctx, unread, func(ctx context.Context, i int) error {
+		b, err := d.loadBody(ctx, entries[i])
+		if err == nil {
+			out[i] = entries[i].item(b)
+		}
+		return err
+	}, withoutBody)
 }

@@ -76,10 +76,11 @@ func isFileName(value string) bool {
 
 // demand is what all queued prompts with one demandKey share.
 type demand struct {
-	count    int       // of entries
-	files    []FileRef // valid if hasFiles
-	hasFiles bool
-	prompt   *Prompt // of any one entry; nil until demandOf has loaded it
+	count     int       // of entries
+	files     []FileRef // valid if hasFiles
+	hasFiles  bool
+	isSkipped bool    // it no longer counts as unloaded
+	prompt    *Prompt // of any one entry; nil until demandOf has loaded it
 }
 
 // demands has its own lock, because the backend asks for pinned files under locks of its own.
@@ -118,9 +119,22 @@ func (d *demands) pin(one *demand, files []FileRef) {
 		return
 	}
 	one.files, one.hasFiles = files, true
-	d.unloaded--
+	if !one.isSkipped {
+		d.unloaded--
+	}
 	for _, f := range files {
 		d.pinned[f]++
+	}
+}
+
+// skip stops waiting for the files of a restored demand whose bodies cannot be read. Otherwise every
+// file would stay pinned, and a full disk would stop the other prompts.
+func (d *demands) skip(key string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if one := d.byKey[key]; one != nil && !one.hasFiles && !one.isSkipped {
+		one.isSkipped = true
+		d.unloaded--
 	}
 }
 
@@ -133,7 +147,7 @@ func (d *demands) release(e *entry) {
 		return
 	}
 	delete(d.byKey, e.demand)
-	if !one.hasFiles {
+	if !one.hasFiles && !one.isSkipped {
 		d.unloaded--
 	}
 	for _, f := range one.files {
@@ -149,21 +163,21 @@ func (s *Server) Pinned(f FileRef) bool {
 	d := &s.demands
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return s.cfg.Records != nil && !d.isRestored || d.unloaded > 0 || d.pinned[f] > 0
+	return !d.isRestored || d.unloaded > 0 || d.pinned[f] > 0
 }
 
 // demandOf returns a prompt that the same workers can run as e. It is shared between entries, so
-// it must not be run. It may read a blob, so s.mu must not be held.
-func (s *Server) demandOf(ctx context.Context, e *entry) (*Prompt, error) {
-	d := &s.demands
-	d.mu.Lock()
-	one := d.byKey[e.demand]
+// it must not be run. It may read a blob, so d.mu must not be held.
+func (d *driver) demandOf(ctx context.Context, e *entry) (*Prompt, error) {
+	all := &d.demands
+	all.mu.Lock()
+	one := all.byKey[e.demand]
 	if one != nil && one.prompt != nil {
-		defer d.mu.Unlock()
+		defer all.mu.Unlock()
 		return one.prompt, nil
 	}
-	d.mu.Unlock()
-	b, err := s.loadBody(ctx, e)
+	all.mu.Unlock()
+	b, err := d.loadBody(ctx, e)
 	if err != nil {
 		return nil, err
 	}
@@ -171,11 +185,11 @@ func (s *Server) demandOf(ctx context.Context, e *entry) (*Prompt, error) {
 		return b.prompt, nil
 	}
 	files := namedFiles(b.prompt)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if one := d.byKey[e.demand]; one != nil {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	if one := all.byKey[e.demand]; one != nil {
 		one.prompt = b.prompt
-		d.pin(one, files)
+		all.pin(one, files)
 	}
 	return b.prompt, nil
 }

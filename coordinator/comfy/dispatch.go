@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
@@ -25,24 +26,24 @@ const (
 	saveTimesInterval = 10 * time.Second
 )
 
-// dispatcher is the state of choosing workers, besides pendingSet.
+// dispatcher chooses the workers of waiting prompts, and tells the driver.
 type dispatcher struct {
+	*driver
 	backend Scheduler
 	// isChoosing is false if the Backend is no Scheduler, and so chooses workers itself.
 	isChoosing bool
-	forecaster forecaster
 
-	// Server.mu guards the following fields.
-	revision    uint64            // of the backend, when the candidates were last invalidated
-	unloads     map[string]uint64 // the last WorkerStatus.Unloads, by worker
-	refused     []string          // demands with demandState.refused
-	hasNewTimes bool
+	// driver.mu guards the following fields.
+	revision uint64            // of the backend, when the candidates were last invalidated
+	unloads  map[string]uint64 // the last WorkerStatus.Unloads, by worker
+	refused  []string          // demands with demandState.refused
+	outage   error             // why the whole blob store cannot be read, or nil
 }
 
-func newDispatcher(b Backend) *dispatcher {
-	d := &dispatcher{}
-	if d.backend, d.isChoosing = b.(Scheduler); !d.isChoosing {
-		d.backend = anyWorker{b}
+func newDispatcher(owner *driver) *dispatcher {
+	d := &dispatcher{driver: owner}
+	if d.backend, d.isChoosing = owner.cfg.Backend.(Scheduler); !d.isChoosing {
+		d.backend = anyWorker{owner.cfg.Backend}
 	}
 	return d
 }
@@ -57,29 +58,20 @@ func (anyWorker) Candidates(*Prompt) ([]Candidate, error) { return []Candidate{{
 
 func (b anyWorker) ReserveOn(p *Prompt, _ string) (Lease, error) { return b.Reserve(p) }
 
-// tellQueue sends the queue's length to all clients. s.mu is held, which keeps the lengths in order.
-func (s *Server) tellQueue() { s.hub.broadcast(statusFrame(s.queue.remaining(), "")) }
-
-func (s *Server) wakeUp() {
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
-}
-
 // dispatch starts waiting prompts until ctx ends. It decides again when
 // the queue or a worker changes, and when a busy worker may have become overdue.
-func (s *Server) dispatch(ctx context.Context) {
-	s.runs.Go(func() { s.maintainSchedule(ctx) })
-	changed := s.cfg.Backend.Changed()
+func (d *dispatcher) dispatch(ctx context.Context) {
+	d.runs.Go(func() { d.maintainSchedule(ctx) })
+	d.runs.Go(func() { d.recoverReads(ctx) })
+	changed := d.cfg.Backend.Changed()
 	for ctx.Err() == nil {
 		select {
 		case <-changed:
-			changed = s.cfg.Backend.Changed()
-			s.forgetRefusals()
+			changed = d.cfg.Backend.Changed()
+			d.forgetRefusals()
 		default:
 		}
-		isUnfinished, recheckAfter := s.startDue(ctx)
+		isUnfinished, recheckAfter := d.startDue(ctx)
 		if isUnfinished {
 			continue
 		}
@@ -89,7 +81,7 @@ func (s *Server) dispatch(ctx context.Context) {
 		}
 		select {
 		case <-ctx.Done():
-		case <-s.wake:
+		case <-d.wake:
 		case <-recheck:
 		case <-changed:
 		}
@@ -98,65 +90,65 @@ func (s *Server) dispatch(ctx context.Context) {
 
 // startDue makes one decision and carries it out. It reports whether the next decision is due at
 // once, or else after what time it is due. A time of 0 means only after a change.
-func (s *Server) startDue(ctx context.Context) (isUnfinished bool, recheckAfter time.Duration) {
-	s.mu.Lock()
-	statuses := s.followWorkers()
+func (d *dispatcher) startDue(ctx context.Context) (isUnfinished bool, recheckAfter time.Duration) {
+	d.mu.Lock()
+	statuses := d.followWorkers()
 	var decision schedule.Decision
-	if !s.paused {
-		decision = s.queue.order.Decide(time.Now(), s.scheduleWorkers(statuses))
+	if !d.paused && d.outage == nil {
+		decision = d.queue.order.Decide(time.Now(), d.scheduleWorkers(statuses))
 	}
-	s.mu.Unlock()
+	d.mu.Unlock()
 	for _, start := range decision.Starts {
 		i := slices.IndexFunc(statuses, func(w WorkerStatus) bool { return w.Name == start.Worker })
-		if err := s.startOn(ctx, start, statuses[i].Foreign > 0); errors.Is(err, ErrNoneFree) {
+		if err := d.startOn(ctx, start, statuses[i].Foreign > 0); errors.Is(err, ErrNoneFree) {
 			return false, 0
 		}
 	}
 	for _, p := range decision.Unresolved {
-		s.resolveDemand(ctx, entryOf(p))
+		d.resolveDemand(ctx, entryOf(p))
 	}
 	return len(decision.Starts)+len(decision.Unresolved) > 0, decision.RecheckAfter
 }
 
 // followWorkers returns the workers' states, and applies their changes to the cached candidates and
-// the loaded models. s.mu is held.
-func (s *Server) followWorkers() []WorkerStatus {
-	statuses, revision := s.sched.backend.Workers()
-	if revision != s.sched.revision {
-		s.sched.revision = revision
-		s.queue.invalidateCandidates()
+// the loaded models. d.mu is held.
+func (d *dispatcher) followWorkers() []WorkerStatus {
+	statuses, revision := d.backend.Workers()
+	if revision != d.revision {
+		d.revision = revision
+		d.queue.invalidateCandidates()
 	}
 	unloads := make(map[string]uint64, len(statuses))
 	for _, w := range statuses {
-		if unloads[w.Name] = w.Unloads; w.Unloads != s.sched.unloads[w.Name] {
-			s.queue.times.Unload(w.Name)
+		if unloads[w.Name] = w.Unloads; w.Unloads != d.unloads[w.Name] {
+			d.queue.times.Unload(w.Name)
 		}
 	}
-	for _, e := range s.queue.running {
+	for _, e := range d.queue.running {
 		// A foreign prompt or a lost connection distorts the measurement.
-		if a := e.active; a != nil && unloads[a.worker] != s.sched.unloads[a.worker] {
+		if a := e.active; a != nil && unloads[a.worker] != d.unloads[a.worker] {
 			a.isComplete = false
 		}
 	}
-	s.sched.unloads = unloads
+	d.unloads = unloads
 	return statuses
 }
 
 // knownWorkers returns the workers' states, or nil if the Backend does not report them.
-func (s *Server) knownWorkers() []WorkerStatus {
-	if !s.sched.isChoosing {
+func (d *dispatcher) knownWorkers() []WorkerStatus {
+	if !d.isChoosing {
 		return nil
 	}
-	statuses, _ := s.sched.backend.Workers()
+	statuses, _ := d.backend.Workers()
 	return statuses
 }
 
 // runningByWorker returns the prompt that each worker runs. A cut prompt counts for its first worker
-// until that worker is released or runs another prompt. s.mu is held.
-func (s *Server) runningByWorker(statuses []WorkerStatus) map[string]*entry {
-	running := make(map[string]*entry, len(s.queue.running))
-	for _, e := range s.queue.running { // the latest is last
-		if e.active != nil && s.sched.isChoosing {
+// until that worker is released or runs another prompt. d.mu is held.
+func (d *dispatcher) runningByWorker(statuses []WorkerStatus) map[string]*entry {
+	running := make(map[string]*entry, len(d.queue.running))
+	for _, e := range d.queue.running { // the latest is last
+		if e.active != nil && d.isChoosing {
 			running[e.active.worker] = e
 		}
 	}
@@ -168,9 +160,9 @@ func (s *Server) runningByWorker(statuses []WorkerStatus) map[string]*entry {
 	return running
 }
 
-// scheduleWorkers returns the workers that run a prompt or may take one. s.mu is held.
-func (s *Server) scheduleWorkers(statuses []WorkerStatus) []schedule.Worker {
-	running := s.runningByWorker(statuses)
+// scheduleWorkers returns the workers that run a prompt or may take one. d.mu is held.
+func (d *dispatcher) scheduleWorkers(statuses []WorkerStatus) []schedule.Worker {
+	running := d.runningByWorker(statuses)
 	workers := make([]schedule.Worker, 0, len(statuses))
 	for _, w := range statuses {
 		var run *schedule.Run
@@ -185,65 +177,66 @@ func (s *Server) scheduleWorkers(statuses []WorkerStatus) []schedule.Worker {
 }
 
 // resolveDemand finds the workers that can run e, and with it all prompts of its demand.
-func (s *Server) resolveDemand(ctx context.Context, e *entry) {
-	p, err := s.readPrompt(ctx, e)
+func (d *dispatcher) resolveDemand(ctx context.Context, e *entry) {
+	p, err := d.readPrompt(ctx, e)
 	if err != nil {
 		return
 	}
-	candidates, err := s.sched.backend.Candidates(p)
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	candidates, err := d.backend.Candidates(p)
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	if e.isPending() {
-		s.setCandidates(e, candidates, err)
+		d.setCandidates(e, candidates, err)
 	}
 }
 
-// setCandidates caches the candidates of a waiting prompt's demand, or why it has none. s.mu is held.
-func (s *Server) setCandidates(e *entry, candidates []Candidate, err error) {
-	d := s.queue.demands[e.demand]
-	d.isResolved, d.candidates, d.problem = true, candidates, ""
+// setCandidates caches the candidates of a waiting prompt's demand, or why it has none. d.mu is held.
+func (d *dispatcher) setCandidates(e *entry, candidates []Candidate, err error) {
+	state := d.queue.demands[e.demand]
+	state.isResolved, state.candidates, state.problem = true, candidates, ""
 	if err != nil {
-		d.problem = err.Error()
-		if !e.waits {
-			e.waits = true
-			s.note("prompt %s waits: %v", e.id, err)
+		state.problem = err.Error()
+		if !state.isLogged {
+			state.isLogged = true
+			d.notify("prompt %s waits: %v", e.id, err)
 		}
 	}
-	s.queue.applyCandidates(e.demand)
-	s.queue.suggestTimes(e)
+	d.queue.applyCandidates(e.demand)
+	d.queue.suggestTimes(e)
 }
 
 // startOn reserves the chosen worker and begins the prompt there. If that fails, the next decision differs.
-func (s *Server) startOn(ctx context.Context, start schedule.Start, isBehindForeign bool) error {
+func (d *dispatcher) startOn(ctx context.Context, start schedule.Start, isBehindForeign bool) error {
 	e := entryOf(start.Prompt)
-	p, err := s.readPrompt(ctx, e)
+	p, err := d.readPrompt(ctx, e)
 	if err != nil {
 		return err
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !e.isPending() || s.paused || s.queue.held[e.batch] || s.isOvertaken(e) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if e.life.State() != promptcore.Waiting || d.paused || d.queue.held[e.batch] || d.isOvertaken(e) {
 		return nil
 	}
-	lease, err := s.sched.backend.ReserveOn(p, start.Worker)
+	lease, err := d.backend.ReserveOn(p, start.Worker)
 	if err != nil {
-		s.noteRefusal(e, start.Worker, err)
+		d.noteRefusal(e, start.Worker, err)
 		return err
 	}
-	s.queue.order.Start(&e.plan)
-	s.startTiming(e, lease.Worker(), start.Shared, !isBehindForeign && !isCut(lease))
-	s.begin(ctx, e, lease)
+	d.queue.order.Start(&e.plan)
+	e.lease = lease
+	d.queue.startTiming(e, start.Shared, !isBehindForeign && !isCut(lease))
+	d.step(promptcore.Reserved, e)
 	return nil
 }
 
 // isOvertaken reports whether a chosen prompt is no longer the next one for a Backend that is no
 // Scheduler. A decision cannot see that such a Backend is busy, so a prompt may have been queued ahead
-// of the chosen one before a worker became free. s.mu is held.
-func (s *Server) isOvertaken(e *entry) bool {
-	if s.sched.isChoosing {
+// of the chosen one before a worker became free. d.mu is held.
+func (d *dispatcher) isOvertaken(e *entry) bool {
+	if d.isChoosing {
 		return false
 	}
-	starts := s.queue.order.Decide(time.Now(), s.scheduleWorkers(s.followWorkers())).Starts
+	starts := d.queue.order.Decide(time.Now(), d.scheduleWorkers(d.followWorkers())).Starts
 	return len(starts) == 0 || entryOf(starts[0].Prompt) != e
 }
 
@@ -253,68 +246,64 @@ func isCut(l Lease) bool {
 	return ok && cut.IsCut()
 }
 
-// noteRefusal keeps a demand from a worker until the workers change. s.mu is held.
-func (s *Server) noteRefusal(e *entry, worker string, err error) {
+// noteRefusal keeps a demand from a worker until the workers change. d.mu is held.
+func (d *dispatcher) noteRefusal(e *entry, worker string, err error) {
 	if errors.Is(err, ErrNoneFree) {
 		return
 	}
-	d := s.queue.demands[e.demand]
-	if len(d.refused) == 0 {
-		s.sched.refused = append(s.sched.refused, e.demand)
+	state := d.queue.demands[e.demand]
+	if len(state.refused) == 0 {
+		d.refused = append(d.refused, e.demand)
 	}
-	d.refused = append(d.refused, worker)
+	state.refused = append(state.refused, worker)
 	if !errors.Is(err, ErrBusy) {
-		s.setCandidates(e, d.candidates, err)
+		d.setCandidates(e, state.candidates, err)
 	}
-	s.queue.applyCandidates(e.demand)
+	d.queue.applyCandidates(e.demand)
 }
 
-func (s *Server) forgetRefusals() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, demand := range s.sched.refused {
-		if d := s.queue.demands[demand]; d != nil {
-			if d.refused = nil; len(d.candidates) > 0 {
-				d.problem = ""
+func (d *dispatcher) forgetRefusals() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, demand := range d.refused {
+		if state := d.queue.demands[demand]; state != nil {
+			if state.refused = nil; len(state.candidates) > 0 {
+				state.problem = ""
 			}
-			if d.isResolved {
-				s.queue.applyCandidates(demand)
+			if state.isResolved {
+				d.queue.applyCandidates(demand)
 			}
 		}
 	}
-	s.sched.refused = nil
+	d.refused = nil
 }
 
 // maintainSchedule does the scheduler's periodic work until ctx ends.
-func (s *Server) maintainSchedule(ctx context.Context) {
-	announce, save, expire := time.NewTicker(announceAfter), time.NewTicker(saveTimesInterval), time.NewTicker(problemLifetime)
-	defer announce.Stop()
+func (d *dispatcher) maintainSchedule(ctx context.Context) {
+	save, expire := time.NewTicker(saveTimesInterval), time.NewTicker(problemLifetime)
 	defer save.Stop()
 	defer expire.Stop()
 	for {
 		select {
 		case <-ctx.Done():
-			s.saveTimes(ctx)
+			d.saveTimes(ctx)
 			return
-		case <-announce.C:
-			s.announceForecasts()
 		case <-save.C:
-			s.saveTimes(ctx)
+			d.saveTimes(ctx)
 		case <-expire.C:
-			s.expireProblems()
-			s.retryUnreadable()
+			d.expireProblems()
 		}
 	}
 }
 
 // expireProblems makes the dispatcher look for candidates again if a demand has none.
-func (s *Server) expireProblems() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for demand, d := range s.queue.demands {
-		if d.problem != "" {
-			s.queue.order.ExpireCandidates(demand)
-			s.wakeUp()
+func (d *dispatcher) expireProblems() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for demand, state := range d.queue.demands {
+		if state.problem != "" {
+			d.queue.order.ExpireCandidates(demand)
+			d.wakeUp()
 		}
 	}
 }

@@ -99,14 +99,14 @@ func TestStaleDecisionStartsNothing(t *testing.T) {
 		s.Handler().ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(t.Context(), "POST", "/prompt", bytes.NewReader(imagePrompt(id, extra))))
 	}
 	queue("chosen", "")
-	s.startDue(t.Context()) // finds the candidates
-	stale := s.queue.order.Decide(time.Now(), s.scheduleWorkers(s.followWorkers())).Starts[0]
+	s.dispatcher.startDue(t.Context()) // finds the candidates
+	stale := s.queue.order.Decide(time.Now(), s.dispatcher.scheduleWorkers(s.dispatcher.followWorkers())).Starts[0]
 	queue("front", `,"front":true`)
 	b.free++
-	if err := s.startOn(t.Context(), stale, false); err != nil {
+	if err := s.dispatcher.startOn(t.Context(), stale, false); err != nil {
 		t.Fatal(err)
 	}
-	s.startDue(t.Context())
+	s.dispatcher.startDue(t.Context())
 	if d := cmp.Diff([]string{"front"}, b.begun); d != "" {
 		t.Errorf("started prompts (-want +got):\n%s", d)
 	}

@@ -17,11 +17,11 @@ var outcomes = map[string]event.Outcome{
 	jobCompleted: event.OutcomeDone, jobFailed: event.OutcomeFailed, jobCancelled: event.OutcomeCancelled,
 }
 
-// tellFinished is told of a prompt that left the queue. s.mu is held.
-func (s *Server) tellFinished(e *entry, worker, state, why string) {
-	s.cfg.Events.Emit(event.PromptFinished{
+// tellFinished is told of a prompt that left the queue. d.mu is held.
+func (d *driver) tellFinished(e *entry, worker, state, why string) {
+	d.cfg.Events.Emit(event.PromptFinished{
 		Prompt: e.id, Worker: worker, Outcome: outcomes[state], Seconds: time.Since(e.created).Seconds(),
-		Queue: s.queue.remaining(), Why: strings.TrimSpace(why), Client: e.owner, WorkerSeconds: e.workerTime.Seconds(),
+		Queue: d.queue.remaining(), Why: strings.TrimSpace(why), Client: e.owner, WorkerSeconds: e.workerTime.Seconds(),
 	})
 }
 
@@ -41,8 +41,4 @@ func failureText(failure jsontext.Value) string {
 func (s *Server) Asked() bool { return s.asked.Swap(false) }
 
 // Waiting is how many prompts wait for a worker, and how many run.
-func (s *Server) Waiting() (pending, running int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.queue.pending, len(s.queue.running)
-}
+func (s *Server) Waiting() (pending, running int) { return s.counts() }

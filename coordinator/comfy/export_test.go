@@ -7,4 +7,4 @@ package comfy
 func (s *Server) SetPaused(isPaused bool) error { return s.setPaused(isPaused) }
 
 // RetryUnreadable spares the tests the wait for the next attempt.
-func (s *Server) RetryUnreadable() { s.retryUnreadable() }
+func (s *Server) RetryUnreadable() { s.dispatcher.retryUnreadable(s.term) }

@@ -4,10 +4,13 @@
 package comfy
 
 import (
+	"context"
+	"maps"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/farm/queueview"
 	"github.com/distorch/distorch/internal/farm/schedule"
@@ -28,54 +31,83 @@ type forecast struct {
 	waiting []schedule.Estimate // in the order of the queue
 	index   map[*entry]int      // into waiting
 	running map[*activeRun]*queueview.Expected
-	// The last ends by batch, by client and of all prompts. They omit prompts that cannot run.
+	// The last ends by batch, by client and of all prompts. There is none if one of the prompts
+	// has no expected end, unless its batch is paused.
 	batches, clients map[string]*queueview.Expected
 	last             *queueview.Expected
 	// unplaced counts the prompts without a worker, by demand.
 	unplaced map[string]int
+	reasons  map[schedule.Reason]int // of the waiting prompts
+	// stall is a storage failure that keeps a worker out of the forecast, or nil.
+	stall *stall
 }
 
-// forecaster caches the latest forecast. Its mutex is taken before Server.mu.
+// monitor describes the queue: its prompts, their expected ends and its troubles.
+type monitor struct {
+	*dispatcher
+	cache forecaster
+}
+
+// view calls fn with the current forecast, under m.mu.
+func (m *monitor) view(fn func(*forecast)) {
+	f := m.currentForecast()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	fn(f)
+}
+
+// forecaster caches the latest forecast. Its mutex is taken before driver.mu.
 type forecaster struct {
 	mu     sync.Mutex
 	latest *forecast
 }
 
-// currentForecast returns the cached forecast, or computes a new one. s.mu must not be held.
-func (s *Server) currentForecast() *forecast {
-	c := &s.sched.forecaster
+// currentForecast returns the cached forecast, or computes a new one. m.mu must not be held.
+func (m *monitor) currentForecast() *forecast {
+	c := &m.cache
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if began := time.Now(); c.latest == nil || !began.Before(c.latest.expires) {
-		c.latest = s.computeForecast()
+		c.latest = m.computeForecast()
 		c.latest.expires = began.Add(min(forecastReuse*time.Since(began), maxForecastAge))
 	}
 	return c.latest
 }
 
-func (s *Server) forgetForecast() {
-	c := &s.sched.forecaster
+func (m *monitor) forgetForecast() {
+	c := &m.cache
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.latest = nil
 }
 
-// computeForecast holds s.mu only while it copies the queue.
-func (s *Server) computeForecast() *forecast {
-	s.mu.Lock()
-	statuses := s.knownWorkers()
-	snapshot := s.queue.order.Snapshot(time.Now(), s.scheduleWorkers(statuses))
-	isPaused, running := s.paused, map[*activeRun]*entry{}
-	for _, e := range s.runningByWorker(statuses) {
-		running[e.active] = e
+// computeForecast holds m.mu only while it copies the queue. A worker whose prompt waits for storage
+// takes no part, because the end of that wait is unknown.
+func (m *monitor) computeForecast() *forecast {
+	f := &forecast{
+		running: map[*activeRun]*queueview.Expected{}, batches: map[string]*queueview.Expected{}, clients: map[string]*queueview.Expected{},
+		unplaced: map[string]int{}, reasons: map[schedule.Reason]int{},
 	}
-	s.mu.Unlock()
+	m.mu.Lock()
+	statuses := m.knownWorkers()
+	workers, running := m.scheduleWorkers(statuses), map[*activeRun]*entry{}
+	endless := slices.Collect(maps.Keys(m.queue.unreadable)) // prompts without an expected end
+	for name, e := range m.runningByWorker(statuses) {
+		if s := m.stallOf(e); s != nil {
+			f.stall, endless = s, append(endless, e)
+			workers = slices.DeleteFunc(workers, func(w schedule.Worker) bool { return w.Name == name })
+		} else {
+			running[e.active] = e
+		}
+	}
+	if s := m.queueStall(); s != nil {
+		f.stall, workers = s, nil
+	}
+	snapshot, isPaused := m.queue.order.Snapshot(time.Now(), workers), m.paused
+	m.mu.Unlock()
 
 	result := snapshot.Forecast()
-	f := &forecast{
-		waiting: result.Waiting, index: make(map[*entry]int, len(result.Waiting)), running: map[*activeRun]*queueview.Expected{},
-		batches: map[string]*queueview.Expected{}, clients: map[string]*queueview.Expected{}, unplaced: map[string]int{},
-	}
+	f.waiting, f.index = result.Waiting, make(map[*entry]int, len(result.Waiting))
 	for a, e := range running {
 		f.running[a] = expectedOf(result.Running[a.worker])
 		f.extendEnds(e, result.Running[a.worker])
@@ -83,12 +115,16 @@ func (s *Server) computeForecast() *forecast {
 	for i, estimate := range result.Waiting {
 		e := entryOf(estimate.Prompt)
 		f.index[e] = i
-		if estimate.Reason == schedule.ReasonNoWorker {
+		if f.reasons[estimate.Reason]++; estimate.Reason == schedule.ReasonNoWorker {
 			f.unplaced[estimate.Prompt.Demand]++
+			endless = append(endless, e)
 		}
-		if !isPaused {
-			f.extendEnds(e, estimate)
-		}
+		f.extendEnds(e, estimate)
+	}
+	for _, e := range endless {
+		delete(f.batches, e.batch)
+		delete(f.clients, e.owner)
+		f.last = nil
 	}
 	if isPaused && len(result.Waiting) > 0 {
 		f.batches, f.clients, f.last = nil, nil, nil
@@ -130,37 +166,44 @@ func expectedOf(e schedule.Estimate) *queueview.Expected {
 	return &queueview.Expected{End: round(e.End), Earliest: round(e.Earliest), Latest: round(e.Latest)}
 }
 
-// batchEnd returns when the last queued prompt of a batch is expected to end. s.mu must not be held.
-func (s *Server) batchEnd(id string) (time.Time, bool) {
-	if last := s.currentForecast().batches[id]; last != nil {
+// batchEnd returns when the last queued prompt of a batch is expected to end. m.mu must not be held.
+func (m *monitor) batchEnd(id string) (time.Time, bool) {
+	if last := m.currentForecast().batches[id]; last != nil {
 		return last.End, true
 	}
 	return time.Time{}, false
 }
 
+// announce calls announceForecasts periodically until ctx ends.
+func (m *monitor) announce(ctx context.Context) {
+	for backoff.Sleep(ctx, announceAfter) {
+		m.announceForecasts()
+	}
+}
+
 // announceForecasts emits the forecast of each new prompt that has waited for announceAfter. Of a
 // burst it covers the first maxArrivals prompts.
-func (s *Server) announceForecasts() {
-	s.mu.Lock()
-	s.queue.arrivals = slices.DeleteFunc(s.queue.arrivals, func(e *entry) bool { return !e.isPending() })
-	isDue := len(s.queue.arrivals) > 0 && time.Since(s.queue.arrivals[0].created) >= announceAfter
-	s.mu.Unlock()
+func (m *monitor) announceForecasts() {
+	m.mu.Lock()
+	m.queue.arrivals = slices.DeleteFunc(m.queue.arrivals, func(e *entry) bool { return !e.isPending() })
+	isDue := len(m.queue.arrivals) > 0 && time.Since(m.queue.arrivals[0].created) >= announceAfter
+	m.mu.Unlock()
 	if !isDue {
 		return
 	}
-	f := s.currentForecast()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.queue.arrivals = slices.DeleteFunc(s.queue.arrivals, func(e *entry) bool {
+	f := m.currentForecast()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.queue.arrivals = slices.DeleteFunc(m.queue.arrivals, func(e *entry) bool {
 		if _, isForecast := f.index[e]; !isForecast || !e.isPending() || time.Since(e.created) < announceAfter {
 			return false
 		}
-		p := s.describePrompt(e, f)
+		p := m.describePrompt(e, f)
 		waiting := event.PromptWaiting{Prompt: p.ID, Reason: p.Reason, Why: p.Why}
 		if p.Expected != nil {
 			waiting.ExpectedSeconds = max(time.Until(p.Expected.End).Seconds(), 0)
 		}
-		s.cfg.Events.Emit(waiting)
+		m.cfg.Events.Emit(waiting)
 		return true
 	})
 }

@@ -86,7 +86,7 @@ func FuzzFrames(f *testing.F) {
 		e := &entry{id: "p", number: jsontext.Value("0"), client: "c", hasClient: true}
 		k := newSocket("c", func() {})
 		s.hub.join(k)
-		r := newRun(s, e, &body{prompt: &Prompt{ID: "p"}, shown: jsontext.Value("{}"), extra: jsontext.Value("{}")})
+		r := newRun(s.driver, e, &body{prompt: &Prompt{ID: "p"}, shown: jsontext.Value("{}"), extra: jsontext.Value("{}")})
 		r.Text(Message{kind, data})
 		r.Binary(binaryFrame)
 		r.Text(Message{kind, data})

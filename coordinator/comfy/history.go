@@ -21,7 +21,8 @@ type record struct {
 	job     job
 
 	position   uint64           // orders the history
-	digest     documents.Digest // of its document; empty without records
+	digest     documents.Digest // of its document; empty if the document is inline
+	inline     jsontext.Value   // its document, if the blob store has refused it
 	recordSize int64            // bytes of its small record
 	storedSize int64            // size of a restored entry, whose item is nil until loadRecords has read it
 }

@@ -73,11 +73,9 @@ func (j *job) duration() int64 {
 
 // jobs are all prompts, pending, running and done.
 func (s *Server) jobs(ctx context.Context) ([]job, error) {
-	s.mu.Lock()
-	running, pending, done := slices.Clone(s.queue.running), s.queue.unsorted(), s.history.page(-1, 0)
-	s.mu.Unlock()
-	slices.SortFunc(pending, before)
-	done, err := s.loadRecords(ctx, done...)
+	var done []*record
+	running, pending := s.listQueue(func() { done = s.history.page(-1, 0) })
+	done, err := s.history.loadReadable(ctx, done)
 	if err != nil {
 		return nil, err
 	}
@@ -185,31 +183,26 @@ func (s *Server) oneJob(w http.ResponseWriter, r *http.Request) {
 
 // findJob returns a job and its item as queue and history list it, or nil if there is none.
 func (s *Server) findJob(ctx context.Context, id string) (*object, jsontext.Value, error) {
-	s.mu.Lock()
-	ended, status := s.history.at(id), jobRunning
-	var e *entry
-	if live := s.queue.byID[id]; len(live) > 0 {
-		if e = live[0]; e.worker == "" {
-			status = jobPending
-		}
-	}
-	s.mu.Unlock()
-	done, err := s.loadRecords(ctx, ended)
+	queued, state, ended := s.lookUp(id)
+	done, err := s.history.load(ctx, ended)
 	switch {
-	case err != nil || len(done) == 0 && e == nil:
+	case done != nil:
+		o := done.job.object()
+		o.Set("outputs", shownOutputs(done.outputs))
+		o.Set("execution_status", done.status)
+		return o, done.item, nil
+	case len(queued) == 0:
 		return nil, nil, err
-	case len(done) > 0:
-		o := done[0].job.object()
-		o.Set("outputs", shownOutputs(done[0].outputs))
-		o.Set("execution_status", done[0].status)
-		return o, done[0].item, nil
 	}
-	b, err := s.loadBody(ctx, e)
+	items, err := s.items(ctx, queued[:1])
 	if err != nil {
 		return nil, nil, err
 	}
-	j := e.job(status)
-	return j.object(), e.item(b), nil
+	j := queued[0].job(jobPending)
+	if state.IsRunning() {
+		j.status = jobRunning
+	}
+	return j.object(), items[0], nil
 }
 
 // cancelJob is POST /api/jobs/{id}/cancel.
@@ -265,9 +258,8 @@ func (s *Server) cancelJobs(w http.ResponseWriter, r *http.Request) {
 // knows says whether a prompt of that id waits, runs or is done: older releases of
 // ComfyUI take any text for one.
 func (s *Server) knows(id string) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return len(s.queue.byID[id]) > 0 || s.history.at(id) != nil
+	queued, _, ended := s.lookUp(id)
+	return len(queued) > 0 || ended != nil
 }
 
 func firstOf(o *object, name string) jsontext.Value {

@@ -9,228 +9,181 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/farm/records"
 )
 
-// begin runs a pending entry on a reserved worker. It does not block. s.mu is held.
+// begin starts the run of a prompt on its reserved worker. d.mu is held.
 // The lease records the attempt through Journal before it asks the worker.
-func (s *Server) begin(ctx context.Context, e *entry, lease Lease) {
-	e.adopted = false
-	s.tellQueue() // ComfyUI sends this status before execution_start, and the run does not wait for s.mu.
-	s.launch(ctx, e, lease)
-	expected := s.queue.times.Remaining(e.active.timing, e.active.started)
-	s.cfg.Events.Emit(event.PromptBegan{Prompt: e.id, Worker: lease.Worker(), Repeats: e.attempts, ExpectedSeconds: expected.Seconds()})
-	s.note("prompt %s began on %s", e.id, lease.Worker())
+func (d *driver) begin(e *entry) {
+	d.queue.apply(e, promptcore.Run)
+	d.tellQueue() // ComfyUI sends this status before execution_start, and the run does not wait for d.mu.
+	d.launch(e, false)
+	expected := d.queue.times.Remaining(e.active.timing, e.active.started)
+	d.cfg.Events.Emit(event.PromptBegan{Prompt: e.id, Worker: e.worker, Repeats: e.life.Attempts(), ExpectedSeconds: expected.Seconds()})
+	d.notify("prompt %s began on %s", e.id, e.worker)
 }
 
-// launch makes a pending entry a running one. s.mu is held.
-func (s *Server) launch(ctx context.Context, e *entry, lease Lease) {
-	s.queue.start(e, lease)
-	s.runs.Go(func() { s.runPrompt(ctx, e, lease) })
-}
-
-// runPrompt runs an entry, and then ends it or queues it again. If ctx ends first, the entry's
-// record stays as it is, for the next server.
-func (s *Server) runPrompt(ctx context.Context, e *entry, lease Lease) {
-	defer s.wakeUp()
-	var b *body
-	if s.retry(ctx, "read a prompt", func() (err error) { b, err = s.loadBody(ctx, e); return err }) != nil {
-		lease.Release()
-		return
+// resume takes the lease that continues or ends a restored prompt, and starts its run. d.mu is held.
+func (d *driver) resume(e *entry, action promptcore.Action) {
+	switch adopter, _ := d.cfg.Backend.(Adopter); action {
+	case promptcore.Adopt:
+		e.lease = adopter.Adopt(e.worker, e.checkpoint)
+	case promptcore.AbortInterrupted:
+		e.lease = endedLease{e.worker, ErrInterrupted}
+	default:
+		e.lease = endedLease{e.worker, errKeyNotStored()}
 	}
-	r := newRun(s, e, b)
-	r.save = func() error { return s.saveRunning(ctx, e) }
-	err := s.execute(ctx, r, lease)
-	s.mu.Lock()
-	e.lease = nil // the lease gets no interrupt after its release
-	s.mu.Unlock()
-	if ctx.Err() == nil && (errors.Is(err, ErrWorkerLost) || errors.Is(err, ErrNotStarted)) {
-		// The lease is released afterwards, or the next prompt would take this one's place.
-		if err = s.runAgain(ctx, e, lease.Worker(), err); err == nil {
-			lease.Release()
-			return
+	d.queue.apply(e, promptcore.Run)
+	d.queue.startTiming(e, "", false)
+	d.launch(e, true)
+}
+
+// launch runs a prompt on its lease in the background, and sends the result as an event. d.mu is held.
+func (d *driver) launch(e *entry, isResumed bool) {
+	r, lease := newRun(d, e, nil), e.lease
+	r.worker, e.run = e.worker, r
+	d.runs.Go(func() {
+		r.outcome = d.execute(r, lease, isResumed)
+		e.stall.Store(nil)
+		switch {
+		case d.term.Err() != nil:
+			d.send(promptcore.Shutdown, e)
+		case errors.Is(r.outcome, ErrNotStarted):
+			d.send(promptcore.NotStarted, e)
+		case errors.Is(r.outcome, ErrWorkerLost):
+			d.send(promptcore.WorkerLost, e)
+		default:
+			d.send(promptcore.RunEnded, e)
 		}
-	}
-	if ctx.Err() != nil && (err != nil || s.cfg.Records != nil) {
-		lease.Release()
-		return
-	}
-	s.finish(ctx, r, lease, err)
-}
-
-// execute gives a run to its lease.
-func (s *Server) execute(ctx context.Context, r *run, lease Lease) error {
-	if r.body.failure != nil && !r.e.adopted {
-		return r.body.failure
-	}
-	if s.cfg.Records == nil {
-		return lease.Run(ctx, r)
-	}
-	return lease.Run(ctx, journal{r})
-}
-
-// finish makes the outcome of a run durable, and only then reports it. It releases the lease
-// afterwards, so that a client hears of this prompt's end before the next prompt's start.
-func (s *Server) finish(ctx context.Context, r *run, lease Lease, outcome error) {
-	e, record := r.e, r.end(outcome)
-	if s.commitEnd(ctx, e, record) != nil {
-		lease.Release()
-		return
-	}
-	s.countCrash(e, outcome)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	r.relayEnd()
-	s.stopTiming(e, record.job.status == jobCompleted)
-	lease.Release()
-	s.queue.stop(e)
-	s.discard(e)
-	s.addRecord(record)
-	s.tellQueue()
-	s.tellFinished(e, lease.Worker(), record.job.status, failureText(record.job.failure))
-	s.note("prompt %s on %s: %s", e.id, lease.Worker(), record.job.status)
-	if e.hasClient {
-		s.hub.send(e.client, textFrame("executing", fields("node", nil, "prompt_id", e.id).JSON()))
-	}
-}
-
-// commitEnd replaces a prompt's record by its history entry in one fenced transaction, so a prompt
-// ends once. It retries until ctx ends.
-func (s *Server) commitEnd(ctx context.Context, e *entry, r *record) error {
-	return s.retry(ctx, "record the end of prompt "+e.id, func() (err error) {
-		if s.cfg.Records != nil && r.digest == "" {
-			if r.digest, err = s.historyFolder.Put(ctx, r.document()); err != nil {
-				return err
-			}
-		}
-		if err := s.batches.recordEnd(ctx, e, r); err != nil {
-			return err
-		}
-		s.mu.Lock()
-		e.isEnding = true
-		r.position = s.history.next
-		s.history.next++
-		var receipt records.Receipt
-		if s.cfg.Records != nil {
-			outcome := r.change()
-			r.recordSize = outcome.Size()
-			receipt = s.writer.Submit(append(deletions([]*entry{e}), outcome)...)
-		}
-		s.mu.Unlock()
-		return receipt.Wait()
 	})
 }
 
-// discard forgets an entry that is neither pending nor running, and whose record is deleted. s.mu is held.
-func (s *Server) discard(e *entry) {
-	s.queue.drop(e)
-	s.unreserve(e)
-	s.bodyFolder.Release(e.digest)
+// execute gives a run to its lease. A prompt whose body cannot be read gives its worker back.
+func (d *driver) execute(r *run, lease Lease, isResumed bool) (err error) {
+	if r.body, err = d.awaitBody(r.e); err != nil {
+		r.body = lostBody(r.e, err) // for the history, if the prompt is interrupted
+		return fmt.Errorf("%w: %w", ErrNotStarted, err)
+	}
+	if isResumed {
+		r.keepDelivered()
+	} else if r.body.failure != nil {
+		return r.body.failure
+	}
+	if !d.isDurable { // The lease must stop the prompt on the worker when the server stops.
+		return lease.Run(d.term, r)
+	}
+	return lease.Run(d.term, journal{r})
 }
 
-// runAgain queues a prompt at its old place after its worker was lost or never got it. It returns
-// an error if the prompt ends instead.
-func (s *Server) runAgain(ctx context.Context, e *entry, worker string, cause error) error {
-	s.mu.Lock()
-	attempts := e.attempts
-	if !errors.Is(cause, ErrNotStarted) {
-		attempts++
-	}
-	isFinal := e.interrupted || attempts >= s.cfg.Attempts
-	if !isFinal {
-		e.attempts, e.worker, e.checkpoint = attempts, "", nil
-	}
-	s.mu.Unlock()
-	if !isFinal {
-		if err := s.saveRunning(ctx, e); err != nil {
-			return err
+// outcomeOf returns the error with which an action ends a prompt, or nil for a success.
+func outcomeOf(e *entry, action promptcore.Action) error {
+	switch action {
+	case promptcore.StoreInterruption:
+		return ErrInterrupted
+	case promptcore.StoreLoss:
+		return &PromptError{
+			Type:    workerLostType,
+			Message: fmt.Sprintf("%d workers were lost while they ran this prompt, the last of them %s; see their logs", e.life.Attempts(), e.run.worker),
 		}
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	switch {
-	case e.interrupted:
-		return ErrInterrupted
-	case isFinal:
-		return &PromptError{Type: workerLostType, Message: fmt.Sprintf("%d workers were lost while they ran this prompt, the last of them %s; see their logs", attempts, worker)}
+	return e.run.outcome
+}
+
+// retryFor is retry for a prompt that holds a worker. The queue reports the failure while it lasts.
+func (d *driver) retryFor(ctx context.Context, e *entry, what string, fn func() error) error {
+	return d.retry(ctx, what+" "+e.id, func() error {
+		err := fn()
+		e.setStall(err)
+		return err
+	})
+}
+
+// storeOutcome stores the history entry of a run and the result of its batch.
+func (d *driver) storeOutcome(r *run) {
+	r.record = r.end(r.outcome)
+	err := d.retryFor(d.term, r.e, "store the outcome of prompt", func() error {
+		if err := d.history.storeDocument(d.term, r.record); err != nil {
+			return err
+		}
+		return d.batches.recordEnd(d.term, r.e, r.record)
+	})
+	if err != nil {
+		d.send(promptcore.Shutdown, r.e)
+		return
 	}
-	s.stopTiming(e, false)
-	s.queue.again(e)
-	s.note("prompt %s: worker %s was lost; queued again", e.id, worker)
-	return nil
+	d.send(promptcore.OutcomeStored, r.e)
+}
+
+// save makes the present state of a started prompt durable. It fails only when ctx ends.
+func (d *driver) save(ctx context.Context, e *entry) error {
+	return d.retryFor(ctx, e, "record prompt", func() error {
+		fx := d.send(promptcore.Save, e)
+		return fx.wait()
+	})
+}
+
+// saveAndSend saves a prompt, and then sends the event that completes the write.
+func (d *driver) saveAndSend(e *entry, done promptcore.Event) {
+	if d.save(d.term, e) != nil {
+		done = promptcore.Shutdown
+	} else if done == promptcore.Committed {
+		d.onEnd(e, e.run.outcome) // It may pause the batch, which must precede the next start.
+	}
+	d.send(done, e)
+}
+
+// archive adds an ended prompt to the history, and tells the clients. d.mu is held.
+func (d *driver) archive(e *entry) {
+	record, worker := e.run.record, e.run.worker
+	d.history.insert(record, &d.runs)
+	d.tellQueue()
+	d.tellFinished(e, worker, record.job.status, failureText(record.job.failure))
+	d.notify("prompt %s on %s: %s", e.id, worker, record.job.status)
+	if e.hasClient {
+		d.hub.send(e.client, textFrame("executing", fields("node", nil, "prompt_id", e.id).JSON()))
+	}
 }
 
 // interrupt asks running prompts to stop: those of an id, or all for "".
-func (s *Server) interrupt(id string) (found bool, err error) {
-	return s.interruptWhere(func(e *entry) bool { return id == "" || e.id == id })
+func (d *driver) interrupt(id string) (found bool, err error) {
+	return d.interruptWhere(func(e *entry) bool { return id == "" || e.id == id })
 }
 
-// interruptWhere asks the running prompts that match to stop, and records that. It calls match under s.mu.
-func (s *Server) interruptWhere(match func(*entry) bool) (found bool, err error) {
-	var changes []records.Change
-	s.mu.Lock()
-	for _, e := range s.queue.running {
-		if !match(e) {
-			continue
-		}
-		if header, ok := s.batches.store.Header(e.batch); ok && !e.interrupted {
-			e.retries = header.Retries
-		}
-		found, e.interrupted = true, true
-		if e.lease != nil {
-			e.lease.Interrupt()
-		}
-		if s.cfg.Records != nil && !e.isEnding { // a write would bring the deleted record back
-			changes = append(changes, e.change())
-		}
-	}
-	receipt := s.writer.Submit(changes...)
-	s.mu.Unlock()
-	return found, receipt.Wait()
+// interruptWhere asks the running prompts that match to stop, and records that. It calls match under d.mu.
+func (d *driver) interruptWhere(match func(*entry) bool) (found bool, err error) {
+	fx := d.sendTo(promptcore.Interrupt, func() []*entry {
+		return slices.DeleteFunc(slices.Clone(d.queue.running), func(e *entry) bool { return !match(e) })
+	})
+	return fx.isHandled, fx.wait()
 }
 
-// withdraw durably deletes pending entries and returns their number. It calls pick under s.mu.
+// withdraw durably deletes pending entries and returns their number. It calls pick under d.mu.
 // The entries cannot start meanwhile. After an error they are pending again.
-func (s *Server) withdraw(pick func() []*entry) (int, error) {
-	s.mu.Lock()
-	var entries []*entry
-	for _, e := range pick() {
-		if e.isPending() {
-			s.queue.unqueue(e)
-			entries = append(entries, e)
-		}
-	}
-	s.mu.Unlock()
-	err := s.batches.recordWithdrawal(entries)
+func (d *driver) withdraw(pick func() []*entry) (int, error) {
+	return d.completeWithdrawal(d.sendTo(promptcore.Withdraw, pick).withdrawn)
+}
+
+// completeWithdrawal performs the action StartWithdrawal for several entries in one write.
+func (d *driver) completeWithdrawal(entries []*entry) (int, error) {
+	err := d.batches.recordWithdrawal(entries)
 	if err == nil {
-		err = s.writer.Submit(deletions(entries)...).Wait()
+		err = d.writer.Submit(deletions(entries)...).Wait()
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	if err != nil {
-		for _, e := range entries {
-			s.queue.push(e)
-		}
-		s.wakeUp()
+		d.send(promptcore.WithdrawalFailed, entries...)
 		return 0, err
 	}
-	for _, e := range entries {
-		s.discard(e)
-		s.tellFinished(e, "", jobCancelled, "")
-	}
-	if len(entries) > 0 {
-		s.tellQueue()
-	}
+	d.send(promptcore.Withdrawn, entries...)
 	return len(entries), nil
 }
 
 // withdrawIDs deletes one pending prompt for each id, and reports whether there was any.
-func (s *Server) withdrawIDs(ids ...string) (bool, error) {
-	n, err := s.withdraw(func() (picked []*entry) {
+func (d *driver) withdrawIDs(ids ...string) (bool, error) {
+	n, err := d.withdraw(func() (picked []*entry) {
 		isPicked := map[*entry]bool{}
 		for _, id := range ids {
-			same := s.queue.byID[id]
+			same := d.queue.byID[id]
 			if i := slices.IndexFunc(same, func(e *entry) bool { return e.isPending() && !isPicked[e] }); i >= 0 {
 				picked, isPicked[same[i]] = append(picked, same[i]), true
 			}
@@ -240,15 +193,19 @@ func (s *Server) withdrawIDs(ids ...string) (bool, error) {
 	return n > 0, err
 }
 
-// cancel stops a pending or running prompt, and reports whether there was one.
-func (s *Server) cancel(id string) (bool, error) {
-	if found, err := s.interrupt(id); found || err != nil {
-		return found, err
-	}
-	if found, err := s.withdrawIDs(id); found || err != nil {
-		return found, err
-	}
-	return s.interrupt(id) // it may have started in between
+// cancel stops the started prompts with an id, or else deletes the first waiting one. It reports
+// whether there was any.
+func (d *driver) cancel(id string) (bool, error) {
+	fx := d.sendTo(promptcore.Cancel, func() []*entry {
+		same := d.queue.byID[id]
+		started := slices.DeleteFunc(slices.Clone(same), func(e *entry) bool { return !e.life.State().IsRunning() })
+		if i := slices.IndexFunc(same, (*entry).isPending); i >= 0 && len(started) == 0 {
+			return []*entry{same[i]}
+		}
+		return started
+	})
+	_, err := d.completeWithdrawal(fx.withdrawn)
+	return fx.isHandled, errors.Join(err, fx.wait())
 }
 
 // asPromptError is what to tell of a failed run, or that it was interrupted.

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/queueview"
 	"github.com/distorch/distorch/internal/farm/schedule"
 )
@@ -22,12 +23,12 @@ const (
 	maxTroubles    = 5 // of each kind
 )
 
-// describePrompt describes a waiting or running prompt. s.mu is held.
-func (s *Server) describePrompt(e *entry, f *forecast) queueview.Prompt {
-	p := queueview.Prompt{ID: e.id, State: queueview.Running, Client: e.owner, Batch: e.batch, Created: e.created.UTC(), Attempts: e.attempts}
-	p.Parameters = s.batches.describeParameters(e.batch, e.index)
-	if e.isPending() {
-		s.describeWait(&p, e, f)
+// describePrompt describes a waiting or running prompt. m.mu is held.
+func (m *monitor) describePrompt(e *entry, f *forecast) queueview.Prompt {
+	p := queueview.Prompt{ID: e.id, State: queueview.Running, Client: e.owner, Batch: e.batch, Created: e.created.UTC(), Attempts: e.life.Attempts()}
+	p.Parameters = m.batches.describeParameters(e.batch, e.index)
+	if !e.life.State().IsRunning() {
+		m.describeWait(&p, e, f)
 		return p
 	}
 	if a := e.active; a != nil {
@@ -35,44 +36,49 @@ func (s *Server) describePrompt(e *entry, f *forecast) queueview.Prompt {
 		p.Step, p.Steps, p.Previews = a.step, a.steps, a.previews
 		p.Expected = cmp.Or(f.running[a], f.expectedWhileWaiting(e))
 	}
+	if s := m.stallOf(e); s != nil {
+		p.Expected, p.Reason, p.Why = nil, s.code, s.why()
+	}
 	return p
 }
 
-// describeWait sets the position, the forecast and the reason of a waiting prompt. s.mu is held.
-func (s *Server) describeWait(p *queueview.Prompt, e *entry, f *forecast) {
+// describeWait sets the position, the forecast and the reason of a waiting prompt. m.mu is held.
+func (m *monitor) describeWait(p *queueview.Prompt, e *entry, f *forecast) {
 	p.State = queueview.Waiting
 	i, isForecast := f.index[e]
 	if isForecast {
 		p.Position = i + 1
 	}
 	switch {
-	case s.paused:
+	case m.paused:
 		p.Reason, p.Why = queueview.ReasonQueuePaused, "The queue is paused."
-	case s.queue.held[e.batch]:
+	case m.queue.held[e.batch]:
 		p.Reason, p.Why = queueview.ReasonBatchPaused, "Its batch is paused."
-	case s.queue.unreadable[e] != nil:
-		p.Reason, p.Why = queueview.ReasonUnreadable, fmt.Sprintf("Cannot %v.", s.queue.unreadable[e])
+	case m.queue.unreadable[e] != nil:
+		p.Reason, p.Why = queueview.ReasonUnreadable, fmt.Sprintf("Cannot %v.", m.queue.unreadable[e])
 	case !isForecast || f.waiting[i].Reason == schedule.ReasonPaused:
 		p.Reason, p.Why = queueview.ReasonNew, "The next forecast will include it."
 	case f.waiting[i].Reason != schedule.ReasonNoWorker:
 		estimate := f.waiting[i]
 		p.Worker, p.Expected, p.Reason, p.Why = estimate.Worker, expectedOf(estimate), string(estimate.Reason), estimate.Explain()
-	case s.problemOf(e.demand) != "":
-		p.Reason, p.Why = queueview.ReasonNoWorker, asSentence(s.problemOf(e.demand))
+	case m.problemOf(e.demand, f) != "":
+		p.Reason, p.Why = queueview.ReasonNoWorker, asSentence(m.problemOf(e.demand, f))
+	case f.stall != nil:
+		p.Reason, p.Why = f.stall.code, f.stall.why()
 	default:
 		p.Reason, p.Why = queueview.ReasonBusy, "The workers that can run it are busy or starting."
 	}
 }
 
 // problemOf returns why the prompts of a demand that a forecast could not place have no worker. It
-// returns "" if they only wait for one that is busy or starting. s.mu is held.
-func (s *Server) problemOf(demand string) string {
-	switch d := s.queue.demands[demand]; {
+// returns "" if they only wait for one that is busy, starting or stalled. m.mu is held.
+func (m *monitor) problemOf(demand string, f *forecast) string {
+	switch d := m.queue.demands[demand]; {
 	case d == nil:
 		return ""
 	case d.problem != "":
 		return d.problem
-	case len(d.refused) > 0, s.cfg.Resting != nil, !s.sched.isChoosing:
+	case len(d.refused) > 0, m.cfg.Resting != nil, !m.isChoosing, f.stall != nil:
 		return ""
 	}
 	return "no worker with the required node classes and files answers"
@@ -82,32 +88,41 @@ func (s *Server) problemOf(demand string) string {
 func asSentence(text string) string { return strings.ToUpper(text[:1]) + text[1:] + "." }
 
 // describeQueue is the answer of GET /v1/queue.
-func (s *Server) describeQueue() queueview.Queue {
-	f := s.currentForecast()
-	workers := s.knownWorkers()
+func (m *monitor) describeQueue() queueview.Queue {
+	f := m.currentForecast()
+	workers := m.knownWorkers()
 	slices.SortFunc(workers, func(a, b WorkerStatus) int { return strings.Compare(a.Name, b.Name) })
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	q := queueview.Queue{Time: time.Now().UTC(), Workers: s.describeWorkers(workers, f), Next: []queueview.Prompt{}}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	q := queueview.Queue{Time: time.Now().UTC(), Workers: m.describeWorkers(workers, f), Next: []queueview.Prompt{}}
 	for i := 0; i < len(f.waiting) && len(q.Next) < maxNextPrompts; i++ {
-		if e := entryOf(f.waiting[i].Prompt); e.isPending() {
-			q.Next = append(q.Next, s.describePrompt(e, f))
+		if e := entryOf(f.waiting[i].Prompt); e.life.State() == promptcore.Waiting {
+			q.Next = append(q.Next, m.describePrompt(e, f))
 		}
 	}
-	q.Summary = queueview.Summary{
-		Available: true, Paused: s.paused, Order: s.cfg.Order, Waiting: s.queue.pending, Running: len(s.queue.running),
-		Shares: s.describeShares(f), Troubles: s.findTroubles(workers, f),
+	aside := m.setAsideEntries()
+	for _, e := range aside[:min(len(aside), maxNextPrompts-len(q.Next))] {
+		q.Next = append(q.Next, m.describePrompt(e, f))
 	}
-	if s.queue.remaining() > 0 {
+	q.Summary = queueview.Summary{
+		Available: true, Paused: m.paused, Order: m.cfg.Order, Waiting: m.queue.pending, Running: len(m.queue.running),
+		Shares: m.describeShares(f), Troubles: m.describeTroubles(workers, f),
+	}
+	if m.queue.remaining() > 0 {
 		q.Summary.Expected = f.last
 	}
 	q.Summary.Headline = headlineOf(q)
 	return q
 }
 
-// describeWorkers requires s.mu.
-func (s *Server) describeWorkers(workers []WorkerStatus, f *forecast) []queueview.Worker {
-	running := s.runningByWorker(workers)
+// setAsideEntries returns the waiting entries that no forecast includes, by number. m.mu is held.
+func (m *monitor) setAsideEntries() []*entry {
+	return slices.SortedFunc(maps.Keys(m.queue.unreadable), before)
+}
+
+// describeWorkers requires m.mu.
+func (m *monitor) describeWorkers(workers []WorkerStatus, f *forecast) []queueview.Worker {
+	running := m.runningByWorker(workers)
 	views := make([]queueview.Worker, len(workers))
 	for i, w := range workers {
 		v := queueview.Worker{Name: w.Name, State: queueview.WorkerIdle, Device: w.Device, Foreign: w.Foreign, Models: w.Models}
@@ -122,7 +137,7 @@ func (s *Server) describeWorkers(workers []WorkerStatus, f *forecast) []queuevie
 			v.State = queueview.WorkerForeign
 		}
 		if e := running[w.Name]; e != nil {
-			p := s.describePrompt(e, f)
+			p := m.describePrompt(e, f)
 			v.Prompt = &p
 		}
 		views[i] = v
@@ -130,58 +145,24 @@ func (s *Server) describeWorkers(workers []WorkerStatus, f *forecast) []queuevie
 	return views
 }
 
-// describeShares returns the clients with the most prompts. s.mu is held.
-func (s *Server) describeShares(f *forecast) []queueview.Share {
-	running, clients := map[string]int{}, maps.Clone(s.queue.pendingByClient)
-	for _, e := range s.queue.running {
+// describeShares returns the clients with the most prompts. m.mu is held.
+func (m *monitor) describeShares(f *forecast) []queueview.Share {
+	running, clients := map[string]int{}, maps.Clone(m.queue.pendingByClient)
+	for _, e := range m.queue.running {
 		running[e.owner]++
 		clients[e.owner]++
 	}
 	shares := make([]queueview.Share, 0, len(clients))
 	for client := range clients {
 		shares = append(shares, queueview.Share{
-			Client: client, Weight: cmp.Or(s.cfg.Weights[client], 1), Waiting: s.queue.pendingByClient[client], Running: running[client],
-			Share: float64(running[client]) / float64(max(len(s.queue.running), 1)), Expected: f.clients[client],
+			Client: client, Weight: cmp.Or(m.cfg.Weights[client], 1), Waiting: m.queue.pendingByClient[client], Running: running[client],
+			Share: float64(running[client]) / float64(max(len(m.queue.running), 1)), Expected: f.clients[client],
 		})
 	}
 	slices.SortFunc(shares, func(a, b queueview.Share) int {
 		return cmp.Or(cmp.Compare(clients[b.Client], clients[a.Client]), strings.Compare(a.Client, b.Client))
 	})
 	return shares[:min(len(shares), maxShares)]
-}
-
-// findTroubles returns what keeps prompts from running. s.mu is held.
-func (s *Server) findTroubles(workers []WorkerStatus, f *forecast) []queueview.Trouble {
-	troubles := []queueview.Trouble{}
-	if s.paused {
-		troubles = append(troubles, queueview.Trouble{
-			Level: "warning", What: "The queue is paused.", Fix: "Resume it to start the waiting prompts.", Command: "distorch comfy queue resume",
-		})
-	}
-	if t, ok := s.unreadableTrouble(); ok {
-		troubles = append(troubles, t)
-	}
-	stuck := map[string]int{}
-	for demand, n := range f.unplaced {
-		if problem := s.problemOf(demand); problem != "" {
-			stuck[problem] += n
-		}
-	}
-	for _, problem := range slices.Sorted(maps.Keys(stuck))[:min(len(stuck), maxTroubles)] {
-		what, _, _ := strings.Cut(problem, "; add one")
-		troubles = append(troubles, queueview.Trouble{
-			Level: "error", What: fmt.Sprintf("%s cannot start: %s.", countOf(stuck[problem], "prompt"), what),
-			Fix: "Start or add a worker that can run them, or cancel them.", Command: "distorch comfy list",
-		})
-	}
-	missing := slices.DeleteFunc(slices.Clone(workers), func(w WorkerStatus) bool { return w.Live || w.Closing || w.Problem == "" })
-	for _, w := range missing[:min(len(missing), maxTroubles)] {
-		troubles = append(troubles, queueview.Trouble{
-			Level: "warning", What: fmt.Sprintf("Worker %s does not answer: %s.", w.Name, w.Problem),
-			Fix: "Start its ComfyUI, or remove the worker.", Command: "distorch comfy remove " + w.Name,
-		})
-	}
-	return troubles
 }
 
 func countOf(n int, noun string) string {

@@ -17,11 +17,10 @@ const (
 	maxArrivals = 100
 )
 
-// scheduling is the scheduler's part of an entry. Server.mu guards it.
+// scheduling is the scheduler's part of an entry. driver.mu guards it.
 type scheduling struct {
-	plan      schedule.Prompt // set when the entry first waits, and not modified afterwards
-	isWaiting bool
-	active    *activeRun // nil unless it runs
+	plan   schedule.Prompt // set when the entry first waits, and not modified afterwards
+	active *activeRun      // nil unless it runs
 	// workerTime is the duration of its finished attempts in this process.
 	workerTime time.Duration
 }
@@ -41,9 +40,11 @@ type demandState struct {
 	problem    string // why no worker can run the prompts, or ""
 	// refused are the candidates that refused a reservation since the workers last changed.
 	refused []string
+	// isLogged is true once the log has said that no worker can run the prompts.
+	isLogged bool
 }
 
-// pendingSet holds the waiting prompts in the scheduler's order, and the learned times. Server.mu guards it.
+// pendingSet holds the waiting prompts in the scheduler's order, and the learned times. driver.mu guards it.
 type pendingSet struct {
 	order *schedule.Queue
 	times *schedule.Times
@@ -56,6 +57,8 @@ type pendingSet struct {
 	unreadable map[*entry]error
 	// arrivals are new prompts outside batches, for which no forecast has been announced.
 	arrivals []*entry
+	// hasNewTimes is true if times has changed since it was saved.
+	hasNewTimes bool
 }
 
 func newPendingSet(cfg Config, times *schedule.Times) pendingSet {
@@ -73,7 +76,6 @@ func (q *pendingSet) push(e *entry) {
 			q.arrivals = append(q.arrivals, e)
 		}
 	}
-	e.isWaiting = true
 	q.order.Add(&e.plan)
 	q.pending++
 	q.pendingByClient[e.owner]++
@@ -102,7 +104,6 @@ func (q *pendingSet) suggestTimes(e *entry) {
 
 // unqueue removes a waiting entry.
 func (q *pendingSet) unqueue(e *entry) {
-	e.isWaiting = false
 	q.order.Remove(&e.plan)
 	delete(q.unreadable, e)
 	q.pending--

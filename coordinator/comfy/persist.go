@@ -4,8 +4,6 @@
 package comfy
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -17,7 +15,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
-	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/records"
 	"github.com/distorch/distorch/internal/farm/schedule"
 )
@@ -39,13 +37,7 @@ const (
 	// maxToldBytes bounds the delivered outputs in a record. An output beyond it is delivered
 	// again if the coordinator restarts during its prompt.
 	maxToldBytes = 64 << 10
-
-	firstStoreDelay = 100 * time.Millisecond
-	maxStoreDelay   = 5 * time.Second
 )
-
-// errTermEnded is the error of a write during which the server stopped. Its outcome is unknown.
-var errTermEnded = errors.New("the coordinator stopped dispatching, and the change may or may not be stored")
 
 // storedEntry is the record of a pending or running prompt.
 type storedEntry struct {
@@ -94,12 +86,23 @@ func encodeRecord(v any) []byte {
 	return value
 }
 
-// change returns the write of the entry's record. s.mu is held, unless the entry is not queued yet.
+// change returns the write of the entry's record. driver.mu is held, unless the entry is not queued yet.
 func (e *entry) change() records.Change {
+	return records.Change{Key: sequenceKey(promptsPrefix, e.seq), Value: encodeRecord(e.stored())}
+}
+
+// interruptedChange is change for an entry that has been interrupted.
+func (e *entry) interruptedChange() records.Change {
+	stored := e.stored()
+	stored.Interrupted, stored.Retries = true, *e.interruptedAtRetry
+	return records.Change{Key: sequenceKey(promptsPrefix, e.seq), Value: encodeRecord(stored)}
+}
+
+func (e *entry) stored() storedEntry {
 	stored := storedEntry{
 		ID: e.id, Number: e.number, Owner: e.owner, Created: e.created.UnixMilli(), Size: e.size, Body: e.digest,
 		Batch: e.batch, Index: e.index, Demand: e.demand, Work: e.work, Workflow: e.workflow, NeedsKey: e.needsKey,
-		Attempts: e.attempts, Interrupted: e.interrupted, Retries: e.retries, Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint),
+		Attempts: e.life.Attempts(), Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint),
 	}
 	if e.hasClient {
 		stored.Client = &e.client
@@ -114,21 +117,21 @@ func (e *entry) change() records.Change {
 			}
 		}
 	}
-	return records.Change{Key: sequenceKey(promptsPrefix, e.seq), Value: encodeRecord(stored)}
+	return stored
 }
 
-// decodeEntry reverts entry.change.
-func decodeEntry(key string, value []byte) (*entry, error) {
+// decodeEntry reverts entry.change. It also returns the input of promptcore.Restore.
+func decodeEntry(key string, value []byte) (*entry, promptcore.Record, error) {
 	var stored storedEntry
 	seq, err := decodeRecord(promptsPrefix, key, value, &stored)
 	if err != nil {
-		return nil, err
+		return nil, promptcore.Record{}, err
 	}
 	e := &entry{
 		id: stored.ID, number: stored.Number, order: numberOrder(stored.Number), seq: seq, owner: stored.Owner,
 		created: time.UnixMilli(stored.Created), size: stored.Size, digest: stored.Body, batch: stored.Batch, index: stored.Index,
 		demand: stored.Demand, work: stored.Work, workflow: stored.Workflow, needsKey: stored.NeedsKey,
-		attempts: stored.Attempts, interrupted: stored.Interrupted, retries: stored.Retries, worker: stored.Worker, checkpoint: []byte(stored.Checkpoint),
+		worker: stored.Worker, checkpoint: []byte(stored.Checkpoint),
 		recordSize: records.Change{Key: key, Value: value}.Size(),
 	}
 	if stored.Client != nil {
@@ -139,7 +142,13 @@ func decodeEntry(key string, value []byte) (*entry, error) {
 			e.markDelivered(node, o)
 		}
 	}
-	return e, nil
+	if stored.Interrupted {
+		e.interruptedAtRetry = new(stored.Retries)
+	}
+	return e, promptcore.Record{
+		Attempts: stored.Attempts, IsInterrupted: stored.Interrupted, IsAdoptable: len(stored.Checkpoint) > 0,
+		IsKeyLost: stored.NeedsKey && stored.Batch == "", // a batch gets its key back if it is sent again
+	}, nil
 }
 
 // deletions returns the changes that delete the records of entries.
@@ -151,50 +160,20 @@ func deletions(entries []*entry) []records.Change {
 	return changes
 }
 
-// retry calls fn with exponential backoff until it succeeds. It fails only when ctx has ended.
-func (s *Server) retry(ctx context.Context, what string, fn func() error) error {
-	delay := backoff.Retry{First: firstStoreDelay, Max: maxStoreDelay}
-	for {
-		err := fn()
-		if err == nil {
-			return nil
-		}
-		if ctx.Err() == nil {
-			s.log.Warn("cannot use the queue's storage; retrying", "operation", what, "error", err)
-		}
-		if !delay.Wait(ctx) {
-			return err
-		}
-	}
-}
-
-// saveRunning persists the entry of a run, and retries until ctx ends.
-func (s *Server) saveRunning(ctx context.Context, e *entry) error {
-	if s.cfg.Records == nil {
-		return nil
-	}
-	return s.retry(ctx, "record prompt "+e.id, func() error {
-		s.mu.Lock()
-		receipt := s.writer.Submit(e.change())
-		s.mu.Unlock()
-		return receipt.Wait()
-	})
-}
-
 // setPaused durably stops or resumes the starting of prompts. Running prompts continue.
-func (s *Server) setPaused(isPaused bool) error {
-	s.pauseMu.Lock()
-	defer s.pauseMu.Unlock()
+func (d *driver) setPaused(isPaused bool) error {
+	d.pauseMu.Lock()
+	defer d.pauseMu.Unlock()
 	change := records.Change{Key: pausedKey}
 	if isPaused {
 		change.Value = []byte("true")
 	}
-	if err := s.writer.Submit(change).Wait(); err != nil {
+	if err := d.writer.Submit(change).Wait(); err != nil {
 		return err
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.paused = isPaused
-	s.wakeUp()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.paused = isPaused
+	d.wakeUp()
 	return nil
 }

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/queueview"
 )
 
@@ -22,7 +23,7 @@ const (
 
 // addPromptRoutes adds the routes for the queue and its prompts.
 func (s *Server) addPromptRoutes(mux *http.ServeMux) {
-	mux.HandleFunc("GET /v1/queue", func(w http.ResponseWriter, _ *http.Request) { farmJSON(w, http.StatusOK, s.describeQueue()) })
+	mux.HandleFunc("GET /v1/queue", func(w http.ResponseWriter, _ *http.Request) { farmJSON(w, http.StatusOK, s.monitor.describeQueue()) })
 	mux.HandleFunc("POST /v1/queue/pause", s.switchQueue(true))
 	mux.HandleFunc("POST /v1/queue/resume", s.switchQueue(false))
 	mux.HandleFunc("GET /v1/prompts", s.listPrompts)
@@ -41,8 +42,8 @@ func (s *Server) switchQueue(isPaused bool) http.HandlerFunc {
 			farmError(w, http.StatusServiceUnavailable, "unavailable", "cannot record the queue's state: %v", err)
 			return
 		}
-		s.forgetForecast()
-		farmJSON(w, http.StatusOK, s.describeQueue().Summary)
+		s.monitor.forgetForecast()
+		farmJSON(w, http.StatusOK, s.monitor.describeQueue().Summary)
 	}
 }
 
@@ -76,31 +77,34 @@ func (s *Server) listPrompts(w http.ResponseWriter, r *http.Request) {
 		}
 		*p.into = n
 	}
-	farmJSON(w, http.StatusOK, s.pageOfPrompts(filter))
+	farmJSON(w, http.StatusOK, s.monitor.pageOfPrompts(filter))
 }
 
-// pageOfPrompts lists the running prompts and then the waiting ones of the latest forecast.
-func (s *Server) pageOfPrompts(filter promptFilter) queueview.Page {
-	f := s.currentForecast()
+// pageOfPrompts lists the running prompts, the waiting ones of the latest forecast, and those that are set aside.
+func (m *monitor) pageOfPrompts(filter promptFilter) queueview.Page {
+	f := m.currentForecast()
 	page := queueview.Page{Prompts: []queueview.Prompt{}}
 	add := func(e *entry, state string) {
 		if !filter.matches(e, state) {
 			return
 		}
 		if page.Total >= filter.offset && len(page.Prompts) < filter.limit {
-			page.Prompts = append(page.Prompts, s.describePrompt(e, f))
+			page.Prompts = append(page.Prompts, m.describePrompt(e, f))
 		}
 		page.Total++
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, e := range s.queue.running {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, e := range m.queue.running {
 		add(e, queueview.Running)
 	}
 	for i := range f.waiting {
-		if e := entryOf(f.waiting[i].Prompt); e.isPending() {
+		if e := entryOf(f.waiting[i].Prompt); e.life.State() == promptcore.Waiting {
 			add(e, queueview.Waiting)
 		}
+	}
+	for _, e := range m.setAsideEntries() {
+		add(e, queueview.Waiting)
 	}
 	if next := filter.offset + len(page.Prompts); next < page.Total {
 		page.Next = next
@@ -110,28 +114,26 @@ func (s *Server) pageOfPrompts(filter promptFilter) queueview.Page {
 
 // findPrompt describes a prompt of the queue or the history. It answers 404 if there is none.
 func (s *Server) findPrompt(w http.ResponseWriter, r *http.Request) (queueview.Prompt, bool) {
-	s.mu.Lock()
-	done := s.history.at(r.PathValue("id"))
-	s.mu.Unlock()
-	if _, err := s.loadRecords(r.Context(), done); err != nil { // a restored entry has no state until it is loaded
+	queued, _, done := s.lookUp(r.PathValue("id"))
+	if _, err := s.history.load(r.Context(), done); err != nil && len(queued) == 0 { // a restored entry has no state until it is loaded
 		farmError(w, http.StatusServiceUnavailable, "unavailable", "%v", err)
 		return queueview.Prompt{}, false
 	}
-	p, ok := s.describeID(r.PathValue("id"))
+	p, ok := s.monitor.describeID(r.PathValue("id"))
 	if !ok {
 		farmError(w, http.StatusNotFound, "not_found", "prompt %.80q is neither in the queue nor in the history; `distorch comfy queue` lists the prompts", r.PathValue("id"))
 	}
 	return p, ok
 }
 
-func (s *Server) describeID(id string) (queueview.Prompt, bool) {
-	f := s.currentForecast()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if same := s.queue.byID[id]; len(same) > 0 {
-		return s.describePrompt(same[0], f), true
+func (m *monitor) describeID(id string) (queueview.Prompt, bool) {
+	f := m.currentForecast()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if same := m.queue.byID[id]; len(same) > 0 {
+		return m.describePrompt(same[0], f), true
 	}
-	done := s.history.at(id)
+	done := m.history.at(id)
 	if done == nil || done.item == nil { // the second means that its document is lost
 		return queueview.Prompt{}, false
 	}
@@ -150,9 +152,8 @@ func (s *Server) showPrompt(w http.ResponseWriter, r *http.Request) {
 // mayAccess reports whether the caller is an operator or sent every queued prompt with the request's
 // id. Clients choose ids, so several prompts can have the same. It answers 403 if not.
 func (s *Server) mayAccess(w http.ResponseWriter, r *http.Request, scope string) bool {
-	s.mu.Lock()
-	isForeign := slices.ContainsFunc(s.queue.byID[r.PathValue("id")], func(e *entry) bool { return e.owner != Caller(r.Context()) })
-	s.mu.Unlock()
+	queued, _, _ := s.lookUp(r.PathValue("id"))
+	isForeign := slices.ContainsFunc(queued, func(e *entry) bool { return e.owner != Caller(r.Context()) })
 	if isForeign && !IsOperator(r.Context()) {
 		farmError(w, http.StatusForbidden, "forbidden", "prompt %.80q belongs to another client; use a token with the scope %s", r.PathValue("id"), scope)
 		return false
@@ -160,19 +161,24 @@ func (s *Server) mayAccess(w http.ResponseWriter, r *http.Request, scope string)
 	return true
 }
 
+// latestPreview returns the last preview of a running prompt. Its content is nil if there is none.
+func (m *monitor) latestPreview(id string) (latest previewImage) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, e := range m.queue.byID[id] {
+		if e.active != nil {
+			latest = e.active.preview
+		}
+	}
+	return latest
+}
+
 // showPreview is GET /v1/prompts/{id}/preview.
 func (s *Server) showPreview(w http.ResponseWriter, r *http.Request) {
 	if !s.mayAccess(w, r, "watch") {
 		return
 	}
-	var latest previewImage
-	s.mu.Lock()
-	for _, e := range s.queue.byID[r.PathValue("id")] {
-		if e.active != nil {
-			latest = e.active.preview
-		}
-	}
-	s.mu.Unlock()
+	latest := s.monitor.latestPreview(r.PathValue("id"))
 	if latest.content == nil {
 		w.WriteHeader(http.StatusNoContent) // This is no error, because a prompt may end at any time.
 		return
@@ -191,7 +197,7 @@ func (s *Server) cancelPrompt(w http.ResponseWriter, r *http.Request) {
 		farmError(w, http.StatusServiceUnavailable, "unavailable", "cannot cancel prompt %s: %v", before.ID, err)
 		return
 	}
-	after, ok := s.describeID(before.ID)
+	after, ok := s.monitor.describeID(before.ID)
 	if !ok { // a prompt that never ran has no entry in the history
 		after = queueview.Prompt{ID: before.ID, State: queueview.Cancelled, Client: before.Client, Batch: before.Batch, Created: before.Created}
 	}

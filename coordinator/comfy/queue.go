@@ -12,6 +12,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
@@ -32,7 +33,7 @@ type entry struct {
 	demand    string         // see demandKey
 	work      schedule.Work
 	needsKey  bool             // a node uses the key of a paid service, which is never stored
-	digest    documents.Digest // of the body; empty in a batch and without records
+	digest    documents.Digest // of the body; empty in a batch
 
 	size       int64     // bytes that the entry holds with its body
 	recordSize int64     // bytes of its record
@@ -40,24 +41,25 @@ type entry struct {
 
 	body atomic.Pointer[body] // nil until loadBody has read it
 
-	// The remaining fields are guarded by Server.mu.
-	attempts    int                // workers lost with it
-	delivered   map[string]*object // executed messages that the client has, by node; only its run writes them
-	lease       Lease              // while it runs
-	worker      string             // while it runs
-	checkpoint  []byte             // see Journal.Checkpoint
-	adopted     bool               // an earlier server began its run
-	interrupted bool
-	retries     int    // of its batch, when it was first interrupted
-	isEnding    bool   // the deletion of its record has been submitted
-	waits       bool   // it was said that no worker can run it
-	node        string // the display id of the node that runs, or ""
+	// stall is the storage failure that holds up a started prompt, or nil.
+	stall atomic.Pointer[stall]
+
+	// The remaining fields are guarded by driver.mu.
+	life       promptcore.Prompt  // only the driver steps it
+	delivered  map[string]*object // executed messages that the client has, by node; only its run writes them
+	lease      Lease              // nil unless the state holds a lease
+	run        *run               // the latest attempt; nil while it waits
+	worker     string             // while it runs
+	checkpoint []byte             // see Journal.Checkpoint
+	node       string             // the display id of the node that runs, or ""
+	// interruptedAtRetry is how often its batch had been retried at the first interrupt, or nil.
+	interruptedAtRetry *int
 
 	scheduling
 }
 
 // isPending reports whether the entry waits for a worker.
-func (e *entry) isPending() bool { return e.isWaiting }
+func (e *entry) isPending() bool { return e.life.State().IsWaiting() }
 
 // markDelivered records that the client has received the "executed" message of a node.
 func (e *entry) markDelivered(node string, executed *object) {
@@ -101,28 +103,32 @@ func (q *queue) uncount(e *entry) {
 	q.recordBytes -= e.recordSize
 }
 
-// add queues a new entry.
-func (q *queue) add(e *entry) {
-	q.byID[e.id] = append(q.byID[e.id], e)
-	q.push(e)
-}
-
-// start makes a pending entry a running one.
-func (q *queue) start(e *entry, l Lease) {
-	q.unqueue(e)
-	e.lease, e.worker = l, l.Worker()
-	q.running = append(q.running, e)
-}
-
-// again puts a running entry back to where its number says.
-func (q *queue) again(e *entry) {
-	q.stop(e)
-	q.push(e)
-}
-
-func (q *queue) stop(e *entry) {
-	e.lease, e.node = nil, ""
-	q.running = slices.DeleteFunc(q.running, func(r *entry) bool { return r == e })
+// apply performs the part of an action that changes the queue's lists.
+func (q *queue) apply(e *entry, action promptcore.Action) {
+	switch action {
+	case promptcore.Admit:
+		q.byID[e.id] = append(q.byID[e.id], e)
+	case promptcore.Enqueue:
+		e.worker, e.checkpoint = "", nil
+		q.push(e)
+	case promptcore.Dequeue:
+		q.unqueue(e)
+	case promptcore.Hide:
+		q.order.Remove(&e.plan)
+	case promptcore.Unhide:
+		delete(q.unreadable, e)
+		q.order.Add(&e.plan)
+	case promptcore.Run:
+		e.worker = e.lease.Worker()
+		q.running = append(q.running, e)
+	case promptcore.ReleaseLease:
+		e.lease, e.node = nil, ""
+		if !e.life.State().IsRunning() {
+			q.running = slices.DeleteFunc(q.running, func(r *entry) bool { return r == e })
+		}
+	case promptcore.Forget:
+		q.drop(e)
+	}
 }
 
 // drop forgets an entry that is neither pending nor running.
@@ -142,7 +148,7 @@ func (q *queue) list() []*entry {
 	return out
 }
 
-// unsorted returns the pending entries in any order. They can be sorted without Server.mu.
+// unsorted returns the pending entries in any order. They can be sorted without driver.mu.
 func (q *queue) unsorted() []*entry {
 	out := make([]*entry, 0, q.pending)
 	for _, same := range q.byID {

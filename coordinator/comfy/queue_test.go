@@ -13,6 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
@@ -34,13 +35,20 @@ func TestQueueAgainstAList(t *testing.T) {
 				q.order.SetCandidates(d.Unresolved[0].Demand, []schedule.Candidate{{Worker: "w"}})
 			}
 		}
+		send := func(e *entry, events ...promptcore.Event) {
+			for _, ev := range events {
+				for _, action := range e.life.Step(promptcore.Rules{}, ev) {
+					q.apply(e, action)
+				}
+			}
+		}
 		n := 0
 		t.Repeat(map[string]func(*rapid.T){
 			"add": func(t *rapid.T) {
 				e := &entry{id: fmt.Sprint(rapid.IntRange(0, 8).Draw(t, "id")), seq: uint64(n), order: float64(rapid.IntRange(-3, 3).Draw(t, "number"))}
 				e.demand = rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "key")
 				n++
-				q.add(e)
+				send(e, promptcore.Accepted)
 				pending = append(pending, e)
 			},
 			"start": func(t *rapid.T) {
@@ -51,21 +59,21 @@ func TestQueueAgainstAList(t *testing.T) {
 				if e != slices.MinFunc(pending, before) {
 					t.Fatal("not the first")
 				}
-				q.start(e, endedLease{})
+				e.lease = endedLease{}
+				send(e, promptcore.Reserved)
 				pending = slices.DeleteFunc(pending, func(o *entry) bool { return o == e })
 				running = append(running, e)
 			},
 			"finish": func(*rapid.T) {
 				if len(running) > 0 {
-					q.stop(running[0])
-					q.drop(running[0])
+					send(running[0], promptcore.RunEnded, promptcore.OutcomeStored, promptcore.Committed)
 					running = running[1:]
 				}
 			},
 			"again": func(*rapid.T) {
 				if len(running) > 0 {
 					e := running[0]
-					q.again(e)
+					send(e, promptcore.NotStarted, promptcore.Requeued)
 					running = running[1:]
 					pending = append(pending, e)
 				}
@@ -73,8 +81,7 @@ func TestQueueAgainstAList(t *testing.T) {
 			"remove": func(t *rapid.T) {
 				if len(pending) > 0 {
 					e := rapid.SampledFrom(pending).Draw(t, "entry")
-					q.unqueue(e)
-					q.drop(e)
+					send(e, promptcore.Withdraw, promptcore.Withdrawn)
 					pending = slices.DeleteFunc(pending, func(o *entry) bool { return o == e })
 				}
 			},

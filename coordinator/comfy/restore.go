@@ -13,14 +13,13 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
-	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/records"
 )
 
 const (
-	collectInterval = time.Second
-	sweepInterval   = time.Hour
+	// maxDemandReads is the number of bodies that are tried to learn the files of a restored demand.
+	maxDemandReads = 16
 	// reconnectTime is how long frames are kept for the clients of restored prompts.
 	reconnectTime = 10 * time.Minute
 )
@@ -32,33 +31,24 @@ func (s *Server) runTerm(ctx context.Context, ready func()) error {
 	defer background.Wait()
 	defer s.runs.Wait()
 	defer stop(nil)
-	s.loadTimes(ctx)
-	if s.cfg.Records != nil {
-		s.writer = records.NewWriter(func(changes []records.Change) error {
-			err := s.cfg.Records.Commit(ctx, changes)
-			if errors.Is(err, records.ErrFenced) {
-				stop(err)
-			}
-			if err != nil && ctx.Err() != nil {
-				return fmt.Errorf("%w: %w", errTermEnded, err)
-			}
-			return err
-		})
-		restored, err := s.restore(ctx)
-		if err != nil {
-			if ctx.Err() != nil {
-				return nil
-			}
-			return fmt.Errorf("restore the queue: %w", err)
+	s.term = ctx
+	s.beginTerm(ctx, stop)
+	s.dispatcher.loadTimes(ctx)
+	restored, err := s.restore(ctx)
+	if err != nil {
+		if ctx.Err() != nil {
+			return nil
 		}
-		defer time.AfterFunc(reconnectTime, s.hub.forgetMissed).Stop()
-		background.Go(func() { s.loadDemands(ctx, restored) })
-		background.Go(func() { s.collectBlobs(ctx) })
+		return fmt.Errorf("restore the queue: %w", err)
 	}
+	defer time.AfterFunc(reconnectTime, s.hub.forgetMissed).Stop()
+	background.Go(func() { s.loadDemands(ctx, restored) })
+	background.Go(func() { s.collectBlobs(ctx) })
+	background.Go(func() { s.monitor.announce(ctx) })
 	background.Go(func() { s.feedBatches(ctx) })
 	background.Go(func() { s.purgeBatches(ctx) })
 	ready()
-	s.dispatch(ctx)
+	s.dispatcher.dispatch(ctx)
 	if err := context.Cause(ctx); errors.Is(err, records.ErrFenced) {
 		return err
 	}
@@ -68,78 +58,66 @@ func (s *Server) runTerm(ctx context.Context, ready func()) error {
 // restore reads the records of an earlier server and resumes its runs. It reads no blob.
 func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 	var entries []*entry
-	err := s.cfg.Records.List(ctx, promptsPrefix, func(key string, value []byte) error {
-		e, err := decodeEntry(key, value)
-		entries = append(entries, e)
+	var states []promptcore.Record
+	err := s.records.List(ctx, promptsPrefix, func(key string, value []byte) error {
+		e, state, err := decodeEntry(key, value)
+		entries, states = append(entries, e), append(states, state)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	if err := errors.Join(s.restoreState(ctx), s.restoreHistory(ctx), s.restoreBatches(ctx, entries)); err != nil {
+	if err := errors.Join(s.restoreState(ctx), s.history.restore(ctx, &s.runs), s.restoreBatches(ctx, entries)); err != nil {
 		return nil, err
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, e := range entries {
-		s.queue.seq = e.seq + 1
-		s.queue.count(e)
-		s.demands.retain(e, false)
-		s.bodyFolder.Retain(e.digest)
-		s.queue.add(e)
-		if e.hasClient && e.batch == "" {
-			s.hub.expect(e.client)
-		}
-		if lease := s.resumption(e); lease != nil {
-			e.adopted = true
-			s.startTiming(e, lease.Worker(), "", false)
-			s.launch(ctx, e, lease)
-		}
-	}
-	s.demands.mu.Lock()
-	s.demands.isRestored = true
-	s.demands.mu.Unlock()
-	if len(entries) > 0 {
-		s.log.Info("restored the queue", "pending", s.queue.pending, "running", len(s.queue.running))
-	}
+	s.restoreEntries(entries, states)
 	return entries, nil
 }
 
-// resumption returns the lease that continues or ends a restored entry, or nil if the entry waits for a worker.
-func (s *Server) resumption(e *entry) Lease {
-	adopter, canAdopt := s.cfg.Backend.(Adopter)
-	switch {
-	case canAdopt && len(e.checkpoint) > 0:
-		lease := adopter.Adopt(e.worker, e.checkpoint)
-		if e.interrupted {
-			lease.Interrupt()
+// restoreEntries gives each entry the state that follows from its record.
+func (d *driver) restoreEntries(entries []*entry, states []promptcore.Record) {
+	_, canAdopt := d.cfg.Backend.(Adopter)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for i, e := range entries {
+		d.queue.seq = e.seq + 1
+		d.queue.count(e)
+		d.demands.retain(e, false)
+		d.bodyFolder.Retain(e.digest)
+		if e.hasClient && e.batch == "" {
+			d.hub.expect(e.client)
 		}
-		return lease
-	case e.interrupted:
-		return endedLease{e.worker, ErrInterrupted}
-	case e.needsKey && e.batch == "": // a batch gets its key back if it is sent again
-		return endedLease{e.worker, errKeyNotStored()}
+		states[i].IsAdoptable = states[i].IsAdoptable && canAdopt
+		var actions []promptcore.Action
+		e.life, actions = promptcore.Restore(states[i])
+		for _, action := range actions {
+			d.perform(e, action, &effects{})
+		}
 	}
-	e.worker, e.checkpoint = "", nil
-	return nil
+	d.demands.mu.Lock()
+	d.demands.isRestored = true
+	d.demands.mu.Unlock()
+	if len(entries) > 0 {
+		d.log.Info("restored the queue", "pending", d.queue.pending, "running", len(d.queue.running))
+	}
 }
 
-func (s *Server) restoreState(ctx context.Context) error {
-	return s.cfg.Records.List(ctx, statePrefix, func(key string, value []byte) (err error) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
+func (d *driver) restoreState(ctx context.Context) error {
+	return d.records.List(ctx, statePrefix, func(key string, value []byte) (err error) {
+		d.mu.Lock()
+		defer d.mu.Unlock()
 		switch key {
 		case pausedKey:
-			s.paused = true
+			d.paused = true
 		case numberKey:
-			s.number, err = strconv.ParseInt(string(value), 10, 64)
+			d.number, err = strconv.ParseInt(string(value), 10, 64)
 		}
 		return err
 	})
 }
 
 // loadDemands reads one body for each demand of the restored entries, to learn which files are pinned.
-func (s *Server) loadDemands(ctx context.Context, restored []*entry) {
+func (d *driver) loadDemands(ctx context.Context, restored []*entry) {
 	var g errgroup.Group
 	g.SetLimit(parallelReads)
 	byDemand := map[string][]*entry{}
@@ -150,35 +128,22 @@ func (s *Server) loadDemands(ctx context.Context, restored []*entry) {
 		if ctx.Err() != nil {
 			break
 		}
-		g.Go(func() error { return s.retry(ctx, "read a prompt", func() error { return s.loadDemand(ctx, entries) }) })
+		g.Go(func() error { return d.retry(ctx, "read a prompt", func() error { return d.loadDemand(ctx, entries) }) })
 	}
 	_ = g.Wait() //nolint:errcheck // it fails only when the server stops
 }
 
-// loadDemand loads the demand that entries share, from the first one whose body still exists.
-func (s *Server) loadDemand(ctx context.Context, entries []*entry) error {
-	for _, e := range entries {
-		if p, err := s.demandOf(ctx, e); err != nil || len(p.Classes) > 0 {
+// loadDemand loads the demand that entries share, from the first one whose body can be read. It fails
+// only while the whole blob store is unreachable.
+func (d *driver) loadDemand(ctx context.Context, entries []*entry) error {
+	for _, e := range entries[:min(len(entries), maxDemandReads)] {
+		limited, cancel := context.WithTimeout(ctx, readTimeout)
+		p, err := d.demandOf(limited, e)
+		cancel()
+		if err == nil && len(p.Classes) > 0 || ctx.Err() != nil || d.isOutage(ctx, err) {
 			return err
 		}
 	}
+	d.demands.skip(entries[0].demand)
 	return nil
-}
-
-// collectBlobs deletes the blobs that no record names, until ctx ends.
-func (s *Server) collectBlobs(ctx context.Context) {
-	confirm := func() error { return s.writer.Submit(records.Change{Key: sweepKey}).Wait() }
-	var swept time.Time
-	for backoff.Sleep(ctx, collectInterval) {
-		isSweepDue := time.Since(swept) >= sweepInterval
-		for _, folder := range []*documents.Folder{s.bodyFolder, s.historyFolder} {
-			err := folder.Collect(ctx)
-			if err == nil && isSweepDue {
-				swept, err = time.Now(), folder.Sweep(ctx, confirm)
-			}
-			if err != nil && ctx.Err() == nil {
-				s.log.Warn("cannot delete unused blobs of the queue", "error", err)
-			}
-		}
-	}
 }

@@ -53,24 +53,19 @@ func (s *Server) Handler() http.Handler {
 
 // queueLength is GET /prompt.
 func (s *Server) queueLength(w http.ResponseWriter, _ *http.Request) {
-	s.mu.Lock()
-	n := s.queue.remaining()
-	s.mu.Unlock()
-	answer(w, http.StatusOK, fields("exec_info", fields("queue_remaining", n)).JSON())
+	pending, running := s.counts()
+	answer(w, http.StatusOK, fields("exec_info", fields("queue_remaining", pending+running)).JSON())
 }
 
 // showQueue is GET /queue.
 func (s *Server) showQueue(w http.ResponseWriter, r *http.Request) {
-	s.mu.Lock()
-	running, entries := len(s.queue.running), slices.Concat(s.queue.running, s.queue.unsorted())
-	s.mu.Unlock()
-	slices.SortFunc(entries[running:], before)
-	items, err := s.items(r.Context(), entries)
+	running, pending := s.listQueue(nil)
+	items, err := s.items(r.Context(), slices.Concat(running, pending))
 	if err != nil {
 		s.refuse(w, err)
 		return
 	}
-	answer(w, http.StatusOK, fields("queue_running", items[:running], "queue_pending", items[running:]).JSON())
+	answer(w, http.StatusOK, fields("queue_running", items[:len(running)], "queue_pending", items[len(running):]).JSON())
 }
 
 // editQueue is POST /queue.
@@ -146,36 +141,34 @@ func (s *Server) listHistory(w http.ResponseWriter, r *http.Request) {
 			}
 		}
 	}
-	s.mu.Lock()
-	page := s.history.page(most, offset)
-	s.mu.Unlock()
-	s.showHistory(w, r, page...)
+	page, err := s.history.loadReadable(r.Context(), s.history.page(most, offset))
+	s.showHistory(w, err, page...)
 }
 
 // oneHistory is GET /history/{id}.
 func (s *Server) oneHistory(w http.ResponseWriter, r *http.Request) {
-	s.mu.Lock()
-	rec := s.history.at(r.PathValue("id"))
-	s.mu.Unlock()
-	s.showHistory(w, r, rec)
+	rec, err := s.history.load(r.Context(), s.history.at(r.PathValue("id")))
+	s.showHistory(w, err, rec)
 }
 
-func (s *Server) showHistory(w http.ResponseWriter, r *http.Request, page ...*record) {
-	page, err := s.loadRecords(r.Context(), page...)
+// showHistory answers with the entries that are not nil, or with the error of loading them.
+func (s *Server) showHistory(w http.ResponseWriter, err error, page ...*record) {
 	if err != nil {
 		s.refuse(w, err)
 		return
 	}
 	o := &object{}
 	for _, rec := range page {
-		o.Set(rec.id, rec.value())
+		if rec != nil {
+			o.Set(rec.id, rec.value())
+		}
 	}
 	answer(w, http.StatusOK, o.JSON())
 }
 
 // editHistory is POST /history.
 func (s *Server) editHistory(w http.ResponseWriter, r *http.Request) {
-	s.edit(w, r, s.deleteHistory)
+	s.edit(w, r, s.history.delete)
 }
 
 // postInterrupt is POST /interrupt, the only route that takes a body that is no JSON.

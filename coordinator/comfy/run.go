@@ -16,11 +16,13 @@ import (
 // run is a prompt's time on a worker: it relays the frames and keeps what history
 // shows. One goroutine uses it.
 type run struct {
-	s    *Server
-	e    *entry
-	body *body
-	// save persists the entry, and fails only when the server stops.
-	save func() error
+	d      *driver
+	e      *entry
+	body   *body
+	worker string
+
+	outcome error   // set when the lease's Run has returned
+	record  *record // set while the outcome is stored
 
 	messages []jsontext.Value // [type, data] of execution_...
 	outputs  *object          // by node
@@ -44,17 +46,26 @@ type nodeState struct {
 	parent        jsontext.Value
 }
 
-func newRun(s *Server, e *entry, b *body) *run {
-	r := &run{
-		s: s, e: e, body: b, outputs: &object{}, meta: &object{},
+func newRun(d *driver, e *entry, b *body) *run {
+	return &run{
+		d: d, e: e, body: b, outputs: &object{}, meta: &object{},
 		nodes: map[string]nodeState{}, seen: map[string]bool{}, isTold: map[string]bool{},
 	}
-	if e.adopted { // the lease does not deliver these outputs again
-		for _, node := range slices.Sorted(maps.Keys(e.delivered)) {
-			r.keepOutput(e.delivered[node])
-		}
+}
+
+// keepDelivered adds the outputs of an earlier server to the history. An adopted lease does not
+// deliver them again.
+func (r *run) keepDelivered() {
+	for _, node := range slices.Sorted(maps.Keys(r.e.delivered)) {
+		r.keepOutput(r.e.delivered[node])
 	}
-	return r
+}
+
+// update calls change under the lock that guards the entry's progress.
+func (r *run) update(change func()) {
+	r.d.mu.Lock()
+	defer r.d.mu.Unlock()
+	change()
 }
 
 // Events of binary frames.
@@ -73,14 +84,14 @@ const (
 func (r *run) Text(m Message) {
 	data, err := compact(m.Data)
 	if err != nil {
-		r.s.log.Warn("worker sent a frame that is not JSON", "type", m.Type, "prompt_id", r.e.id)
+		r.d.log.Warn("worker sent a frame that is not JSON", "type", m.Type, "prompt_id", r.e.id)
 		return
 	}
 	o, err := readObject(data)
 	if err != nil {
 		o = &object{}
 	}
-	r.s.observeFrame(r.e, r.body.prompt.Graph, m.Type, data)
+	r.observeFrame(m.Type, data)
 	switch m.Type {
 	case "status":
 		return
@@ -98,7 +109,7 @@ func (r *run) Text(m Message) {
 			return
 		}
 		r.keepOutput(o)
-		if r.save != nil && r.save() != nil {
+		if r.d.save(r.d.term, r.e) != nil {
 			return // the next server delivers it
 		}
 	case "execution_start", "execution_cached":
@@ -148,9 +159,7 @@ func (r *run) setNode(node, display jsontext.Value) {
 	if !ok {
 		shown = r.node
 	}
-	r.s.mu.Lock()
-	r.e.node = shown
-	r.s.mu.Unlock()
+	r.update(func() { r.e.node = shown })
 }
 
 // states reads who a node is, for the meta of its outputs.
@@ -190,9 +199,7 @@ func (r *run) toldBefore(o *object) bool {
 		return true
 	}
 	r.isTold[id] = true
-	r.s.mu.Lock()
-	defer r.s.mu.Unlock()
-	r.e.markDelivered(id, o)
+	r.update(func() { r.e.markDelivered(id, o) })
 	return false
 }
 
@@ -241,10 +248,10 @@ func (r *run) relay(kind string, data jsontext.Value) {
 
 func (r *run) deliver(f frame) {
 	if r.e.hasClient {
-		r.s.hub.send(r.e.client, f)
+		r.d.hub.send(r.e.client, f)
 		return
 	}
-	r.s.hub.broadcast(f)
+	r.d.hub.broadcast(f)
 }
 
 // Binary is Sink's.
@@ -255,8 +262,8 @@ func (r *run) Binary(data []byte) {
 	if binary.BigEndian.Uint32(data) == eventPreviewDescribe && describedBy(data) == nil {
 		return
 	}
-	r.s.keepPreview(r.e, data)
-	describes := r.e.hasClient && r.s.hub.describes(r.e.client)
+	r.keepPreview(data)
+	describes := r.e.hasClient && r.d.hub.describes(r.e.client)
 	switch event := binary.BigEndian.Uint32(data); {
 	case event == eventPreviewDescribe && !describes:
 		r.preview = plainPreview(data)
@@ -316,6 +323,10 @@ func (r *run) describedPreview(data []byte) []byte {
 func (r *run) end(err error) *record {
 	now := time.Now().UnixMilli()
 	failed, asked := asPromptError(err)
+	if err != nil && r.ended == "execution_success" { // The worker succeeded, but the lease failed afterwards.
+		r.messages = slices.DeleteFunc(r.messages, func(m jsontext.Value) bool { return bytes.HasPrefix(m, []byte(`["execution_success"`)) })
+		r.ended = ""
+	}
 	switch {
 	case r.ended != "":
 	case err == nil:

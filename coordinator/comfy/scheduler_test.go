@@ -208,7 +208,7 @@ func (f *timedFarm) wantOrder(want string) {
 // wantEnd checks that a prompt is expected to end after about the given time.
 func (f *timedFarm) wantEnd(id string, after time.Duration) queueview.Prompt {
 	f.t.Helper()
-	p, _ := f.server.describeID(id)
+	p, _ := f.server.monitor.describeID(id)
 	if p.Expected == nil {
 		f.t.Fatalf("no expected end: %+v", p)
 	}
@@ -339,7 +339,7 @@ func TestClientsTakeTurnsByWeight(t *testing.T) {
 			if got := strings.Count(strings.Join(f.order, " "), "b"); got < want || got > want+want/6 {
 				t.Errorf("order %s: %v", order, f.order)
 			}
-			if shares := f.server.describeQueue().Summary.Shares; len(shares) != 2 || shares[0].Waiting+shares[1].Waiting != 15 {
+			if shares := f.server.monitor.describeQueue().Summary.Shares; len(shares) != 2 || shares[0].Waiting+shares[1].Waiting != 15 {
 				t.Errorf("order %s: %+v", order, shares)
 			}
 		})
@@ -363,12 +363,12 @@ func TestARefusalOrALostWorkerHoldsNoPromptForGood(t *testing.T) {
 		f := newTimedFarm(t, Config{}, slowAndFast()[1])
 		w := f.workers[0]
 		w.refuses = true
-		if p, _ := f.server.describeID(f.submit("a", 1)); p.Reason != queueview.ReasonBusy {
+		if p, _ := f.server.monitor.describeID(f.submit("a", 1)); p.Reason != queueview.ReasonBusy {
 			t.Errorf("refused: %+v", p)
 		}
 		f.change(func() { w.refuses, w.Live, w.Problem = false, false, "connection refused" })
 		synctest.Wait()
-		if q := f.server.describeQueue(); q.Next[0].Reason != queueview.ReasonNoWorker || q.Next[0].Expected != nil || len(q.Summary.Troubles) != 2 {
+		if q := f.server.monitor.describeQueue(); q.Next[0].Reason != queueview.ReasonNoWorker || q.Next[0].Expected != nil || len(q.Summary.Troubles) != 2 {
 			t.Errorf("no worker: %+v", q)
 		}
 		f.change(func() { w.Live = true })

@@ -21,7 +21,6 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
-	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/coordinator/comfy/internal/reply"
 	"github.com/distorch/distorch/coordinator/comfy/internal/userdata"
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
@@ -35,7 +34,7 @@ type Config struct {
 	Backend Backend
 	// Dir keeps settings and user data, and uploads while they arrive.
 	Dir string
-	// Blobs holds the bodies of prompts and the history. Records requires it.
+	// Blobs holds the bodies of prompts and the history. Records requires it. If it is nil, they are in memory.
 	Blobs blobstore.Store
 	// Records makes the queue and the history durable. If it is nil, they are kept in memory only.
 	Records records.Store
@@ -79,6 +78,12 @@ func (c Config) withDefaults() Config {
 	c.Order = cmp.Or(c.Order, OrderNumber)
 	c.Attempts = cmp.Or(c.Attempts, 3)
 	c.BodyPause = cmp.Or(c.BodyPause, 30*time.Second)
+	if c.Records == nil {
+		c.Records = &records.Memory{}
+	}
+	if c.Blobs == nil {
+		c.Blobs = blobstore.NewMemory()
+	}
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
 	}
@@ -92,9 +97,8 @@ func (c Config) maxBufferedBytes() int64 { return min(c.MaxUploadBytes, maxBuffe
 
 // Server is ComfyUI's API over a Backend.
 type Server struct {
-	cfg  Config
-	log  *slog.Logger
-	hub  *hub
+	*driver // the queue
+
 	cat  validate.Catalogue
 	user *userdata.Store
 	logs logRing
@@ -106,24 +110,8 @@ type Server struct {
 
 	asked atomic.Bool // for a page or nodes that nobody could give
 
-	// These are nil without Config.Records.
-	writer                    *records.Writer
-	bodyFolder, historyFolder *documents.Folder
-
-	sched   *dispatcher
-	demands demands
-	runs    sync.WaitGroup
-	pauseMu sync.Mutex // orders calls of setPaused
-
-	mu      sync.Mutex // guards what follows
-	queue   *queue
-	history *history
-	number  int64 // of the next prompt
-	paused  bool  // no prompt starts
-
-	batches *batches
-
-	wake chan struct{} // holds one
+	dispatcher *dispatcher
+	monitor    *monitor
 }
 
 const (
@@ -136,12 +124,12 @@ const (
 
 // New makes a server and its folders.
 func New(cfg Config) (*Server, error) {
+	if cfg.Records != nil && cfg.Blobs == nil {
+		return nil, errors.New("a durable queue needs a blob store: set Config.Blobs")
+	}
 	cfg = cfg.withDefaults()
 	if cfg.Order != OrderNumber && cfg.Order != OrderFair {
 		return nil, fmt.Errorf("unknown order %q: set Config.Order to %s or %s", cfg.Order, OrderNumber, OrderFair)
-	}
-	if cfg.Records != nil && cfg.Blobs == nil {
-		return nil, errors.New("a durable queue needs a blob store: set Config.Blobs")
 	}
 	if err := os.RemoveAll(filepath.Join(cfg.Dir, "tmp")); err != nil { // uploads that a crash cut off
 		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
@@ -150,20 +138,15 @@ func New(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}
 	s := &Server{
-		cfg: cfg, log: cfg.Log, hub: newHub(), cat: validate.Catalogue{Source: cfg.Backend.ObjectInfo},
+		driver: newDriver(cfg, newHub()), cat: validate.Catalogue{Source: cfg.Backend.ObjectInfo},
 		sockets: semaphore.NewWeighted(int64(cfg.MaxSockets)),
 		bodies:  semaphore.NewWeighted(max(cfg.maxBufferedBytes(), smallBody)),
 		uploads: semaphore.NewWeighted(uploadsAtOnce),
-		queue:   newQueue(cfg), sched: newDispatcher(cfg.Backend), history: newHistory(cfg.HistoryEntries, cfg.HistoryBytes),
-		wake: make(chan struct{}, 1),
 	}
-	if cfg.Records != nil {
-		s.bodyFolder, s.historyFolder = documents.NewFolder(cfg.Blobs, bodiesPrefix), documents.NewFolder(cfg.Blobs, historyPrefix)
-	}
+	s.notify, s.onEnd, s.batches = s.note, s.countCrash, newBatches(s)
+	s.dispatcher = newDispatcher(s.driver)
+	s.monitor = &monitor{dispatcher: s.dispatcher}
 	var err error
-	if s.batches, err = newBatches(s); err != nil {
-		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
-	}
 	s.user, err = userdata.Open(context.Background(), userdata.Config{
 		Dir: cfg.Dir, Blobs: cfg.Blobs, MaxBodyBytes: cfg.maxBufferedBytes(), Log: cfg.Log, Release: s.release, Notify: s.note,
 		Query: query, ReadBody: s.body, ReadObject: s.readJSON, Fail: s.trouble, RefuseForStorage: s.refuseForStorage,

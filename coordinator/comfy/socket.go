@@ -162,17 +162,17 @@ func (s *Server) serveSocket(w http.ResponseWriter, r *http.Request) {
 
 // joinSocket lets a socket in with the frames that a new one gets, at one point of
 // the queue's history.
-func (s *Server) joinSocket(k *socket) (old *socket) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	first := []frame{statusFrame(s.queue.remaining(), k.id)}
-	for _, e := range slices.Backward(s.queue.running) {
+func (d *driver) joinSocket(k *socket) (old *socket) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	first := []frame{statusFrame(d.queue.remaining(), k.id)}
+	for _, e := range slices.Backward(d.queue.running) {
 		if e.hasClient && e.client == k.id && e.node != "" {
 			first = append(first, textFrame("executing", fields("node", e.node).JSON()))
 			break
 		}
 	}
-	return s.hub.join(k, first...)
+	return d.hub.join(k, first...)
 }
 
 // readSocket reads what the client says, of which only feature_flags in its first

@@ -128,14 +128,14 @@ func (s *Server) unknown() *refusal {
 
 // numberOf is the prompt's place in the queue: its own number, or the next one,
 // negative when it goes to the front.
-func (s *Server) numberOf(sub submission) jsontext.Value {
+func (d *driver) numberOf(sub submission) jsontext.Value {
 	if sub.number != nil {
 		return sub.number
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	n := s.number
-	s.number++
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	n := d.number
+	d.number++
 	if sub.front {
 		n = -n
 	}

@@ -25,7 +25,7 @@ const (
 	maxPreviewBytes = 4 << 20
 )
 
-// activeRun is the progress of a prompt on a worker. Server.mu guards it. All times come from the
+// activeRun is the progress of a prompt on a worker. driver.mu guards it. All times come from the
 // coordinator's clock. The timestamps in a worker's frames are ignored, because its clock may be wrong.
 type activeRun struct {
 	worker  string
@@ -43,54 +43,54 @@ type previewImage struct {
 	content     []byte
 }
 
-// startTiming begins to measure a prompt. shared is as in Candidate. s.mu is held.
-func (s *Server) startTiming(e *entry, worker, shared string, isComplete bool) {
-	now := time.Now()
-	e.active = &activeRun{worker: worker, started: now, timing: s.queue.times.Begin(worker, shared, e.work, now), isComplete: isComplete}
+// startTiming begins to measure a prompt. shared is as in Candidate. driver.mu is held.
+func (q *queue) startTiming(e *entry, shared string, isComplete bool) {
+	now, worker := time.Now(), e.lease.Worker()
+	e.active = &activeRun{worker: worker, started: now, timing: q.times.Begin(worker, shared, e.work, now), isComplete: isComplete}
 }
 
 // stopTiming ends the measurement, learns from it if the prompt succeeded, and corrects the client's
-// fair share. s.mu is held.
-func (s *Server) stopTiming(e *entry, succeeded bool) {
+// fair share. driver.mu is held.
+func (q *queue) stopTiming(e *entry, succeeded bool) {
 	a, now := e.active, time.Now()
 	if a == nil {
 		return
 	}
 	e.active = nil
 	e.workerTime += now.Sub(a.started)
-	s.queue.times.Finish(a.timing, now, succeeded && a.isComplete)
-	s.queue.order.Settle(&e.plan, a.timing, now)
-	s.sched.hasNewTimes = s.sched.hasNewTimes || succeeded
+	q.times.Finish(a.timing, now, succeeded && a.isComplete)
+	q.order.Settle(&e.plan, a.timing, now)
+	q.hasNewTimes = q.hasNewTimes || succeeded
 }
 
-// withActive calls update under s.mu if the prompt is still being measured.
-func (s *Server) withActive(e *entry, update func(*activeRun)) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if e.active != nil {
-		update(e.active)
-	}
+// withActive calls update under driver.mu if the prompt is still being measured.
+func (r *run) withActive(update func(*activeRun)) {
+	r.update(func() {
+		if r.e.active != nil {
+			update(r.e.active)
+		}
+	})
 }
 
-// observeFrame measures a worker's text frame. graph is the prompt's.
-func (s *Server) observeFrame(e *entry, graph []byte, kind string, data jsontext.Value) {
+// observeFrame measures a worker's text frame.
+func (r *run) observeFrame(kind string, data jsontext.Value) {
 	switch kind {
 	case "executing":
-		s.withActive(e, func(a *activeRun) { a.step, a.steps = 0, 0 })
+		r.withActive(func(a *activeRun) { a.step, a.steps = 0, 0 })
 	case "progress":
 		var p struct {
 			Node       string
 			Value, Max float64
 		}
 		if now := time.Now(); json.Unmarshal(data, &p) == nil && p.Value >= 0 && p.Value <= p.Max && p.Max < 1<<31 {
-			s.withActive(e, func(a *activeRun) {
+			r.withActive(func(a *activeRun) {
 				a.step, a.steps = int(p.Value), int(p.Max)
 				a.timing.Progress(p.Node, a.step, a.steps, now)
 			})
 		}
 	case "execution_cached":
-		classes := cachedClasses(graph, data)
-		s.withActive(e, func(a *activeRun) {
+		classes := cachedClasses(r.body.prompt.Graph, data)
+		r.withActive(func(a *activeRun) {
 			for _, class := range classes {
 				a.timing.Cached(class)
 			}
@@ -114,7 +114,7 @@ func cachedClasses(graph, data []byte) (classes []string) {
 }
 
 // keepPreview remembers the image of a well-formed binary frame, if it is a preview.
-func (s *Server) keepPreview(e *entry, frame []byte) {
+func (r *run) keepPreview(frame []byte) {
 	if len(frame) > maxPreviewBytes {
 		return
 	}
@@ -129,50 +129,47 @@ func (s *Server) keepPreview(e *entry, frame []byte) {
 	if binary.BigEndian.Uint32(frame[4:]) == formatPNG {
 		image.contentType = "image/png"
 	}
-	s.withActive(e, func(a *activeRun) { a.preview, a.previews = image, a.previews+1 })
+	r.withActive(func(a *activeRun) { a.preview, a.previews = image, a.previews+1 })
 }
 
 // loadTimes reads the times that an earlier dispatcher learned. It must run before the first prompt
 // starts. Times that cannot be read are learned again.
-func (s *Server) loadTimes(ctx context.Context) {
-	if s.cfg.Blobs == nil {
-		return
-	}
+func (d *dispatcher) loadTimes(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, timesTimeout)
 	defer cancel()
-	data, err := blobstore.GetBytes(ctx, s.cfg.Blobs, timesKey)
+	data, err := blobstore.GetBytes(ctx, d.blobs, timesKey)
 	var times *schedule.Times
 	if err == nil {
 		times, err = schedule.DecodeTimes(data)
 	}
 	if err != nil {
 		if !errors.Is(err, blobstore.ErrNotFound) && !errors.Is(err, context.Canceled) {
-			s.log.Warn("cannot read the learned times of prompts; measuring them again", "blob", timesKey, "error", err)
+			d.log.Warn("cannot read the learned times of prompts; measuring them again", "blob", timesKey, "error", err)
 		}
 		return
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	*s.queue.times = *times
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	*d.queue.times = *times
 }
 
 // saveTimes writes the learned times if they have changed. It also works after ctx has ended.
-func (s *Server) saveTimes(ctx context.Context) {
-	s.mu.Lock()
-	if s.cfg.Blobs == nil || !s.sched.hasNewTimes {
-		s.mu.Unlock()
+func (d *dispatcher) saveTimes(ctx context.Context) {
+	d.mu.Lock()
+	if !d.queue.hasNewTimes {
+		d.mu.Unlock()
 		return
 	}
-	times := s.queue.times.Clone()
-	s.sched.hasNewTimes = false
-	s.mu.Unlock()
+	times := d.queue.times.Clone()
+	d.queue.hasNewTimes = false
+	d.mu.Unlock()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timesTimeout)
 	defer cancel()
 	data, err := times.Encode()
 	if err == nil {
-		err = blobstore.PutBytes(ctx, s.cfg.Blobs, timesKey, data)
+		err = blobstore.PutBytes(ctx, d.blobs, timesKey, data)
 	}
 	if err != nil { // the next finished prompt causes another attempt
-		s.log.Warn("cannot save the learned times of prompts", "blob", timesKey, "error", err)
+		d.log.Warn("cannot save the learned times of prompts", "blob", timesKey, "error", err)
 	}
 }

@@ -32,6 +32,14 @@ const (
 	ReasonUnreadable  = "unreadable"
 )
 
+// Reasons why storage holds up a waiting or running prompt.
+const (
+	ReasonStorageFull        = "storage_full"
+	ReasonStorageUnreachable = "storage_unreachable"
+	ReasonStorageError       = "storage_error"
+	ReasonEtcdUnavailable    = "etcd_unavailable"
+)
+
 // Expected is a forecast of when a prompt or a batch ends.
 type Expected struct {
 	End      time.Time `json:"end"`
@@ -114,6 +122,9 @@ type Trouble struct {
 	What    string `json:"what"`
 	Fix     string `json:"fix"`
 	Command string `json:"command,omitempty"`
+	// Code is the reason why prompts cannot advance, or empty. Prompts is their number.
+	Code    string `json:"code,omitempty"`
+	Prompts int    `json:"prompts,omitempty"`
 }
 
 // Summary describes the whole queue.

@@ -36,7 +36,7 @@ const (
 	AbortKeyLost Action = "AbortKeyLost"
 	// InterruptLease asks the worker to stop.
 	InterruptLease Action = "InterruptLease"
-	// ReleaseLease frees the worker, and removes the prompt from the running ones.
+	// ReleaseLease frees the worker.
 	ReleaseLease Action = "ReleaseLease"
 )
 

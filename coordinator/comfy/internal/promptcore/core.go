@@ -29,7 +29,10 @@ func (s State) String() string {
 // IsWaiting reports whether the prompt waits for a worker.
 func (s State) IsWaiting() bool { return s == Waiting || s == SetAside }
 
-// HoldsLease reports whether the prompt holds a worker. Clients see it as running.
+// IsRunning reports whether clients see the prompt as running.
+func (s State) IsRunning() bool { return s.HoldsLease() || s == Suspended }
+
+// HoldsLease reports whether the prompt holds a worker.
 func (s State) HoldsLease() bool { return s >= Running && s <= Committing }
 
 // Prompt is the state of one prompt. Its zero value is a new prompt.
