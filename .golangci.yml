@@ -7,7 +7,7 @@ linters:
     depguard:
       rules:
         pure-core:
-          files: ["**/placement/**", "**/coordinator/reconcile/**", "**/coordinator/runcore/**", "**/agent/stagecore/**", "**/model/graph/**", "**/model/arch/**", "**/model/numeric/**", "!$test"]
+          files: ["**/placement/**", "**/coordinator/reconcile/**", "**/coordinator/runcore/**", "**/promptcore/**", "**/agent/stagecore/**", "**/model/graph/**", "**/model/arch/**", "**/model/numeric/**", "!$test"]
           deny:
             - {pkg: "os$", desc: "pure core does no I/O"}
             - {pkg: "net", desc: "pure core does no I/O"}
@@ -15,7 +15,7 @@ linters:
             - {pkg: "log", desc: "return reasons, do not log"}
             - {pkg: "math/rand", desc: "same input, same bytes: no randomness without a passed source"}
         no-wire-in-the-solver:
-          files: ["**/placement/**", "**/coordinator/reconcile/**", "**/coordinator/runcore/**", "**/agent/stagecore/**", "!$test"]
+          files: ["**/placement/**", "**/coordinator/reconcile/**", "**/coordinator/runcore/**", "**/promptcore/**", "**/agent/stagecore/**", "!$test"]
           deny:
             - {pkg: "google.golang.org", desc: "no wire types in the solver; the coordinator converts"}
             - {pkg: "github.com/distorch/distorch/proto", desc: "no wire types in the solver; the coordinator converts"}
@@ -78,7 +78,7 @@ linters:
     presets: [std-error-handling] # a failed Close of what was only read loses nothing
     rules:
       # Time is an input where decisions are made; elsewhere it may be asked.
-      - {path-except: '^(placement|model|coordinator/reconcile|coordinator/runcore|agent/stagecore)/', linters: [forbidigo], text: "pure core: time"}
+      - {path-except: '^(placement|model|coordinator/reconcile|coordinator/runcore|coordinator/comfy/internal/promptcore|agent/stagecore)/', linters: [forbidigo], text: "pure core: time"}
       - {path: '^(cmd|bench|test|tools|kernelgen|protogen|packaging|internal/testing/testsum|internal/testing/comfyworker/comfyui)/', linters: [forbidigo], text: "components log|only main ends"}
       - {path: '_test\.go$', linters: [errcheck, funlen, forbidigo, noctx, unparam]}
       # Generators are long lists of instructions.

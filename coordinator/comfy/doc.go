@@ -9,10 +9,18 @@
 // The commands import it, as does coordinator/comfy/pool, which implements Backend. It must not
 // import the coordinator's other packages.
 //
-// One mutex guards the queue, the running prompts and the history, so that a prompt is always in
-// exactly one of them. A socket's frames are queued under the hub's lock and written by the
-// socket's own goroutine, so a slow client blocks nothing.
+// Package promptcore decides every change of a prompt's state. These types work around it:
 //
-// With Config.Records, the queue and the history are durable. Each change is committed before a
-// client hears of it, and a blob is stored before the record that names it.
+//   - driver applies events and performs the actions, under one mutex. A prompt enters the history
+//     and leaves the queue within one step, so it is always in one of them.
+//   - dispatcher chooses workers, and sets aside prompts whose bodies cannot be read.
+//   - monitor forecasts the ends of prompts, and reports why they cannot advance.
+//   - storage writes records and blobs, and historyStore keeps the history in them.
+//   - Server serves HTTP.
+//
+// A socket's frames are queued under the hub's lock and written by the socket's own goroutine, so a
+// slow client blocks nothing.
+//
+// Each change is committed before a client hears of it, and a blob is stored before the record that
+// names it. Without Config.Records, the records and their blobs are in memory.
 package comfy

@@ -22,7 +22,8 @@ const slowWriteDelay = 5 * time.Second
 // StallReporter is an optional interface of Sink. A lease uses it while it waits for the blob store, so
 // that the queue can report why the prompt does not end.
 type StallReporter interface {
-	// ReportStall takes the error of the last attempt, or nil when the run continues.
+	// ReportStall takes the error of the last attempt, or nil when the run continues. It is safe for
+	// concurrent use.
 	ReportStall(err error)
 }
 

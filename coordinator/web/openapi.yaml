@@ -1242,7 +1242,7 @@ components:
         created: {type: string, format: date-time}
         started: {type: string, format: date-time}
         expected: {$ref: "#/components/schemas/ExpectedEnd"}
-        reason: {enum: [new, starting, busy, faster_worker, share, no_worker, queue_paused, batch_paused, unreadable], description: why it waits}
+        reason: {enum: [new, starting, busy, faster_worker, share, no_worker, queue_paused, batch_paused, unreadable, storage_full, storage_unreachable, storage_error, etcd_unavailable], description: "why it waits, or why a running prompt cannot end"}
         why: {type: string, description: "the reason or the failure, as a sentence"}
         node: {type: string, description: the id of the running node}
         step: {type: integer}
@@ -1960,6 +1960,8 @@ components:
         fix: {type: string}
         command: {type: string, description: a command that performs or begins the fix}
         href: {type: string, description: an address in the page}
+        code: {type: string, description: "why prompts cannot advance, as in a prompt's reason"}
+        prompts: {type: integer, description: prompts that cannot advance}
     Error:
       type: object
       required: [error]

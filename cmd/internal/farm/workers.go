@@ -82,7 +82,7 @@ func (f *Farm) Gauges() (metrics.Comfy, bool) {
 		}
 	}
 	if t := f.currentRoute().term; t != nil {
-		g.PendingByClient = t.server.WaitingByClient()
+		g.PendingByClient, g.BlockedByReason = t.server.WaitingByClient(), t.server.BlockedByReason()
 	}
 	return g, err == nil
 }

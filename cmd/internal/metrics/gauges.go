@@ -18,7 +18,7 @@ import (
 var described = struct {
 	nodes, node, ready, forecast, forward, open, sent, received, prompts, workers, queue, share, member, used, peak, limit, lent *prometheus.Desc
 
-	clientWaiting *prometheus.Desc
+	clientWaiting, blocked *prometheus.Desc
 }{
 	nodes:    desc("distorch_nodes", "Nodes that have joined the cluster, by state.", "state"),
 	node:     desc("distorch_node_info", "1 for each node that has joined the cluster, with its node_id.", "node", "node_id"),
@@ -29,6 +29,7 @@ var described = struct {
 	sent:     desc("distorch_link_sent_bytes_total", "Tensors and weights sent to another process.", "peer"),
 	received: desc("distorch_link_received_bytes_total", "Tensors and weights received from another process.", "peer"),
 	prompts:  desc("distorch_prompts", "Prompts of the ComfyUI API that are queued or running.", "state"),
+	blocked:  desc("distorch_prompts_blocked", "Prompts that cannot advance, by reason.", "reason"),
 	workers:  desc("distorch_comfy_workers", "ComfyUI workers, by whether they answer.", "state"),
 	queue:    desc("distorch_stage_queue", "Forwards that wait for a stage to compute them.", "deployment", "stage"),
 	share:    desc("distorch_member_share", "Each device's fraction of the tokens (sequence parallelism) or weights (tensor parallelism across nodes) in the last forward. 0 if it takes no part.", "deployment", "stage", "node", "device"),
@@ -71,7 +72,9 @@ type Comfy struct {
 	Pending, Running int // prompts
 	Workers, Missing int // that answer, and that do not
 
+	// Only the dispatcher has the following counts of prompts.
 	PendingByClient map[string]int
+	BlockedByReason map[string]int
 }
 
 // Coordinator exports the cluster's gauges until remove is called. open returns the
@@ -117,6 +120,9 @@ func (m *Metrics) Coordinator(c *coordinator.Coordinator, host *transport.Host, 
 			s.gauge(described.workers, float64(l.Workers), "ready")
 			s.gauge(described.workers, float64(l.Missing), "missing")
 			m.usage.sampleWaiting(s, l.PendingByClient)
+			for reason, n := range l.BlockedByReason {
+				s.gauge(described.blocked, float64(n), reason)
+			}
 		}
 	})
 }

@@ -30,6 +30,9 @@ func newFrameMerger(sink comfy.Sink) *frameMerger {
 	return &frameMerger{sink: sink, started: map[string]bool{}, delivered: map[string]bool{}, finished: []string{}}
 }
 
+// ReportStall implements comfy.StallReporter.
+func (r *partRun) ReportStall(err error) { reportStall(r.frames.sink, err) }
+
 // Binary implements comfy.Sink.
 func (r *partRun) Binary(frame []byte) {
 	r.frames.mu.Lock()

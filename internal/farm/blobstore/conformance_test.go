@@ -24,6 +24,10 @@ func TestFolderConforms(t *testing.T) {
 	testConformance(t, 20, func(t *testing.T) Store { return openTestFolder(t, t.TempDir()) })
 }
 
+func TestMemoryConforms(t *testing.T) {
+	testConformance(t, 20, func(*testing.T) Store { return NewMemory() })
+}
+
 func openTestFolder(t *testing.T, dir string) Store {
 	t.Helper()
 	s, err := OpenFolder(dir)

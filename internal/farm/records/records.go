@@ -13,8 +13,8 @@
 //
 //   - prompts/<sequence>: a queued or running prompt, with its ids, number, body digest, attempts,
 //     id on the worker, and delivered outputs.
-//   - history/<sequence>: the digest of a history entry. One transaction writes it and deletes the
-//     prompt.
+//   - history/<sequence>: the digest of a history entry, or the entry itself if the blob store has
+//     refused it. One transaction writes it and deletes the prompt.
 //   - batches/...: each batch and its progress.
 //   - state/number and state/paused: the next prompt number, and the pause.
 //   - commit: the last transaction's id, by which a retry learns its outcome.
