@@ -1728,8 +1728,8 @@ export type QueuePrompt = {
   position?: number;
   /** previews received so far; GET /v1/prompts/{id}/preview returns the latest */
   previews?: number;
-  /** why it waits */
-  reason?: "new" | "starting" | "busy" | "faster_worker" | "share" | "no_worker" | "queue_paused" | "batch_paused" | "unreadable";
+  /** why it waits, or why a running prompt cannot end */
+  reason?: "new" | "starting" | "busy" | "faster_worker" | "share" | "no_worker" | "queue_paused" | "batch_paused" | "unreadable" | "storage_full" | "storage_unreachable" | "storage_error" | "etcd_unavailable";
   started?: string;
   state: "waiting" | "running" | "done" | "failed" | "cancelled";
   step?: number;
@@ -2004,12 +2004,16 @@ export type Timing = {
 };
 
 export type Trouble = {
+  /** why prompts cannot advance, as in a prompt's reason */
+  code?: string;
   /** a command that performs or begins the fix */
   command?: string;
   fix: string;
   /** an address in the page */
   href?: string;
   level: "warning" | "error";
+  /** prompts that cannot advance */
+  prompts?: number;
   what: string;
 };
 
