@@ -176,21 +176,24 @@ func TestUnwantedWordsAreFound(t *testing.T) {
 	}
 }
 
-// maxTreeBytes keeps a clone quick; the demo checkpoint is about a quarter of it.
+// These limits keep a clone quick. Text compresses well, so only binary files count towards the total.
+// The demo checkpoint is about a third of it.
 const (
-	maxTreeBytes = 70 << 20
-	maxFileBytes = 20 << 20
+	maxBinaryBytes = 51 << 20
+	maxFileBytes   = 20 << 20
 )
 
 func TestTreeSize(t *testing.T) {
 	total := int64(0)
 	sources(t, func(name string, info fs.FileInfo) {
-		total += info.Size()
+		if strings.ContainsRune(contents(t, name), 0) {
+			total += info.Size()
+		}
 		if info.Size() > maxFileBytes {
 			t.Errorf("%s has %d bytes", name, info.Size())
 		}
 	})
-	if total > maxTreeBytes {
-		t.Errorf("the tree has %d bytes, at most %d are wanted", total, maxTreeBytes)
+	if total > maxBinaryBytes {
+		t.Errorf("the tree's binary files have %d bytes, at most %d are wanted", total, maxBinaryBytes)
 	}
 }
