@@ -6,6 +6,9 @@ package validate
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
+	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -309,8 +312,32 @@ func TestPacksJudge(t *testing.T) {
 	}
 }
 
+// recordedClasses returns the class definitions that were recorded from a real ComfyUI.
+func recordedClasses(t testing.TB) (classes []json.RawMessage) {
+	t.Helper()
+	var recording []struct {
+		Response struct{ Body map[string]json.RawMessage }
+	}
+	raw, err := os.ReadFile("../../testdata/recordings/object-info.json")
+	if err == nil {
+		err = json.Unmarshal(raw, &recording)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, item := range recording {
+		for _, name := range slices.Sorted(maps.Keys(item.Response.Body)) {
+			classes = append(classes, item.Response.Body[name])
+		}
+	}
+	return classes
+}
+
 // FuzzObjectInfo: what a worker says of a class is read or refused.
 func FuzzObjectInfo(f *testing.F) {
+	for _, info := range recordedClasses(f) {
+		f.Add([]byte(info))
+	}
 	for _, info := range testClasses() {
 		f.Add([]byte(info))
 	}
