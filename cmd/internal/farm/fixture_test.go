@@ -224,7 +224,8 @@ func (m *member) do(method, path, body string, header ...string) (status int, an
 
 func (m *member) submit() (id string) {
 	m.t.Helper()
-	status, body := m.do("POST", "/prompt", testPrompt)
+	// A new dispatcher sends a prompt twice if the worker's cache holds a result that it has not copied itself.
+	status, body := m.do("POST", "/prompt", strings.Replace(testPrompt, "here", m.cfg.Name, 1))
 	var answer struct {
 		ID string `json:"prompt_id"`
 	}
