@@ -63,7 +63,7 @@ func (s *Server) bind(ctx context.Context, p *Prompt) (err error) {
 		return fmt.Errorf("%w: %w", errCannotBind, err)
 	}
 	p.IsBound = true
-	return nil
+	return checkOwnership(p)
 }
 
 // boundFiles returns what the bindings must pin: each name, and its content in case the name is overwritten.

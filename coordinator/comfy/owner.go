@@ -6,9 +6,16 @@ package comfy
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"net/http"
+	"path"
+
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
+
+// errForeignFile does not reveal whether another client has a file of that name.
+var errForeignFile = errors.New("is not stored, or belongs to another client; upload the file yourself")
 
 type fileOwnerKey struct{}
 
@@ -27,6 +34,16 @@ func withFileOwner(next http.Handler) http.Handler {
 func fileOwner(ctx context.Context) string {
 	owner, _ := ctx.Value(fileOwnerKey{}).(string)
 	return owner
+}
+
+// checkOwnership returns errForeignFile if a bound prompt names a file that is, or may be, another owner's.
+func checkOwnership(p *Prompt) error {
+	for _, b := range p.Bindings {
+		if f := b.Files[0]; !b.IsFolder && f.Digest == "" && (p.Owner != "" || f.Owner != "") {
+			return fmt.Errorf("input %s of node %s: %s %w", b.Input, b.Node, plaintext.Quote(path.Join(f.File.Subfolder, f.File.Name)), errForeignFile)
+		}
+	}
+	return nil
 }
 
 // mayDownload reports whether the caller may read a file that a result lists. A node can list any name, so

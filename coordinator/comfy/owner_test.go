@@ -4,10 +4,13 @@
 package comfy_test
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"path"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -42,10 +45,13 @@ func (d *dispatcher) runAs(client, request string) (status batch.Status) {
 	return status
 }
 
-func copyBatch(name string) string {
-	return fmt.Sprintf(`{"prompt":{"load":{"class_type":"LoadImage","inputs":{"image":%q}},
-"save":{"class_type":"SaveImage","inputs":{"images":["load",0],"filename_prefix":"copy"}}}}`, name)
+// loadingBatch returns a request whose LoadImage node has these inputs. Extra is added to the request.
+func loadingBatch(inputs, extra string) string {
+	return fmt.Sprintf(`{"prompt":{"load":{"class_type":"LoadImage","inputs":{%s}},
+"save":{"class_type":"SaveImage","inputs":{"images":["load",0],"filename_prefix":"copy"}}}%s}`, inputs, extra)
 }
+
+func copyBatch(name string) string { return loadingBatch(fmt.Sprintf(`"image":%q`, name), "") }
 
 func TestFilesBelongToTheirToken(t *testing.T) {
 	d := newSite(t).start()
@@ -57,11 +63,9 @@ func TestFilesBelongToTheirToken(t *testing.T) {
 	d.kill()
 	d = d.start()
 	for _, name := range []string{upload, upload + " [input]", "./" + upload, "b_00001_.png [output]"} {
-		before := len(d.worker.Prompts())
-		if got := d.runAs("bob", copyBatch(name)); got.Failed != 1 || len(d.worker.Prompts()) != before {
-			t.Errorf("another token's prompt with %s reached the worker: %+v", name, got)
-		}
+		expectCounts(t, d.asClient("bob", "POST", "", copyBatch(name), http.StatusBadRequest), map[string]int{"belongs to another client": 1})
 	}
+	expectCounts(t, d.call("POST", "/prompt", copyBatch(upload), http.StatusBadRequest), map[string]int{"input image of node load": 1})
 	second := d.uploadAs("bob")
 	if second == upload || d.uploadAs("bob") != second || d.uploadAs("ada") != upload {
 		t.Errorf("two tokens do not keep separate files of one name: %s and %s", upload, second)
@@ -76,4 +80,49 @@ func TestFilesBelongToTheirToken(t *testing.T) {
 	d.asClient("ada", "GET", file, "", http.StatusOK)
 	d.asClient("operator", "GET", file, "", http.StatusOK)
 	d.asClient("bob", "GET", file, "", http.StatusForbidden)
+}
+
+func TestTokenCannotNameTheWorkersCopies(t *testing.T) {
+	d := newSite(t).start()
+	upload := d.uploadAs("ada")
+	d.runAs("ada", colourBatch("save", "1", ""))
+	d.runAs("ada", copyBatch(upload))
+	relocated := regexp.MustCompile(`distorch-inputs/[^"]+`).Find(d.worker.Prompts()[1])
+	if relocated == nil {
+		t.Fatalf("the worker has an owned file under its own name: %s", d.worker.Prompts()[1])
+	}
+	d.asClient("bob", "POST", "", copyBatch(string(relocated)), http.StatusBadRequest)
+	own := fmt.Sprintf(`"image":%q`, d.uploadAs("bob"))
+	for _, request := range []string{
+		loadingBatch(fmt.Sprintf(`"image":{"__value__":%q}`, upload), ""),
+		loadingBatch(`"image":{"__value__":"b_00001_.png [output]"}`, ""),
+		loadingBatch(`"image":{"__value__":["b_00001_.png [output]"]}`, ""),
+		copyBatch(strings.Repeat("./", 1000) + "b_00001_.png [output]"),
+		loadingBatch(own, `,"vary":[{"node":"load","input":"image","values":["`+d.uploadAs("bob")+`","b_00001_.png [output]"]}]`),
+		// Only the worker validates the following inputs.
+		loadingBatch(own+`,"mask":"B_00001_.PNG [output]"`, ""),
+		loadingBatch(own+`,"mask":"b_00001_.png_[output]"`, ""),
+		loadingBatch(own+`,"mask":"distorch/mask.png [temp]"`, ""),
+		loadingBatch(own+`,"scene":{"normal":"b_00001_.png [output]"}`, ""),
+		loadingBatch(own+fmt.Sprintf(`,"directory":%q`, path.Dir(string(relocated))), ""),
+		loadingBatch(own+fmt.Sprintf(`,"mask":%q`, bytes.ToUpper(relocated)), ""),
+	} {
+		expectCounts(t, d.asClient("bob", "POST", "", request, http.StatusBadRequest), map[string]int{"belongs to another client": 1})
+	}
+	for client, request := range map[string]string{
+		"bob": loadingBatch(own+`,"text":"Answer below. [output]"`, ""),
+		"ada": loadingBatch(`"image":{"__value__":"b_00001_.png [output]"}`, ""),
+	} {
+		if got := d.runAs(client, request); got.Done != 1 {
+			t.Errorf("%s cannot run %s: %+v", client, request, got)
+		}
+	}
+}
+
+func TestCachedResultIsStoredForEachToken(t *testing.T) {
+	d := newSite(t).start()
+	for _, client := range []string{"ada", "bob"} {
+		made := d.runAs(client, colourBatch("save", "1", ""))
+		d.asClient(client, "GET", "/"+made.ID+"/results/0/files/0", "", http.StatusOK)
+	}
 }

@@ -105,7 +105,9 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 		}
 		return nil, nil, &refusal{Kind: "invalid_prompt", Message: message, Details: none.Error()}, nil
 	}
-	if err := s.bind(ctx, p); err != nil {
+	if err := s.bind(ctx, p); errors.Is(err, errForeignFile) {
+		return nil, nil, &refusal{Kind: "invalid_prompt", Message: "Cannot execute because an input file is not available.", Details: err.Error()}, nil
+	} else if err != nil {
 		return nil, nil, nil, err
 	}
 	extra := sub.extra.Without(secrets()...)

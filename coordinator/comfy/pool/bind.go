@@ -62,7 +62,7 @@ func (p *Pool) Bind(ctx context.Context, pr *comfy.Prompt) (bindings []comfy.Bin
 			}
 		}
 	}
-	return bindings, nil
+	return append(bindings, denyWorkerCopies(pr, g, bindings)...), nil
 }
 
 // upstream returns the given nodes and all that they depend on.
@@ -122,7 +122,7 @@ func (p *Pool) bindFile(ctx context.Context, value, owner string) ([]comfy.Store
 	case err == nil && bound.IsUsableBy(owner):
 		return []comfy.StoredFile{bound}, nil
 	case err == nil:
-		return unavailable, nil
+		return []comfy.StoredFile{{File: f, Owner: bound.Owner}}, nil
 	case !isLost(err):
 		return nil, err
 	}

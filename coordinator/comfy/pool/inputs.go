@@ -102,7 +102,7 @@ func (r *run) sendBinding(ctx context.Context, g graph, b comfy.Binding, value s
 	var at file
 	for _, f := range b.Files {
 		err := r.retryStore(ctx, func() error {
-			if at = c.storableName(f.File); !b.IsFolder {
+			if at = c.storableName(f.File); !b.IsFolder && f.Owner == "" { // see owner.go
 				if isThere, err := c.offer(ctx, at, f); isThere || err != nil {
 					return err
 				}

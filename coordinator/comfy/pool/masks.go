@@ -25,10 +25,13 @@ const maskTimeout = 2 * time.Minute
 // uploadMask stores the image u.Original with the alpha channel of u.Content. A worker combines the two,
 // because the coordinator decodes no images. The original is a stored file, or else a worker's own.
 func (p *Pool) uploadMask(ctx context.Context, u *comfy.Upload) (file, error) {
-	original, err := p.store.open(ctx, *u.Original)
+	original, record, err := p.store.openWithRecord(ctx, *u.Original)
 	switch {
 	case err == nil:
 		defer original.Close()
+		if u.Owner != "" && !(comfy.StoredFile{Owner: record.Owner}).IsUsableBy(u.Owner) {
+			return u.FileRef, nil // as for a missing original
+		}
 	case !errors.Is(err, fs.ErrNotExist):
 		return file{}, err
 	case !p.mayBeOwnFile(*u.Original) || u.Owner != "" && u.Original.Type != kindInput: // a worker's results may be other clients'

@@ -319,6 +319,7 @@ func (p *Pool) ObjectInfo() (map[string]json.RawMessage, <-chan struct{}) {
 		p.info = union(all)
 		delete(p.info, sendClass)
 		delete(p.info, receiveClass)
+		hideWorkerCopies(p.info)
 		if replaces {
 			p.offerModels()
 			p.offerParts()

@@ -24,6 +24,10 @@ func (v *Validator) literal(n *node, in *input, raw jsontext.Value, out *verdict
 		if inner, has := d.Values["__value__"]; has {
 			value, n.wrapped = inner, true
 			raw = python.Encode(inner)
+			if _, isText := inner.(string); isText { // it may name a file, which is bound only as a plain text
+				n.inputs.Set(in.name, raw)
+				n.changed = true
+			}
 		}
 	}
 	converted, raised := convert(in, value)
