@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-storage bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -374,6 +374,9 @@ bench-start: $(BIN)/distorch ## three machines from nothing to a cluster, and ba
 
 bench-recovery: $(BIN)/distorch ## what a lost machine costs, and what watching for one does (Linux, as root; half an hour)
 	$(GO) run ./bench recovery -page $(BENCHFLAGS)
+
+bench-storage: $(BIN)/distorch $(WEED) ## the farm's inputs, a result of 2 GB, and 100,000 results in a real S3 server (Linux)
+	$(GO) run ./test/s3 -weed '$(WEED)' $(GO) run ./bench storage -page $(BENCHFLAGS)
 
 bench-venv: $(CACHE)/venv/.done ## PyTorch from PyPI for tests and `make bench` (5.4 GB)
 

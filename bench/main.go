@@ -37,7 +37,7 @@ type options struct {
 	threads  int
 	python   string
 	binary   string
-	baseline string // a distorch program without spans
+	baseline string // the distorch program to compare with
 	dir      string // for large files
 	device   string // of bench gpu
 	comfyui  string // the folder of the ComfyUI that bench gpu and bench recorded compare with
@@ -120,7 +120,7 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&o.threads, "threads", 2, "`threads` of each side")
 	flags.StringVar(&o.python, "python", filepath.FromSlash(".cache/venv/bin/python"), "Python `program` that has torch and numpy (make bench-venv)")
 	flags.StringVar(&o.binary, "distorch", filepath.FromSlash("bin/distorch"), "distorch `program` (make build)")
-	flags.StringVar(&o.baseline, "baseline", "", "spans: a distorch `program` that reports no spans; without it, only the open page is measured")
+	flags.StringVar(&o.baseline, "baseline", "", "the distorch `program` to compare with. spans: one that reports no spans; without it, only the open page is measured. storage: an earlier release")
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+names())
 	flags.StringVar(&o.device, "device", "", "gpu: `device`, the first GPU otherwise")
@@ -128,7 +128,7 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded, household: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.IntVar(&o.ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figuresPage)
-	flags.BoolVar(&o.small, "small", false, "gpu, queue: a small model or queue, to try the program itself")
+	flags.BoolVar(&o.small, "small", false, "gpu, queue, storage: a small model, queue or store, to try the program itself")
 	all := sections()
 	if len(args) > 0 && args[0] == "real" {
 		all, args = []section{{"real", "a checkpoint of FLUX.1-dev's size on three agents of 6 GB", realFigures}}, args[1:]
@@ -144,6 +144,8 @@ func run(ctx context.Context, args []string) error {
 		all, args, o.group = pageSections(), args[1:], "bench-page"
 	} else if len(args) > 0 && args[0] == "recovery" {
 		all, args, o.group = recoverySections(), args[1:], "bench-recovery"
+	} else if len(args) > 0 && args[0] == "storage" {
+		all, args, o.group = storageSections(), args[1:], "bench-storage"
 	}
 	if err := flags.Parse(args); err != nil {
 		if errors.Is(err, flag.ErrHelp) {
@@ -152,7 +154,7 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	if flags.NArg() > 0 {
-		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, household, start, page and recovery, and without a name all others", flags.Arg(0))
+		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, household, start, page, recovery and storage, and without a name all others", flags.Arg(0))
 	}
 	var err error
 	if o.only, err = regexp.Compile(*only); err != nil {
@@ -200,7 +202,7 @@ func runSections(ctx context.Context, o *options, all []section) error {
 			err = fmt.Errorf("%s: %w", s.name, err)
 			r.note("failed: %v", err)
 			failed = append(failed, err)
-		} else if o.page && o.rounds >= 9 && o.parts.String() == "" && !o.small {
+		} else if o.page && o.rounds >= 9 && o.parts.String() == "" && !o.small && len(r.rows) > 0 {
 			failed = append(failed, record(s.command(o.group, len(all) == 1), r))
 		}
 	}

@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -23,7 +22,7 @@ import (
 
 const queueClients = 16
 
-// queueBench is a coordinator process whose only worker never finishes a prompt.
+// queueBench is a coordinator process with scripted workers.
 type queueBench struct {
 	cluster *cluster.Cluster
 	api     *comfyClient
@@ -43,15 +42,12 @@ func queueFigures(ctx context.Context, o *options, r *report) (err error) {
 	if o.small {
 		short, long = 300, 3000
 	}
-	worker, err := comfyworker.Start(comfyworker.Config{Files: comfyFiles(), Node: func(ctx context.Context, _ comfyworker.Node, _ int) error {
-		<-ctx.Done()
-		return ctx.Err()
-	}})
+	worker, err := startStuckWorker()
 	if err != nil {
 		return err
 	}
 	defer worker.Kill()
-	b, err := startQueueBench(ctx, o, worker.URL())
+	b, err := startQueueBench(ctx, cluster.Config{Binary: o.binary, Dir: o.dir}, worker)
 	if err != nil {
 		return err
 	}
@@ -79,32 +75,47 @@ func queueFigures(ctx context.Context, o *options, r *report) (err error) {
 	return nil
 }
 
-func startQueueBench(ctx context.Context, o *options, worker string) (*queueBench, error) {
-	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
+// startQueueBench starts a coordinator of the given program, and waits until it knows its workers' node classes.
+func startQueueBench(ctx context.Context, cfg cluster.Config, workers ...*comfyworker.Worker) (*queueBench, error) {
+	address, err := cluster.FreeAddress(ctx)
 	if err != nil {
 		return nil, err
 	}
-	address := l.Addr().String()
-	if err := l.Close(); err != nil {
-		return nil, err
-	}
-	c, err := cluster.Start(ctx, cluster.Config{Binary: o.binary, Dir: o.dir, Env: []string{"DISTORCH_COMFY_LISTEN=" + address}})
+	cfg.Env = append(cfg.Env, "DISTORCH_COMFY_LISTEN="+address, "DISTORCH_COORDINATOR_NO_MDNS=true", "DISTORCH_HEALTH_LISTEN=127.0.0.1:0")
+	c, err := cluster.Start(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
-	if _, err := c.Command(ctx, "comfy", "add", worker); err != nil {
+	b := &queueBench{cluster: c, api: &comfyClient{url: "http://" + address}}
+	for _, w := range workers {
+		if _, err := c.Command(ctx, "comfy", "add", w.URL()); err != nil {
+			return nil, errors.Join(err, c.Stop())
+		}
+	}
+	if err := b.awaitClasses(ctx); err != nil {
 		return nil, errors.Join(err, c.Stop())
 	}
-	return &queueBench{cluster: c, api: &comfyClient{url: "http://" + address}}, nil
+	return b, nil
+}
+
+// startStuckWorker starts a worker that never finishes a prompt.
+func startStuckWorker() (*comfyworker.Worker, error) {
+	return comfyworker.Start(comfyworker.Config{Files: comfyFiles(), Node: func(ctx context.Context, _ comfyworker.Node, _ int) error {
+		<-ctx.Done()
+		return ctx.Err()
+	}})
+}
+
+func (b *queueBench) awaitClasses(ctx context.Context) error {
+	return b.await(ctx, "the worker's node classes", func() bool {
+		var classes map[string]json.RawMessage
+		return b.api.call(ctx, http.MethodGet, "/object_info/KSampler", nil, &classes) == nil && len(classes) > 0
+	})
 }
 
 // sample fills the queue to a length, times the last submissions, and restarts the coordinator.
 func (b *queueBench) sample(ctx context.Context, length, timed int, emptyBytes float64) (s queueSample, err error) {
-	err = b.await(ctx, "the worker's node classes", func() bool {
-		var classes map[string]json.RawMessage
-		return b.api.call(ctx, http.MethodGet, "/object_info/KSampler", nil, &classes) == nil && len(classes) > 0
-	})
-	if err != nil {
+	if err := b.awaitClasses(ctx); err != nil {
 		return s, err
 	}
 	if err := b.fill(ctx, length-timed); err != nil {
@@ -155,15 +166,20 @@ func (b *queueBench) restart(ctx context.Context) (time.Duration, error) {
 	if err := b.cluster.Restart(ctx, cluster.Coordinator); err != nil {
 		return 0, err
 	}
-	err := b.await(ctx, fmt.Sprintf("a queue of %d prompts", b.queued), func() bool {
+	err := b.awaitLength(ctx, b.queued)
+	return time.Since(began), err
+}
+
+// awaitLength waits until the given number of prompts are queued or running.
+func (b *queueBench) awaitLength(ctx context.Context, length int) error {
+	return b.await(ctx, fmt.Sprintf("a queue of %d prompts", length), func() bool {
 		var status struct {
 			Info struct {
 				Remaining int `json:"queue_remaining"`
 			} `json:"exec_info"`
 		}
-		return b.api.call(ctx, http.MethodGet, "/prompt", nil, &status) == nil && status.Info.Remaining == b.queued
+		return b.api.call(ctx, http.MethodGet, "/prompt", nil, &status) == nil && status.Info.Remaining == length
 	})
-	return time.Since(began), err
 }
 
 func (b *queueBench) await(ctx context.Context, what string, isDone func() bool) error {

@@ -1,0 +1,117 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
+)
+
+// baselineFigures compares the queue with that of the program that -baseline names. Each figure is this
+// program's cost divided by the baseline's.
+func baselineFigures(ctx context.Context, o *options, r *report) error {
+	if o.baseline == "" {
+		r.note("not measured: name an earlier release's program with -baseline")
+		return nil
+	}
+	submitted, completed := 1000, 200 // in each round
+	if o.small {
+		submitted, completed = 100, 20
+	}
+	err := withBothPrograms(ctx, o, startStuckWorker, func(both [2]*queueBench) error { return compareWaiting(ctx, o, r, both, submitted) })
+	if err != nil {
+		return err
+	}
+	startInstantWorker := func() (*comfyworker.Worker, error) { return comfyworker.Start(comfyworker.Config{Files: comfyFiles()}) }
+	return withBothPrograms(ctx, o, startInstantWorker, func(both [2]*queueBench) error { return compareRunning(ctx, o, r, both, completed) })
+}
+
+// withBothPrograms calls measure with a coordinator of the baseline and one of this program. Each has one worker.
+func withBothPrograms(ctx context.Context, o *options, startWorker func() (*comfyworker.Worker, error), measure func([2]*queueBench) error) (err error) {
+	var both [2]*queueBench
+	for i, binary := range []string{o.baseline, o.binary} {
+		var worker *comfyworker.Worker
+		if worker, err = startWorker(); err != nil {
+			return err
+		}
+		defer worker.Kill()
+		if both[i], err = startQueueBench(ctx, cluster.Config{Binary: binary, Dir: o.dir}, worker); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, both[i].cluster.Stop()) }()
+	}
+	return measure(both)
+}
+
+// compareTimes reports the ratio of the times that step returns for the two coordinators.
+func compareTimes(ctx context.Context, o *options, r *report, name string, both [2]*queueBench, step func(*queueBench) (time.Duration, error)) error {
+	var sides []side
+	for _, b := range both {
+		sides = append(sides, func(context.Context) (time.Duration, error) { return step(b) })
+	}
+	times, err := alternate(ctx, o.rounds, sides...)
+	if err != nil {
+		return err
+	}
+	r.figure(name, medianRatio(times[0], times[1]), target{want: 1.1, below: true}, "%s, %s before; up to %d prompts", seconds(median(times[1])), seconds(median(times[0])), both[1].queued)
+	return nil
+}
+
+// compareWaiting compares the costs that queueFigures measures.
+func compareWaiting(ctx context.Context, o *options, r *report, both [2]*queueBench, prompts int) error {
+	err := compareTimes(ctx, o, r, "time per submission", both, func(b *queueBench) (time.Duration, error) {
+		began := time.Now()
+		err := b.fill(ctx, b.queued+prompts)
+		return time.Since(began) / time.Duration(prompts), err
+	})
+	if err != nil {
+		return err
+	}
+	resident := map[*queueBench][]float64{}
+	err = compareTimes(ctx, o, r, "time to serve again after SIGKILL", both, func(b *queueBench) (time.Duration, error) {
+		took, err := b.restart(ctx)
+		if err != nil {
+			return 0, err
+		}
+		size, err := b.residentBytes()
+		resident[b] = append(resident[b], size)
+		return took, err
+	})
+	if err != nil {
+		return err
+	}
+	before, now := median(resident[both[0]][1:]), median(resident[both[1]][1:])
+	r.figure("resident memory after a restart", now/before, target{want: 1.1, below: true}, "%.0f MB, %.0f MB before", now/1e6, before/1e6)
+	return nil
+}
+
+// compareRunning compares the time from a prompt's submission to its stored result, on a worker that takes no time.
+func compareRunning(ctx context.Context, o *options, r *report, both [2]*queueBench, prompts int) error {
+	return compareTimes(ctx, o, r, "time per completed prompt", both, func(b *queueBench) (time.Duration, error) {
+		began := time.Now()
+		if err := b.fill(ctx, b.queued+prompts); err != nil {
+			return 0, err
+		}
+		if err := b.awaitLength(ctx, 0); err != nil {
+			return 0, err
+		}
+		took := time.Since(began) / time.Duration(prompts)
+		var history map[string]promptOutcome
+		if err := b.api.call(ctx, http.MethodGet, fmt.Sprint("/history?max_items=", prompts), nil, &history); err != nil {
+			return 0, err
+		}
+		for _, e := range history {
+			if _, err := e.result(); err != nil {
+				return 0, err
+			}
+		}
+		return took, nil
+	})
+}
