@@ -9,6 +9,7 @@ package blobstore
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,11 +27,13 @@ var (
 	ErrExists = errors.New("the blob exists already")
 	// ErrBadKey means that a key is not a safe relative path.
 	ErrBadKey = errors.New("invalid blob key")
-	// ErrDamaged means that user data in a bucket differs from the content that was stored.
-	// Other blobs are verified by their readers, against the digest in the record that names them.
+	// ErrDamaged means that a blob differs from the content that was stored. A store verifies only the
+	// user data of a bucket. Other blobs are verified by their readers, against a digest.
 	ErrDamaged = errors.New("the blob is damaged")
 	// ErrFull means that the disk or the bucket has no free space.
 	ErrFull = errors.New("the blob store is full")
+	// ErrIncomplete means that a listing has reported all blobs except those of an unreadable subfolder.
+	ErrIncomplete = errors.New("the listing is incomplete")
 	// ErrUnreachable means that the store does not respond, or refuses this client. The failure of
 	// one object does not match it, so a caller may wait for the store without holding up other work.
 	ErrUnreachable = errors.New("the blob store is unreachable")
@@ -76,6 +79,28 @@ func Create(ctx context.Context, s Store, key string, r io.Reader, size int64) e
 		return c.Create(ctx, key, r, size)
 	}
 	return s.Put(ctx, key, r, size)
+}
+
+// ListReadable is List for a caller that can do without an unreadable subfolder. It passes ErrIncomplete to skip.
+func ListReadable(ctx context.Context, s Store, prefix string, fn func(Info) error, skip func(error)) error {
+	err := s.List(ctx, prefix, fn)
+	if errors.Is(err, ErrIncomplete) {
+		skip(err)
+		return nil
+	}
+	return err
+}
+
+// DeleteAll deletes blobs and returns the first error. It continues after the failure of a single blob.
+func DeleteAll(ctx context.Context, s Store, keys []string) (first error) {
+	for _, key := range keys {
+		err := s.Delete(ctx, key)
+		if err != nil && (ctx.Err() != nil || errors.Is(err, ErrUnreachable)) {
+			return err
+		}
+		first = cmp.Or(first, err)
+	}
+	return first
 }
 
 // PutBytes stores content under key.

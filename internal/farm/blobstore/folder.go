@@ -4,6 +4,7 @@
 package blobstore
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -200,37 +201,57 @@ func (f *folder) List(ctx context.Context, prefix string, fn func(Info) error) e
 	if err != nil {
 		return err
 	}
-	return f.walk(ctx, top, prefix, fn)
-}
-
-// walk lists the blobs with the prefix below dir, which is empty or ends in a slash.
-func (f *folder) walk(ctx context.Context, dir, prefix string, fn func(Info) error) error {
-	entries, err := os.ReadDir(f.path(dir))
+	entries, err := os.ReadDir(f.path(top))
 	if err != nil && !isMissing(err) {
 		return f.explain(err)
 	}
+	l := &listing{folder: f, prefix: prefix, fn: fn, readDir: os.ReadDir}
+	return l.run(ctx, top, entries)
+}
+
+// listing is one call of List.
+type listing struct {
+	*folder
+	prefix     string
+	fn         func(Info) error
+	readDir    func(string) ([]fs.DirEntry, error)
+	unreadable error // of the first subfolder that was skipped
+}
+
+func (l *listing) run(ctx context.Context, top string, entries []fs.DirEntry) error {
+	if err := l.walk(ctx, top, entries); err != nil || l.unreadable == nil {
+		return err
+	}
+	return fmt.Errorf("%w: %w", ErrIncomplete, l.explain(l.unreadable))
+}
+
+// walk lists the blobs at or below the entries of dir, which is empty or ends in a slash.
+func (l *listing) walk(ctx context.Context, dir string, entries []fs.DirEntry) error {
 	for _, entry := range entries {
 		key := dir + entry.Name()
 		switch {
 		case ctx.Err() != nil:
 		case strings.HasSuffix(key, partialSuffix):
 			if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > abandonedAfter {
-				_ = os.Remove(f.path(key)) //nolint:errcheck // the next listing tries again
+				_ = os.Remove(l.path(key)) //nolint:errcheck // the next listing tries again
 			}
-		case !strings.HasPrefix(key, prefix) || checkKey(key) != nil:
+		case !strings.HasPrefix(key, l.prefix) || checkKey(key) != nil:
 		case entry.IsDir():
-			if err := f.walk(ctx, key+"/", prefix, fn); err != nil {
+			below, err := l.readDir(l.path(key))
+			if !isMissing(err) {
+				l.unreadable = cmp.Or(l.unreadable, err)
+			}
+			if err := l.walk(ctx, key+"/", below); err != nil {
 				return err
 			}
 		case entry.Type().IsRegular():
-			info, err := entry.Info()
-			if isMissing(err) {
+			found := Info{Key: key, Modified: time.Unix(0, 0)} // a file with unreadable metadata fails when it is opened
+			if info, err := entry.Info(); err == nil {
+				found.Size, found.Modified = info.Size(), info.ModTime()
+			} else if isMissing(err) {
 				continue
 			}
-			if err != nil {
-				return f.explain(err)
-			}
-			if err := fn(Info{Key: key, Size: info.Size(), Modified: info.ModTime()}); err != nil {
+			if err := l.fn(found); err != nil {
 				return err
 			}
 		}

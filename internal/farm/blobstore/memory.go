@@ -6,6 +6,7 @@ package blobstore
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"strings"
@@ -31,8 +32,8 @@ func (memoryReader) Close() error { return nil }
 // NewMemory returns an empty store that keeps its blobs in memory.
 func NewMemory() Store { return &memory{blobs: map[string]memoryBlob{}} }
 
-func (m *memory) Put(_ context.Context, key string, r io.Reader, size int64) error {
-	if err := checkKey(key); err != nil {
+func (m *memory) Put(ctx context.Context, key string, r io.Reader, size int64) error {
+	if err := errors.Join(checkKey(key), ctx.Err()); err != nil {
 		return err
 	}
 	var content bytes.Buffer
@@ -45,8 +46,8 @@ func (m *memory) Put(_ context.Context, key string, r io.Reader, size int64) err
 	return nil
 }
 
-func (m *memory) Get(_ context.Context, key string) (io.ReadSeekCloser, error) {
-	if err := checkKey(key); err != nil {
+func (m *memory) Get(ctx context.Context, key string) (io.ReadSeekCloser, error) {
+	if err := errors.Join(checkKey(key), ctx.Err()); err != nil {
 		return nil, err
 	}
 	m.mu.Lock()
@@ -58,8 +59,8 @@ func (m *memory) Get(_ context.Context, key string) (io.ReadSeekCloser, error) {
 	return memoryReader{bytes.NewReader(blob.content)}, nil
 }
 
-func (m *memory) Delete(_ context.Context, key string) error {
-	if err := checkKey(key); err != nil {
+func (m *memory) Delete(ctx context.Context, key string) error {
+	if err := errors.Join(checkKey(key), ctx.Err()); err != nil {
 		return err
 	}
 	m.mu.Lock()
@@ -68,7 +69,7 @@ func (m *memory) Delete(_ context.Context, key string) error {
 	return nil
 }
 
-func (m *memory) List(_ context.Context, prefix string, fn func(Info) error) error {
+func (m *memory) List(ctx context.Context, prefix string, fn func(Info) error) error {
 	if _, err := prefixFolder(prefix); err != nil {
 		return err
 	}
@@ -81,11 +82,14 @@ func (m *memory) List(_ context.Context, prefix string, fn func(Info) error) err
 	}
 	m.mu.Unlock()
 	for _, info := range found {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
 		if err := fn(info); err != nil {
 			return err
 		}
 	}
-	return nil
+	return ctx.Err()
 }
 
 func (*memory) IsShared() bool { return false }

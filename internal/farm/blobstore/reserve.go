@@ -4,6 +4,7 @@
 package blobstore
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -32,7 +33,17 @@ func isOutcome(key string, size int64) bool {
 }
 
 // reserveError means that a write would enter the reserve. Its fields are in bytes.
-type reserveError struct{ free, reserve int64 }
+type reserveError struct {
+	free, reserve int64
+	usable        int64 // for the whole blob; negative if other data has entered the reserve
+}
+
+// MissingBytes returns how many bytes must be deleted before a blob of the given size fits, after its
+// write has failed with err. It returns size if the store does not know its free space.
+func MissingBytes(err error, size int64) int64 {
+	refusal, _ := errors.AsType[reserveError](err)
+	return size - refusal.usable
+}
 
 func (e reserveError) Error() string {
 	return fmt.Sprintf("%d MiB are free, and %d MiB are reserved for etcd", e.free>>20, e.reserve>>20)
@@ -46,6 +57,7 @@ type reserveGuard struct {
 	readSpace spaceReader
 	isOutcome bool
 	allowance int64 // bytes that may be written before the next check
+	written   int64
 }
 
 // check returns a reserveError unless size more bytes fit. If the free space is unknown, they fit.
@@ -58,7 +70,7 @@ func (g *reserveGuard) check(size int64) error {
 			usable += reserve / 2
 		}
 		if usable < max(size, 0) {
-			return reserveError{free: free, reserve: reserve}
+			return reserveError{free: free, reserve: reserve, usable: usable + g.written}
 		}
 		g.allowance = min(g.allowance, usable)
 	}
@@ -72,5 +84,6 @@ func (g *reserveGuard) Write(p []byte) (int, error) {
 		}
 	}
 	g.allowance -= int64(len(p))
+	g.written += int64(len(p))
 	return g.w.Write(p)
 }

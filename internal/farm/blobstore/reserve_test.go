@@ -75,3 +75,22 @@ func TestOnlyOutcomesUseTheReserve(t *testing.T) {
 	}
 	requireError(t, PutBytes(t.Context(), f, "history/b", []byte("x")), ErrFull, "reserved for etcd")
 }
+
+func TestMissingBytes(t *testing.T) {
+	const total, usable, size = 8 << 20, 6 << 20, 7 << 20
+	disk := &smallDisk{total: total}
+	f := &folder{dir: t.TempDir(), readSpace: disk.readSpace}
+	for _, announced := range []int64{size, -1} {
+		err := f.Put(t.Context(), "a", struct{ io.Reader }{bytes.NewReader(make([]byte, size))}, announced)
+		if got := MissingBytes(err, size); got != size-usable {
+			t.Errorf("size %d: %d bytes are missing, want %d", announced, got, size-usable)
+		}
+	}
+	f.readSpace = func(string) (int64, int64, error) { return 30, 400, nil }
+	if got := MissingBytes(PutBytes(t.Context(), f, "a", []byte("x")), 1); got != 71 {
+		t.Errorf("with other data in the reserve, %d bytes are missing, want 71", got)
+	}
+	if got := MissingBytes(ErrFull, 5); got != 5 {
+		t.Errorf("with unknown free space, %d bytes are missing, want 5", got)
+	}
+}

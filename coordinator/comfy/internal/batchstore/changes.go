@@ -215,7 +215,7 @@ func (s *Store) Expired() []string {
 }
 
 // Purge removes the blobs and records of deleted batches. Only one goroutine may call it.
-func (s *Store) Purge(ctx context.Context) error {
+func (s *Store) Purge(ctx context.Context) (first error) {
 	s.mu.Lock()
 	garbage := slices.Clone(s.garbage)
 	s.mu.Unlock()
@@ -224,21 +224,37 @@ func (s *Store) Purge(ctx context.Context) error {
 		if err := s.write(headerChange(h)); err != nil {
 			return err
 		}
-		if err := s.blobs.List(ctx, blobPrefix(h.ID), func(blob blobstore.Info) error { return s.blobs.Delete(ctx, blob.Key) }); err != nil {
-			return err
+		if err := s.deleteBlobs(ctx, h.ID); err != nil {
+			if isStoreDown(ctx, err) {
+				return err
+			}
+			first = cmp.Or(first, err) // the other batches are still purged
+			continue
 		}
 		var changes []records.Change
-		for first := 0; first < h.Total; first += chunkSize {
-			changes = append(changes, records.Change{Key: chunkName(h.ID, first)})
+		for index := 0; index < h.Total; index += chunkSize {
+			changes = append(changes, records.Change{Key: chunkName(h.ID, index)})
 		}
 		if err := s.write(append(changes, records.Change{Key: recordPrefix + h.ID})...); err != nil {
 			return err
 		}
 		s.mu.Lock()
-		s.garbage = s.garbage[1:]
+		s.garbage = slices.DeleteFunc(s.garbage, func(other Header) bool { return other.ID == h.ID })
 		s.mu.Unlock()
 	}
-	return nil
+	return first
+}
+
+func (s *Store) deleteBlobs(ctx context.Context, id string) error {
+	var keys []string
+	err := s.blobs.List(ctx, blobPrefix(id), func(blob blobstore.Info) error {
+		keys = append(keys, blob.Key)
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return blobstore.DeleteAll(ctx, s.blobs, keys)
 }
 
 // SetQueued records whether prompts are in the queue. This is kept in memory only, because the queue has

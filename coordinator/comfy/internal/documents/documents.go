@@ -123,12 +123,11 @@ func (f *Folder) Collect(ctx context.Context) error {
 }
 
 func (f *Folder) delete(ctx context.Context, digests []Digest) error {
-	for _, d := range digests {
-		if err := f.blobs.Delete(ctx, f.prefix+string(d)); err != nil {
-			return err
-		}
+	keys := make([]string, len(digests))
+	for i, d := range digests {
+		keys[i] = f.prefix + string(d)
 	}
-	return nil
+	return blobstore.DeleteAll(ctx, f.blobs, keys)
 }
 
 // Sweep deletes the documents that no record names, such as those that a crash left behind.
