@@ -5,12 +5,12 @@ package userdata
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
 	"mime"
 	"net/http"
+	"net/url"
 	"path"
 	"slices"
 	"strings"
@@ -62,10 +62,8 @@ func (s *Store) listUserData(w http.ResponseWriter, r *http.Request) {
 	}
 	on := func(name string) bool { return strings.EqualFold(q.Get(name), "true") }
 	items, speaks := []jsontext.Value{}, s.cfg.Release()
-	err := fs.WalkDir(s.root.FS(), dir, func(at string, d fs.DirEntry, err error) error {
+	err := s.mirror.walk(dir, func(at string, d fs.DirEntry) error {
 		switch {
-		case err != nil || at == dir:
-			return err
 		case strings.HasPrefix(d.Name(), "."):
 			if d.IsDir() {
 				return fs.SkipDir
@@ -122,10 +120,7 @@ func (s *Store) walkUserData(w http.ResponseWriter, r *http.Request) {
 		o    *jsonvalue.Object
 	}
 	var items []item
-	err := fs.WalkDir(s.root.FS(), dir, func(at string, d fs.DirEntry, err error) error {
-		if err != nil || at == dir {
-			return err
-		}
+	err := s.mirror.walk(dir, func(at string, d fs.DirEntry) error {
 		o := jsonvalue.Fields("name", d.Name(), "path", at, "type", "directory")
 		if !d.IsDir() {
 			o.Set("type", jsonvalue.Text("file"))
@@ -173,22 +168,22 @@ func (s *Store) readUserData(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	f, err := s.root.Open(at)
+	info, err := s.root.Stat(at)
 	if errors.Is(err, fs.ErrNotExist) && at == "user.css" && s.cfg.Release() >= version.WithUserCSS {
 		w.Header().Set("Content-Type", "text/css")
 		w.WriteHeader(http.StatusOK)
 		return
 	}
-	if err != nil {
-		reply.Empty(w, http.StatusNotFound)
-		return
-	}
-	defer func() { _ = f.Close() }()
-	info, err := f.Stat()
 	if err != nil || info.IsDir() {
 		reply.Empty(w, http.StatusNotFound)
 		return
 	}
+	f, err := s.mirror.read(r.Context(), at)
+	if err != nil {
+		s.refuseUnreadable(w, at, err)
+		return
+	}
+	defer f.Close()
 	kind := mime.TypeByExtension(path.Ext(at))
 	switch base, _, _ := strings.Cut(kind, ";"); {
 	case base == "application/json", base == "text/css":
@@ -198,6 +193,17 @@ func (s *Store) readUserData(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Content-Type", kind)
 	http.ServeContent(w, r, "", info.ModTime(), f)
+}
+
+// refuseUnreadable answers a request that needs a file that cannot be read.
+func (s *Store) refuseUnreadable(w http.ResponseWriter, at string, err error) {
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		reply.Empty(w, http.StatusNotFound)
+	case !s.cfg.RefuseForStorage(w, err):
+		s.cfg.Log.Warn("cannot read user data", "file", at, "error", err)
+		reply.Plain(w, http.StatusInternalServerError, fmt.Sprintf("cannot read %s: %v. Restore it from a backup, or delete it with DELETE /userdata/%s", at, err, url.PathEscape(at)))
+	}
 }
 
 // writeUserData is POST /userdata/{file}.
@@ -238,36 +244,16 @@ func (s *Store) writeFile(ctx context.Context, at string, b []byte) error {
 	if size+int64(len(b)) > MaxBytes {
 		return fmt.Errorf("user data has %d bytes; the limit is %d, so delete some", size, MaxBytes)
 	}
-	if err := s.root.MkdirAll(path.Dir(at), 0o700); err != nil {
-		return err
-	}
-	next := path.Join(path.Dir(at), rand.Text()+".new")
-	err = s.root.WriteFile(next, b, 0o600)
-	if err == nil {
-		err = s.mirror.upload(ctx, s.root, next, at)
-	}
-	if err == nil {
-		err = s.root.Rename(next, at)
-	}
-	if err != nil {
-		_ = s.root.Remove(next) // it may not exist
-	}
-	return err
+	return s.mirror.write(ctx, at, b)
 }
 
-// userBytes is the size of all files of the user.
+// userBytes returns the size of all readable files of the user.
 func (s *Store) userBytes() (n int64, err error) {
-	err = fs.WalkDir(s.root.FS(), ".", func(_ string, d fs.DirEntry, err error) error {
-		if err == nil && !d.IsDir() {
-			var info fs.FileInfo
-			if info, err = d.Info(); err == nil {
-				n += info.Size()
-			}
+	err = s.mirror.walk(".", func(_ string, d fs.DirEntry) error {
+		if info, err := d.Info(); err == nil && !d.IsDir() {
+			n += info.Size()
 		}
-		if errors.Is(err, fs.ErrNotExist) { // it was removed meanwhile
-			return nil
-		}
-		return err
+		return nil
 	})
 	return n, err
 }
@@ -293,12 +279,12 @@ func (s *Store) deleteUserData(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if _, err := s.root.Stat(at); err == nil {
-		if err := s.mirror.delete(r.Context(), at); err != nil {
+		if err := s.mirror.deleteBlob(r.Context(), at); err != nil {
 			s.cfg.Fail(w, r, err)
 			return
 		}
 	}
-	if err := s.root.Remove(at); err != nil {
+	if err := s.mirror.remove(r.Context(), at); err != nil {
 		reply.Empty(w, http.StatusNotFound)
 		return
 	}
@@ -323,7 +309,7 @@ func (s *Store) moveUserData(w http.ResponseWriter, r *http.Request) {
 		reply.Plain(w, http.StatusConflict, "File already exists")
 		return
 	}
-	if err := s.mirror.move(r.Context(), s.root, from, to); err != nil {
+	if err := s.mirror.move(r.Context(), from, to); err != nil {
 		s.cfg.Fail(w, r, err)
 		return
 	}

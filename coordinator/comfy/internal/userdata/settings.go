@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
@@ -18,6 +19,9 @@ import (
 
 const settingsFile = "comfy.settings.json"
 
+// settingsTimeout limits a download of the settings, for which the dispatcher's start and ComfyUI's page wait.
+const settingsTimeout = 3 * time.Second
+
 // connectionSetting is the node pack's line with a secret. The pack reads the settings
 // of the ComfyUI that it runs in, and this port knows no password: it is not kept.
 const connectionSetting = "distorch.connection"
@@ -26,20 +30,22 @@ const connectionElsewhere = connectionSetting + " was not saved: this page belon
 	"Open that worker's own page (`distorch comfy list` has its address) and set it there, or write the line into distorch.txt in its user directory."
 
 // forgetConnection removes a secret that an earlier release kept.
-func (s *Store) forgetConnection() error {
-	o, err := s.settings()
+func (s *Store) forgetConnection(ctx context.Context) error {
+	o, err := s.settings(ctx)
 	if err != nil {
 		return err
 	}
 	if clean := o.Without(connectionSetting); clean != o {
-		return s.writeFile(context.Background(), settingsFile, pyjson.Restore(clean.JSON()))
+		return s.writeFile(ctx, settingsFile, pyjson.Restore(clean.JSON()))
 	}
 	return nil
 }
 
 // settings reads what POST /settings wrote. s.settingsMu is held.
-func (s *Store) settings() (*jsonvalue.Object, error) {
-	f, err := s.root.Open(settingsFile)
+func (s *Store) settings(ctx context.Context) (*jsonvalue.Object, error) {
+	ctx, cancel := context.WithTimeout(ctx, settingsTimeout)
+	defer cancel()
+	f, err := s.mirror.read(ctx, settingsFile)
 	if errors.Is(err, os.ErrNotExist) {
 		return &jsonvalue.Object{}, nil
 	}
@@ -62,31 +68,27 @@ func (s *Store) settings() (*jsonvalue.Object, error) {
 	return o, nil
 }
 
-func (s *Store) readSettings(w http.ResponseWriter, r *http.Request) (*jsonvalue.Object, bool) {
+// readSettings returns the settings. It returns none if they are unreadable, so that ComfyUI's page still opens.
+func (s *Store) readSettings(ctx context.Context) *jsonvalue.Object {
 	s.settingsMu.Lock()
 	defer s.settingsMu.Unlock()
-	o, err := s.settings()
+	o, err := s.settings(ctx)
 	if err != nil {
-		s.cfg.Fail(w, r, err)
-		return nil, false
+		s.cfg.Log.Warn("cannot read the settings; using the defaults", "error", err)
+		s.cfg.Notify("cannot read the settings, so the defaults apply: %v", err)
+		return &jsonvalue.Object{}
 	}
-	return o, true
+	return o.Without(connectionSetting)
 }
 
 // allSettings is GET /settings.
 func (s *Store) allSettings(w http.ResponseWriter, r *http.Request) {
-	if o, ok := s.readSettings(w, r); ok {
-		reply.JSON(w, http.StatusOK, o.JSON())
-	}
+	reply.JSON(w, http.StatusOK, s.readSettings(r.Context()).JSON())
 }
 
 // oneSetting is GET /settings/{id}: null for an unknown one.
 func (s *Store) oneSetting(w http.ResponseWriter, r *http.Request) {
-	o, ok := s.readSettings(w, r)
-	if !ok {
-		return
-	}
-	v, has := o.Get(r.PathValue("id"))
+	v, has := s.readSettings(r.Context()).Get(r.PathValue("id"))
 	if !has {
 		v = jsonvalue.Encode(nil)
 	}
@@ -117,20 +119,21 @@ func (s *Store) setSetting(w http.ResponseWriter, r *http.Request) {
 func (s *Store) keepSettings(w http.ResponseWriter, r *http.Request, members []jsonvalue.Member) {
 	s.settingsMu.Lock()
 	defer s.settingsMu.Unlock()
-	o, err := s.settings()
-	elsewhere := false
-	if err == nil {
-		for _, m := range members {
-			if m.Name == connectionSetting {
-				given, _ := python.Parse(m.Value)
-				elsewhere = python.Bool(given)
-				continue
-			}
-			o.Set(m.Name, m.Value)
-		}
-		err = s.writeFile(r.Context(), settingsFile, pyjson.Restore(o.JSON()))
+	o, err := s.settings(r.Context())
+	if err != nil { // writing only the new members would lose the others
+		s.refuseUnreadable(w, settingsFile, err)
+		return
 	}
-	if err != nil {
+	o, elsewhere := o.Without(connectionSetting), false
+	for _, m := range members {
+		if m.Name == connectionSetting {
+			given, _ := python.Parse(m.Value)
+			elsewhere = python.Bool(given)
+			continue
+		}
+		o.Set(m.Name, m.Value)
+	}
+	if err := s.writeFile(r.Context(), settingsFile, pyjson.Restore(o.JSON())); err != nil {
 		s.cfg.Fail(w, r, err)
 		return
 	}

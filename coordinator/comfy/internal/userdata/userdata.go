@@ -2,15 +2,13 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package userdata serves ComfyUI's settings and saved workflows from a folder. With a shared blob
-// store, the folder is a cache of that store.
+// store, the folder is a cache of that store. Each file is verified when it is read.
 //
 // Only coordinator/comfy imports it.
 package userdata
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"log/slog"
 	"net/http"
 	"net/url"
@@ -46,20 +44,20 @@ type Config struct {
 // Store holds the data of ComfyUI's one user.
 type Store struct {
 	cfg        Config
-	root       *os.Root
-	mirror     userMirror
+	root       *os.Root // of mirror
+	mirror     mirror
 	settingsMu sync.Mutex // orders changes of the settings file
 }
 
 // Open opens the folder, and downloads the changes of other dispatchers.
 func Open(ctx context.Context, cfg Config) (*Store, error) {
-	root, err := openUserData(ctx, cfg)
+	m, err := openMirror(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
-	s := &Store{cfg: cfg, root: root, mirror: newUserMirror(cfg.Blobs)}
-	if err := s.forgetConnection(); err != nil {
-		return nil, errors.Join(fmt.Errorf("settings: %w", err), root.Close())
+	s := &Store{cfg: cfg, root: m.root, mirror: m}
+	if err := s.forgetConnection(ctx); err != nil {
+		cfg.Log.Warn("cannot check the stored settings", "error", err)
 	}
 	return s, nil
 }
