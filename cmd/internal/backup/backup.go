@@ -65,6 +65,10 @@ type About struct {
 	BlobsInBucket bool `json:"blobs_in_bucket,omitempty"`
 	// OmittedResultBytes is the size of the results that Write left out. It is not stored.
 	OmittedResultBytes int64 `json:"-"`
+	// DamagedBlobs counts the blobs that differ from their digests. UnreadableBlobs counts the blobs and
+	// folders that Write left out after a read error. Neither is stored.
+	DamagedBlobs    int `json:"-"`
+	UnreadableBlobs int `json:"-"`
 }
 
 // Write writes a backup of a data directory without blobs. Its coordinator may be running.
@@ -102,7 +106,7 @@ func WriteContents(ctx context.Context, dir identity.Dir, contents Contents, ver
 	t := tar.NewWriter(z)
 	err = addState(t, dir, about, snapshot)
 	if err == nil && about.Blobs {
-		about.OmittedResultBytes, err = addBlobs(ctx, t, dir, contents)
+		err = addFolder(ctx, t, dir, contents, &about, log)
 	}
 	if err != nil {
 		return about, err

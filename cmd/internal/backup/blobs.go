@@ -7,8 +7,10 @@ import (
 	"archive/tar"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -16,6 +18,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/blobs"
+	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -34,8 +37,6 @@ const (
 
 const (
 	blobPart = blobs.Folder + "/"
-	// tombstonePrefix is where the pool records the names of results that are gone, so that it never reuses them.
-	tombstonePrefix = "files/evicted/"
 	// maxTombstones is the number of newest results that get a tombstone in any case. It matches the default history.
 	maxTombstones = 10_000
 )
@@ -53,36 +54,80 @@ func (a *About) describeBlobs(dir identity.Dir) {
 	}
 }
 
-// addBlobs adds the folder store and returns the size of the results that it left out. It must follow
-// the snapshot, because a blob is written before the record that names it.
-func addBlobs(ctx context.Context, t *tar.Writer, dir identity.Dir, contents Contents) (omittedBytes int64, err error) {
+// addFolder adds the folder store of a data directory.
+func addFolder(ctx context.Context, t *tar.Writer, dir identity.Dir, contents Contents, about *About, log *slog.Logger) error {
 	store, err := blobstore.OpenFolder(filepath.Join(dir.Path(), blobs.Folder))
 	if err != nil {
-		return 0, err
+		return err
 	}
+	return blobArchiver{store, t, about, log}.addBlobs(ctx, contents)
+}
+
+// blobArchiver adds the blobs of a folder store to a backup, and reports what it found in about.
+type blobArchiver struct {
+	store blobstore.Store
+	tar   *tar.Writer
+	about *About
+	log   *slog.Logger
+}
+
+// addBlobs adds the folder store. It must follow the snapshot, because a blob is written before the
+// record that names it.
+func (a blobArchiver) addBlobs(ctx context.Context, contents Contents) error {
 	var omitted []blobstore.Info
 	for _, prefix := range blobPrefixes() {
-		err := store.List(ctx, prefix, func(info blobstore.Info) error {
+		err := blobstore.ListReadable(ctx, a.store, prefix, func(info blobstore.Info) error {
 			if contents == WithoutResults && (strings.HasPrefix(info.Key, "files/output/") || strings.HasPrefix(info.Key, "files/temp/")) {
-				omitted, omittedBytes = append(omitted, info), omittedBytes+info.Size
+				omitted = append(omitted, info)
+				a.about.OmittedResultBytes += info.Size
 				return nil
 			}
 			if contents == WithoutResults && (strings.HasPrefix(info.Key, "files/records/output/") || strings.HasPrefix(info.Key, "files/records/temp/")) {
 				return nil // the digests of the omitted results
 			}
-			return addBlob(ctx, t, store, info)
-		})
+			return a.addVerified(ctx, info)
+		}, a.reportUnreadable)
 		if err != nil {
-			return 0, err
+			return err
 		}
 	}
 	slices.SortFunc(omitted, func(a, b blobstore.Info) int { return b.Modified.Compare(a.Modified) })
 	for _, info := range needTombstones(omitted) {
-		if err := addBytes(t, blobPart+tombstonePrefix+strings.TrimPrefix(info.Key, "files/"), nil, info.Modified); err != nil {
-			return 0, err
+		if err := a.addTombstone(info); err != nil {
+			return err
 		}
 	}
-	return omittedBytes, nil
+	return nil
+}
+
+// addVerified adds a blob unless it is unreadable. A damaged blob is added with its digest, so that it is
+// still refused after a restore, and its bytes are not lost.
+func (a blobArchiver) addVerified(ctx context.Context, info blobstore.Info) error {
+	switch err := blobcheck.Verify(ctx, a.store, info.Key); {
+	case ctx.Err() != nil:
+		return ctx.Err()
+	case errors.Is(err, blobstore.ErrDamaged):
+		a.about.DamagedBlobs++
+		a.log.Warn("a blob in the backup is damaged", "error", err)
+	case err != nil && !errors.Is(err, blobstore.ErrNotFound):
+		a.reportUnreadable(fmt.Errorf("%s: %w", info.Key, err))
+		return a.addTombstone(info)
+	}
+	return addBlob(ctx, a.tar, a.store, info)
+}
+
+func (a blobArchiver) reportUnreadable(err error) {
+	a.about.UnreadableBlobs++
+	a.log.Warn("leaving unreadable data out of the backup", "error", err)
+}
+
+// addTombstone keeps the name of an omitted upload or result from being used again. It ignores other blobs.
+func (a blobArchiver) addTombstone(info blobstore.Info) error {
+	name, isFile := blobcheck.FileName(info.Key)
+	if !isFile {
+		return nil
+	}
+	return addBytes(a.tar, blobPart+blobcheck.TombstonePrefix+name, nil, info.Modified)
 }
 
 // numberedKey matches the key of a result with ComfyUI's counter. The first group names its series.

@@ -7,19 +7,11 @@
 package blobs
 
 import (
-	"context"
-	"errors"
-	"fmt"
-	"log/slog"
 	"os"
 	"path"
 	"path/filepath"
-	"slices"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
@@ -43,7 +35,7 @@ func UserPrefixes() []string { return []string{"files/", blobstore.UserPrefix} }
 
 // ClusterState returns the names in Folder that are invalid in any other cluster.
 func ClusterState() []string {
-	return append(QueuePrefixes(), "user-cache", "connection", migratedMarker)
+	return append(QueuePrefixes(), "user-cache", "user-cache-checksums", "connection", migratedMarker)
 }
 
 // IsMigrated reports whether the store in dir has been replaced by a bucket.
@@ -64,73 +56,4 @@ func Open(cfg config.S3, dir, cluster string) (blobstore.Store, error) {
 		AccessKeyFile: cfg.AccessKeyFile, SecretKeyFile: cfg.SecretKeyFile, CAFile: cfg.CAFile,
 		Timeout: cfg.Timeout, TempDir: filepath.Join(dir, "tmp"),
 	})
-}
-
-// Migrate copies the folder store in dir to a shared store, once. It must succeed before this coordinator
-// dispatches, and resumes after an error. It replaces no blob in the shared store and deletes no local file.
-func Migrate(ctx context.Context, dir string, to blobstore.Store, log *slog.Logger) error {
-	marker := filepath.Join(dir, migratedMarker)
-	if !to.IsShared() { // the folder is in use again, so a later switch must copy it again
-		return os.RemoveAll(marker)
-	}
-	if IsMigrated(dir) {
-		return nil
-	}
-	from, err := blobstore.OpenFolder(dir)
-	if err != nil {
-		return err
-	}
-	for _, prefix := range append(UserPrefixes(), QueuePrefixes()...) {
-		if prefix == identityPrefix {
-			continue
-		}
-		missing, err := findMissing(ctx, from, to, prefix)
-		if err == nil && len(missing) > 0 {
-			log.Info("copying blobs to the bucket", "from", filepath.Join(dir, prefix), "to", to.String(), "files", len(missing))
-			err = copyAll(ctx, from, to, missing)
-		}
-		if err != nil {
-			return fmt.Errorf("copy %s to the bucket: %w", filepath.Join(dir, prefix), err)
-		}
-	}
-	return wholefile.Bytes(marker, wholefile.Private, []byte(to.String()+"\n"))
-}
-
-// findMissing returns the blobs that only from has, oldest first, so that the copies keep their eviction order.
-func findMissing(ctx context.Context, from, to blobstore.Store, prefix string) ([]blobstore.Info, error) {
-	var local []blobstore.Info
-	err := from.List(ctx, prefix, func(info blobstore.Info) error {
-		local = append(local, info)
-		return nil
-	})
-	if err != nil || len(local) == 0 {
-		return nil, err
-	}
-	present := map[string]bool{}
-	err = to.List(ctx, prefix, func(info blobstore.Info) error {
-		present[info.Key] = true
-		return nil
-	})
-	local = slices.DeleteFunc(local, func(info blobstore.Info) bool { return present[info.Key] })
-	slices.SortFunc(local, func(a, b blobstore.Info) int { return a.Modified.Compare(b.Modified) })
-	return local, err
-}
-
-func copyAll(ctx context.Context, from, to blobstore.Store, all []blobstore.Info) error {
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(16)
-	for _, info := range all {
-		g.Go(func() error {
-			content, err := from.Get(ctx, info.Key)
-			if err != nil {
-				return err
-			}
-			defer content.Close()
-			if err := blobstore.Create(ctx, to, info.Key, content, info.Size); !errors.Is(err, blobstore.ErrExists) {
-				return err
-			}
-			return nil
-		})
-	}
-	return g.Wait()
 }

@@ -128,7 +128,7 @@ distorch backup --last 14 /mnt/backups`,
 			about, err = backup.WriteContents(cmd.Context(), dir, contents, env.Version, time.Now(), w, log)
 			return err
 		})
-		if err == nil && *last > 0 {
+		if err == nil && *last > 0 && about.UnreadableBlobs == 0 { // an older backup may have the only copy
 			err = pruneBackups(file, *last)
 		}
 		if err != nil {
@@ -154,6 +154,12 @@ func backupNotes(about backup.About) (notes []string) {
 	}
 	if about.OmittedResultBytes > 0 {
 		notes = append(notes, fmt.Sprintf("%.1f MB of generated images and videos are left out; --results includes them", float64(about.OmittedResultBytes)/1e6))
+	}
+	if about.DamagedBlobs > 0 {
+		notes = append(notes, fmt.Sprintf("damaged files of the ComfyUI API: %d; a restore does not repair them, so check the disk and keep an older backup", about.DamagedBlobs))
+	}
+	if about.UnreadableBlobs > 0 {
+		notes = append(notes, fmt.Sprintf("unreadable files of the ComfyUI API are left out: %d; check the disk, because --last deletes no backup until they are gone", about.UnreadableBlobs))
 	}
 	if about.Coordinator {
 		notes = append(notes, "this file gives full control of the cluster; keep it where only you can read it")
