@@ -4,7 +4,6 @@
 package comfy
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -14,10 +13,8 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"path"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	jsonv2 "github.com/go-json-experiment/json"
@@ -105,28 +102,6 @@ func (s *Server) readBatchJSON(w http.ResponseWriter, r *http.Request, limit int
 		return badBatch(fmt.Errorf("cannot read the request's JSON: %w", err))
 	}
 	return nil
-}
-
-// uploadBatchInput is POST /v1/batch-inputs. The stored name includes the content's digest, so a changed
-// image makes a different batch, and no other client's file is replaced.
-func (s *Server) uploadBatchInput(w http.ResponseWriter, r *http.Request) error {
-	var u batch.Upload
-	if err := s.readBatchJSON(w, r, s.cfg.maxBufferedBytes()/3*4+4096, &u); err != nil { // base64
-		return err
-	}
-	if (FileRef{Name: u.Name, Type: "input"}).Check() != nil || len(u.Name) > maxBatchNameBytes || len(u.Content) == 0 {
-		return badBatch(fmt.Errorf("cannot store %s: give a file name of at most %d bytes without a folder, and its content", plaintext.Quote(u.Name), maxBatchNameBytes))
-	}
-	sum, extension := sha256.Sum256(u.Content), path.Ext(u.Name)
-	ref := FileRef{Name: fmt.Sprintf("%s-%x%s", strings.TrimSuffix(u.Name, extension), sum[:4], extension), Type: "input"}
-	ref, err := s.cfg.Backend.Upload(r.Context(), &Upload{FileRef: ref, Owner: fileOwner(r.Context()), Content: bytes.NewReader(u.Content), Size: int64(len(u.Content))})
-	if errors.Is(err, ErrBadFile) {
-		return badBatch(fmt.Errorf("cannot store %s: %w; rename the file", plaintext.Quote(u.Name), err))
-	}
-	if err == nil {
-		farmJSON(w, http.StatusOK, batch.Upload{Name: ref.Name})
-	}
-	return err
 }
 
 // contentDigest identifies the prompts of a request. It ignores the name, the key and keys of paid

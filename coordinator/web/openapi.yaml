@@ -933,9 +933,11 @@ paths:
   /v1/batch-inputs:
     post:
       summary: Store an input file for a batch. Scope run.
+      parameters:
+        - {name: name, in: query, schema: {type: string}, description: "the file's name if the body is the file itself, which may have comfy.max_upload_size; JSON holds at most 100 MiB"}
       requestBody:
         required: true
-        content: {application/json: {schema: {$ref: "#/components/schemas/BatchInput"}}}
+        content: {application/json: {schema: {$ref: "#/components/schemas/BatchInput"}}, application/octet-stream: {}}
       responses:
         "200":
           description: The name by which a workflow refers to the file.

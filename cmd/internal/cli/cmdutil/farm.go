@@ -101,23 +101,41 @@ func (env *Env) connectFarmAsOperator(cmd *cobra.Command) (*Farm, error) {
 	return &Farm{transport: t, base: "http://" + identity.WebHost, addresses: o.Addresses, Close: func() { t.CloseIdleConnections(); o.Disconnect() }}, nil
 }
 
-// Do sends a request, with body as JSON unless it is nil. The caller closes the response's body. An
-// answer that is not a success becomes a *FarmError. Errors that are worth a retry have the exit
-// code ExitUnreachable.
-func (f *Farm) Do(ctx context.Context, method, path string, body any) (*http.Response, error) {
-	var raw []byte
-	if body != nil {
-		var err error
-		if raw, err = json.Marshal(body); err != nil {
+// Stream is a request's body that is not held in memory.
+type Stream struct {
+	ContentType string
+	Size        int64 // in bytes
+	// Open returns the body from its start. A request that is repeated on a new connection calls it again.
+	Open func() (io.ReadCloser, error)
+}
+
+// newRequest returns a request whose body is nil, a Stream, or a value to encode as JSON.
+func (f *Farm) newRequest(ctx context.Context, method, path string, body any) (*http.Request, error) {
+	req, err := http.NewRequestWithContext(ctx, method, f.base+path, http.NoBody)
+	if err != nil || body == nil {
+		return req, err
+	}
+	stream, ok := body.(Stream)
+	if !ok {
+		raw, err := json.Marshal(body)
+		if err != nil {
 			return nil, err
 		}
+		stream = Stream{"application/json", int64(len(raw)), func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(raw)), nil }}
 	}
-	req, err := http.NewRequestWithContext(ctx, method, f.base+path, bytes.NewReader(raw))
+	req.Header.Set("Content-Type", stream.ContentType)
+	req.ContentLength, req.GetBody = stream.Size, stream.Open
+	req.Body, err = stream.Open()
+	return req, err
+}
+
+// Do sends a request, with body as JSON unless it is nil or a Stream. The caller closes the response's body.
+// An answer that is not a success becomes a *FarmError. Errors that are worth a retry have the exit
+// code ExitUnreachable.
+func (f *Farm) Do(ctx context.Context, method, path string, body any) (*http.Response, error) {
+	req, err := f.newRequest(ctx, method, path, body)
 	if err != nil {
 		return nil, err
-	}
-	if body != nil {
-		req.Header.Set("Content-Type", "application/json")
 	}
 	if f.secret != "" {
 		req.Header.Set("Authorization", "Bearer "+f.secret)

@@ -32,9 +32,15 @@ const (
 	maxFileAttempts = 3
 )
 
+// farmClient is the part of cmdutil.Farm that uploads and downloads use.
+type farmClient interface {
+	Do(ctx context.Context, method, path string, body any) (*http.Response, error)
+	JSON(ctx context.Context, method, path string, in, out any) error
+}
+
 // download follows a batch and saves its results.
 type download struct {
-	farm     *cmdutil.Farm
+	farm     farmClient
 	folder   *batchfiles.Folder
 	progress *output.Progress
 

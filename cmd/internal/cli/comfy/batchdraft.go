@@ -10,7 +10,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net/http"
 	"os"
 	"path"
 	"path/filepath"
@@ -24,7 +23,7 @@ import (
 	"github.com/distorch/distorch/internal/farm/batch"
 )
 
-// maxLocalFileBytes bounds the workflow, a file of values and an input image.
+// maxLocalFileBytes bounds the workflow and a file of values.
 const maxLocalFileBytes = 256 << 20
 
 // fileInputName matches the names of inputs that take an uploaded file.
@@ -236,7 +235,7 @@ func (d *batchDraft) findFile(name string, isTyped bool) string {
 
 // uploadInputs uploads the local files that the batch names, and replaces their names by the stored ones.
 // A name without a local file is left for the coordinator to find.
-func (d *batchDraft) uploadInputs(ctx context.Context, farm *cmdutil.Farm, progress *output.Progress) error {
+func (d *batchDraft) uploadInputs(ctx context.Context, farm farmClient, progress *output.Progress) error {
 	stored := map[string]json.RawMessage{} // by path
 	upload := func(path string) (name json.RawMessage, err error) {
 		if stored[path] == nil {
@@ -275,19 +274,6 @@ func (d *batchDraft) uploadInputs(ctx context.Context, farm *cmdutil.Farm, progr
 		progress.Line("uploaded %s", cmdutil.Pluralize(len(stored), "input file"))
 	}
 	return nil
-}
-
-// uploadFile returns the stored name of a file, as JSON.
-func uploadFile(ctx context.Context, farm *cmdutil.Farm, path string) (json.RawMessage, error) {
-	content, err := readLocalFile(path)
-	if err != nil {
-		return nil, cmdutil.UsageError(err)
-	}
-	var stored batch.Upload
-	if err := farm.JSON(ctx, http.MethodPost, "/v1/batch-inputs", batch.Upload{Name: filepath.Base(path), Content: content}, &stored); err != nil {
-		return nil, fmt.Errorf("upload %s: %w", path, err)
-	}
-	return json.Marshal(stored.Name)
 }
 
 // replaceMember returns document with value at a path of member names.
