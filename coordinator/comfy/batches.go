@@ -183,16 +183,11 @@ func (b *batches) recordEnd(ctx context.Context, e *entry, r *record) error {
 		outcome, output.Error, output.Files = batch.Failed, describeFailure(r.job.failure), nil
 	}
 	b.addDigests(ctx, output.Files)
-	for {
-		err := b.store.End(ctx, e.batch, outcome, output, e.index)
-		if !errors.Is(err, batchstore.ErrOutputRefused) {
-			return err
-		}
-		if !errors.Is(err, blobstore.ErrFull) || b.files == nil || !b.files.FreeSpace(ctx, maxResultTexts*maxResultTextBytes) {
-			// Waiting for this blob would hold the worker. A failed prompt can be retried.
-			return b.store.EndWithoutOutput(e.batch, batch.Failed, e.index)
-		}
+	err := retryWhenFull(ctx, b.files, maxResultTexts*maxResultTextBytes, func() error { return b.store.End(ctx, e.batch, outcome, output, e.index) })
+	if errors.Is(err, batchstore.ErrOutputRefused) { // Waiting for this blob would hold the worker. A failed prompt can be retried.
+		return b.store.EndWithoutOutput(e.batch, batch.Failed, e.index)
 	}
+	return err
 }
 
 // addDigests sets the digest and the size of each stored file, so that a client can verify its download.

@@ -48,9 +48,9 @@ type FileStore interface {
 	Bind(ctx context.Context, p *Prompt) ([]Binding, error)
 	// Stat describes a stored file. The error matches fs.ErrNotExist if it is not stored. It may read a blob.
 	Stat(ctx context.Context, f FileRef) (StoredFile, error)
-	// FreeSpace evicts old files of about size bytes after the blob store has reported that it is full.
-	// It reports whether it evicted any, so that a retry can succeed.
-	FreeSpace(ctx context.Context, size int64) bool
+	// RetryWhenFull calls write, which stores a blob of about size bytes, and returns its last error. While
+	// the blob store is full and evicting old files can help, it evicts them and calls write again.
+	RetryWhenFull(ctx context.Context, size int64, write func() error) error
 }
 
 // bind fixes the content of the files of a prompt that is about to be accepted.

@@ -81,13 +81,20 @@ func (s *storage) beginTerm(ctx context.Context, stop context.CancelCauseFunc) {
 }
 
 // putDocument stores a document. If the blob store is full, it evicts old files first.
-func (s *storage) putDocument(ctx context.Context, folder *documents.Folder, document []byte) (documents.Digest, error) {
-	for {
-		digest, err := folder.Put(ctx, document)
-		if !errors.Is(err, blobstore.ErrFull) || s.files == nil || !s.files.FreeSpace(ctx, int64(len(document))) {
-			return digest, err
-		}
+func (s *storage) putDocument(ctx context.Context, folder *documents.Folder, document []byte) (digest documents.Digest, err error) {
+	err = retryWhenFull(ctx, s.files, int64(len(document)), func() (err error) {
+		digest, err = folder.Put(ctx, document)
+		return err
+	})
+	return digest, err
+}
+
+// retryWhenFull is FileStore.RetryWhenFull. If files is nil, it calls write once.
+func retryWhenFull(ctx context.Context, files FileStore, size int64, write func() error) error {
+	if files == nil {
+		return write()
 	}
+	return files.RetryWhenFull(ctx, size, write)
 }
 
 // isOutage reports whether a failed read concerns the whole blob store. A service can answer with

@@ -25,8 +25,10 @@ func (p *Pool) Stat(ctx context.Context, f comfy.FileRef) (comfy.StoredFile, err
 	return p.store.stat(ctx, f)
 }
 
-// FreeSpace implements comfy.FileStore.
-func (p *Pool) FreeSpace(ctx context.Context, size int64) bool { return p.store.freeSpace(ctx, size) }
+// RetryWhenFull implements comfy.FileStore.
+func (p *Pool) RetryWhenFull(ctx context.Context, size int64, write func() error) error {
+	return p.store.retryWhenFull(ctx, func() (int64, error) { return size, write() })
+}
 
 // Bind implements comfy.FileStore. Node packs take the names of files and folders as plain text, so the
 // name of the input decides where the class does not.

@@ -22,9 +22,12 @@ import (
 type copier struct {
 	*worker
 	halted <-chan struct{} // closed by an interrupt; may be nil
+	sink   comfy.Sink      // learns of waits for the store; may be nil
 }
 
-func (l *lease) copier() copier { return copier{l.worker, l.halted} }
+func (l *lease) copier() copier { return copier{worker: l.worker, halted: l.halted} }
+
+func (r *run) copier() copier { return copier{r.worker, r.halted, r.sink} }
 
 // workerCopy is the content that was last seen under a name on a worker.
 type workerCopy struct {
@@ -87,12 +90,14 @@ func (s *progressReader) Read(b []byte) (int, error) {
 
 // watchedReader remembers why its source failed, which the consumer's error may not show.
 type watchedReader struct {
-	r   io.Reader
-	err error // other than io.EOF
+	r    io.Reader
+	read int64 // in bytes
+	err  error // other than io.EOF
 }
 
 func (w *watchedReader) Read(b []byte) (int, error) {
 	n, err := w.r.Read(b)
+	w.read += int64(n)
 	if err != nil && err != io.EOF { //nolint:errorlint // only the plain value ends a stream
 		w.err = err
 	}
@@ -164,9 +169,11 @@ func (c copier) compare(ctx context.Context, at file, want comfy.StoredFile, isJ
 // send uploads a stored file, and reports whether the worker now has it under the name at. A damaged file
 // aborts the request, so the worker stores nothing.
 func (c copier) send(ctx context.Context, at file, f comfy.StoredFile, overwrite bool) (bool, error) {
-	content, err := c.pool.store.openBound(ctx, f)
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	content, err := c.openInput(ctx, cancel, f)
 	if err != nil {
-		return false, storeError{err}
+		return false, err
 	}
 	defer content.Close()
 	source := &watchedReader{r: content}
@@ -176,7 +183,7 @@ func (c copier) send(ctx context.Context, at file, f comfy.StoredFile, overwrite
 	end()
 	switch {
 	case source.err != nil:
-		return false, storeError{source.err}
+		return false, c.pool.inputFailures.record(ctx, f, source.err, false)
 	case err != nil:
 		return false, cmp.Or(cause, err)
 	case theirs.Name != at.Name:

@@ -111,24 +111,6 @@ func (s *fileStore) expiredReplacements() (expired []*storedFile) {
 	return expired
 }
 
-// freeSpace evicts files of at least size bytes from a store that is full below its limit, and reports whether
-// it evicted any. Uploads go only if the results do not suffice. If all files do not, none is evicted.
-func (s *fileStore) freeSpace(ctx context.Context, size int64) bool {
-	s.evicting.Lock()
-	defer s.evicting.Unlock()
-	size = max(size, 1)
-	victims, isEnough := s.chooseVictims(size, func(f file) bool { return f.Type != kindInput })
-	if !isEnough {
-		victims, isEnough = s.chooseVictims(size, func(file) bool { return true })
-	}
-	if !isEnough {
-		return false
-	}
-	deleted := s.deleteAll(ctx, victims)
-	s.log.Info("evicted comfyui files because the blob store is full", "files", deleted)
-	return deleted > 0
-}
-
 // deleteAll evicts the victims that were neither replaced nor pinned meanwhile, and returns their number.
 func (s *fileStore) deleteAll(ctx context.Context, victims []*storedFile) (deleted int) {
 	for _, victim := range victims {

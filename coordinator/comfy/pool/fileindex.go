@@ -203,7 +203,7 @@ func fileAt(e *list.Element) *storedFile { return e.Value.(*storedFile) } //noli
 // Replaced files count as inputs.
 func (s *fileStore) listBlobs(ctx context.Context, kind string) (stored, retired []*storedFile, err error) {
 	list := func(to *[]*storedFile, folder, kind string) error {
-		return s.blobs.List(ctx, s.prefix+folder+kind+"/", func(info blobstore.Info) error {
+		return blobstore.ListReadable(ctx, s.blobs, s.prefix+folder+kind+"/", func(info blobstore.Info) error {
 			key := strings.TrimPrefix(info.Key, s.prefix+folder)
 			f, ok := replacedFile(path.Base(key)), true
 			if kind != comfy.ReplacedType {
@@ -213,7 +213,7 @@ func (s *fileStore) listBlobs(ctx context.Context, kind string) (stored, retired
 				*to = append(*to, &storedFile{file: f, size: info.Size, modified: info.Modified})
 			}
 			return nil
-		})
+		}, func(err error) { s.log.Warn("cannot list a folder of comfyui files; serving the others", "error", err) })
 	}
 	err = list(&retired, tombstoneFolder, kind)
 	if err == nil && s.listsRecords(kind) {

@@ -52,6 +52,7 @@ type fileStore struct {
 	changing   map[file]chan struct{} // files that lockFile has locked; closed afterwards
 	series     map[string]series      // by kind, folder and prefix
 	tombstones tombstones
+	eviction   evictionState
 	isIndexed  map[string]bool // by kind
 	indexErr   error           // of the last listing, while the index is incomplete
 	indexed    chan struct{}   // closed and replaced when isIndexed or indexErr changes

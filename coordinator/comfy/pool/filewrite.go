@@ -113,6 +113,7 @@ func (s *fileStore) create(ctx context.Context, f file, owner string, content io
 	switch {
 	case err == nil:
 		s.add(&storedFile{file: f, size: record.Size, record: record})
+		s.resumeEviction()
 	case errors.Is(err, blobstore.ErrExists):
 		s.add(&storedFile{file: f}) // its record or the next listing has its size
 	case errors.Is(err, errTooLarge):
@@ -196,10 +197,13 @@ func (s *fileStore) keep(ctx context.Context, u *comfy.Upload) (file, error) {
 		return file{}, s.tooLarge(f)
 	}
 	for copies := 0; ; {
-		if _, err := u.Content.Seek(0, io.SeekStart); err != nil {
-			return file{}, err
-		}
-		switch err := s.keepAs(ctx, f, record, u.Content, u.Overwrite && copies == 0); {
+		err := s.retryWhenFull(ctx, func() (int64, error) {
+			if _, err := u.Content.Seek(0, io.SeekStart); err != nil {
+				return 0, err
+			}
+			return record.Size, s.keepAs(ctx, f, record, u.Content, u.Overwrite && copies == 0)
+		})
+		switch {
 		case err == nil:
 			s.evict(ctx, f)
 			return f, nil
@@ -207,7 +211,6 @@ func (s *fileStore) keep(ctx context.Context, u *comfy.Upload) (file, error) {
 			copies++
 			f.Name = withCopyNumber(u.Name, copies)
 		case errors.Is(err, blobstore.ErrExists): // that file is indexed now, so the next attempt compares with it
-		case errors.Is(err, blobstore.ErrFull) && !errors.Is(err, errPinnedFiles) && s.freeSpace(ctx, record.Size):
 		default:
 			return file{}, err
 		}

@@ -174,7 +174,8 @@ func (r *run) retryStore(ctx context.Context, op func() error) error {
 		if !errors.Is(err, blobstore.ErrUnreachable) {
 			failures++
 		}
-		if !isStore || isLost(err) || errors.Is(err, blobstore.ErrFull) || errors.Is(err, blobstore.ErrBadKey) || failures >= maxStoreFailures {
+		if !isStore || isLost(err) || errors.Is(err, blobstore.ErrFull) || errors.Is(err, blobstore.ErrBadKey) ||
+			errors.Is(err, errKeepsFailing) || failures >= maxStoreFailures {
 			return err
 		}
 		if waits == 0 {

@@ -104,6 +104,8 @@ type Pool struct {
 	store  *fileStore
 	memory *workerCache // nil without Config.Memory
 
+	inputFailures inputFailures
+
 	mu           sync.Mutex
 	workers      map[string]*worker // by name
 	absent       *worker            // stands for the scaled ones while none answers; nil: nothing is known of them

@@ -212,23 +212,21 @@ func (r *run) retryWorker(ctx context.Context, op func() error) error {
 }
 
 // storeResult stores one file of the worker under a new name like wanted. A full store evicts old files first.
-func (r *run) storeResult(ctx context.Context, theirs, wanted file) (file, error) {
+func (r *run) storeResult(ctx context.Context, theirs, wanted file) (ours file, err error) {
 	store := r.pool.store
-	for {
-		ours, err := store.claim(ctx, wanted)
-		if err != nil {
-			return file{}, storeError{err}
-		}
-		r.holds = append(r.holds, store.hold(ours))
-		size, err := r.copyResult(ctx, theirs, ours)
-		if err == nil {
-			return ours, nil
-		}
-		store.release(ours)
-		if !errors.Is(err, blobstore.ErrExists) && !(errors.Is(err, blobstore.ErrFull) && store.freeSpace(ctx, size)) {
-			return file{}, err
-		}
+	for err = blobstore.ErrExists; errors.Is(err, blobstore.ErrExists); {
+		err = store.retryWhenFull(ctx, func() (size int64, err error) {
+			if ours, err = store.claim(ctx, wanted); err != nil {
+				return 0, storeError{err}
+			}
+			r.holds = append(r.holds, store.hold(ours))
+			if size, err = r.copyResult(ctx, theirs, ours); err != nil {
+				store.release(ours)
+			}
+			return size, err
+		})
 	}
+	return ours, err
 }
 
 // copyResult copies the worker's file into the store, and returns its size in bytes, or -1 if that is unknown.
@@ -262,6 +260,10 @@ func (r *run) copyResult(storeCtx context.Context, theirs, ours file) (int64, er
 	}
 	if source.err == nil {
 		err = r.pool.store.put(storeCtx, ours, r.prompt.Owner, content, size) // the store has its own timeout
+	}
+	if size < 0 && errors.Is(err, blobstore.ErrFull) { // the size decides whether eviction can help
+		_, _ = io.CopyN(io.Discard, source, r.pool.store.limit) //nolint:errcheck // source.err has it
+		size = source.read
 	}
 	switch {
 	case source.err != nil:

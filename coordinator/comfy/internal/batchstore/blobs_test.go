@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/farm/records"
 )
@@ -108,5 +109,42 @@ func TestPauseReasonSurvivesARestart(t *testing.T) {
 	check(t, reopen().Pause(id, ""))
 	if status, _ := reopen().Status(id); status.State != batch.StatePaused || status.Problem != "" {
 		t.Errorf("after a client's pause: %+v", status)
+	}
+}
+
+func TestBackupsCanVerifyResults(t *testing.T) {
+	id, reopen := newBatch(t)
+	s, ctx, key := reopen(), t.Context(), outputKey(id, 0, batch.Done)
+	check(t, s.putOutput(ctx, key, batch.Output{PromptID: "right"}))
+	check(t, errors.Join(blobcheck.Verify(ctx, s.blobs, key), blobcheck.Verify(ctx, s.blobs, definitionKey(id))))
+	blob, _ := blobstore.GetBytes(ctx, s.blobs, key)
+	check(t, blobstore.PutBytes(ctx, s.blobs, key, bytes.Replace(blob, []byte("right"), []byte("wrong"), 1)))
+	if err := blobcheck.Verify(ctx, s.blobs, key); !errors.Is(err, blobstore.ErrDamaged) {
+		t.Errorf("got %v", err)
+	}
+}
+
+// undeletable fails to delete one blob.
+type undeletable struct {
+	blobstore.Store
+	key string
+}
+
+func (s undeletable) Delete(ctx context.Context, key string) error {
+	if key == s.key {
+		return errors.New("500 InternalError")
+	}
+	return s.Store.Delete(ctx, key)
+}
+
+func TestPurgeContinuesAfterAFailingBlob(t *testing.T) {
+	blobs := undeletable{blobstore.NewMemory(), definitionKey("stuck")}
+	s := New(func(...records.Change) error { return nil }, blobs)
+	for _, id := range []string{"stuck", "other"} {
+		check(t, blobstore.PutBytes(t.Context(), blobs, definitionKey(id), nil))
+		s.garbage = append(s.garbage, Header{ID: id, IsTombstone: true})
+	}
+	if err := s.Purge(t.Context()); err == nil || len(s.garbage) != 1 || s.garbage[0].ID != "stuck" {
+		t.Errorf("error %v, remaining %v", err, s.garbage)
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
@@ -48,4 +49,9 @@ func TestSweepAndDamage(t *testing.T) {
 		t.Fatal(err)
 	}
 	expect("damaged", map[Digest]error{fresh: ErrLost})
+	for d, want := range map[Digest]error{restored: nil, fresh: blobstore.ErrDamaged} {
+		if err := blobcheck.Verify(ctx, blobs, "bodies/"+string(d)); !errors.Is(err, want) {
+			t.Errorf("a backup's check: %v, want %v", err, want)
+		}
+	}
 }
