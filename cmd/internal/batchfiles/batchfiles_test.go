@@ -117,3 +117,16 @@ func TestFolder(t *testing.T) {
 		t.Errorf("the folder of another batch: %v", err)
 	}
 }
+
+func TestTableWarnsOfDoubtfulRows(t *testing.T) {
+	for content, want := range map[string]string{
+		"note,cfg\r\na,1\r\nb,2\r\n":      "[{1 2} {2 3}] ",
+		"note,cfg\na,1\nb,\nc\nd,2\n":     `[{1 2} {2 5}] rows with an empty cell below "cfg" are skipped, such as line 3`,
+		"sep=;\nnote;cfg\na;1\nTotal;1\n": "[{1 3} {1 4}] line 4 looks like a total and is used as a value",
+	} {
+		values, warning, err := ParseFile("t.csv", []byte(content), "cfg")
+		if got := fmt.Sprint(values, " ", warning); err != nil || got != want {
+			t.Errorf("%q: %s, want %s: %v", content, got, want, err)
+		}
+	}
+}

@@ -47,7 +47,7 @@ func ParseList(list string) ([]Value, error) {
 	return values, nil
 }
 
-// ParseFile returns the values in a file, and a warning if it had to guess. A .csv or .tsv
+// ParseFile returns the values in a file, and a warning if it had to guess or skip a row. A .csv or .tsv
 // file is a table, in which a heading equal to input selects the column. Any other file has one value on
 // each line. Blank lines are skipped.
 func ParseFile(name string, content []byte, input string) (values []Value, warning string, err error) {
@@ -67,9 +67,8 @@ func ParseFile(name string, content []byte, input string) (values []Value, warni
 	switch strings.ToLower(filepath.Ext(name)) {
 	case ".csv", ".tsv":
 		values, err = parseTable(text, input)
-		if len(values) > 0 && values[0].Line == 1 {
-			warning = strings.TrimPrefix(warning+fmt.Sprintf("; the table has no heading %q, so its first row is used as a value", input), "; ")
-		}
+		warning = strings.Trim(strings.Join(append([]string{warning}, findTableWarnings(text, values, input)...), "; "), "; ")
+		values = slices.DeleteFunc(values, isEmpty)
 	default:
 		values = parseLines(text)
 	}
@@ -77,6 +76,28 @@ func ParseFile(name string, content []byte, input string) (values []Value, warni
 		err = errors.New("the file has no values; write one on each line")
 	}
 	return values, warning, err
+}
+
+func isEmpty(v Value) bool { return v.Text == "" }
+
+// totalRow matches a row of several cells that begins with the label of a sum.
+var totalRow = regexp.MustCompile(`(?i)^"?(grand total|totals?|sum):?"?[,;\t]`)
+
+// findTableWarnings describes the rows of a table that may not be read as the user meant them.
+func findTableWarnings(text string, column []Value, input string) (warnings []string) {
+	if len(column) == 0 {
+		return nil
+	}
+	if column[0].Line == 1 {
+		warnings = append(warnings, fmt.Sprintf("the table has no heading %q, so its first row is used as a value", input))
+	}
+	if i := slices.IndexFunc(column, isEmpty); i >= 0 {
+		warnings = append(warnings, fmt.Sprintf("rows with an empty cell below %q are skipped, such as line %d", input, column[i].Line))
+	}
+	if last := column[len(column)-1]; !isEmpty(last) && totalRow.MatchString(strings.Split(text, "\n")[last.Line-1]) {
+		warnings = append(warnings, fmt.Sprintf("line %d looks like a total and is used as a value", last.Line))
+	}
+	return warnings
 }
 
 // isWindows1252 reports whether content looks like Western text in a legacy code page. Other scripts have
@@ -179,7 +200,7 @@ func readRows(text string, separator rune) (rows [][]Value, _ error) {
 	}
 }
 
-// selectColumn returns the non-empty cells below the heading input. Without that heading, or with that
+// selectColumn returns the cells below the heading input. Without that heading, or with that
 // heading alone, every row must have one non-empty cell.
 func selectColumn(rows [][]Value, input string) (values []Value, isOneOfMany bool, _ error) {
 	column, width := -1, 1
@@ -191,14 +212,16 @@ func selectColumn(rows [][]Value, input string) (values []Value, isOneOfMany boo
 		}
 	}
 	for _, row := range rows {
-		filled := slices.DeleteFunc(slices.Clone(row), func(v Value) bool { return v.Text == "" })
+		filled := slices.DeleteFunc(slices.Clone(row), isEmpty)
 		switch {
 		case len(filled) > width:
 			return nil, false, fmt.Errorf("line %d has %d cells; give the column to use the heading %q, or name the file .txt to take each line as it is", row[0].Line, len(filled), input)
 		case width == 1:
 			values = append(values, filled[0])
-		case column < len(row) && row[column].Text != "":
+		case column < len(row):
 			values = append(values, row[column])
+		default:
+			values = append(values, Value{Line: row[0].Line})
 		}
 	}
 	return values, width > 1, nil
