@@ -17,6 +17,7 @@ import unittest
 import asked
 import calibrations
 import day
+import differential
 import farm
 import input_rules
 import like_comfyui
@@ -644,6 +645,7 @@ ORDER = {
     Lost: 20,
     Day: 120,
     farm.Farm: 70,
+    differential.Differential: 90,
     EveryClass: 1200,
 }
 
@@ -671,6 +673,7 @@ def run(a) -> int:
     signal.signal(signal.SIGTERM, stopped)  # so that what was started is ended
     sys.stdout.reconfigure(line_buffering=True)  # keeps the order with the output of child processes
     Asked.record, EveryClass.options = a.write_nodes, a
+    differential.Differential.options = a
     suite, estimate, left_out = select(a)
     selected = suite.countTestCases()
     if not selected:

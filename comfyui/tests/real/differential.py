@@ -2,7 +2,8 @@
 # SPDX-License-Identifier: GPL-3.0-or-later
 """Sends the same seeded requests to a ComfyUI and to a farm of two ComfyUIs, and compares the answers.
 
-Run it with ComfyUI's Python: differential.py --comfyui DIR --distorch FILE [--seed N] [--rounds N]
+`make test-comfyui` runs it as the check Differential. For other seeds, run it with ComfyUI's Python:
+differential.py --comfyui DIR --distorch FILE [--seed N] [--rounds N]
 """
 
 import argparse
@@ -19,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import unittest
 import urllib.parse
 from collections.abc import Callable
 from pathlib import Path
@@ -31,6 +33,7 @@ SUBFOLDERS = ["", "", "job", "job/", "a/b", "./c", "d e", "../out"]
 PREFIXES = ["p", "sub/p", "%date:yyyy-MM-dd%/a", "portraits\\face", "\u732b", "a b", "q?", "%width%x%height%"]
 VIEWS = [{}, {"channel": "rgb"}, {"channel": "a"}, {"preview": "jpeg;90"}, {"preview": "webp"}, {"filename": "absent.png"}]
 VALUES = [math.nan, math.inf, -math.inf, "nan", "-inf", "7", "x", 1.5, -1, 10**30, True, None, {}, [], ["9", 0], ["1", 5]]
+ROUNDS = 30
 
 Graph = dict[str, dict[str, Any]]
 
@@ -102,7 +105,7 @@ class Client:
         self.note(route, name, fields.get("subfolder"), status, answer.get("name"), subfolder, answer.get("type"))
         return {"filename": answer["name"], "subfolder": answer["subfolder"], "type": answer["type"]} if answer else None
 
-    def execute(self, graph: Graph) -> list[dict[str, str]]:
+    def execute(self, graph: Graph, is_ordered: bool = True) -> list[dict[str, str]]:
         """Logs a prompt's errors or outputs, and returns its images."""
         status, body = self.call("/prompt", json.dumps({"prompt": graph}).encode())
         answer = json.loads(body) if status in (200, 400) else {}
@@ -115,8 +118,11 @@ class Client:
         # Intended difference: results are numbered in the farm's own series, so their pixels are compared.
         images = [file for _, output in sorted(entry["outputs"].items()) for file in output.pop("images", [])]
         self.note("history", entry["status"]["status_str"], entry["outputs"], len(images))
+        first = len(self.log)
         for file in images:
             self.view(file, {})
+        if not is_ordered:
+            self.log[first:] = sorted(self.log[first:])
         return images
 
 
@@ -126,7 +132,7 @@ def load_and_save(client: Client, rng: random.Random, file: dict[str, str]) -> l
     if rng.random() < 0.5 or file["type"] != "input":
         name += f" [{file['type']}]"
     return client.execute({
-        "1": node("LoadImage", image=name),
+        "1": node("LoadImage", image={"__value__": name} if rng.random() < 0.1 else name),
         "2": node("SaveImage", images=["1", 0], filename_prefix=rng.choice(PREFIXES)),
         "3": node("MaskToImage", mask=["1", 1]),
         "4": node("PreviewImage", images=["3", 0]),
@@ -147,6 +153,25 @@ def exercise_files(client: Client, rng: random.Random) -> None:
         load_and_save(client, rng, masked)
     if results:
         load_and_save(client, rng, results[0])
+
+
+def exercise_folders(client: Client, rng: random.Random) -> None:
+    """Uploads images and captions into a new folder, and loads it, its parent or a missing one."""
+    parent = f"set {rng.randrange(1 << 32)}"  # ComfyUI's cache would not notice new files in a folder that it has loaded.
+    folder = rng.choice([parent, f"{parent}/{rng.choice(NAMES)}"])
+    for name in rng.sample(NAMES, rng.randint(1, 3)):
+        client.upload("/upload/image", name + ".png", random_png(rng), {"subfolder": folder})
+        if rng.random() < 0.5:
+            client.upload("/upload/image", name + ".txt", b"a caption", {"subfolder": folder})
+    if rng.random() < 0.3:
+        client.upload("/upload/image", "nested.png", random_png(rng), {"subfolder": folder + "/more"})
+    loader = rng.choice(["LoadImageDataSetFromFolder", "LoadImageTextDataSetFromFolder"])
+    graph = {
+        "1": node(loader, folder=rng.choice([folder, folder, folder, parent, folder + "/absent"])),
+        "2": node("SaveImage", images=["1", 0], filename_prefix=rng.choice(PREFIXES)),
+    }
+    client.note("input", graph["1"])
+    client.execute(graph, is_ordered=False)  # These loaders use the file system's order.
 
 
 def exercise_values(client: Client, rng: random.Random) -> None:
@@ -206,28 +231,43 @@ def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) ->
     return clients[0], clients[3]
 
 
+def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:
+    """Prints the first difference of each case, and returns the number of cases that differ."""
+    cases = [(exercise, f"{seed}/{n}") for n in range(rounds) for exercise in (exercise_files, exercise_folders, exercise_values)]
+    failures = 0
+    with contextlib.ExitStack() as stack:
+        reference, farm = start_servers(stack, comfyui.resolve(), distorch.resolve())
+        for exercise, case_seed in cases:
+            for client in (reference, farm):
+                client.log = []
+                exercise(client, random.Random(case_seed))
+            if reference.log != farm.log:
+                failures += 1
+                want, got = next(pair for pair in zip([*reference.log, "end"], [*farm.log, "end"], strict=False) if pair[0] != pair[1])
+                print(f"{exercise.__name__} {case_seed}: {reference.log[0]}\n  ComfyUI: {want}\n  farm:    {got}", flush=True)
+    print(f"{len(cases) - failures} of {len(cases)} cases are equal")
+    return failures
+
+
+class Differential(unittest.TestCase):
+    """The comparison as a check of `make test-comfyui`."""
+
+    options: argparse.Namespace
+
+    def test_farm_answers_like_comfyui(self) -> None:
+        """Compares the cases of the first seed."""
+        self.assertEqual(compare(self.options.comfyui, self.options.distorch, 1, ROUNDS), 0, "cases differ; the output has them")
+
+
 def main() -> int:
     """Returns 1 if any answer differs."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--comfyui", type=Path, required=True)
     parser.add_argument("--distorch", type=Path, required=True)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
     args = parser.parse_args()
-    cases = [(exercise, f"{args.seed}/{n}") for n in range(args.rounds) for exercise in (exercise_files, exercise_values)]
-    failures = 0
-    with contextlib.ExitStack() as stack:
-        reference, farm = start_servers(stack, args.comfyui.resolve(), args.distorch.resolve())
-        for exercise, seed in cases:
-            for client in (reference, farm):
-                client.log = []
-                exercise(client, random.Random(seed))
-            if reference.log != farm.log:
-                failures += 1
-                want, got = next(pair for pair in zip([*reference.log, "end"], [*farm.log, "end"], strict=False) if pair[0] != pair[1])
-                print(f"{exercise.__name__} {seed}: {reference.log[0]}\n  ComfyUI: {want}\n  farm:    {got}", flush=True)
-    print(f"{len(cases) - failures} of {len(cases)} cases are equal")
-    return int(failures > 0)
+    return int(compare(args.comfyui, args.distorch, args.seed, args.rounds) > 0)
 
 
 if __name__ == "__main__":
