@@ -36,6 +36,10 @@ func (f StoredFile) IsUsableBy(owner string) bool { return f.Owner == "" || f.Ow
 type Binding struct {
 	Node  string `json:"node"`
 	Input string `json:"input"`
+	// Member is the member that holds the name, if the input is an object.
+	Member string `json:"member,omitzero"`
+	// IsWorkerFile is true for a worker's own file, whose name the farm has not given out.
+	IsWorkerFile bool `json:"worker_file,omitzero"`
 	// IsFolder is true if the input names a folder. Otherwise Files has one element.
 	IsFolder bool         `json:"folder,omitzero"`
 	Files    []StoredFile `json:"files"`
@@ -46,6 +50,8 @@ type FileStore interface {
 	// Bind returns the current content of the stored files that p names, as far as p.Owner may use them.
 	// It considers the nodes that lead to p.Outputs, or all nodes if there are no outputs.
 	Bind(ctx context.Context, p *Prompt) ([]Binding, error)
+	// HasFolder reports whether Bind would bind the value of an input as a folder, for a prompt of the given owner.
+	HasFolder(ctx context.Context, input, value, owner string) bool
 	// Stat describes a stored file. The error matches fs.ErrNotExist if it is not stored. It may read a blob.
 	Stat(ctx context.Context, f FileRef) (StoredFile, error)
 	// RetryWhenFull calls write, which stores a blob of about size bytes, and returns its last error. While
@@ -88,6 +94,7 @@ func (s *Server) bindBatch(ctx context.Context, d *batchDefinition) error {
 	if err != nil {
 		return err
 	}
+	files := newFileFinder(s.cfg.Backend)
 	d.Bindings = make([]map[int][]Binding, len(d.Axes))
 	for axis, a := range d.Axes {
 		d.Prompt.Bindings = slices.DeleteFunc(d.Prompt.Bindings, func(b Binding) bool { return b.Node == a.Node && b.Input == a.Name })
@@ -106,6 +113,9 @@ func (s *Server) bindBatch(ctx context.Context, d *batchDefinition) error {
 				one.Outputs = []string{a.Node}
 			}
 			if err := s.bind(ctx, &one); err != nil {
+				return err
+			}
+			if err := files.bindWorkerFiles(ctx, &one); err != nil {
 				return err
 			}
 			if len(one.Bindings) > 0 {

@@ -56,6 +56,7 @@ func TestUploadLimitDoesNotRaiseTheLimitOfBufferedBodies(t *testing.T) {
 // slowLocator finds every file after one second.
 type slowLocator struct {
 	Backend
+	FileLocator
 	asked int
 }
 

@@ -5,6 +5,7 @@ package comfy
 
 import (
 	"context"
+	"errors"
 	"time"
 )
 
@@ -17,7 +18,14 @@ type FileLocator interface {
 	// for Check and Reserve. It reports false only if no worker can have the file: a worker that has not
 	// answered when ctx or a short timeout ends may have it.
 	LocateFile(ctx context.Context, f FileRef) bool
+	// BindWorkerFiles returns the current content of the workers' own files that p names outside p.Bindings.
+	// It omits a file whose content is not known when ctx or a short timeout ends. The backend checks that
+	// file when p starts. The error matches ErrAmbiguousFile if workers that could run p differ in a file.
+	BindWorkerFiles(ctx context.Context, p *Prompt) ([]Binding, error)
 }
+
+// ErrAmbiguousFile means that workers have different files under the name of an input.
+var ErrAmbiguousFile = errors.New("ambiguous input file")
 
 // fileFinder finds the input files of one submission. It asks the workers at most once for each file.
 // It is not safe for concurrent use.
@@ -59,4 +67,19 @@ func (d *fileFinder) locate(ctx context.Context, f FileRef) bool {
 	d.found[f] = locator.LocateFile(ctx, f)
 	d.remaining -= time.Since(began)
 	return d.found[f]
+}
+
+// bindWorkerFiles adds the workers' own files to the bindings of a prompt.
+func (d *fileFinder) bindWorkerFiles(ctx context.Context, p *Prompt) error {
+	locator, ok := d.backend.(FileLocator)
+	if !ok || !p.IsBound || d.remaining <= 0 {
+		return nil
+	}
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, d.remaining)
+	defer cancel()
+	bindings, err := locator.BindWorkerFiles(ctx, p)
+	p.Bindings = append(p.Bindings, bindings...)
+	d.remaining -= time.Since(began)
+	return err
 }

@@ -110,6 +110,11 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	} else if err != nil {
 		return nil, nil, nil, err
 	}
+	if err := files.bindWorkerFiles(ctx, p); errors.Is(err, ErrAmbiguousFile) {
+		return nil, nil, &refusal{Kind: "invalid_prompt", Message: "Cannot execute because the workers differ in an input file.", Details: err.Error()}, nil
+	} else if err != nil {
+		return nil, nil, nil, err
+	}
 	extra := sub.extra.Without(secrets()...)
 	if speaks >= version.WithCreateTime {
 		extra.Set("create_time", encode(now.UnixMilli()))

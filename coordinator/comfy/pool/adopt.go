@@ -23,6 +23,7 @@ type savedRun struct {
 	// IsAccepted is false until the worker is known to have the prompt.
 	IsAccepted bool      `json:"accepted,omitzero"`
 	Replacing  replacing `json:"replacing,omitzero"`
+	Inputs     placement `json:"inputs,omitzero"`
 
 	// The remaining fields are those of aliases.
 	Added   map[string]string `json:"added,omitempty"`
@@ -40,7 +41,7 @@ func (r *run) saveCheckpoint(ctx context.Context, isAccepted bool) error {
 	}
 	a := r.alias
 	state, err := json.Marshal(savedRun{
-		ID: r.promptID(), Client: r.client, IsAccepted: isAccepted, Replacing: r.how,
+		ID: r.promptID(), Client: r.client, IsAccepted: isAccepted, Replacing: r.how, Inputs: r.placement,
 		Added: a.added, Classes: a.classes, Ours: a.ours, Said: a.said, Own: a.own,
 	})
 	if err != nil {
@@ -130,6 +131,8 @@ func (a *adoption) Run(ctx context.Context, sink comfy.Sink) error {
 	r := newRun(l, sink)
 	r.client, r.how, r.isAccepted, r.isAdopted = c.Client, c.Replacing, c.IsAccepted, true
 	r.alias = aliases{added: c.Added, classes: c.Classes, ours: c.Ours, said: c.Said, own: c.Own}
+	r.placement = c.Inputs
+	r.restorePlaced()
 	return r.complete(ctx, r.resume(ctx))
 }
 

@@ -37,31 +37,20 @@ func (p *Pool) Bind(ctx context.Context, pr *comfy.Prompt) (bindings []comfy.Bin
 	if err != nil {
 		return nil, err
 	}
-	isUsed := g.upstream(pr.Outputs)
-	for _, id := range g.ids {
-		if len(pr.Outputs) > 0 && !isUsed[id] {
-			continue
+	for in := range g.textInputs(pr) {
+		b := comfy.Binding{Node: in.node, Input: in.input, Member: in.member}
+		if in.isFileChoice || mayNameFile(in.name(), in.value) {
+			b.Files, err = p.bindFile(ctx, in.value, pr.Owner)
 		}
-		for _, m := range g.nodes[id].inputs.Members() {
-			value, ok := asText(m.Value)
-			if !ok || value == "" || len(value) > maxNameLen+len(" [output]") {
-				continue
-			}
-			b := comfy.Binding{Node: id, Input: m.Name}
-			isChoice := slices.ContainsFunc(pr.Choices, func(c comfy.Choice) bool { return c.File && c.Node == id && c.Input == m.Name })
-			if isChoice || mayNameFile(m.Name, value) {
-				b.Files, err = p.bindFile(ctx, value, pr.Owner)
-			}
-			if err == nil && b.Files == nil && mayNameFolder(m.Name) && !slices.Contains(pr.Outputs, id) {
-				b.IsFolder = true
-				b.Files, err = p.bindFolder(ctx, value, pr.Owner)
-			}
-			if err != nil {
-				return nil, fmt.Errorf("input %s of node %s: %w", m.Name, id, err)
-			}
-			if len(b.Files) > 0 {
-				bindings = append(bindings, b)
-			}
+		if err == nil && b.Files == nil && mayNameFolder(in.name()) && !slices.Contains(pr.Outputs, in.node) {
+			b.IsFolder = true
+			b.Files, err = p.bindFolder(ctx, in.value, pr.Owner)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("input %s of node %s: %w", in.name(), in.node, err)
+		}
+		if len(b.Files) > 0 {
+			bindings = append(bindings, b)
 		}
 	}
 	return append(bindings, denyWorkerCopies(pr, g, bindings)...), nil
@@ -138,6 +127,15 @@ func (p *Pool) bindFile(ctx context.Context, value, owner string) ([]comfy.Store
 func inputFolder(value string) (string, bool) {
 	f, err := comfy.ParseFileName(strings.TrimRight(value, `/\`), kindInput)
 	return path.Join(f.Subfolder, f.Name), err == nil && f.Type == kindInput
+}
+
+// HasFolder implements comfy.FileStore. It reports true after an error, which Bind then returns.
+func (p *Pool) HasFolder(ctx context.Context, input, value, owner string) bool {
+	if !mayNameFolder(input) {
+		return false
+	}
+	files, err := p.bindFolder(ctx, value, owner)
+	return len(files) > 0 || err != nil
 }
 
 // bindFolder returns the owner's and the shared uploads at or below the folder that a value names.

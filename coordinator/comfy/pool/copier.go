@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/url"
 	"strings"
 	"sync"
 	"time"
@@ -129,8 +128,7 @@ func (c copier) remember(at file, seen workerCopy) {
 func (c copier) compare(ctx context.Context, at file, want comfy.StoredFile, isJustSent bool) (copyState, error) {
 	ctx, stalled, end := c.transfer(ctx)
 	defer end()
-	query := url.Values{"filename": {at.Name}, "subfolder": {at.Subfolder}, "type": {at.Type}}
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, c.api.base+"/view?"+query.Encode(), nil)
+	req, err := c.api.viewRequest(ctx, at, comfy.View{})
 	if err != nil {
 		return copyUnknown, err
 	}

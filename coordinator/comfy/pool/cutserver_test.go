@@ -55,6 +55,7 @@ func (m *recordMap) Commit(_ context.Context, changes []records.Change) error {
 
 // splitServer is a server on a pool, with a durable queue.
 type splitServer struct {
+	server  *comfy.Server
 	handler http.Handler
 	stop    func()
 }
@@ -75,7 +76,7 @@ func startSplitServer(t *testing.T, p *Pool, dir string, state *recordMap) split
 	<-ready
 	stop := sync.OnceFunc(func() { cancel(); <-done })
 	t.Cleanup(stop)
-	return splitServer{s.Handler(), stop}
+	return splitServer{s, s.Handler(), stop}
 }
 
 func (s splitServer) call(method, path, body string) (int, string) {

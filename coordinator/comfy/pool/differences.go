@@ -33,7 +33,7 @@ func (r differenceReport) describe(w *worker) (out []string) {
 	if i < 0 {
 		return nil
 	}
-	for _, kind := range [][]string{r.inputs(w), r.lackedEmbeddings(w), r.models(w, r.peers[:i])} {
+	for _, kind := range [][]string{r.inputs(w), r.lackedEmbeddings(w), r.models(w, r.peers[:i]), differingOwnFiles(w, r.peers[:i])} {
 		slices.Sort(kind)
 		out = append(out, kind[:min(len(kind), maxDifferences)]...)
 		if len(kind) > maxDifferences {
@@ -81,6 +81,20 @@ func (r differenceReport) models(w *worker, earlier []*worker) (out []string) {
 		i := slices.IndexFunc(earlier, func(o *worker) bool { return r.sizes[o][name] > 0 && r.sizes[o][name] != size })
 		if i >= 0 && size > 0 {
 			out = append(out, fmt.Sprintf("%s has %d bytes, but %d on %s", name, size, r.sizes[earlier[i]][name], earlier[i].registration.Name))
+		}
+	}
+	return out
+}
+
+// differingOwnFiles compares the workers' own files that prompts have named within ownFileTTL.
+func differingOwnFiles(w *worker, earlier []*worker) (out []string) {
+	for f, ours := range w.own.entries {
+		other := firstName(earlier, func(o *worker) bool {
+			theirs := o.own.entries[f]
+			return theirs != nil && theirs.exists && ours.exists && theirs.differsFrom(ours.ownFile)
+		})
+		if other != "" {
+			out = append(out, fmt.Sprintf("%s has other content than on %s", nameOf(f), other))
 		}
 	}
 	return out

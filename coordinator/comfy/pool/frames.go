@@ -111,7 +111,7 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 	}
 	data = r.alias.apply(m.Type, data)
 	m.Data = bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID))
-	if bytes.Contains(m.Data, []byte(relocatedFolder)) {
+	if bytes.Contains(m.Data, []byte(relocatedFolder)) || bytes.Contains(m.Data, []byte(dotSeparator)) {
 		m.Data = relocation.ReplaceAll(m.Data, nil)
 	}
 	r.sink.Text(m)

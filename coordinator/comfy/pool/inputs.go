@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"path"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -22,8 +23,8 @@ import (
 // A loader that accepts only the files of its menu gets "distorch-inputs-HASH-NAME" instead.
 const relocatedFolder = "distorch-inputs"
 
-// relocation matches the part that relocating adds to a path.
-var relocation = regexp.MustCompile(relocatedFolder + `(?:/|-|\\\\)[0-9a-f]{16}(?:/|-|\\\\)`)
+// relocation matches the part that relocating adds to a path, and dotSeparator.
+var relocation = regexp.MustCompile(relocatedFolder + `(?:/|-|\\\\)[0-9a-f]{16}(?:/|-|\\\\)|` + dotSeparator)
 
 // maxStoreFailures is how often a run tries one operation while the blob store is reachable.
 const maxStoreFailures = 3
@@ -52,6 +53,48 @@ type placedInput struct {
 	file comfy.StoredFile
 }
 
+// placement records under which names the worker has the bound files, compactly enough for a checkpoint.
+type placement struct {
+	Relocated []int `json:"relocated,omitempty"` // positions of bindings
+	IsFlat    bool  `json:"flat,omitzero"`       // see copier.relocate
+}
+
+// nameOn returns the worker's name for one file of a binding. identity is empty unless the file is relocated.
+func (c copier) nameOn(b comfy.Binding, f file, identity string, isFlat bool) file {
+	if !b.IsFolder { // a changed name could change the order of a folder's files
+		f.Name = separateDots(f.Name)
+	}
+	switch {
+	case identity != "":
+		return c.relocate(f, identity, isFlat && !b.IsFolder)
+	case b.IsWorkerFile:
+		return f
+	}
+	return c.storableName(f)
+}
+
+// identityOf returns a hash of the names and contents of a binding's files.
+func identityOf(b comfy.Binding) string {
+	var identity strings.Builder
+	for _, f := range b.Files {
+		fmt.Fprintf(&identity, "%q %s ", nameOf(f.File), f.Digest)
+	}
+	return shortHash(identity.String())
+}
+
+// restorePlaced sets the inputs of an adopted run from its placement.
+func (r *run) restorePlaced() {
+	for i, b := range r.prompt.Bindings {
+		identity := ""
+		if slices.Contains(r.placement.Relocated, i) {
+			identity = identityOf(b)
+		}
+		for _, f := range b.Files {
+			r.placed = append(r.placed, placedInput{r.copier().nameOn(b, f.File, identity, r.placement.IsFlat), f})
+		}
+	}
+}
+
 // sendInputs makes the worker hold the bound files of the nodes in g, and returns g with the worker's names.
 func (r *run) sendInputs(ctx context.Context, g graph, isFlat bool) (graph, error) {
 	bindings := r.prompt.Bindings
@@ -66,23 +109,32 @@ func (r *run) sendInputs(ctx context.Context, g graph, isFlat bool) (graph, erro
 			return g, inputError(ctx, comfy.Binding{}, g, "", err)
 		}
 	}
-	r.placed = nil
-	if len(bindings) == 0 {
+	late, err := r.bindLateFiles(ctx, g, bindings)
+	if err != nil {
+		return g, err
+	}
+	r.placed, r.placement = nil, placement{IsFlat: isFlat}
+	g, r.isRenamed = g.separatePrefixDots()
+	if bindings = slices.Concat(bindings, late); len(bindings) == 0 {
 		return g, nil
 	}
 	g = g.copied()
-	for _, b := range bindings {
+	for i, b := range bindings {
 		n, ok := g.nodes[b.Node]
 		if !ok { // it belongs to another part of a split prompt
 			continue
 		}
-		value := n.inputs.Text(b.Input)
+		value := n.boundText(b)
 		placed, err := r.sendBinding(ctx, g, b, value, isFlat)
 		if err != nil {
 			return g, err
 		}
 		if placed != value {
-			n.inputs.Set(b.Input, quote(placed))
+			n.setBoundText(b, placed)
+			r.isRenamed = true
+		}
+		if isRelocated(r.placed[len(r.placed)-1].at) {
+			r.placement.Relocated = append(r.placement.Relocated, i)
 		}
 	}
 	return g, nil
@@ -91,25 +143,21 @@ func (r *run) sendInputs(ctx context.Context, g graph, isFlat bool) (graph, erro
 // sendBinding sends the files of one input, and returns the value that names them on the worker.
 func (r *run) sendBinding(ctx context.Context, g graph, b comfy.Binding, value string, isFlat bool) (string, error) {
 	c := r.copier()
-	var identity strings.Builder
 	for _, f := range b.Files {
 		if f.Digest == "" {
 			return "", lostInput(b, g, nameOf(f.File), "it was evicted, lost, or belongs to another client")
 		}
-		fmt.Fprintf(&identity, "%q %s ", nameOf(f.File), f.Digest)
 	}
-	id := shortHash(identity.String())
+	id := identityOf(b)
 	var at file
 	for _, f := range b.Files {
-		err := r.retryStore(ctx, func() error {
-			if at = c.storableName(f.File); !b.IsFolder && f.Owner == "" { // see owner.go
-				if isThere, err := c.offer(ctx, at, f); isThere || err != nil {
-					return err
-				}
-			}
-			at = c.relocate(f.File, id, isFlat)
-			return c.supply(ctx, at, f)
+		err := r.retryStore(ctx, func() (err error) {
+			at, err = c.place(ctx, b, f, id, isFlat)
+			return err
 		})
+		if b.IsWorkerFile && isLost(err) {
+			return "", lostInput(b, g, nameOf(f.File), "worker "+r.Worker()+" does not have the content that it had when the prompt was accepted")
+		}
 		if err != nil {
 			return "", inputError(ctx, b, g, nameOf(f.File), err)
 		}
@@ -124,6 +172,23 @@ func (r *run) sendBinding(ctx context.Context, g graph, b comfy.Binding, value s
 		return value, nil
 	}
 	return annotation(at, value), nil
+}
+
+// place makes the worker hold one file of a binding, and returns its name there.
+func (c copier) place(ctx context.Context, b comfy.Binding, f comfy.StoredFile, identity string, isFlat bool) (file, error) {
+	at := c.nameOn(b, f.File, "", false)
+	switch {
+	case b.IsWorkerFile: // a copy under that name would later count as the worker's own
+		if state, err := c.compare(ctx, at, f, false); state == copyEqual || err != nil {
+			return at, err
+		}
+	case !b.IsFolder && f.Owner == "": // see owner.go
+		if isThere, err := c.offer(ctx, at, f); isThere || err != nil {
+			return at, err
+		}
+	}
+	at = c.nameOn(b, f.File, identity, isFlat)
+	return at, c.supply(ctx, at, f)
 }
 
 // inputError fails the prompt if the store cannot supply a file. Any other error is the worker's.
@@ -151,7 +216,9 @@ func (r *run) recheckInputs(ctx context.Context) error {
 	for _, in := range r.placed {
 		var state copyState
 		err := r.retryWorker(ctx, func() (err error) {
-			state, err = r.copier().compare(ctx, in.at, in.file, false)
+			if state, err = r.copier().compare(ctx, in.at, in.file, false); err == nil && state == copyUnknown {
+				return fmt.Errorf("it does not serve its copy of the input file %s", nameOf(in.file.File))
+			}
 			return err
 		})
 		if err != nil {

@@ -102,7 +102,7 @@ func (w *worker) applyMask(ctx context.Context, u *comfy.Upload, original io.Rea
 // provideOriginal returns the name under which the worker has the original. It sends content unless that is nil.
 func (w *worker) provideOriginal(ctx context.Context, f file, content io.ReadSeeker) (file, error) {
 	if content == nil {
-		info, _, err := w.api.statFile(ctx, f, ownFile{}, "", false)
+		info, _, err := w.statFile(ctx, f, ownFile{}, "", 0)
 		if err == nil && !info.exists {
 			err = errNoOriginal
 		}

@@ -9,6 +9,7 @@ import (
 	"encoding/hex"
 	"io"
 	"maps"
+	"math"
 	"net/http"
 	"slices"
 	"time"
@@ -25,9 +26,9 @@ const (
 	maxQueuedProbes  = 1024    // per worker
 	maxOwnFiles      = 1 << 17 // cached answers per worker; more than the values of a batch
 	probesPerRefresh = 64      // cached answers that are checked again in each Config.Refresh
-	// maxDigestBytes is the size above which a file is compared by size only.
+	// maxDigestBytes is the size above which a file gets a digest only if two workers' copies have equal size.
 	maxDigestBytes = 64 << 20
-	// locateTimeout is how long a submission waits for one file. The probe continues for up to Config.Silence.
+	// locateTimeout is how long a submission waits for one file. The probe continues while bytes arrive.
 	locateTimeout = 2 * time.Second
 	// ownFileTTL is how long an answer is cached after its last use.
 	ownFileTTL = 10 * time.Minute
@@ -37,7 +38,12 @@ const (
 type ownFile struct {
 	exists bool
 	size   int64  // in bytes; -1 if the worker does not report it
-	digest string // SHA-256 in hexadecimal; empty above maxDigestBytes, or if there is no other worker
+	digest string // SHA-256 in hexadecimal; may be empty above maxDigestBytes
+}
+
+// differsFrom reports whether two existing files are known to have different content.
+func (f ownFile) differsFrom(other ownFile) bool {
+	return f.size >= 0 && other.size >= 0 && f.size != other.size || f.digest != "" && other.digest != "" && f.digest != other.digest
 }
 
 // ownFileEntry is the cached state of one file on one worker. The pool's lock guards it.
@@ -46,6 +52,7 @@ type ownFileEntry struct {
 	isKnown   bool // the worker has answered
 	isOverdue bool // the last probe failed, or outlasted a submission
 	isAwaited bool // a routing decision was made without an answer
+	isAnySize bool // probes compute a digest above maxDigestBytes too
 	etag      string
 	probed    time.Time     // when the last probe was queued
 	used      time.Time     // by a submission or by routing
@@ -242,18 +249,21 @@ func (w *worker) refreshOwnFiles() {
 func (w *worker) probe(ctx context.Context, f file) {
 	p := w.pool
 	p.mu.Lock()
-	e, needsDigest := w.own.entries[f], len(p.workers) > 1
-	cached, etag := e.ownFile, e.etag
+	e := w.own.entries[f]
+	cached, etag, maxSize := e.ownFile, e.etag, int64(maxDigestBytes)
+	if e.isAnySize {
+		maxSize = math.MaxInt64 - 1
+	}
 	p.mu.Unlock()
-	if needsDigest && cached.digest == "" && cached.size <= maxDigestBytes {
+	if cached.digest == "" && cached.size <= maxSize {
 		etag = ""
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, p.cfg.Silence)
-	defer cancel()
-	info, etag, err := w.api.statFile(ctx, f, cached, etag, needsDigest)
+	info, etag, err := w.statFile(ctx, f, cached, etag, maxSize)
 	if err != nil {
 		w.log.Debug("cannot probe a file of a comfyui worker", "file", nameOf(f), "error", err)
+	} else if info.digest != "" { // so that a run need not download it again
+		copier{worker: w}.remember(f, workerCopy{digest: info.digest, etag: etag})
 	}
 
 	p.mu.Lock()
@@ -271,15 +281,18 @@ func (w *worker) probe(ctx context.Context, f file) {
 }
 
 // statFile describes a file of the worker and returns its ETag. It returns cached if etag is still current.
-func (a api) statFile(ctx context.Context, f file, cached ownFile, etag string, needsDigest bool) (ownFile, string, error) {
-	req, err := a.viewRequest(ctx, f, comfy.View{})
+// A file of at most maxSize bytes gets a digest.
+func (w *worker) statFile(ctx context.Context, f file, cached ownFile, etag string, maxSize int64) (ownFile, string, error) {
+	ctx, stalled, end := copier{worker: w}.transfer(ctx)
+	defer end()
+	req, err := w.api.viewRequest(ctx, f, comfy.View{})
 	if err != nil {
 		return ownFile{}, "", err
 	}
 	if etag != "" {
 		req.Header.Set("If-None-Match", etag)
 	}
-	resp, err := a.http.Do(req)
+	resp, err := w.api.http.Do(req)
 	if err != nil {
 		return ownFile{}, "", err
 	}
@@ -294,13 +307,13 @@ func (a api) statFile(ctx context.Context, f file, cached ownFile, etag string, 
 		return ownFile{}, "", &statusError{"/view", resp.StatusCode, nil}
 	}
 	info := ownFile{exists: true, size: resp.ContentLength}
-	if needsDigest && info.size <= maxDigestBytes {
+	if info.size <= maxSize {
 		hash := sha256.New()
-		size, err := io.Copy(hash, io.LimitReader(resp.Body, maxDigestBytes+1))
+		size, err := io.Copy(hash, io.LimitReader(&progressReader{resp.Body, stalled, w.pool.cfg.Silence}, maxSize+1))
 		if err != nil {
 			return ownFile{}, "", err
 		}
-		if size <= maxDigestBytes {
+		if size <= maxSize {
 			info.size, info.digest = size, hex.EncodeToString(hash.Sum(nil))
 		}
 	}

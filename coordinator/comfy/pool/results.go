@@ -120,6 +120,7 @@ func (r *run) fetch(ctx context.Context, theirs file, n outputNode) (file, error
 	if wanted.Type == kindInput {
 		return wanted, nil
 	}
+	wanted.Name = replaceDots(wanted.Name, "_") // so that GET /view serves it
 	if n.isCached {
 		if ours, ok := r.findStored(ctx, theirs, n); ok {
 			return ours, nil
@@ -181,7 +182,7 @@ func (r *run) resultError(ctx context.Context, theirs file, n outputNode, err er
 		return fail("ResultLost", "cannot store %s: %v", nameOf(theirs), err)
 	case refused == nil:
 	case refused.status == http.StatusBadRequest && strings.Contains(theirs.Name, ".."):
-		return fail("ResultLost", `ComfyUI does not serve %s, because its name contains "..": change filename_prefix`, nameOf(theirs))
+		return fail("ResultLost", `ComfyUI does not serve %s, because its name contains "..": change the name, or enter filename_prefix directly instead of linking it`, nameOf(theirs))
 	case refused.status == http.StatusNotFound && r.rerun == nil:
 		return errStaleOutput
 	case refused.status == http.StatusNotFound && !n.isCached:
@@ -251,7 +252,7 @@ func (r *run) copyResult(storeCtx context.Context, theirs, ours file) (int64, er
 	}
 	source := &watchedReader{r: &progressReader{body, stalled, r.pool.cfg.Silence}}
 	content, size, isEdited := io.Reader(source), resp.ContentLength, false
-	if r.isAdopted || r.rerun != nil || slices.ContainsFunc(r.placed, func(in placedInput) bool { return isRelocated(in.at) }) {
+	if r.isAdopted || r.rerun != nil || r.isRenamed {
 		var removed int64
 		if content, removed = restoreMetadata(source); removed > 0 && size >= 0 {
 			size -= removed

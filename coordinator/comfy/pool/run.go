@@ -45,6 +45,9 @@ type run struct {
 	quiet     int  // polls without a frame
 	absent    int  // times in a row that the worker did not know the prompt
 
+	placement placement // of the bound files on the worker
+	isRenamed bool      // sent has other names of files than the client's prompt
+
 	sent     graph         // as the worker got it; empty in an adopted run
 	postedIn int           // the session of the worker's connection at that time
 	placed   []placedInput // the inputs of sent

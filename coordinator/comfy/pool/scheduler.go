@@ -167,13 +167,16 @@ func gpuIndex(stats comfy.SystemStats) (string, bool) {
 // modelNames returns the model files that a prompt chooses.
 func modelNames(pr *comfy.Prompt) (names []string) {
 	for _, c := range pr.Choices {
-		switch strings.ToLower(path.Ext(c.Value)) {
-		case ".safetensors", ".sft", ".gguf", ".ckpt", ".pt", ".pth", ".bin":
+		if isModelName(c.Value) {
 			names = append(names, c.Value)
 		}
 	}
 	slices.Sort(names)
 	return slices.Compact(names)
+}
+
+func isModelName(name string) bool {
+	return slices.Contains([]string{".safetensors", ".sft", ".gguf", ".ckpt", ".pt", ".pth", ".bin"}, strings.ToLower(path.Ext(name)))
 }
 
 // markCold records that the worker may have unloaded its models. The lock is held.

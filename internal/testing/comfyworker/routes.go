@@ -282,6 +282,10 @@ func (w *Worker) view(rw http.ResponseWriter, r *http.Request) {
 			name, kind = rest, annotated
 		}
 	}
+	if strings.Contains(name, "..") {
+		rw.WriteHeader(http.StatusBadRequest)
+		return
+	}
 	w.mu.Lock()
 	content, ok := w.files[key(kind, q.Get("subfolder"), name)]
 	w.mu.Unlock()

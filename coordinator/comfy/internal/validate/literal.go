@@ -71,7 +71,7 @@ func (v *Validator) literal(n *node, in *input, raw jsontext.Value, out *verdict
 		}
 	}
 	if in.choice {
-		choose(n, in, value, raw, out)
+		v.choose(n, in, value, raw, out)
 	}
 	return nil
 }
@@ -102,7 +102,7 @@ func convert(in *input, value any) (any, *python.Exception) {
 // longList is from how many options on an error does not list them.
 const longList = 20
 
-func choose(n *node, in *input, value any, raw jsontext.Value, out *verdict) {
+func (v *Validator) choose(n *node, in *input, value any, raw jsontext.Value, out *verdict) {
 	if other, ok := respelt(in.options, value); ok {
 		value, n.changed = other, true
 		n.inputs.Set(in.name, python.Encode(other))
@@ -118,6 +118,9 @@ func choose(n *node, in *input, value any, raw jsontext.Value, out *verdict) {
 		} else if s, ok := p.(string); ok {
 			n.choices = append(n.choices, Choice{Node: n.id, Class: n.class.name, Input: in.name, Value: s})
 		}
+	}
+	if folder, ok := value.(string); !listed && ok && v.hasFolder != nil {
+		listed = v.hasFolder(in.name, folder)
 	}
 	if !listed && !in.judged {
 		notListed(in, value, raw, out)

@@ -75,6 +75,7 @@ func (v *verdict) add(kind, message, details string, info *jsonvalue.Object) {
 type Validator struct {
 	class          func(name string) (*class, error)
 	hasFile        func(name string) bool
+	hasFolder      func(input, name string) bool
 	explainMissing func(class string) string
 	speaks         version.Release
 	// replacements are those of node classes, by the old one; asked for when one is missing.
@@ -93,6 +94,8 @@ type Config struct {
 	Release   version.Release
 	// HasFile reports whether a file input's text, such as "a/b.png [output]", names a known file.
 	HasFile func(name string) bool
+	// HasFolder reports whether a menu's text names an uploaded folder, which no worker lists. It may be nil.
+	HasFolder func(input, name string) bool
 	// Replacements returns the replacements of node classes, by the old class.
 	Replacements func() map[string]Replacement
 	// ExplainMissing returns the advice for a class that no worker has.
@@ -101,7 +104,10 @@ type Config struct {
 
 // New returns a validator for one prompt.
 func New(c Config) *Validator {
-	return &Validator{class: c.Catalogue.class, speaks: c.Release, hasFile: c.HasFile, replacements: c.Replacements, explainMissing: c.ExplainMissing}
+	return &Validator{
+		class: c.Catalogue.class, speaks: c.Release, hasFile: c.HasFile, hasFolder: c.HasFolder,
+		replacements: c.Replacements, explainMissing: c.ExplainMissing,
+	}
 }
 
 // Checked is a valid prompt.

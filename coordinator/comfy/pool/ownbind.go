@@ -1,0 +1,243 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/cut"
+)
+
+// A prompt binds a worker's own file like an upload. At acceptance, the workers that could run the prompt must
+// agree on the content. The store keeps a snapshot of it while the prompt is queued, for a worker whose file
+// changes or that connects later. A file whose digest is not known in time is bound when the prompt starts.
+
+// fileExtension matches the end of a file's name, but not that of a version such as v1.5.
+var fileExtension = regexp.MustCompile(`\.[A-Za-z][A-Za-z0-9]{1,11}$`)
+
+// ownInput is an input that may name a worker's own file.
+type ownInput struct {
+	textInput
+	file file
+}
+
+// ownCopy is one worker's version of a file.
+type ownCopy struct {
+	ownFile
+	worker *worker
+}
+
+// ownInputs returns the inputs without a binding that may name a worker's own file.
+func (p *Pool) ownInputs(pr *comfy.Prompt, g graph, bound []comfy.Binding) (inputs []ownInput) {
+	for in := range g.textInputs(pr) {
+		f := annotated(in.value)
+		isFile := in.isFileChoice || fileExtension.MatchString(f.Name) && !isModelName(f.Name) && (in.isChoice || mayNameFile(in.name(), ""))
+		if !isFile || g.nodes[in.node].class == receiveClass || !p.mayBeOwnFile(f) {
+			continue
+		}
+		isBound := slices.ContainsFunc(bound, func(b comfy.Binding) bool { return b.Node == in.node && b.Input == in.input && b.Member == in.member })
+		if !isBound && (pr.Owner == "" || f.Type == kindInput) { // a worker's results may be other clients'
+			inputs = append(inputs, ownInput{in, f})
+		}
+	}
+	return inputs
+}
+
+// BindWorkerFiles implements comfy.FileLocator.
+func (p *Pool) BindWorkerFiles(ctx context.Context, pr *comfy.Prompt) (bindings []comfy.Binding, err error) {
+	g, err := parseGraph(pr.Graph)
+	if err != nil {
+		return nil, err
+	}
+	for _, in := range p.ownInputs(pr, g, pr.Bindings) {
+		p.LocateFile(ctx, in.file)
+		copies := p.ownCopies(in.file, p.eligibleWorkers(pr, g, in.node))
+		agreed, err := agreedCopy(in, copies)
+		if err != nil {
+			return nil, err
+		}
+		if agreed.digest == "" {
+			continue
+		}
+		b := in.binding(agreed.ownFile)
+		if err := p.snapshot(ctx, agreed.worker, b.Files[0]); err != nil { // the prompt needs it only if the file changes
+			agreed.worker.log.Warn("cannot copy an input file of a comfyui worker", "file", nameOf(in.file), "error", err)
+		}
+		bindings = append(bindings, b)
+	}
+	return bindings, nil
+}
+
+// bindLateFiles returns the bindings of the worker's own files that were not bound at acceptance. It waits
+// for all workers that could have run the prompt instead.
+func (r *run) bindLateFiles(ctx context.Context, g graph, bound []comfy.Binding) (bindings []comfy.Binding, err error) {
+	p := r.pool
+	for _, in := range p.ownInputs(r.prompt, g, bound) {
+		others := slices.DeleteFunc(p.eligibleWorkers(r.prompt, g, in.node), func(w *worker) bool { return w == r.worker })
+		if len(others) == 0 {
+			continue
+		}
+		copies, err := r.probeCopies(ctx, in.file, []*worker{r.worker}, false)
+		workers := append([]*worker{r.worker}, others...)
+		if err == nil && len(copies) > 0 {
+			copies, err = r.probeCopies(ctx, in.file, workers, false)
+		}
+		if _, conflict := agreedCopy(in, copies); err == nil && conflict == nil && len(copies) > 1 && slices.ContainsFunc(copies, lacksDigest) {
+			copies, err = r.probeCopies(ctx, in.file, workers, true)
+		}
+		if err != nil {
+			return nil, err
+		}
+		agreed, err := agreedCopy(in, copies)
+		if err != nil {
+			return nil, &comfy.PromptError{Node: in.node, NodeType: g.nodes[in.node].class, Type: "InputAmbiguous", Message: err.Error()}
+		}
+		if agreed.digest != "" {
+			bindings = append(bindings, in.binding(agreed.ownFile))
+		}
+	}
+	return bindings, nil
+}
+
+func lacksDigest(c ownCopy) bool { return c.digest == "" }
+
+func (in ownInput) binding(content ownFile) comfy.Binding {
+	return comfy.Binding{
+		Node: in.node, Input: in.input, Member: in.member, IsWorkerFile: true,
+		Files: []comfy.StoredFile{{File: in.file, Digest: content.digest, Size: content.size}},
+	}
+}
+
+// eligibleWorkers returns the connected workers on which a node may run: its assigned worker, or those that can
+// run the whole prompt, or else all.
+func (p *Pool) eligibleWorkers(pr *comfy.Prompt, g graph, id string) []*worker {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	meta, _ := g.nodes[id].rest.Get("_meta")
+	if w := p.workers[cut.ReadAssignment(meta).Worker]; w != nil {
+		return []*worker{w}
+	}
+	d := &demand{Prompt: pr}
+	able := slices.DeleteFunc(p.alive(), func(w *worker) bool { return len(p.missing(w, d)) > 0 })
+	if len(able) == 0 || len(pr.Assigned) > 0 {
+		return p.alive()
+	}
+	return able
+}
+
+// ownCopies returns the copies of f that the workers' latest probes have found.
+func (p *Pool) ownCopies(f file, workers []*worker) (copies []ownCopy) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, w := range workers {
+		if e := w.own.entries[f]; e != nil && e.exists && !e.isOverdue {
+			copies = append(copies, ownCopy{e.ownFile, w})
+		}
+	}
+	return copies
+}
+
+// probeCopies probes the workers for f, waits for all of them, and returns the copies. With isAnySize, files
+// above maxDigestBytes get a digest too.
+func (r *run) probeCopies(ctx context.Context, f file, workers []*worker, isAnySize bool) ([]ownCopy, error) {
+	for range 2 { // a probe that is already under way may not compute the digest
+		var pending []chan struct{}
+		r.pool.mu.Lock()
+		for _, w := range workers {
+			if !w.live {
+				continue
+			}
+			e := w.ownEntry(f)
+			e.isAnySize = e.isAnySize || isAnySize
+			if w.queueProbe(f, e); e.done != nil {
+				pending = append(pending, e.done)
+			}
+		}
+		r.pool.mu.Unlock()
+		for _, done := range pending {
+			select {
+			case <-done:
+			case <-r.halted:
+				return nil, comfy.ErrInterrupted
+			case <-ctx.Done():
+				return nil, context.Cause(ctx)
+			}
+		}
+		if !isAnySize {
+			break
+		}
+	}
+	return r.pool.ownCopies(f, workers), nil
+}
+
+// agreedCopy returns a copy with a digest, or the zero value if there is none. The error matches
+// comfy.ErrAmbiguousFile if two copies differ.
+func agreedCopy(in ownInput, copies []ownCopy) (agreed ownCopy, err error) {
+	for i, c := range copies {
+		if j := slices.IndexFunc(copies[:i], func(o ownCopy) bool { return o.differsFrom(c.ownFile) }); j >= 0 {
+			return ownCopy{}, fmt.Errorf("%w: %s (input %s of node %s) differs between %s and %s; upload the file that you mean, or make the two copies equal",
+				comfy.ErrAmbiguousFile, nameOf(in.file), in.name(), in.node, copies[j].worker.registration.Name, c.worker.registration.Name)
+		}
+		if agreed.digest == "" && c.digest != "" {
+			agreed = c
+		}
+	}
+	return agreed, nil
+}
+
+// snapshot copies a worker's file of at most maxDigestBytes to its replacedFile, where openBound finds it.
+func (p *Pool) snapshot(ctx context.Context, w *worker, f comfy.StoredFile) error {
+	if f.Size > maxDigestBytes {
+		return nil
+	}
+	s, kept := p.store, replacedFile(f.Digest)
+	unlock := s.lockFile(kept)
+	if _, isStored := s.entry(kept); isStored {
+		s.update(kept, func(stored *storedFile) { stored.modified = time.Now() }) // see replacedGrace
+		unlock()
+		return nil
+	}
+	err := s.checkFit(kept, f.Size)
+	if err == nil {
+		err = w.copyToStore(ctx, f, s.key(kept))
+	}
+	if err == nil {
+		s.add(&storedFile{file: kept, size: f.Size, modified: time.Now()})
+	}
+	if unlock(); err == nil {
+		s.evict(ctx, kept)
+	}
+	return err
+}
+
+// copyToStore writes the worker's file to a blob. It writes nothing unless the content is that of f.
+func (w *worker) copyToStore(storeCtx context.Context, f comfy.StoredFile, key string) error {
+	ctx, stalled, end := copier{worker: w}.transfer(storeCtx)
+	defer end()
+	resp, err := w.api.view(ctx, f.File, nil)
+	if err != nil {
+		return cmp.Or(context.Cause(ctx), err)
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		return &statusError{"/view", resp.StatusCode, nil}
+	}
+	body := io.LimitReader(&progressReader{resp.Body, stalled, w.pool.cfg.Silence}, f.Size)
+	source := &sourceReader{r: body, size: f.Size, limit: f.Size, recorder: newRecorder()}
+	source.atEnd = func() error {
+		if source.recorder.record("").Digest != f.Digest {
+			return fmt.Errorf("%s changed while it was copied", nameOf(f.File))
+		}
+		return nil
+	}
+	return w.pool.store.blobs.Put(storeCtx, key, source, f.Size)
+}
