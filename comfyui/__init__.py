@@ -3,7 +3,7 @@
 
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
-from . import heap, interrupt, loaders, lookahead, page
+from . import heap, input_copies, interrupt, loaders, lookahead, page
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .text import SaveConditioning
@@ -37,6 +37,7 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     **{name: title for name, (_, title) in loaders.NODES.items()},
 }
 
+input_copies.install()
 interrupt.install()
 page.serve()
 lookahead.install()
