@@ -125,6 +125,23 @@ func TestInputOverwrittenDuringThePrompt(t *testing.T) {
 	}
 }
 
+func TestFolderDeletedDuringThePrompt(t *testing.T) {
+	var w atomic.Pointer[comfyworker.Worker]
+	w.Store(scripted(t, comfyworker.Config{Node: func(_ context.Context, n comfyworker.Node, _ int) error {
+		if n.ID == "1" {
+			w.Load().Forget()
+		}
+		return nil
+	}}))
+	p := started(t, Config{}, w.Load())
+	uploaded(t, p, file{Type: kindInput, Subfolder: "frames", Name: "0.png"}, false, "first")
+	pr := loading(t, "p", "example.png")
+	pr.Graph = bytes.Replace(pr.Graph, []byte(`"image"`), []byte(`"directory": "frames", "image"`), 1)
+	if h, _, err := ran(t, p, pr); !errors.Is(err, comfy.ErrWorkerLost) || h.last("executed") != nil {
+		t.Errorf("%v after %v", err, h.kinds())
+	}
+}
+
 func TestUploadedFolderIsSent(t *testing.T) {
 	w := scripted(t, comfyworker.Config{})
 	w.Put("input", "frames", "9.png", []byte("own"))

@@ -49,8 +49,9 @@ func (c copier) relocate(f file, identity string, isFlat bool) file {
 
 // placedInput is a bound file under its name on the worker.
 type placedInput struct {
-	at   file
-	file comfy.StoredFile
+	at         file
+	file       comfy.StoredFile
+	isInFolder bool // so a node would not notice its absence
 }
 
 // placement records under which names the worker has the bound files, compactly enough for a checkpoint.
@@ -90,7 +91,7 @@ func (r *run) restorePlaced() {
 			identity = identityOf(b)
 		}
 		for _, f := range b.Files {
-			r.placed = append(r.placed, placedInput{r.copier().nameOn(b, f.File, identity, r.placement.IsFlat), f})
+			r.placed = append(r.placed, placedInput{r.copier().nameOn(b, f.File, identity, r.placement.IsFlat), f, b.IsFolder})
 		}
 	}
 }
@@ -161,7 +162,7 @@ func (r *run) sendBinding(ctx context.Context, g graph, b comfy.Binding, value s
 		if err != nil {
 			return "", inputError(ctx, b, g, nameOf(f.File), err)
 		}
-		r.placed = append(r.placed, placedInput{at, f})
+		r.placed = append(r.placed, placedInput{at, f, b.IsFolder})
 	}
 	if b.IsFolder {
 		folder, _ := inputFolder(value)
@@ -224,8 +225,8 @@ func (r *run) recheckInputs(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if state == copyDifferent {
-			return fmt.Errorf("its copy of the input file %s was overwritten during the prompt", nameOf(in.file.File))
+		if state == copyDifferent || state == copyAbsent && in.isInFolder {
+			return fmt.Errorf("its copy of the input file %s was overwritten or deleted during the prompt", nameOf(in.file.File))
 		}
 	}
 	return nil

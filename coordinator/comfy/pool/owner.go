@@ -30,9 +30,10 @@ func denyWorkerCopies(pr *comfy.Prompt, g graph, bound []comfy.Binding) (denied 
 		return nil
 	}
 	type inputID struct{ node, name string }
-	isBound, isFile := map[inputID]bool{}, map[inputID]bool{}
+	boundMembers, isFile := map[inputID][]string{}, map[inputID]bool{}
 	for _, b := range bound {
-		isBound[inputID{b.Node, b.Input}] = true
+		in := inputID{b.Node, b.Input}
+		boundMembers[in] = append(boundMembers[in], b.Member)
 	}
 	for _, c := range pr.Choices {
 		isFile[inputID{c.Node, c.Input}] = c.File
@@ -44,8 +45,12 @@ func denyWorkerCopies(pr *comfy.Prompt, g graph, bound []comfy.Binding) (denied 
 		}
 		for _, m := range g.nodes[id].inputs.Members() {
 			in := inputID{id, m.Name}
-			if isBound[in] || !isFile[in] && !mayNameFile(m.Name, "any.png") {
+			o, isObject := asObject(m.Value)
+			if !isObject && boundMembers[in] != nil || !isFile[in] && !mayNameFile(m.Name, "any.png") {
 				continue
+			}
+			if isObject {
+				m.Value = o.Without(boundMembers[in]...).JSON()
 			}
 			if name, ok := findString(m.Value, namesWorkerCopy); ok {
 				denied = append(denied, comfy.Binding{Node: id, Input: m.Name, Files: []comfy.StoredFile{{File: file{Name: name}}}})

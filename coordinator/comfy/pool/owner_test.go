@@ -61,3 +61,15 @@ func TestFolderAndMaskExcludeAnotherOwnersFile(t *testing.T) {
 		}
 	}
 }
+
+func TestBoundMemberDoesNotCoverTheOthers(t *testing.T) {
+	p := started(t, Config{})
+	uploaded(t, p, file{Type: kindTemp, Name: "mine.png"}, false, "mine")
+	for mask, want := range map[string]int{"": 0, "theirs.png [output]": 1} {
+		graph := `{"1":{"class_type":"Load3D","inputs":{"image":{"image":"mine.png [temp]","mask":"` + mask + `"}}}}`
+		bindings, err := p.Bind(t.Context(), &comfy.Prompt{Owner: "bob", Graph: []byte(graph)})
+		if err != nil || len(bindings) != 1+want || bindings[0].Files[0].Digest == "" || want > 0 && bindings[1].Files[0].Digest != "" {
+			t.Errorf("mask %q: %+v, %v", mask, bindings, err)
+		}
+	}
+}
