@@ -314,8 +314,8 @@ func (a api) withdraw(ctx context.Context, id string) error {
 	return errors.Join(err, ierr)
 }
 
-func (a api) view(ctx context.Context, f file, q url.Values) (*http.Response, error) {
-	return a.viewRange(ctx, f, comfy.View{Query: q})
+func (a api) view(ctx context.Context, f file) (*http.Response, error) {
+	return a.viewRange(ctx, f, comfy.View{})
 }
 
 func (a api) viewRange(ctx context.Context, f file, v comfy.View) (*http.Response, error) {

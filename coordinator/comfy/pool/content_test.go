@@ -43,7 +43,7 @@ func boundCopy(t *testing.T, p *Pool, prefix string) *comfy.Prompt {
 func lastInput(t *testing.T, p *Pool, w *comfyworker.Worker, input, below string) string {
 	t.Helper()
 	g, _ := parseGraph(w.Prompts()[len(w.Prompts())-1])
-	resp, err := p.living()[0].api.view(t.Context(), annotated(g.nodes["1"].inputs.Text(input)+below), nil)
+	resp, err := p.living()[0].api.view(t.Context(), annotated(g.nodes["1"].inputs.Text(input)+below))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -92,7 +92,7 @@ func (s *valueSpool) Write(b []byte) (int, error) {
 func (s *valueSpool) download(ctx context.Context, l *lease, theirs file) (*spooledValue, error) {
 	ctx, stalled, end := l.copier().transfer(ctx)
 	defer end()
-	resp, err := l.worker.api.view(ctx, theirs, nil)
+	resp, err := l.worker.api.view(ctx, theirs)
 	if err != nil {
 		return nil, cmp.Or(context.Cause(ctx), err)
 	}

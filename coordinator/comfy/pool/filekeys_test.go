@@ -182,7 +182,7 @@ func TestNamesReachTheWorkerUnchanged(t *testing.T) {
 		if got, err := w.api.upload(t.Context(), "/upload/image", f, true, nil, strings.NewReader(name)); err != nil || got != f {
 			t.Fatalf("%q arrived as %q: %v", name, got.Name, err)
 		}
-		resp, err := w.api.view(t.Context(), f, nil)
+		resp, err := w.api.view(t.Context(), f)
 		if err != nil {
 			t.Fatal(err)
 		}

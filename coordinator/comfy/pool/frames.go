@@ -110,10 +110,7 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		r.delivered[node] = true
 	}
 	data = r.alias.apply(m.Type, data)
-	m.Data = bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID))
-	if bytes.Contains(m.Data, []byte(relocatedFolder)) || bytes.Contains(m.Data, []byte(dotSeparator)) {
-		m.Data = relocation.ReplaceAll(m.Data, nil)
-	}
+	m.Data = restoreNames(bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID)))
 	r.sink.Text(m)
 	switch m.Type {
 	case "execution_success":
@@ -124,6 +121,14 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		return promptError(data)
 	}
 	return nil
+}
+
+// restoreNames returns a message's data with the client's names of files.
+func restoreNames(data []byte) []byte {
+	if bytes.Contains(data, []byte(relocatedFolder)) || bytes.Contains(data, []byte(dotSeparator)) {
+		return relocation.ReplaceAll(data, nil)
+	}
+	return data
 }
 
 func promptError(data *object) error {

@@ -87,7 +87,7 @@ func (w *worker) applyMask(ctx context.Context, u *comfy.Upload, original io.Rea
 	if err != nil {
 		return 0, err
 	}
-	resp, err := w.api.view(ctx, result, nil)
+	resp, err := w.api.view(ctx, result)
 	if err != nil {
 		return 0, err
 	}

@@ -223,7 +223,7 @@ func (p *Pool) snapshot(ctx context.Context, w *worker, f comfy.StoredFile) erro
 func (w *worker) copyToStore(storeCtx context.Context, f comfy.StoredFile, key string) error {
 	ctx, stalled, end := copier{worker: w}.transfer(storeCtx)
 	defer end()
-	resp, err := w.api.view(ctx, f.File, nil)
+	resp, err := w.api.view(ctx, f.File)
 	if err != nil {
 		return cmp.Or(context.Cause(ctx), err)
 	}

@@ -235,7 +235,7 @@ func (r *run) copyResult(storeCtx context.Context, theirs, ours file) (int64, er
 	c := r.copier()
 	ctx, stalled, end := c.transfer(storeCtx)
 	defer end()
-	resp, err := r.api.view(ctx, theirs, nil)
+	resp, err := r.api.view(ctx, theirs)
 	if err != nil {
 		return -1, cmp.Or(context.Cause(ctx), err)
 	}
