@@ -16,12 +16,12 @@ const maxCrashingPrompts = 3
 const workerLostType = "WorkerLost"
 
 // countCrash counts the outcome of a batch's prompt, and pauses the batch at maxCrashingPrompts.
-func (s *Server) countCrash(e *entry, outcome error) {
+func (r *batchRunner) countCrash(e *entry, outcome error) {
 	if e.batch == "" {
 		return
 	}
 	failure, ok := errors.AsType[*PromptError](outcome)
-	b := s.batches
+	b := r.batches
 	b.mu.Lock()
 	if ok && failure.Type == workerLostType {
 		b.crashes[e.batch]++
@@ -35,12 +35,12 @@ func (s *Server) countCrash(e *entry, outcome error) {
 	}
 	b.control.Lock()
 	defer b.control.Unlock()
-	s.log.Warn("pausing a batch whose prompts crash their workers", "batch", e.batch)
+	r.log.Warn("pausing a batch whose prompts crash their workers", "batch", e.batch)
 	reason := fmt.Sprintf("the workers were lost with %d prompts in a row; check their logs before you resume the batch", maxCrashingPrompts)
 	if err := b.store.Pause(e.batch, reason); err != nil {
-		s.log.Warn("cannot pause the batch", "batch", e.batch, "error", err)
+		r.log.Warn("cannot pause the batch", "batch", e.batch, "error", err)
 	}
-	s.applyPause(e.batch)
+	r.applyPause(e.batch)
 }
 
 // forgetCrashes restarts the count of a batch.

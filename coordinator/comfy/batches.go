@@ -38,12 +38,9 @@ var errDefinitionLost = errors.New("the batch's definition is lost")
 type batches struct {
 	store *batchstore.Store
 	files FileStore // nil if the backend does not identify files by content
-	// control is held while a batch is created, changed or fed into the queue. It is taken before Server.mu.
+	// control is held while a batch is created, changed or fed into the queue. It is taken before driver.mu.
 	control sync.Mutex
 	wake    chan struct{} // holds one
-	// pins has the batches that pin their files. The value is false until the files of a restored batch
-	// are known. After restoreBatches, only feedBatches uses it.
-	pins map[string]bool
 
 	mu          sync.Mutex // guards the fields below
 	definitions map[string]*batchDefinition
@@ -59,7 +56,7 @@ func newBatches(s *Server) *batches {
 	files, _ := s.cfg.Backend.(FileStore)
 	return &batches{
 		files: files,
-		store: batchstore.New(write, s.blobs), wake: make(chan struct{}, 1), pins: map[string]bool{},
+		store: batchstore.New(write, s.blobs), wake: make(chan struct{}, 1),
 		definitions: map[string]*batchDefinition{}, withKeys: map[string]json.RawMessage{}, problems: map[string]string{},
 		crashes: map[string]int{},
 	}
@@ -73,33 +70,33 @@ func (b *batches) wakeUp() {
 }
 
 // restoreBatches reads the batches of an earlier server. It must run before the restored entries can start.
-func (s *Server) restoreBatches(ctx context.Context, restored []*entry) error {
-	if err := s.batches.store.Load(ctx, s.records); err != nil {
+func (r *batchRunner) restoreBatches(ctx context.Context, restored []*entry) error {
+	if err := r.batches.store.Load(ctx, r.records); err != nil {
 		return err
 	}
 	for _, e := range restored {
-		s.batches.store.SetQueued(e.batch, true, e.index)
-		if header, _ := s.batches.store.Header(e.batch); e.interruptedAtRetry != nil && *e.interruptedAtRetry < header.Retries {
-			s.batches.store.SetFromBeforeRetry(e.batch, e.index)
+		r.batches.store.SetQueued(e.batch, true, e.index)
+		if header, _ := r.batches.store.Header(e.batch); e.interruptedAtRetry != nil && *e.interruptedAtRetry < header.Retries {
+			r.batches.store.SetFromBeforeRetry(e.batch, e.index)
 		}
 	}
-	for _, status := range s.batches.store.Statuses() {
-		s.applyPause(status.ID)
+	for _, status := range r.batches.store.Statuses() {
+		r.applyPause(status.ID)
 		if status.Waiting > 0 {
-			s.batches.pins[status.ID] = false
-			s.demands.retain(batchPin(status.ID, nil), false)
+			r.pins[status.ID] = false
+			r.demands.retain(batchPin(status.ID, nil), false)
 		}
 	}
 	return nil
 }
 
 // applyPause holds back or releases the waiting prompts of a batch, according to its record.
-func (s *Server) applyPause(id string) {
-	header, _ := s.batches.store.Header(id)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.queue.hold(id, header.IsPaused)
-	s.wakeUp()
+func (r *batchRunner) applyPause(id string) {
+	header, _ := r.batches.store.Header(id)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.queue.hold(id, header.IsPaused)
+	r.wakeUp()
 }
 
 // definition returns the definition of a batch, from a bounded cache or from the blob store.
@@ -135,7 +132,7 @@ func (b *batches) definition(ctx context.Context, id string) (*batchDefinition, 
 }
 
 // describeParameters returns the varied values of a batch's prompt. It does no I/O, so it returns nil if
-// the definition is not cached. Server.mu may be held.
+// the definition is not cached. driver.mu may be held.
 func (b *batches) describeParameters(id string, index int) (described []queueview.Parameter) {
 	b.mu.Lock()
 	d := b.definitions[id]
@@ -224,8 +221,8 @@ func (b *batches) recordWithdrawal(entries []*entry) error {
 
 // clearQueue withdraws all waiting prompts and returns their number. It also cancels the prompts of
 // batches that are not yet in the queue.
-func (s *Server) clearQueue(ctx context.Context) (int, error) {
-	b := s.batches
+func (r *batchRunner) clearQueue(ctx context.Context) (int, error) {
+	b := r.batches
 	b.control.Lock()
 	defer b.control.Unlock()
 	for _, status := range b.store.Statuses() {
@@ -233,7 +230,7 @@ func (s *Server) clearQueue(ctx context.Context) (int, error) {
 			return 0, err
 		}
 	}
-	return s.withdraw(s.queue.list)
+	return r.withdrawWhere(func(*entry) bool { return true })
 }
 
 // collectOutput returns the files and texts in a prompt's outputs. Temporary previews are included only

@@ -4,8 +4,7 @@
 package comfy
 
 import (
-	"context"
-	"errors"
+	"maps"
 
 	"github.com/go-json-experiment/json/jsontext"
 
@@ -15,31 +14,35 @@ import (
 // batchPin returns the entry under which a batch pins its files. It is never queued.
 func batchPin(id string, files []FileRef) *entry { return &entry{demand: "batch/" + id, files: files} }
 
-// pinBatchFiles pins the files of unfinished batches, and unpins those of all others. A large batch
-// queues its prompts gradually, so their own pins do not cover its later variations.
-func (s *Server) pinBatchFiles(ctx context.Context, statuses []batch.Status) {
-	pins, isUnfinished := s.batches.pins, map[string]bool{}
-	for _, status := range statuses {
-		id := status.ID
-		if isUnfinished[id] = status.Waiting > 0; !isUnfinished[id] || pins[id] {
-			continue
-		}
-		var files []FileRef
-		if d, err := s.batches.definition(ctx, id); err == nil {
-			files = d.files()
-		} else if !errors.Is(err, errDefinitionLost) {
-			continue // the next round tries again
-		}
-		s.demands.retain(batchPin(id, files), true)
-		if _, isRestored := pins[id]; isRestored {
-			s.demands.release(batchPin(id, nil))
-		}
-		pins[id] = true
+// pinFiles pins the files of an unfinished batch, once. A large batch queues its prompts gradually, so
+// their own pins do not cover its later variations. The definition is nil if it is lost.
+func (r *batchRunner) pinFiles(id string, d *batchDefinition) {
+	isPinned, isRestored := r.pins[id]
+	if isPinned {
+		return
 	}
-	for id := range pins {
+	var files []FileRef
+	if d != nil {
+		files = d.files()
+	}
+	r.demands.retain(batchPin(id, files), true)
+	if isRestored {
+		r.demands.release(batchPin(id, nil))
+	}
+	r.pins[id] = true
+}
+
+// releaseFinished drops the pins and the reads of batches that have finished or are deleted.
+func (r *batchRunner) releaseFinished(statuses []batch.Status) {
+	isUnfinished := map[string]bool{}
+	for _, status := range statuses {
+		isUnfinished[status.ID] = status.Waiting > 0
+	}
+	maps.DeleteFunc(r.reads, func(id string, _ *definitionRead) bool { return !isUnfinished[id] })
+	for id := range r.pins {
 		if !isUnfinished[id] {
-			s.demands.release(batchPin(id, nil))
-			delete(pins, id)
+			r.demands.release(batchPin(id, nil))
+			delete(r.pins, id)
 		}
 	}
 }

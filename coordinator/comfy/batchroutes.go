@@ -48,7 +48,7 @@ func (s *Server) addBatchRoutes(mux *http.ServeMux) {
 		"POST /v1/batches":             s.submitBatch,
 		"GET /v1/batches":              s.listBatches,
 		"GET /v1/batches/{id}":         s.showBatch,
-		"DELETE /v1/batches/{id}":      s.changeBatch(s.deleteBatch),
+		"DELETE /v1/batches/{id}":      s.changeBatch(s.batchRunner.deleteBatch),
 		"POST /v1/batches/{id}/pause":  s.changeBatch(func(id string) error { return store.Pause(id, "") }),
 		"POST /v1/batches/{id}/resume": s.changeBatch(s.resumeBatch),
 		"POST /v1/batches/{id}/retry":  s.changeBatch(store.Retry),
@@ -287,7 +287,7 @@ func (s *Server) changeBatch(change func(id string) error) func(http.ResponseWri
 		status, err := s.ownBatch(r)
 		if err == nil {
 			err = change(status.ID)
-			s.applyPause(status.ID)
+			s.batchRunner.applyPause(status.ID)
 			s.batches.forgetCrashes(status.ID)
 		}
 		s.batches.control.Unlock()
@@ -314,7 +314,7 @@ func (s *Server) cancelBatch(id string) error {
 	if err := s.batches.store.Cancel(id); err != nil {
 		return err
 	}
-	return s.stopEndedPrompts()
+	return s.batchRunner.stopEndedPrompts()
 }
 
 // listBatchResults is GET /v1/batches/{id}/results.

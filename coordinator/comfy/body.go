@@ -47,7 +47,7 @@ func lenientJSON() json.Options {
 func newEntry(b *body, number jsontext.Value, created time.Time) *entry {
 	p := b.prompt
 	e := &entry{
-		id: p.ID, number: number, order: numberOrder(number), created: created,
+		id: p.ID, number: number, order: numberOrder(number), created: created, fileOwner: p.Owner,
 		workflow: workflowID(b.extra), files: namedFiles(p), work: schedule.Describe(p.Graph),
 	}
 	e.demand = demandKey(p, e.files)
@@ -112,11 +112,13 @@ func (d *driver) loadBody(ctx context.Context, e *entry) (*body, error) {
 		return d.batches.expand(ctx, e)
 	}
 	b, err := d.readBody(ctx, e)
-	if errors.Is(err, documents.ErrLost) {
-		b, err = lostBody(e, err), nil
-	}
-	if err != nil {
+	switch {
+	case errors.Is(err, documents.ErrLost):
+		b = lostBody(e, err)
+	case err != nil:
 		return nil, fmt.Errorf("read prompt %s: %w", e.id, err)
+	default:
+		d.demands.learnFiles(e.demand, b.prompt)
 	}
 	e.body.Store(b)
 	return b, nil
@@ -146,11 +148,12 @@ func errKeyNotStored() *PromptError {
 	return &PromptError{Type: "KeyNotStored", Message: "The coordinator restarted, and it never stores keys of paid services. Send the prompt again."}
 }
 
-// lostBody stands in for a body that cannot be read any more.
+// lostBody stands in for a body that cannot be read any more. An adopted run still stores its results,
+// so it has their owner.
 func lostBody(e *entry, cause error) *body {
 	nothing := jsontext.Value("{}")
 	return &body{
-		prompt: &Prompt{ID: e.id, Graph: []byte(nothing)}, shown: nothing, extra: nothing,
+		prompt: &Prompt{ID: e.id, Graph: []byte(nothing), Owner: e.fileOwner}, shown: nothing, extra: nothing,
 		failure: &PromptError{Type: "PromptLost", Message: fmt.Sprintf("The stored prompt cannot be read: %v. Send it again.", cause)},
 	}
 }

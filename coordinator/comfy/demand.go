@@ -5,7 +5,6 @@ package comfy
 
 import (
 	"bytes"
-	"context"
 	"crypto/sha256"
 	"encoding/base64"
 	"fmt"
@@ -79,15 +78,14 @@ type demand struct {
 	count     int       // of entries
 	files     []FileRef // valid if hasFiles
 	hasFiles  bool
-	isSkipped bool    // it no longer counts as unloaded
-	prompt    *Prompt // of any one entry; nil until demandOf has loaded it
+	isSkipped bool // it no longer counts as unloaded
 }
 
 // demands has its own lock, because the backend asks for pinned files under locks of its own.
 type demands struct {
 	mu       sync.Mutex
 	byKey    map[string]*demand
-	pinned   map[FileRef]int // number of demands that name the file
+	pinned   map[FileRef]int // number of demands and delivered outputs that name the file
 	unloaded int             // restored demands whose files are not known yet
 	// isRestored is false until all entries of an earlier server are counted.
 	isRestored bool
@@ -97,9 +95,6 @@ type demands struct {
 func (d *demands) retain(e *entry, hasFiles bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.byKey == nil {
-		d.byKey, d.pinned = map[string]*demand{}, map[FileRef]int{}
-	}
 	one := d.byKey[e.demand]
 	if one == nil {
 		one = &demand{}
@@ -122,8 +117,43 @@ func (d *demands) pin(one *demand, files []FileRef) {
 	if !one.isSkipped {
 		d.unloaded--
 	}
+	d.count(files, 1)
+}
+
+// count changes the number of pins on each file. d.mu is held.
+func (d *demands) count(files []FileRef, delta int) {
 	for _, f := range files {
-		d.pinned[f]++
+		if d.pinned[f] += delta; d.pinned[f] == 0 {
+			delete(d.pinned, f)
+		}
+	}
+}
+
+// replacePins moves one pin from each of the files in before to each of those in after.
+func (d *demands) replacePins(before, after []FileRef) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.count(after, 1)
+	d.count(before, -1)
+}
+
+// lacksFiles reports whether a demand is retained and its files are not known.
+func (d *demands) lacksFiles(key string) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.byKey[key] != nil && !d.byKey[key].hasFiles
+}
+
+// learnFiles pins the files of a restored demand, given one of its prompts.
+func (d *demands) learnFiles(key string, p *Prompt) {
+	if !d.lacksFiles(key) {
+		return
+	}
+	files := namedFiles(p)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if one := d.byKey[key]; one != nil {
+		d.pin(one, files)
 	}
 }
 
@@ -150,46 +180,15 @@ func (d *demands) release(e *entry) {
 	if !one.hasFiles && !one.isSkipped {
 		d.unloaded--
 	}
-	for _, f := range one.files {
-		if d.pinned[f]--; d.pinned[f] == 0 {
-			delete(d.pinned, f)
-		}
-	}
+	d.count(one.files, -1)
 }
 
-// Pinned reports whether a queued or running prompt may name a file, which must then not be evicted.
-// After a restart it is true for every file, until the files of all restored prompts are known.
+// Pinned reports whether a queued or running prompt may name a file or has produced it. The file must
+// then not be evicted. After a restart it is true for every file, until the files of all restored
+// prompts are known or have proved unreadable.
 func (s *Server) Pinned(f FileRef) bool {
 	d := &s.demands
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return !d.isRestored || d.unloaded > 0 || d.pinned[f] > 0
-}
-
-// demandOf returns a prompt that the same workers can run as e. It is shared between entries, so
-// it must not be run. It may read a blob, so d.mu must not be held.
-func (d *driver) demandOf(ctx context.Context, e *entry) (*Prompt, error) {
-	all := &d.demands
-	all.mu.Lock()
-	one := all.byKey[e.demand]
-	if one != nil && one.prompt != nil {
-		defer all.mu.Unlock()
-		return one.prompt, nil
-	}
-	all.mu.Unlock()
-	b, err := d.loadBody(ctx, e)
-	if err != nil {
-		return nil, err
-	}
-	if len(b.prompt.Classes) == 0 { // the body is lost
-		return b.prompt, nil
-	}
-	files := namedFiles(b.prompt)
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	if one := all.byKey[e.demand]; one != nil {
-		one.prompt = b.prompt
-		all.pin(one, files)
-	}
-	return b.prompt, nil
 }

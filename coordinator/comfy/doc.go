@@ -14,6 +14,7 @@
 //   - driver applies events and performs the actions, under one mutex. A prompt enters the history
 //     and leaves the queue within one step, so it is always in one of them.
 //   - dispatcher chooses workers, and sets aside prompts whose bodies cannot be read.
+//   - batchRunner adds the prompts of batches, and removes them when a batch is cancelled.
 //   - monitor forecasts the ends of prompts, and reports why they cannot advance.
 //   - storage writes records and blobs, and historyStore keeps the history in them.
 //   - Server serves HTTP.

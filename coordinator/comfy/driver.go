@@ -36,14 +36,20 @@ type driver struct {
 	queue  *queue
 	number int64 // of the next prompt
 	paused bool  // no prompt starts
+
+	withdrawing     []*entry  // the entries in that state
+	withdrawalEnded sync.Cond // on mu
 }
 
 func newDriver(cfg Config, h *hub) *driver {
 	store := newStorage(cfg)
-	return &driver{
+	d := &driver{
 		storage: store, cfg: cfg, log: cfg.Log, hub: h, history: &historyStore{history: newHistory(cfg.HistoryEntries, cfg.HistoryBytes), store: store},
 		term: context.Background(), wake: make(chan struct{}, 1), queue: newQueue(cfg),
+		demands: demands{byKey: map[string]*demand{}, pinned: map[FileRef]int{}},
 	}
+	d.withdrawalEnded.L = &d.mu
+	return d
 }
 
 // effects are the results of an event that its sender completes without the lock.
@@ -100,6 +106,7 @@ func (d *driver) perform(e *entry, action promptcore.Action, fx *effects) {
 		}
 	case promptcore.Forget:
 		d.queue.apply(e, action)
+		d.demands.replacePins(deliveredFiles(e), nil)
 		d.unreserve(e)
 		d.bodyFolder.Release(e.digest)
 	case promptcore.Unreserve:
@@ -141,7 +148,7 @@ func (d *driver) perform(e *entry, action promptcore.Action, fx *effects) {
 		d.history.place(e.run.record)
 		d.runs.Go(func() { d.saveAndSend(e, promptcore.Committed) })
 	case promptcore.StartWithdrawal:
-		fx.withdrawn = append(fx.withdrawn, e)
+		fx.withdrawn, d.withdrawing = append(fx.withdrawn, e), append(d.withdrawing, e)
 
 	case promptcore.ReportQueued:
 		d.cfg.Events.Emit(event.PromptQueued{Prompt: e.id, Queue: d.queue.remaining()})

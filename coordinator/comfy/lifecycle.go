@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/event"
@@ -65,6 +64,7 @@ func (d *driver) execute(r *run, lease Lease, isResumed bool) (err error) {
 		r.body = lostBody(r.e, err) // for the history, if the prompt is interrupted
 		return fmt.Errorf("%w: %w", ErrNotStarted, err)
 	}
+	d.forgetLostOutputs(r.e)
 	if isResumed {
 		r.keepDelivered()
 	} else if r.body.failure != nil {
@@ -143,69 +143,6 @@ func (d *driver) archive(e *entry) {
 	if e.hasClient {
 		d.hub.send(e.client, textFrame("executing", fields("node", nil, "prompt_id", e.id).JSON()))
 	}
-}
-
-// interrupt asks running prompts to stop: those of an id, or all for "".
-func (d *driver) interrupt(id string) (found bool, err error) {
-	return d.interruptWhere(func(e *entry) bool { return id == "" || e.id == id })
-}
-
-// interruptWhere asks the running prompts that match to stop, and records that. It calls match under d.mu.
-func (d *driver) interruptWhere(match func(*entry) bool) (found bool, err error) {
-	fx := d.sendTo(promptcore.Interrupt, func() []*entry {
-		return slices.DeleteFunc(slices.Clone(d.queue.running), func(e *entry) bool { return !match(e) })
-	})
-	return fx.isHandled, fx.wait()
-}
-
-// withdraw durably deletes pending entries and returns their number. It calls pick under d.mu.
-// The entries cannot start meanwhile. After an error they are pending again.
-func (d *driver) withdraw(pick func() []*entry) (int, error) {
-	return d.completeWithdrawal(d.sendTo(promptcore.Withdraw, pick).withdrawn)
-}
-
-// completeWithdrawal performs the action StartWithdrawal for several entries in one write.
-func (d *driver) completeWithdrawal(entries []*entry) (int, error) {
-	err := d.batches.recordWithdrawal(entries)
-	if err == nil {
-		err = d.writer.Submit(deletions(entries)...).Wait()
-	}
-	if err != nil {
-		d.send(promptcore.WithdrawalFailed, entries...)
-		return 0, err
-	}
-	d.send(promptcore.Withdrawn, entries...)
-	return len(entries), nil
-}
-
-// withdrawIDs deletes one pending prompt for each id, and reports whether there was any.
-func (d *driver) withdrawIDs(ids ...string) (bool, error) {
-	n, err := d.withdraw(func() (picked []*entry) {
-		isPicked := map[*entry]bool{}
-		for _, id := range ids {
-			same := d.queue.byID[id]
-			if i := slices.IndexFunc(same, func(e *entry) bool { return e.isPending() && !isPicked[e] }); i >= 0 {
-				picked, isPicked[same[i]] = append(picked, same[i]), true
-			}
-		}
-		return picked
-	})
-	return n > 0, err
-}
-
-// cancel stops the started prompts with an id, or else deletes the first waiting one. It reports
-// whether there was any.
-func (d *driver) cancel(id string) (bool, error) {
-	fx := d.sendTo(promptcore.Cancel, func() []*entry {
-		same := d.queue.byID[id]
-		started := slices.DeleteFunc(slices.Clone(same), func(e *entry) bool { return !e.life.State().IsRunning() })
-		if i := slices.IndexFunc(same, (*entry).isPending); i >= 0 && len(started) == 0 {
-			return []*entry{same[i]}
-		}
-		return started
-	})
-	_, err := d.completeWithdrawal(fx.withdrawn)
-	return fx.isHandled, errors.Join(err, fx.wait())
 }
 
 // asPromptError is what to tell of a failed run, or that it was interrupted.

@@ -41,19 +41,20 @@ const (
 
 // storedEntry is the record of a pending or running prompt.
 type storedEntry struct {
-	ID       string           `json:"id"`
-	Number   jsontext.Value   `json:"number"`
-	Owner    string           `json:"owner,omitzero"`
-	Client   *string          `json:"client,omitzero"`
-	Created  int64            `json:"created"` // Unix time in ms
-	Size     int64            `json:"size"`
-	Body     documents.Digest `json:"body,omitzero"`
-	Batch    string           `json:"batch,omitzero"`
-	Index    int              `json:"index,omitzero"`
-	Demand   string           `json:"demand"`
-	Work     schedule.Work    `json:"work"`
-	Workflow jsontext.Value   `json:"workflow,omitzero"`
-	NeedsKey bool             `json:"needs_key,omitzero"`
+	ID        string           `json:"id"`
+	Number    jsontext.Value   `json:"number"`
+	Owner     string           `json:"owner,omitzero"`
+	FileOwner string           `json:"file_owner,omitzero"`
+	Client    *string          `json:"client,omitzero"`
+	Created   int64            `json:"created"` // Unix time in ms
+	Size      int64            `json:"size"`
+	Body      documents.Digest `json:"body,omitzero"`
+	Batch     string           `json:"batch,omitzero"`
+	Index     int              `json:"index,omitzero"`
+	Demand    string           `json:"demand"`
+	Work      schedule.Work    `json:"work"`
+	Workflow  jsontext.Value   `json:"workflow,omitzero"`
+	NeedsKey  bool             `json:"needs_key,omitzero"`
 
 	Attempts    int                       `json:"attempts,omitzero"`
 	Interrupted bool                      `json:"interrupted,omitzero"`
@@ -100,7 +101,7 @@ func (e *entry) interruptedChange() records.Change {
 
 func (e *entry) stored() storedEntry {
 	stored := storedEntry{
-		ID: e.id, Number: e.number, Owner: e.owner, Created: e.created.UnixMilli(), Size: e.size, Body: e.digest,
+		ID: e.id, Number: e.number, Owner: e.owner, FileOwner: e.fileOwner, Created: e.created.UnixMilli(), Size: e.size, Body: e.digest,
 		Batch: e.batch, Index: e.index, Demand: e.demand, Work: e.work, Workflow: e.workflow, NeedsKey: e.needsKey,
 		Attempts: e.life.Attempts(), Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint),
 	}
@@ -128,7 +129,7 @@ func decodeEntry(key string, value []byte) (*entry, promptcore.Record, error) {
 		return nil, promptcore.Record{}, err
 	}
 	e := &entry{
-		id: stored.ID, number: stored.Number, order: numberOrder(stored.Number), seq: seq, owner: stored.Owner,
+		id: stored.ID, number: stored.Number, order: numberOrder(stored.Number), seq: seq, owner: stored.Owner, fileOwner: stored.FileOwner,
 		created: time.UnixMilli(stored.Created), size: stored.Size, digest: stored.Body, batch: stored.Batch, index: stored.Index,
 		demand: stored.Demand, work: stored.Work, workflow: stored.Workflow, needsKey: stored.NeedsKey,
 		worker: stored.Worker, checkpoint: []byte(stored.Checkpoint),
@@ -137,9 +138,12 @@ func decodeEntry(key string, value []byte) (*entry, promptcore.Record, error) {
 	if stored.Client != nil {
 		e.client, e.hasClient = *stored.Client, true
 	}
+	if len(stored.Told) > 0 {
+		e.delivered = map[string]*object{}
+	}
 	for node, message := range stored.Told {
 		if o, err := readObject(message); err == nil {
-			e.markDelivered(node, o)
+			e.delivered[node] = o
 		}
 	}
 	if stored.Interrupted {

@@ -24,6 +24,7 @@ type entry struct {
 	order     float64        // the number
 	seq       uint64         // among equal numbers, the first queued goes first
 	owner     string         // the Caller that submitted it
+	fileOwner string         // see Prompt.Owner
 	client    string
 	hasClient bool
 	created   time.Time
@@ -46,7 +47,7 @@ type entry struct {
 
 	// The remaining fields are guarded by driver.mu.
 	life       promptcore.Prompt  // only the driver steps it
-	delivered  map[string]*object // executed messages that the client has, by node; only its run writes them
+	delivered  map[string]*object // executed messages that the client has, by node; see setDelivered
 	lease      Lease              // nil unless the state holds a lease
 	run        *run               // the latest attempt; nil while it waits
 	worker     string             // while it runs
@@ -60,14 +61,6 @@ type entry struct {
 
 // isPending reports whether the entry waits for a worker.
 func (e *entry) isPending() bool { return e.life.State().IsWaiting() }
-
-// markDelivered records that the client has received the "executed" message of a node.
-func (e *entry) markDelivered(node string, executed *object) {
-	if e.delivered == nil {
-		e.delivered = map[string]*object{}
-	}
-	e.delivered[node] = executed
-}
 
 func before(a, b *entry) int {
 	return cmp.Or(cmp.Compare(a.order, b.order), cmp.Compare(a.seq, b.seq))
@@ -139,13 +132,6 @@ func (q *queue) drop(e *entry) {
 		return
 	}
 	q.byID[e.id] = same
-}
-
-// list returns the pending entries by number, as ComfyUI orders them.
-func (q *queue) list() []*entry {
-	out := q.unsorted()
-	slices.SortFunc(out, before)
-	return out
 }
 
 // unsorted returns the pending entries in any order. They can be sorted without driver.mu.

@@ -87,7 +87,7 @@ func TestQueueAgainstAList(t *testing.T) {
 			},
 			"": func(t *rapid.T) {
 				want := slices.SortedFunc(slices.Values(pending), before)
-				if d := cmp.Diff(ids(want), ids(q.list())); d != "" {
+				if d := cmp.Diff(ids(want), ids(slices.SortedFunc(slices.Values(q.unsorted()), before))); d != "" {
 					t.Fatal(d)
 				}
 				if q.remaining() != len(pending)+len(running) || len(q.running) != len(running) {

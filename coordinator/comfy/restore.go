@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -14,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/records"
 )
 
@@ -45,8 +47,8 @@ func (s *Server) runTerm(ctx context.Context, ready func()) error {
 	background.Go(func() { s.loadDemands(ctx, restored) })
 	background.Go(func() { s.collectBlobs(ctx) })
 	background.Go(func() { s.monitor.announce(ctx) })
-	background.Go(func() { s.feedBatches(ctx) })
-	background.Go(func() { s.purgeBatches(ctx) })
+	background.Go(func() { s.batchRunner.feedBatches(ctx) })
+	background.Go(func() { s.batchRunner.purgeBatches(ctx) })
 	ready()
 	s.dispatcher.dispatch(ctx)
 	if err := context.Cause(ctx); errors.Is(err, records.ErrFenced) {
@@ -67,7 +69,7 @@ func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := errors.Join(s.restoreState(ctx), s.history.restore(ctx, &s.runs), s.restoreBatches(ctx, entries)); err != nil {
+	if err := errors.Join(s.restoreState(ctx), s.history.restore(ctx, &s.runs), s.batchRunner.restoreBatches(ctx, entries)); err != nil {
 		return nil, err
 	}
 	s.restoreEntries(entries, states)
@@ -83,6 +85,7 @@ func (d *driver) restoreEntries(entries []*entry, states []promptcore.Record) {
 		d.queue.seq = e.seq + 1
 		d.queue.count(e)
 		d.demands.retain(e, false)
+		d.demands.replacePins(nil, deliveredFiles(e))
 		d.bodyFolder.Retain(e.digest)
 		if e.hasClient && e.batch == "" {
 			d.hub.expect(e.client)
@@ -117,30 +120,51 @@ func (d *driver) restoreState(ctx context.Context) error {
 }
 
 // loadDemands reads one body for each demand of the restored entries, to learn which files are pinned.
+// It repeats failed reads until ctx ends. Prompts of batches need no read, because a batch pins its own files.
 func (d *driver) loadDemands(ctx context.Context, restored []*entry) {
-	var g errgroup.Group
-	g.SetLimit(parallelReads)
-	byDemand := map[string][]*entry{}
+	unread := map[string][]*entry{} // by demand
 	for _, e := range restored {
-		byDemand[e.demand] = append(byDemand[e.demand], e)
-	}
-	for _, entries := range byDemand {
-		if ctx.Err() != nil {
-			break
+		if e.batch == "" {
+			unread[e.demand] = append(unread[e.demand], e)
 		}
-		g.Go(func() error { return d.retry(ctx, "read a prompt", func() error { return d.loadDemand(ctx, entries) }) })
 	}
-	_ = g.Wait() //nolint:errcheck // it fails only when the server stops
+	for _, e := range restored {
+		if unread[e.demand] == nil {
+			d.demands.skip(e.demand)
+		}
+	}
+	for {
+		var g errgroup.Group
+		g.SetLimit(parallelReads)
+		for _, entries := range unread {
+			if ctx.Err() == nil {
+				g.Go(func() error { return d.retry(ctx, "read a prompt", func() error { return d.loadDemand(ctx, entries) }) })
+			}
+		}
+		_ = g.Wait() //nolint:errcheck // it fails only when the server stops
+		for demand, entries := range unread {
+			unread[demand] = slices.DeleteFunc(entries, func(e *entry) bool { return e.body.Load() != nil })
+			if len(unread[demand]) == 0 || !d.demands.lacksFiles(demand) {
+				delete(unread, demand)
+			}
+		}
+		if len(unread) == 0 || !backoff.Sleep(ctx, rereadInterval) {
+			return
+		}
+	}
 }
 
-// loadDemand loads the demand that entries share, from the first one whose body can be read. It fails
-// only while the whole blob store is unreachable.
+// loadDemand reads the bodies of entries with one demand until its files are known. It fails only when
+// ctx ends, or while the whole blob store is unreachable.
 func (d *driver) loadDemand(ctx context.Context, entries []*entry) error {
 	for _, e := range entries[:min(len(entries), maxDemandReads)] {
+		if !d.demands.lacksFiles(e.demand) {
+			return nil
+		}
 		limited, cancel := context.WithTimeout(ctx, readTimeout)
-		p, err := d.demandOf(limited, e)
+		_, err := d.loadBody(limited, e)
 		cancel()
-		if err == nil && len(p.Classes) > 0 || ctx.Err() != nil || d.isOutage(ctx, err) {
+		if ctx.Err() != nil || d.isOutage(ctx, err) {
 			return err
 		}
 	}

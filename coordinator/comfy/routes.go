@@ -72,10 +72,9 @@ func (s *Server) showQueue(w http.ResponseWriter, r *http.Request) {
 func (s *Server) editQueue(w http.ResponseWriter, r *http.Request) {
 	s.edit(w, r, func(all bool, ids []string) error {
 		if !all {
-			_, err := s.withdrawIDs(ids...)
-			return err
+			return s.withdrawIDs(ids...)
 		}
-		n, err := s.clearQueue(r.Context())
+		n, err := s.batchRunner.clearQueue(r.Context())
 		if n == 0 { // ComfyUI sends the status for an empty queue too
 			s.mu.Lock()
 			defer s.mu.Unlock()

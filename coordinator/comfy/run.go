@@ -189,8 +189,8 @@ func (r *run) states(o *object) {
 	}
 }
 
-// toldBefore keeps the output that the client was told of before a worker was lost,
-// and says so: the picture of a second try would come as a second picture.
+// toldBefore reports whether an earlier attempt has delivered a node's output, and keeps that output.
+// The client would otherwise receive a second image. A new output is recorded as delivered.
 func (r *run) toldBefore(o *object) bool {
 	node, _ := o.Get("node")
 	id, _ := asText(node)
@@ -199,7 +199,7 @@ func (r *run) toldBefore(o *object) bool {
 		return true
 	}
 	r.isTold[id] = true
-	r.update(func() { r.e.markDelivered(id, o) })
+	r.update(func() { r.d.setDelivered(r.e, id, o) })
 	return false
 }
 

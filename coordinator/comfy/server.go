@@ -110,8 +110,9 @@ type Server struct {
 
 	asked atomic.Bool // for a page or nodes that nobody could give
 
-	dispatcher *dispatcher
-	monitor    *monitor
+	dispatcher  *dispatcher
+	batchRunner *batchRunner
+	monitor     *monitor
 }
 
 const (
@@ -143,8 +144,8 @@ func New(cfg Config) (*Server, error) {
 		bodies:  semaphore.NewWeighted(max(cfg.maxBufferedBytes(), smallBody)),
 		uploads: semaphore.NewWeighted(uploadsAtOnce),
 	}
-	s.notify, s.onEnd, s.batches = s.note, s.countCrash, newBatches(s)
-	s.dispatcher = newDispatcher(s.driver)
+	s.dispatcher, s.batchRunner = newDispatcher(s.driver), newBatchRunner(s.driver)
+	s.notify, s.onEnd, s.batches = s.note, s.batchRunner.countCrash, newBatches(s)
 	s.monitor = &monitor{dispatcher: s.dispatcher}
 	var err error
 	s.user, err = userdata.Open(context.Background(), userdata.Config{

@@ -521,12 +521,11 @@ func replayQueue(t *testing.T, l ledger) {
 	l.each(t, "queue", func(t *testing.T, item recorded) {
 		switch item.Name {
 		case "front_goes_first":
-			s.mu.Lock()
+			_, pending := s.listQueue(nil)
 			var ids []any
-			for _, e := range s.queue.list() {
+			for _, e := range pending {
 				ids = append(ids, e.id)
 			}
-			s.mu.Unlock()
 			want, _ := decodeAny(item.Value)
 			if d := m.differ(want, ids, "order"); d != "" {
 				t.Error(d)

@@ -28,6 +28,9 @@ import (
 // errHangs makes an operation of faultyStorage block until its context ends.
 var errHangs = errors.New("hangs")
 
+// errSlow makes an operation of faultyStorage fail after a second.
+var errSlow = errors.New("fails slowly")
+
 // faultyStorage is a database and a blob store that outlive servers. Its faults are keyed by a prefix
 // of "get KEY", "put KEY" or "commit".
 type faultyStorage struct {
@@ -51,6 +54,9 @@ func (s *faultyStorage) fault(ctx context.Context, operation string) (err error)
 	if errors.Is(err, errHangs) {
 		<-ctx.Done()
 		return ctx.Err()
+	}
+	if errors.Is(err, errSlow) {
+		time.Sleep(time.Second)
 	}
 	return err
 }

@@ -102,9 +102,9 @@ func (f *Folder) Retain(d Digest) {
 }
 
 // Release lets the next Collect delete a document. Its record must be known not to exist.
-// An empty digest and a nil Folder are ignored.
+// An empty digest is ignored.
 func (f *Folder) Release(d Digest) {
-	if f == nil || d == "" {
+	if d == "" {
 		return
 	}
 	f.mu.Lock()

@@ -1,0 +1,76 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io/fs"
+	"maps"
+	"slices"
+)
+
+// A node's output is delivered when the client has its "executed" message. Later attempts of the prompt
+// keep that output, and so does the history entry. Its files are therefore pinned until the prompt ends.
+
+// setDelivered records the delivered message of a node, or forgets it if executed is nil. d.mu is held.
+// Only the prompt's run calls it, so that run may read entry.delivered without the lock.
+func (d *driver) setDelivered(e *entry, node string, executed *object) {
+	d.demands.replacePins(resultFiles(e.delivered[node]), resultFiles(executed))
+	if e.delivered == nil {
+		e.delivered = map[string]*object{}
+	}
+	if e.delivered[node] = executed; executed == nil {
+		delete(e.delivered, node)
+	}
+}
+
+// forgetLostOutputs makes a run deliver the outputs again whose files are no longer stored, as after
+// the restore of a backup without results. The prompt would otherwise succeed without them.
+func (d *driver) forgetLostOutputs(e *entry) {
+	if d.files == nil || len(e.delivered) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(d.term, bodyTimeout)
+	defer cancel()
+	isLost := func(f FileRef) bool {
+		_, err := d.files.Stat(ctx, f)
+		return errors.Is(err, fs.ErrNotExist)
+	}
+	for _, node := range slices.Sorted(maps.Keys(e.delivered)) {
+		if slices.ContainsFunc(resultFiles(e.delivered[node]), isLost) {
+			d.log.Warn("a delivered result is no longer stored; delivering it again", "prompt_id", e.id, "node", node)
+			d.mu.Lock()
+			d.setDelivered(e, node, nil)
+			d.mu.Unlock()
+		}
+	}
+}
+
+// deliveredFiles returns the files of all delivered outputs of an entry. driver.mu is held.
+func deliveredFiles(e *entry) (files []FileRef) {
+	for _, executed := range e.delivered {
+		files = append(files, resultFiles(executed)...)
+	}
+	return files
+}
+
+// resultFiles returns the output and temp files that an "executed" message lists. The message may be nil.
+func resultFiles(executed *object) (files []FileRef) {
+	if executed == nil {
+		return nil
+	}
+	output, _ := readObject(firstOf(executed, "output")) //nolint:errcheck // a nil object is empty
+	for _, kind := range output.Members() {
+		items, _ := elements(kind.Value) //nolint:errcheck // only lists hold files
+		for _, item := range items {
+			o, _ := readObject(item) //nolint:errcheck // as above
+			if f, err := NewFileRef(cmp.Or(o.Text("type"), "output"), o.Text("subfolder"), o.Text("filename")); err == nil && f.Type != "input" {
+				files = append(files, f)
+			}
+		}
+	}
+	return files
+}
