@@ -51,7 +51,9 @@ func (b *bucket) List(ctx context.Context, prefix string, fn func(Info) error) e
 	}
 	c := startCall(ctx, b.cfg.Timeout)
 	defer c.end()
-	for found := range b.client.Client.ListObjectsIter(c.ctx, b.cfg.Bucket, minio.ListObjectsOptions{Prefix: b.cfg.Prefix + prefix, Recursive: true}) {
+	// The library asks for each object's owner by default, which makes a long listing slower.
+	options := minio.ListObjectsOptions{Prefix: b.cfg.Prefix + prefix, Recursive: true, FetchOwner: new(false)}
+	for found := range b.client.Client.ListObjectsIter(c.ctx, b.cfg.Bucket, options) {
 		if found.Err != nil {
 			return b.explain(c, prefix, found.Err)
 		}
