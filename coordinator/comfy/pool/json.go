@@ -22,13 +22,7 @@ func objectOf(members ...member) *object { return new(object).Merge(members...) 
 // parseObject parses one level of an object. The values share memory with raw.
 func parseObject(raw json.RawMessage) (*object, error) { return jsonobject.ParseLenient(raw) }
 
-func asText(raw json.RawMessage) (string, bool) {
-	if len(raw) == 0 || bytes.TrimSpace(raw)[0] != '"' {
-		return "", false
-	}
-	var s string
-	return s, json.Unmarshal(raw, &s) == nil
-}
+func asText(raw json.RawMessage) (string, bool) { return jsonobject.Unquote(raw) }
 
 // asList returns the elements of a JSON array, or nil and false.
 func asList(raw json.RawMessage) ([]json.RawMessage, bool) {

@@ -56,7 +56,8 @@ func ParseLenient[V ~[]byte](text V) (*Object[V], error) {
 }
 
 func parse[V ~[]byte](text V, utf8 jsontext.Options) (*Object[V], error) {
-	d := jsontext.NewDecoder(bytes.NewReader(text), jsontext.AllowDuplicateNames(true), utf8)
+	// The decoder reads a bytes.Buffer in place, whereas it copies from any other reader.
+	d := jsontext.NewDecoder(bytes.NewBuffer(text), jsontext.AllowDuplicateNames(true), utf8)
 	first, err := d.ReadToken()
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrNotObject, err)
@@ -120,11 +121,22 @@ func (o *Object[V]) Get(name string) (V, bool) {
 // lone surrogates become U+FFFD.
 func (o *Object[V]) Text(name string) string {
 	value, _ := o.Get(name)
-	var s string
-	if json.Unmarshal(value, &s) != nil {
-		return ""
-	}
+	s, _ := Unquote(value)
 	return s
+}
+
+// Unquote returns the string that value encodes, and whether it is a string. Invalid UTF-8 and lone
+// surrogates become U+FFFD.
+func Unquote(value []byte) (string, bool) {
+	if value = bytes.TrimSpace(value); len(value) == 0 || value[0] != '"' {
+		return "", false
+	}
+	if text, err := jsontext.AppendUnquote(nil, value); err == nil { // several times faster than Unmarshal
+		return string(text), true
+	}
+	var s string
+	err := json.Unmarshal(value, &s)
+	return s, err == nil
 }
 
 // Set replaces a member's value in place, or appends the member.

@@ -77,3 +77,16 @@ func TestNilIsEmpty(t *testing.T) {
 		t.Errorf("got %s, want one null member", got)
 	}
 }
+
+func TestUnquote(t *testing.T) {
+	for value, want := range map[string]string{`""`: "", ` "a\n\u00e9" `: "a\né", `"a\udc80"`: "a\ufffd", "\"a\xff\"": "a\ufffd"} {
+		if got, ok := Unquote([]byte(value)); !ok || got != want {
+			t.Errorf("Unquote(%q) = %q, %v; want %q", value, got, ok, want)
+		}
+	}
+	for _, value := range []string{"", " ", "null", "1", `["a"]`, `"a`, `"a" "b"`, `"\x"`} {
+		if got, ok := Unquote([]byte(value)); ok || got != "" {
+			t.Errorf("Unquote(%q) = %q, %v; want no string", value, got, ok)
+		}
+	}
+}
