@@ -25,7 +25,7 @@ const (
 	fileTrialTimeout = time.Minute
 )
 
-// job is one prompt of a file trial. A fault sets the flags of the jobs that it touches.
+// job is one prompt of a trial. A file fault sets the flags of the jobs that it touches.
 type job struct {
 	seed  int    // of its sampler
 	name  string // of its input file

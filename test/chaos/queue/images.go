@@ -58,13 +58,13 @@ func inputImage(label string) []byte { return labelledImage(label, 16<<10) }
 // results are larger than all later ones together, so that evicting them is enough for a full disk.
 func resultImage(seed int, input []byte) []byte {
 	size := 32 << 10
-	if seed < earlierBatchSeed {
+	if seed >= earlierSeed && seed < earlierBatchSeed {
 		size = 3 << 19 // more than one block of the coordinator's checksums
 	}
 	return labelledImage(fmt.Sprintf("seed %d, input %.8x", seed, sha256.Sum256(input)), size)
 }
 
-// render implements comfyworker.Config.Render for fileWorkflow.
+// render implements comfyworker.Config.Render for workflow and fileWorkflow.
 func render(nodes map[string]comfyworker.Node, loaded map[string][]byte) []byte {
 	seed, _ := strconv.Atoi(string(nodes["5"].Inputs["seed"])) // a wrong seed gives a wrong image
 	return resultImage(seed, loaded["9"])

@@ -41,7 +41,7 @@ type trial struct {
 	*farm
 	seed     uint64
 	ends     endCounter
-	accepted []string          // ids of the prompts that were answered with 200
+	accepted []*job            // the prompts that were answered with 200
 	entries  map[string]string // each prompt's history entry when it was first seen
 }
 
@@ -83,13 +83,16 @@ func (f *farm) try(ctx context.Context, seed uint64) (result, error) {
 
 func (t *trial) client() string { return fmt.Sprint("seed-", t.seed) }
 
+// job returns a prompt whose sampler seed no other prompt of the farm has.
+func (t *trial) job(index int) *job { return &job{seed: 100*int(t.seed) + index} } //nolint:gosec // any seed will do
+
 // submit sends a prompt until one is accepted. An attempt without an answer may run or not.
-func (t *trial) submit(ctx context.Context, index uint64) error {
-	body := fmt.Appendf(nil, `{"client_id": %q, "prompt": `+workflow+`}`, t.client(), 100*t.seed+index)
-	return retry(ctx, func() error {
-		id, err := t.api.submit(ctx, body)
-		if err == nil {
-			t.accepted = append(t.accepted, id)
+func (t *trial) submit(ctx context.Context, index int) error {
+	j := t.job(index)
+	body := fmt.Appendf(nil, `{"client_id": %q, "prompt": `+workflow+`}`, t.client(), j.seed)
+	return retry(ctx, func() (err error) {
+		if j.id, err = t.api.submit(ctx, body); err == nil {
+			t.accepted = append(t.accepted, j)
 		}
 		return err
 	})
@@ -97,15 +100,15 @@ func (t *trial) submit(ctx context.Context, index uint64) error {
 
 // submitAndFollow submits the remaining prompts, and waits until all accepted ones are in the history.
 func (t *trial) submitAndFollow(ctx context.Context) error {
-	for i := uint64(1); i < promptsPerSeed; i++ {
+	for i := 1; i < promptsPerSeed; i++ {
 		sleep(ctx, submitInterval)
 		if err := t.submit(ctx, i); err != nil {
 			return err
 		}
 	}
-	for _, id := range t.accepted {
-		if err := retry(ctx, func() (err error) { t.entries[id], err = t.api.historyEntry(ctx, id); return err }); err != nil {
-			return fmt.Errorf("prompt %s was lost: %w", id, err)
+	for _, j := range t.accepted {
+		if err := retry(ctx, func() (err error) { t.entries[j.id], err = t.api.historyEntry(ctx, j.id); return err }); err != nil {
+			return fmt.Errorf("prompt %s was lost: %w", j.id, err)
 		}
 	}
 	return nil
@@ -117,7 +120,7 @@ func (t *trial) prepareBatch(ctx context.Context) (func() error, error) {
 	if err := os.WriteFile(file, fmt.Appendf(nil, workflow, 0), 0o600); err != nil {
 		return nil, err
 	}
-	first := 100*t.seed + promptsPerSeed
+	first := t.job(promptsPerSeed).seed
 	args := []string{"comfy", "submit", file, "--seeds", fmt.Sprintf("%d..%d", first, first+batchSize-1)}
 	if _, err := t.cluster.Command(ctx, append(args, "--detach")...); err != nil {
 		return nil, err
@@ -127,7 +130,11 @@ func (t *trial) prepareBatch(ctx context.Context) (func() error, error) {
 		err := retry(ctx, func() error { _, err := t.cluster.Command(ctx, append(args, "--out", out)...); return err })
 		images, _ := filepath.Glob(filepath.Join(out, "[0-9]*.png")) // the pattern is valid
 		if err == nil && len(images) != batchSize {
-			err = fmt.Errorf("a batch of %d prompts delivered the images %v", batchSize, images)
+			return fmt.Errorf("a batch of %d prompts delivered the images %v", batchSize, images)
+		}
+		for i, image := range images {
+			content, missing := os.ReadFile(image)
+			err = errors.Join(err, t.job(promptsPerSeed+i).checkImage(content, missing, false))
 		}
 		return err
 	}, nil
@@ -136,16 +143,16 @@ func (t *trial) prepareBatch(ctx context.Context) (func() error, error) {
 // check waits for an empty queue, and then verifies that each accepted prompt ended once, with its image.
 func (t *trial) check(ctx context.Context) error {
 	err := t.api.awaitEmptyQueue(ctx)
-	for _, id := range t.accepted {
-		if problem := t.checkPrompt(ctx, id); problem != nil {
-			err = errors.Join(err, fmt.Errorf("prompt %s: %w", id, problem))
+	for _, j := range t.accepted {
+		if problem := t.checkPrompt(ctx, j); problem != nil {
+			err = errors.Join(err, fmt.Errorf("prompt %s: %w", j.id, problem))
 		}
 	}
 	return err
 }
 
-func (t *trial) checkPrompt(ctx context.Context, id string) error {
-	var now string
+func (t *trial) checkPrompt(ctx context.Context, j *job) error {
+	id, now := j.id, ""
 	if err := retry(ctx, func() (err error) { now, err = t.api.historyEntry(ctx, id); return err }); err != nil {
 		return err
 	}
@@ -156,6 +163,6 @@ func (t *trial) checkPrompt(ctx context.Context, id string) error {
 	if err := json.Unmarshal([]byte(now), &entry); err != nil || !entry.Status.Completed || len(entry.Outputs["8"].Images) != 1 {
 		return fmt.Errorf("it did not end with one image: %s", now)
 	}
-	_, err := t.api.call(ctx, http.MethodGet, "/view?type=output&filename="+url.QueryEscape(entry.Outputs["8"].Images[0].Filename), nil)
-	return err
+	content, err := t.api.call(ctx, http.MethodGet, "/view?type=output&filename="+url.QueryEscape(entry.Outputs["8"].Images[0].Filename), nil)
+	return j.checkImage(content, err, false)
 }
