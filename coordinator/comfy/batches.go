@@ -71,7 +71,9 @@ func (b *batches) wakeUp() {
 
 // restoreBatches reads the batches of an earlier server. It must run before the restored entries can start.
 func (r *batchRunner) restoreBatches(ctx context.Context, restored []*entry) error {
-	if err := r.batches.store.Load(ctx, r.records); err != nil {
+	if err := r.batches.store.Load(ctx, r.records); errors.Is(err, batchstore.ErrDamaged) {
+		r.log.Error("skipping batches whose records are damaged; a backup may have them", "error", err)
+	} else if err != nil {
 		return err
 	}
 	for _, e := range restored {

@@ -84,7 +84,8 @@ func (h *historyStore) restore(ctx context.Context, background *sync.WaitGroup) 
 		var stored storedOutcome
 		position, err := decodeRecord(historyPrefix, key, value, &stored)
 		if err != nil {
-			return err
+			h.store.log.Error("skipping a history entry whose record is damaged; a backup may have it", "error", err)
+			return nil
 		}
 		h.store.historyFolder.Retain(stored.Document)
 		h.next = position + 1

@@ -63,8 +63,12 @@ func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 	var states []promptcore.Record
 	err := s.records.List(ctx, promptsPrefix, func(key string, value []byte) error {
 		e, state, err := decodeEntry(key, value)
+		if err != nil {
+			s.log.Error("skipping a prompt whose record is damaged; a backup may have it", "error", err)
+			return nil
+		}
 		entries, states = append(entries, e), append(states, state)
-		return err
+		return nil
 	})
 	if err != nil {
 		return nil, err

@@ -82,7 +82,10 @@ func (s *Store) putOutput(ctx context.Context, key string, output batch.Output) 
 // Definition returns the definition that Create stored. The error matches blobstore.ErrNotFound or
 // ErrDamaged if a retry cannot help.
 func (s *Store) Definition(ctx context.Context, id string) ([]byte, error) {
-	h, _ := s.Header(id)
+	h, ok := s.Header(id)
+	if !ok { // the digest is unknown
+		return nil, fmt.Errorf("the record of batch %s is missing or %w", id, ErrDamaged)
+	}
 	definition, err := blobstore.GetBytes(ctx, s.blobs, definitionKey(id))
 	if err == nil && h.DefinitionDigest != "" && digestOf(definition) != h.DefinitionDigest {
 		return nil, fmt.Errorf("%s in %s is %w", definitionKey(id), s.blobs, ErrDamaged)

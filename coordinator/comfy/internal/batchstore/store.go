@@ -113,8 +113,9 @@ func New(write func(...records.Change) error, blobs blobstore.Store) *Store {
 	return &Store{write: write, blobs: blobs, batches: map[string]*state{}}
 }
 
-// Load reads the batches of earlier dispatchers. It reads no blob.
-func (s *Store) Load(ctx context.Context, from records.Store) error {
+// Load reads the batches of earlier dispatchers. It reads no blob. If the error matches ErrDamaged,
+// it has read all other batches.
+func (s *Store) Load(ctx context.Context, from records.Store) (damaged error) {
 	stored := map[string][]byte{}
 	err := from.List(ctx, recordPrefix, func(key string, value []byte) error {
 		stored[key] = slices.Clone(value)
@@ -131,7 +132,8 @@ func (s *Store) Load(ctx context.Context, from records.Store) error {
 		}
 		var h Header
 		if err := json.Unmarshal(value, &h); err != nil || recordPrefix+h.ID != name || h.Total < 0 || h.Total > batch.MaxPrompts {
-			return fmt.Errorf("the record %s is damaged; restore a backup", name)
+			damaged = errors.Join(damaged, fmt.Errorf("the record %s is %w", name, ErrDamaged))
+			continue
 		}
 		if h.IsTombstone {
 			s.garbage = append(s.garbage, h)
@@ -147,7 +149,7 @@ func (s *Store) Load(ctx context.Context, from records.Store) error {
 		b.applyCancellation()
 		s.batches[h.ID] = b
 	}
-	return nil
+	return damaged
 }
 
 func (b *state) applyCancellation() {
