@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/blobs"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -22,6 +23,8 @@ import (
 const (
 	// queueIDKey is the blob that holds the id of the store's queue.
 	queueIDKey = "queue/id"
+	// queueIDCopyKey holds that id with a checksum. 0.2.0-beta.2 ignores it.
+	queueIDCopyKey = "queue/id-copy"
 
 	firstRetry       = 100 * time.Millisecond
 	maxRetry         = 5 * time.Second
@@ -70,7 +73,24 @@ func queueID(ctx context.Context, s blobstore.Store, seed string) (string, error
 	if err != nil {
 		return "", fmt.Errorf("read the queue's id: %w", err)
 	}
-	return strings.TrimSpace(string(kept)), nil
+	id := strings.TrimSpace(string(kept))
+	return id, checkQueueID(ctx, s, id)
+}
+
+// checkQueueID compares an id with its copy, and stores that copy if it is missing or damaged. A damaged id
+// would open an empty queue, which would then delete the real queue's prompts and history as unused.
+func checkQueueID(ctx context.Context, s blobstore.Store, id string) error {
+	blob, err := blobstore.GetBytes(ctx, s, queueIDCopyKey)
+	if errors.Is(err, blobstore.ErrUnreachable) {
+		return err
+	}
+	switch copied, isIntact := blobcheck.Unseal(blob); {
+	case !isIntact:
+		_ = blobstore.PutBytes(ctx, s, queueIDCopyKey, blobcheck.Seal([]byte(id))) //nolint:errcheck // the next start tries again
+	case string(copied) != id:
+		return fmt.Errorf("%s in %s is damaged or was changed: write %s into it, or delete %s to use the queue %.40q", queueIDKey, s, copied, queueIDCopyKey, id)
+	}
+	return nil
 }
 
 // prepare returns the id of this coordinator's queue, once its blob store is usable.

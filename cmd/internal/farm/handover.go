@@ -39,6 +39,9 @@ func handOverQueue(ctx context.Context, folder, bucket blobstore.Store, inUse []
 		return fmt.Errorf("%s is new, but the cluster has a queue in another blob store: restart the coordinator that stores it with comfy.s3, "+
 			"or copy the former bucket; to start with an empty queue, upload a file %s with a new word to that path", bucket, queueIDKey)
 	case own != "" && own == shared: // the folder's blobs go stale, so it must never open this queue again
+		if err := folder.Delete(ctx, queueIDCopyKey); err != nil {
+			return err
+		}
 		return blobstore.PutBytes(ctx, folder, queueIDKey, []byte(strings.ToLower(rand.Text()[:12])))
 	case slices.Contains(inUse, own):
 		log.Warn("the bucket has a queue already, so this coordinator's former queue and history stay in its folder", "folder", folder.String())

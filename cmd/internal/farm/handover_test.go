@@ -42,3 +42,23 @@ func TestHandOverQueue(t *testing.T) {
 		t.Error("a second bucket got the queue without its blobs")
 	}
 }
+
+func TestDamagedQueueIDIsRefused(t *testing.T) {
+	ctx, folder := t.Context(), blobstore.NewMemory()
+	id, _ := queueID(ctx, folder, "seed")
+	blobstore.PutBytes(ctx, folder, queueIDKey, []byte("x"+id[1:]))
+	if _, err := queueID(ctx, folder, "seed"); err == nil || !strings.Contains(err.Error(), "write "+id) {
+		t.Fatalf("a damaged id: %v", err)
+	}
+	blobstore.PutBytes(ctx, folder, queueIDKey, []byte(id+"\n"))
+	blobstore.PutBytes(ctx, folder, queueIDCopyKey, []byte("damaged"))
+	if got, err := queueID(ctx, folder, "seed"); got != id || err != nil {
+		t.Fatalf("a damaged copy: %q, %v", got, err)
+	}
+	if err := handOverQueue(ctx, folder, blobstore.NewMemory(), []string{id}, slog.New(slog.DiscardHandler)); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := queueID(ctx, folder, "seed"); got == id || err != nil {
+		t.Errorf("the folder after a handover: %q, %v", got, err)
+	}
+}
