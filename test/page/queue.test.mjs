@@ -3,7 +3,9 @@
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
 import { readFileSync, writeFileSync } from "node:fs";
+import { createServer } from "node:http";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { promisify } from "node:util";
@@ -99,6 +101,92 @@ test("the queue of a real coordinator can be watched and controlled", async (t) 
   await page.locator(".queue-batches").getByText("Waiting", { exact: true }).waitFor();
   await confirm(page, "Resume the queue");
   await text(page, "2 prompts running");
+});
+
+/** Starts a minimal S3 service. It answers 500 for the keys that its member fails selects. */
+async function startBucket(t) {
+  const bucket = { objects: new Map(), fails: () => false };
+  const server = createServer(async (request, response) => {
+    const url = new URL(request.url, "http://bucket");
+    const key = decodeURIComponent(url.pathname).replace(/^\/farm\/?/, "");
+    const content = Buffer.concat(await request.toArray());
+    const send = (status, body = "") => {
+      const headers = { "Content-Length": Buffer.byteLength(body), ETag: '"1"' };
+      response.writeHead(status, { ...headers, "Last-Modified": new Date(0).toUTCString() }).end(body);
+    };
+    if (bucket.fails(key)) return send(500, "<Error><Code>InternalError</Code></Error>");
+    if (request.method === "PUT") bucket.objects.set(key, content);
+    if (request.method === "DELETE") bucket.objects.delete(key);
+    if (request.method === "PUT" || request.method === "DELETE") return send(request.method === "PUT" ? 200 : 204);
+    if (bucket.objects.has(key)) return send(200, bucket.objects.get(key));
+    return key ? send(404, "<Error><Code>NoSuchKey</Code></Error>") : send(200, "<ListBucketResult/>");
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  bucket.env = {
+    DISTORCH_COMFY_S3_BUCKET: "farm",
+    DISTORCH_COMFY_S3_ENDPOINT: `http://127.0.0.1:${server.address().port}`,
+    DISTORCH_COMFY_S3_REGION: "local",
+    AWS_ACCESS_KEY_ID: "test",
+    AWS_SECRET_ACCESS_KEY: "test",
+    NO_PROXY: "127.0.0.1",
+  };
+  return bucket;
+}
+
+test("the page and the command say why a real queue cannot advance", async (t) => {
+  const [api, bucket] = [await freeAddress(), await startBucket(t)];
+  const options = { machines: 0, coordinatorArgs: ["--comfy-listen", api], coordinatorEnv: bucket.env };
+  const cluster = await Cluster.start(options);
+  t.after(() => cluster.stop());
+  const page = await signIn(browser, cluster);
+  t.after(() => page.context().close());
+  await show(page, "#/queue");
+  await addWorkers(t, cluster, ["studio"]);
+  await text(page, "1 worker connected");
+  const wantReason = async (reason) => {
+    await page.locator(".troubles").getByText(reason).waitFor();
+    assert.match(await cluster.command("comfy", "queue"), reason);
+  };
+
+  await cluster.command("comfy", "queue", "pause");
+  for (const seed of [1, 2]) {
+    const prompt = readWorkflow();
+    Object.assign(prompt[3].inputs, { seed, steps: 1 });
+    const body = JSON.stringify({ prompt });
+    assert.equal((await fetch(`http://${api}/prompt`, { method: "POST", body })).status, 200);
+  }
+  await wantReason(/Resume it to start the waiting prompts/);
+
+  bucket.fails = () => true;
+  await cluster.command("comfy", "queue", "resume");
+  await wantReason(/2 prompts cannot continue: .*unreachable.* 500 InternalError/);
+  for (const list of [".queue-workers", ".queue-prompts"]) {
+    await page.locator(`${list} .bad`).getByText("It waits for storage").waitFor();
+  }
+  assert.equal(await page.getByText("Ends in").count(), 0);
+  await check(page, "queue-blocked");
+
+  bucket.fails = () => false;
+  await text(page, "The queue is empty");
+  assert.equal(await page.locator(".troubles").count(), 0);
+});
+
+test("each fault that blocks a prompt is marked", async (t) => {
+  const coordinator = await ScriptedCoordinator.start();
+  t.after(() => coordinator.stop());
+  const faults = ["no_worker", "storage_full", "storage_unreachable", "storage_error", "etcd_unavailable"];
+  const waiting = (reason, position) => [reason, { id: reason, state: "waiting", position, reason, why: `${reason}.` }];
+  const prompts = [waiting("unreadable"), ...["batch_paused", ...faults].map((reason, i) => waiting(reason, i + 1))];
+  const queue = { available: true, headline: "7 waiting.", waiting: 7, running: 0, troubles: [], shares: [] };
+  coordinator.objects = { queue: { queue }, worker: {}, batch: {}, prompt: Object.fromEntries(prompts) };
+  const page = await openPage(browser, coordinator.link("/queue"));
+  t.after(() => page.context().close());
+  await text(page, "batch_paused.");
+  assert.deepEqual(
+    await page.locator(".queue-prompts .bad").allInnerTexts(),
+    [...faults, "unreadable"].map((reason) => `${reason}.`),
+  );
 });
 
 test("large, troubled and unavailable queues are readable", async (t) => {

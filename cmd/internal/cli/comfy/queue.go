@@ -125,7 +125,11 @@ func printQueue(w io.Writer, q queueview.Queue) error {
 	if next := q.Next[:min(len(q.Next), maxQueueRows)]; len(next) > 0 {
 		p.Line("")
 		p.Table([]string{"POSITION", "PROMPT", "CLIENT", "BATCH", "ENDS IN", "REASON"}, cmdutil.Map(next, func(v queueview.Prompt) []string {
-			return []string{strconv.Itoa(v.Position), v.ID, v.Client, cmp.Or(v.Batch, "-"), formatExpected(v.Expected, q.Time), v.Why}
+			position := "-" // of a prompt that is set aside
+			if v.Position > 0 {
+				position = strconv.Itoa(v.Position)
+			}
+			return []string{position, v.ID, v.Client, cmp.Or(v.Batch, "-"), formatExpected(v.Expected, q.Time), v.Why}
 		}))
 		if more := q.Summary.Waiting - len(next); more > 0 {
 			p.Line("and %d more", more)

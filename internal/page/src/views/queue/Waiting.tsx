@@ -4,9 +4,9 @@
 import type { QueuePage, QueuePrompt } from "../../api.gen";
 import { replaceQuery } from "../../router";
 import { objects } from "../../state/live";
-import { Card, Failure, Loading, Name, Sentence } from "../../ui";
+import { Card, Failure, Loading, Name } from "../../ui";
 import { useFetched } from "../history/useFetched";
-import { CancelPrompt, count, Expected, Parameters, PromptName } from "./common";
+import { CancelPrompt, count, Expected, Parameters, PromptName, Reason } from "./common";
 
 const PAGE_SIZE = 10;
 
@@ -43,7 +43,8 @@ function PageButton({ label, from, to }: { label: string; from: number; to: numb
 
 /** The first page comes from the live objects, and so stays visible while the coordinator is unreachable. */
 function FirstPage() {
-  const prompts = [...objects.prompt.value.values()].sort((a, b) => (a.position ?? 0) - (b.position ?? 0));
+  const rank = (prompt: QueuePrompt) => prompt.position ?? Number.MAX_SAFE_INTEGER; // none while it is set aside
+  const prompts = [...objects.prompt.value.values()].sort((a, b) => rank(a) - rank(b));
   if (prompts.length === 0) return <Loading label="Waiting for the next forecast…" />;
   return <Prompts prompts={prompts.slice(0, PAGE_SIZE)} offset={0} />;
 }
@@ -71,9 +72,7 @@ function Prompts({ prompts, offset }: { prompts: QueuePrompt[]; offset: number }
           </div>
           <div class="queue-wide">
             <Parameters prompt={prompt} />
-            <p class={prompt.reason === "no_worker" ? "bad" : undefined}>
-              <Sentence text={prompt.why ?? ""} />
-            </p>
+            <Reason prompt={prompt} />
             {prompt.worker && (
               <small>
                 Expected on <Name name={prompt.worker} />

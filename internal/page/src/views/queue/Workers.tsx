@@ -5,7 +5,7 @@ import { useState } from "preact/hooks";
 import type { QueuePrompt, QueueWorker } from "../../api.gen";
 import { objects } from "../../state/live";
 import { Card, Name, Sentence, Status } from "../../ui";
-import { CancelPrompt, count, Expected, Parameters, PromptName } from "./common";
+import { CancelPrompt, count, Expected, Parameters, PromptName, Reason } from "./common";
 import { Preview } from "./Preview";
 
 /** Further workers are collapsed, because each running one fetches previews. */
@@ -92,6 +92,7 @@ function Running({ prompt }: { prompt: QueuePrompt }) {
           </div>
         </div>
         <Parameters prompt={prompt} />
+        <Reason prompt={prompt} />
         <div class="bar thin" aria-hidden="true">
           {step > 0 && <i class="queue-done" style={{ "--n": step }} />}
           {(step < steps || step === 0) && <i class="fill-free" style={{ "--n": Math.max(steps - step, 1) }} />}

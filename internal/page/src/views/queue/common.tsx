@@ -5,7 +5,7 @@ import type { ExpectedEnd, QueuePrompt } from "../../api.gen";
 import { clock, duration } from "../../format";
 import { request } from "../../state/api";
 import { now, objects } from "../../state/live";
-import { Action, Name } from "../../ui";
+import { Action, Name, Sentence } from "../../ui";
 
 /** Formats a count with thousands separators. */
 export function count(value: number): string {
@@ -54,6 +54,19 @@ export function PromptName({ prompt }: { prompt: QueuePrompt }) {
         <Name name={[prompt.client, batch].filter(Boolean).join(" · ")} />
       </small>
     </>
+  );
+}
+
+/** Reasons for which a prompt cannot advance until a fault is fixed. */
+const FAULTS = ["no_worker", "unreadable", "storage_full", "storage_unreachable", "storage_error", "etcd_unavailable"];
+
+/** Shows why a prompt waits, and marks a fault. It renders nothing for a prompt that runs normally. */
+export function Reason({ prompt }: { prompt: QueuePrompt }) {
+  if (!prompt.why) return null;
+  return (
+    <p class={FAULTS.includes(prompt.reason ?? "") ? "queue-reason bad" : "queue-reason"}>
+      <Sentence text={prompt.why} />
+    </p>
   );
 }
 
