@@ -317,7 +317,7 @@ func (s *replicaSet) candidates(spec *Spec, p *Plan) (plans []*Plan) {
 	trials := 0
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		if s.nodeProblem(spec, n, p.Barred) != "" {
+		if s.nodeProblem(spec, n, s.excludedNodes(spec, p)) != "" {
 			continue
 		}
 		for _, d := range n.computingDevices() {
@@ -342,7 +342,7 @@ func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *
 		return nil
 	}
 	out := draftPlan(spec, nil)
-	in, err := s.newInputs(&out, spec, s.withFailedLoaders(spec, p.Barred))
+	in, err := s.newInputs(&out, spec, s.withFailedLoaders(spec, s.excludedNodes(spec, p)))
 	if err != nil {
 		return nil
 	}

@@ -125,6 +125,32 @@ func TestReplicasAreAdded(t *testing.T) {
 	}
 }
 
+func TestReturnedPCGetsAReplica(t *testing.T) {
+	t.Parallel()
+	for name, leave := range map[string]func(*cluster){
+		"cordoned": func(c *cluster) { c.find("b").Cordoned = true },
+		"switched off": func(c *cluster) {
+			c.snapshot.Absent = []Barred{{Node: c.find("b").ID, Name: "b"}}
+			c.snapshot.Nodes = c.snapshot.Nodes[:1]
+		},
+	} {
+		c := newCluster()
+		c.snapshot.Replicas = true
+		c.addPCs("a", "b")
+		nodes := slices.Clone(c.snapshot.Nodes)
+		leave(c)
+		c.play(t, "+d")
+		if len(c.plan("d").Barred) != 1 {
+			t.Fatalf("%s: the plan does not record the missing PC: %v", name, c.plan("d").Barred)
+		}
+		c.snapshot.Nodes, c.snapshot.Absent = nodes, nil
+		c.setDemand("d", Demand{Ready: 4, Expected: 400})
+		if c.settle(t); c.replicaNodes("d") != "b" {
+			t.Errorf("%s while the model was loaded: replicas on %q, want b", name, c.replicaNodes("d"))
+		}
+	}
+}
+
 func TestReplicasEvictNothing(t *testing.T) {
 	t.Parallel()
 	c := newReplicaCluster(t)
