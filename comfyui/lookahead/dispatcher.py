@@ -24,7 +24,7 @@ from .channel import Message
 from .forecast import HERE, Forecast, Pace
 from .graph import Plan, Prompt
 from .local import Held
-from .machines import Demand, Machines, Survey
+from .machines import NODES_SECONDS, Demand, Machines, Survey
 from .pool import Job, Pool, backoff_seconds
 from .process import Child
 from .stamps import Stamper, Unrepeatable
@@ -280,6 +280,8 @@ class Dispatcher:
                 self._pool.warm_up(self.clock(), lambda: self._make_warm_up(latest))
             if self._pool.is_busy or self._window and machines.spare_count:
                 return BUSY_SECONDS
+            if self._window:  # a PC may join while no event comes, such as during a long step
+                return NODES_SECONDS
             return IDLE_SECONDS if self._pool else None
 
     def _find_item(self, entry: tuple[Any, ...]) -> Queued:

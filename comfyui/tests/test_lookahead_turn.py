@@ -136,6 +136,13 @@ class Dispatching(Case):
         self.receive("end")
         self.assertEqual(self.started(), ["2"])
 
+    def test_a_queue_without_a_second_pc_is_planned_again(self):
+        self.mock.read.return_value = machines.Machines()
+        self.start([self.prompt(1)])
+        self.assertEqual(self.dispatcher._plan(), machines.NODES_SECONDS)
+        self.queue.queue = []
+        self.assertIsNone(self.dispatcher._plan())
+
     def test_only_a_queue_starts_a_child(self):
         self.start([])
         self.dispatcher.record_step(self.dispatcher.running, "sampler", 1, 4, [])
