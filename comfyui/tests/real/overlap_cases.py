@@ -9,6 +9,7 @@ Usage: overlap_cases.py COMFYUI DISTORCH FOLDER [CASE ...]. All three results mu
 import asyncio
 import contextlib
 import importlib
+import itertools
 import json
 import logging
 import os
@@ -119,19 +120,28 @@ def write_models():
 
 
 class Household:
-    """Two equal agents. Agent b is stopped while a case runs on one agent."""
+    """Two equal agents. Between two cases, only one agent runs."""
 
     def __init__(self, cluster: Cluster):
         self.cluster, self.answers, self.on_answer = cluster, [], None
         engine = {"DISTORCH_AGENT_ENGINE": "torch", "DISTORCH_AGENT_TORCH_PYTHON": sys.executable}
         cluster.env.update(engine, DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all")
-        cluster.agent("a", "2GB")
+        self.pairs = ((f"a{n}", f"b{n}") for n in itertools.count())
+        self.start_new_agents(1)
         os.environ["DISTORCH_CONNECTION"] = cluster.connection("overlap")
         self.pack = importlib.import_module("comfyui")
         # Small models repay no replica, and on loopback the planner would use both agents for each forward.
         demand, spec = self.pack.replicas.demand, self.pack.cluster.Target._spec
         self.pack.replicas.demand = lambda target, ready, _, **rest: demand(target, ready, MANY_FORWARDS, **rest)
         self.pack.cluster.Target._spec = lambda *args: {**spec(*args), "split": "layers"}
+
+    def start_new_agents(self, count: int):
+        """Replaces the agents. Restarted ones would count as flapping, and running ones have learned unequal speeds."""
+        for name in list(self.cluster.agents):
+            self.cluster.stop_agent(name)
+        self.first, self.second = next(self.pairs)
+        for name in (self.first, self.second)[:count]:
+            self.cluster.agent(name, "2GB")
 
     def observe(self, run) -> list[torch.Tensor]:
         """Returns the tensors of a run, and keeps the metadata of its answers."""
@@ -152,33 +162,32 @@ class Household:
 
     def kill_once(self):
         self.on_answer = None
-        if (agent := self.cluster.agents.pop("b", None)) is not None:  # several threads may get here
+        if (agent := self.cluster.agents.pop(self.second, None)) is not None:  # several threads may get here
             agent.kill()
 
     def check(self, prepare, has_sizes: bool) -> str:
         """has_sizes is set for a list of images of different sizes, which may need a new plan."""
         self.cluster.undeploy_all()
-        self.cluster.stop_agent("b")  # a failed case may have left it running
+        self.cluster.stop_agent(self.second)  # a failed case may have left it running
         run, deferred = prepare(harness.Side(self.pack)), self.pack.deferred
         with mock.patch.object(deferred.pacing, "has_capacity", return_value=False):
             want, calls = self.observe(run), len(self.answers)
         assert all(t.isfinite().all() and t.std() > 0 for t in want), "the result is constant or not finite"
         self.cluster.undeploy_all()
-        for name in ("a", "b"):
-            self.cluster.reset_agent(name, "2GB")
+        self.start_new_agents(2)
         harness.assert_identical(self.observe(run), want, "in a new deployment")
         assert has_sizes or len({a["epoch"] for a in self.answers}) == 1, "a later tile or window needed a new plan"
         for _ in range(ATTEMPTS):
             harness.assert_identical(self.observe(run), want, "on two agents")
             assert len(self.answers) == calls, f"{len(self.answers)} forwards instead of {calls}"
-            if self.list_replicas() == {("a",), ("b",)}:
+            if self.list_replicas() == {(self.first,), (self.second,)}:
                 break
         else:
             raise AssertionError(f"the forwards ran on {self.list_replicas()}, not on two replicas")
         assert len({a["class"] for a in self.answers}) == 1, "the forwards have several numerics classes"
         self.on_answer = self.kill_once
         harness.assert_identical(self.observe(run), want, "after an agent was killed")
-        assert "b" not in self.cluster.agents, "no agent was killed"
+        assert self.second not in self.cluster.agents, "no agent was killed"
         return f"{calls} forwards"
 
 

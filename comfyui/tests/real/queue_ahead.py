@@ -195,11 +195,11 @@ class QueueAheadUnsupported(Base):
 class QueueAhead(Base):
     def setUp(self):
         super().setUp()
-        if not self.has_replica():
+        if not self.has_replicas(1):
             self.load_replicas(1)
 
-    def has_replica(self):
-        return any(len(self.world.cluster.plan_nodes(d["name"])) > 1 for d in self.world.cluster.deployments())
+    def has_replicas(self, count):
+        return any(len(self.world.cluster.plan_nodes(d["name"])) > count for d in self.world.cluster.deployments())
 
     def load_replicas(self, count, **options):
         """Loads replicas, and has ComfyUI measure their steps."""
@@ -209,6 +209,8 @@ class QueueAhead(Base):
         for prompts, wait in ((long, self.wait_for_machines), (usual, self.wait_for_results)):
             first, *_ = self.queue_behind_held(prompts)
             wait(count)
+            # For a few seconds, ComfyUI may still list the replicas of an earlier plan.
+            self.world.cluster.wait_until(f"{count} replicas", lambda: self.has_replicas(count))
             self.comfy.post("/queue", {"clear": True})
             self.release()
             self.image(first)
