@@ -31,7 +31,7 @@ const (
 // local folder is the only copy.
 //
 // Every blob has a local file, so listings and name conflicts include a blob that could not be downloaded.
-// Such a file is an empty placeholder without a checksum. A copy without a checksum is never served or
+// Such a file is empty and has no checksum. A copy without a checksum is never served or
 // uploaded: it is downloaded first.
 type mirror struct {
 	*disk
@@ -83,7 +83,7 @@ func (m mirror) dropStaleCopies(ctx context.Context) (map[string]blobstore.Info,
 	return missing, err
 }
 
-// prefetch gives each blob a placeholder, and downloads as many as prefetchTimeout allows.
+// prefetch gives each blob an empty local file, and downloads as many as prefetchTimeout allows.
 func (m mirror) prefetch(ctx context.Context, missing map[string]blobstore.Info) {
 	ctx, cancel := context.WithTimeout(ctx, prefetchTimeout)
 	defer cancel()
