@@ -28,8 +28,10 @@ import (
 // errHangs makes an operation of faultyStorage block until its context ends.
 var errHangs = errors.New("hangs")
 
-// errSlow makes an operation of faultyStorage fail after a second.
-var errSlow = errors.New("fails slowly")
+// lateError makes an operation of faultyStorage fail once the channel is closed.
+type lateError chan struct{}
+
+func (lateError) Error() string { return "fails late" }
 
 // faultyStorage is a database and a blob store that outlive servers. Its faults are keyed by a prefix
 // of "get KEY", "put KEY" or "commit".
@@ -55,8 +57,8 @@ func (s *faultyStorage) fault(ctx context.Context, operation string) (err error)
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	if errors.Is(err, errSlow) {
-		time.Sleep(time.Second)
+	if late, ok := errors.AsType[lateError](err); ok {
+		<-late
 	}
 	return err
 }

@@ -96,3 +96,39 @@ func TestAdoptedWorkerDoesNotReturn(t *testing.T) {
 		l.Release()
 	}
 }
+
+// A coordinator stops its pool and its runs at about the same time. If the pool is first, its runs must
+// stay adoptable instead of running again.
+func TestStoppingThePoolLosesNoWorker(t *testing.T) { simulate(t, testStoppingThePoolLosesNoWorker) }
+
+func testStoppingThePoolLosesNoWorker(t *testing.T) {
+	w := scripted(t, comfyworker.Config{Node: func(ctx context.Context, _ comfyworker.Node, _ int) error {
+		<-ctx.Done()
+		return ctx.Err()
+	}})
+	p, err := New(Config{Dir: t.TempDir(), Workers: func(ctx context.Context, fn func([]Registration)) error {
+		fn([]Registration{{Name: "a", URL: w.URL()}})
+		<-ctx.Done()
+		return nil
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	poolCtx, stopPool := context.WithCancel(testContext(t))
+	defer stopPool()
+	go p.Run(poolCtx)
+	eventually(t, p, "the worker answers", func() bool { return len(p.living()) == 1 })
+	journal := &testJournal{prompt: prompted(t, "p", basic)}
+	journal.on = func(comfy.Message) { stopPool() }
+	l, err := p.Reserve(journal.prompt)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Release()
+	defer p.http.CloseIdleConnections()
+	ctx, stop := context.WithTimeout(testContext(t), time.Second)
+	defer stop()
+	if err := l.Run(ctx, journal); !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("the run ended with %v", err)
+	}
+}

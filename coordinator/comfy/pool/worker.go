@@ -90,14 +90,15 @@ func (w *worker) run(ctx context.Context) error {
 	}
 }
 
-// down records that a worker does not answer.
+// down records that a worker does not answer. final means that it was removed, or that the pool stops.
+// A pool that stops does not count its workers as gone, because the next pool adopts their runs.
 func (w *worker) down(err error, final bool) {
 	p := w.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	wasLive, wasConnecting := w.live, w.session == 0 && w.problem == ""
 	w.live = false
-	w.refused = final || errors.Is(err, syscall.ECONNREFUSED)
+	w.refused = final && p.workers[w.registration.Name] != w || errors.Is(err, syscall.ECONNREFUSED)
 	if err != nil {
 		w.problem = err.Error()
 	}
