@@ -115,8 +115,8 @@ distorch backup --last 14 /mnt/backups`,
 			return err
 		}
 		if file == "-" {
-			_, err := backup.WriteContents(cmd.Context(), dir, contents, env.Version, time.Now(), env.Stdout, log)
-			return err
+			about, err := backup.WriteContents(cmd.Context(), dir, contents, env.Version, time.Now(), env.Stdout, log)
+			return cmp.Or(err, checkComplete(about))
 		}
 		if *last > 0 {
 			if file, err = nextBackupPath(file, time.Now()); err != nil {
@@ -136,9 +136,18 @@ distorch backup --last 14 /mnt/backups`,
 		}
 		v := backupView{File: file, Cluster: about.Cluster, Node: about.Node, Name: about.Node, NodeID: about.NodeID, Coordinator: about.Coordinator, State: about.State}
 		v.Notes = backupNotes(about)
-		return writeBackup(env, *format, v, fmt.Sprintf("%s: cluster %s, %s\n", file, about.Cluster, describeBackup(about)))
+		err = writeBackup(env, *format, v, fmt.Sprintf("%s: cluster %s, %s\n", file, about.Cluster, describeBackup(about)))
+		return cmp.Or(err, checkComplete(about))
 	}
 	return cmd
+}
+
+// checkComplete returns an error if a backup lacks unreadable files, so that a scheduled backup does not look successful.
+func checkComplete(about backup.About) error {
+	if about.UnreadableBlobs == 0 {
+		return nil
+	}
+	return fmt.Errorf("the backup was written without %d unreadable files or folders of the ComfyUI API, which the log names; check the disk, and repair or delete them", about.UnreadableBlobs)
 }
 
 // backupNotes returns what the user must know about a new backup, above all the parts that it lacks.
@@ -157,9 +166,6 @@ func backupNotes(about backup.About) (notes []string) {
 	}
 	if about.DamagedBlobs > 0 {
 		notes = append(notes, fmt.Sprintf("damaged files of the ComfyUI API: %d; a restore does not repair them, so check the disk and keep an older backup", about.DamagedBlobs))
-	}
-	if about.UnreadableBlobs > 0 {
-		notes = append(notes, fmt.Sprintf("unreadable files of the ComfyUI API are left out: %d; check the disk, because --last deletes no backup until they are gone", about.UnreadableBlobs))
 	}
 	if about.Coordinator {
 		notes = append(notes, "this file gives full control of the cluster; keep it where only you can read it")

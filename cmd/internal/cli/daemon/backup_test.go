@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/cmd/internal/backup"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 )
 
@@ -45,5 +46,14 @@ func TestLastBackups(t *testing.T) {
 	}
 	if _, err := nextBackupPath(filepath.Join(dir, "notes.txt"), day); cmdutil.ExitCode(err) != cmdutil.ExitUsage {
 		t.Errorf("a file as folder: %v", err)
+	}
+}
+
+func TestIncompleteBackupIsAnError(t *testing.T) {
+	if err := checkComplete(backup.About{DamagedBlobs: 1}); err != nil {
+		t.Errorf("a backup that has every file: %v", err)
+	}
+	if checkComplete(backup.About{UnreadableBlobs: 1}) == nil {
+		t.Error("a backup without an unreadable file counts as complete")
 	}
 }
