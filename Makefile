@@ -199,7 +199,7 @@ test-image: $(BIN)/distorch ## the container image: its program run from nothing
 
 test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root), and 28 on the queue
 	$(GO) run ./test/chaos -seeds 1-37 -again -where-possible $(CHAOSFLAGS)
-	$(GO) run ./test/chaos/queue -distorch $(BIN)/distorch-chaos -last 14 -farms 2
+	$(GO) run ./test/chaos/queue -distorch $(BIN)/distorch-chaos -last 14 -farms 4
 
 chaos-queue: $(BIN)/distorch ## 200 process faults and 200 file faults while ComfyUI's API has prompts queued and running (Linux)
 	$(GO) run ./test/chaos/queue $(CHAOSFLAGS)

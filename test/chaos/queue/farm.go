@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
@@ -70,7 +71,7 @@ func startFarm(ctx context.Context, binary string, needsRAMDisk bool) (_ *farm, 
 		if cfg.Listen, err = cluster.FreeAddress(ctx); err != nil {
 			return nil, err
 		}
-		if f.workers[i], err = comfyworker.Start(cfg); err != nil {
+		if f.workers[i], err = startWhenPortIsFree(ctx, func() (*comfyworker.Worker, error) { return comfyworker.Start(cfg) }); err != nil {
 			return nil, err
 		}
 		if _, err := f.cluster.Command(ctx, "comfy", "add", f.workers[i].URL(), "--name", fmt.Sprint("worker-", i+1)); err != nil {
@@ -166,16 +167,32 @@ func killWorker(ctx context.Context, f *farm, random *rand.Rand) error {
 	i := random.IntN(workerCount)
 	f.workers[i].Kill()
 	sleepUpTo(ctx, random, 300*time.Millisecond)
-	return f.restartWorker(i)
+	return f.restartWorker(ctx, i)
 }
 
 // restartWorker starts a killed worker again, without its files.
-func (f *farm) restartWorker(i int) error {
-	w, err := comfyworker.Restart(f.workerConfig(i), f.workers[i].Address())
+func (f *farm) restartWorker(ctx context.Context, i int) error {
+	w, err := startWhenPortIsFree(ctx, func() (*comfyworker.Worker, error) {
+		return comfyworker.Restart(f.workerConfig(i), f.workers[i].Address())
+	})
 	if err == nil {
 		f.workers[i] = w
 	}
 	return err
+}
+
+// startWhenPortIsFree repeats start while its port is in use, for up to 5 s. A child process of another farm
+// holds copies of this process's listeners between its fork and its exec, even of one that is closed meanwhile.
+func startWhenPortIsFree(ctx context.Context, start func() (*comfyworker.Worker, error)) (*comfyworker.Worker, error) {
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	for {
+		w, err := start()
+		if !errors.Is(err, syscall.EADDRINUSE) || ctx.Err() != nil {
+			return w, err
+		}
+		sleep(ctx, retryInterval)
+	}
 }
 
 func sleepUpTo(ctx context.Context, random *rand.Rand, longest time.Duration) {

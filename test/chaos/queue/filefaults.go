@@ -68,10 +68,10 @@ func fileFaults() []fileFault {
 }
 
 // resetWorkers restarts every worker without files, so that it reuses the names of its results.
-func (t *fileTrial) resetWorkers(context.Context) (err error) {
+func (t *fileTrial) resetWorkers(ctx context.Context) (err error) {
 	for i, w := range t.workers {
 		w.Kill()
-		err = errors.Join(err, t.restartWorker(i))
+		err = errors.Join(err, t.restartWorker(ctx, i))
 	}
 	return err
 }
