@@ -91,6 +91,9 @@ func (w Workflow) traceSeed(seed Input, isVaried func(Input) bool) ([]Input, err
 		return nil, nil
 	case hasSeed: // The switch may select the fixed value.
 	case len(constants) == 1 && w.isSeedSource(constants[0].Node, first):
+		if size, ok := w.findSizeBelow(constants[0].Node); ok {
+			return nil, fmt.Errorf("seeds: input %s comes from node %s, which also sets %s; give the seed a node of its own, or type a number into that input", seed, w.describe(constants[0].Node), size)
+		}
 		return constants, nil
 	case len(constants) == 0 && hasVaried:
 		return nil, nil
@@ -168,6 +171,28 @@ func (w Workflow) isSeedSource(primitive, direct string) bool {
 		}
 		return false
 	})
+}
+
+// findSizeBelow returns an input for a size or a count that depends on a node, other than through a seed.
+func (w Workflow) findSizeBelow(id string) (Input, bool) {
+	consumers := map[string][]Input{}
+	for _, node := range w.IDs() {
+		for _, name := range slices.Sorted(maps.Keys(w[node].Inputs)) {
+			if in, value := (Input{node, name}), w[node].Inputs[name]; IsLink(value) && !w.isSeed(in) {
+				consumers[source(value)] = append(consumers[source(value)], in)
+			}
+		}
+	}
+	for ids := []string{id}; len(ids) > 0; ids = ids[1:] {
+		for _, in := range consumers[ids[0]] {
+			if sizeName.MatchString(in.Name) {
+				return in, true
+			}
+			ids = append(ids, in.Node)
+		}
+		delete(consumers, ids[0])
+	}
+	return Input{}, false
 }
 
 // sizeName matches inputs that take a size or a count.
