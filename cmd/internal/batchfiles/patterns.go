@@ -17,7 +17,8 @@ var digits = regexp.MustCompile(`[0-9]+`)
 
 // ListFiles returns the files in a folder, or those that match a pattern with * and ?, in natural order.
 // Both kinds of slash separate folders, and patterns ignore case, on every system. Brackets stand for
-// themselves. Hidden files are left out, and a folder yields only its media if it has any.
+// themselves, and ** for any number of folders. Hidden files are left out, and a folder yields only its
+// media if it has any.
 func ListFiles(pattern string) []string {
 	pattern = filepath.FromSlash(strings.ReplaceAll(pattern, `\`, "/"))
 	var paths []string
@@ -37,7 +38,7 @@ func ListFiles(pattern string) []string {
 		})
 	}
 	slices.SortFunc(paths, func(a, b string) int { return cmp.Or(strings.Compare(keys[a], keys[b]), strings.Compare(a, b)) })
-	return paths
+	return slices.Compact(paths)
 }
 
 // IsPattern reports whether a path has a wildcard.
@@ -61,6 +62,12 @@ func matchPaths(pattern string) (paths []string) {
 	if !IsPattern(pattern) || filepath.Dir(pattern) == pattern {
 		return []string{pattern}
 	}
+	if filepath.Base(pattern) == "**" {
+		for _, dir := range matchPaths(filepath.Dir(pattern)) {
+			paths = append(paths, listTree(dir)...)
+		}
+		return paths
+	}
 	wildcards := strings.NewReplacer(`\*`, ".*", `\?`, ".")
 	matches, err := regexp.Compile("(?is)^" + wildcards.Replace(regexp.QuoteMeta(filepath.Base(pattern))) + "$")
 	if err != nil { // The pattern is not UTF-8.
@@ -72,6 +79,22 @@ func matchPaths(pattern string) (paths []string) {
 			if matches.MatchString(entry.Name()) && !isHidden(entry) {
 				paths = append(paths, filepath.Join(dir, entry.Name()))
 			}
+		}
+	}
+	return paths
+}
+
+// listTree returns a path and everything below it that is not hidden. It follows no link below that path.
+func listTree(root string) []string {
+	paths := []string{root}
+	entries, _ := os.ReadDir(root) //nolint:errcheck // A file or a missing folder has nothing below it.
+	for _, entry := range entries {
+		switch path := filepath.Join(root, entry.Name()); {
+		case isHidden(entry):
+		case entry.IsDir():
+			paths = append(paths, listTree(path)...)
+		default:
+			paths = append(paths, path)
 		}
 	}
 	return paths

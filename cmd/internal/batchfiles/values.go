@@ -54,6 +54,9 @@ func ParseFile(name string, content []byte, input string) (values []Value, warni
 	if bytes.HasPrefix(content, []byte("PK\x03\x04")) || bytes.HasPrefix(content, []byte("\xd0\xcf\x11\xe0")) || bytes.HasPrefix(content, []byte(`{\rtf`)) {
 		return nil, "", errors.New("this is a spreadsheet or a formatted document; save it as CSV or as plain text")
 	}
+	if IsMedia(name) {
+		return nil, "", errors.New("this is not a list of values; to use the file itself, leave out the @")
+	}
 	text, err := plaintext.Decode(content)
 	if err != nil && isWindows1252(content) {
 		if content, err = charmap.Windows1252.NewDecoder().Bytes(content); err == nil {
