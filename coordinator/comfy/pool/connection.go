@@ -96,13 +96,16 @@ func ConnectPack(ctx context.Context, worker, url string, connection func(contex
 	defer t.CloseIdleConnections()
 	to := api{base: url, http: newClient(t)}
 	loader, err := to.packLoader(ctx)
+	if err == nil && loader != nil && !needsLine(loader) { // The first request makes the pack check its line again.
+		loader, err = to.packLoader(ctx)
+	}
 	switch {
 	case err != nil:
 		return "" // the pool tries again
 	case loader == nil:
 		return "it has no distorch node pack, so it runs only its own models; `distorch comfy install DIR` on its machine installs one"
 	case !needsLine(loader):
-		return ProbePack(ctx, worker, url)
+		return connectionProblem(worker, loader)
 	}
 	if err := sendLine(ctx, to, connection); err != nil {
 		return err.Error()

@@ -8,7 +8,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/distorch/distorch/internal/testing/comfyworker"
@@ -36,6 +40,24 @@ func TestConnectPack(t *testing.T) {
 		if got := c.worker.Connection(); got != c.line || (problem == "") != (c.problem == "") || !strings.Contains(problem, c.problem) {
 			t.Errorf("%s: it got the line %q, with the problem %q", name, got, problem)
 		}
+	}
+}
+
+func TestPackThatHasNotNoticedARevocationIsConnected(t *testing.T) {
+	before, after := packed(t, comfyworker.Config{}, "flux.safetensors"), unconnected(t, releasedRefusedLine)
+	var requests atomic.Int32
+	server := httptest.NewServer(&httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) {
+		worker := after
+		if requests.Add(1) == 1 {
+			worker = before
+		}
+		target, _ := url.Parse(worker.URL())
+		r.SetURL(target)
+	}})
+	defer server.Close()
+	problem := ConnectPack(t.Context(), "den", server.URL, func(context.Context) (string, error) { return "line", nil })
+	if got := after.Connection(); got != "line" || problem != "" {
+		t.Errorf("it got the line %q, with the problem %q", got, problem)
 	}
 }
 
