@@ -39,8 +39,8 @@ func testComfyWorkerJoinsWithItsAgent(t *testing.T) {
 	}
 	added := startWorker("")
 	answer, err := control.AddComfyWorker(t.Context(), &pb.AddComfyWorkerRequest{Name: "attic", Url: added.URL()})
-	if err != nil || answer.Worker.Problem != "" || added.Connection() != joined.Connection() {
-		t.Errorf("`comfy add` did not give its worker the same line: %v, %v", answer, err)
+	if err != nil || answer.Worker.Problem != "" || added.Connection() == "" || added.Connection() == joined.Connection() {
+		t.Errorf("`comfy add` did not give its worker a line of its own: %v, %v", answer, err)
 	}
 
 	agent.stop()
