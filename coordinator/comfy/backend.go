@@ -200,9 +200,9 @@ func (e *NoWorkerError) Error() string {
 		return (&NoWorkerError{Classes: e.Classes}).Error() + ". The prompt cannot be split among workers: " + e.Reason
 	}
 	if len(e.Classes) == 0 {
-		return "no ComfyUI worker is available; add one with `distorch comfy add URL`"
+		return "no ComfyUI worker is available; add one with `distorch comfy add URL`, or start one that `distorch comfy list` shows as unreachable"
 	}
-	return "no ComfyUI worker has " + strings.Join(e.Classes, ", ") + "; add one that does with `distorch comfy add URL`"
+	return "no ComfyUI worker has " + strings.Join(e.Classes, ", ") + "; add one that does with `distorch comfy add URL`, or start one that `distorch comfy list` shows as unreachable"
 }
 
 // PromptError is a prompt that a worker refused or that failed in a node.

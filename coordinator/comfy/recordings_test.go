@@ -158,7 +158,7 @@ func replayErrors(t *testing.T, l ledger) {
 	l.each(t, "prompt-errors", func(t *testing.T, item recorded) {
 		if deviations["prompt-errors/"+item.Name] != "" {
 			item.Response.Body = bytes.Replace(item.Response.Body, []byte("Node ID '#7'"),
-				[]byte("Node ID '#7': no ComfyUI worker has NoSuchNode; add one that does with `distorch comfy add URL`"), 1)
+				[]byte("Node ID '#7': no ComfyUI worker has NoSuchNode; add one that does with `distorch comfy add URL`, or start one that `distorch comfy list` shows as unreachable"), 1)
 		}
 		replay(t, base, item, &marks{map[string]string{"<seed>": "1"}})
 	})

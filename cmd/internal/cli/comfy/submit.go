@@ -136,7 +136,7 @@ func (o submitOptions) report(env *cmdutil.Env, d *download) error {
 	case s.Done < s.Total:
 		return fmt.Errorf("%d of %d prompts failed or were cancelled; to run them again, use `distorch comfy batches retry %s` and repeat this command", s.Total-s.Done, s.Total, output.Clean(s.ID))
 	case d.missing > 0:
-		return fmt.Errorf("the files of %s are damaged or no longer stored, and %s has the reasons; if repeating this command does not help, run the batch again with a new --key", cmdutil.Pluralize(d.missing, "prompt"), batchfiles.TableName)
+		return fmt.Errorf("the files of %s are damaged or no longer stored, and %s has the reasons; if repeating this command does not help, run the batch again with a new --key and another --out", cmdutil.Pluralize(d.missing, "prompt"), batchfiles.TableName)
 	}
 	return nil
 }
