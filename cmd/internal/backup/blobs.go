@@ -209,10 +209,24 @@ func (s *Staged) staleState(to identity.Dir) (paths []string) {
 	return paths
 }
 
+// markRestored tells the pool that the staged store may lack names that were given out after the backup.
+func (s *Staged) markRestored() error {
+	folder := filepath.Join(s.Dir.Path(), blobs.Folder, filepath.FromSlash(blobcheck.TombstonePrefix), "output")
+	if err := os.MkdirAll(folder, 0o700); err != nil {
+		return err
+	}
+	return os.WriteFile(filepath.Join(folder, blobcheck.RestoredName), nil, 0o600)
+}
+
 // adoptBlobs moves the staged blobs into the data directory. Uploads, results and workflows that are there stay.
 func (s *Staged) adoptBlobs(to identity.Dir) error {
 	if !exists(filepath.Join(s.Dir.Path(), blobs.Folder)) {
 		return nil
+	}
+	if !exists(filepath.Join(to.Path(), blobs.Folder, "files")) {
+		if err := s.markRestored(); err != nil {
+			return err
+		}
 	}
 	return fs.WalkDir(os.DirFS(s.Dir.Path()), blobs.Folder, func(name string, entry fs.DirEntry, err error) error {
 		target := filepath.Join(to.Path(), name)

@@ -47,6 +47,19 @@ func TestDamageSurvivesARestore(t *testing.T) {
 	}
 }
 
+func TestOnlyARebuiltStoreIsMarked(t *testing.T) {
+	stored := map[string]string{"comfy/files/output/a_00001_.png": "a"}
+	for name, present := range map[string]map[string]string{"empty": nil, "with its files": stored} {
+		file, _ := backupOf(t, withFiles(t, stored), WithResults)
+		to := withFiles(t, present)
+		restoreInto(t, to, file)
+		_, err := os.Stat(filepath.Join(to.Path(), "comfy", blobcheck.TombstonePrefix, "output", blobcheck.RestoredName))
+		if isMarked := err == nil; isMarked != (present == nil) {
+			t.Errorf("a directory %s: marked %v", name, isMarked)
+		}
+	}
+}
+
 // badSectors is a store in which some blobs open, but cannot be read.
 type badSectors struct {
 	blobstore.Store

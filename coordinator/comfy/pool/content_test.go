@@ -20,6 +20,7 @@ import (
 	"testing/iotest"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
@@ -193,6 +194,20 @@ func TestMissingResultIsNeitherReplacedNorReused(t *testing.T) {
 	again, _, err := ran(t, p, prompted(t, "2", basic)) // the worker's cache still names that file
 	if err != nil || again.image() == h.image() || !strings.HasPrefix(imageOf(t, p, again), pngSignature) {
 		t.Errorf("the cached prompt gave %v (%v)", again.image(), err)
+	}
+}
+
+func TestRestoredStoreServesNoNumberedResultOfAWorker(t *testing.T) {
+	w, blobs := scripted(t, comfyworker.Config{}), blobFolder(t, t.TempDir())
+	if err := blobstore.PutBytes(t.Context(), blobs, blobcheck.TombstonePrefix+"output/"+blobcheck.RestoredName, nil); err != nil {
+		t.Fatal(err)
+	}
+	p := started(t, Config{Blobs: blobs}, w)
+	for name, want := range map[string]int{"later_00002_.png": http.StatusNotFound, "own.png": http.StatusOK} {
+		w.Put("output", "", name, []byte("the worker's"))
+		if status, _ := viewed(t, p, comfy.View{File: file{Type: kindOutput, Name: name}}); status != want {
+			t.Errorf("%s: status %d, want %d", name, status, want)
+		}
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
@@ -81,13 +82,15 @@ func (s *fileStore) wasUsed(f file) bool {
 
 // isIssued reports whether the farm may have given the name out, so that a worker's file of that name must not
 // stand in for it. That holds for a whole series, because a restored backup does not know its later numbers.
+// A store that was rebuilt from a backup lacks later series too, so there it holds for every numbered result.
 // It never waits for the store.
 func (s *fileStore) isIssued(f file) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	before, _, _, isNumbered := numbered(f.Name)
 	_, isKnown := s.series[counter(f, before)]
-	return s.wasUsed(f) || isNumbered && isKnown || !s.isIndexed[f.Type]
+	mayBeForgotten := f.Type != kindInput && s.tombstones.has(file{Type: kindOutput, Name: blobcheck.RestoredName})
+	return s.wasUsed(f) || isNumbered && (isKnown || mayBeForgotten) || !s.isIndexed[f.Type]
 }
 
 // checkIssued is isIssued, but also finds a result whose blob vanished from a bucket before this process started.

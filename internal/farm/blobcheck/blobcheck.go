@@ -31,6 +31,9 @@ const (
 	RecordPrefix = filesPrefix + "records/"
 	// TombstonePrefix is where the pool records the names of files that are gone, so that it never reuses them.
 	TombstonePrefix = filesPrefix + "evicted/"
+	// RestoredName is the name of an output whose tombstone marks a store that was rebuilt from a backup. Such
+	// a store does not know the names that were given out after the backup.
+	RestoredName = "distorch-restored"
 )
 
 // FileName returns the part of an upload's or a result's key that follows RecordPrefix and TombstonePrefix
