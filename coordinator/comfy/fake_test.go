@@ -11,6 +11,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -295,12 +296,28 @@ func serveOn(on context.Context, t testing.TB, cfg Config) (*Server, string) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	go func() { done <- s.Run(ctx, l) }()
+	isServing, stopWaiting := context.WithCancel(ctx)
+	go func() {
+		defer stopWaiting()
+		done <- s.Run(ctx, watchedListener{l, stopWaiting})
+	}()
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
 	})
+	<-isServing.Done() // FarmHandler must not be used before the queue is ready.
 	return s, "http://" + l.Addr().String()
+}
+
+// watchedListener reports each call of Accept.
+type watchedListener struct {
+	net.Listener
+	onAccept func()
+}
+
+func (l watchedListener) Accept() (net.Conn, error) {
+	l.onAccept()
+	return l.Listener.Accept()
 }

@@ -64,7 +64,9 @@ func newTimedFarm(t *testing.T, cfg Config, workers ...*timedWorker) *timedFarm 
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
-	running.Go(func() { _ = f.server.RunQueue(ctx, func() {}) })
+	ready := make(chan struct{})
+	running.Go(func() { _ = f.server.RunQueue(ctx, func() { close(ready) }) })
+	<-ready
 	f.stop = func() { cancel(); running.Wait() }
 	t.Cleanup(f.stop)
 	synctest.Wait()
