@@ -77,12 +77,12 @@ func (a blobArchiver) addBlobs(ctx context.Context, contents Contents) error {
 	var omitted []blobstore.Info
 	for _, prefix := range blobPrefixes() {
 		err := blobstore.ListReadable(ctx, a.store, prefix, func(info blobstore.Info) error {
-			if contents == WithoutResults && (strings.HasPrefix(info.Key, "files/output/") || strings.HasPrefix(info.Key, "files/temp/")) {
+			if name, isFile := blobcheck.FileName(info.Key); contents == WithoutResults && isFile && blobcheck.IsResult(name) {
 				omitted = append(omitted, info)
 				a.about.OmittedResultBytes += info.Size
 				return nil
 			}
-			if contents == WithoutResults && (strings.HasPrefix(info.Key, "files/records/output/") || strings.HasPrefix(info.Key, "files/records/temp/")) {
+			if name, isRecord := strings.CutPrefix(info.Key, blobcheck.RecordPrefix); contents == WithoutResults && isRecord && blobcheck.IsResult(name) {
 				return nil // the digests of the omitted results
 			}
 			return a.addVerified(ctx, info)
@@ -223,7 +223,7 @@ func (s *Staged) adoptBlobs(to identity.Dir) error {
 	if !exists(filepath.Join(s.Dir.Path(), blobs.Folder)) {
 		return nil
 	}
-	if !exists(filepath.Join(to.Path(), blobs.Folder, "files")) {
+	if !exists(filepath.Join(to.Path(), blobs.Folder, blobstore.FilesPrefix)) {
 		if err := s.markRestored(); err != nil {
 			return err
 		}

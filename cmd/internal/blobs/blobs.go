@@ -27,11 +27,11 @@ const identityPrefix = "queue/"
 // QueuePrefixes returns the prefixes of the blobs that belong to the cluster's records. Bodies come
 // early, because a running coordinator deletes them while a backup is written.
 func QueuePrefixes() []string {
-	return []string{identityPrefix, "bodies/", "history/", "batches/", "times/"}
+	return []string{identityPrefix, blobstore.BodyPrefix, blobstore.HistoryPrefix, blobstore.BatchPrefix, "times/"}
 }
 
 // UserPrefixes returns the prefixes of the blobs that belong to the user, and so outlive the cluster.
-func UserPrefixes() []string { return []string{"files/", blobstore.UserPrefix} }
+func UserPrefixes() []string { return []string{blobstore.FilesPrefix, blobstore.UserPrefix} }
 
 // ClusterState returns the names in Folder that are invalid in any other cluster.
 func ClusterState() []string {

@@ -26,11 +26,12 @@ import (
 )
 
 const (
-	filesPrefix = "files/"
 	// RecordPrefix starts the keys of the records that hold the digest and the owner of each upload and result.
-	RecordPrefix = filesPrefix + "records/"
+	RecordPrefix = blobstore.FilesPrefix + blobstore.RecordFolder
 	// TombstonePrefix is where the pool records the names of files that are gone, so that it never reuses them.
-	TombstonePrefix = filesPrefix + "evicted/"
+	TombstonePrefix = blobstore.FilesPrefix + blobstore.TombstoneFolder
+	// replacedPrefix starts the keys of the former contents of overwritten files. Each key ends in its digest.
+	replacedPrefix = blobstore.FilesPrefix + "replaced/"
 	// RestoredName is the name of an output whose tombstone marks a store that was rebuilt from a backup. Such
 	// a store does not know the names that were given out after the backup.
 	RestoredName = "distorch-restored"
@@ -39,8 +40,12 @@ const (
 // FileName returns the part of an upload's or a result's key that follows RecordPrefix and TombstonePrefix
 // in the keys of its record and its tombstone. It reports false for any other key.
 func FileName(key string) (string, bool) {
-	return strings.TrimPrefix(key, filesPrefix), hasAnyPrefix(key, "files/input/", "files/output/", "files/temp/")
+	name, hasPrefix := strings.CutPrefix(key, blobstore.FilesPrefix)
+	return name, hasPrefix && (strings.HasPrefix(name, "input/") || IsResult(name))
 }
+
+// IsResult reports whether a name from FileName belongs to a result, which is an output or a temporary file.
+func IsResult(name string) bool { return hasAnyPrefix(name, "output/", "temp/") }
 
 func hasAnyPrefix(key string, prefixes ...string) bool {
 	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(key, prefix) })
@@ -71,7 +76,7 @@ func verifyOnce(ctx context.Context, s blobstore.Store, key string) error {
 		_, err := Checksums{s, ChecksumPrefix}.Verify(ctx, strings.TrimPrefix(key, blobstore.UserPrefix), file)
 		return err
 	}
-	if hasAnyPrefix(key, RecordPrefix, ChecksumPrefix, "batches/") {
+	if hasAnyPrefix(key, RecordPrefix, ChecksumPrefix, blobstore.BatchPrefix) {
 		content, err := io.ReadAll(blob)
 		if err == nil && !isIntact(key, content) {
 			return blobstore.ErrDamaged
@@ -91,7 +96,7 @@ func verifyOnce(ctx context.Context, s blobstore.Store, key string) error {
 
 // isIntact verifies a small blob that contains its own checksum.
 func isIntact(key string, content []byte) bool {
-	if !strings.HasPrefix(key, "batches/") {
+	if !strings.HasPrefix(key, blobstore.BatchPrefix) {
 		_, isSealed := Unseal(content)
 		return isSealed
 	}
@@ -106,7 +111,7 @@ func isIntact(key string, content []byte) bool {
 // findDigests returns the digests that a blob may have, or none if it has no digest. There are two while
 // an upload is overwritten.
 func findDigests(ctx context.Context, s blobstore.Store, key string) ([]string, error) {
-	if sum, err := hex.DecodeString(path.Base(key)); err == nil && len(sum) == sha256.Size && hasAnyPrefix(key, "bodies/", "history/", "files/replaced/") {
+	if sum, err := hex.DecodeString(path.Base(key)); err == nil && len(sum) == sha256.Size && hasAnyPrefix(key, blobstore.BodyPrefix, blobstore.HistoryPrefix, replacedPrefix) {
 		return []string{path.Base(key)}, nil
 	}
 	name, isFile := FileName(key)

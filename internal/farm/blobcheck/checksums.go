@@ -18,7 +18,7 @@ import (
 
 // ChecksumPrefix starts the keys of the checksums of a folder store's user data. 0.2.0-beta.2 ignores
 // them, and accepts them in a backup.
-const ChecksumPrefix = filesPrefix + "checksums/"
+const ChecksumPrefix = blobstore.FilesPrefix + "checksums/"
 
 // Checksums holds the SHA-256 of plain files that other programs may edit, such as saved workflows.
 //

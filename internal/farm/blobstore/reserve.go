@@ -27,7 +27,7 @@ type spaceReader func(dir string) (free, total int64, err error)
 // isOutcome reports whether a blob is a small record that the queue must write to end a prompt or to
 // evict a file. Such blobs may use half of the reserve, so that a full disk does not stop the queue.
 func isOutcome(key string, size int64) bool {
-	prefixes := []string{"history/", "batches/", "files/records/", "files/evicted/"}
+	prefixes := []string{HistoryPrefix, BatchPrefix, FilesPrefix + RecordFolder, FilesPrefix + TombstoneFolder}
 	return size >= 0 && size <= maxOutcomeBytes &&
 		slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(key, prefix) })
 }

@@ -163,7 +163,7 @@ func (b *state) applyCancellation() {
 func chunkName(id string, index int) string {
 	return recordPrefix + id + "." + strconv.Itoa(index/chunkSize)
 }
-func blobPrefix(id string) string    { return "batches/" + id + "/" }
+func blobPrefix(id string) string    { return blobstore.BatchPrefix + id + "/" }
 func definitionKey(id string) string { return blobPrefix(id) + "definition" }
 
 // outputKey includes the outcome, so that a deposed dispatcher cannot replace a result with a failure.
