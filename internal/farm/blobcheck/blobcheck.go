@@ -4,12 +4,11 @@
 // Package blobcheck verifies the blobs of a folder store without the dispatcher that wrote them, for a
 // backup or a copy to a bucket. It also keeps the checksums of user data.
 //
-// It reads the formats of the packages pool, documents and batchstore, whose tests call Verify. A batch's
+// It reads the blobs of the packages pool, documents and batchstore, whose tests call Verify. A batch's
 // definition has its digest in etcd, so only the dispatcher verifies it. Any package may import blobcheck.
 package blobcheck
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -100,12 +99,10 @@ func isIntact(key string, content []byte) bool {
 		_, isSealed := Unseal(content)
 		return isSealed
 	}
-	const digits = 2 * sha256.Size
-	rest, hasDigest := bytes.CutPrefix(content, []byte(`{"sha256":"`))
-	if !hasDigest { // a definition, or a result of 0.2.0-beta.2
-		return path.Base(key) == "definition" || json.Valid(content)
+	if hasDigest, isMatch := CheckEmbeddedDigest(key, content); hasDigest {
+		return isMatch
 	}
-	return len(rest) >= digits && string(rest[:digits]) == fmt.Sprintf("%x", sha256.Sum256(slices.Concat([]byte(key), rest[digits:])))
+	return path.Base(key) == "definition" || json.Valid(content) // a definition, or a result of 0.2.0-beta.2
 }
 
 // findDigests returns the digests that a blob may have, or none if it has no digest. There are two while

@@ -11,9 +11,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
@@ -23,10 +23,6 @@ var (
 	// ErrOutputRefused means that the blob store answers, but has not stored the record of a result.
 	ErrOutputRefused = errors.New("cannot store the record of the result")
 )
-
-// digestMember starts the record of a result. The digest is a member of the JSON object because
-// 0.2.0-beta.2 ignores unknown members. It covers the blob's key and all bytes after the digest.
-const digestMember = `{"sha256":"`
 
 func digestOf(content []byte) string {
 	sum := sha256.Sum256(content)
@@ -39,21 +35,16 @@ func encodeOutput(key string, output batch.Output) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	rest := []byte(`"}`)
-	if len(object) > len("{}") {
-		rest = slices.Concat([]byte(`",`), object[1:])
-	}
-	return slices.Concat([]byte(digestMember+digestOf(slices.Concat([]byte(key), rest))), rest), nil
+	return blobcheck.EmbedDigest(key, object), nil
 }
 
 // decodeOutput reverts encodeOutput, or returns ErrDamaged. A record of 0.2.0-beta.2 has no digest. It
 // must have no unknown member either, or damage to the digest's name would switch the check off.
 func decodeOutput(key string, blob []byte) (output batch.Output, _ error) {
-	const digits = 2 * sha256.Size
 	decoder := json.NewDecoder(bytes.NewReader(blob))
-	if rest, ok := bytes.CutPrefix(blob, []byte(digestMember)); !ok {
+	if hasDigest, isMatch := blobcheck.CheckEmbeddedDigest(key, blob); !hasDigest {
 		decoder.DisallowUnknownFields()
-	} else if len(rest) < digits || string(rest[:digits]) != digestOf(slices.Concat([]byte(key), rest[digits:])) {
+	} else if !isMatch {
 		return output, ErrDamaged
 	}
 	if decoder.Decode(&output) != nil || !json.Valid(blob) {
