@@ -107,7 +107,7 @@ func (m *migration) copyAll(ctx context.Context, all []blobstore.Info) error {
 }
 
 func affectsAllBlobs(ctx context.Context, err error) bool {
-	return ctx.Err() != nil || errors.Is(err, blobstore.ErrUnreachable) || errors.Is(err, blobstore.ErrFull) || blobstore.IsDiskFull(err)
+	return blobstore.IsOutage(ctx, err) || errors.Is(err, blobstore.ErrFull) || blobstore.IsDiskFull(err)
 }
 
 // copyBlob verifies and copies one blob. A damaged blob keeps its digest, so the dispatcher refuses it as

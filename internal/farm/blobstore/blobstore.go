@@ -91,11 +91,17 @@ func ListReadable(ctx context.Context, s Store, prefix string, fn func(Info) err
 	return err
 }
 
+// IsOutage reports whether an operation that failed with err would fail for any other blob too, because the
+// store is unreachable or ctx has ended.
+func IsOutage(ctx context.Context, err error) bool {
+	return ctx.Err() != nil || errors.Is(err, ErrUnreachable)
+}
+
 // DeleteAll deletes blobs and returns the first error. It continues after the failure of a single blob.
 func DeleteAll(ctx context.Context, s Store, keys []string) (first error) {
 	for _, key := range keys {
 		err := s.Delete(ctx, key)
-		if err != nil && (ctx.Err() != nil || errors.Is(err, ErrUnreachable)) {
+		if err != nil && IsOutage(ctx, err) {
 			return err
 		}
 		first = cmp.Or(first, err)

@@ -53,18 +53,13 @@ func decodeOutput(key string, blob []byte) (output batch.Output, _ error) {
 	return output, nil
 }
 
-// isStoreDown reports whether err concerns all blobs, so that the caller should try again later.
-func isStoreDown(ctx context.Context, err error) bool {
-	return ctx.Err() != nil || errors.Is(err, blobstore.ErrUnreachable)
-}
-
 // putOutput stores the record of a result.
 func (s *Store) putOutput(ctx context.Context, key string, output batch.Output) error {
 	blob, err := encodeOutput(key, output)
 	if err == nil {
 		err = blobstore.PutBytes(ctx, s.blobs, key, blob)
 	}
-	if err != nil && !isStoreDown(ctx, err) {
+	if err != nil && !blobstore.IsOutage(ctx, err) {
 		return fmt.Errorf("%w: %w", ErrOutputRefused, err)
 	}
 	return err
@@ -98,7 +93,7 @@ func (s *Store) Result(ctx context.Context, id string, index int) (batch.Result,
 	}
 	switch {
 	case err == nil:
-	case isStoreDown(ctx, err):
+	case blobstore.IsOutage(ctx, err):
 		return r, err
 	case errors.Is(err, blobstore.ErrNotFound):
 		r.Error = fmt.Sprintf("the record of this result is missing from %s; it was deleted, or the store was full or refused it", s.blobs)

@@ -225,7 +225,7 @@ func (s *Store) Purge(ctx context.Context) (first error) {
 			return err
 		}
 		if err := s.deleteBlobs(ctx, h.ID); err != nil {
-			if isStoreDown(ctx, err) {
+			if blobstore.IsOutage(ctx, err) {
 				return err
 			}
 			first = cmp.Or(first, err) // the other batches are still purged
