@@ -392,7 +392,7 @@ func (a *Agent) retryWhileUnavailable(ctx context.Context, step func() error) er
 			return err
 		}
 		a.log.Warn("cannot register this node, retrying; check that a coordinator is running", "error", err)
-		if !backoff.Sleep(ctx, retry.Next()) {
+		if !retry.Wait(ctx) {
 			return err
 		}
 	}
