@@ -56,7 +56,7 @@ func (s *Store) listUserData(w http.ResponseWriter, r *http.Request) {
 		reply.Plain(w, http.StatusForbidden, "Invalid directory")
 		return
 	}
-	if _, err := s.root.Stat(dir); err != nil {
+	if _, err := s.mirror.root.Stat(dir); err != nil {
 		reply.Plain(w, http.StatusNotFound, "Directory not found")
 		return
 	}
@@ -106,7 +106,7 @@ func (s *Store) walkUserData(w http.ResponseWriter, r *http.Request) {
 		reply.Plain(w, http.StatusBadRequest, "Invalid path requested")
 		return
 	}
-	switch info, err := s.root.Stat(dir); {
+	switch info, err := s.mirror.root.Stat(dir); {
 	case err != nil:
 		reply.Plain(w, http.StatusNotFound, "Requested path not found")
 		return
@@ -168,7 +168,7 @@ func (s *Store) readUserData(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	info, err := s.root.Stat(at)
+	info, err := s.mirror.root.Stat(at)
 	if errors.Is(err, fs.ErrNotExist) && at == "user.css" && s.cfg.Release() >= version.WithUserCSS {
 		w.Header().Set("Content-Type", "text/css")
 		w.WriteHeader(http.StatusOK)
@@ -213,7 +213,7 @@ func (s *Store) writeUserData(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	q := s.cfg.Query(r)
-	if _, err := s.root.Stat(at); err == nil && q.Get("overwrite") == "false" {
+	if _, err := s.mirror.root.Stat(at); err == nil && q.Get("overwrite") == "false" {
 		reply.Plain(w, http.StatusConflict, "File already exists")
 		return
 	}
@@ -264,7 +264,7 @@ func (s *Store) answerUserFile(w http.ResponseWriter, r *http.Request, at string
 		reply.JSON(w, http.StatusOK, jsonvalue.Text(at))
 		return
 	}
-	info, err := s.root.Stat(at)
+	info, err := s.mirror.root.Stat(at)
 	if err != nil {
 		s.cfg.Fail(w, r, err)
 		return
@@ -278,7 +278,7 @@ func (s *Store) deleteUserData(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	if _, err := s.root.Stat(at); err == nil {
+	if _, err := s.mirror.root.Stat(at); err == nil {
 		if err := s.mirror.deleteBlob(r.Context(), at); err != nil {
 			s.cfg.Fail(w, r, err)
 			return
@@ -301,11 +301,11 @@ func (s *Store) moveUserData(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	if _, err := s.root.Stat(from); err != nil {
+	if _, err := s.mirror.root.Stat(from); err != nil {
 		reply.Empty(w, http.StatusNotFound)
 		return
 	}
-	if _, err := s.root.Stat(to); err == nil && s.cfg.Query(r).Get("overwrite") == "false" {
+	if _, err := s.mirror.root.Stat(to); err == nil && s.cfg.Query(r).Get("overwrite") == "false" {
 		reply.Plain(w, http.StatusConflict, "File already exists")
 		return
 	}

@@ -12,7 +12,6 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
-	"os"
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
@@ -44,7 +43,6 @@ type Config struct {
 // Store holds the data of ComfyUI's one user.
 type Store struct {
 	cfg        Config
-	root       *os.Root // of mirror
 	mirror     mirror
 	settingsMu sync.Mutex // orders changes of the settings file
 }
@@ -55,7 +53,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Store{cfg: cfg, root: m.root, mirror: m}
+	s := &Store{cfg: cfg, mirror: m}
 	if err := s.forgetConnection(ctx); err != nil {
 		cfg.Log.Warn("cannot check the stored settings", "error", err)
 	}
@@ -63,7 +61,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 }
 
 // Close closes the folder.
-func (s *Store) Close() error { return s.root.Close() }
+func (s *Store) Close() error { return s.mirror.root.Close() }
 
 // Routes returns the handlers by their patterns for http.ServeMux.
 func (s *Store) Routes() map[string]http.HandlerFunc {
