@@ -102,6 +102,8 @@ func (a blobArchiver) addBlobs(ctx context.Context, contents Contents) error {
 
 // addVerified adds a blob unless it is unreadable. A damaged blob is added with its digest, so that it is
 // still refused after a restore, and its bytes are not lost.
+//
+// The blob is read twice, because a tar entry cannot be withdrawn after a read error in its middle.
 func (a blobArchiver) addVerified(ctx context.Context, info blobstore.Info) error {
 	switch err := blobcheck.Verify(ctx, a.store, info.Key); {
 	case ctx.Err() != nil:
@@ -133,8 +135,9 @@ func (a blobArchiver) addTombstone(info blobstore.Info) error {
 // numberedKey matches the key of a result with ComfyUI's counter. The first group names its series.
 var numberedKey = regexp.MustCompile(`^(.*_)(\d{5})_?\.[^./]+$`)
 
-// needTombstones selects from results that are sorted newest first. Beyond maxTombstones it leaves out a numbered
-// result if a higher number of its series is selected, because the pool continues after the highest.
+// needTombstones returns the omitted results that need a tombstone. results must be sorted newest first.
+// After the first maxTombstones, a numbered result needs none if its series has one with a higher number,
+// because the pool continues a series after its highest number.
 func needTombstones(results []blobstore.Info) (selected []blobstore.Info) {
 	highest := map[string]string{}
 	for i, info := range results {

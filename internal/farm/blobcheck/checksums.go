@@ -44,7 +44,8 @@ func (c Checksums) Forget(ctx context.Context, name string) error {
 	return c.Blobs.Delete(ctx, c.key(name))
 }
 
-// Copy gives the name to the checksum of the name from, so that a damaged file stays damaged when it is renamed.
+// Copy copies a checksum from one file name to another, so that damage is still detected after a rename.
+// If the source has no readable checksum, it deletes the checksum of the target.
 func (c Checksums) Copy(ctx context.Context, from, to string) error {
 	blob, err := blobstore.GetBytes(ctx, c.Blobs, c.key(from))
 	if err != nil {
@@ -79,7 +80,7 @@ func (c Checksums) Verify(ctx context.Context, name string, file *os.File) (isVe
 	return true, nil
 }
 
-// Seal returns text behind its CRC-32 in hexadecimal and a space.
+// Seal prefixes text with its CRC-32 in hexadecimal and a space.
 func Seal(text []byte) []byte { return fmt.Appendf(nil, "%08x %s", crc32.ChecksumIEEE(text), text) }
 
 // Unseal reverts Seal, and reports whether the blob is intact.

@@ -81,7 +81,8 @@ func Create(ctx context.Context, s Store, key string, r io.Reader, size int64) e
 	return s.Put(ctx, key, r, size)
 }
 
-// ListReadable is List for a caller that can do without an unreadable subfolder. It passes ErrIncomplete to skip.
+// ListReadable is like List, but an unreadable subfolder is not a failure. It reports that error, which
+// matches ErrIncomplete, by calling skip.
 func ListReadable(ctx context.Context, s Store, prefix string, fn func(Info) error, skip func(error)) error {
 	err := s.List(ctx, prefix, fn)
 	if errors.Is(err, ErrIncomplete) {

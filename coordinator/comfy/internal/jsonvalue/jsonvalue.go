@@ -42,7 +42,7 @@ func ReadObject(v jsontext.Value) (*Object, error) {
 	return jsonobject.Parse(v)
 }
 
-// Fields makes an object of names and values in turn.
+// Fields builds an object from alternating names and values.
 func Fields(pairs ...any) *Object {
 	o := &Object{}
 	for i := 0; i < len(pairs); i += 2 {
@@ -106,7 +106,7 @@ func AppendText(b []byte, s string) []byte {
 	return out
 }
 
-// Elements are the values of a compact array, parts of v.
+// Elements returns the values of a compact array. They share memory with v.
 func Elements(v jsontext.Value) ([]jsontext.Value, error) {
 	if v.Kind() != '[' {
 		return nil, fmt.Errorf("%s where a list is expected", KindName(v))
@@ -127,7 +127,7 @@ func Elements(v jsontext.Value) ([]jsontext.Value, error) {
 	return out, nil
 }
 
-// AsText is the string that v is.
+// AsText returns the string that v encodes. It reports false for another type and for invalid UTF-8.
 func AsText(v jsontext.Value) (string, bool) {
 	if v.Kind() != '"' {
 		return "", false

@@ -191,8 +191,8 @@ func readInput(class string, m jsonvalue.Member) (in input, err error) {
 	return in, nil
 }
 
-// Catalogue is object_info of the live workers: read class by class when asked for,
-// and again when it changes.
+// Catalogue caches the object_info of the live workers. It parses each class on first use, and drops
+// the cache when the classes change.
 type Catalogue struct {
 	// Source returns the classes, and a channel that is closed when they change.
 	Source func() (map[string]json.RawMessage, <-chan struct{})
@@ -217,7 +217,7 @@ func (c *Catalogue) refresh() {
 	c.all = nil
 }
 
-// class is nil where no worker has it or what the worker says of it cannot be read.
+// class returns a node class. It returns nil if no worker has the class or its description is invalid.
 func (c *Catalogue) class(name string) (*class, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -123,8 +123,8 @@ func matches(received any, in *input) bool {
 // shownCycle is how many nodes of a cycle are named.
 const shownCycle = 32
 
-// cycle is the verdict of a node that is linked to itself by way of others. Releases
-// before withCycles say nothing of what is wrong.
+// cycle returns the verdict of a node that is part of a dependency cycle. For releases before
+// version.WithCycles, the verdict is invalid but has no error.
 func (v *Validator) cycle(n *node) *verdict {
 	if v.speaks < version.WithCycles {
 		return &verdict{}

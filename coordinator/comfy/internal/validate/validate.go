@@ -70,8 +70,8 @@ func (v *verdict) add(kind, message, details string, info *jsonvalue.Object) {
 	v.text = append(v.text, message+": "+details)
 }
 
-// Validator checks one prompt against the classes, converting values in place. Its
-// errors are those of v0.3.64, but for what speaks says that a newer one has.
+// Validator checks one prompt against the node classes, and converts its values in place. It returns
+// the errors of ComfyUI v0.3.64, with the later changes up to Config.Release.
 type Validator struct {
 	class          func(name string) (*class, error)
 	hasFile        func(name string) bool
@@ -209,10 +209,10 @@ func (v *Validator) read(m jsonvalue.Member) (*node, *Refusal, error) {
 	return n, nil, nil
 }
 
-// missing refuses a node without a class, or of one that no worker has; way says
-// what to do.
-func (v *Validator) missing(n *node, class jsontext.Value, way string) *Refusal {
-	r := &Refusal{Kind: "invalid_prompt", Message: "Cannot execute because a node is missing the class_type property.", Details: "Node ID '#" + n.id + "'" + way}
+// missing returns the refusal for a node whose class is absent or unknown to all workers. advice is
+// appended to the details.
+func (v *Validator) missing(n *node, class jsontext.Value, advice string) *Refusal {
+	r := &Refusal{Kind: "invalid_prompt", Message: "Cannot execute because a node is missing the class_type property.", Details: "Node ID '#" + n.id + "'" + advice}
 	value, _ := python.Parse(class)
 	if class != nil {
 		r.Message = fmt.Sprintf("Cannot execute because node %s does not exist.", python.Str(value))
@@ -436,7 +436,8 @@ type Choice struct {
 	File bool
 }
 
-// Wanted says whether an output node is among the targets.
+// Wanted returns a predicate that reports whether an output node is in a request's
+// partial_execution_targets. Nil targets select all nodes.
 func Wanted(targets jsontext.Value) (func(id string) bool, error) {
 	if targets == nil {
 		return func(string) bool { return true }, nil
