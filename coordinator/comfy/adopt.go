@@ -60,7 +60,7 @@ func (j journal) Checkpoint(ctx context.Context, state json.RawMessage) error {
 }
 
 // IsDelivered implements Journal.
-func (j journal) IsDelivered(node string) bool { return j.e.delivered[node] != nil }
+func (j journal) IsDelivered(node string) bool { return j.e.delivered[node].message != nil }
 
 // Recall implements Journal.
 func (j journal) Recall(m Message) {

@@ -15,14 +15,26 @@ import (
 // A node's output is delivered when the client has its "executed" message. Later attempts of the prompt
 // keep that output, and so does the history entry. Its files are therefore pinned until the prompt ends.
 
-// setDelivered records the delivered message of a node, or forgets it if executed is nil. d.mu is held.
+// deliveredOutput is a node's "executed" message and the files that it pins. It is immutable.
+type deliveredOutput struct {
+	message *object
+	files   []FileRef
+}
+
+// newDeliveredOutput parses the files of an "executed" message. Call it without driver.mu, because
+// a message can list any number of files.
+func newDeliveredOutput(executed *object) deliveredOutput {
+	return deliveredOutput{message: executed, files: resultFiles(executed)}
+}
+
+// setDelivered records the delivered output of a node, or forgets it if output is zero. d.mu is held.
 // Only the prompt's run calls it, so that run may read entry.delivered without the lock.
-func (d *driver) setDelivered(e *entry, node string, executed *object) {
-	d.demands.replacePins(resultFiles(e.delivered[node]), resultFiles(executed))
+func (d *driver) setDelivered(e *entry, node string, output deliveredOutput) {
+	d.demands.replacePins(e.delivered[node].files, output.files)
 	if e.delivered == nil {
-		e.delivered = map[string]*object{}
+		e.delivered = map[string]deliveredOutput{}
 	}
-	if e.delivered[node] = executed; executed == nil {
+	if e.delivered[node] = output; output.message == nil {
 		delete(e.delivered, node)
 	}
 }
@@ -40,10 +52,10 @@ func (d *driver) forgetLostOutputs(e *entry) {
 		return errors.Is(err, fs.ErrNotExist)
 	}
 	for _, node := range slices.Sorted(maps.Keys(e.delivered)) {
-		if slices.ContainsFunc(resultFiles(e.delivered[node]), isLost) {
+		if slices.ContainsFunc(e.delivered[node].files, isLost) {
 			d.log.Warn("a delivered result is no longer stored; delivering it again", "prompt_id", e.id, "node", node)
 			d.mu.Lock()
-			d.setDelivered(e, node, nil)
+			d.setDelivered(e, node, deliveredOutput{})
 			d.mu.Unlock()
 		}
 	}
@@ -51,17 +63,14 @@ func (d *driver) forgetLostOutputs(e *entry) {
 
 // deliveredFiles returns the files of all delivered outputs of an entry. driver.mu is held.
 func deliveredFiles(e *entry) (files []FileRef) {
-	for _, executed := range e.delivered {
-		files = append(files, resultFiles(executed)...)
+	for _, output := range e.delivered {
+		files = append(files, output.files...)
 	}
 	return files
 }
 
-// resultFiles returns the output and temp files that an "executed" message lists. The message may be nil.
+// resultFiles returns the output and temp files that an "executed" message lists.
 func resultFiles(executed *object) (files []FileRef) {
-	if executed == nil {
-		return nil
-	}
 	output, _ := readObject(firstOf(executed, "output")) //nolint:errcheck // a nil object is empty
 	for _, kind := range output.Members() {
 		items, _ := elements(kind.Value) //nolint:errcheck // only lists hold files

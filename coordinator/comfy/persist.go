@@ -112,7 +112,7 @@ func (e *entry) stored() storedEntry {
 		stored.Told = map[string]jsontext.Value{}
 		free := maxToldBytes
 		for _, node := range slices.Sorted(maps.Keys(e.delivered)) {
-			if message := e.delivered[node].JSON(); len(message) <= free {
+			if message := e.delivered[node].message.JSON(); len(message) <= free {
 				stored.Told[node] = message
 				free -= len(message)
 			}
@@ -139,11 +139,11 @@ func decodeEntry(key string, value []byte) (*entry, promptcore.Record, error) {
 		e.client, e.hasClient = *stored.Client, true
 	}
 	if len(stored.Told) > 0 {
-		e.delivered = map[string]*object{}
+		e.delivered = map[string]deliveredOutput{}
 	}
 	for node, message := range stored.Told {
 		if o, err := readObject(message); err == nil {
-			e.delivered[node] = o
+			e.delivered[node] = newDeliveredOutput(o)
 		}
 	}
 	if stored.Interrupted {

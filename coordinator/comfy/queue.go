@@ -46,13 +46,13 @@ type entry struct {
 	stall atomic.Pointer[stall]
 
 	// The remaining fields are guarded by driver.mu.
-	life       promptcore.Prompt  // only the driver steps it
-	delivered  map[string]*object // executed messages that the client has, by node; see setDelivered
-	lease      Lease              // nil unless the state holds a lease
-	run        *run               // the latest attempt; nil while it waits
-	worker     string             // while it runs
-	checkpoint []byte             // see Journal.Checkpoint
-	node       string             // the display id of the node that runs, or ""
+	life       promptcore.Prompt          // only the driver steps it
+	delivered  map[string]deliveredOutput // outputs that the client has received, by node; see setDelivered
+	lease      Lease                      // nil unless the state holds a lease
+	run        *run                       // the latest attempt; nil while it waits
+	worker     string                     // while it runs
+	checkpoint []byte                     // see Journal.Checkpoint
+	node       string                     // the display id of the node that runs, or ""
 	// interruptedAtRetry is how often its batch had been retried at the first interrupt, or nil.
 	interruptedAtRetry *int
 

@@ -57,7 +57,7 @@ func newRun(d *driver, e *entry, b *body) *run {
 // deliver them again.
 func (r *run) keepDelivered() {
 	for _, node := range slices.Sorted(maps.Keys(r.e.delivered)) {
-		r.keepOutput(r.e.delivered[node])
+		r.keepOutput(r.e.delivered[node].message)
 	}
 }
 
@@ -195,11 +195,12 @@ func (r *run) toldBefore(o *object) bool {
 	node, _ := o.Get("node")
 	id, _ := asText(node)
 	if before, ok := r.e.delivered[id]; ok && !r.isTold[id] {
-		r.keepOutput(before)
+		r.keepOutput(before.message)
 		return true
 	}
 	r.isTold[id] = true
-	r.update(func() { r.d.setDelivered(r.e, id, o) })
+	output := newDeliveredOutput(o)
+	r.update(func() { r.d.setDelivered(r.e, id, output) })
 	return false
 }
 
