@@ -228,24 +228,12 @@ func (a api) features(ctx context.Context) (bool, error) {
 	return err == nil, err
 }
 
-// modelSizes are the sizes of the files that loaders name, as far as the worker tells
-// them soon: it may look through a slow disk for that.
+// modelSizes returns the sizes of the files in the folders of loaderInputs, as far as folderSizes finds them.
 func (a api) modelSizes(ctx context.Context) map[modelFile]int64 {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	out := map[modelFile]int64{}
-	for folder, input := range map[string]string{"diffusion_models": "unet_name", "checkpoints": "ckpt_name"} {
-		raw, err := a.read(ctx, http.MethodGet, "/experiment/models/"+folder, nil, nil, maxAnswerBytes)
-		var files []struct {
-			Name string
-			Size int64
-		}
-		if err != nil || json.Unmarshal(raw, &files) != nil {
-			continue
-		}
-		for _, f := range files {
-			out[modelFile{input, slashed(f.Name)}] = f.Size
-		}
+	inputs, out := loaderInputs(), map[modelFile]int64{}
+	for name, size := range a.folderSizes(ctx, slices.Sorted(maps.Keys(inputs))) {
+		folder, name, _ := strings.Cut(name, "/")
+		out[modelFile{inputs[folder], name}] = size
 	}
 	return out
 }

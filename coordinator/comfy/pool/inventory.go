@@ -14,8 +14,13 @@ import (
 	"strings"
 )
 
+// loaderInputs maps the folders of diffusion models to the loader input that names their files.
+func loaderInputs() map[string]string {
+	return map[string]string{"diffusion_models": "unet_name", "checkpoints": "ckpt_name"}
+}
+
 // comparedFolders are the model folders whose file sizes are compared between workers, besides the
-// two that api.modelSizes reads.
+// folders of loaderInputs.
 func comparedFolders() []string {
 	return []string{"loras", "vae", "text_encoders", "controlnet", "clip_vision", "upscale_models", "embeddings"}
 }
@@ -85,9 +90,12 @@ func (w *worker) fetchInventory(ctx context.Context, hasNewClasses bool) error {
 func (w *worker) modelSizes() map[string]int64 {
 	sizes := map[string]int64{}
 	maps.Copy(sizes, w.inventory.sizes)
-	folders := map[string]string{"unet_name": "diffusion_models", "ckpt_name": "checkpoints"}
-	for f, size := range w.sizes {
-		sizes[folders[f.input]+"/"+f.name] = size
+	for folder, input := range loaderInputs() {
+		for f, size := range w.sizes {
+			if f.input == input {
+				sizes[folder+"/"+f.name] = size
+			}
+		}
 	}
 	return sizes
 }
