@@ -5,8 +5,6 @@ package pool
 
 import (
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
 	"io"
 	"maps"
 	"math"
@@ -308,13 +306,12 @@ func (w *worker) statFile(ctx context.Context, f file, cached ownFile, etag stri
 	}
 	info := ownFile{exists: true, size: resp.ContentLength}
 	if info.size <= maxSize {
-		hash := sha256.New()
-		size, err := io.Copy(hash, io.LimitReader(&progressReader{resp.Body, stalled, w.pool.cfg.Silence}, maxSize+1))
+		found, err := recordOf(io.LimitReader(&progressReader{resp.Body, stalled, w.pool.cfg.Silence}, maxSize+1))
 		if err != nil {
 			return ownFile{}, "", err
 		}
-		if size <= maxSize {
-			info.size, info.digest = size, hex.EncodeToString(hash.Sum(nil))
+		if found.Size <= maxSize {
+			info.size, info.digest = found.Size, found.Digest
 		}
 	}
 	return info, resp.Header.Get("ETag"), nil
