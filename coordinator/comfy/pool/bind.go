@@ -30,8 +30,8 @@ func (p *Pool) RetryWhenFull(ctx context.Context, size int64, write func() error
 	return p.store.retryWhenFull(ctx, func() (int64, error) { return size, write() })
 }
 
-// Bind implements comfy.FileStore. Node packs take the names of files and folders as plain text, so the
-// name of the input decides where the class does not.
+// Bind implements comfy.FileStore. Node packs take the names of files and folders as plain text. If the
+// class does not declare an input as a file, Bind therefore guesses from the input's name.
 func (p *Pool) Bind(ctx context.Context, pr *comfy.Prompt) (bindings []comfy.Binding, err error) {
 	g, err := parseGraph(pr.Graph)
 	if err != nil {

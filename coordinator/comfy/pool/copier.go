@@ -21,7 +21,7 @@ import (
 type copier struct {
 	*worker
 	halted <-chan struct{} // closed by an interrupt; may be nil
-	sink   comfy.Sink      // learns of waits for the store; may be nil
+	sink   comfy.Sink      // receives the reason of a wait for the blob store; may be nil
 }
 
 func (l *lease) copier() copier { return copier{worker: l.worker, halted: l.halted} }
@@ -30,7 +30,7 @@ func (r *run) copier() copier { return copier{r.worker, r.halted, r.sink} }
 
 // workerCopy is the content that was last seen under a name on a worker.
 type workerCopy struct {
-	digest string // empty: not a content of the farm
+	digest string // SHA-256 in hexadecimal; empty if the file was not hashed
 	etag   string // ComfyUI derives it from the file's size and modification time; may be empty
 }
 
@@ -103,7 +103,7 @@ func (w *watchedReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// lastSeen returns what was last seen under a name on the worker, and whether anything was.
+// lastSeen returns the cached digest and ETag of a file on the worker, and whether the cache has the file.
 func (c copier) lastSeen(at file) (workerCopy, bool) {
 	c.pool.mu.Lock()
 	defer c.pool.mu.Unlock()
@@ -111,6 +111,7 @@ func (c copier) lastSeen(at file) (workerCopy, bool) {
 	return seen, ok
 }
 
+// remember caches the digest and ETag of a file on the worker. A full cache is emptied first.
 func (c copier) remember(at file, seen workerCopy) {
 	if strings.HasPrefix(seen.etag, "W/") { // a weak tag does not identify the bytes
 		seen.etag = ""
@@ -124,7 +125,8 @@ func (c copier) remember(at file, seen workerCopy) {
 }
 
 // compare reports whether the worker's file at has the content of want. An unchanged ETag saves the download.
-// With isJustSent, the size and any ETag are enough.
+// isJustSent means that the pool has just uploaded the file. An equal size then counts as equal content,
+// provided that the worker sends an ETag by which a later change is detected.
 func (c copier) compare(ctx context.Context, at file, want comfy.StoredFile, isJustSent bool) (copyState, error) {
 	ctx, stalled, end := c.transfer(ctx)
 	defer end()
@@ -205,9 +207,9 @@ func (c copier) supply(ctx context.Context, at file, f comfy.StoredFile) error {
 	return err
 }
 
-// offer tries to make the worker hold a stored file under a name that its users may have files of, and reports
-// whether it does. It overwrites nothing. It also avoids a name that had other content, because ComfyUI's
-// cache may know a node's file only by name.
+// offer uploads a stored file under the client's name, and reports whether the worker now has that content there.
+// It overwrites nothing, because the worker's user may have a file of that name. It also avoids a name that had
+// other content, because ComfyUI's cache may identify a node's file only by name.
 func (c copier) offer(ctx context.Context, at file, f comfy.StoredFile) (bool, error) {
 	if seen, ok := c.lastSeen(at); ok && seen.digest != f.Digest {
 		return false, nil

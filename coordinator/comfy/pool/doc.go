@@ -3,7 +3,8 @@
 
 // Package pool runs whole prompts on registered ComfyUI workers. It implements comfy.Backend. It
 // follows the workers' registrations, keeps one WebSocket to each under its own client id, and
-// calls their API like any other client. It also proxies and caches their files.
+// calls their API like any other client. It also stores uploads and results (see fileStore), and
+// copies them to and from the workers (see copier).
 //
 // The commands import it. Of the coordinator's packages it may import only coordinator/comfy.
 //

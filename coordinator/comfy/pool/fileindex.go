@@ -60,7 +60,7 @@ type series struct {
 	stored  int // the highest number that has a blob or a tombstone
 }
 
-// count makes later names have higher numbers. s.mu is held.
+// count records the number of a result in its series, so that claim assigns only higher numbers. s.mu is held.
 func (s *fileStore) count(f file, isStored bool) {
 	before, n, _, ok := numbered(f.Name)
 	if !ok || f.Type == kindInput {

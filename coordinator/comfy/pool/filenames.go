@@ -201,4 +201,5 @@ func numbered(name string) (before string, n int, after string, ok bool) {
 	return stem[:i], n, tail + ext, err == nil
 }
 
+// counter returns the key of a file's series in fileStore.series. before is the name up to the number.
 func counter(f file, before string) string { return f.Type + "/" + f.Subfolder + "/" + before }

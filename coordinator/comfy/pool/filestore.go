@@ -194,7 +194,8 @@ func (s *fileStore) cacheRecord(f file, record *fileRecord) {
 	})
 }
 
-// identify is readRecord, but gives a stored file of 0.2.0-beta.2 its digest. f is locked.
+// identify returns the record of f like readRecord. If a stored file has no record, as in 0.2.0-beta.2,
+// identify hashes the file and writes one. f is locked.
 func (s *fileStore) identify(ctx context.Context, f file) (*fileRecord, error) {
 	record, err := s.readRecord(ctx, f)
 	if _, isStored := s.entry(f); err != nil || record.Digest != "" || !isStored {

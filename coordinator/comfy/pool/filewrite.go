@@ -115,14 +115,14 @@ func (s *fileStore) create(ctx context.Context, f file, owner string, content io
 		s.add(&storedFile{file: f, size: record.Size, record: record})
 		s.resumeEviction()
 	case errors.Is(err, blobstore.ErrExists):
-		s.add(&storedFile{file: f}) // its record or the next listing has its size
+		s.add(&storedFile{file: f}) // the size is set when the record is first read
 	case errors.Is(err, errTooLarge):
 		return s.tooLarge(f)
 	}
 	return err
 }
 
-// undoCreate deletes the half of a new file that was written.
+// undoCreate deletes the blob or the record of a new file after the write of the other one has failed.
 func (s *fileStore) undoCreate(ctx context.Context, f file, blobErr, recordErr error) {
 	var err error
 	if !errors.Is(blobErr, blobstore.ErrExists) && (blobErr == nil || recordErr == nil) {
@@ -253,6 +253,7 @@ func (s *fileStore) keepAs(ctx context.Context, f file, record *fileRecord, cont
 	return s.replace(ctx, f, old, record, content)
 }
 
+// checkFit returns errPinnedFiles if eviction cannot free enough space for f to have the given size in bytes.
 func (s *fileStore) checkFit(f file, size int64) error {
 	if _, fits := s.chooseVictims(s.excess(f, size), func(other file) bool { return other != f }); !fits {
 		return fmt.Errorf("%w, which is %d bytes: raise it, or wait for the queue", errPinnedFiles, s.limit)

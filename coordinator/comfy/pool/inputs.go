@@ -51,7 +51,7 @@ func (c copier) relocate(f file, identity string, isFlat bool) file {
 type placedInput struct {
 	at         file
 	file       comfy.StoredFile
-	isInFolder bool // so a node would not notice its absence
+	isInFolder bool // a node that loads a folder does not fail if this file is missing
 }
 
 // placement records under which names the worker has the bound files, compactly enough for a checkpoint.

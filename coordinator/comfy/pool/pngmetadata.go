@@ -17,7 +17,7 @@ const (
 	maxPNGHead = 16 << 20
 )
 
-// additions matches all that the pool adds to the inputs of a prompt.
+// additions matches the text that the pool adds to the inputs of a prompt: relocations and rerunInput.
 var additions = regexp.MustCompile(relocation.String() + `|, ?"` + rerunInput + `": ?"\w+"`)
 
 // restoreMetadata returns the content of r, and how many bytes shorter it is. If that is a PNG, the prompt

@@ -69,6 +69,8 @@ func (r *run) collect(ctx context.Context, data *object) (json.RawMessage, error
 	return output, err
 }
 
+// storeOutput stores each file that a node's output lists as an object with a filename. It returns the output
+// with the farm's names.
 func (r *run) storeOutput(ctx context.Context, output json.RawMessage, n outputNode) (json.RawMessage, error) {
 	ui, ok := asObject(output)
 	if !ok {
@@ -176,7 +178,7 @@ func (r *run) resultError(ctx context.Context, theirs file, n outputNode, err er
 	refused, _ := errors.AsType[*statusError](err)
 	switch {
 	case ctx.Err() != nil:
-	case errors.Is(err, blobstore.ErrFull) || errors.Is(err, errTooLarge): // another worker would fare no better
+	case errors.Is(err, blobstore.ErrFull) || errors.Is(err, errTooLarge): // a retry on another worker would fail too
 		return fail("storage_full", "cannot store %s: %v", nameOf(theirs), err)
 	case isStore:
 		return fail("ResultLost", "cannot store %s: %v", nameOf(theirs), err)

@@ -46,11 +46,11 @@ type run struct {
 	absent    int  // times in a row that the worker did not know the prompt
 
 	placement placement // of the bound files on the worker
-	isRenamed bool      // sent has other names of files than the client's prompt
+	isRenamed bool      // file names in the submitted graph differ from those in the client's prompt
 
-	sent     graph         // as the worker got it; empty in an adopted run
+	sent     graph         // the graph that was submitted to the worker; empty in an adopted run
 	postedIn int           // the session of the worker's connection at that time
-	placed   []placedInput // the inputs of sent
+	placed   []placedInput // the input files of the submitted graph
 	stale    []string      // nodes whose output was not delivered; see errStaleOutput
 	rerun    []string      // nodes that must not come from the worker's cache; nil in the first run
 	holds    []func()      // release the results for eviction
