@@ -53,9 +53,8 @@ type batches struct {
 // newBatches returns the batches of a server.
 func newBatches(s *Server) *batches {
 	write := func(changes ...records.Change) error { return s.writer.Submit(changes...).Wait() }
-	files, _ := s.cfg.Backend.(FileStore)
 	return &batches{
-		files: files,
+		files: s.files,
 		store: batchstore.New(write, s.blobs), wake: make(chan struct{}, 1),
 		definitions: map[string]*batchDefinition{}, withKeys: map[string]json.RawMessage{}, problems: map[string]string{},
 		crashes: map[string]int{},

@@ -61,11 +61,10 @@ type FileStore interface {
 
 // bind fixes the content of the files of a prompt that is about to be accepted.
 func (s *Server) bind(ctx context.Context, p *Prompt) (err error) {
-	store, ok := s.cfg.Backend.(FileStore)
-	if !ok {
+	if s.files == nil {
 		return nil
 	}
-	if p.Bindings, err = store.Bind(ctx, p); err != nil {
+	if p.Bindings, err = s.files.Bind(ctx, p); err != nil {
 		return fmt.Errorf("%w: %w", errCannotBind, err)
 	}
 	p.IsBound = true

@@ -41,7 +41,7 @@ func (e recordError) Unwrap() error { return e.error }
 type storage struct {
 	records records.Store
 	blobs   blobstore.Store
-	files   FileStore // evicts files when the blob store is full; may be nil
+	files   FileStore // nil if the backend does not identify files by content
 	log     *slog.Logger
 	// isDurable is false if the records are in memory, so that no later server can adopt a run.
 	isDurable bool
