@@ -41,7 +41,7 @@ func newBatchRunner(d *driver) *batchRunner {
 
 // definitionRead is the read of a batch's definition in the background.
 type definitionRead struct {
-	pending    error         // stands for the result until done is closed
+	pending    error         // the error to report until done is closed
 	done       chan struct{} // closed when the following fields are set
 	definition *batchDefinition
 	err        error

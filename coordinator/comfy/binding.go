@@ -32,7 +32,7 @@ type StoredFile struct {
 // IsUsableBy reports whether a prompt of the given owner may have the file as an input.
 func (f StoredFile) IsUsableBy(owner string) bool { return f.Owner == "" || f.Owner == owner }
 
-// Binding fixes the content of the stored files that one input of a node names.
+// Binding ties one input of a node to the content that its stored files had when the prompt was accepted.
 type Binding struct {
 	Node  string `json:"node"`
 	Input string `json:"input"`
@@ -59,7 +59,7 @@ type FileStore interface {
 	RetryWhenFull(ctx context.Context, size int64, write func() error) error
 }
 
-// bind fixes the content of the files of a prompt that is about to be accepted.
+// bind records the digests of the input files of a prompt that is about to be accepted.
 func (s *Server) bind(ctx context.Context, p *Prompt) (err error) {
 	if s.files == nil {
 		return nil
@@ -71,7 +71,7 @@ func (s *Server) bind(ctx context.Context, p *Prompt) (err error) {
 	return checkOwnership(p)
 }
 
-// boundFiles returns what the bindings must pin: each name, and its content in case the name is overwritten.
+// boundFiles returns the files that the bindings must pin: each name, and its content in case the name is overwritten.
 func boundFiles(bindings []Binding) (files []FileRef) {
 	for _, b := range bindings {
 		for _, f := range b.Files {
@@ -83,8 +83,8 @@ func boundFiles(bindings []Binding) (files []FileRef) {
 	return files
 }
 
-// bindBatch fixes the content of the files that the varied values of a batch name. The first variation is
-// bound already.
+// bindBatch records the digests of the files that the varied values of a batch name. The first variation
+// is bound already.
 func (s *Server) bindBatch(ctx context.Context, d *batchDefinition) error {
 	if !d.Prompt.IsBound {
 		return nil

@@ -37,8 +37,8 @@ type driver struct {
 	number int64 // of the next prompt
 	paused bool  // no prompt starts
 
-	withdrawing     []*entry  // the entries in that state
-	withdrawalEnded sync.Cond // on mu
+	withdrawing     []*entry  // the entries in the state Withdrawing
+	withdrawalEnded sync.Cond // uses mu; signalled when entries leave withdrawing
 }
 
 func newDriver(cfg Config, h *hub) *driver {
@@ -52,7 +52,7 @@ func newDriver(cfg Config, h *hub) *driver {
 	return d
 }
 
-// effects are the results of an event that its sender completes without the lock.
+// effects is the work that remains after an event. The sender completes it after releasing driver.mu.
 type effects struct {
 	isHandled bool     // some prompt reacted to the event
 	withdrawn []*entry // see completeWithdrawal
@@ -182,7 +182,7 @@ func (d *driver) counts() (pending, running int) {
 }
 
 // listQueue returns the running prompts, and the waiting ones by number. It calls also, which may be
-// nil, at the same point of the queue's history.
+// nil, under d.mu, so that the caller can read the history in the same snapshot.
 func (d *driver) listQueue(also func()) (running, pending []*entry) {
 	d.mu.Lock()
 	running, pending = slices.Clone(d.queue.running), d.queue.unsorted()

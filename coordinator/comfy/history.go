@@ -24,7 +24,7 @@ type record struct {
 	digest     documents.Digest // of its document; empty if the document is inline
 	inline     jsontext.Value   // its document, if the blob store has refused it
 	recordSize int64            // bytes of its small record
-	storedSize int64            // size of a restored entry, whose item is nil until loadRecords has read it
+	storedSize int64            // size of a restored entry, whose item is nil until historyStore.load has read it
 }
 
 func (r *record) value() jsontext.Value {

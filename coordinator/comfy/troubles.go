@@ -43,7 +43,7 @@ func newStall(err error) *stall {
 	case err == nil:
 		return nil
 	case isRecord:
-		return &stall{queueview.ReasonEtcdUnavailable, "Check that most coordinators run, and that etcd has space.", err}
+		return &stall{queueview.ReasonEtcdUnavailable, "Check that a majority of the coordinators is running, and that etcd has space.", err}
 	case errors.Is(err, blobstore.ErrFull):
 		return &stall{queueview.ReasonStorageFull, "Free space in the blob store. The queue then continues.", err}
 	case errors.Is(err, blobstore.ErrUnreachable):

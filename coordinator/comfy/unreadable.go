@@ -37,6 +37,7 @@ type bodyRead struct {
 	isOutage bool // err concerns the whole blob store
 }
 
+// tryBody makes one attempt to read the body of an entry, for at most bodyTimeout.
 func (d *driver) tryBody(ctx context.Context, e *entry) (r bodyRead) {
 	if r.body = e.body.Load(); r.body != nil {
 		return r

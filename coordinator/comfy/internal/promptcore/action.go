@@ -14,7 +14,7 @@ const (
 	Enqueue Action = "Enqueue"
 	// Dequeue removes it from the waiting prompts.
 	Dequeue Action = "Dequeue"
-	// Hide keeps a waiting prompt from the scheduler.
+	// Hide removes a waiting prompt from the scheduler, so that it is not chosen.
 	Hide Action = "Hide"
 	// Unhide reverts Hide.
 	Unhide Action = "Unhide"
@@ -24,7 +24,7 @@ const (
 	Unreserve Action = "Unreserve"
 )
 
-// Actions on the lease. The first four start a run, which returns as a result of a run.
+// Actions on the lease. The first four start a run, which ends with RunEnded, WorkerLost, NotStarted or Shutdown.
 const (
 	// Run gives the prompt to the reserved worker.
 	Run Action = "Run"

@@ -165,7 +165,8 @@ func (p *Prompt) stepStarted(rules Rules, e Event) []Action {
 func (p *Prompt) stepEnding(e Event) []Action {
 	switch (input{p.state, e}) {
 	case input{Storing, Interrupt}:
-		// The outcome stands, but a crash would lose it, and the prompt must not run again then.
+		// The interrupt cannot change the outcome. It is recorded so that the prompt does not run again
+		// if a crash loses the outcome.
 		return []Action{WriteInterrupt}
 	case input{Storing, OutcomeStored}:
 		return p.enter(Committing, StartCommit)
