@@ -37,6 +37,9 @@ const retryInterval = 50 * time.Millisecond
 // api is a client of ComfyUI's API.
 type api struct{ address string }
 
+// errNotFound is wrapped by the error for an answer with status 404.
+var errNotFound = errors.New("status 404")
+
 // call returns the body of an answer with status 200.
 func (a api) call(ctx context.Context, method, path string, body []byte) ([]byte, error) {
 	return a.send(ctx, method, path, "application/json", bytes.NewReader(body))
@@ -55,7 +58,9 @@ func (a api) send(ctx context.Context, method, path, contentType string, body io
 	}
 	defer res.Body.Close()
 	answer, err := io.ReadAll(res.Body)
-	if err == nil && res.StatusCode != http.StatusOK {
+	if err == nil && res.StatusCode == http.StatusNotFound {
+		err = fmt.Errorf("%s %s: %w: %.200s", method, path, errNotFound, answer)
+	} else if err == nil && res.StatusCode != http.StatusOK {
 		err = fmt.Errorf("%s %s: status %d: %.200s", method, path, res.StatusCode, answer)
 	}
 	return answer, err

@@ -136,6 +136,7 @@ func (f *farm) interceptCopies(worker http.Handler) http.Handler {
 }
 
 // isNewResult reports whether a GET asks for the result of a waiting prompt, and not for an input.
+// The earlier results that serve as inputs are larger than 1 MiB, as resultImage makes them.
 func isNewResult(worker http.Handler, r *http.Request) bool {
 	answer := httptest.NewRecorder()
 	worker.ServeHTTP(answer, r)

@@ -11,6 +11,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
@@ -32,6 +33,8 @@ type job struct {
 	input []byte // the content of that file when the prompt was accepted
 	id    string // empty for a prompt of a batch
 	file  string // the name of its result, once it is known
+
+	hasLostResult bool // the last check could not download its result
 
 	mayFail       bool // its input or its body was destroyed
 	mayLoseResult bool // its result was destroyed after it succeeded
@@ -195,6 +198,9 @@ func (t *fileTrial) check(ctx context.Context) (err error) {
 			err = errors.Join(err, fmt.Errorf("the prompt with seed %d and input %s: %w", j.seed, j.name, problem))
 		}
 	}
+	if t.disk != nil && !slices.ContainsFunc(t.earlier, func(j *job) bool { return j.hasLostResult }) {
+		err = errors.Join(err, errors.New("no old result was evicted, so the fault did not fill the disk"))
+	}
 	return errors.Join(err, t.checkBatch(ctx, t.earlierBatch), t.checkBatch(ctx, t.waitingBatch))
 }
 
@@ -220,7 +226,9 @@ func (t *fileTrial) checkJob(ctx context.Context, j *job) error {
 		return fmt.Errorf("it did not end with one image: %s", raw[max(0, len(raw)-700):])
 	}
 	content, err := t.api.call(ctx, http.MethodGet, "/view?type=output&filename="+url.QueryEscape(j.file), nil)
-	return j.checkImage(content, err, j.mayLoseResult)
+	// A lost result must give 404. Only damage that is found after the first block may break the download instead.
+	j.hasLostResult = errors.Is(err, errNotFound) || errors.Is(err, io.ErrUnexpectedEOF)
+	return j.checkImage(content, err, j.mayLoseResult && j.hasLostResult)
 }
 
 // checkImage verifies the result of a download.
