@@ -27,6 +27,9 @@ const (
 	stepTime    = 30 * time.Millisecond // of the fastest worker
 )
 
+// errSkipped is wrapped by the error for a fault that this user is not permitted to inject.
+var errSkipped = errors.New("SKIPPED")
+
 // farm is a coordinator with its workers.
 type farm struct {
 	binary  string
@@ -53,7 +56,9 @@ func startFarm(ctx context.Context, binary string, needsRAMDisk bool) (_ *farm, 
 	}
 	f.dataDir = filepath.Join(f.dir, "data")
 	if needsRAMDisk {
-		if f.disk, err = ramdisk.New(); err != nil {
+		if f.disk, err = ramdisk.New(); errors.Is(err, syscall.EPERM) {
+			return nil, fmt.Errorf("%w: %w", errSkipped, err)
+		} else if err != nil {
 			return nil, err
 		}
 		f.dataDir = filepath.Join(f.disk.Path(), "data")

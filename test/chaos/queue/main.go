@@ -6,8 +6,8 @@
 // Command queue injects faults while ComfyUI's API has prompts queued and running, and checks that
 // no accepted prompt is lost or ends twice, and that no delivered image is wrong.
 //
-// Each seed is one process fault at a random moment, and one file fault. The coordinator is a real process on loopback, and the
-// workers are scripted. Several farms run side by side, because a seed mostly waits.
+// Each seed is one process fault at a random moment, and one file fault. The coordinator is a real
+// process on loopback, and the workers are scripted. Several farms run side by side, because a seed mostly waits.
 //
 // Nothing imports it. It knows distorch by its commands and by ComfyUI's API, as a user does.
 package main
@@ -110,8 +110,8 @@ func tryFileSeeds(ctx context.Context, binary string, seeds <-chan uint64, sum *
 		switch {
 		case ctx.Err() != nil:
 			return context.Cause(ctx)
-		case errors.Is(err, syscall.EPERM):
-			fmt.Printf("seed %d, %s: SKIPPED: %v\n", seed, r.fault, err)
+		case errors.Is(err, errSkipped):
+			fmt.Printf("seed %d, %s: %v\n", seed, r.fault, err)
 		default:
 			sum.add(seed, r, err)
 		}
