@@ -15,18 +15,19 @@ import json
 import math
 import os
 import random
+import re
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 import urllib.parse
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import processes
 from PIL import Image
 
 NAMES = ["a", "two words", "\u732b", "a#b&c", "50%", "a+b", "x:y", "CON", "it's", "a (1)", ".hidden", "A"]
@@ -40,14 +41,23 @@ Graph = dict[str, dict[str, Any]]
 
 
 def wait_for(condition: Callable[[], Any], subject: str) -> Any:
-    """Returns the first true result of condition."""
-    deadline = time.monotonic() + 180
-    while time.monotonic() < deadline:
+    """Returns the first true result of condition. A failed connection counts as a false result."""
+
+    def attempt() -> Any:
         with contextlib.suppress(OSError):
-            if result := condition():
-                return result
-        time.sleep(0.02)
-    raise TimeoutError(f"timeout while waiting for {subject}")
+            return condition()
+        return None
+
+    return processes.wait_for(subject, 180, attempt, every=0.02)
+
+
+def result_series(file: dict[str, str]) -> str:
+    """Returns a result's type and path without the parts in which the farm is meant to differ.
+
+    The farm has its own counter, and reads a backslash as a separator. A preview has a random name.
+    """
+    path = os.path.join(file["subfolder"], file["filename"]).replace("\\", "/")
+    return file["type"] + ":" + re.sub(r"_temp_[a-z]+|_[0-9]{5}_", "", path)
 
 
 def node(class_type: str, **inputs: Any) -> dict[str, Any]:
@@ -68,6 +78,7 @@ class Client:
     def __init__(self, port: int) -> None:
         self.port = port
         self.log: list[str] = []
+        self.image_count = 0  # of all prompts
 
     def note(self, *parts: Any) -> None:
         """Logs one observation. It is text, because NaN is not equal to itself."""
@@ -116,9 +127,9 @@ class Client:
             return []
         prompt_id = answer["prompt_id"]
         entry = wait_for(lambda: self.get(f"/history/{prompt_id}").get(prompt_id), "a prompt")
-        # Intended difference: results are numbered in the farm's own series, so their pixels are compared.
         images = [file for _, output in sorted(entry["outputs"].items()) for file in output.pop("images", [])]
-        self.note("history", entry["status"]["status_str"], entry["outputs"], len(images))
+        self.note("history", entry["status"]["status_str"], entry["outputs"], [result_series(file) for file in images])
+        self.image_count += len(images)
         first = len(self.log)
         for file in images:
             self.view(file, {})
@@ -235,18 +246,24 @@ def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) ->
 def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:
     """Prints the first difference of each case, and returns the number of cases that differ."""
     cases = [(exercise, f"{seed}/{n}") for n in range(rounds) for exercise in (exercise_files, exercise_folders, exercise_values)]
-    failures = 0
+    failures, exercises_with_images = 0, set()
     with contextlib.ExitStack() as stack:
         reference, farm = start_servers(stack, comfyui.resolve(), distorch.resolve())
         for exercise, case_seed in cases:
+            earlier_images = reference.image_count
             for client in (reference, farm):
                 client.log = []
                 exercise(client, random.Random(case_seed))
+            if reference.image_count > earlier_images:
+                exercises_with_images.add(exercise)
             if reference.log != farm.log:
                 failures += 1
                 want, got = next(pair for pair in zip([*reference.log, "end"], [*farm.log, "end"], strict=False) if pair[0] != pair[1])
                 print(f"{exercise.__name__} {case_seed}: {reference.log[0]}\n  ComfyUI: {want}\n  farm:    {got}", flush=True)
     print(f"{len(cases) - failures} of {len(cases)} cases are equal")
+    # Two refusals are equal too, for example if this ComfyUI lacks a node class.
+    if rounds >= ROUNDS and (idle := {exercise.__name__ for exercise, _ in cases if exercise not in exercises_with_images}):
+        raise AssertionError(f"ComfyUI made no image in {sorted(idle)}, so no pixels were compared; check its version")
     return failures
 
 
