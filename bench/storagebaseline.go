@@ -107,6 +107,9 @@ func compareRunning(ctx context.Context, o *options, r *report, both [2]*queueBe
 		if err := b.api.call(ctx, http.MethodGet, fmt.Sprint("/history?max_items=", prompts), nil, &history); err != nil {
 			return 0, err
 		}
+		if len(history) != prompts {
+			return 0, fmt.Errorf("the history has %d of the %d completed prompts", len(history), prompts)
+		}
 		for _, e := range history {
 			if _, err := e.result(); err != nil {
 				return 0, err
