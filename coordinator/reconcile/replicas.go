@@ -314,10 +314,10 @@ func (s *replicaSet) grow(spec *Spec) {
 
 // candidates returns a plan for each device that could hold a further replica, the fastest first.
 func (s *replicaSet) candidates(spec *Spec, p *Plan) (plans []*Plan) {
-	trials := 0
+	trials, excluded := 0, s.excludedNodes(spec, p)
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		if s.nodeProblem(spec, n, s.excludedNodes(spec, p)) != "" {
+		if s.nodeProblem(spec, n, excluded) != "" {
 			continue
 		}
 		for _, d := range n.computingDevices() {
