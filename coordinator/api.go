@@ -37,8 +37,7 @@ func (c *Coordinator) SetClientMachine(ctx context.Context, nodes []string) erro
 }
 
 // ComfyConnection returns the connection string with which the coordinator's own ComfyUI workers
-// reach the cluster. It reuses the secret
-// of kept while that is valid, with the current addresses.
+// reach the cluster. It reuses the secret of kept while that is valid, with the current addresses.
 func (c *Coordinator) ComfyConnection(ctx context.Context, client, kept string) (string, error) {
 	return c.tokens.comfyConnection(ctx, client, kept)
 }

@@ -31,7 +31,7 @@ const releasedDigest = "c4e842e6ea0098812aec5cd482e88a9e4c8f8ea1425292c026502ebe
 // worker. The subtests run in turn, because all archives name the same ports.
 func TestReleasedStateOpens(t *testing.T) {
 	t.Parallel()
-	// Eight agents start here. They share one calibration instead of measuring this machine six times.
+	// Eight agents start here. They share one calibration instead of measuring this machine eight times.
 	measured := t.TempDir()
 	distorch(t, measured, "calibrate", "--quick", "--threads", "1")
 	for _, c := range []struct {
