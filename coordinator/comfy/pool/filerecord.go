@@ -4,7 +4,6 @@
 package pool
 
 import (
-	"bytes"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
@@ -13,6 +12,8 @@ import (
 	"hash"
 	"hash/crc32"
 	"io"
+
+	"github.com/distorch/distorch/internal/farm/blobcheck"
 )
 
 // blockBytes is the unit in which a stored file is verified. It is part of the stored format.
@@ -37,13 +38,13 @@ type fileRecord struct {
 // encode returns the record's blob: a CRC-32 in hexadecimal, a space and JSON.
 func (r *fileRecord) encode() []byte {
 	text, _ := json.Marshal(r) //nolint:errcheck // all fields can be encoded
-	return fmt.Appendf(nil, "%08x %s", crc32.ChecksumIEEE(text), text)
+	return blobcheck.Seal(text)
 }
 
 func decodeRecord(blob []byte) (*fileRecord, error) {
-	sum, text, _ := bytes.Cut(blob, []byte(" "))
+	text, isIntact := blobcheck.Unseal(blob)
 	r := &fileRecord{}
-	if string(sum) != fmt.Sprintf("%08x", crc32.ChecksumIEEE(text)) || json.Unmarshal(text, r) != nil {
+	if !isIntact || json.Unmarshal(text, r) != nil {
 		return nil, errDamaged
 	}
 	return r, nil

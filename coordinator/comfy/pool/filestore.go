@@ -21,9 +21,9 @@ import (
 
 const (
 	// recordFolder holds a fileRecord for each file, under the file's own key. An evicted upload keeps its record.
-	recordFolder = "records/"
+	recordFolder = blobstore.RecordFolder
 	// tombstoneFolder holds an empty blob for each evicted file whose name could otherwise be assigned again.
-	tombstoneFolder = "evicted/"
+	tombstoneFolder = blobstore.TombstoneFolder
 )
 
 // fileStore stores uploads and results in a blob store under ComfyUI's own names, verifies them when they
@@ -75,7 +75,7 @@ type storedFile struct {
 // A shared store is indexed by loadIndex, because listing 100,000 objects takes many seconds.
 func openFileStore(ctx context.Context, cfg Config) (s *fileStore, err error) {
 	s = &fileStore{
-		blobs: cfg.Blobs, prefix: "files/", limit: cfg.Storage, pinned: cfg.Pinned, log: cfg.Log,
+		blobs: cfg.Blobs, prefix: blobstore.FilesPrefix, limit: cfg.Storage, pinned: cfg.Pinned, log: cfg.Log,
 		files: map[file]*storedFile{}, folders: map[string]int{}, taken: map[file]bool{}, held: map[file]int{},
 		changing: map[file]chan struct{}{}, series: map[string]series{}, isIndexed: map[string]bool{}, indexed: make(chan struct{}),
 	}
