@@ -106,7 +106,7 @@ func (h *historyStore) storeDocument(ctx context.Context, r *record) (err error)
 	}
 	document := r.document()
 	r.digest, err = h.store.putDocument(ctx, h.store.historyFolder, document)
-	if err == nil || ctx.Err() != nil || errors.Is(err, blobstore.ErrUnreachable) {
+	if err == nil || blobstore.IsOutage(ctx, err) {
 		return err
 	}
 	if len(document) > maxInlineBytes {
