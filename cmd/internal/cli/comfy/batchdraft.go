@@ -50,6 +50,8 @@ type batchDraft struct {
 	inputs   string            // folder of input images
 	labels   map[string]string // headings of parameters
 	listed   map[listedFile]bool
+
+	isInputsChosen bool // the user named the folder with --inputs
 }
 
 func readLocalFile(path string) ([]byte, error) {
@@ -73,6 +75,7 @@ func (o submitOptions) draft(path string, progress *output.Progress) (*batchDraf
 	d := &batchDraft{
 		request: batch.Request{Name: cmp.Or(o.name, name), Key: o.key, Prompt: prompt, ExtraData: extra, Seeds: o.seeds},
 		inputs:  cmp.Or(o.inputs, filepath.Dir(path)), labels: map[string]string{}, listed: map[listedFile]bool{},
+		isInputsChosen: o.inputs != "",
 	}
 	if _, err := os.Stat(d.inputs); err != nil {
 		return nil, fmt.Errorf("--inputs: %w", err)
@@ -259,14 +262,20 @@ func (d *batchDraft) uploadInputs(ctx context.Context, farm farmClient, progress
 	for id, node := range d.workflow {
 		for name, value := range node.Inputs {
 			in := batch.Input{Node: id, Name: name}
-			if path := d.localInput(in, value, false); path != "" && d.labels[in.String()] == "" {
-				value, err := upload(path)
-				if err == nil {
-					d.request.Prompt, err = replaceMember(d.request.Prompt, value, id, "inputs", name)
-				}
-				if err != nil {
-					return err
-				}
+			path := d.localInput(in, value, false)
+			if path == "" || d.labels[in.String()] != "" {
+				continue
+			}
+			if !d.isInputsChosen && !batchfiles.IsMedia(path) { // The workflow's folder may also hold private files.
+				progress.Line("warning: %s is not an image, a video or audio, so it is not uploaded; to upload it, name its folder with --inputs", output.Clean(path))
+				continue
+			}
+			value, err := upload(path)
+			if err == nil {
+				d.request.Prompt, err = replaceMember(d.request.Prompt, value, id, "inputs", name)
+			}
+			if err != nil {
+				return err
 			}
 		}
 	}

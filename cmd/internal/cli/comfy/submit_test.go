@@ -107,6 +107,23 @@ func TestSubmitFindsLocalInputs(t *testing.T) {
 	}
 }
 
+func TestWorkflowUploadsOtherFilesOnlyFromAChosenFolder(t *testing.T) {
+	enterFolder(t, map[string]string{"w.json": `{"1":{"class_type":"Load","inputs":{"file":"key.pem"}}}`, "key.pem": "secret"})
+	for inputs, wantsUpload := range map[string]bool{"": false, ".": true} {
+		var printed bytes.Buffer
+		progress := output.NewProgress(&printed)
+		d, err := submitOptions{inputs: inputs}.draft("w.json", progress)
+		if err != nil {
+			t.Fatal(err)
+		}
+		isSent := false
+		err = d.uploadInputs(t.Context(), scriptedFarm(func(string, any) string { isSent = true; return `{"name":"k.pem"}` }), progress)
+		if err != nil || isSent != wantsUpload || strings.Contains(printed.String(), "--inputs") == wantsUpload {
+			t.Errorf("--inputs %q: sent %v, error %v, output %q", inputs, isSent, err, &printed)
+		}
+	}
+}
+
 func TestSubmitWarnsOfUselessResults(t *testing.T) {
 	enterFolder(t, map[string]string{
 		"a.png": pngWith("tEXtprompt\x001", "IDATred"), "b.png": pngWith("tEXtprompt\x002", "IDATblue"), "c.png": pngWith("tEXtprompt\x003", "IDATred"),
