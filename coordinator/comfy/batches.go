@@ -180,7 +180,7 @@ func (b *batches) recordEnd(ctx context.Context, e *entry, r *record) error {
 	case jobFailed:
 		outcome, output.Error, output.Files = batch.Failed, describeFailure(r.job.failure), nil
 	}
-	b.addDigests(ctx, output.Files)
+	b.addDigests(ctx, output.Files, e.fileOwner)
 	err := retryWhenFull(ctx, b.files, maxResultTexts*maxResultTextBytes, func() error { return b.store.End(ctx, e.batch, outcome, output, e.index) })
 	if errors.Is(err, batchstore.ErrOutputRefused) { // Waiting for this blob would hold the worker. A failed prompt can be retried.
 		return b.store.EndWithoutOutput(e.batch, batch.Failed, e.index)
@@ -189,7 +189,8 @@ func (b *batches) recordEnd(ctx context.Context, e *entry, r *record) error {
 }
 
 // addDigests sets the digest and the size of each stored file, so that a client can verify its download.
-func (b *batches) addDigests(ctx context.Context, files []batch.File) {
+// A node can list any name, so the result of a token gets neither for another client's file.
+func (b *batches) addDigests(ctx context.Context, files []batch.File, owner string) {
 	if b.files == nil {
 		return
 	}
@@ -198,7 +199,7 @@ func (b *batches) addDigests(ctx context.Context, files []batch.File) {
 		if err != nil {
 			continue
 		}
-		if stored, err := b.files.Stat(ctx, ref); err == nil {
+		if stored, err := b.files.Stat(ctx, ref); err == nil && (owner == "" || stored.IsUsableBy(owner)) {
 			files[i].Digest, files[i].Size = stored.Digest, stored.Size
 		}
 	}
