@@ -48,7 +48,7 @@ type AcquireRequest struct {
 	// Lock is held while the deployment is chosen and changed. Concurrent callers pass the same one.
 	Lock sync.Locker
 	// Enter is called last, with the names of the chosen deployment and of a pair's second one.
-	// change reports that Acquire is about to place it again. An error ends Acquire.
+	// change reports that Acquire is about to place it again. An error ends Acquire, which returns it unchanged.
 	Enter func(deployments []string, change bool) error
 	// Demand is the work of a run that has not begun; nil otherwise. For it, the deployment may switch
 	// between a group of devices and a replica on each.
@@ -90,6 +90,9 @@ func (ac *acquirer) acquire(ctx context.Context, req AcquireRequest) (string, er
 	}
 	if req.Spec.GetRecorded() != nil {
 		name, err := ac.acquireRecorded(ctx, st, req)
+		if own, ok := errors.AsType[enterError](err); ok {
+			return name, own.error
+		}
 		return name, toStatus(err)
 	}
 	a, err := ac.resolveAcquisition(st, req)

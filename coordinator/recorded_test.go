@@ -32,6 +32,7 @@ type recordedCluster struct {
 	co      *Coordinator
 	lora    string // path of the upload loraDigest
 	changes int    // that Acquire has announced
+	refusal error  // the result of Enter
 }
 
 func newRecordedCluster(t *testing.T, memory float64) *recordedCluster {
@@ -73,7 +74,7 @@ func (c *recordedCluster) acquire(client, part string, g recordedtest.Chain) (st
 			if change {
 				c.changes++
 			}
-			return nil
+			return c.refusal
 		},
 	})
 }
@@ -145,6 +146,22 @@ func testAcquireRecorded(t *testing.T) {
 	if err != nil || !d.Ready || d.Recorded.Digest() != before.Plan.Graph || d.Graph != d.Recorded.Model() || len(d.Plan.Recorded.Blocks) == 0 {
 		t.Errorf("the endpoint gets %+v, %v", d, err)
 	}
+}
+
+// The endpoint tells a client to wait by an error of Enter. Any other error would fail the client's prompt.
+func TestAcquireRecordedReturnsTheErrorOfEnter(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		c := newRecordedCluster(t, 1e9)
+		if _, err := c.acquire("one", "diffusion", recordedtest.Chain{Rows: 64}); err != nil {
+			t.Fatal(err)
+		}
+		c.refusal = errors.New("another run is open")
+		for _, rows := range []int{64, 4096} { // without and with a new plan
+			if _, err := c.acquire("two", "diffusion", recordedtest.Chain{Rows: rows}); !errors.Is(err, c.refusal) {
+				t.Errorf("%d rows: got %v, want the error of Enter", rows, err)
+			}
+		}
+	})
 }
 
 func TestLargeTableShrinks(t *testing.T) { simulate(t, testLargeTableShrinks) }

@@ -126,6 +126,22 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertGreater(self.cluster.deployment(backend.target.part)["epoch"], epoch)
         self.assertNotIn("changed", run.numerics)
 
+    def test_a_new_plan_waits_for_an_open_run(self):
+        first, second, run = self.deployment(reserve=1), self.deployment(reserve=1), remote.Run()
+        with first.running(run):
+            self.assert_step(first, 0)
+        report, reasons = second.target._report, []
+
+        def end_the_first_run(reason):
+            if second.target.is_blocked and not reasons:
+                reasons.append(reason)
+                remote.end(self.cluster, run)
+            report(reason)
+
+        second.target._report = end_the_first_run
+        self.assert_step(second, 1, side=64)
+        self.assertIn("waiting for the run of tests to end", reasons[0])
+
     def test_a_brought_file_is_merged(self):
         backend, change, x = self.deployment(), noise(16, WIDTH), noise(2, WIDTH)
         merged = self.model.last.weight + backend.bring({"change": change})["change"]
