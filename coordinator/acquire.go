@@ -48,7 +48,7 @@ type AcquireRequest struct {
 	// Lock is held while the deployment is chosen and changed. Concurrent callers pass the same one.
 	Lock sync.Locker
 	// Enter is called last, with the names of the chosen deployment and of a pair's second one.
-	// change reports that Acquire is about to place it again. An error ends Acquire, which returns it unchanged.
+	// change reports that Acquire is about to place it again. If it fails, Acquire returns its error unchanged.
 	Enter func(deployments []string, change bool) error
 	// Demand is the work of a run that has not begun; nil otherwise. For it, the deployment may switch
 	// between a group of devices and a replica on each.
@@ -84,20 +84,31 @@ type acquirer struct {
 
 // acquire implements [Coordinator.Acquire].
 func (ac *acquirer) acquire(ctx context.Context, req AcquireRequest) (string, error) {
+	var enterErr error
+	enter := req.Enter
+	req.Enter = func(deployments []string, change bool) error {
+		enterErr = enter(deployments, change)
+		return enterErr
+	}
+	name, err := ac.chooseDeployment(ctx, req)
+	if errors.Is(err, enterErr) {
+		return name, err // A gRPC status would hide the type that the caller gave this error.
+	}
+	return name, toStatus(err)
+}
+
+// chooseDeployment returns the name of a deployment that takes the request. It creates or changes one if necessary.
+func (ac *acquirer) chooseDeployment(ctx context.Context, req AcquireRequest) (string, error) {
 	st, err := ac.reader.read(ctx)
 	if err != nil {
 		return "", err
 	}
 	if req.Spec.GetRecorded() != nil {
-		name, err := ac.acquireRecorded(ctx, st, req)
-		if own, ok := errors.AsType[enterError](err); ok {
-			return name, own.error
-		}
-		return name, toStatus(err)
+		return ac.acquireRecorded(ctx, st, req)
 	}
 	a, err := ac.resolveAcquisition(st, req)
 	if err != nil {
-		return "", toStatus(err)
+		return "", err
 	}
 	ac.hashChangedFiles(ctx, st, a.models()...)
 

@@ -18,7 +18,7 @@ import (
 
 // Acquire returns the name of a client's deployment that has a model's current weights and takes
 // a request. Clients with equal settings share one. It is created, resized or reloaded if need be,
-// and may not be ready yet. Errors are gRPC's.
+// and may not be ready yet. An error of req.Enter is returned unchanged. All others are gRPC status errors.
 func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, error) {
 	return c.acquirer.acquire(ctx, req)
 }

@@ -76,9 +76,6 @@ func (pr *proposer) completeRecorded(st *store.State, spec *pb.DeploymentSpec) e
 	return nil
 }
 
-// enterError marks an error of AcquireRequest.Enter, which must not become a gRPC status. The caller decides by its type.
-type enterError struct{ error }
-
 // acquireRecorded is Acquire for recorded graphs.
 func (ac *acquirer) acquireRecorded(ctx context.Context, st *store.State, req AcquireRequest) (string, error) {
 	if err := identity.ValidName(req.Spec.Name); err != nil {
@@ -86,12 +83,6 @@ func (ac *acquirer) acquireRecorded(ctx context.Context, st *store.State, req Ac
 	}
 	a := &acquisition{AcquireRequest: req, want: operatorSpec(st, req.Spec)}
 	a.Version = "" // graphs name their files by id
-	a.Enter = func(deployments []string, change bool) error {
-		if err := req.Enter(deployments, change); err != nil {
-			return enterError{err}
-		}
-		return nil
-	}
 	headers, err := ac.readHeaders(ctx, st, a.want, req.Recordings)
 	if err != nil {
 		return "", err

@@ -32,7 +32,7 @@ type recordedCluster struct {
 	co      *Coordinator
 	lora    string // path of the upload loraDigest
 	changes int    // that Acquire has announced
-	refusal error  // the result of Enter
+	refusal error  // the error that Enter returns
 }
 
 func newRecordedCluster(t *testing.T, memory float64) *recordedCluster {
@@ -148,7 +148,8 @@ func testAcquireRecorded(t *testing.T) {
 	}
 }
 
-// The endpoint tells a client to wait by an error of Enter. Any other error would fail the client's prompt.
+// Enter returns a typed error when the client must wait for another run. If Acquire converted that error,
+// the client's prompt would fail instead.
 func TestAcquireRecordedReturnsTheErrorOfEnter(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := newRecordedCluster(t, 1e9)
@@ -156,7 +157,7 @@ func TestAcquireRecordedReturnsTheErrorOfEnter(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.refusal = errors.New("another run is open")
-		for _, rows := range []int{64, 4096} { // without and with a new plan
+		for _, rows := range []int{64, 4096} { // The first size fits the plan, and the second needs a new one.
 			if _, err := c.acquire("two", "diffusion", recordedtest.Chain{Rows: rows}); !errors.Is(err, c.refusal) {
 				t.Errorf("%d rows: got %v, want the error of Enter", rows, err)
 			}
