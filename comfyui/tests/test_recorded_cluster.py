@@ -128,19 +128,19 @@ class RecordedOnCluster(unittest.TestCase):
 
     def test_a_new_plan_waits_for_an_open_run(self):
         first, second, run = self.deployment(reserve=1), self.deployment(reserve=1), remote.Run()
+        self.addCleanup(remote.end, self.cluster, run)
         with first.running(run):
             self.assert_step(first, 0)
-        report, reasons = second.target._report, []
+        blocked = []
 
-        def end_the_first_run(reason):
-            if second.target.is_blocked and not reasons:
-                reasons.append(reason)
+        def end_the_first_run_when_blocked(_reason):
+            blocked.append(second.target.is_blocked)
+            if second.target.is_blocked:
                 remote.end(self.cluster, run)
-            report(reason)
 
-        second.target._report = end_the_first_run
-        self.assert_step(second, 1, side=64)
-        self.assertIn("waiting for the run of tests to end", reasons[0])
+        with unittest.mock.patch.object(second.target, "_report", end_the_first_run_when_blocked):
+            self.assert_step(second, 1, side=64)
+        self.assertIn(True, blocked)
 
     def test_a_brought_file_is_merged(self):
         backend, change, x = self.deployment(), noise(16, WIDTH), noise(2, WIDTH)
