@@ -11,17 +11,20 @@ from __future__ import annotations
 import urllib.parse
 from typing import Any
 
-from . import machine
+from . import diffusion, machine
 from .client import Client
-from .cluster import USUAL
+from .cluster import USUAL, Cluster
 
 TIMEOUT_SECONDS = 20
 # The settings of a deployment that affect its speed.
 SETTINGS = ("model", "with", "dtype", "storage", "compute", "precision", "kernels", "objective", "excludes", "workload")
 
 
-def for_model(client: Client, model: str) -> dict[str, Any]:
+def for_model(cluster: Cluster, model: str) -> dict[str, Any]:
     """Returns the comparison for a model file with a new loader's settings. It is empty if there is no forecast."""
+    client, file = cluster.client(), diffusion.find_unknown(cluster, model)
+    if file is not None and not file.header.get("architecture"):
+        return _for_recorded_file(client, file.id)
     return _request(client, "", {"model": model, "workload": USUAL, "precision": "comfyui"})
 
 
@@ -33,6 +36,17 @@ def for_deployment(client: Client, name: str) -> dict[str, Any]:
         return {}
     spec = {key: value for key, value in deployment["spec"].items() if key in SETTINGS}
     return _request(client, f"&deployment={quoted}", spec)
+
+
+def _for_recorded_file(client: Client, file_id: str) -> dict[str, Any]:
+    """Returns the comparison with the first node of this machine on which ComfyUI alone can run the model."""
+    machine.THIS.report(client)
+    for node in machine.THIS.nodes:
+        query = urllib.parse.urlencode({"id": file_id, "comfyui": node})
+        found: dict[str, Any] = client.get(f"/v1/files/comparison?{query}", TIMEOUT_SECONDS).get("comparison") or {}
+        if found.get("comfyui_alone"):
+            return found
+    return {}
 
 
 def _request(client: Client, query: str, spec: dict[str, Any]) -> dict[str, Any]:

@@ -40,7 +40,7 @@ def connect(line: str) -> dict:
 def compare(model: str) -> dict:
     """Returns the parts of a model's workflow that are forecast to be faster in ComfyUI: none without a forecast."""
     try:
-        found = comparison.for_model(nodes.CLUSTER.client(), model)
+        found = comparison.for_model(nodes.CLUSTER, model)
     except ClusterError:
         found = {}
     return {"keep_in_comfyui": found.get("keep_in_comfyui") or []}

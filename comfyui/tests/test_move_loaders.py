@@ -44,6 +44,12 @@ def run(workflow, *commands, faster_here=None):
     return json.loads(subprocess.check_output(["node", script], input=case, text=True))
 
 
+def checkpoint_workflow(**more):
+    """Returns a checkpoint's loader whose three outputs are in use."""
+    loader = node(1, "CheckpointLoaderSimple", "all.sft", outputs=[{"links": [slot]} for slot in range(3)], **more)
+    return {"nodes": [loader, node(2, "Consumer")], "links": [[slot, 1, slot, 2, slot] for slot in range(3)]}
+
+
 def summary(graph):
     return [(n["id"], n["type"], n["pos"], n["widgets_values"]) for n in graph["nodes"]]
 
@@ -75,14 +81,27 @@ class MoveLoaders(unittest.TestCase):
         self.assertIn("VAELoader (#3) stays: its VAE is forecast to be faster in ComfyUI.", advised["toast"]["detail"])
         self.assertEqual(forced["workflow"]["nodes"][2]["type"], "DistorchLoadVAE")
 
-    def test_a_checkpoint_goes_with_its_diffusion_model(self):
-        workflow = {"nodes": [node(1, "CheckpointLoaderSimple", "all.sft")]}
+    def test_a_checkpoint_leaves_its_faster_parts_in_comfyui(self):
+        workflow = checkpoint_workflow()
+        there, again, back, _, forced = run(workflow, THERE, THERE, BACK, THERE, ALL, faster_here={"all.sft": ["vae"]})
+        moved, _, local = there["workflow"]["nodes"]
+        self.assertEqual((moved["type"], local["type"], local["id"]), ("DistorchLoadCheckpoint", "CheckpointLoaderSimple", 3))
+        self.assertEqual([link[1] for link in there["workflow"]["links"]], [1, 1, 3])
+        self.assertEqual([o["links"] for o in moved["outputs"] + local["outputs"]], [[0], [1], [], [], [], [2]])
+        self.assertIn("A second loader keeps its VAE in ComfyUI", there["toast"]["detail"])
+        self.assertEqual(again["workflow"], there["workflow"])
+        self.assertEqual((summary(back["workflow"]), back["workflow"]["links"]), (summary(workflow), workflow["links"]))
+        self.assertEqual([n["type"] for n in forced["workflow"]["nodes"]], ["DistorchLoadCheckpoint", "Consumer"])
+
+    def test_a_checkpoint_stays_or_moves_whole(self):
+        workflow = checkpoint_workflow(inputs=[{"name": "ckpt_name", "link": 9}])
+        workflow["links"].append([9, 2, 0, 1, 0])
         for parts, kind, text in (
             (["vae"], "DistorchLoadCheckpoint", "A separate ComfyUI loader for its VAE"),
-            (["diffusion"], "CheckpointLoaderSimple", "its diffusion model is forecast to be faster"),
+            (["text_encoder", "diffusion", "vae"], "CheckpointLoaderSimple", "its diffusion model is forecast to be faster"),
         ):
             (result,) = run(workflow, THERE, faster_here={"all.sft": parts})
-            self.assertEqual(result["workflow"]["nodes"][0]["type"], kind)
+            self.assertEqual([n["type"] for n in result["workflow"]["nodes"]], [kind, "Consumer"])
             self.assertIn(text, result["toast"]["detail"])
 
     def test_placement_survives_a_round_trip(self):

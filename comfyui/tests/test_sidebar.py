@@ -73,3 +73,15 @@ class Sidebar(case.Connected):
         for node, parts in (("a", ["vae"]), ("b", [])):
             self.answer_plans(node)
             self.assertEqual(page.compare("tiny"), {"keep_in_comfyui": parts})
+
+    def test_move_loaders_has_a_verdict_for_a_recorded_model(self):
+        found = {"keep_in_comfyui": ["text_encoder"], "comfyui_alone": {"image_seconds": 3}}
+        answers = {
+            "/v1/files/header?folder=checkpoints&name=pony.sft": {"id": "f1", "architecture": ""},
+            "/v1/files/comparison?id=f1&comfyui=a": {"comparison": found},
+        }
+        get = Client.get
+        with mock.patch.object(Client, "get", lambda client, path, *args: answers.get(path) or get(client, path, *args)):
+            self.assertEqual(page.compare("pony.sft"), {"keep_in_comfyui": ["text_encoder"]})
+            answers.popitem()  # an older coordinator
+            self.assertEqual(page.compare("pony.sft"), {"keep_in_comfyui": []})

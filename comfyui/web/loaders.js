@@ -39,6 +39,8 @@ const MOVE_ALL = "Move all loaders to the distorch cluster";
 const MULTI_GPU = /(DisTorch2?)?MultiGPU$/;
 const NO_FILE = "(none)";
 const BEFORE = "distorch_moved_from"; // a node's property: its class and values before the last move
+const SPLIT_FROM = "distorch_split_from"; // a property of the loader for a checkpoint's local parts: the moved node's id
+const LOADER_GAP = 60; // pixels between these two nodes, with a title bar
 const SUBGRAPH_INPUTS = -10; // the id of the node from which a subgraph's inputs come
 const WIDGET_TYPES = ["COMBO", "STRING", "FLOAT", "INT", "BOOLEAN"];
 
@@ -135,7 +137,7 @@ function instanceValues(node, graph, instances) {
 	});
 }
 
-// Moves one node, unless it loads one of the parts in fasterHere. A checkpoint goes with its diffusion model.
+// Moves one node, unless fasterHere has all parts that the workflow takes from it.
 // Returns true, the part that is faster here, another reason why it stays, or undefined for a node that is not concerned.
 function moveNode(node, graph, graphs, definitions, toCluster, fasterHere) {
 	const definition = definitions[node.type];
@@ -147,8 +149,10 @@ function moveNode(node, graph, graphs, definitions, toCluster, fasterHere) {
 	if (targets.length === 0) {
 		return toCluster && /Loader/.test(node.type) && !/lora/i.test(node.type) ? "distorch has no such loader" : undefined;
 	}
-	const part = PARTS[targets[0].type]?.[0];
-	if (fasterHere.includes(part)) {
+	const parts = PARTS[targets[0].type] ?? [];
+	const used = parts.filter((_, slot) => node.outputs?.[slot]?.links?.length);
+	const part = used[0] ?? parts[0];
+	if ([part, ...used].every((p) => fasterHere.includes(p))) {
 		return { part };
 	}
 	if (!definition) {
@@ -180,16 +184,76 @@ function graphsOf(workflow) {
 	return [workflow, ...(workflow.definitions?.subgraphs ?? []).flatMap(graphsOf)];
 }
 
+// Lets the links of an output start at the same output of another node.
+function moveLinks(graph, from, to, slot) {
+	const ids = from.outputs[slot].links ?? [];
+	for (const link of graph.links.filter((l) => ids.includes(l.id ?? l[0]))) {
+		link[Array.isArray(link) ? 1 : "origin_id"] = to.id;
+	}
+	to.outputs[slot].links = [...(to.outputs[slot].links ?? []), ...ids];
+	from.outputs[slot].links = [];
+}
+
+// Returns an unused node id. A workflow and its subgraphs share one counter.
+function takeNodeID(graphs) {
+	const used = graphs.flatMap((g) => [g.last_node_id, g.state?.lastNodeId, ...g.nodes.map((n) => n.id)]);
+	const id = 1 + Math.max(...used.map((n) => Number(n) || 0));
+	graphs[0].last_node_id = id;
+	graphs.filter((g) => g.state).forEach((g) => (g.state.lastNodeId = id));
+	return id;
+}
+
+// Returns the parts that are faster here and that a node of the pack delivers to other nodes.
+function partsInUse(node, fasterHere) {
+	return (PARTS[node.type] ?? []).filter((part, slot) => fasterHere.includes(part) && node.outputs?.[slot]?.links?.length);
+}
+
+// Adds a moved checkpoint's original loader above it, for the parts that are faster here. Returns these parts.
+// A loader whose file is chosen elsewhere is not split, because the second one would not follow that choice.
+function splitCheckpoint(node, original, graph, graphs, fasterHere) {
+	const parts = partsInUse(node, fasterHere);
+	const isPromoted = graphs.some((g) => g.nodes.some((n) => n.properties?.proxyWidgets?.some(([id]) => id === String(node.id))));
+	if (parts.length === 0 || node.inputs.length > 0 || isPromoted) {
+		return [];
+	}
+	const local = {
+		...original,
+		id: takeNodeID(graphs),
+		pos: [node.pos[0], node.pos[1] - (original.size?.[1] ?? 0) - LOADER_GAP],
+		properties: { ...original.properties, [SPLIT_FROM]: node.id },
+		outputs: original.outputs.map((output) => ({ ...output, links: [] })),
+	};
+	parts.forEach((part) => moveLinks(graph, node, local, PARTS[node.type].indexOf(part)));
+	graph.nodes.push(local);
+	return parts;
+}
+
+// Undoes splitCheckpoint wherever both loaders have the same class and file again.
+function joinCheckpoints(graph) {
+	const isEqual = (a, b) => a.type === b.type && a.mode === b.mode && String(a.widgets_values) === String(b.widgets_values);
+	const hasInputs = (node) => node.inputs?.some((input) => input.link != null);
+	for (const local of [...graph.nodes]) {
+		const node = graph.nodes.find((n) => n !== local && n.id === local.properties?.[SPLIT_FROM]);
+		if (node && isEqual(node, local) && !hasInputs(node) && !hasInputs(local)) {
+			local.outputs.forEach((_, slot) => moveLinks(graph, local, node, slot));
+			graph.nodes.splice(graph.nodes.indexOf(local), 1);
+		}
+	}
+}
+
 // Returns a copy of the open workflow with its loaders moved, and the name and result of each node that is concerned.
 function movedWorkflow(definitions, toCluster, fasterHere) {
 	const workflow = JSON.parse(JSON.stringify((app.rootGraph ?? app.graph).serialize()));
 	const graphs = graphsOf(workflow);
 	const results = graphs.flatMap((graph) =>
-		graph.nodes.map((node) => {
+		[...graph.nodes].map((node) => {
 			const name = `${node.title ?? definitions[node.type]?.display_name ?? node.type} (#${node.id})`;
-			return { node, name, result: moveNode(node, graph, graphs, definitions, toCluster, fasterHere) };
+			const original = structuredClone(node);
+			const result = moveNode(node, graph, graphs, definitions, toCluster, fasterHere);
+			return { node, name, result, kept: result === true ? splitCheckpoint(node, original, graph, graphs, fasterHere) : [] };
 		}),
 	);
+	graphs.forEach(joinCheckpoints);
 	return { workflow, results: results.filter(({ result }) => result) };
 }
 
@@ -213,14 +277,17 @@ async function partsFasterHere(definitions) {
 }
 
 // Returns a sentence about a node that stays, or that takes a part to the cluster which is faster here.
-function describeResult({ node, name, result }, fasterHere) {
+function describeResult({ node, name, result, kept }, fasterHere) {
 	if (result.part) {
 		return `${name} stays: its ${PART_NAMES[result.part]} is forecast to be faster in ComfyUI.`;
 	}
 	if (result !== true) {
 		return `${name} stays: ${result}.`;
 	}
-	const parts = (PARTS[node.type] ?? []).filter((part) => fasterHere.includes(part)).map((part) => PART_NAMES[part]);
+	if (kept.length > 0) {
+		return `${name} moved. A second loader keeps its ${kept.map((part) => PART_NAMES[part]).join(" and ")} in ComfyUI, which is forecast to be faster.`;
+	}
+	const parts = partsInUse(node, fasterHere).map((part) => PART_NAMES[part]);
 	return parts.length ? `${name} moved whole. A separate ComfyUI loader for its ${parts.join(" and ")} is forecast to be faster.` : "";
 }
 
@@ -234,7 +301,7 @@ async function moveLoaders(toCluster, isForced = false) {
 		await app.loadGraphData(workflow, true, false, app.extensionManager.workflow?.activeWorkflow);
 	}
 	const lines = results.map((result) => describeResult(result, fasterHere)).filter(Boolean);
-	if (results.some(({ result }) => result.part)) {
+	if (results.some(({ result, kept }) => result.part || kept.length > 0)) {
 		lines.push(`"${MOVE_ALL}" ignores the forecast.`);
 	}
 	const hasProblem = results.some(({ result }) => typeof result === "string");

@@ -5,6 +5,7 @@ package web
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"testing"
 
@@ -32,7 +33,24 @@ func (c *cluster) FileByID(_ context.Context, id string) (coordinator.File, erro
 
 func (c *cluster) FileHeader(_ context.Context, id string) (*pb.FileHeaderResponse, error) {
 	tensors := []*pb.FileTensor{{Name: "w", Dtype: "Q4_K", Shape: []int64{2, 256}}, {Name: "scalar", Dtype: "U8", Data: []byte{7}}}
+	if id == "sdxl" {
+		tensors = append(tensors, sdxlTensors()...)
+	}
 	return &pb.FileHeaderResponse{Format: "gguf", Tensors: tensors}, status.Error(fileFailures[id], id)
+}
+
+// sdxlTensors returns one tensor with the parameters of each block of SDXL's inpainting model.
+func sdxlTensors() (tensors []*pb.FileTensor) {
+	for group, blocks := range map[string][]int64{
+		"input_blocks":  {26240, 2255040, 2255040, 921920, 27390080, 29028480, 3687040, 375425280, 381978880},
+		"middle_block":  {413117440},
+		"output_blocks": {400005120, 400005120, 406558720, 37633280, 33536000, 35174400, 4407040, 3382400, 3382400},
+	} {
+		for i, parameters := range blocks {
+			tensors = append(tensors, &pb.FileTensor{Name: fmt.Sprintf("model.diffusion_model.%s.%d.weight", group, i), Dtype: "F16", Shape: []int64{parameters}})
+		}
+	}
+	return tensors
 }
 
 func (c *cluster) FileTensor(_ context.Context, id, name string) ([]byte, error) {
@@ -45,6 +63,7 @@ func (r *rig) fileAnswers() {
 	for path, want := range map[string]int{
 		"?folder=vae": 200, "?folder=bad": 400,
 		"/header?id=v1": 200, "/header?folder=vae": 400, "/header?id=missing": 404, "/header?id=old": 409, "/header?id=down": 503,
+		"/comparison?id=v1": 200, "/comparison": 400, "/comparison?id=missing": 404, "/comparison?id=old": 409, "/comparison?id=down": 503,
 		"/tensor?id=v1&name=t": 200, "/tensor?id=v1": 400, "/tensor?id=missing&name=t": 404, "/tensor?id=old&name=t": 409, "/tensor?id=down&name=t": 503,
 	} {
 		if a := r.do("all", "GET", "/v1/files"+path, nil); a.status != want {

@@ -412,6 +412,28 @@ paths:
         "404": {$ref: "#/components/responses/NotFound"}
         "409": {$ref: "#/components/responses/Conflict"}
         "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/files/comparison:
+    get:
+      summary: Compare the usual request of a file that runs as a recorded model with ComfyUI alone. It shares the limits of POST /v1/what-if. Scope run.
+      parameters:
+        - {name: id, in: query, schema: {type: string}}
+        - {name: folder, in: query, description: As in GET /v1/files., schema: {type: string}}
+        - {name: name, in: query, description: The file's name or id., schema: {type: string}}
+        - {name: comfyui, in: query, description: The node on ComfyUI's machine., schema: {type: string}}
+      responses:
+        "200":
+          description: The comparison is absent unless the file has the U-Net of SDXL or SD 1.5, the model fits and a node has a GPU.
+          content:
+            application/json:
+              schema: {type: object, additionalProperties: false, properties: {comparison: {$ref: "#/components/schemas/PlannerComparison"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {description: Planning took too long., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
   /v1/files/tensor:
     get:
       summary: Read a tensor of up to 32 MiB that is not quantised, such as a tokeniser. Scopes run and record.

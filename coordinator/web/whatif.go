@@ -9,9 +9,10 @@ import (
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/planning"
 	"github.com/distorch/distorch/internal/planner/advisor"
+	"github.com/distorch/distorch/internal/planner/workflow"
 )
 
-// whatIfRoutes returns the routes of the Planner view.
+// whatIfRoutes returns the routes of the Planner view, and the comparison of a file, which shares their limits.
 func (s *Server) whatIfRoutes() []route {
 	service := planning.New(s.cfg.Control)
 	newRoute := func(method, pattern string, get func(http.ResponseWriter, *http.Request) (any, error)) route {
@@ -35,5 +36,27 @@ func (s *Server) whatIfRoutes() []route {
 		newRoute("GET", "/v1/what-if/cluster", func(_ http.ResponseWriter, r *http.Request) (any, error) {
 			return service.Start(coordinator.AsOperator(r.Context()), r.URL.Query().Get("deployment"))
 		}),
+		{method: "GET", pattern: "/v1/files/comparison", scope: coordinator.ScopeRun, serve: s.withFiles(compareFile(service))},
+	}
+}
+
+// compareFile returns the handler that forecasts a recorded model before any graph of it exists.
+func compareFile(service *planning.Service) func(http.ResponseWriter, *http.Request, Client, fileCatalogue) error {
+	return func(w http.ResponseWriter, r *http.Request, _ Client, files fileCatalogue) error {
+		f, err := requestedFile(r, files)
+		if err != nil {
+			return err
+		}
+		h, err := files.FileHeader(r.Context(), f.ID)
+		if err != nil {
+			return err
+		}
+		var view struct {
+			Comparison *workflow.Comparison `json:"comparison,omitempty"`
+		}
+		if view.Comparison, err = service.CompareFile(r.Context(), f.Name, h, r.URL.Query().Get("comfyui")); err == nil {
+			writeJSON(w, http.StatusOK, view)
+		}
+		return err
 	}
 }

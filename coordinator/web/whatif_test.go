@@ -19,7 +19,10 @@ import (
 )
 
 // lateControl is a cluster whose list of nodes times out, and whose models list all their weights.
-type lateControl struct{ Control }
+type lateControl struct {
+	Control
+	fileCatalogue
+}
 
 func (c lateControl) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
 	all, err := c.Control.ListModels(ctx, req)
@@ -79,10 +82,14 @@ func (r *rig) whatIfAnswers() {
 
 func (r *rig) whatIfLimits(path string) {
 	r.Helper()
-	other := newRig(r.T, func(c *Config) { c.Control = lateControl{c.Control} })
+	other := newRig(r.T, func(c *Config) { c.Control = lateControl{c.Control, c.Control.(fileCatalogue)} })
 	other.api = r.api
 	if a := other.do("watch", "POST", path, []byte(`{"live":true}`)); a.status != 504 {
 		r.Errorf("a question that takes too long: %d %s", a.status, a.body)
+	}
+	const comparison = "/v1/files/comparison?id=sdxl"
+	if a := other.do("run", "GET", comparison, nil); a.status != 504 {
+		r.Errorf("a comparison that takes too long: %d %s", a.status, a.body)
 	}
 	const ownModel = `{"cluster_model":"m1","width":64,"height":64,"machines":[{"name":"a","gpus":[{"device":"rtx3090"}]}]}`
 	if a := other.do("watch", "POST", path, []byte(ownModel)); a.status != 200 || !strings.Contains(string(a.body), "--model tiny.safetensors") {
@@ -104,6 +111,39 @@ func (r *rig) whatIfLimits(path string) {
 	}
 	if a := other.do("watch", "POST", path, []byte(`{}`)); a.status != 429 || !json.Valid(a.body) {
 		r.Errorf("a question beyond the limit: %d %s", a.status, a.body)
+	}
+	if a := other.do("run", "GET", comparison, nil); a.status != 429 {
+		r.Errorf("a comparison beyond the limit: %d %s", a.status, a.body)
+	}
+}
+
+// gpuControl is a cluster of a fast and a slow PC.
+type gpuControl struct{ lateControl }
+
+func (gpuControl) ListNodes(context.Context, *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
+	node := func(name string, flops float64) *pb.NodeStatus {
+		gpu := &pb.Device{Name: "cuda:0", Kind: "cuda", MemoryAllocatableBytes: 24e9, HostToDeviceBytesPerSecond: 2e10}
+		for _, dtype := range []string{"f32", "bf16", "f16"} {
+			gpu.Rates = append(gpu.Rates, &pb.Rates{
+				Dtype: dtype, Elements: 1 << 20, LinearFlopsPerSecond: flops, AttentionFlopsPerSecond: flops, ExpandBytesPerSecond: 2e11, ElementwiseBytesPerSecond: 8e11,
+			})
+		}
+		return &pb.NodeStatus{Link: &pb.LinkRecord{NicBytesPerSecond: 1e8}, Record: &pb.NodeRecord{Id: "n-" + name, Name: name, LoadBytesPerSecond: 1e9, Devices: []*pb.Device{gpu}}}
+	}
+	return &pb.ListNodesResponse{Nodes: []*pb.NodeStatus{node("fast", 3e14), node("slow", 1e13)}}, nil
+}
+
+func TestComparisonOfARecordedFile(t *testing.T) {
+	r := newRig(t, func(c *Config) { c.Control = gpuControl{lateControl{c.Control, c.Control.(fileCatalogue)}} })
+	for query, want := range map[string]string{
+		"id=sdxl&comfyui=fast": `"keep_in_comfyui":["text_encoder","diffusion","vae"]`,
+		"id=sdxl&comfyui=slow": `{"part":"diffusion","devices":[{"node_name":"fast"`,
+		"id=sdxl&comfyui=gone": "choose one of its machines",
+		"id=v1&comfyui=fast":   "{}\n",
+	} {
+		if a := r.do("run", "GET", "/v1/files/comparison?"+query, nil); !strings.Contains(string(a.body), want) {
+			t.Errorf("%s: %d %s; want %s", query, a.status, a.body, want)
+		}
 	}
 }
 

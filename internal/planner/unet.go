@@ -57,8 +57,7 @@ func LookupModel(name string) (m Model, title string, err error) {
 	plain := strings.NewReplacer("-", "", "_", "", ".", "", " ", "").Replace(strings.TrimSuffix(strings.ToLower(name), ".safetensors"))
 	for _, u := range UNets() {
 		if u.spelling.MatchString(plain) {
-			u.isDistilled = distilledSteps([]string{name}) > 0
-			u.steps = cmp.Or(statedSteps([]string{name}), distilledSteps([]string{name}))
+			u.setVariant(name)
 			return u, u.Title, nil
 		}
 	}
@@ -67,6 +66,33 @@ func LookupModel(name string) (m Model, title string, err error) {
 		return nil, "", fmt.Errorf("%w; sdxl and sd1.5 can be planned as recorded models", err)
 	}
 	return p, p.Known.Title, nil
+}
+
+// setVariant sets the guidance and the steps that a model's name implies.
+func (u *UNet) setVariant(name string) {
+	u.isDistilled = distilledSteps([]string{name}) > 0
+	u.steps = cmp.Or(statedSteps([]string{name}), distilledSteps([]string{name}))
+}
+
+var unetBlockTensor = regexp.MustCompile(`^(?:model\.diffusion_model\.)?((?:in|out)put_blocks\.\d+|middle_block)\.`)
+
+// DetectUNet returns the U-Net of a file whose tensors have the given shapes, or nil. Fine-tuned models have any name,
+// so it compares the parameters of each block. It skips the first block, where inpainting models have more channels.
+func DetectUNet(fileName string, shapes map[string]tensor.Shape) *UNet {
+	parameters := map[string]placement.Bytes{}
+	for name, shape := range shapes {
+		elements, err := shape.Elements()
+		if m := unetBlockTensor.FindStringSubmatch(name); m != nil && err == nil {
+			parameters[m[1]] += placement.Bytes(elements)
+		}
+	}
+	for _, u := range UNets() {
+		if !slices.ContainsFunc(u.sizes.blocks[1:], func(b unetBlock) bool { return parameters[b.name] != b.parameters }) {
+			u.setVariant(fileName)
+			return u
+		}
+	}
+	return nil
 }
 
 // Usual implements [Model].

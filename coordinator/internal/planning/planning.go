@@ -10,6 +10,8 @@ package planning
 import (
 	"cmp"
 	"context"
+	"encoding/json"
+	"path"
 	"slices"
 	"sync"
 	"time"
@@ -20,9 +22,12 @@ import (
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/advisor"
 	"github.com/distorch/distorch/internal/planner/header"
+	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/model/families"
+	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -91,6 +96,26 @@ func (s *Service) Answer(ctx context.Context, read func() ([]byte, error)) (*adv
 		return nil, cmp.Or(context.Cause(ctx), status.Error(codes.InvalidArgument, err.Error()))
 	}
 	return answer, nil
+}
+
+// CompareFile returns the comparison with ComfyUI alone on the named node, for the usual request of a file that runs as
+// a recorded model. It returns nil if the model's sizes are not known, if it does not fit, or if no node has a GPU.
+func (s *Service) CompareFile(ctx context.Context, name string, h *pb.FileHeaderResponse, node string) (*workflow.Comparison, error) {
+	shapes := map[string]tensor.Shape{}
+	for _, t := range h.GetTensors() {
+		shapes[t.GetName()] = t.GetShape()
+	}
+	model := planner.DetectUNet(path.Base(name), shapes)
+	if model == nil {
+		return nil, nil
+	}
+	usual := model.Usual()
+	q := advisor.Question{Live: true, ComfyUI: node, Model: model.Name, Steps: usual.Steps, Guidance: &usual.Guidance}
+	answer, err := s.Answer(ctx, func() ([]byte, error) { return json.Marshal(q) })
+	if err != nil {
+		return nil, err
+	}
+	return answer.Comparison, nil
 }
 
 // advisorFor reads the parts of the cluster that a question refers to.
