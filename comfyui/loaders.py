@@ -16,7 +16,7 @@ import nodes as comfy_nodes
 from . import diffusion, nodes, parts, precision, revisions, same
 from .cluster import NOTHING, Target, deployment_name
 from .errors import ClusterError, shown
-from .recording import headers, loading
+from .recording import fp8, headers, loading
 from .recording.deployment import Deployment
 
 NO_FILE = "(none)"
@@ -89,8 +89,12 @@ class Loader:
         files = self.find_files(inputs)
         with loading.loading(nodes.CLUSTER, nodes.DTYPES[inputs.get("dtype", "default")]):
             loaded = self.build(files, inputs)
-        self.connect(loaded, create_deployment(self.PART, files[0].header, placement(inputs)))
+        self.attach(loaded, files, placement(inputs))
         return (loaded,)
+
+    def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any]) -> None:
+        """Connects a loaded part to a new deployment. wanted has fields of its spec."""
+        self.connect(loaded, create_deployment(self.PART, files[0].header, wanted))
 
     def find_files(self, inputs: dict[str, Any]) -> list[loading.File]:
         files = []
@@ -159,6 +163,12 @@ class LoadCLIP(Loader):
     def build(self, files: list[loading.File], inputs: dict[str, Any]) -> Any:
         clip_type = getattr(comfy.sd.CLIPType, inputs.get("type", "").upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
         return comfy.sd.load_clip(files, folder_paths.get_folder_paths("embeddings"), clip_type)
+
+    def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any]) -> None:
+        if fp8.find_tensors(files):
+            fp8.declare_in_float32(loaded.cond_stage_model, files)
+            wanted = {**wanted, "kernels": "dequantise=fastest"}  # it scales in the same pass, with bit-identical values
+        super().attach(loaded, files, wanted)
 
 
 class LoadVAE(Loader):
@@ -271,7 +281,7 @@ class LoadCheckpoint(Loader):
         clip, vae = loaded[1:3]
         if clip is not None:
             wanted = nodes.wanted("default", 0, inputs.get("clip_allocation", ""))
-            parts.connect_clip(clip, create_deployment("text_encoder", file.header, wanted))
+            LoadCLIP().attach(clip, [file], wanted)
         wanted = nodes.wanted("default", 0, inputs.get("vae_allocation", ""))
         parts.connect_vae(vae, create_deployment("vae", file.header, wanted))
         return model, clip, vae

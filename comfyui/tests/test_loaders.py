@@ -100,6 +100,22 @@ class Loading(unittest.TestCase):
         self.assertTrue(torch.equal(made, file["first.weight"].bfloat16()))
         self.assertNotIn("to.dtype", str(backend.graphs[0].text), "the cast belongs to the declaration")
 
+    def test_an_fp8_encoder_is_dequantised_in_one_pass(self):
+        file = {f"{i}.weight": torch.ones(WIDTH, WIDTH).half() for i in range(3)}
+        cluster = FakeCluster(file, {"0.weight": "F8_E4M3", "1.weight": "F8_E4M3"})
+        with loading.loading(cluster):
+            linears = [torch.nn.Linear(WIDTH, WIDTH, bias=False, dtype=torch.float16) for _ in range(2)]
+            encoder = torch.nn.Sequential(torch.nn.Embedding(WIDTH, WIDTH, dtype=torch.float16), *linears)
+            encoder.load_state_dict(read(cluster)[0])
+        for layer in encoder:
+            layer.comfy_cast_weights = True
+        with mock.patch.object(nodes, "CLUSTER", cluster), mock.patch.object(loaders.LoadCLIP, "connect") as connect:
+            loaders.LoadCLIP().attach(mock.Mock(cond_stage_model=encoder), [loading.path(cluster, "vae", "a.safetensors")], {})
+        self.assertEqual([layer.weight.dtype for layer in encoder], [torch.float16, torch.float32, torch.float16])
+        graph = recording.trace(lambda: torch.nn.functional.linear(torch.ones(2, WIDTH), encoder[1].weight.float()))
+        self.assertNotIn("_to_copy", str(graph.text))
+        self.assertEqual(connect.call_args.args[1].target.wanted["kernels"], "dequantise=fastest")
+
     def test_other_threads_are_not_affected(self):
         built = []
         with loading.loading(FakeCluster({})):

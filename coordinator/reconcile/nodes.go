@@ -186,6 +186,7 @@ type inputs struct {
 	isTrial      bool           // skip the forecasts of losses and the comparisons
 	onePipeline  bool           // place one pipeline, in addition to the existing ones
 
+	staysInFP8   bool // the weights may not be dequantised at load
 	residentOnly bool // no block may be offloaded
 	beside       bool // the running plan keeps its memory
 	alternates   bool // the other model of a pair frees its devices for this one in turns

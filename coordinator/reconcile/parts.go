@@ -160,8 +160,7 @@ func (w *reconciler) workflowOf(spec *Spec) (specs []*Spec) {
 			specs = append(specs, s)
 		}
 	}
-	hasGPU := slices.ContainsFunc(w.nodes, func(n Node) bool { return slices.ContainsFunc(n.computingDevices(), (*Device).isDiscrete) })
-	if len(specs) < 2 || latest[workflow.Diffusion] == nil || !slices.Contains(specs, spec) || !hasGPU {
+	if len(specs) < 2 || latest[workflow.Diffusion] == nil || !slices.Contains(specs, spec) || !w.hasDiscreteGPU() {
 		return nil
 	}
 	return specs
@@ -183,6 +182,10 @@ func (w *reconciler) withoutWorkflow(specs []*Spec) *reconciler {
 		}
 	}
 	return out
+}
+
+func (w *reconciler) hasDiscreteGPU() bool {
+	return slices.ContainsFunc(w.nodes, func(n Node) bool { return slices.ContainsFunc(n.computingDevices(), (*Device).isDiscrete) })
 }
 
 // workflowProblem describes the parts and the free memory of the cluster.

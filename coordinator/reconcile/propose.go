@@ -13,6 +13,7 @@ import (
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/lora"
@@ -205,6 +206,7 @@ func (w *reconciler) newInputs(out *Plan, spec *Spec, barred []Barred) (*inputs,
 	if in.table, err = w.tableOf(spec, m, dtype, w.commonProductKernels(in)); err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
+	in.staysInFP8 = in.isFP8EncoderInF32() && w.hasDiscreteGPU()
 	in.activationSize, in.files = cmp.Or(m.Activation, largestActivation(m.Graph, spec.Workload)), w.filesOf(spec)
 	return in, nil
 }
@@ -397,12 +399,19 @@ func (w *reconciler) placeBestForm(in *inputs) (best *placement.Plan, problem pl
 // forms returns the weight forms that are worth placing, the largest first.
 func (in *inputs) forms() []int {
 	switch {
-	case in.table.storage != "" || in.spec.isManual() && in.table.storedIsSmaller:
+	case in.table.storage != "" || in.spec.isManual() && in.table.storedIsSmaller || in.staysInFP8:
 		return []int{formStored}
 	case in.table.storedIsSmaller:
 		return []int{formPacked, formStored}
 	}
 	return []int{formPacked}
+}
+
+// isFP8EncoderInF32 reports whether the deployment is a text encoder that reads fp8 weights in f32. It runs once per
+// image, which does not repay up to four times the memory of a GPU. A CPU converts fp8 too slowly to do so per use.
+func (in *inputs) isFP8EncoderInF32() bool {
+	t := in.table
+	return in.spec.role() == workflow.TextEncoder && strings.HasPrefix(string(t.stored.StoredDType), "f8") && t.packed.Weights() > 2*t.stored.Weights()
 }
 
 // solveProblem calls planner.Place, and corrects the sizes in a MisfitError to those of the device. Placement

@@ -19,13 +19,19 @@ import (
 // Block i has the widths i and i+1. The stored dtype is that of its file.
 func recordedChain(t *testing.T, stored tensor.DType, widths []int) *Recorded {
 	t.Helper()
-	layout := func(rows, columns int) []any { return []any{"bfloat16", []int{rows, columns}, []int{columns, 1}, 0} }
+	return recordedChainIn(t, "bfloat16", stored, widths)
+}
+
+// recordedChainIn is recordedChain for a dtype of PyTorch.
+func recordedChainIn(t *testing.T, dtype string, stored tensor.DType, widths []int) *Recorded {
+	t.Helper()
+	layout := func(rows, columns int) []any { return []any{dtype, []int{rows, columns}, []int{columns, 1}, 0} }
 	blocks, shapes := len(widths)-1, map[string]tensor.Shape{}
 	var calls, weights, ops []any
 	for i := range blocks {
 		name := fmt.Sprintf("blocks.%d.weight", i)
 		shapes[name] = tensor.Shape{int64(widths[i+1]), int64(widths[i])}
-		weights = append(weights, []any{0, name, "bfloat16", shapes[name]})
+		weights = append(weights, []any{0, name, dtype, shapes[name]})
 		calls = append(calls, map[string]any{"op": "linear.default", "args": []any{}, "results": []any{[]any{layout(4096, widths[i+1]), nil}}})
 		ops = append(ops, []int{i, blocks + i, i})
 	}
@@ -106,6 +112,24 @@ func TestRecordedModelIsOffloaded(t *testing.T) {
 		p := Propose(c.snapshot, spec)
 		if bytes := offloadedBytes(&p.Plan); p.Err != nil || bytes < 5e9 || bytes > 8e9 {
 			t.Errorf("%s: %v, %d bytes are offloaded", name, p.Err, bytes)
+		}
+	}
+}
+
+func TestFP8EncoderStaysInFP8(t *testing.T) {
+	t.Parallel()
+	for part, wantsStored := range map[string]bool{"text_encoder": true, PartDiffusion: false} {
+		c, spec := newCluster(), recordedSpec(t)
+		c.torchNode("a", 30e9, 24e9)
+		spec.DType, spec.Recorded = "f32", recordedChainIn(t, "float32", tensor.F8E4M3, slices.Repeat([]int{8192}, 25))
+		spec.Recorded.Part = part
+		if p := Propose(c.snapshot, spec); p.Err != nil || p.Plan.Stages[0].Stored != wantsStored {
+			t.Errorf("%s: %v: %s", part, p.Err, show([]Effect{{Plan: &p.Plan}}))
+		}
+		c = newCluster()
+		c.node("a", 30e9).Devices[0].RecordingVersion = 1
+		if p := Propose(c.snapshot, spec); p.Err != nil || p.Plan.Stages[0].Stored {
+			t.Errorf("%s on a CPU: %v: %s", part, p.Err, show([]Effect{{Plan: &p.Plan}}))
 		}
 	}
 }

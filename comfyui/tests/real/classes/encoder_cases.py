@@ -22,6 +22,7 @@ import comfy.sd1_clip
 import harness
 import huggingface_hub
 import nodes
+import safetensors.torch
 import sentencepiece
 import small
 import tokenizers
@@ -160,6 +161,23 @@ class SD3(TextEncoder):
     def shrink(self):
         with super().shrink(), small.limiting(("comfy.text_encoders.t5",), d_ff=8, d_kv=4, num_heads=2, vocab_size=WIDTH):
             yield
+
+
+class ScaledFP8(TextEncoder):
+    """Its weights equal ComfyUI's only if they are not rounded to 16 bits on their way to float32."""
+
+    stages = 1
+
+    def write(self, folder):
+        super().write(folder)
+        path = folder / "text_encoders" / self.files[0]
+        tensors = {k: t.bfloat16() if t.is_floating_point() else t for k, t in safetensors.torch.load(path.read_bytes()).items()}
+        for name in [name for name in tensors if name.endswith("_proj.weight")]:
+            scale = tensors[f"{name}_scale"] = tensors[name].float().abs().max() / 416
+            tensors[name] = (tensors[name].float() / scale).to(torch.float8_e4m3fn)
+            tensors[name.replace(".weight", ".comfy_quant")] = torch.tensor(list(b'{"format": "float8_e4m3fn"}'), dtype=torch.uint8)
+        safetensors.torch.save_file(tensors, f"{path}.part")
+        pathlib.Path(f"{path}.part").replace(path)
 
 
 class WithImage(TextEncoder):
@@ -309,6 +327,7 @@ def cases():
         WithImage("qwen_image", "QWEN25_7B", variant="image"),
         WithImage("stable_diffusion", "QWEN3VL_8B", variant="image"),
         WithLoRA("stable_diffusion", "CLIP_L", variant="lora"),
+        ScaledFP8("stable_diffusion", "QWEN3_4B", variant="fp8"),
         Generation("stable_diffusion", "QWEN3_4B", variant="generation"),
         FlanT5("stable_audio", "T5_BASE", variant="flan-t5-small"),
         *((DINOv3 if kind == "dinov3" else ImageEncoder)(kind) for kind in ImageEncoder.CONFIGS),
