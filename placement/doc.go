@@ -69,8 +69,8 @@
 //	compute   = max(Linear/rate.Linear, read/Memory) + Attention/rate.Attention + Elementwise/Memory
 //	expansion = Expansion/device.Expansion           (0 where nothing is expanded)
 //
-// A device with InCodes multiplies quantised weights as they are stored. It reads Weights and expands nothing. A
-// stage's compute and expansion times are the sums over its parts.
+// A device with InCodes multiplies quantised weights as they are stored. It reads and stages Weights, and expands
+// nothing. A stage's compute and expansion times are the sums over its parts.
 //
 // A device's rates depend on its kernels. rate.Linear is the harmonic mean over the layers, weighted by FLOPs, and
 // device.Expansion is that over the stored formats, weighted by elements. With fused norms, Memory is their rate

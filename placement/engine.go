@@ -113,6 +113,9 @@ func newEngine(m Model, d *Device, g int, f fabric, available Bytes, c Constrain
 		strict: c.Fit == FitStrict, class: d.NumericsClass(m.ComputeDType, g), peer: d.Peer, spread: d.spread(), published: d.Source == SourcePublished,
 	}
 	whole := func(p Cost) share {
+		if d.InCodes { // its staging buffers hold the codes
+			p.Staging = min(p.Staging, p.Weights)
+		}
 		return share{p.Weights, p.Staging, p.Scratch, partSeconds(p, d, rate)}
 	}
 	e.head, e.tail = whole(m.Head), whole(m.Tail)

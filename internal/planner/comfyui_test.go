@@ -56,7 +56,7 @@ func TestNoPairOfGPUsLoses(t *testing.T) {
 			gpus = append(gpus, e.Name)
 		}
 	}
-	models := []string{"z-image-turbo", "flux2-klein-9b-fp8", "qwen-image-edit-fp8", "wan2.2-14b-lightning-fp8", "ltx-2-distilled-fp8", "flux1-dev-q4_k"}
+	models := []string{"z-image-turbo", "flux2-klein-9b-fp8", "qwen-image-edit-fp8", "wan2.2-14b-lightning-fp8", "ltx-2-distilled-fp8", "flux1-dev-q4_k", "sdxl", "sd1.5"}
 	counts := map[string]int{}
 	rapid.Check(t, func(r *rapid.T) {
 		model, nic := rapid.SampledFrom(models).Draw(r, "model"), rapid.SampledFrom([]string{"1gbps", "2.5gbps"}).Draw(r, "nic")
@@ -78,8 +78,10 @@ func TestNoPairOfGPUsLoses(t *testing.T) {
 		counts[fmt.Sprint("keep ", c.Keep)]++
 		if share < 0.9 {
 			counts["queue below 0.9"]++
-			if c.Alone.LoadSeconds == 0 && c.Alone.ImageSeconds > 2 {
-				r.Errorf("a queue has %.2f of both speeds, although ComfyUI's GPU holds all parts and an image takes %.1f s", share, c.Alone.ImageSeconds)
+			// docs/concepts/forecasts.md explains both exceptions.
+			perStep := c.Alone.ImageSeconds / float64(question(t, model, cluster.Cluster{}).Usual.Steps)
+			if isException := perStep < 0.21 || model == "flux2-klein-9b-fp8" && pair[0] == "rtx2080ti"; !isException {
+				r.Errorf("a queue has %.2f of both speeds, although an image takes %.2f s per step", share, perStep)
 			}
 			if *listExceptions {
 				t.Logf("%.2f %s %v %s, ComfyUI alone takes %.1f s and %.1f s, keep %v, %v", share, model, pair, nic, 1/speeds[0], 1/speeds[1], c.Keep, c.Distorch)
@@ -92,9 +94,24 @@ func TestNoPairOfGPUsLoses(t *testing.T) {
 	}
 }
 
+func TestQueueReachesTheSumOfBothSpeeds(t *testing.T) {
+	const model = "flux2-klein-9b-fp8"
+	for reason, pair := range map[string][]string{
+		"ComfyUI's encoder does not evict the agent's weights": {"rtx5070ti", "rtx3080"},
+		"a replica does not wait for ComfyUI's encoder":        {"rtx4060-laptop", "rtx3070-laptop"},
+		"ComfyUI has no fused dequantisation either":           {"arc-a770", "rx7600xt"},
+		"staging buffers hold fp8 codes":                       {"rtx4070ti", "t4"},
+	} {
+		c := compare(t, model, household(t, "1gbps", pair...))
+		if share := 1 / c.Distorch.QueueImageSeconds / (speedAlone(t, model, pair[0]) + speedAlone(t, model, pair[1])); share < 0.9 {
+			t.Errorf("%v: a queue has %.2f of both speeds, although %s", pair, share, reason)
+		}
+	}
+}
+
 // TestShortImagesKeepTheGainOfAQueue: the text encoder stays loaded in ComfyUI, so one image is within the limit.
 func TestShortImagesKeepTheGainOfAQueue(t *testing.T) {
-	c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", "a100-40g-pcie", "rtx3090"))
+	c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", "a100-40g-pcie", "a100-40g-pcie"))
 	if !slices.Contains(c.Keep, workflow.TextEncoder) || c.Distorch.LoadSeconds != 0 || c.Speedup < 0.97 || c.QueueSpeedup < 1.2 {
 		t.Errorf("%+v", c)
 	}

@@ -104,12 +104,20 @@ func (b Baseline) comfyUIChoice(g gpu) linear.Choice {
 	return linear.Choice{Kernels: b.Work.choose(g.Device, kernels.ComfyUI, kernels.Set{kernels.Dequantise: kernels.UseReference})}
 }
 
+// ComfyUIHasFusedKernels reports whether comfy-kitchen has compiled kernels for a GPU. Without them, ComfyUI dequantises
+// fp8 with the same two operations as an agent. A measured GPU is assumed to have them, because its rates describe the
+// agent's Python and not ComfyUI's.
+func ComfyUIHasFusedKernels(d placement.Device) bool {
+	return d.Source != placement.SourcePublished || d.KernelRates[string(kernels.Norm)] > 0
+}
+
 // comfyUISeconds returns the time of ComfyUI's forward. It keeps weights as they are stored. It dequantises its own
-// formats in one pass, and GGUF formats with unfused operations.
+// formats in one pass if it has fused kernels, and GGUF formats with unfused operations.
 func (b Baseline) comfyUISeconds(g gpu) float64 {
 	c := b.comfyUIChoice(g)
 	dequantising := b.Work.dequantiseSeconds(c, func(f format) float64 {
-		if strings.HasPrefix(f.stored, "q") || strings.HasPrefix(f.stored, "iq") || f.stored == "mxfp4" {
+		isUnfusedFP8 := strings.HasPrefix(f.stored, "f8") && !b.Work.Model.UnscaledFP8 && !ComfyUIHasFusedKernels(g.Device)
+		if isUnfusedFP8 || strings.HasPrefix(f.stored, "q") || strings.HasPrefix(f.stored, "iq") || f.stored == "mxfp4" {
 			return dequantiseRate(g.Device, c, f)
 		}
 		return max(g.KernelRates[string(kernels.Dequantise)], g.Memory, g.Expansion)

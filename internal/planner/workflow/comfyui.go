@@ -7,8 +7,12 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/placement"
 )
+
+// minMatricesPerLayer bounds an encoder's largest matrix, which has at most a third of a layer's weights.
+const minMatricesPerLayer = 3
 
 // ComfyUI describes a workflow's parts inside ComfyUI, without distorch.
 type ComfyUI struct {
@@ -22,20 +26,27 @@ type LocalPart struct {
 	Role             Role
 	Seconds          float64 // of all its calls for one image
 	Weights, Scratch placement.Bytes
+	Staging          placement.Bytes // of its largest matrix, in the compute dtype
+	// Borrows is set if ComfyUI states the part's working memory before a call. Only then does the node pack borrow
+	// memory from an agent on the same GPU.
+	Borrows bool
 }
 
 // Add appends a part with a block table. seconds is the time of all its calls for one image. If it is 0, the time is
 // that of one call at the GPU's rates. Add returns false if the GPU lacks a rate for that.
 func (c *ComfyUI) Add(role Role, m placement.Model, seconds float64) bool {
-	part := LocalPart{Role: role, Seconds: seconds, Weights: m.Weights()}
+	part := LocalPart{Role: role, Seconds: seconds, Weights: m.Weights(), Borrows: role != TextEncoder || m.Name == gemma3().title}
+	dequantised := 0.0
 	for _, r := range m.Runs {
-		part.Scratch = max(part.Scratch, r.Block.Scratch)
+		part.Scratch, part.Staging = max(part.Scratch, r.Block.Scratch), max(part.Staging, r.Block.Staging/minMatricesPerLayer)
+		dequantised += float64(r.Count) * float64(r.Block.Expansion)
 	}
 	if seconds == 0 {
 		compute, hasRate := c.GPU.ComputeSeconds(m)
 		if !hasRate {
 			return false
 		}
+		compute += dequantised / encoderDequantiseRate(c.GPU, arithmetic.ComfyUIHasFusedKernels(c.GPU))
 		part.Seconds = max(compute, c.copySeconds(float64(part.Weights)-c.weightLimit(part))) // the excess is streamed
 	}
 	c.Parts = append(c.Parts, part)
@@ -66,7 +77,7 @@ func (c ComfyUI) layout() *Layout {
 	for _, part := range c.Parts {
 		l.add(part.Role, []Device{c.device()}, part.Seconds)
 	}
-	l.LoadSeconds = c.loadSeconds(c.Parts, false)
+	l.LoadSeconds = c.loadSeconds(c.Parts, 0, false)
 	l.ImageSeconds += l.LoadSeconds
 	l.QueueImageSeconds = l.ImageSeconds
 	return &l
@@ -75,17 +86,23 @@ func (c ComfyUI) layout() *Layout {
 // loadSeconds returns the loading time of one round through parts that share the GPU. Only as many weights as
 // necessary are evicted. They return from RAM, or from disk as far as RAM cannot hold all parts. With isFlushed, an
 // agent loads a part on this GPU in every round, and the node pack unloads all of ComfyUI's parts before that.
-func (c ComfyUI) loadSeconds(parts []LocalPart, isFlushed bool) float64 {
+//
+// An agent holds agentBytes of the GPU. A part that does not borrow them streams the weights that do not fit beside.
+func (c ComfyUI) loadSeconds(parts []LocalPart, agentBytes placement.Bytes, isFlushed bool) float64 {
 	var weights, limits []float64
-	total := 0.0
+	total, streamed := 0.0, 0.0
 	for _, part := range parts {
 		limit := c.weightLimit(part)
 		if isFlushed && part.Role == Diffusion {
 			limit = min(limit, float64(part.Weights))
 		}
-		weights, limits, total = append(weights, float64(part.Weights)), append(limits, limit), total+float64(part.Weights)
+		resident := min(float64(part.Weights), limit)
+		if beside := limit - float64(agentBytes); !part.Borrows && beside >= float64(part.Staging) && beside < resident {
+			resident, streamed = beside, streamed+resident-beside
+		}
+		weights, limits, total = append(weights, resident), append(limits, limit), total+float64(part.Weights)
 	}
-	bytes := reloadedBytes(weights, limits)
+	bytes := streamed + reloadedBytes(weights, limits)
 	seconds := c.copySeconds(bytes)
 	if disk := cmp.Or(c.Node.Disk, c.Node.Load); disk > 0 && !c.GPU.InRAM {
 		seconds = max(seconds, min(bytes, total-float64(c.Node.RAM))/disk)
@@ -98,7 +115,7 @@ func (c ComfyUI) withLocalParts(cluster Layout, kept []Role) Layout {
 	l := cluster
 	l.Parts = slices.Clone(l.Parts)
 	var sharing []LocalPart
-	agent := LocalPart{Role: Diffusion} // all that the agent keeps on ComfyUI's GPU
+	agent := LocalPart{Role: Diffusion, Borrows: true} // all that the agent keeps on ComfyUI's GPU
 	for _, o := range cluster.options {
 		for _, u := range o.Uses {
 			if u.Device == c.device() {
@@ -116,7 +133,7 @@ func (c ComfyUI) withLocalParts(cluster Layout, kept []Role) Layout {
 	}
 	slices.SortStableFunc(l.Parts, func(a, b Location) int { return slices.Index(Roles(), a.Role) - slices.Index(Roles(), b.Role) })
 	if len(kept) > 0 {
-		seconds := c.loadSeconds(sharing, agent.Weights > 0 && cluster.LoadSeconds > 0)
+		seconds := c.loadSeconds(sharing, agent.Weights, agent.Weights > 0 && cluster.LoadSeconds > 0)
 		l.LoadSeconds, l.ImageSeconds = l.LoadSeconds+seconds, l.ImageSeconds+seconds
 	}
 	return l

@@ -110,7 +110,7 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 		return nil
 	}
 	out := &Comparison{Keep: kept, Distorch: c.withLocalParts(d.Chosen, kept)}
-	q := queue{busy: map[Role]float64{}, taken: map[Device]placement.Bytes{}, layout: out.Distorch}
+	q := queue{busy: map[Role]float64{}, taken: map[Device]placement.Bytes{}, layout: out.Distorch, encodesAhead: slices.Contains(kept, TextEncoder)}
 	for _, part := range c.Parts {
 		if slices.Contains(kept, part.Role) {
 			q.busy[part.Role] = part.Seconds
@@ -144,6 +144,8 @@ type queue struct {
 	steps  float64
 	busy   map[Role]float64           // seconds per prompt in which another part occupies its devices
 	taken  map[Device]placement.Bytes // by other parts
+	// encodesAhead is set if ComfyUI's own encoder has a prompt's conditioning ready before a replica becomes free.
+	encodesAhead bool
 }
 
 // replicas returns the placements that sample prompts: the loaded ones, and one on each other device. A further device
@@ -200,7 +202,9 @@ func (q queue) forecast(replicas []Option) (seconds float64, devices []Device) {
 			}
 			return 0
 		}
-		jobs = append(jobs, q.steps*o.Call+q.layout.EncodeSeconds-shared(TextEncoder)) // it waits for its own encoding
+		if jobs = append(jobs, q.steps*o.Call); !q.encodesAhead || i == 0 {
+			jobs[i] += q.layout.EncodeSeconds - shared(TextEncoder) // it waits for its own encoding
+		}
 		taken := shared(TextEncoder)
 		if i > 0 {
 			taken, start = taken+shared(VAE), max(start, o.FromDisk)

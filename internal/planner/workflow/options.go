@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/placement"
 )
@@ -98,7 +99,8 @@ func (c Cluster) part(role Role, m placement.Model) Part {
 		for k := range n.Devices {
 			d := &n.Devices[k]
 			if _, plain, found := find(c.Machines, Device{n.Label(), d.ID}); found {
-				d.Rates, d.Memory, d.Expansion, d.InCodes = plain.Rates, plain.Memory, plain.Expansion, false
+				d.Rates, d.Memory, d.InCodes = plain.Rates, plain.Memory, false
+				d.Expansion = encoderDequantiseRate(plain, plain.KernelRates[string(kernels.Dequantise)] > 0)
 			}
 		}
 	}

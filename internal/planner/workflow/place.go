@@ -14,7 +14,7 @@
 //
 // The sizes and work of the published text encoders and VAEs were counted on ComfyUI's own classes. An encoder is
 // assumed to be in bf16, or in fp8 beside a quantised model. Both ComfyUI and distorch evict only the weights that do
-// not fit, and both cast an encoder's weights to f32 in every call. Qwen-Image 2.1's VAE is approximated from WAN
+// not fit, and both convert an encoder's weights to f32 in every call. Qwen-Image 2.1's VAE is approximated from WAN
 // 2.2's, and LTX-2 gets LTX-Video's.
 //
 // # Assumptions of the comparison
@@ -23,7 +23,8 @@
 //   - Data on ComfyUI's machine is copied over loopback at 1 GB/s.
 //   - A text encoder is recorded before each call to the cluster.
 //   - A part that stays inside ComfyUI keeps the memory that the agent's plans leave on that GPU. If the agent's parts
-//     evict each other there, it is loaded again for every prompt.
+//     evict each other there, it is loaded again for every prompt. A text encoder streams its other weights. A VAE and
+//     LTX-2's encoder borrow memory from the agent instead.
 //   - In a queue, up to seven GPUs that one image does not use get a replica each, in the memory that the other parts
 //     leave. A second GPU of one PC needs the same numerics class. GPUs that share the tokens of one image become
 //     replicas if that is faster.

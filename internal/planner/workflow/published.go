@@ -111,9 +111,10 @@ func Tables(r Request) (encoders, vae placement.Model, ok bool) {
 // encoderTable returns one table for all encoders, because ComfyUI loads them as one model.
 func (c companions) encoderTable(r Request) placement.Model {
 	m := placement.Model{ComputeDType: "f32", StoredDType: "bf16"}
-	var stored, dequantised placement.Bytes = bf16Bytes, 0 // per weight; only the agent dequantises in a pass of its own
+	// Bytes per weight. ComfyUI and the agent convert every weight to f32 in every call, by a cast or by dequantising it.
+	var stored, cast, dequantised placement.Bytes = bf16Bytes, bf16Bytes + f32Bytes, 0
 	if r.IsQuantised {
-		m.StoredDType, stored, dequantised = "f8_e4m3", 1, 1
+		m.StoredDType, stored, cast, dequantised = "f8_e4m3", 1, 0, f32Bytes
 	}
 	var titles []string
 	for _, e := range c.encoders {
@@ -124,15 +125,27 @@ func (c companions) encoderTable(r Request) placement.Model {
 		state := tokens * e.width * f32Bytes
 		m.Runs = append(m.Runs, placement.Run{Name: e.title, Count: e.layers, Boundary: state, Block: placement.Cost{
 			Weights: stored * e.layerParameters, Staging: f32Bytes * e.layerParameters, Expansion: dequantised * e.layerParameters,
-			Elementwise: (stored + f32Bytes) * e.layerParameters, // ComfyUI and the agent cast every weight in every call
-			Linear:      2 * float64(tokens*e.layerParameters), Attention: 4 * float64(tokens*tokens*e.width),
+			Elementwise: cast * e.layerParameters, Linear: 2 * float64(tokens*e.layerParameters), Attention: 4 * float64(tokens*tokens*e.width),
 			Scratch: 2*state + 3*tokens*e.hidden*f32Bytes, // the state and its norm; the MLP's gate, input and product
 		}})
 		m.Head.Weights += bf16Bytes * e.otherParameters
 		m.Tokens, m.Input, m.Output, titles = float64(tokens), 8*tokens, c.outputs*state, append(titles, e.title)
 	}
+	if r.IsQuantised { // an agent passes all weights of such a model through its staging buffers
+		m.Head.Staging = m.Head.Weights
+	}
 	m.Name = strings.Join(titles, " + ")
 	return m
+}
+
+// encoderDequantiseRate returns the bytes of f32 per second that a device makes of scaled fp8 weights. Without a fused
+// kernel, the scale takes a second pass.
+func encoderDequantiseRate(d placement.Device, isFused bool) float64 {
+	moved := 1.0 + f32Bytes
+	if !isFused {
+		moved += 2 * f32Bytes
+	}
+	return d.Memory * f32Bytes / moved
 }
 
 // table returns a table of one block, because a VAE is placed whole.
