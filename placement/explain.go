@@ -9,6 +9,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
@@ -151,9 +152,9 @@ func (p *Plan) StageRows() (header []string, rows [][]string) {
 		if len(s.Members) > 0 {
 			span += ", " + s.Members[0].Part()
 		}
-		rows = append(rows, []string{name, s.Name, s.devices(), span, s.weights(), s.Peak.String(), s.Available.String(), Seconds(s.Compute), Seconds(s.Expansion + s.Stall), Seconds(s.Hop)})
+		rows = append(rows, []string{name, s.Name, s.devices(), span, s.weights(), bytesize.Memory(s.Peak), bytesize.Memory(s.Available), Seconds(s.Compute), Seconds(s.Expansion + s.Stall), Seconds(s.Hop)})
 		for _, m := range s.Members[min(1, len(s.Members)):] {
-			rows = append(rows, []string{"", m.Name, m.Device, m.Part(), m.stage().weights(), m.Peak.String(), m.Available.String(), Seconds(m.Compute), Seconds(m.Expansion), ""})
+			rows = append(rows, []string{"", m.Name, m.Device, m.Part(), m.stage().weights(), bytesize.Memory(m.Peak), bytesize.Memory(m.Available), Seconds(m.Compute), Seconds(m.Expansion), ""})
 		}
 	}
 	return header, rows

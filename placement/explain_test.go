@@ -36,10 +36,10 @@ func explained() *Plan {
 func TestExplain(t *testing.T) {
 	want := `model wan: 4.25 s/it on 3 nodes in 2 pipelines, at most 1.18% from optimal (bound 4.20 s/it)
 between 3.80 s/it and 4.70 s/it, given the uncertainty of the hardware figures
-  STAGE  NODE  DEVICES               BLOCKS          WEIGHTS                      PEAK     USABLE   COMPUTE  STREAMING  HOP
-  A0     a     cuda:0,cuda:1 as one  head 0-39 tail  resident                     15.0 GB  22.0 GB  4.00 s   200 ms     50 ms
-  B0     b     cuda:0                head 0          1 in ram; 2 staging buffers  1.0 GB   22.0 GB  100 ms   0 s        0 s
-  B1     c     cpu                   1-39 tail       resident; 2 slots            28.0 GB  64.0 GB  2.00 s   100 ms     0 s
+  STAGE  NODE  DEVICES               BLOCKS          WEIGHTS                      PEAK      USABLE    COMPUTE  STREAMING  HOP
+  A0     a     cuda:0,cuda:1 as one  head 0-39 tail  resident                     14.0 GiB  20.5 GiB  4.00 s   200 ms     50 ms
+  B0     b     cuda:0                head 0          1 in ram; 2 staging buffers  954 MiB   20.5 GiB  100 ms   0 s        0 s
+  B1     c     cpu                   1-39 tail       resident; 2 slots            26.1 GiB  59.6 GiB  2.00 s   100 ms     0 s
 step: compute 4.00 s, dequantising and streaming 200 ms, transfers 50 ms, waiting 0 s
 pipeline A: a forward takes 4.25 s, one more every 4.20 s (stage on a); 1 request of the batch in 4.25 s/it
 pipeline B: a forward takes 4.00 s, one more every 2.10 s (stage on c); 1 request of the batch in 4.00 s/it

@@ -113,7 +113,7 @@ func TestText(t *testing.T) {
 		{NodeChanged{On: nodename.Of("b", ""), Change: NodeReachable}, "node b can be reached again"},
 		{NodeChanged{On: nodename.Of("b", ""), Change: NodeRemoved}, "node b was removed"},
 		{NodeChanged{On: nodename.Of("b", ""), Change: NodeDrained}, "node b is being drained"},
-		{MemoryLent{On: nodename.Of("a", ""), Device: "cuda:0", Bytes: 2e9}, "node a lends 2 GB of cuda:0 to other programs"},
+		{MemoryLent{On: nodename.Of("a", ""), Device: "cuda:0", Bytes: 2e9}, "node a lends 1.9 GiB of cuda:0 to other programs"},
 	} {
 		if got := tc.event.Text(); got != tc.want {
 			t.Errorf("%s: %q, want %q", tc.event.Kind(), got, tc.want)

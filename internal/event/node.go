@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/nodename"
 )
 
@@ -133,8 +134,8 @@ func (e DeviceFull) Text() string {
 	if e.Pages {
 		paging = " and the driver is paging it to RAM"
 	}
-	return fmt.Sprintf("%s of node %s took %.3g s instead of %.3g s, because the GPU is full%s; other programs hold %.1f GB of it, so close them or raise its reserve in agent.devices",
-		e.Device, e.Node, e.Seconds, e.ForecastSeconds, paging, float64(e.OthersBytes)/1e9)
+	return fmt.Sprintf("%s of node %s took %.3g s instead of %.3g s, because the GPU is full%s; other programs hold %s of it, so close them or raise its reserve in agent.devices",
+		e.Device, e.Node, e.Seconds, e.ForecastSeconds, paging, bytesize.Memory(e.OthersBytes))
 }
 
 // MemoryLent is that a device leaves memory to other programs, or takes it back.
@@ -155,5 +156,5 @@ func (e MemoryLent) Text() string {
 	if e.Bytes == 0 {
 		return fmt.Sprintf("node %s has all memory of %s back", e.Node, e.Device)
 	}
-	return fmt.Sprintf("node %s lends %s of %s to other programs", e.Node, amount(e.Bytes), e.Device)
+	return fmt.Sprintf("node %s lends %s of %s to other programs", e.Node, bytesize.Memory(e.Bytes), e.Device)
 }

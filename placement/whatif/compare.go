@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
 )
@@ -152,7 +153,7 @@ func (r Row) Cells() []string {
 	if !r.Certificate.Optimal {
 		certificate = fmt.Sprintf("gap %.2f %%", 100*r.Certificate.Gap)
 	}
-	return []string{name, placement.PerStep(r.StepSeconds), delta, stages, plaintext.List(r.Nodes, 4), r.Peak.String(), certificate}
+	return []string{name, placement.PerStep(r.StepSeconds), delta, stages, plaintext.List(r.Nodes, 4), bytesize.Memory(r.Peak), certificate}
 }
 
 // refused is the row of a scenario that does not fit.

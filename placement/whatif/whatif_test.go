@@ -153,9 +153,9 @@ func TestCompare(t *testing.T) {
 	for _, r := range rows {
 		got += strings.Join(r.Cells(), " | ") + "\n"
 	}
-	want := `as it is | 10.1 s/it |  | 2 | a, living-room | 7.1 GB | optimal
-nic a=10gbps;nic living-room=10gbps | 10.0 s/it | -1.1 % | 2 | a, living-room | 7.1 GB | optimal
-memory a/cpu=24GB | 10.0 s/it | -1.0 % | 1 | a | 10.1 GB | optimal
+	want := `as it is | 10.1 s/it |  | 2 | a, living-room | 6.6 GiB | optimal
+nic a=10gbps;nic living-room=10gbps | 10.0 s/it | -1.1 % | 2 | a, living-room | 6.6 GiB | optimal
+memory a/cpu=24GB | 10.0 s/it | -1.0 % | 1 | a | 9.4 GiB | optimal
 remove living-room | does not fit |  |  |  |  | 2.1 GB short
 exclude a; dtype=fp8 | does not fit |  |  |  |  | 1.1 GB short
 nic a=10gbps;nic living-room=10gbps; memory a/cpu=24GB; remove living-room; exclude a; dtype=fp8 | does not fit |  |  |  |  | no node can be used

@@ -66,8 +66,11 @@ func Binary(n int64) string {
 }
 
 // Memory formats an amount of RAM or GPU memory, which vendors and drivers count in binary units:
-// "23.3 GiB", or "512 MiB" below 1 GiB.
+// "23.3 GiB", or "512 MiB" below 1 GiB. Below 10 MiB it has two significant digits.
 func Memory[T ~int64 | ~uint64](n T) string {
+	if n >= 1<<10 && n < 10<<20 {
+		return fmt.Sprintf("%.2g MiB", float64(n)/(1<<20))
+	}
 	if n < 1<<30 {
 		return fmt.Sprintf("%.0f MiB", float64(n)/(1<<20))
 	}

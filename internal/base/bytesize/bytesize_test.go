@@ -42,3 +42,11 @@ func TestParse(t *testing.T) {
 		}
 	}
 }
+
+func TestMemory(t *testing.T) {
+	for n, want := range map[int64]string{0: "0 MiB", 300_000: "0.29 MiB", 9e6: "8.6 MiB", 10<<20 - 1: "10 MiB", 512 << 20: "512 MiB", 25e9: "23.3 GiB"} {
+		if got := Memory(n); got != want {
+			t.Errorf("%d bytes: %q, want %q", n, got, want)
+		}
+	}
+}

@@ -14,6 +14,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -119,19 +120,19 @@ func writeLend(env *cmdutil.Env, v lendView, restored bool) error {
 	if v.Left > 0 {
 		until = ", for " + time.Duration(v.Left*float64(time.Second)).Round(time.Second).String()
 	}
-	what := fmt.Sprintf("%s lent", output.Bytes(v.Lent))
+	what := fmt.Sprintf("%s lent", bytesize.Memory(v.Lent))
 	if restored {
 		what = "nothing is lent"
 	}
 	p := &cmdutil.Printer{W: env.Stdout}
-	p.Line("%s: %s%s; %s moved in %s, %s free", where, what, until, output.Bytes(moved), output.Seconds(v.Took), output.Bytes(v.Free))
+	p.Line("%s: %s%s; %s moved in %s, %s free", where, what, until, bytesize.Memory(moved), output.Seconds(v.Took), bytesize.Memory(v.Free))
 	var rows [][]string
 	for _, s := range v.Stages {
 		forecast := "not known: the device's copy rate was not measured"
 		if s.Before > 0 && s.After > 0 {
 			forecast = output.Seconds(s.Before) + " to " + output.Seconds(s.After)
 		}
-		rows = append(rows, []string{s.Deployment, fmt.Sprint(s.Stage), output.Bytes(s.Moved), output.Bytes(s.Streamed), forecast})
+		rows = append(rows, []string{s.Deployment, fmt.Sprint(s.Stage), bytesize.Memory(s.Moved), bytesize.Memory(s.Streamed), forecast})
 	}
 	if len(rows) > 0 {
 		p.Table([]string{"DEPLOYMENT", "STAGE", "MOVED", "STREAMED", "FORECAST OF A FORWARD"}, rows)

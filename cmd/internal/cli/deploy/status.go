@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -324,7 +325,7 @@ func writeDeployments(w io.Writer, views []deploymentView) error {
 		}
 		rows := [][]string{}
 		for _, o := range v.Observed {
-			rows = append(rows, []string{o.Node, o.State, fmt.Sprint(o.Epoch), formatLoaded(o), output.Bytes(o.PeakBytes), o.Message})
+			rows = append(rows, []string{o.Node, o.State, fmt.Sprint(o.Epoch), formatLoaded(o), bytesize.Memory(o.PeakBytes), o.Message})
 		}
 		if len(rows) > 0 {
 			p.Table([]string{"NODE", "STATE", "EPOCH", "LOADED", "PEAK", "MESSAGE"}, rows)

@@ -15,6 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
 )
@@ -148,10 +149,10 @@ func machines(c cluster.Cluster) [][]string {
 			for same < len(n.Devices) && n.Devices[same].Model == n.Devices[i].Model {
 				same++
 			}
-			devices = append(devices, fmt.Sprintf("%d x %s, %s free", same-i, n.Devices[i].Model, n.Devices[i].Allocatable-n.Devices[i].Reserve))
+			devices = append(devices, fmt.Sprintf("%d x %s, %s free", same-i, n.Devices[i].Model, bytesize.Memory(n.Devices[i].Allocatable-n.Devices[i].Reserve)))
 			i = same
 		}
-		row := []string{"", strings.Join(devices, "; "), fmt.Sprintf("%s/s, %s", placement.Bytes(n.Link.BytesPerSecond), placement.Seconds(n.Link.Latency)), n.RAM.String()}
+		row := []string{"", strings.Join(devices, "; "), fmt.Sprintf("%s/s, %s", placement.Bytes(n.Link.BytesPerSecond), placement.Seconds(n.Link.Latency)), bytesize.Memory(n.RAM)}
 		key := strings.Join(row, "|")
 		if names[key] == nil {
 			rows = append(rows, row)

@@ -21,7 +21,7 @@ func TestIslandIsShown(t *testing.T) {
 	if err := New(plan, nil).Write(&out); err != nil {
 		t.Fatal(err)
 	}
-	if want := "stage 0: tensor parallelism across a/cpu 75 % (15.0 GB), b/cpu 25 % (5.00 GB), with partial sums\n"; !strings.Contains(out.String(), want) {
+	if want := "stage 0: tensor parallelism across a/cpu 75 % (14.0 GiB), b/cpu 25 % (4.7 GiB), with partial sums\n"; !strings.Contains(out.String(), want) {
 		t.Errorf("%s\nlacks %s", &out, want)
 	}
 	rows := MemberRows(0, 1, NewMemberStates([]*pb.MemberStats{{NodeName: "b", Share: 0.25, Weights: true}}))

@@ -14,6 +14,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/report"
@@ -123,7 +124,7 @@ func (v *Plan) Write(w io.Writer) error {
 			number += " " + placement.PipelineName(int(s.Pipeline))
 		}
 		rows = append(rows, []string{
-			number, s.Node, s.Devices(), s.Span(), weights, output.Bytes(s.PeakBytes),
+			number, s.Node, s.Devices(), s.Span(), weights, bytesize.Memory(s.PeakBytes),
 			output.Seconds(s.Compute), output.Seconds(s.Expand), output.Seconds(s.Hop), s.Class,
 		})
 	}
@@ -136,13 +137,13 @@ func (v *Plan) Write(w io.Writer) error {
 		var shared []string
 		if s.Split == string(placement.SplitTensor) {
 			for _, m := range s.Members {
-				shared = append(shared, fmt.Sprintf("%s/%s %.0f %% (%s)", m.Node, m.Device, 100*m.Share, output.Bytes(m.PeakBytes)))
+				shared = append(shared, fmt.Sprintf("%s/%s %.0f %% (%s)", m.Node, m.Device, 100*m.Share, bytesize.Memory(m.PeakBytes)))
 			}
 		} else if len(s.Members) > 0 {
 			p.Line("%s", describeSequenceParallel(i, &s))
 		}
 		for _, r := range s.Ranks {
-			shared = append(shared, fmt.Sprintf("%s %.0f %% (%s)", r.Device, 100*r.Share, output.Bytes(r.PeakBytes)))
+			shared = append(shared, fmt.Sprintf("%s %.0f %% (%s)", r.Device, 100*r.Share, bytesize.Memory(r.PeakBytes)))
 		}
 		if len(shared) > 0 {
 			how := ""
@@ -153,7 +154,7 @@ func (v *Plan) Write(w io.Writer) error {
 		}
 		if len(s.Tiers) > 0 {
 			p.Line("stage %d: %s; %d staging buffers, %s of RAM; transfers take %s per model call and delay it by %s", i, describeOffload(s), s.Ring,
-				output.Bytes(s.HostPeakBytes), output.Seconds(s.Stream), output.Seconds(s.Stall))
+				bytesize.Memory(s.HostPeakBytes), output.Seconds(s.Stream), output.Seconds(s.Stall))
 		}
 		for _, m := range s.Members[min(1, len(s.Members)):] {
 			if len(m.Tiers) > 0 {
@@ -216,7 +217,7 @@ func describeOffload(s view.Stage) string {
 		bytes[t.Name()] += t.Bytes
 	}
 	for _, name := range names {
-		parts = append(parts, fmt.Sprintf("blocks %s (%s) in %s", strings.Join(ranges[name], ","), output.Bytes(bytes[name]), name))
+		parts = append(parts, fmt.Sprintf("blocks %s (%s) in %s", strings.Join(ranges[name], ","), bytesize.Memory(bytes[name]), name))
 	}
 	return strings.Join(parts, ", ")
 }

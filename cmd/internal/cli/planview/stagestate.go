@@ -11,6 +11,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -150,8 +151,8 @@ func WriteStages(p *cmdutil.Printer, stages []StageState) {
 		}
 		rows = append(rows, []string{
 			fmt.Sprint(s.Stage), s.Node, s.Device, fmt.Sprint(s.Forwards), of(s.Forward, s.ForwardForecast), of(s.Stall, s.StallForecast),
-			output.Bytes(s.PeakBytes) + " of " + output.Bytes(cmp.Or(s.PeakNeed, s.PeakForecast)),
-			output.Bytes(s.HostPeakBytes) + " of " + output.Bytes(cmp.Or(s.HostPeakNeed, s.HostPeakForecast)),
+			bytesize.Memory(s.PeakBytes) + " of " + bytesize.Memory(cmp.Or(s.PeakNeed, s.PeakForecast)),
+			bytesize.Memory(s.HostPeakBytes) + " of " + bytesize.Memory(cmp.Or(s.HostPeakNeed, s.HostPeakForecast)),
 		})
 		members = append(members, MemberRows(s.Stage, s.Forwards, s.Members)...)
 		for _, t := range s.Tiers {
@@ -160,7 +161,7 @@ func WriteStages(p *cmdutil.Printer, stages []StageState) {
 				hits = fmt.Sprintf("%.0f %%", 100*t.HitRate)
 			}
 			tiers = append(tiers, []string{
-				fmt.Sprint(s.Stage), t.Tier, t.Where, fmt.Sprint(t.Blocks), output.Bytes(t.Bytes), output.Bytes(t.StreamedBytes), hits, output.Seconds(t.Stall),
+				fmt.Sprint(s.Stage), t.Tier, t.Where, fmt.Sprint(t.Blocks), bytesize.Memory(t.Bytes), bytesize.Memory(t.StreamedBytes), hits, output.Seconds(t.Stall),
 			})
 		}
 	}
@@ -177,7 +178,7 @@ func WriteStages(p *cmdutil.Printer, stages []StageState) {
 			p.Line("stage %d: the other model of the pair is using %s/%s", s.Stage, s.Node, s.Device)
 		}
 		if s.LentBytes > 0 {
-			p.Line("stage %d: %s of %s/%s are lent to other programs; `distorch lend %s --device %s --restore` takes them back", s.Stage, output.Bytes(s.LentBytes), s.Node, s.Device, s.Node, s.Device)
+			p.Line("stage %d: %s of %s/%s are lent to other programs; `distorch lend %s --device %s --restore` takes them back", s.Stage, bytesize.Memory(s.LentBytes), s.Node, s.Device, s.Node, s.Device)
 		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
+	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -209,7 +210,7 @@ func WriteAgents(p *cmdutil.Printer, agents []agentView) {
 		}
 		rows = append(rows, []string{
 			s.Node, fmt.Sprint(s.PID), s.ISA, fmt.Sprint(s.Threads), blocks, fmt.Sprint(s.BlocksRun), fmt.Sprint(s.Forwards),
-			output.Seconds(s.Compute), output.Bytes(s.PeakBytes), s.ratio(),
+			output.Seconds(s.Compute), bytesize.Memory(s.PeakBytes), s.ratio(),
 		})
 	}
 	p.Table([]string{"AGENT", "PID", "ISA", "THREADS", "BLOCKS", "BLOCKS RUN", "FORWARDS", "COMPUTE", "PEAK", "OF FORECAST"}, rows)
