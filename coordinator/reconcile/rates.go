@@ -49,7 +49,7 @@ func (in *inputs) correction(d *Device) float64 {
 // CurrentComputeSeconds returns the compute time of each stage of a deployment's plan, by the latest
 // calibrations and correction factors. The plan itself keeps the values from its creation. A stage on several
 // devices keeps the plan's time. After a new calibration, so does a stage that holds only a part of the
-// model. The result is nil without a plan.
+// model. The stages of on-demand replicas come last. The result is nil without a plan.
 func CurrentComputeSeconds(s Snapshot, deployment string) (seconds []float64) {
 	w := newReconciler(s)
 	w.parts = nil // nothing is placed
@@ -62,6 +62,7 @@ func CurrentComputeSeconds(s Snapshot, deployment string) (seconds []float64) {
 	if err != nil {
 		return nil
 	}
+	now = now.withReplicas(now.Replicas...)
 	for i := range now.Stages {
 		seconds = append(seconds, w.currentComputeSeconds(in, &now.Stages[i]))
 	}

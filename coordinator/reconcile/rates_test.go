@@ -120,3 +120,14 @@ func TestCurrentComputeSecondsFollowTheDevice(t *testing.T) {
 		t.Errorf("an unknown deployment has the times %v", got)
 	}
 }
+
+func TestCurrentComputeSecondsIncludeReplicas(t *testing.T) {
+	t.Parallel()
+	c := newGroupCluster(t)
+	c.setPrefersReplicas(true)
+	c.setDemand("d", Demand{Ready: 8, Expected: 1600})
+	c.settle(t)
+	if got := CurrentComputeSeconds(c.snapshot, "d"); len(got) != 2 || got[1] <= 0 {
+		t.Errorf("a plan with one replica has the times %v", got)
+	}
+}
