@@ -41,9 +41,6 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isSha
 	}
 	spec.PrefersReplicas = true
 	whole := Propose(snapshot, spec)
-	if whole.Err != nil || whole.Plan.IsGrouped() {
-		return false
-	}
 	w := newReconciler(snapshot)
 	isLoaded := w.stored[spec.Name].hasStages()
 	from, to := &grouped.Plan, &whole.Plan
@@ -54,8 +51,11 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isSha
 		from = w.stored[spec.Name]
 	}
 	mayChangeClass := (current || d.AnyClass) && !isShared && spec.numerics() != placement.NumericsOne
-	if from.Numerics != to.Numerics && !mayChangeClass {
+	if from.hasStages() && from.Numerics != to.Numerics && !mayChangeClass {
 		return current
+	}
+	if whole.Err != nil || whole.Plan.IsGrouped() {
+		return false
 	}
 	seconds, replicaLoad := w.secondsWithReplicas(&spec, &whole.Plan)
 	apart, together := workflow.QueueSeconds(seconds, 0, max(d.Ready, 1), 0)/float64(max(d.Ready, 1)), groupSeconds(&grouped.Plan, inFlight)

@@ -96,6 +96,21 @@ func TestSwitchProtectsOtherClientsAndTheNumericsClass(t *testing.T) {
 	}
 }
 
+func TestPlanOnSeveralNodesKeepsItsNumericsClass(t *testing.T) {
+	t.Parallel()
+	for numerics, want := range map[placement.Numerics]bool{placement.NumericsOne: true, placement.NumericsStable: false} {
+		c := newCluster()
+		c.node("a", 16e9)
+		c.node("b", 16e9)
+		c.deploy(fluxSpec(Spec{PrefersReplicas: true, Numerics: string(numerics)}))
+		c.step(t)
+		c.plan("d").Numerics = "equals one device (another class)"
+		if got := PrefersReplicas(c.snapshot, c.snapshot.Specs[0], Demand{Ready: 1, Expected: 20}, 1, false); got != want {
+			t.Errorf("with numerics %s, it prefers replicas: %v", numerics, got)
+		}
+	}
+}
+
 func TestGroupReturnsAfterReplicas(t *testing.T) {
 	t.Parallel()
 	c := newGroupCluster(t)
