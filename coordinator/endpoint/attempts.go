@@ -105,7 +105,7 @@ func (o *owner) startAttempt(a runcore.Write) {
 func (c *call) retryReason(a runcore.Write) string {
 	switch {
 	case a.IsBackup:
-		return "it is overdue on a replica, and another one is idle"
+		return "a replica has not finished it, and another one is idle"
 	case c.planMessage != "":
 		return c.planMessage
 	case c.lastErr != nil:

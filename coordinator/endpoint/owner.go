@@ -38,6 +38,7 @@ type owner struct {
 	newest     []*pipeline // the pipelines of the newest plan that was ready
 	amendment  uint64      // of that plan's on-demand replicas
 	loading    []string    // the last runcore.Loading
+	sizes      []uint64    // output bytes of the latest answers, oldest first
 	unready    bool        // the core was told that the deployment is not ready
 	plans      map[pipelineID]*pipeline
 	calls      map[uint64]*call

@@ -35,8 +35,9 @@ type pipeline struct {
 	runs             map[string]*stageRun
 	uses             uint64 // logical clock for stageRun.used
 	lastAnswerAt     time.Time
-	refusal          *refusal    // its latest one as an on-demand replica, until it is reported; or nil
-	unreachableRanks [][2]string // node pairs of ranks that failed to connect since the last output
+	busy             time.Duration // with all answered attempts
+	refusal          *refusal      // its latest one as an on-demand replica, until it is reported; or nil
+	unreachableRanks [][2]string   // node pairs of ranks that failed to connect since the last output
 }
 
 // attempt is one execution of a forward on a pipeline.

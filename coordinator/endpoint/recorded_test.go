@@ -5,9 +5,11 @@ package endpoint
 
 import (
 	"errors"
+	"math"
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -134,6 +136,27 @@ func testRefusedGraphIsFinalAndBlamesNoNode(t *testing.T) {
 		t.Fatalf("the next forward: %v, %v", a, err)
 	}
 	w.until("two writes and no report", func() bool { return w.writes == 2 && len(w.underSuspicion) == 0 })
+}
+
+func TestMeasuredTimesFollowAPipeline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, w := newRecordedStages(t)
+		w.onWrite = func(n int) error {
+			time.Sleep(time.Duration(min(n, 3)) * 10 * time.Millisecond)
+			return nil
+		}
+		for step := range uint32(8) {
+			if _, err := s.Ask(t.Context(), w.recordedForward(s, chain, step, 0)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got := s.MeasuredTimes(w.now.Plan)[0]; math.Abs(got.ForwardSeconds-0.03)+math.Abs(got.BusySeconds-0.21) > 1e-6 {
+			t.Errorf("the times are %+v, want 0.03 s and 0.21 s", got)
+		}
+		if got := s.MeasuredTimes(planOf(2, "native/1/f32", "a")); got != nil {
+			t.Errorf("another plan has the times %v", got)
+		}
+	})
 }
 
 func TestReplicaThatRefusesAGraphIsReported(t *testing.T) {

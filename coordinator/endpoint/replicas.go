@@ -80,8 +80,51 @@ func (o *owner) measure(p *pipeline, f *attempt) {
 	p.lastAnswerAt = now
 	if !f.isMeasured { // an attempt may answer several calls
 		f.isMeasured = true
+		p.busy += now.Sub(began)
+		o.sizes = append(o.sizes[max(0, len(o.sizes)+1-sizeWindow):], f.bytes)
 		o.step(runcore.Measured{Epoch: p.Plan.Epoch, Pipeline: p.number, Cost: now.Sub(began).Seconds() / float64(max(f.bytes, 1))})
 	}
+}
+
+// sizeWindow is the number of a deployment's latest forwards that give their mean size.
+const sizeWindow = 16
+
+// PipelineTimes has the measured times of one pipeline, including transfers.
+type PipelineTimes struct {
+	ForwardSeconds float64 // expected for a forward of the recent mean size; 0 if unknown
+	BusySeconds    float64 // of all forwards that it has answered
+}
+
+// MeasuredTimes returns the times by which forwards are divided between a plan's pipelines, by their
+// numbers. It is empty unless this coordinator has driven that plan.
+func (s *Server) MeasuredTimes(plan *pb.Plan) map[int]PipelineTimes {
+	s.mu.Lock()
+	o := s.owners[plan.GetDeployment()]
+	s.mu.Unlock()
+	result := make(chan map[int]PipelineTimes, 1)
+	if o == nil || !o.post(func() { result <- o.measuredTimes(plan) }) {
+		return nil
+	}
+	select {
+	case times := <-result:
+		return times
+	case <-o.closed:
+		return nil
+	}
+}
+
+func (o *owner) measuredTimes(plan *pb.Plan) map[int]PipelineTimes {
+	if o.id != plan.DeploymentId || o.epoch() != plan.Epoch || o.amendment != plan.Amendment {
+		return nil
+	}
+	times, meanSize := map[int]PipelineTimes{}, 0.0
+	for _, size := range o.sizes {
+		meanSize += float64(size) / float64(len(o.sizes))
+	}
+	for _, p := range o.newest {
+		times[p.number] = PipelineTimes{o.core.Cost(plan.Epoch, p.number) * meanSize, p.busy.Seconds()}
+	}
+	return times
 }
 
 // refusal is a graph that an on-demand replica does not accept.

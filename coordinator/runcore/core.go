@@ -158,6 +158,7 @@ func (c *Core) tick() {
 	if c.now++; c.now-c.lastHeard > isolationTimeout {
 		c.isolatedAt = c.now
 	}
+	c.spendLeads()
 	c.refuse(nil, func(f *forward, k call) bool {
 		if k.deadline > c.now {
 			return false
@@ -188,7 +189,7 @@ func (c *Core) addPlan(n Plan) {
 		return
 	}
 	c.noPlanReason, c.infeasible = "", false
-	if slices.ContainsFunc(c.plans, func(o *plan) bool { return o.Epoch == n.Epoch && o.Pipeline == n.Pipeline }) {
+	if c.findPipeline(n.Epoch, n.Pipeline) != nil {
 		return // the pipeline is already known
 	}
 	p := &plan{Plan: n, inFlight: make([]*forward, n.Slots), seq: make([]uint64, n.Slots), abandoned: make([]bool, n.Slots)}

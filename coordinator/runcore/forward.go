@@ -24,6 +24,8 @@ type run struct {
 	lastClass     string               // numerics class of the pipeline of its latest attempt
 	held          bool                 // it keeps the stages attached even without forwards
 	lastPipeline  [trackedBranches]int // by branch: number of the last pipeline used, plus one
+	isParallel    bool                 // it has had several forwards at one time
+	lead          int                  // ticks by which it is ahead of the first pipeline alone
 }
 
 // forward is a requested forward. It is either queued or in flight on a pipeline.
@@ -78,6 +80,7 @@ func (c *Core) enqueue(e Ask) {
 	if f.run.class == "" { // the run is new, or began at another coordinator
 		f.run.class = e.Class
 	}
+	f.run.isParallel = f.run.isParallel || slices.ContainsFunc(c.forwards, func(o *forward) bool { return o.run == f.run })
 	c.forwards = append(c.forwards, f)
 	c.lastUsed = c.now
 }
@@ -169,6 +172,7 @@ func (c *Core) answer(f *forward) {
 	c.cancelBackup(f)
 	r, p := f.run, f.plan
 	p.lastRun, p.lastTicks, p.busySince, p.wasOvertaken = r, c.now-p.busySince, c.now, false
+	r.lead += c.ticksOnFirst(p)
 	if f.binding.Only {
 		p.avoidUntil = max(p.avoidUntil, c.now+reservationTime)
 	}

@@ -94,7 +94,8 @@ func (c *Core) finishTime(p *plan) float64 {
 			before++
 		}
 	}
-	return c.slowdown(p) * float64(max(p.Takes, 1)+before*max(p.Every, 1))
+	interval := c.interval(p)
+	return float64(max(p.Takes, 1))*interval/float64(max(p.Every, 1)) + float64(before)*interval
 }
 
 // matchesAffinity reports whether a forward may use a pipeline. If branches are pinned, it must be

@@ -16,7 +16,10 @@ const (
 // measurement expires. A replica that was slow for a while is then tried again.
 const measurementLife = 64
 
-// measurementNoise is the ratio up to which two measured speeds count as equal. A forward should not
+// measurementWindow is the number of a pipeline's latest measurements that give its speed.
+const measurementWindow = 6
+
+// measurementNoise is the ratio up to which two speeds count as equal. A forward should not
 // leave the pipeline that has its conditioning for less.
 const measurementNoise = 1.1
 
@@ -30,13 +33,12 @@ type Binding struct {
 
 // replicaState is what a pipeline records for the choice among replicas.
 type replicaState struct {
-	avoidUntil int     // tick until which unbound forwards avoid it
-	cost       float64 // measured cost divided by the forecast; 0: measured less than twice
-	lastCost   float64 // the same, of the latest measurement alone
-	measuredAt int     // Core.measurements at its latest measurement
-	busySince  int     // tick at which it began its oldest forward in flight
-	lastRun    *run    // of its latest answer
-	lastTicks  int     // for which it was busy with that answer
+	avoidUntil int       // tick until which unbound forwards avoid it
+	costs      []float64 // of its latest Measured events, oldest first
+	measuredAt int       // Core.measurements at its latest measurement
+	busySince  int       // tick at which it began its oldest forward in flight
+	lastRun    *run      // of its latest answer
+	lastTicks  int       // for which it was busy with that answer
 	// wasOvertaken means that a backup has finished first since that answer. Its speed is then unknown, so
 	// its forwards get their backups without delay.
 	wasOvertaken bool
@@ -44,36 +46,84 @@ type replicaState struct {
 
 // retire removes a pipeline that has left its plan, and requeues its forwards.
 func (c *Core) retire(e Retire) {
-	isRetired := func(p *plan) bool { return p.Epoch == e.Epoch && p.Pipeline == e.Pipeline }
-	if i := slices.IndexFunc(c.plans, isRetired); i >= 0 {
-		c.requeueAll(c.plans[i])
-		c.removePlans(isRetired)
+	if p := c.findPipeline(e.Epoch, e.Pipeline); p != nil {
+		c.requeueAll(p)
+		c.removePlans(func(o *plan) bool { return o == p })
 	}
 }
 
-// measure records a pipeline's speed. It keeps the faster of the last two measurements, so that one
-// slow forward, such as the first, does not count.
+// measure records a pipeline's speed.
 func (c *Core) measure(e Measured) {
+	p := c.findPipeline(e.Epoch, e.Pipeline)
+	if p == nil || e.Cost <= 0 {
+		return
+	}
+	costs := append(c.recentCosts(p), e.Cost)
+	c.measurements++
+	p.costs, p.measuredAt = costs[max(0, len(costs)-measurementWindow):], c.measurements
+}
+
+// findPipeline returns a pipeline by its number, or nil.
+func (c *Core) findPipeline(epoch uint64, pipeline int) *plan {
 	for _, p := range c.plans {
-		if p.Epoch == e.Epoch && p.Pipeline == e.Pipeline && e.Cost > 0 {
-			cost := e.Cost / float64(max(p.Every, 1))
-			c.measurements++
-			p.cost, p.lastCost, p.measuredAt = min(cost, p.lastCost), cost, c.measurements
+		if p.Epoch == epoch && p.Pipeline == pipeline {
+			return p
 		}
 	}
+	return nil
 }
 
-// slowdown returns how much slower than forecast an on-demand replica is, relative to the first
-// pipeline. It is 1 unless both were measured.
-func (c *Core) slowdown(p *plan) float64 {
-	i := slices.IndexFunc(c.candidates, func(o *plan) bool { return !o.OnDemand && o.cost > 0 })
-	if !p.OnDemand || p.cost == 0 || i < 0 || c.measurements-p.measuredAt > measurementLife {
-		return 1
+// recentCosts returns a pipeline's measurements, unless it is nil or they have expired.
+func (c *Core) recentCosts(p *plan) []float64 {
+	if p == nil || c.measurements-p.measuredAt > measurementLife {
+		return nil
 	}
-	if ratio := p.cost / c.candidates[i].cost; max(ratio, 1/ratio) > measurementNoise {
-		return ratio
+	return p.costs
+}
+
+// Cost returns the expected Measured.Cost of a pipeline's next forward, or 0 if it has fewer than two
+// recent measurements.
+func (c *Core) Cost(epoch uint64, pipeline int) float64 {
+	return c.cost(c.findPipeline(epoch, pipeline))
+}
+
+// cost is a trimmed mean, so that one slow forward, such as the first, does not count.
+func (c *Core) cost(p *plan) float64 {
+	costs, sum := c.recentCosts(p), 0.0
+	if len(costs) < 2 {
+		return 0
 	}
-	return 1
+	for _, cost := range costs {
+		sum += cost
+	}
+	return (sum - slices.Max(costs)) / float64(len(costs)-1)
+}
+
+// firstCandidate returns the first usable pipeline that is not an on-demand replica, or nil.
+func (c *Core) firstCandidate() *plan {
+	if i := slices.IndexFunc(c.candidates, func(p *plan) bool { return !p.OnDemand }); i >= 0 {
+		return c.candidates[i]
+	}
+	return nil
+}
+
+// interval returns Plan.Every. That of an on-demand replica follows its measured speed relative to the
+// first pipeline. Until both are measured, it does not count as the faster one. A wrong forecast would
+// otherwise leave the first pipeline without work, and so without a measurement.
+func (c *Core) interval(p *plan) float64 {
+	forecast, first := float64(max(p.Every, 1)), c.firstCandidate()
+	if !p.OnDemand || first == nil {
+		return forecast
+	}
+	unit := c.interval(first)
+	ratio := max(1, forecast/unit)
+	if own, base := c.cost(p), c.cost(first); own > 0 && base > 0 {
+		ratio = own / base
+	}
+	if max(ratio, 1/ratio) <= measurementNoise {
+		return unit
+	}
+	return ratio * unit
 }
 
 // isOn reports whether a pipeline can be bound by the name of a node. Pipelines with pinned branches

@@ -1211,6 +1211,8 @@ components:
               numerics_class: {type: string}
               compute_seconds: {type: number, description: The forecast for one forward on its slowest stage.}
               transfer_seconds: {type: number, description: The forecast for the transfers of one forward.}
+              measured_seconds: {type: number, description: "The time of one forward with its transfers, from the latest ones. Absent if this coordinator has no recent measurement."}
+              busy_seconds: {type: number, description: The total time of the forwards that it has answered to this coordinator in this plan.}
               ready: {type: boolean}
               on_demand: {type: boolean, description: "It was added on demand, and is removed when its memory is needed."}
     Digest: {type: string, pattern: "^[0-9a-f]{64}$"}

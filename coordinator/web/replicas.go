@@ -37,6 +37,13 @@ type replicator interface {
 
 var _ replicator = (*coordinator.Coordinator)(nil)
 
+// pipelineTimer is the optional part of Forwards that measures replicas.
+type pipelineTimer interface {
+	MeasuredTimes(plan *pb.Plan) map[int]endpoint.PipelineTimes
+}
+
+var _ pipelineTimer = (*endpoint.Server)(nil)
+
 // readBinding returns the replica that a forward's headers ask for.
 func readBinding(h http.Header) (runcore.Binding, error) {
 	node, err := url.PathUnescape(h.Get(headerReplica))
@@ -50,19 +57,21 @@ func readBinding(h http.Header) (runcore.Binding, error) {
 	return runcore.Binding{Node: node, Only: only != ""}, nil
 }
 
-// replicaView is one replica of a deployment. The times are forecasts for one forward.
+// replicaView is one replica of a deployment. Compute and Transfer are forecasts for one forward.
 type replicaView struct {
 	Name     string   `json:"name"`
 	Nodes    []string `json:"nodes"`
 	Class    string   `json:"numerics_class"`
 	Compute  float64  `json:"compute_seconds"` // of its slowest stage
 	Transfer float64  `json:"transfer_seconds"`
+	Measured float64  `json:"measured_seconds,omitempty"`
+	Busy     float64  `json:"busy_seconds,omitempty"`
 	Ready    bool     `json:"ready"`
 	OnDemand bool     `json:"on_demand"`
 }
 
 // newReplicaViews returns the replicas of a deployment. Pipelines with pinned branches count as one.
-func newReplicaViews(d *pb.DeploymentStatus) []replicaView {
+func newReplicaViews(d *pb.DeploymentStatus, times map[int]endpoint.PipelineTimes) []replicaView {
 	views, stages := []replicaView{}, d.GetPlan().GetStages()
 	for i, s := range stages {
 		class, branches := numerics.Class(d.Plan, int(s.Pipeline), nil)
@@ -73,6 +82,8 @@ func newReplicaViews(d *pb.DeploymentStatus) []replicaView {
 		v.Ready = v.Ready && !slices.Contains(d.Loading, s.Pipeline)
 		v.Compute = max(v.Compute, (f.GetComputeSeconds()+f.GetExpandSeconds()+f.GetStallSeconds())/float64(max(branches, 1)))
 		v.Transfer = max(v.Transfer, 2*f.GetHopSeconds())
+		t := times[int(s.Pipeline)]
+		v.Measured, v.Busy = max(v.Measured, t.ForwardSeconds/float64(max(branches, 1))), max(v.Busy, t.BusySeconds)
 		v.addNode(s.NodeName)
 		for _, m := range s.Members {
 			v.addNode(m.NodeName)
@@ -129,7 +140,11 @@ func (s *Server) replicas(w http.ResponseWriter, r *http.Request, _ Client) erro
 	if err != nil {
 		return err
 	}
-	writeJSON(w, http.StatusOK, map[string]any{"replicas": newReplicaViews(d)})
+	var times map[int]endpoint.PipelineTimes
+	if timer, ok := s.cfg.Forwards.(pipelineTimer); ok {
+		times = timer.MeasuredTimes(d.GetPlan())
+	}
+	writeJSON(w, http.StatusOK, map[string]any{"replicas": newReplicaViews(d, times)})
 	return nil
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/runcore"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -63,10 +64,10 @@ func TestReplicaViews(t *testing.T) {
 		"pinned branches count as one": {
 			&pb.Plan{Objective: "pair", Stages: []*pb.Stage{stage("a", 0, "x", 1), stage("b", 1, "y", 2), stage("c", 2, "y", 4)}},
 			`[{"name":"a","nodes":["a","b"],"numerics_class":"x | y","compute_seconds":1,"transfer_seconds":0.5,"ready":false,"on_demand":false},` +
-				`{"name":"c","nodes":["c"],"numerics_class":"y","compute_seconds":4,"transfer_seconds":0.5,"ready":true,"on_demand":true}]`,
+				`{"name":"c","nodes":["c"],"numerics_class":"y","compute_seconds":4,"transfer_seconds":0.5,"measured_seconds":8,"busy_seconds":24,"ready":true,"on_demand":true}]`,
 		},
 	} {
-		got, err := json.Marshal(newReplicaViews(&pb.DeploymentStatus{Plan: c.plan, Ready: true, Loading: []uint32{1}}))
+		got, err := json.Marshal(newReplicaViews(&pb.DeploymentStatus{Plan: c.plan, Ready: true, Loading: []uint32{1}}, map[int]endpoint.PipelineTimes{2: {ForwardSeconds: 8, BusySeconds: 24}}))
 		if d := cmp.Diff(c.want, string(got)); d != "" || err != nil {
 			t.Errorf("%s: %v (-want +got):\n%s", name, err, d)
 		}

@@ -1780,8 +1780,12 @@ export type QueueWorker = {
 
 export type Replicas = {
   replicas: Array<{
+    /** The total time of the forwards that it has answered to this coordinator in this plan. */
+    busy_seconds?: number;
     /** The forecast for one forward on its slowest stage. */
     compute_seconds: number;
+    /** The time of one forward with its transfers, from the latest ones. Absent if this coordinator has no recent measurement. */
+    measured_seconds?: number;
     /** The name of its first node, or NODE/DEVICE for a further replica on a node. */
     name: string;
     nodes: Array<string>;
