@@ -30,6 +30,7 @@ log = logging.getLogger("distorch")
 
 HEADER, HEADER_ONLY = "Distorch-Replica", "Distorch-Replica-Only"
 REPEAT_SECONDS = 0.5  # between two requests with the same demand
+RENEW_SECONDS = 4.0  # the same for a run whose replicas are ready. A request takes CPU time from the coordinator's PC.
 TIMEOUT_SECONDS = 2.0
 MAX_SIZES = 8  # output sizes of a deployment whose measurements are kept
 SAMPLES = 3  # the fastest of so many forwards counts, because the first ones are slow
@@ -101,12 +102,12 @@ class _Deployment:
             expected = wanted.expected + (self._missed if wanted.any_class else self._single)
         return f"?ready={wanted.ready}&expected={expected}&any_class={str(wanted.any_class).lower()}"
 
-    def send(self, cluster: Any, wanted: Demand) -> None:
-        """Sends a demand in the background, unless an equal one was sent a moment ago."""
+    def send(self, cluster: Any, wanted: Demand, interval: float) -> None:
+        """Sends a demand in the background, unless an equal one was sent within interval seconds."""
         with self._lock:
             now, self._single = time.monotonic(), 0 if wanted.any_class else self._single
             at, ready = self._sent.get(wanted.any_class, (now, 0))
-            if wanted.ready <= ready and now - at < REPEAT_SECONDS:
+            if wanted.ready <= ready and now - at < interval:
                 return
             self._sent[wanted.any_class] = now, wanted.ready
             body = wanted._replace(expected=max(0, wanted.expected) + self._missed)._asdict()
@@ -150,7 +151,7 @@ class _Deployment:
             if scale is not None:
                 factors = {**{name: factor * scale for name, factor in size.items()}, **factors}
         usual = statistics.fmean(factors.values()) if factors else 1.0
-        return [
+        found = [
             Replica(
                 nodes=tuple(r["nodes"]),
                 numerics=r["numerics_class"],
@@ -161,6 +162,21 @@ class _Deployment:
             )
             for r in listed
         ]
+        return _apply_cluster_times(found, [r.get("measured_seconds", 0.0) for r in listed])
+
+
+def _apply_cluster_times(found: list[Replica], measured: list[float]) -> list[Replica]:
+    """Returns the replicas with the speeds that the coordinator has measured, relative to the first. 0 means unknown.
+
+    The coordinator also sees transfers and the forwards of other processes, but mixes their sizes. So where this
+    process has a measurement too, the slower one counts.
+    """
+
+    def apply(replica: Replica, seconds: float) -> Replica:
+        scaled = found[0].seconds * seconds / measured[0]
+        return dataclasses.replace(replica, seconds=max(scaled, replica.seconds) if replica.is_measured else scaled)
+
+    return [apply(r, seconds) if seconds and measured[0] else r for r, seconds in zip(found, measured)]
 
 
 def _corrections(listed: list[dict[str, Any]], times: dict[str, collections.deque[float]]) -> dict[str, float]:
@@ -196,13 +212,13 @@ def _deployment_of(target: Any) -> _Deployment:
         return known[target.part]
 
 
-def demand(target: Any, ready: int, expected: int, *, any_class: bool) -> None:
+def demand(target: Any, ready: int, expected: int, *, any_class: bool, interval: float = REPEAT_SECONDS) -> None:
     """Reports independent work for a Target, without blocking. The coordinator forgets it after 10 s.
 
     Set any_class only for whole prompts and batch rows, never for parts of one image.
     """
     if ready > 1 and getattr(target, "owned", True):
-        _deployment_of(target).send(target.cluster, Demand(ready, expected, any_class))
+        _deployment_of(target).send(target.cluster, Demand(ready, expected, any_class), interval)
 
 
 def list_replicas(target: Any, *, refresh: bool = False) -> list[Replica]:
@@ -299,7 +315,8 @@ class Routing:
             node = self.node or (binding.node if self._is_sampling else _preferred_node(target, binding))
             is_strict = self._is_sampling and binding.is_strict and node == binding.node
             if not node and self._demand is not None:
-                demand(target, self._demand.ready, self._demand.expected, any_class=self._demand.any_class)
+                interval = RENEW_SECONDS if self._has_answer and _are_replicas_ready(target) else REPEAT_SECONDS
+                demand(target, self._demand.ready, self._demand.expected, any_class=self._demand.any_class, interval=interval)
                 node = self._node_of_row(target, row)
             if not node or node in self._lost and not is_strict:
                 return {}
@@ -309,7 +326,7 @@ class Routing:
         """The rows are assigned once, so that each stays in its class for all steps. The caller holds the lock."""
         if target.part not in self._assigned:
             is_divisible = self._rows > 1 and target.owned
-            self._assigned[target.part] = assign_rows(list_replicas(target, refresh=True), self._rows) if is_divisible else []
+            self._assigned[target.part] = assign_rows(_list_for_rows(target), self._rows) if is_divisible else []
         assigned = self._assigned[target.part]
         return assigned[row] if row < len(assigned) == self._rows else ""
 
@@ -375,6 +392,16 @@ class Routing:
         """Returns a line for each PC that computed rows of the batch in another numerics class."""
         with self._lock:
             return [_describe_rows(rows, *where, where[0] in self._lost) for where, rows in sorted(self._computed.items())]
+
+
+def _are_replicas_ready(target: Any) -> bool:
+    listed = list_replicas(target)
+    return len(listed) > 1 and all(r.is_ready for r in listed)
+
+
+def _list_for_rows(target: Any) -> list[Replica]:
+    """Returns the replicas for assign_rows. A batch waits for a new list only if it may bind rows to another class."""
+    return list_replicas(target, refresh=len({r.numerics for r in list_replicas(target)}) != 1)
 
 
 def _describe_rows(rows: set[int], node: str, numerics: str, is_lost: bool) -> str:

@@ -130,6 +130,29 @@ class Sampling(case.Connected):
         replicas.Routing().record(target, 0, {}, {"timing": json.dumps(timing)}, size=1)
         self.assertEqual([(r.seconds, r.is_measured) for r in replicas.list_replicas(target)], [(3.0, True), (15.0, True)])
 
+    def test_times_follow_the_measurements_of_the_coordinator(self) -> None:
+        def list_seconds(*measured: float) -> list[float]:
+            self.server.replicas = [{**r, "measured_seconds": s} for r, s in zip(self.server.replicas, measured)]
+            return [r.seconds for r in replicas.list_replicas(self.model.remote.target, refresh=True)]
+
+        self.bindings()
+        self.assertEqual(list_seconds(2.0, 1.0), [1.0, 0.5])
+        self.assertEqual(list_seconds(0.0, 1.0), [1.0, 1.0])
+        self.enterContext(mock.patch.object(replicas, "demand"))  # its late answer would replace the list
+        self.measure_replicas()
+        self.assertEqual(list_seconds(2.0, 1.0), [1.0, 1.0])
+        self.assertEqual(list_seconds(2.0, 10.0), [1.0, 5.0])
+        self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
+
+    def test_a_batch_in_one_class_makes_few_requests(self) -> None:
+        self.server.replicas = [listed("a", "x"), listed("b", "x")]
+        demand = self.enterContext(mock.patch.object(replicas, "demand"))
+        self.bindings(batch=2)
+        self.bindings(batch=2)
+        self.assertEqual(str(self.server.requests).count("/replicas"), 1)
+        intervals = [call.kwargs["interval"] for call in demand.call_args_list]
+        self.assertEqual((intervals[6], intervals[-1]), (replicas.REPEAT_SECONDS, replicas.RENEW_SECONDS))
+
     def test_a_row_does_not_return_to_a_lost_pc(self) -> None:
         self.measure_replicas()
         with self.assertLogs("distorch", "INFO") as logs:
