@@ -219,10 +219,16 @@ type householdRounds struct {
 // warm returns the times without the first round.
 func (r *householdRounds) warm() []time.Duration { return r.times[1:] }
 
-// measure runs a part's rounds on two households in turn.
-func (b *householdBench) measure(ctx context.Context, p householdPart, baseline, candidate *household) (base, got *householdRounds, err error) {
+// measure runs a part's rounds on two households in turn. Unless forecaster is nil, it forecasts each warm
+// round before either household begins it.
+func (b *householdBench) measure(ctx context.Context, p householdPart, baseline, candidate *household, forecaster *gainForecaster) (base, got *householdRounds, err error) {
 	side := func(h *household, results *householdRounds) side {
 		return func(ctx context.Context) (time.Duration, error) {
+			if round := len(base.times); forecaster != nil && round > 0 && round == len(got.times) {
+				if err := forecaster.forecastRound(ctx, base.times[round-1]); err != nil {
+					return 0, err
+				}
+			}
 			took, outputs, err := h.comfy.run(ctx, p.prompts(h.writer, len(results.times)))
 			results.times, results.outputs = append(results.times, took), append(results.outputs, outputs)
 			if err == nil && baseline == b.alone && h == candidate {
@@ -290,7 +296,7 @@ func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart
 	if err := b.startAlone(ctx); err != nil {
 		return err
 	}
-	alone, one, err := b.measure(ctx, p, b.alone, b.one)
+	alone, one, err := b.measure(ctx, p, b.alone, b.one, nil)
 	if err != nil {
 		return err
 	}
@@ -302,7 +308,8 @@ func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart
 // reportGain reports how many times as fast two agents are as one, divided by unit, and the error of
 // its forecast.
 func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure string, unit float64) error {
-	one, two, err := b.measure(ctx, p, b.one, b.two)
+	forecaster := &gainForecaster{householdForecast: p.forecast, one: b.one, two: b.two}
+	one, two, err := b.measure(ctx, p, b.one, b.two, forecaster)
 	if err != nil {
 		return err
 	}
@@ -314,10 +321,7 @@ func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure
 	gain := medianRatio(two.warm(), one.warm())
 	b.figure(p.name+": "+figure, gain/unit, target{want: p.target}, "%s and %s; with loading, %s and %s; identical outputs",
 		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0]))
-	forecast, err := b.two.forecastGain(ctx, p.forecast)
-	if err != nil {
-		return err
-	}
+	forecast := median(forecaster.gains)
 	b.figure(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), target{0.1, true}, "forecast %.3g, measured %.3g", forecast, gain)
 	return nil
 }

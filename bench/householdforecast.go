@@ -4,17 +4,23 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"net/http"
 	"slices"
+	"time"
 
 	"github.com/distorch/distorch/internal/planner/workflow"
 )
 
-// replicaTimes has the coordinator's forecast of one forward on each agent, in seconds.
-type replicaTimes struct{ diffusion, vae []float64 }
+// replicaTimes has the inputs of a forecast, in seconds.
+type replicaTimes struct {
+	diffusion, vae []float64 // the time that the coordinator expects for one forward, by agent
+	busy           float64   // the time of all forwards so far on the first replicas
+	comfyUI        float64   // the part of a round in which no forward runs, such as saving images
+}
 
 // householdForecast forecasts the time of a part's round, with the function that the verdict of
 // `distorch plan` uses.
@@ -27,69 +33,97 @@ const fluxDeployment, vaeDeployment, wanDeployment = "bench-flux", "bench-vae-fl
 
 func queueForecast(prompts int) householdForecast {
 	return householdForecast{fluxDeployment, vaeDeployment, func(t replicaTimes) float64 {
-		samplings := make([]float64, len(t.diffusion))
+		jobs := make([]float64, len(t.diffusion))
 		for i, forward := range t.diffusion {
-			samplings[i] = householdSteps * forward
+			jobs[i] = householdSteps*forward + t.vae[i] + t.comfyUI/float64(prompts)
 		}
-		return workflow.QueueSeconds(samplings, t.vae[0], prompts, 0)
+		return workflow.QueueSeconds(jobs, 0, prompts, 0)
 	}}
 }
 
 func batchForecast(rows int) householdForecast {
 	return householdForecast{fluxDeployment, vaeDeployment, func(t replicaTimes) float64 {
-		return householdSteps*workflow.QueueSeconds(t.diffusion, 0, rows, 0) + workflow.QueueSeconds(t.vae, 0, rows, 0)
+		return t.comfyUI + householdSteps*workflow.QueueSeconds(t.diffusion, 0, rows, 0) + workflow.QueueSeconds(t.vae, 0, rows, 0)
 	}}
 }
 
 func tilesForecast() householdForecast {
-	return householdForecast{"", vaeDeployment, func(t replicaTimes) float64 { return workflow.QueueSeconds(t.vae, 0, householdTiles, 0) }}
+	return householdForecast{"", vaeDeployment, func(t replicaTimes) float64 {
+		return t.comfyUI + workflow.QueueSeconds(t.vae, 0, householdTiles, 0)
+	}}
 }
 
 func windowsForecast() householdForecast {
 	return householdForecast{wanDeployment, "", func(t replicaTimes) float64 {
-		return windowSteps * workflow.QueueSeconds(t.diffusion, 0, householdWindows, 0)
+		return t.comfyUI + windowSteps*workflow.QueueSeconds(t.diffusion, 0, householdWindows, 0)
 	}}
 }
 
 // householdAgents returns the names of the agents. The first is on ComfyUI's host.
 func householdAgents() []string { return []string{"den", "attic"} }
 
-// forecastGain returns how many times as fast a round is forecast to be on all agents as on the first.
-// Both times come from one cluster, because the calibrations of two clusters differ.
-func (h *household) forecastGain(ctx context.Context, f householdForecast) (gain float64, err error) {
-	var all replicaTimes
-	if all.diffusion, err = h.forwardSeconds(ctx, f.diffusion); err != nil {
-		return 0, err
-	}
-	if all.vae, err = h.forwardSeconds(ctx, f.vae); err != nil {
-		return 0, err
-	}
-	first := replicaTimes{all.diffusion[:min(1, len(all.diffusion))], all.vae[:min(1, len(all.vae))]}
-	return f.seconds(first) / f.seconds(all), nil
+// gainForecaster forecasts how many times as fast each warm round is with two agents as with one.
+type gainForecaster struct {
+	householdForecast
+	one, two *household
+	busy     float64   // replicaTimes.busy of one agent before the latest round
+	comfyUI  []float64 // replicaTimes.comfyUI of each warm round with one agent
+	gains    []float64 // by warm round
 }
 
-// forwardSeconds returns the forecast of a deployment's forward on each agent, or nil for an empty name. An agent
-// without a replica gets the time of the first replica, so that a missing replica shows as an error of the forecast.
-func (h *household) forwardSeconds(ctx context.Context, deployment string) (seconds []float64, err error) {
+// forecastRound forecasts the round that begins. last is the time of the previous round with one agent.
+// No time of a round with two agents is an input.
+func (g *gainForecaster) forecastRound(ctx context.Context, last time.Duration) error {
+	one, err := g.readTimes(ctx, g.one, householdAgents()[:1])
+	if err != nil {
+		return err
+	}
+	two, err := g.readTimes(ctx, g.two, householdAgents())
+	if err != nil {
+		return err
+	}
+	if len(g.gains) > 0 { // the first round includes loading
+		g.comfyUI = append(g.comfyUI, max(0, last.Seconds()-(one.busy-g.busy)))
+		one.comfyUI, two.comfyUI = median(g.comfyUI), median(g.comfyUI)
+	}
+	g.busy, g.gains = one.busy, append(g.gains, g.seconds(one)/g.seconds(two))
+	return nil
+}
+
+func (f householdForecast) readTimes(ctx context.Context, h *household, agents []string) (replicaTimes, error) {
+	diffusion, diffusionBusy, err := h.forwardSeconds(ctx, f.diffusion, agents)
+	if err != nil {
+		return replicaTimes{}, err
+	}
+	vae, vaeBusy, err := h.forwardSeconds(ctx, f.vae, agents)
+	return replicaTimes{diffusion: diffusion, vae: vae, busy: diffusionBusy + vaeBusy}, err
+}
+
+// forwardSeconds returns the expected time of a deployment's forward on each agent, and the busy time of its first
+// replica. An empty name has none. An agent without a replica gets the time of the first replica, so that a missing
+// replica shows as an error of the forecast.
+func (h *household) forwardSeconds(ctx context.Context, deployment string, agents []string) (seconds []float64, busy float64, err error) {
 	if deployment == "" {
-		return nil, nil
+		return nil, 0, nil
 	}
 	body, err := h.web.Call(ctx, http.MethodGet, "/v1/deployments/"+deployment+"/replicas", nil)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	type replica struct {
 		Nodes    []string
 		Compute  float64 `json:"compute_seconds"`
 		Transfer float64 `json:"transfer_seconds"`
+		Measured float64 `json:"measured_seconds"`
+		Busy     float64 `json:"busy_seconds"`
 	}
 	var answer struct{ Replicas []replica }
 	if err := json.Unmarshal(body, &answer); err != nil || len(answer.Replicas) == 0 {
-		return nil, fmt.Errorf("deployment %s lists no replicas: %.200s", deployment, body)
+		return nil, 0, fmt.Errorf("deployment %s lists no replicas: %.200s", deployment, body)
 	}
-	for _, agent := range householdAgents() {
+	for _, agent := range agents {
 		r := answer.Replicas[max(0, slices.IndexFunc(answer.Replicas, func(r replica) bool { return slices.Contains(r.Nodes, agent) }))]
-		seconds = append(seconds, r.Compute+r.Transfer)
+		seconds = append(seconds, cmp.Or(r.Measured, r.Compute+r.Transfer))
 	}
-	return seconds, nil
+	return seconds, answer.Replicas[0].Busy, nil
 }
