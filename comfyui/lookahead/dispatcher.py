@@ -24,7 +24,7 @@ from .channel import Message
 from .forecast import HERE, Forecast, Pace
 from .graph import Plan, Prompt
 from .local import Held
-from .machines import NODES_SECONDS, Demand, Machines, Survey
+from .machines import NODES_SECONDS, Demand, Machines, Models, Survey, Workflow
 from .pool import Job, Pool, backoff_seconds
 from .process import Child
 from .stamps import Stamper, Unrepeatable
@@ -34,6 +34,7 @@ log = logging.getLogger("distorch")
 WINDOW = 32  # queued prompts that are considered
 MAX_RESULT_BYTES = 1 << 30  # no job starts while the waiting results are larger
 MAX_CHILDREN = 7
+MAX_WORKFLOWS = 4  # whose deployments are remembered
 BUSY_SECONDS, IDLE_SECONDS = 0.25, 30.0  # between two plans without an event, with and without work
 
 
@@ -71,15 +72,20 @@ class Dispatcher:
         self._code_obstacle = ""  # why a child computes differently
         self._is_enabled = True
         self._items: dict[int, Queued] = {}  # by the identity of the prompt's dict, which they keep alive
-        self._window: list[Queued] = []  # the next prompts that use the same models as _latest
+        self._window: list[Queued] = []  # the next prompts that load no other models than _latest
         self._latest: Queued | None = None  # the running prompt, or the last one
-        self._targets: dict[frozenset[str], list[Any]] = {}  # of the samplers of _latest, by their loaders
-        self._parts: list[Any] = []
+        self._workflows: dict[Models, Workflow] = {}  # the most recently used last
+        self._workflow = Workflow()  # of _latest
+        self._own_workflow = self._workflow  # of the latest prompt without a job; its first replica takes no jobs
         self._jobs: dict[str, Job] = {}  # by Plan.key
         self._failures: dict[str, tuple[int, float]] = {}  # by PC: how many in a row, and when to try again
         self._pool, self._forecast, self._survey = Pool(self._start_child), Forecast(), Survey()
-        self._machines, self._epoch = Machines(), 0
+        self._epoch = 0
         self._note = self._logged_note = ""
+
+    @property
+    def _machines(self) -> Machines:
+        return self._workflow.machines
 
     def wake(self) -> None:
         self._wake.set()
@@ -91,6 +97,7 @@ class Dispatcher:
         with self.lock:
             self.stamper, self._epoch = Stamper(), self._epoch + 1
             self.held.clear()
+            self._workflows = {models: found for models, found in self._workflows.items() if found is self._workflow}
             for job in list(self._jobs.values()):
                 self._drop(job)
 
@@ -124,7 +131,7 @@ class Dispatcher:
     def record_step(self, running: Running, sampler: str, value: float, total: float, targets: list[Any]) -> None:
         with self.lock:
             plan = running.item.plan
-            self._targets[plan.loaders[sampler]] = targets
+            self._workflow.samplers[plan.loaders[sampler]] = targets
             running.pace.record_step(self.clock(), sampler, value, total)
             self._forecast.record_pace(plan, HERE, running.pace)
             if self._window or running.pace.done <= 1:
@@ -143,7 +150,7 @@ class Dispatcher:
     def set_parts(self, targets: list[Any]) -> None:
         """Sets the cluster.Target of each text encoder and VAE of the latest prompt."""
         with self.lock:
-            self._parts = targets
+            self._workflow.parts = targets or self._workflow.parts  # a prompt with results may run no loader
 
     def report_unsupported(self, note: str) -> None:
         """Reports why this ComfyUI cannot sample ahead, if prompts are queued."""
@@ -188,6 +195,8 @@ class Dispatcher:
                 running.served_at, running.machine = self.clock(), job.machine
             elif not job.is_done and self._forecast.is_stalled(self.clock(), job.plan, job.machine, job.pace):
                 self._count_failure(job, "it made no progress")
+            if not is_used:
+                self._reserve_home()
             self._drop(job)
             running.pace = Pace(self.clock())
         self.wake()
@@ -213,7 +222,7 @@ class Dispatcher:
     def status(self) -> dict[str, Any]:
         with self.lock:
             items = [self.running.item] if self.running else []
-            is_active = bool(self._jobs or self._window and self._machines.seconds)
+            is_active = bool(self._jobs or self._list_spare())
             return {"prompts": [self._describe(i) for i in items + self._window if is_active], "note": self._note or self._explain()}
 
     # The following methods plan. Unless they take the lock, the caller holds it.
@@ -225,11 +234,32 @@ class Dispatcher:
         self._catalog, self._items = catalog, {}
 
     def _set_latest(self, item: Queued) -> None:
-        if self._latest is None or self._latest.plan.models != item.plan.models:
-            self._targets, self._parts, self._machines = {}, [], Machines(spare_count=self._machines.spare_count)
-        if self._latest is None or self._latest.plan.kind != item.plan.kind:
+        models = item.plan.models
+        if self._latest is None or self._latest.plan.kind != item.plan.kind and item not in self._window:
             self._failures, self._note = {}, ""
+        new = Workflow(machines=Machines(spare_count=self._machines.spare_count))
+        self._workflow = self._workflows[models] = self._workflows.pop(models, new)
+        self._workflow.sampler_count = len(set(item.plan.loaders.values()))
+        if self._latest is not None and self._latest.plan.models != models and not self._machines.is_loaded:
+            self._workflow.samplers, self._workflow.machines = {}, new.machines  # it may be placed again
+        if len(self._workflows) > MAX_WORKFLOWS:
+            del self._workflows[next(iter(self._workflows))]
         self._latest = item
+        if item.plan.key not in self._jobs:
+            self._reserve_home()
+
+    def _reserve_home(self) -> None:
+        """Cancels the jobs on the PCs with which ComfyUI is about to compute the running prompt."""
+        self._own_workflow = self._workflow
+        for job in [job for job in self._jobs.values() if job.machine in self._machines.home and not job.results]:
+            self._drop(job)
+
+    def _find_machines(self, plan: Plan) -> Machines:
+        return self._workflows[plan.models].machines if plan.models in self._workflows else Machines()
+
+    def _list_spare(self) -> set[str]:
+        """Returns the PCs that have the models of a prompt in the window, and that ComfyUI does not use itself."""
+        return {pc for item in self._window for pc in self._find_machines(item.plan).all_seconds} - {*self._own_workflow.machines.home}
 
     def _compare_with_child(self) -> None:
         """Prevents jobs whose results would be discarded, if that is due and prompts are queued. It takes the lock."""
@@ -261,14 +291,16 @@ class Dispatcher:
                 return BUSY_SECONDS  # a prompt has left the queue and has not begun, or the reverse
             self._read_queue(is_enabled)
             self._bind_running()
-            demand = self._describe_demand()
-            needs_survey = is_enabled and bool(self._targets or self._pool or self._window)
-        machines = self._survey.read(self.clock(), demand) if needs_survey else Machines()
+            demands = self._describe_demands()
+            needs_survey = is_enabled and bool(self._workflow.samplers or self._pool or self._window)
+        found = self._survey.read(self.clock(), demands) if needs_survey else {}
         with self.lock:
             if self.running is None and self._queue.currently_running:
                 return BUSY_SECONDS
+            self._set_machines(found, demands)
             self._read_queue(is_enabled)
-            self._set_machines(machines if demand.models == self._describe_demand().models else Machines(spare_count=machines.spare_count))
+            self._resize_pool()
+            self._report_obstacle()
             self._yield_to_running()
             self._bind_running()
             starts = self._choose_starts()
@@ -278,7 +310,7 @@ class Dispatcher:
             if self._latest is not None and self._latest.plan.results:
                 latest = self._latest
                 self._pool.warm_up(self.clock(), lambda: self._make_warm_up(latest))
-            if self._pool.is_busy or self._window and machines.spare_count:
+            if self._pool.is_busy or self._window and self._machines.spare_count:
                 return BUSY_SECONDS
             if self._window:  # a PC may join while no event comes, such as during a long step
                 return NODES_SECONDS
@@ -298,7 +330,7 @@ class Dispatcher:
     def _read_queue(self, is_enabled: bool = True) -> None:
         """Updates the window, and drops the jobs and inputs that no prompt needs any more.
 
-        The window ends before a prompt with other models. Those may need the memory or the PC that a job would use.
+        The window ends before a prompt that must load other models. They may need the memory or the PC that a job would use.
         """
         with self._queue.mutex:
             entries = heapq.nsmallest(WINDOW, self._queue.queue, key=lambda entry: entry[:2]) if is_enabled else []
@@ -308,8 +340,7 @@ class Dispatcher:
         current = [self.running.item] if self.running else []
         self._items = {id(item.prompt): item for item in current + items}
         items = [item for item in items if not item.plan.is_empty]
-        models = self._latest.plan.models if self._latest else None
-        count = next((i for i, item in enumerate(items) if not models or item.plan.models != models), len(items))
+        count = next((i for i, item in enumerate(items) if not self._is_in_window(item.plan)), len(items))
         self._window = items[:count]
         active, wanted = ({item.plan.key for item in current + found} for found in (self._window, items))
         for key, job in list(self._jobs.items()):
@@ -321,25 +352,51 @@ class Dispatcher:
         if not self._window and not self.running:
             self._logged_note = ""
 
-    def _describe_demand(self) -> Demand:
-        plans = [item.plan for item in self._window if self._is_eligible(item)]
-        latest = self._latest.plan if self._latest else None
-        is_known = latest is not None and len(self._targets) >= len(set(latest.loaders.values()))
+    def _is_in_window(self, plan: Plan) -> bool:
+        if self._latest is not None and plan.models == self._latest.plan.models:
+            return bool(plan.models)
+        return self._machines.is_loaded and self._find_machines(plan).is_loaded
+
+    def _describe_demands(self) -> dict[Models, Demand]:
+        """Returns the work of each known workflow that is in use or in the queue."""
+        queued, in_use = {item.plan.models for item in self._items.values()}, (self._workflow, self._own_workflow)
+        return {models: self._describe_demand(models) for models, w in self._workflows.items() if models in queued or w in in_use}
+
+    def _describe_demand(self, models: Models) -> Demand:
+        workflow = self._workflows[models]
+        plans = [item.plan for item in self._window if item.plan.models == models and self._is_eligible(item)]
         return Demand(
-            models=[target for targets in self._targets.values() for target in targets] if is_known else [],
-            parts=self._parts,
+            models=workflow.targets if len(workflow.samplers) >= workflow.sampler_count else [],
+            parts=workflow.parts,
             prompts=len(plans) + (self.running is not None),
             forwards=sum(plan.steps * plan.forwards_per_step for plan in plans),
             has_one_class=any(plan.has_one_class for plan in plans),
         )
 
-    def _set_machines(self, machines: Machines) -> None:
-        self._machines, now = machines, self.clock()
-        self._forecast.set_machines(now, {HERE: machines.home_seconds, **machines.seconds})
-        # A child needs seconds of CPU time to start, so only a queue starts one. It does not wait for a replica.
-        waiting = self._list_waiting()
-        wanted = max(1, machines.replica_count) if any(map(self._is_eligible, waiting)) else 0
-        self._pool.resize(now, wanted, min(MAX_CHILDREN, machines.spare_count))
+    def _set_machines(self, found: dict[Models, Machines], demands: dict[Models, Demand]) -> None:
+        """Stores a survey, except for the workflows whose deployments have changed since the demands were described."""
+        unknown = Machines(spare_count=max((machines.spare_count for machines in found.values()), default=0))
+        for models, workflow in self._workflows.items():
+            is_current = models in found and demands[models].models == self._describe_demand(models).models
+            before, workflow.machines = workflow.machines, found[models] if is_current else unknown
+            if workflow.machines.home or not workflow.machines.spare_count:
+                for lost in before.seconds.keys() - workflow.machines.seconds.keys():  # it gets a job as soon as it returns
+                    self._failures.pop(lost, None)
+                    self._forecast.forget_speed(models, lost)
+        seconds = {models: {HERE: w.machines.home_seconds, **w.machines.all_seconds} for models, w in self._workflows.items()}
+        self._forecast.set_machines(self.clock(), seconds)
+
+    def _resize_pool(self) -> None:
+        """A child needs seconds of CPU time to start, so only a queue starts one. It does not wait for a replica.
+
+        The child of a lost PC stays until the queue ends, because the PC may return.
+        """
+        machines, has_work = self._machines, any(map(self._is_eligible, self._list_waiting()))
+        max_children = max(min(MAX_CHILDREN, machines.spare_count), len(self._pool) if self._window else 0)
+        self._pool.resize(self.clock(), min(machines.spare_count, max(1, machines.replica_count)) if has_work else 0, max_children)
+
+    def _report_obstacle(self) -> None:
+        machines, waiting = self._machines, self._list_waiting()
         obstacles = [self._code_obstacle or item.plan.obstacle for item in waiting]
         if machines.spare_count and any(obstacles):
             self._report(f"queued prompts are not sampled ahead: {next(filter(None, obstacles))}")
@@ -360,6 +417,8 @@ class Dispatcher:
         if self.running is None:
             return 0.0
         plan, now = self.running.item.plan, self.clock()
+        if plan.is_empty and self._latest is not None:  # its duration is unknown
+            return self._forecast.seconds(self._latest.plan, HERE)
         if self.running.served_at is not None:
             return max(0.0, self._forecast.seconds_after(plan) - (now - self.running.served_at))
         if job := self._jobs.get(plan.key):
@@ -371,7 +430,7 @@ class Dispatcher:
 
     def _schedule(self, needs_inputs: bool) -> schedule.Schedule:
         now, entries = self.clock(), []
-        free_in = {pc: max(0.0, self._failures.get(pc, (0, now))[1] - now) for pc in self._machines.seconds}
+        free_in = {pc: max(0.0, self._failures.get(pc, (0, now))[1] - now) for pc in self._list_spare()}
         free_in.update((j.machine, self._ready_in(j)) for j in self._jobs.values() if not j.is_done and j.machine in free_in)
         sampled = self._latest.plan.sampler_digests if self._latest else set()
         for item in self._window:
@@ -381,9 +440,10 @@ class Dispatcher:
                 entries.append(schedule.Entry(after, after, {}))
                 continue
             is_free = not shared and self._is_eligible(item) and (not needs_inputs or self._has_inputs(plan))
-            seconds_on = {pc: self._forecast.seconds(plan, pc) for pc in free_in if is_free}
+            machines = self._find_machines(plan)
+            seconds_on = {pc: self._forecast.seconds(plan, pc) for pc in machines.all_seconds if is_free and pc in free_in}
             ready_in = self._ready_in(job) if job else None
-            entries.append(schedule.Entry(self._forecast.seconds(plan, HERE), after, seconds_on, ready_in))
+            entries.append(schedule.Entry(self._forecast.seconds(plan, HERE), after, seconds_on, ready_in, machines.home))
             sampled |= plan.sampler_digests
         return schedule.assign(self._first_turn(), entries, free_in)
 
@@ -402,8 +462,7 @@ class Dispatcher:
         replicas.bind(machines.home[0] if has_work and len(machines.home) == 1 else "", parts=True)
 
     def _is_blocked(self) -> bool:
-        targets = [*self._parts, *(target for found in self._targets.values() for target in found)]
-        return any(target.is_blocked for target in targets)
+        return any(target.is_blocked for target in (*self._workflow.parts, *self._workflow.targets))
 
     def _yield_to_running(self) -> None:
         """Cancels the jobs that hold up the running prompt, which may need their memory or a new plan."""
@@ -416,7 +475,7 @@ class Dispatcher:
 
     def _choose_starts(self) -> list[tuple[Queued, str]]:
         """Cancels the jobs that ComfyUI will not wait for, and returns those to start now."""
-        if not self._window or not self._machines.seconds or self._is_blocked():
+        if not self._list_spare() or self._is_blocked():
             return []
         planned = self._schedule(needs_inputs=True)
         for job in (self._jobs[self._window[index].plan.key] for index in planned.too_late):
@@ -443,11 +502,11 @@ class Dispatcher:
             self.refuse(item, str(e) if isinstance(e, (Unrepeatable, TypeError, payload.TooLarge)) else repr(e))
             self.wake()
             return
-        job = Job(plan, machine, stamps, Pace(self.clock()), self._machines.other_classes.get(machine, ""))
         request = self._make_request(item, plan.child_prompt, list(plan.results))
         with self.lock:
-            has_begun = self._latest is item
-            if not has_begun and self._pool.start(job, {**request, "machine": machine}, inputs):
+            job = Job(plan, machine, stamps, Pace(self.clock()), self._find_machines(plan).other_classes.get(machine, ""))
+            is_wanted = self._latest is not item and machine in self._list_spare()  # a prompt may have begun meanwhile
+            if is_wanted and self._pool.start(job, {**request, "machine": machine}, inputs):
                 self._jobs[plan.key] = job
 
     def _make_request(self, item: Queued, prompt: Prompt, targets: list[str]) -> Message:

@@ -73,13 +73,17 @@ class _Kind:
 class Forecast:
     def __init__(self) -> None:
         self._kinds: dict[str, _Kind] = {}  # the most recently used last
-        self._forward_seconds: Mapping[str, float] = {}
-        self._slowdowns: dict[str, tuple[float, float]] = {}  # by PC: step time over ComfyUI's, and when it was seen
+        self._forward_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
+        # By Plan.models and PC: the step time over ComfyUI's, and when it was seen.
+        self._slowdowns: dict[tuple[frozenset[str], str], tuple[float, float]] = {}
 
-    def set_machines(self, now: float, forward_seconds: Mapping[str, float]) -> None:
-        """Sets the cluster's forecast of a forward for HERE and for each other PC."""
+    def set_machines(self, now: float, forward_seconds: Mapping[frozenset[str], Mapping[str, float]]) -> None:
+        """Sets the cluster's forecast of a forward for HERE and for each PC, by Plan.models."""
         self._forward_seconds = forward_seconds
-        self._slowdowns = {pc: seen for pc, seen in self._slowdowns.items() if now - seen[1] < SLOWDOWN_SECONDS}
+        self._slowdowns = {key: seen for key, seen in self._slowdowns.items() if now - seen[1] < SLOWDOWN_SECONDS}
+
+    def forget_speed(self, models: frozenset[str], machine: str) -> None:
+        self._slowdowns.pop((models, machine), None)
 
     def record_pace(self, plan: Plan, machine: str, pace: Pace) -> None:
         """Learns from the steps that a prompt has made so far."""
@@ -89,9 +93,9 @@ class Forecast:
         if machine == HERE:
             kind.step_seconds = seconds
         elif kind.step_seconds:
-            self._slowdowns[machine] = seconds / kind.step_seconds, pace.last_step
+            self._slowdowns[plan.models, machine] = seconds / kind.step_seconds, pace.last_step
         else:
-            kind.step_seconds = seconds / self._slowdown(machine)
+            kind.step_seconds = seconds / self._slowdown(plan, machine)
 
     def record_end(self, now: float, plan: Plan, machine: str, pace: Pace) -> None:
         """Learns from a prompt that was computed to its end."""
@@ -139,13 +143,16 @@ class Forecast:
         return (kind.get(f"{name} here", min_samples) or 0.0) if ahead is None else ahead
 
     def _step(self, plan: Plan, machine: str, pace: Pace) -> float:
-        here = self._kind(plan).step_seconds or plan.forwards_per_step * self._forward_seconds.get(HERE, 0.0)
-        return pace.step_seconds or here * self._slowdown(machine)
+        here = self._kind(plan).step_seconds or plan.forwards_per_step * self._forward(plan, HERE)
+        return pace.step_seconds or here * self._slowdown(plan, machine)
 
-    def _slowdown(self, machine: str) -> float:
-        if machine in self._slowdowns:
-            return self._slowdowns[machine][0]
-        here, there = self._forward_seconds.get(HERE), self._forward_seconds.get(machine)
+    def _forward(self, plan: Plan, machine: str) -> float:
+        return self._forward_seconds.get(plan.models, {}).get(machine, 0.0)
+
+    def _slowdown(self, plan: Plan, machine: str) -> float:
+        if seen := self._slowdowns.get((plan.models, machine)):
+            return seen[0]
+        here, there = self._forward(plan, HERE), self._forward(plan, machine)
         return there / here if here and there else 1.0
 
     def _kind(self, plan: Plan) -> _Kind:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .. import nodes, parts, replicas
@@ -18,6 +18,8 @@ NODES_SECONDS = 5.0  # between two readings of the cluster's PCs
 REPLICAS_SECONDS = 1.0  # between two attempts to list replicas
 DEMAND_SECONDS = 2.0  # between two repetitions of a demand that the cluster has met
 TIMEOUT_SECONDS = 3.0
+
+Models = frozenset[str]  # Plan.models, which identifies a workflow
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,10 +32,30 @@ class Machines:
     other_classes: dict[str, str] = dataclasses.field(default_factory=dict)  # of the PCs whose rounding differs
     replica_count: int = 0  # of the other PCs, including those that still load
     spare_count: int = 0  # of the usable PCs but one; those that share each step now may get replicas later
+    is_loaded: bool = False  # all its models and parts are; known only while the queue has several workflows
 
     @property
     def has_idle(self) -> bool:
         return 0 < len(self.home) <= self.spare_count
+
+    @property
+    def all_seconds(self) -> dict[str, float]:
+        """The time of a forward by each PC that has the whole model, including the first replica's."""
+        return {**self.seconds, self.home[0]: self.home_seconds} if len(self.home) == 1 else self.seconds
+
+
+@dataclasses.dataclass(eq=False)
+class Workflow:
+    """The deployments of the prompts that have the same diffusion models."""
+
+    samplers: dict[frozenset[str], list[Any]] = dataclasses.field(default_factory=dict)  # cluster.Targets, by their loaders
+    sampler_count: int = 0  # of the entries that samplers has after a whole prompt
+    parts: list[Any] = dataclasses.field(default_factory=list)  # the Targets of text encoders and VAEs
+    machines: Machines = Machines()
+
+    @property
+    def targets(self) -> list[Any]:
+        return [target for found in self.samplers.values() for target in found]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -94,9 +116,10 @@ class Survey:
 
     def __init__(self) -> None:
         self._usable: set[str] = set()
-        self._nodes_due = self._replicas_due = self._demand_due = -math.inf
+        self._loaded: set[Models] = set()
+        self._nodes_due = self._replicas_due = self._demand_due = self._loaded_due = -math.inf
 
-    def read(self, now: float, demand: Demand) -> Machines:
+    def read(self, now: float, demands: Mapping[Models, Demand]) -> dict[Models, Machines]:
         if now >= self._nodes_due:
             self._nodes_due = now + NODES_SECONDS
             try:
@@ -105,18 +128,34 @@ class Survey:
             except ClusterError:
                 pass  # the running prompt reports the reason
         if len(self._usable) < 2:
-            return Machines()
+            return {}
+        if len(demands) < 2:
+            self._loaded, self._loaded_due = set(), -math.inf
+        elif now >= self._loaded_due:  # all at once, because one workflow may evict another
+            self._loaded_due = now + REPLICAS_SECONDS
+            self._loaded = {models for models, demand in demands.items() if _is_loaded(demand)}
+        found = {models: self._list_machines(now, demand) for models, demand in demands.items()}
+        is_due = now >= self._demand_due
+        for demand, machines in zip(demands.values(), found.values()):
+            is_satisfied = len(machines.seconds) >= min(machines.spare_count, demand.prompts - 1)
+            if demand.prompts > 1 and (is_due or not is_satisfied):
+                self._demand_due = now + DEMAND_SECONDS if is_due else self._demand_due
+                _ask_for_replicas(demand, len(machines.seconds))
+        return {models: dataclasses.replace(machines, is_loaded=models in self._loaded) for models, machines in found.items()}
+
+    def _list_machines(self, now: float, demand: Demand) -> Machines:
         known = [replicas.list_replicas(target) for target in demand.models]
         is_outdated = demand.prompts > 1 and now >= self._demand_due + DEMAND_SECONDS  # a demand updates the list
         if (is_outdated or not all(known)) and now >= self._replicas_due:
             self._replicas_due = now + REPLICAS_SECONDS
             known = [replicas.list_replicas(target, refresh=True) for target in demand.models]
-        machines = combine(known, self._usable)
-        is_satisfied = len(machines.seconds) >= min(machines.spare_count, demand.prompts - 1)
-        if demand.prompts > 1 and (now >= self._demand_due or not is_satisfied):
-            self._demand_due = now + DEMAND_SECONDS
-            _ask_for_replicas(demand, len(machines.seconds))
-        return machines
+        return combine(known, self._usable)
+
+
+def _is_loaded(demand: Demand) -> bool:
+    """Asks the cluster whether a workflow's prompts would load nothing, and so evict nothing."""
+    listed = (replicas.list_replicas(target, refresh=True) for target in (*demand.models, *demand.parts))
+    return bool(demand.models) and all(found and found[0].is_ready for found in listed)
 
 
 def _ask_for_replicas(demand: Demand, ready_count: int) -> None:

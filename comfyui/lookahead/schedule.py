@@ -28,6 +28,7 @@ class Entry:
     seconds_after: float  # in ComfyUI, with a result
     seconds_on: Mapping[str, float]  # by the PCs that may take it
     ready_in: float | None = None  # when the result is complete, if a PC has taken the prompt
+    home: tuple[str, ...] = ()  # the PCs that ComfyUI uses for it, without a result
 
     @property
     def seconds_saved(self) -> float:
@@ -72,11 +73,15 @@ def assign(first_turn: float, queue: Sequence[Entry], free_in: Mapping[str, floa
         elif not is_worth_waiting(entry, ready - turn):
             schedule.too_late.append(index)
             ready = None
+        if ready is None:  # a job for a later prompt must not compete with this one
+            free = {pc: seconds for pc, seconds in free.items() if pc not in entry.home}
         turn = turn + entry.seconds_here if ready is None else max(turn, ready) + entry.seconds_after
     return schedule
 
 
 def _allowed_wait(entry: Entry, machine: str, is_last: bool) -> float:
+    if machine in entry.home:  # the prompt runs there in any case
+        return MAX_WAIT * entry.seconds_saved
     if not is_last:
         return TOLERANCE * entry.seconds_saved
     if entry.seconds_on[machine] <= SLOW * entry.seconds_here:

@@ -176,6 +176,10 @@ class Schedules(unittest.TestCase):
         for slowdown in (0.5, 1.0, 1.1, 1.5, 2.5, 6.0):
             self.assertGreater(100 / simulate(100, {"attic": slowdown})[-1], 0.9 * (1 + 1 / slowdown), slowdown)
 
+    def test_no_job_on_a_pc_that_an_earlier_prompt_needs(self):
+        queue = [schedule.Entry(1.0, 0.0, {}, home=("attic",)), schedule.Entry(1.0, 0.0, {"attic": 2.0})]
+        self.assertEqual(schedule.assign(1.0, queue, {"attic": 0.0}).assignments, [])
+
     def test_late_result_is_given_up(self):
         self.assertEqual(schedule.assign(1.0, [schedule.Entry(1.0, 0.0, {}, ready_in=2.5)], {}).too_late, [0])
 
@@ -187,7 +191,7 @@ class Schedules(unittest.TestCase):
 class Forecasts(unittest.TestCase):
     def setUp(self):
         self.plan, self.forecast = plan(), Forecast()
-        self.forecast.set_machines(0, {HERE: 0.5, "attic": 1.0})
+        self.forecast.set_machines(0, {self.plan.models: {HERE: 0.5, "attic": 1.0}})
 
     def sample(self, machine, step, steps=4, head=0.0):
         pace = Pace(0.0)
@@ -202,7 +206,7 @@ class Forecasts(unittest.TestCase):
         self.assertEqual(self.forecast.seconds(self.plan, "attic"), 8.0)
         self.sample("attic", 3.0)
         self.assertEqual(self.forecast.seconds(self.plan, "attic"), 12.0)
-        self.forecast.set_machines(1000, {HERE: 0.5, "attic": 1.0})
+        self.forecast.set_machines(1000, {self.plan.models: {HERE: 0.5, "attic": 1.0}})
         self.assertEqual(self.forecast.seconds(self.plan, "attic"), 8.0, "an old measurement expires")
 
     def test_loading_is_not_counted(self):
@@ -226,6 +230,14 @@ class Machines(unittest.TestCase):
         self.assertTrue(found.has_idle)
         shared = machines.combine([replicas("den+attic")], {"den", "attic"})
         self.assertEqual((shared.has_idle, shared.spare_count), (False, 1))
+
+    def test_workflow_with_an_evicted_part_is_not_loaded(self):
+        ready = [Replica(("den",), "class", 1.0, True)]
+        listed = {"flux": ready, "clip": ready, "wan": ready, "t5": []}
+        demands = {model: machines.Demand([model], [part], 1, 0, False) for model, part in (("flux", "clip"), ("wan", "t5"))}
+        cluster = types.SimpleNamespace(list_replicas=lambda target, refresh=False: listed[target])
+        with unittest.mock.patch.multiple(machines, replicas=cluster, nodes=unittest.mock.Mock(), find_usable=lambda _: {"den", "attic"}):
+            self.assertEqual([found.is_loaded for found in machines.Survey().read(0.0, demands).values()], [True, False])
 
     def test_other_numerics_class_is_named(self):
         listed = [Replica((name,), numerics, 1.0, True) for name, numerics in (("den", "a"), ("attic", "b"), ("shed", "a"))]

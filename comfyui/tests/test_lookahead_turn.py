@@ -4,6 +4,7 @@
 """The parts of sampling ahead that import ComfyUI's executor, which is replaced by stubs here."""
 
 import collections
+import dataclasses
 import importlib
 import io
 import os
@@ -103,7 +104,9 @@ class Dispatching(Case):
         self.dispatcher._thread = self.dispatcher.stamper = self.dispatcher._survey = self.mock = mock.Mock()
         self.dispatcher._comparer = self.mock
         self.mock.find_obstacle.return_value = ""
-        self.mock.read.return_value = machines.Machines(("den",), 1.0, {"attic": 1.0}, {}, 1, 1)
+        self.machines = machines.Machines(("den",), 1.0, {"attic": 1.0}, {}, 1, 1)
+        self.machines_by_models = {}
+        self.mock.read = lambda now, demands: {models: self.machines_by_models.get(models, self.machines) for models in demands}
 
     def prompt(self, seed, **changes):
         return {**plan(sampler=sampler(seed=seed)).child_prompt, "save": node("Save", images=["decode", 0]), **changes}
@@ -137,11 +140,51 @@ class Dispatching(Case):
         self.assertEqual(self.started(), ["2"])
 
     def test_a_queue_without_a_second_pc_is_planned_again(self):
-        self.mock.read.return_value = machines.Machines()
+        self.machines = machines.Machines()
         self.start([self.prompt(1)])
         self.assertEqual(self.dispatcher._plan(), machines.NODES_SECONDS)
         self.queue.queue = []
         self.assertIsNone(self.dispatcher._plan())
+
+    def alternate(self, other_machines):
+        """Runs a prompt of a second model, and then starts a queue in which the odd prompts have that model."""
+        other = {"model": node("DistorchLoadDiffusionModel", model="wan")}
+        self.machines = dataclasses.replace(self.machines, is_loaded=True)
+        self.machines_by_models[plan(**other).models] = other_machines
+        self.dispatcher.end(self.dispatcher.begin(self.prompt(9, **other), "9", {}, ["save"]), is_success=True)
+        self.start([self.prompt(seed, **(other if seed % 2 else {})) for seed in range(1, 6)])
+        self.dispatcher.record_step(self.dispatcher.running, "sampler", 1, 40, [])
+        self.dispatcher._plan()
+        self.receive("ready")
+
+    def test_alternating_models_with_replicas(self):
+        self.alternate(dataclasses.replace(self.machines, is_loaded=True))
+        self.assertEqual(self.started(), ["1"])
+
+    def test_alternating_models_on_one_pc_each(self):
+        self.machines = machines.Machines(("den",), 1.0, spare_count=1)
+        self.alternate(machines.Machines(("attic",), 1.0, spare_count=1, is_loaded=True))
+        self.receive("result", b"latent", node="sampler")
+        self.receive("end")
+        self.assertEqual(self.started(), ["1", "3"])
+        running = self.dispatcher.begin(self.queue.queue.pop(0)[2], "1", {}, ["save"])
+        self.dispatcher._plan()
+        self.assertEqual(self.started(), ["3"])
+        self.dispatcher.release(running, self.dispatcher.find_job(running), is_used=False)
+        self.assertEqual(self.started(), [], "ComfyUI needs attic itself")
+
+    def test_alternating_models_that_evict_each_other(self):
+        self.alternate(machines.Machines(spare_count=1))
+        self.assertEqual(self.started(), [])
+
+    def test_returning_pc_gets_a_job_at_once(self):
+        self.start([self.prompt(seed) for seed in range(1, 9)])
+        for _ in range(2):
+            self.receive("end", error="attic is unreachable")
+        self.assertEqual(self.started(), [])
+        for self.machines in (machines.Machines(), self.machines):
+            self.dispatcher._plan()
+        self.assertEqual((self.started(), self.child.is_stopped), (["3"], False))
 
     def test_only_a_queue_starts_a_child(self):
         self.start([])
@@ -151,7 +194,7 @@ class Dispatching(Case):
         self.queue.queue = [(1, "1", self.prompt(1), {}, ["save"])]  # a single prompt passes through the queue
         self.dispatcher._plan()
         self.assertEqual(len(self.dispatcher._pool), 0)
-        self.mock.read.return_value = machines.Machines(spare_count=1)  # the model is still loading
+        self.machines = machines.Machines(spare_count=1)  # the model is still loading
         self.start([self.prompt(1)])
         self.assertEqual(len(self.dispatcher._pool), 1)
 
@@ -176,7 +219,7 @@ class Dispatching(Case):
             (machines.Machines(("den",), spare_count=1, replica_count=1), "is loading the model"),
             (machines.Machines(("den",), 1.0, {"attic": 9.0}, {}, 1, 1), "is starting"),
         ):
-            self.mock.read.return_value = found
+            self.machines = found
             self.dispatcher._plan()
             self.assertIn(reason, self.dispatcher.status()["note"])
         self.receive("ready")

@@ -341,9 +341,11 @@ class QueueAhead(Base):
         self.assertEqual(self.log().count("the pack distorch-test changes comfy.k_diffusion.sampling.sample_euler_ancestral"), 1)
 
     def test_i_alternating_models(self):
-        runs = self.queue([self.prompt(seed, dtype=dtype) for seed in range(2) for dtype in ("f32", "bf16")])
+        self.load_replicas(1, dtype="bf16")
+        runs = self.queue_behind_held([self.prompt(seed, dtype=dtype) for seed in range(4) for dtype in ("f32", "bf16")])
+        done = {entry["id"] for entry in self.wait_for_results(2)}
         self.assert_right_images(runs)
-        self.assertEqual(self.journal("start", "child"), [])
+        self.assertEqual({run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set())
 
     def test_j_200_prompts(self):
         runs = self.queue_behind_held([self.prompt(seed % 6) for seed in range(200)])
