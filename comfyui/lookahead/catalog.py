@@ -132,9 +132,8 @@ class Comparer:
 
     def _find_writer(self, name: str) -> str:
         if self._module_count != len(sys.modules):
-            self._module_count, packs = len(sys.modules), _list_packs()
-            packs.pop(find_pack(__file__), None)
-            for pack, files in packs.items():
+            self._module_count = len(sys.modules)
+            for pack, files in list_other_packs().items():
                 for file in set(files) - self._read_files:
                     self._read_source(pack, file)
         return self._writers.get(name, "")
@@ -146,6 +145,10 @@ class Comparer:
                 self._writers.update(dict.fromkeys(fingerprints.find_assigned_names(source.read()), pack))
         except OSError:
             pass  # the pack was removed while ComfyUI runs
+
+
+def list_other_packs() -> dict[str, list[str]]:
+    return {pack: files for pack, files in _list_packs().items() if pack != find_pack(__file__)}
 
 
 def _list_packs() -> dict[str, list[str]]:

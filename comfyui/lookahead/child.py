@@ -12,6 +12,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import ctypes
+import gc
 import importlib
 import importlib.util
 import os
@@ -112,10 +113,12 @@ def main() -> None:
     inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
     threading.Thread(target=read_until_closed, args=(channel, incoming, inbox), daemon=True).start()
     setup, _ = inbox.get()
+    gc.disable()  # imports make few cycles, and each full collection visits all modules
     # The import takes seconds of CPU time, which the running prompt and a local agent need more.
     with concurrent.futures.ThreadPoolExecutor(1, initializer=lower_priority) as background:
         background.submit(import_comfyui, setup).result()
     import_packs(setup["packs"])
+    gc.enable()
     importlib.import_module(setup["package"] + ".worker").Worker(outgoing).serve(inbox)
 
 

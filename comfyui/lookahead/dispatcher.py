@@ -145,6 +145,8 @@ class Dispatcher:
             elif is_success and running.served_at is not None:
                 self._forecast.record_after(plan, now - running.served_at)
             self.running = None
+            if not self._queue.queue or not is_success:
+                self.stamper.forget_revisions()
         self.wake()
 
     def set_parts(self, targets: list[Any]) -> None:
@@ -503,6 +505,8 @@ class Dispatcher:
             self.wake()
             return
         request = self._make_request(item, plan.child_prompt, list(plan.results))
+        loaders = {node: plan.digests[node] for node in graph.find_cluster_loaders(plan.child_prompt)}
+        request["stamps"] = {node: digest + stamps[digest] for node, digest in loaders.items()}
         with self.lock:
             job = Job(plan, machine, stamps, Pace(self.clock()), self._find_machines(plan).other_classes.get(machine, ""))
             is_wanted = self._latest is not item and machine in self._list_spare()  # a prompt may have begun meanwhile
@@ -518,6 +522,8 @@ class Dispatcher:
             "modules": self._catalog.find_modules(item.plan.child_prompt),
             "previews": item.previews,
             "machine": "",
+            "stamps": {},
+            "kind": item.plan.kind,
             "epoch": self._epoch,
         }
 
@@ -553,6 +559,7 @@ class Dispatcher:
             self._drop(job)
 
     def _count_failure(self, job: Job, reason: str) -> None:
+        self.stamper.forget_revisions()  # its model may have been replaced
         count = self._failures.get(job.machine, (0, 0.0))[0] + 1
         self._failures[job.machine] = count, self.clock() + backoff_seconds(count)
         for item in self._items.values():

@@ -18,6 +18,7 @@ from typing import Any
 
 Prompt = dict[str, dict[str, Any]]  # by node id, in the format of ComfyUI's API
 
+MODEL_LOADER = "DistorchLoadDiffusionModel"
 INPUT_NODE = "DistorchLookaheadInput"  # replaces a node whose outputs ComfyUI sends to the child
 # Types whose values can be sent between processes, and types of small objects that each process builds itself.
 DATA_TYPES = {"LATENT", "IMAGE", "MASK", "CONDITIONING", "SIGMAS", "AUDIO", "INT", "FLOAT", "STRING", "BOOLEAN"}

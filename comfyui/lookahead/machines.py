@@ -16,7 +16,7 @@ from . import graph
 
 NODES_SECONDS = 5.0  # between two readings of the cluster's PCs
 REPLICAS_SECONDS = 1.0  # between two attempts to list replicas
-DEMAND_SECONDS = 2.0  # between two repetitions of a demand that the cluster has met
+DEMAND_SECONDS = 4.0  # between two repetitions of a demand that the cluster has met; it expires after 10 s
 TIMEOUT_SECONDS = 3.0
 
 Models = frozenset[str]  # Plan.models, which identifies a workflow
@@ -145,7 +145,7 @@ class Survey:
 
     def _list_machines(self, now: float, demand: Demand) -> Machines:
         known = [replicas.list_replicas(target) for target in demand.models]
-        is_outdated = demand.prompts > 1 and now >= self._demand_due + DEMAND_SECONDS  # a demand updates the list
+        is_outdated = demand.prompts > 1 and now >= self._demand_due + REPLICAS_SECONDS  # a demand updates the list
         if (is_outdated or not all(known)) and now >= self._replicas_due:
             self._replicas_due = now + REPLICAS_SECONDS
             known = [replicas.list_replicas(target, refresh=True) for target in demand.models]

@@ -44,15 +44,19 @@ class Stamper:
 
     def __init__(self) -> None:
         self._first_seen: dict[str, str] = {}  # by path, for files that ComfyUI does not read again when they change
+        self._revisions: dict[str, Any] = {}  # the latest state of each loader of the cluster, by its digest
 
     def stamp(self, prompt: graph.Prompt, plan: graph.Plan, roots: Iterable[str]) -> Stamps:
         """Returns the stamps of roots and their ancestors, or raises Unrepeatable.
 
-        For the running prompt it uses the values of IS_CHANGED that ComfyUI has put into it.
+        For the running prompt it uses the values of IS_CHANGED that ComfyUI has put into it. A queued prompt gets the
+        latest known revisions of the cluster's files, so that a PC does not wait for requests. If one is outdated, the
+        stamps differ at the prompt's turn, and its results are discarded.
         """
-        stamps = {}
+        stamps, loaders = {}, graph.find_cluster_loaders(prompt)
         for node in graph.ancestors(prompt, roots):
-            state, files = _read_state(prompt, node), _stamp_files(prompt[node])
+            state = self._read_revision(prompt, node, plan.digests[node]) if node in loaders else _read_state(prompt, node)
+            files = _stamp_files(prompt[node])
             if state is False and (replaced := self._remember(files)):
                 raise Unrepeatable(
                     f"{graph.describe_node(prompt, node)} may still hold {os.path.basename(replaced)} as it was before "
@@ -60,6 +64,15 @@ class Stamper:
                 )
             stamps[plan.digests[node]] = repr((state, files))
         return stamps
+
+    def forget_revisions(self) -> None:
+        self._revisions = {}
+
+    def _read_revision(self, prompt: graph.Prompt, loader: str, digest: str) -> Any:
+        known = self._revisions
+        if "is_changed" in prompt[loader] or digest not in known:
+            known[digest] = _read_state(prompt, loader)
+        return known[digest]
 
     def note_files(self, prompt: graph.Prompt, plan: graph.Plan) -> None:
         """Remembers the files of a prompt that ComfyUI is about to run."""
@@ -72,11 +85,30 @@ class Stamper:
         return changed[0] if changed else ""
 
 
+class LoaderStates:
+    """Saves a child the requests of its loaders' IS_CHANGED while ComfyUI's stamps of these loaders stay equal."""
+
+    def __init__(self) -> None:
+        self._loaders: dict[str, dict[str, Any]] = {}  # of the previous job, by stamp; the executor writes into them
+
+    def restore(self, prompt: graph.Prompt, stamps: dict[str, str]) -> None:
+        """Copies the previous job's values into a prompt that is about to run. stamps are by the ids of its loaders."""
+        for node, stamp in stamps.items():
+            loader, previous = prompt[node], self._loaders.get(stamp, {})
+            state = previous.get("is_changed")
+            if not isinstance(state, list) or not isinstance(state[0], str):
+                continue
+            if loader["class_type"] == graph.MODEL_LOADER:
+                state = [f"{_read_model_revision(previous)} {our_nodes.GENERATIONS.current(loader['inputs']['model'])}"]
+            loader["is_changed"] = state
+        self._loaders = {stamp: prompt[node] for node, stamp in stamps.items()}
+
+
 def _read_state(prompt: graph.Prompt, node: str) -> Any:
     """Returns a node's IS_CHANGED, or False if it has none."""
     value = prompt[node]
     state: Any
-    if value["class_type"] == "DistorchLoadDiffusionModel":
+    if value["class_type"] == graph.MODEL_LOADER:
         # Its IS_CHANGED ends with the counter of stale.py, which does not affect images and is not thread-safe.
         state = _read_model_revision(value)
     else:

@@ -23,6 +23,7 @@ from .. import nodes as our_nodes
 from .. import replicas, sharing
 from . import catalog, channel, fingerprints, graph, machines, payload, randomness
 from .channel import Message
+from .stamps import LoaderStates
 
 MAX_OUTPUTS = 64  # of a node
 
@@ -66,6 +67,9 @@ class Worker:
         self._modules: set[str] = set()
         self._scanner = catalog.make_scanner()
         self._reported: fingerprints.Table = {}
+        self._settled: tuple[str, int] | None = None  # _describe_work after the latest completed job
+        self._has_other_packs = False  # at that time
+        self._loader_states = LoaderStates()
         self._server = sys.modules["server"].PromptServer.instance
         self._server.send_sync, self._server.send_progress_text = self._on_event, self._on_text
         # The classic cache keeps only the outputs of the latest job.
@@ -102,10 +106,20 @@ class Worker:
 
     def _report_code(self) -> None:
         """Sends the fingerprints that have changed. A node may have imported a module, or patched a function."""
+        if self._settled == self._describe_work() and not self._has_other_packs:
+            return
         table = self._scanner.scan()
         if changes := fingerprints.find_changes(table, self._reported):
             self.report({"type": "code", "changes": changes})
         self._reported = table
+
+    def _describe_work(self) -> tuple[str, int]:
+        return self._job.get("kind", ""), len(sys.modules)
+
+    def _settle_code(self) -> None:
+        """Ends the scans for further jobs like the completed one, unless another pack could patch this process."""
+        if self._job["results"] and self._settled != self._describe_work():
+            self._settled, self._has_other_packs = self._describe_work(), bool(catalog.list_other_packs())
 
     def _read(self, inbox: queue.SimpleQueue[tuple[Message, bytes]], jobs: queue.SimpleQueue[Any]) -> None:
         inputs: dict[str, bytes] = {}
@@ -131,6 +145,7 @@ class Worker:
             digest = prompt[node]["inputs"]["digest"] = hashlib.sha256(data).hexdigest()
             Input.outputs[digest] = payload.decode(data)
         asyncio.run(self._prepare(job))
+        self._loader_states.restore(prompt, job["stamps"])
         replicas.bind(job["machine"], strict=True, parts=True)
         our_nodes.CLUSTER.last_image = None
         self._server.prompt_queue.currently_running = {0: (0, name, prompt)}  # for the run's label on the dashboard
@@ -140,6 +155,7 @@ class Worker:
                 reason = details.get("exception_message", "interrupted")
                 raise Failed(f"{graph.describe_node(prompt, details['node_id'])} failed: {reason}")
         self._send_results()
+        self._settle_code()
 
     async def _prepare(self, job: Message) -> None:
         """Imports the job's nodes and validates its prompt.

@@ -91,6 +91,46 @@ class Turns(Case):
             turn.start_handler("sampler", None, "id")
 
 
+class RepeatedJobs(Case):
+    def test_queued_prompts_reuse_the_latest_revision(self):
+        stamps, found = self.load("stamps"), plan()
+        stamper = stamps.Stamper()
+
+        def stamp(**fields):
+            return stamper.stamp({"model": {**found.child_prompt["model"], **fields}}, found, ["model"])
+
+        with mock.patch.object(stamps.our_nodes, "revision", side_effect=["first", "third"]):
+            first = stamp()
+            self.assertEqual(stamp(), first)
+            second = stamp(is_changed=["second 0"])  # the running prompt finds a replaced file
+            self.assertNotEqual(second, first)
+            self.assertEqual(stamp(), second)
+            stamper.forget_revisions()
+            self.assertNotIn(stamp(), (first, second))
+
+    def test_child_checks_only_the_loaders_with_a_new_stamp(self):
+        stamps, first, second = self.load("stamps"), plan().child_prompt, plan().child_prompt
+        states, stamped = stamps.LoaderStates(), {"model": "a", "clip": "b", "vae": "c"}
+        states.restore(first, stamped)
+        for loader in stamped:
+            first[loader]["is_changed"] = ["revision 0"]
+        with mock.patch.object(stamps.our_nodes.GENERATIONS, "current", return_value=1):  # a node has modified the MODEL
+            states.restore(second, {**stamped, "vae": "replaced"})
+        self.assertEqual([second[loader].get("is_changed") for loader in stamped], [["revision 1"], ["revision 0"], None])
+
+    def test_child_scans_again_only_if_its_code_may_change(self):
+        module = self.load("worker")
+        for packs, kind, scans in (({}, "same", 0), ({}, "other", 1), ({"pack": []}, "same", 1)):
+            with self.subTest(packs=packs, kind=kind), mock.patch.object(module.catalog, "list_other_packs", return_value=packs):
+                worker = object.__new__(module.Worker)
+                worker._job, worker._settled, worker._reported = {"kind": "same", "results": ["sampler"]}, None, {}
+                worker._scanner = mock.Mock(**{"scan.return_value": {}})
+                worker._settle_code()
+                worker._job["kind"] = kind
+                worker._report_code()
+                self.assertEqual(worker._scanner.scan.call_count, scans)
+
+
 class Dispatching(Case):
     """A dispatcher with one idle PC, whose child is ready. The test calls its planning step."""
 
@@ -103,6 +143,7 @@ class Dispatching(Case):
         self.dispatcher = self.module.Dispatcher(self.queue, clock=lambda: 0.0)
         self.dispatcher._thread = self.dispatcher.stamper = self.dispatcher._survey = self.mock = mock.Mock()
         self.dispatcher._comparer = self.mock
+        self.mock.stamp.return_value = collections.defaultdict(str)
         self.mock.find_obstacle.return_value = ""
         self.machines = machines.Machines(("den",), 1.0, {"attic": 1.0}, {}, 1, 1)
         self.machines_by_models = {}
@@ -134,7 +175,7 @@ class Dispatching(Case):
         self.assertEqual(self.started(), ["2"])
 
     def test_node_whose_state_cannot_be_read_affects_only_its_prompt(self):
-        self.mock.stamp.side_effect = [RuntimeError("the node is asynchronous"), {}]
+        self.mock.stamp.side_effect = [RuntimeError("the node is asynchronous"), mock.DEFAULT]
         self.start([self.prompt(seed) for seed in (1, 2, 3)])
         self.receive("end")
         self.assertEqual(self.started(), ["2"])
@@ -182,7 +223,8 @@ class Dispatching(Case):
         for _ in range(2):
             self.receive("end", error="attic is unreachable")
         self.assertEqual(self.started(), [])
-        for self.machines in (machines.Machines(), self.machines):
+        for found in (machines.Machines(), self.machines):
+            self.machines = found
             self.dispatcher._plan()
         self.assertEqual((self.started(), self.child.is_stopped), (["3"], False))
 

@@ -22,6 +22,7 @@ from safetensors.torch import save_file
 from world import MODEL, PINS, World
 
 STEPS, MILLISECONDS, SIDE = 8, 40, 32
+LONG_STEPS = 5000  # the demo model is so fast that only a very long queue repays a replica
 TEXT = "large red circle on blue"
 TEXTS = [f"small {colour} circle on {ground}" for colour in ("red", "green") for ground in ("blue", "white", "black")]
 ALLOWED = ["DistorchTestPaced", "DistorchTestLoadEncoder", "DistorchTestFamilyText", "VAELoader"]
@@ -204,8 +205,8 @@ class QueueAhead(Base):
     def load_replicas(self, count, **options):
         """Loads replicas, and has ComfyUI measure their steps."""
         long, usual = ([self.prompt(seed, **options) for seed in range(32)] for _ in range(2))
-        for g in long:  # the demo model is so fast that only a very long queue repays a replica
-            g[g.sampler[0]]["inputs"]["steps"] = 5000
+        for g in long:
+            g[g.sampler[0]]["inputs"]["steps"] = LONG_STEPS
         for prompts, wait in ((long, self.wait_for_machines), (usual, self.wait_for_results)):
             first, *_ = self.queue_behind_held(prompts)
             wait(count)
@@ -374,6 +375,19 @@ class QueueAhead(Base):
         self.assertIn(tag, self.journal("end", "comfyui"))
         with contextlib.suppress(psutil.NoSuchProcess):  # ComfyUI kills it if it ignores the cancellation for long
             child.resume()
+
+    def test_l_pc_returns_during_the_queue(self):
+        cluster, prompts = self.world.cluster, [self.prompt(seed) for seed in range(32)]
+        for g in prompts:
+            g[g.sampler[0]]["inputs"]["steps"] = LONG_STEPS
+        first, *_ = self.queue_behind_held(prompts)
+        (name,), children = self.wait_for_machines(1), self.children()
+        cluster.stop_agent(name)
+        wait_for("the job to fail", WAIT_SECONDS, lambda: not self.status()["prompts"], 0.2)
+        cluster.reset_agent(name, "1GB")
+        self.assertEqual((self.wait_for_machines(1), self.children()), ({name}, children))
+        self.comfy.post("/queue", {"clear": True})
+        self.assert_right_images([first])
 
     def test_l_three_pcs_and_one_is_lost(self):
         cluster = self.world.cluster
