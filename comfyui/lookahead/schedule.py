@@ -14,10 +14,10 @@ from collections.abc import Mapping, Sequence
 MIN_SAVED_SECONDS = 0.2  # a shorter sampling does not repay the transfer of its results
 # The following are fractions of the time that a result saves.
 TOLERANCE = 0.1  # the error of a forecast: a result that is this late counts as on time
-LAST_WAIT = 0.7  # the lateness allowed at the end of the queue, where no later prompt could be taken instead
 MAX_WAIT = 0.9  # ComfyUI computes a prompt itself if the result is later than this
 BLOCKED_WAIT = 0.25  # how long the running prompt waits for a job that holds memory that it needs
-SLOW = 1.25  # a PC is slow if it needs more than this multiple of ComfyUI's time
+# A PC is slow if it needs more than this multiple of ComfyUI's time. Transfers and noise take an equal PC to about 1.3.
+SLOW = 1.5
 
 
 @dataclasses.dataclass(frozen=True)
@@ -80,10 +80,11 @@ def assign(first_turn: float, queue: Sequence[Entry], free_in: Mapping[str, floa
 
 
 def _allowed_wait(entry: Entry, machine: str, is_last: bool) -> float:
+    """Returns how late a result may be. At the end of the queue, a PC cannot take a later prompt instead."""
     if machine in entry.home:  # the prompt runs there in any case
         return MAX_WAIT * entry.seconds_saved
     if not is_last:
         return TOLERANCE * entry.seconds_saved
     if entry.seconds_on[machine] <= SLOW * entry.seconds_here:
-        return LAST_WAIT * entry.seconds_saved
-    return min(TOLERANCE * entry.seconds_on[machine], LAST_WAIT * entry.seconds_saved)
+        return MAX_WAIT * entry.seconds_saved
+    return min(TOLERANCE * entry.seconds_on[machine], MAX_WAIT * entry.seconds_saved)

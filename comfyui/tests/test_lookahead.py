@@ -150,6 +150,12 @@ class Schedules(unittest.TestCase):
                     ends = simulate(4 * (others + 1), {f"pc{i}": 1.0 for i in range(others)}, delay)
                     self.assertLessEqual(ends[-1], 4 * (1 + delay) + 1e-9)
 
+    def test_nearly_equal_pc_takes_the_last_prompt_if_that_is_sooner(self):
+        def takes(seconds, turn):
+            return bool(schedule.assign(turn, [schedule.Entry(1.0, 0.0, {"attic": seconds})], {"attic": 0.0}).assignments)
+
+        self.assertEqual([takes(1.3, turn=0.5), takes(1.3, turn=0.3), takes(2.0, turn=1.5)], [True, False, False])
+
     def test_half_speed_adds_half(self):
         self.assertLess(simulate(12, {"attic": 2.0})[-1], 12 / 1.5 / 0.95)
 
