@@ -199,6 +199,7 @@ class _Process:
         self.deployments: weakref.WeakKeyDictionary[Any, dict[str, _Deployment]] = weakref.WeakKeyDictionary()
         self.binding = _Binding()
         self.sampling_targets: list[Any] = []
+        self.queue_demand: Demand | None = None
 
 
 _process = _Process()
@@ -245,6 +246,11 @@ def bind(node: str, *, strict: bool = False, parts: bool = False) -> None:
     VAEs prefer that PC too, within their numerics class.
     """
     _process.binding = _Binding(node, strict, parts)
+
+
+def expect_queue(wanted: Demand | None) -> None:
+    """Sets the queued work that a sampling reports when it requests its deployment, or clears it with None."""
+    _process.queue_demand = wanted
 
 
 def last_sampling_targets() -> list[Any]:
@@ -304,7 +310,7 @@ class Routing:
         """
         if self._demand is None or self.node or _process.binding.node:
             return ""
-        return _deployment_of(target).query(self._demand)
+        return _deployment_of(target).query(max(self._demand, _process.queue_demand or self._demand))
 
     def route(self, target: Any, row: int) -> dict[str, str]:
         """Returns the HTTP headers of a forward, and reports the run's demand. The deployment must be placed."""

@@ -127,6 +127,14 @@ class Dispatcher:
         with self.lock:
             self._read_queue()
             self._bind_running(is_between_samplings=True)
+            self._announce_queue()
+
+    def _announce_queue(self) -> None:
+        """Has a model that is not placed yet planned for the whole queue, instead of again for the second prompt."""
+        assert self._latest is not None
+        demand = self._describe_demand(self._latest.plan.models)
+        is_first = demand.prompts > 1 and not self._machines.home
+        replicas.expect_queue(replicas.Demand(demand.prompts, demand.forwards, not demand.has_one_class) if is_first else None)
 
     def record_step(self, running: Running, sampler: str, value: float, total: float, targets: list[Any]) -> None:
         with self.lock:
@@ -145,6 +153,7 @@ class Dispatcher:
             elif is_success and running.served_at is not None:
                 self._forecast.record_after(plan, now - running.served_at)
             self.running = None
+            replicas.expect_queue(None)
             if not self._queue.queue or not is_success:
                 self.stamper.forget_revisions()
         self.wake()

@@ -19,7 +19,7 @@ import folder_paths
 import torch
 from test_lookahead import CLASSES, FakeChild, node, plan, sampler
 
-from comfyui import lookahead
+from comfyui import lookahead, replicas
 from comfyui.lookahead import channel, machines, pool
 from comfyui.lookahead.forecast import Pace
 
@@ -227,6 +227,18 @@ class Dispatching(Case):
             self.machines = found
             self.dispatcher._plan()
         self.assertEqual((self.started(), self.child.is_stopped), (["3"], False))
+
+    def test_first_plan_is_requested_for_the_whole_queue(self):
+        self.patch(mock.patch.object(self.module, "replicas", replicas))
+        self.patch(mock.patch.object(replicas, "_process", replicas._Process()))
+        self.machines = machines.Machines(spare_count=1)
+        self.start([self.prompt(1), self.prompt(2)])
+        self.dispatcher.begin_sampling()
+        routing, target = replicas.Routing(), mock.Mock(part="flux")
+        routing.expect(replicas.Demand(1, 4, False))
+        self.assertEqual(routing.query(target), "?ready=3&expected=8&any_class=true")
+        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.assertEqual(routing.query(target), "?ready=1&expected=4&any_class=false")
 
     def test_only_a_queue_starts_a_child(self):
         self.start([])
