@@ -247,18 +247,21 @@ func (p *program) patch(st *graph.Step) (func(*frame) error, error) {
 		ld, td := latData(f), tokData(f)
 		f.pool.Do(b*rows, func(_, i int) {
 			item, row := i/rows, i%rows
-			for col := range cols {
-				token := item*int(ts[0]) + (row*cols+col)*int(ts[1])
-				for feature := range c * ph * pw {
-					ch, py, px := feature/(ph*pw), feature/pw%ph, feature%pw
-					y, x := row*ph+py, col*pw+px
-					inside := y < h && x < w
-					at := item*int(ls[0]) + ch*int(ls[1]) + y%h*int(ls[2]) + x%w*int(ls[3])
+			for feature := range c * ph * pw { // the outer loop, because divisions cost more than the copy
+				ch, y, x := feature/(ph*pw), row*ph+feature/pw%ph, feature%pw
+				if y >= h && !toTokens {
+					continue
+				}
+				line := item*int(ls[0]) + ch*int(ls[1]) + y%h*int(ls[2])
+				token := item*int(ts[0]) + row*cols*int(ts[1]) + feature
+				for ; x < cols*pw; x, token = x+pw, token+int(ts[1]) {
 					switch {
+					case toTokens && x < w:
+						mv(td, token, ld, line+x*int(ls[3]), 1)
 					case toTokens:
-						mv(td, token+feature, ld, at, 1)
-					case inside:
-						mv(ld, at, td, token+feature, 1)
+						mv(td, token, ld, line+x%w*int(ls[3]), 1)
+					case x < w:
+						mv(ld, line+x*int(ls[3]), td, token, 1)
 					}
 				}
 			}
