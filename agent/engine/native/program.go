@@ -202,6 +202,7 @@ func (p *program) bind(weights engine.Buffer, at tensor.Bytes, scratch engine.Bu
 		ids []graph.ValueID
 		to  *[][]byte
 	}{{p.segment.Inputs, &f.inputs}, {p.segment.Constants, &f.constants}, {p.segment.Outputs, &f.outputs}} {
+		*set.to = make([][]byte, 0, len(set.ids))
 		for _, id := range set.ids {
 			v := &p.segment.Values[id]
 			b, err := find(bindings, v)

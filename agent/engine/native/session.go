@@ -57,7 +57,11 @@ type session struct {
 	kernelScratch []byte
 
 	mu       sync.Mutex
-	cond     *sync.Cond
+	queued   [queues]sync.Cond    // wakes a queue's goroutine
+	progress sync.Cond            // wakes the goroutines that wait for an event
+	awaited  [queues]engine.Event // the earliest event that a goroutine waits for, or 0
+	running  [queues]bool         // a goroutine has taken a task of the queue
+	inline   int                  // calls of RunInline in progress
 	waiting  [queues][]task
 	issued   uint64
 	accepted [queues]engine.Event // the last one queued; more are issued on a closed session
@@ -74,9 +78,10 @@ func newSession(e *Engine) *session {
 	if s.account == nil {
 		s.account = engine.NewAccount(e.cfg.Memory, cmp.Or(e.cfg.Mend, "raise agent.memory or place fewer blocks here"))
 	}
-	s.cond = sync.NewCond(&s.mu)
+	s.progress.L = &s.mu
 	s.pool, s.copiers = newPool(e.cfg.Threads), newPool(e.cfg.Copiers)
 	for q := range queues {
+		s.queued[q].L = &s.mu
 		s.wg.Go(func() { s.work(q) })
 	}
 	return s
@@ -87,48 +92,96 @@ func (s *session) work(q Queue) {
 	if s.engine.cfg.Begin != nil {
 		s.engine.cfg.Begin(q)
 	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	for {
-		t, ok, err := s.next(q)
-		if !ok {
+		switch {
+		case !s.running[q] && len(s.waiting[q]) > 0:
+			s.runNext(q)
+		case !s.running[q] && s.closed:
 			return
+		default:
+			s.queued[q].Wait()
 		}
-		if err == nil {
-			err = t.do()
-		}
-		s.mu.Lock()
-		if err != nil {
-			s.errs[t.event] = err
-		}
-		s.passed[q] = t.event
-		s.cond.Broadcast()
-		s.mu.Unlock()
 	}
 }
 
-// next waits for a task and for what it comes after; err is why it is not done.
-func (s *session) next(q Queue) (t task, ok bool, err error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for len(s.waiting[q]) == 0 && !s.closed {
-		s.cond.Wait()
+// runNext runs the first task of an idle queue. The caller holds mu, which is released meanwhile.
+func (s *session) runNext(q Queue) {
+	t := s.waiting[q][0]
+	s.waiting[q], s.running[q] = s.waiting[q][1:], true
+	err := s.awaitDependencies(t)
+	if err == nil {
+		err = s.runUnlocked(t.do)
 	}
-	if len(s.waiting[q]) == 0 {
-		return t, false, nil
+	if err != nil {
+		s.errs[t.event] = err
 	}
-	t = s.waiting[q][0]
-	s.waiting[q] = s.waiting[q][1:]
+	s.passed[q], s.running[q] = t.event, false
+	if e := s.awaited[q]; e != 0 && e <= t.event {
+		s.awaited[q] = 0
+		s.progress.Broadcast()
+	}
+}
+
+// runUnlocked calls do without mu, which the caller holds.
+func (s *session) runUnlocked(do func() error) error {
+	s.mu.Unlock()
+	defer s.mu.Lock()
+	return do()
+}
+
+// awaitDependencies waits for the events that t comes after. It returns an error if t must not run.
+// The caller holds mu.
+func (s *session) awaitDependencies(t task) error {
 	for _, e := range t.after {
 		for !s.hasPassed(e) && !s.closed {
-			s.cond.Wait()
+			s.sleepUntil(e)
 		}
 		if err := s.errs[e]; err != nil {
-			return t, true, err
+			return err
 		}
 	}
 	if s.closed {
-		return t, true, errClosed
+		return errClosed
 	}
-	return t, true, nil
+	return nil
+}
+
+// sleepUntil blocks until e has passed, but may return earlier. The caller holds mu.
+func (s *session) sleepUntil(e engine.Event) {
+	q := queueOf(e)
+	s.awaited[q] = min(cmp.Or(s.awaited[q], e), e)
+	s.wakeQueue(q) // Issue does not wake it during RunInline
+	s.progress.Wait()
+}
+
+// wakeQueue wakes a queue's goroutine if it has something to do. The caller holds mu.
+func (s *session) wakeQueue(q Queue) {
+	if !s.running[q] && (len(s.waiting[q]) > 0 || s.closed) {
+		s.queued[q].Signal()
+	}
+}
+
+// RunInline calls issue, and returns when the compute queue has finished the work issued so far.
+// If the queue is idle, the calling goroutine does that work, so that no thread must be woken.
+// Wait reports errors as usual.
+func (s *session) RunInline(issue func()) {
+	s.mu.Lock()
+	s.inline++
+	s.mu.Unlock()
+	issue()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for last := s.accepted[Computing]; !s.hasPassed(last); {
+		if s.running[Computing] || s.engine.cfg.Begin != nil { // Begin has prepared the queue's own thread
+			s.sleepUntil(last)
+		} else {
+			s.runNext(Computing)
+		}
+	}
+	s.inline--
+	s.wakeQueue(Computing)
 }
 
 // hasPassed needs s.mu.
@@ -155,26 +208,31 @@ func (s *session) Issue(q Queue, after []engine.Event, do func() error) engine.E
 	}
 	s.accepted[q] = e
 	s.waiting[q] = append(s.waiting[q], task{event: e, after: slices.Clone(after), do: do})
-	s.cond.Broadcast()
+	if q != Computing || s.inline == 0 {
+		s.wakeQueue(q)
+	}
 	return e
 }
 
 // Wait returns when e has passed, with its error. A cancelled caller is
 // released at once; the work goes on.
 func (s *session) Wait(ctx context.Context, e engine.Event) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.hasPassed(e) {
+		return s.errs[e]
+	}
 	stop := context.AfterFunc(ctx, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.cond.Broadcast()
+		s.progress.Broadcast()
 	})
 	defer stop()
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	for !s.hasPassed(e) && ctx.Err() == nil {
 		if s.closed && e > s.accepted[queueOf(e)] {
 			return errClosed
 		}
-		s.cond.Wait()
+		s.sleepUntil(e)
 	}
 	if !s.hasPassed(e) {
 		return context.Cause(ctx)
@@ -264,7 +322,10 @@ func (s *session) Close() error {
 		return nil
 	}
 	s.closed = true
-	s.cond.Broadcast()
+	s.progress.Broadcast()
+	for q := range queues {
+		s.wakeQueue(q)
+	}
 	s.mu.Unlock()
 	s.wg.Wait()
 	s.pool.close()
