@@ -18,6 +18,9 @@
 //     through proxies and with older builds. A write is copied only on the receiver, and a read once on each
 //     side.
 //
+// On Linux, the caller's goroutine sends a write of up to 64 KiB itself if a rail is idle (eager.go). Such a
+// payload is always encrypted, and travels with its header.
+//
 // Deregister never waits for a peer that has stopped reading. Control RPCs share the other connections of the
 // pool (Host.Dial).
 //

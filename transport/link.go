@@ -40,6 +40,9 @@ type link struct {
 	born    time.Time
 	heard   atomic.Int64 // when the last byte came, in nanoseconds after born
 
+	sending     atomic.Int32 // frames that the senders have taken and not yet written
+	eagerWrites sync.WaitGroup
+
 	// Owned by run.
 	conn       *grpc.ClientConn
 	generation uint64
@@ -54,6 +57,7 @@ type link struct {
 	number      uint64                  // of the last frame that was taken for the session
 	breakStream context.CancelCauseFunc // nil between sessions
 	railed      bool                    // the session's streams are rails
+	eagerRail   *rail                   // carries eager writes; nil if the session has none
 	raw         *heardConn              // newest connection that gRPC dialled
 	broken      []*heardConn            // connections that this link broke, and that gRPC may not have closed yet
 	outage      outage                  // since when nothing was acknowledged
@@ -116,11 +120,23 @@ func (l *link) submit(ctx context.Context, t *transfer) error {
 		return ErrClosed
 	}
 	l.mu.Lock()
+	if send := l.enqueueEager(t); send != nil {
+		l.mu.Unlock()
+		send()
+		return nil
+	}
 	defer l.mu.Unlock()
 	if l.closed {
 		<-l.slots
 		return ErrClosed
 	}
+	l.enqueue(t)
+	l.work.Signal()
+	return nil
+}
+
+// enqueue numbers t and adds it to the pending transfers. The caller holds mu and a slot.
+func (l *link) enqueue(t *transfer) {
 	l.lastID++
 	t.id = l.lastID
 	if l.breakStream != nil {
@@ -131,8 +147,6 @@ func (l *link) submit(ctx context.Context, t *transfer) error {
 	}
 	l.pending = append(l.pending, t)
 	l.armSilenceTimer()
-	l.work.Signal()
-	return nil
 }
 
 // finish ends a pending transfer. It needs the mutex.
@@ -145,6 +159,9 @@ func (l *link) finish(t *transfer, err error) {
 	t.err = err
 	close(t.done)
 	<-l.slots
+	if t.notify != nil {
+		t.notify(err)
+	}
 }
 
 // failAll needs the mutex.
@@ -278,6 +295,7 @@ func (l *link) session() error {
 	stop := context.AfterFunc(ctx, l.wakeAll)
 	defer stop()
 	l.attach(cancel, railed)
+	endEagerWrites := l.setEagerRail(streams[0])
 	var wg sync.WaitGroup
 	for _, st := range streams {
 		wg.Go(func() {
@@ -294,6 +312,7 @@ func (l *link) session() error {
 		})
 	}
 	wg.Wait()
+	endEagerWrites()
 	endAll(streams)
 	return context.Cause(ctx)
 }
@@ -333,7 +352,9 @@ func (l *link) send(ctx context.Context, st stream) error {
 		if f == nil {
 			return context.Cause(ctx)
 		}
-		if err := st.send(f); err != nil {
+		err := st.send(f)
+		l.sending.Add(-1)
+		if err != nil {
 			return err
 		}
 		l.traffic.sent.Add(uint64(f.header.payload))
@@ -353,6 +374,7 @@ func (l *link) next(ctx context.Context, st stream) *frame {
 		}
 		l.number++
 		f.number = l.number
+		l.sending.Add(1)
 		if l.railed && slices.ContainsFunc(l.pending, l.due) {
 			l.work.Signal() // there is more, for another rail
 		}

@@ -65,9 +65,10 @@ type rail struct {
 	renewal    atomic.Pointer[time.Timer]
 	afterFunc  func(time.Duration, func()) *time.Timer // starts renewal; nil for time.AfterFunc
 
-	sending sync.Mutex
-	slow    atomic.Bool // the last long payload took a while
-	out     sealer
+	sending  sync.Mutex
+	slow     atomic.Bool // the last long payload took a while
+	out      sealer
+	writeNow func([]byte) int // see nonBlockingWriter; may be nil
 
 	reader *bufio.Reader
 	in     sealer
@@ -77,6 +78,7 @@ type rail struct {
 func newRail(c *tls.Conn, server bool, o *order, chunks *chunkPool, alive func()) *rail {
 	r := &rail{conn: bare(c.NetConn()), secure: c, chunks: chunks, alive: alive, order: o}
 	r.reader = bufio.NewReaderSize(r.conn, peekBytes)
+	r.writeNow = nonBlockingWriter(r.conn)
 	keys := c.ConnectionState()
 	r.out, r.in = newSealer(&keys, server), newSealer(&keys, !server)
 	return r

@@ -52,6 +52,8 @@ type AcceptFunc func(peer Peer, region RegionInfo, imm Immediate, total uint64) 
 // Region is registered memory. The bytes belong to the peers from Register
 // until Deregister returns.
 type Region struct {
+	skipsCompletion func(Immediate) bool // may be nil
+
 	host   *Host
 	info   RegionInfo
 	key    [16]byte
@@ -97,6 +99,11 @@ func Readable() RegionOption { return func(r *Region) { r.info.Readable = true }
 // Whole refuses writes that begin behind the region's first byte, where bytes of an earlier
 // write would stay in front of them.
 func Whole() RegionOption { return func(r *Region) { r.whole = true } }
+
+// SkipCompletions queues no completion for the writes that skip selects. skip must not block.
+func SkipCompletions(skip func(Immediate) bool) RegionOption {
+	return func(r *Region) { r.skipsCompletion = skip }
+}
 
 // NoCompletions makes writes of the region complete for their senders alone.
 func NoCompletions() RegionOption { return func(r *Region) { r.queue = nil } }
@@ -273,7 +280,7 @@ func (r *Region) complete(p Peer, h *header) error {
 	if r.closed {
 		return fmt.Errorf("region %d was deregistered: %w", r.info.ID, ErrUnknownRegion)
 	}
-	if r.queue == nil {
+	if r.queue == nil || r.skipsCompletion != nil && r.skipsCompletion(h.imm) {
 		return nil
 	}
 	if r.unseen.Add(1) > maxUnseen {

@@ -38,3 +38,23 @@ func hungUp(c net.Conn) (gone bool) {
 	})
 	return gone || err != nil
 }
+
+// nonBlockingWriter returns a function that writes as many bytes as c takes at once, and returns
+// their number. It leaves errors to the next ordinary write. The result is nil if c is no TCP socket.
+func nonBlockingWriter(c net.Conn) func([]byte) int {
+	socket, ok := c.(*net.TCPConn)
+	if !ok {
+		return nil
+	}
+	raw, err := socket.SyscallConn()
+	if err != nil {
+		return nil
+	}
+	return func(p []byte) (n int) {
+		_ = raw.Write(func(fd uintptr) bool {
+			n, _ = unix.Write(int(fd), p)
+			return true
+		})
+		return max(n, 0)
+	}
+}

@@ -32,8 +32,9 @@ type transfer struct {
 	integrity int
 	holds     []*hold // of src or dst, one per session that had to do with it
 
-	done chan struct{} // closed with err set
-	err  error
+	done   chan struct{} // closed with err set
+	err    error
+	notify func(error) // called with err and the link's mutex; may be nil
 }
 
 func newTransfer(key RemoteKey, off uint64, imm Immediate) *transfer {
