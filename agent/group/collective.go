@@ -52,6 +52,7 @@ func (x *forward) scatter(ctx context.Context, i, exchange int, part shares.Span
 			x.send(made, x.itemNumber(i, n), x.windowOffset(i), rows, to)
 		}
 	}
+	x.endBatch()
 	return nil
 }
 
@@ -63,11 +64,38 @@ func (x *forward) ready(ctx context.Context, made stage.Issued) error {
 	return x.member.stage.Wait(ctx, made)
 }
 
-// send gives stretches of the window to others, when they are made.
+// batcher is the optional part of an Exchange that sends small messages together.
+type batcher interface {
+	// AddToBatch is like Send, but may hold the message until SendBatch.
+	AddToBatch(to int, m Message)
+	// SendBatch sends the held messages. It does not wait for the receivers.
+	SendBatch()
+}
+
+// endBatch sends the messages that send has batched, once they are in host memory.
+func (x *forward) endBatch() {
+	if b, canBatch := x.f.Exchange.(batcher); canBatch && x.copier != nil {
+		x.copier.sends <- pendingSend{send: b.SendBatch}
+	} else if canBatch {
+		b.SendBatch()
+	}
+}
+
+// addToBatch passes a message to the exchange.
+func (x *forward) addToBatch(to int, m Message) {
+	if b, canBatch := x.f.Exchange.(batcher); canBatch {
+		b.AddToBatch(to, m)
+	} else {
+		x.f.Exchange.Send(to, m)
+	}
+}
+
+// send sends ranges of the window to other members once they are computed. The caller must call
+// endBatch before it waits for anything.
 func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []shares.Stretch, to func(func(int))) {
 	for _, s := range parts {
 		s.At += at
-		send := func() { to(func(member int) { x.f.Exchange.Send(member, Message{Item: item, Stretch: s}) }) }
+		send := func() { to(func(member int) { x.addToBatch(member, Message{Item: item, Stretch: s}) }) }
 		if x.copier == nil {
 			send()
 			continue
@@ -121,6 +149,10 @@ func (x *forward) receive(ctx context.Context, item uint64, of func(member int) 
 
 // watchIdle returns a function that reports how long the device has been idle.
 func (x *forward) watchIdle(ctx context.Context) func() time.Duration {
+	if x.inline != nil {
+		began := time.Now()
+		return func() time.Duration { return time.Since(began) }
+	}
 	var since atomic.Pointer[time.Time]
 	last := x.last.Event()
 	x.watch.Go(func() {
@@ -147,6 +179,10 @@ func (x *forward) attend(ctx context.Context, i, exchange int) error {
 	}
 	var done []stage.Issued // by group that this member attends
 	var mine []int
+	ahead := 1 // groups that keep an asynchronous device busy while results are awaited
+	if x.inline != nil {
+		ahead = 0
+	}
 	for g := range b.groups {
 		if x.member.cfg.Heads && x.owner(b, g) != x.f.Rank {
 			continue
@@ -158,7 +194,7 @@ func (x *forward) attend(ctx context.Context, i, exchange int) error {
 			return err
 		}
 		done, mine = append(done, x.last), append(mine, g)
-		if n := len(done) - 2; n >= 0 && x.member.cfg.Heads {
+		if n := len(done) - 1 - ahead; n >= 0 && x.member.cfg.Heads {
 			if err := x.returnResults(ctx, i, exchange, mine[n], done[n]); err != nil {
 				return err
 			}
@@ -167,7 +203,7 @@ func (x *forward) attend(ctx context.Context, i, exchange int) error {
 	if !x.member.cfg.Heads {
 		return nil
 	}
-	if n := len(done) - 1; n >= 0 {
+	if n := len(done) - 1; n >= 0 && ahead > 0 {
 		if err := x.returnResults(ctx, i, exchange, mine[n], done[n]); err != nil {
 			return err
 		}
@@ -259,5 +295,6 @@ func (x *forward) returnResults(ctx context.Context, i, exchange, group int, mad
 			x.send(made, x.itemNumber(i, n), x.windowOffset(i), it.Of(s), func(do func(int)) { do(k) })
 		}
 	}
+	x.endBatch()
 	return nil
 }

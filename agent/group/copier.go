@@ -25,7 +25,7 @@ type hostCopier struct {
 
 // pendingSend is a send that waits for its bytes to reach host memory.
 type pendingSend struct {
-	copied engine.Event
+	copied engine.Event // 0 if it only follows the earlier sends
 	send   func()
 }
 
@@ -50,9 +50,11 @@ func (c *hostCopier) deliver(ctx context.Context) {
 		if ctx.Err() != nil {
 			continue
 		}
-		if err := c.session.Wait(ctx, p.copied); err != nil {
-			c.fail(err)
-			continue
+		if p.copied != 0 {
+			if err := c.session.Wait(ctx, p.copied); err != nil {
+				c.fail(err)
+				continue
+			}
 		}
 		p.send()
 	}

@@ -45,6 +45,7 @@ type forward struct {
 	made      engine.Buffer      // by the head: the first state
 	cached    *cacheEntry        // nil without the step cache
 	copier    *hostCopier        // nil if the device computes in host memory
+	inline    inlineRunner       // nil if the device computes asynchronously
 	last      stage.Issued
 	watch     sync.WaitGroup             // goroutines started by watchIdle
 	keys      []computedKeys             // of the next block
@@ -101,6 +102,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 			return res, err
 		}
 		x := &forward{Run: r, f: &f, own: own, chunks: r.member.chunksOf(own, f.Chunks), redundant: redundant, before: i * len(r.blocks), item: i, res: &res, cached: k, copier: porter, quantised: map[uint64][]chan struct{}{}}
+		x.inline = x.chooseInline()
 		err := x.do(ctx)
 		x.watch.Wait()
 		if err != nil {
@@ -172,7 +174,13 @@ func (x *forward) issue(ctx context.Context, launch int, p *program, i, from, to
 			bound = append(bound, b)
 		}
 	}
-	done, err := x.member.stage.Issue(ctx, launch, prog, bound, x.last.Event())
+	return x.launch(ctx, launch, prog, bound)
+}
+
+// launch queues a program after the forward's last work.
+func (x *forward) launch(ctx context.Context, launch int, prog engine.Program, bound []engine.Binding) (err error) {
+	var done stage.Issued
+	x.submit(func() { done, err = x.member.stage.Issue(ctx, launch, prog, bound, x.last.Event()) })
 	if err == nil {
 		x.last = done
 	}
@@ -267,13 +275,8 @@ func (x *forward) block(ctx context.Context, i int) error {
 			}
 			keys = []computedKeys{{x.own, x.last}}
 		}
-		if err := x.steps(ctx, i, e, shares.Still, shares.Rest); err != nil {
+		if err := x.overlapKeys(ctx, i, e, keys); err != nil {
 			return err
-		}
-		for _, k := range keys {
-			if err := x.scatter(ctx, i, e, k.tokens, k.made); err != nil {
-				return err
-			}
 		}
 		if err := x.attend(ctx, i, e); err != nil {
 			return err
@@ -283,6 +286,25 @@ func (x *forward) block(ctx context.Context, i int) error {
 		return nil
 	}
 	return x.enter(ctx, i+1, x.own)
+}
+
+// overlapKeys sends the keys of an exchange of block i, and computes the steps that hide their
+// transfer. An asynchronous device gets these steps first, because sending waits for the keys.
+func (x *forward) overlapKeys(ctx context.Context, i, exchange int, keys []computedKeys) error {
+	if x.inline == nil {
+		if err := x.steps(ctx, i, exchange, shares.Still, shares.Rest); err != nil {
+			return err
+		}
+	}
+	for _, k := range keys {
+		if err := x.scatter(ctx, i, exchange, k.tokens, k.made); err != nil {
+			return err
+		}
+	}
+	if x.inline == nil {
+		return nil
+	}
+	return x.steps(ctx, i, exchange, shares.Still, shares.Rest)
 }
 
 // steps issues those of block i between two exchanges for all own rows.

@@ -207,6 +207,7 @@ func (x *forward) end(ctx context.Context) error {
 				return err
 			}
 			x.send(ended[j], item, at, left(part), func(do func(int)) { do(Leader) })
+			x.endBatch()
 		}
 		return nil
 	}
@@ -307,12 +308,11 @@ func (x *forward) finish(ctx context.Context, state map[string]engine.Binding) e
 	if err != nil {
 		return err
 	}
-	done, err := m.stage.Issue(ctx, launch, prog, bound, x.last.Event())
-	if err != nil {
+	if err := x.launch(ctx, launch, prog, bound); err != nil {
 		return err
 	}
-	if err := m.stage.Wait(ctx, done); err != nil || made == out {
+	if err := m.stage.Wait(ctx, x.last); err != nil || made == out {
 		return err
 	}
-	return m.session.Wait(ctx, m.session.Copy(out, at, made, at, v.Bytes, done.Event()))
+	return m.session.Wait(ctx, m.session.Copy(out, at, made, at, v.Bytes, x.last.Event()))
 }

@@ -6,6 +6,7 @@ package group
 import (
 	"context"
 
+	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/footprint"
@@ -61,8 +62,11 @@ func (x *forward) issueCached(ctx context.Context, launch int, p *program, i int
 	if i != headBlock {
 		run = x.blocks[i].run
 	}
-	copied := func(in bool) bool {
-		e, ok := k.Buffers[0].Copy(in, k.Layout[i+1], x.member.memory.late, x.member.whole.Sizes[shares.Late], x.sized.Kept(run), x.last.Event())
+	copied := func(in bool) (ok bool) {
+		var e engine.Event
+		x.submit(func() {
+			e, ok = k.Buffers[0].Copy(in, k.Layout[i+1], x.member.memory.late, x.member.whole.Sizes[shares.Late], x.sized.Kept(run), x.last.Event())
+		})
 		if ok {
 			x.last = stage.Copied(e)
 		}

@@ -26,8 +26,17 @@ const (
 	bundleMark = 1
 )
 
+func isBundle(imm transport.Immediate) bool { return imm.MicroBatch == bundleMark }
+
+// bundle returns a new bundle of messages, and the immediate of its transfer.
+func (x *exchange) bundle(messages []group.Message) ([]byte, transport.Immediate) {
+	data, imm := appendBundle(nil, x.box.memory, messages), x.imm
+	imm.MicroBatch, imm.Step = bundleMark, uint32(len(data))
+	return data, imm
+}
+
 // countBundled returns how many of the first messages fit into a bundle of limit bytes. It returns
-// at least 1, and a single message is sent without a bundle.
+// at least 1.
 func countBundled(messages []group.Message, limit int) int {
 	size := tensor.Bytes(0)
 	for i, m := range messages {
@@ -76,7 +85,7 @@ func unpackBundle(bundle, window []byte) (messages []group.Message, err error) {
 // Place implements transport.Sink. Rows go directly into the window, and are counted when their
 // transfer completes. A bundle is a single frame, so it is unpacked and counted here.
 func (b *inbox) Place(imm transport.Immediate, offset uint64, n int, fill func([]byte) error) error {
-	if imm.MicroBatch != bundleMark {
+	if !isBundle(imm) {
 		return fill(b.memory[offset:][:n]) // the region has the window's size
 	}
 	if offset != 0 || n != int(imm.Step) || n > maxBundleBytes {

@@ -44,9 +44,9 @@
 // # Overlap of transfers and compute
 //
 // The leader sends each follower its inputs and rows on their Meet stream. Members write keys and
-// values directly into each other's regions, the most urgent part first. Small parts that wait
-// together share one transfer, and members on one machine copy in memory. After an aborted attempt
-// all regions get new keys, so late writes are rejected.
+// values directly into each other's regions, the most urgent part first. The small parts of an exchange
+// share one transfer, which the forward's goroutine sends itself. Members on one machine copy in
+// memory. After an aborted attempt all regions get new keys, so late writes are rejected.
 //
 // If members wait for the link, the leader tries two measures, and keeps them if forwards get
 // faster. Members finish each block in four chunks, and send the next block's keys and values after

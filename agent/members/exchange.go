@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/distorch/distorch/agent/group"
@@ -63,7 +64,7 @@ type arrival struct{ attempt, item uint64 }
 // open lets the others write, by a new key.
 func (b *inbox) open() (transport.RemoteKey, error) {
 	b.close()
-	r, err := b.host.RegisterSink(b, uint64(len(b.memory)), transport.OnQueue(b.queue), transport.WithTag(b), transport.AtEpoch(b.imm.Epoch), transport.WithAccept(b.accept))
+	r, err := b.host.RegisterSink(b, uint64(len(b.memory)), transport.OnQueue(b.queue), transport.WithTag(b), transport.AtEpoch(b.imm.Epoch), transport.WithAccept(b.accept), transport.SkipCompletions(isBundle))
 	if err != nil {
 		return transport.RemoteKey{}, err
 	}
@@ -100,9 +101,7 @@ func (b *inbox) accept(peer transport.Peer, _ transport.RegionInfo, imm transpor
 
 // arrived counts rows that are whole.
 func (b *inbox) arrived(c transport.Completion) {
-	if c.Imm.MicroBatch != bundleMark {
-		b.count(c.Region, arrival{c.Imm.Sequence, uint64(c.Imm.Branch)<<32 | uint64(c.Imm.Step)}, c.Length)
-	}
+	b.count(c.Region, arrival{c.Imm.Sequence, uint64(c.Imm.Branch)<<32 | uint64(c.Imm.Step)}, c.Length)
 }
 
 func (b *inbox) count(region *transport.Region, a arrival, bytes uint64) {
@@ -188,9 +187,6 @@ func (b *inbox) exchange(ctx context.Context, fail context.CancelCauseFunc, send
 			q.bundleBytes = min(maxBundleBytes, len(b.memory)) // a transfer must fit into the region
 		}
 		x.queues = append(x.queues, q)
-		for range writers {
-			x.wg.Go(func() { x.write(q) })
-		}
 	}
 	return x
 }
@@ -199,9 +195,19 @@ func (b *inbox) exchange(ctx context.Context, fail context.CancelCauseFunc, send
 func (x *exchange) Send(to int, m group.Message) {
 	for _, q := range x.queues {
 		if q.member == to {
-			q.put(m)
+			x.enqueue(q, m)
 		}
 	}
+}
+
+// enqueue passes messages to a member's writers, which start at the first call.
+func (x *exchange) enqueue(q *queue, messages ...group.Message) {
+	q.put(messages...)
+	q.started.Do(func() {
+		for range writers {
+			x.wg.Go(func() { x.write(q) })
+		}
+	})
 }
 
 // HasArrived reports whether n bytes of an item are in the window.
@@ -240,13 +246,19 @@ func (x *exchange) write(q *queue) {
 		x.sending.start()
 		err := x.transfer(q, messages)
 		x.sending.stop()
-		if errors.Is(err, transport.ErrClosed) {
-			x.fail(errLeaving)
-			return
-		} else if err != nil {
-			x.fail(&UnreachedError{string(q.node), err, q.member})
+		if err != nil {
+			x.failWrite(q, err)
 			return
 		}
+	}
+}
+
+// failWrite ends the attempt after a failed write to a member.
+func (x *exchange) failWrite(q *queue, err error) {
+	if errors.Is(err, transport.ErrClosed) {
+		x.fail(errLeaving)
+	} else {
+		x.fail(&UnreachedError{string(q.node), err, q.member})
 	}
 }
 
@@ -258,8 +270,8 @@ func (x *exchange) transfer(q *queue, messages []group.Message) error {
 	case q.local != nil:
 		return q.local.writeLocal(q.key, m, data, imm.Sequence)
 	case len(messages) > 1:
-		at, data = 0, appendBundle(nil, x.box.memory, messages)
-		imm.MicroBatch, imm.Step = bundleMark, uint32(len(data))
+		at = 0
+		data, imm = x.bundle(messages)
 	default:
 		imm.Step, imm.Branch = uint32(m.Item), uint32(m.Item>>32)
 	}
@@ -271,17 +283,23 @@ type queue struct {
 	target
 	wake        chan struct{} // holds a token for each writer that may look
 	bundleBytes int           // limit of a bundle; 0 sends every message alone
+	started     sync.Once     // starts the writers
+
+	batch      []group.Message // held until SendBatch
+	batchBytes atomic.Int64    // of batch, and of earlier batches that are not acknowledged
 
 	mu    sync.Mutex
 	left  []group.Message
 	ended bool
 }
 
-func (q *queue) put(m group.Message) {
+func (q *queue) put(messages ...group.Message) {
 	q.mu.Lock()
-	q.left = append(q.left, m)
+	q.left = append(q.left, messages...)
 	q.mu.Unlock()
-	q.signal()
+	for range min(len(messages), writers) {
+		q.signal()
+	}
 }
 
 func (q *queue) signal() {
@@ -300,15 +318,18 @@ func (q *queue) end() {
 	}
 }
 
+// compareUrgency orders messages as their receiver needs them.
+func compareUrgency(a, b group.Message) int {
+	return cmp.Or(cmp.Compare(a.Item, b.Item), cmp.Compare(a.At, b.At))
+}
+
 // take waits for the most urgent message, and returns it with the next ones that fit into its
 // bundle. It returns nil when no more will come.
 func (q *queue) take(ctx context.Context) []group.Message {
 	for {
 		q.mu.Lock()
 		if len(q.left) > 0 {
-			slices.SortFunc(q.left, func(a, b group.Message) int {
-				return cmp.Or(cmp.Compare(a.Item, b.Item), cmp.Compare(a.At, b.At))
-			})
+			slices.SortFunc(q.left, compareUrgency)
 			n := countBundled(q.left, q.bundleBytes)
 			taken := q.left[:n:n]
 			q.left = q.left[n:]
