@@ -115,3 +115,16 @@ func (r *rail) sendEager(f *frame, done func(error)) {
 		finish(err)
 	}()
 }
+
+// SharesMemory reports whether writes to a peer currently pass through shared memory.
+func (h *Host) SharesMemory(addr string, peer NodeID) bool {
+	h.mu.Lock()
+	l := h.links[target{addr, peer}]
+	h.mu.Unlock()
+	if l == nil {
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.eagerRail != nil && l.eagerRail.shm != nil
+}

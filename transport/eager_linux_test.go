@@ -120,3 +120,15 @@ func TestSkipCompletions(t *testing.T) {
 		t.Errorf("completion %d, want 2", got)
 	}
 }
+
+func TestSharesMemory(t *testing.T) {
+	for _, near := range []bool{false, true} {
+		p := &eagerPair{t: t}
+		p.a, p.b, p.addr = (&fixture{t: t, ca: newTestCA(t), rails: true, near: near}).pair(nil, nil)
+		p.region, _ = register(t, p.b, 10)
+		p.write(pattern(10, 1), 0)
+		if got := p.a.SharesMemory(p.addr, "b"); got != near {
+			t.Errorf("got %t, want %t", got, near)
+		}
+	}
+}

@@ -40,9 +40,10 @@ const (
 // it, and they add messages.
 const exchangeLatency = 500 * time.Microsecond
 
-// avoidableWait returns the part of a forward's wait that several chunks might hide.
-func avoidableWait(waited time.Duration, blocks uint64) time.Duration {
-	return max(waited-time.Duration(blocks)*exchangeLatency, 0)
+// avoidableWait returns the part of a forward's wait that several chunks might hide. That is at most
+// the time of the transfers. Any further wait is for a slower member, which chunks would slow more.
+func avoidableWait(waited, transfers time.Duration, blocks uint64) time.Duration {
+	return max(min(waited, transfers)-time.Duration(blocks)*exchangeLatency, 0)
 }
 
 // chunks is the number for the next forward.

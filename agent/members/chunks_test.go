@@ -44,11 +44,21 @@ func TestLatencyAloneTriesNoChunks(t *testing.T) {
 	for waited, want := range map[time.Duration]int{2 * time.Millisecond: 1, 20 * time.Millisecond: manyChunks} {
 		var e chunkTuner
 		for range 2 {
-			e.learn(20, 1, (waited + time.Millisecond).Seconds(), avoidableWait(waited, 6).Seconds())
+			e.learn(20, 1, (waited + time.Millisecond).Seconds(), avoidableWait(waited, waited, 6).Seconds())
 		}
 		if got := e.chunks(20); got != want {
 			t.Errorf("%d chunks after a wait of %v in six blocks, want %d", got, waited, want)
 		}
+	}
+}
+
+func TestWaitingForASlowerMemberTriesNoChunks(t *testing.T) {
+	var e chunkTuner
+	for range 2 {
+		e.learn(20, 1, 1, avoidableWait(300*time.Millisecond, 20*time.Millisecond, 6).Seconds())
+	}
+	if got := e.chunks(20); got != 1 {
+		t.Errorf("%d chunks although the link was almost idle", got)
 	}
 }
 

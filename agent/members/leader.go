@@ -474,12 +474,12 @@ func (t *attempt) execute(ctx context.Context, here []bool, msg *pb.MemberForwar
 
 // learn updates the speeds and quarantines after a successful forward.
 func (t *attempt) learn(res group.Result, chunks int, others []target) {
-	g, r := t.group, t.run
+	g, r, transfers := t.group, t.run, t.transferTime(res, others)
 	g.change(func() {
 		g.last = t
 		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited}, t.sending)
 		g.balancer.recordLeader(r.dims, &t.partition, (res.Compute - res.Waited).Seconds())
-		g.chunking.learn(r.Tokens(), chunks, res.Compute.Seconds(), avoidableWait(res.Waited, res.Blocks).Seconds())
+		g.chunking.learn(r.Tokens(), chunks, res.Compute.Seconds(), avoidableWait(res.Waited, transfers, res.Blocks).Seconds())
 		if len(others) > 0 {
 			g.judgeFollowers(others, res.Compute.Seconds(), res.Waited.Seconds())
 		}

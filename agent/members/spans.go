@@ -83,3 +83,17 @@ func (t *attempt) deviceTimes(own group.Result) []stage.DeviceTime {
 	defer t.group.mu.Unlock()
 	return slices.Concat([]stage.DeviceTime{{Ended: t.computed, Elapsed: own.Compute, Peers: own.Waited, Sending: t.sending}}, t.devices)
 }
+
+// transferTime returns an upper bound of the time that rows spent on links during the attempt.
+func (t *attempt) transferTime(own group.Result, others []target) (longest time.Duration) {
+	if slices.ContainsFunc(others, func(o target) bool { return o.local != nil }) {
+		return own.Compute // the link is a GPU's bus, whose copies are not timed
+	}
+	if !slices.ContainsFunc(others, func(o target) bool { return !t.group.inbox.host.SharesMemory(o.addr, o.node) }) {
+		return 0 // such a write waits only for a free core
+	}
+	for _, d := range t.deviceTimes(own) {
+		longest = max(longest, d.Sending)
+	}
+	return longest
+}
