@@ -114,8 +114,7 @@ func (b stepBench) measureFixedCost(ctx context.Context, r *report, devices stri
 	return nil
 }
 
-// measureShortStep compares a short step of the demo model on two members with its forecast. The
-// forecast has no term for a fixed cost, nor for the copies of K and V between GPU and host.
+// measureShortStep compares a short step of the demo model on two members with its forecast.
 func (b stepBench) measureShortStep(ctx context.Context, r *report, devices string) error {
 	inputs := flux.Model{Channels: 16, Context: 64, Vector: 64}
 	one, err := b.deploySteps(ctx, "demo", inputs, shortStepPixels, 1)

@@ -212,8 +212,8 @@
 //
 //   - m: read/Memory
 //
-//   - r: The rate of the node's NIC. With measured links or racks, the slowest of that and of the links to and
-//     from the other members.
+//   - r: The rate of the node's NIC, but at most the sum of those of the group's other machines. With measured
+//     links or racks, the slowest of that and of the links to and from the other members.
 //
 //   - wait: the largest latency of the members' NICs
 //
@@ -237,6 +237,9 @@
 // model's first block has k = 1 because no block precedes it. On CPUs it costs at most s*c + (1-s)*(c-a)/6, the
 // time with redundant K and V, but no less than a later block. Every block is priced with the mean over the first
 // block and all others.
+//
+// The exchange also has a cost that no link removes. On CPUs, own grows by 0.5 ms. On GPUs, time is
+// at least open + 0.5 ms, plus (in+out)/HostToDevice if the group spans machines.
 //
 // back covers the return of attention results in the heads exchange. They are needed at once, so only the
 // attention of the other head groups hides their transfer.

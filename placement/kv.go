@@ -47,7 +47,7 @@ func (f *searchSpace) minTraffic(of traffic) traffic {
 // them cross the network.
 func (t *seqGroup) chooseKVFormat(f *searchSpace) {
 	c := f.problem.Constraints
-	if c.KV == "" || c.SameRows || c.Numerics == NumericsOne || f.countOnMachine(t.nodes[0], t.nodes) == len(t.nodes) ||
+	if c.KV == "" || c.SameRows || c.Numerics == NumericsOne || !t.spansMachines ||
 		slices.ContainsFunc(t.nodes, func(i int) bool { return f.nodes[i].Wide }) {
 		return
 	}
@@ -59,7 +59,7 @@ func (t *seqGroup) chooseKVFormat(f *searchSpace) {
 // compute time on CPUs.
 func (t *seqGroup) blockTraffic(of traffic) traffic {
 	if t.kvFraction == 0 {
-		return of
+		return t.withHostCost(of)
 	}
 	seconds := of.kv / narrowingBeside
 	if t.devices[0].Kind == KindCPU {
@@ -68,7 +68,7 @@ func (t *seqGroup) blockTraffic(of traffic) traffic {
 	}
 	of.rounding = seconds / leastGroups // one group of heads is rounded while another is on its way
 	of.kv *= t.kvFraction
-	return of
+	return t.withHostCost(of)
 }
 
 // NotNarrow says why nodes do not give each other K and V in 8 bits in a plan that was to have them so; empty where some do.

@@ -149,7 +149,7 @@ func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 		}
 		if needs := max(all.requiredRate(alone), back.requiredRate(alone)); needs/t.ports[i].rate > tight {
 			tight = needs / t.ports[i].rate
-			s.Wire = Wire{Node: n.machine(), Needs: needs, Has: t.ports[i].rate}
+			s.Wire = Wire{Node: t.limitingMachine(f, i), Needs: needs, Has: t.ports[i].rate}
 		}
 		s.Members = append(s.Members, m)
 	}

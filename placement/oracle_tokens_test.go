@@ -30,6 +30,7 @@ type crowd struct {
 	wait    float64
 	seats   []*seat // of the members
 	waits   bool    // one of them, in the mean block
+	remote  bool    // its members are on several machines
 	chunks  float64 // in which a block ends
 	blocks  float64 // of the model
 	eight   float64 // of its bytes that K and V pass in, in 8 bits; 0: as they are
@@ -45,13 +46,15 @@ func (s *sharer) figures(c Cost) (all, attention, read float64) {
 	return max(c.Linear/s.linear, read) + attention + float64(c.Elementwise)/s.device.Memory, attention, read
 }
 
-// rounds is by how much making 8 bits of K and V holds up what is sent, and what it takes of a processor's time.
+// rounds is by how much making 8 bits of K and V holds up what is sent, and what the exchange takes of a processor's time.
 func (g *crowd) rounds(kv float64) (rounding, busy float64) {
 	switch {
+	case g.eight == 0 && g.members[0].device.Kind == KindCPU:
+		return 0, 0.5e-3
 	case g.eight == 0:
 		return 0, 0
 	case g.members[0].device.Kind == KindCPU:
-		return kv / 12e9, kv / 3e9
+		return kv / 12e9, kv/3e9 + 0.5e-3
 	}
 	return kv / 4e10, 0
 }
@@ -72,7 +75,13 @@ func (g *crowd) time(s *sharer, chunks, share, all, attention, read, q, kv float
 		in = (1-share)*h*(q+kv) + share*(1-h)*q
 		out = share*(1-h)*(q+kv) + (1-share)*h*q
 	}
-	return max(own+busy, read, back, open+max(in, out)/s.nic+g.wait+rounding)
+	staged := 0.0
+	if s.device.Kind != KindCPU {
+		if staged = open + 0.5e-3; g.remote && s.device.HostToDevice > 0 {
+			staged += (in + out) / s.device.HostToDevice
+		}
+	}
+	return max(staged, own+busy, read, back, open+max(in, out)/s.nic+g.wait+rounding)
 }
 
 // block is the mean time of the last member: before the first block none ends in chunks.
@@ -201,6 +210,19 @@ func (g *crowd) divide(m Model) {
 	}
 }
 
+// peerRate returns the sum of the NIC rates of a group's machines, without that of node i.
+func (o *oracle) peerRate(i int, nodes []int) (sum float64) {
+	seen := map[string]bool{}
+	for _, j := range append([]int{i}, nodes...) {
+		machine, _, _ := strings.Cut(string(o.p.Nodes[j].ID), "/")
+		if !seen[machine] && j != i {
+			sum += o.p.Nodes[j].Link.BytesPerSecond
+		}
+		seen[machine] = true
+	}
+	return sum
+}
+
 // crowdOf is the group of these nodes with one exchange; nil where there is none.
 func (o *oracle) crowdOf(m Model, nodes []int, heads bool) *crowd {
 	b := bench{m, o.p.Constraints}
@@ -244,6 +266,9 @@ func (o *oracle) crowdOf(m Model, nodes []int, heads bool) *crowd {
 		wait := n.Link.Latency
 		if o.inside != nil {
 			s.nic, wait = o.inside(i, nodes)
+		}
+		if peers := o.peerRate(i, nodes); peers > 0 {
+			s.nic, g.remote = min(s.nic, peers), true
 		}
 		g.members, g.wait = append(g.members, s), max(g.wait, wait)
 	}
@@ -321,7 +346,7 @@ func (g *crowd) dealHeads(m Model) *crowd {
 			}
 			count[at]++
 		}
-		one := &crowd{members: slices.Clone(g.members), wait: g.wait, chunks: g.chunks, blocks: g.blocks, eight: g.eight}
+		one := &crowd{members: slices.Clone(g.members), wait: g.wait, chunks: g.chunks, blocks: g.blocks, eight: g.eight, remote: g.remote}
 		for i := range one.members {
 			one.members[i].part = float64(count[i]) / float64(m.Heads)
 		}

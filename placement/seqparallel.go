@@ -57,7 +57,7 @@ func (l line) at(share float64) float64 { return l.base + l.slope*share }
 type load struct{ compute, attention, read float64 }
 
 // traffic is the bytes of a block's Q, and of its K and V, for all tokens. It also has the seconds by which
-// int8 quantisation delays them, and the compute time that it costs.
+// int8 quantisation delays them, and the compute time that the exchange costs.
 type traffic struct{ q, kv, rounding, work float64 }
 
 // port is a member's link to the other members.
@@ -194,6 +194,7 @@ type seqGroup struct {
 	blocks          []float64 // seconds of a block of each of the model's runs
 	seconds         float64   // of all blocks
 	waits           bool      // one of them waits in the mean block, for rows or for its weights
+	spansMachines   bool
 	table           *table
 	marginalCosts   []float64 // see [searchSpace.marginalCosts]
 	members         []*engine // each member's device, as if blocks took it as long as they take the group
@@ -242,7 +243,7 @@ func (t *seqGroup) carries(i int, of traffic) (in, out line) {
 }
 
 // mostLines is how many [seqGroup.lines] a member has.
-const mostLines = 6
+const mostLines = 7
 
 // lines appends the times of member i with a block: computing, reading its weights, and what its exchange leaves open.
 func (t *seqGroup) lines(lines []line, i int, l load, of traffic, chunks float64) []line {
@@ -254,7 +255,7 @@ func (t *seqGroup) lines(lines []line, i int, l load, of traffic, chunks float64
 		return line{own.base + bytes.base/p.rate + p.latency + held, own.slope + bytes.slope/p.rate}
 	}
 	in, out := t.carries(i, of)
-	lines = append(lines, behind(own, in, of.rounding), behind(own, out, of.rounding))
+	lines = append(lines, behind(own, in, of.rounding), behind(own, out, of.rounding), t.stagedSeconds(i, own, in, out))
 	if t.exchange == ExchangeHeads {
 		in, out = of.results(t.part(i))
 		own = t.exposedReturnSeconds(i, l)
@@ -309,6 +310,7 @@ func (t *seqGroup) price(of func(*engine) (stageCost, bool)) (stageCost, bool) {
 func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 	n, m := len(nodes), f.model
 	t := &seqGroup{exchange: by, nodes: f.chooseLeader(nodes)}
+	t.spansMachines = f.countOnMachine(nodes[0], nodes) < n
 	var loads []load
 	for _, i := range t.nodes {
 		d, rate := f.memberDevice(i, n)
@@ -522,7 +524,8 @@ func (f *searchSpace) port(i int, others []int) port {
 	if f.noRemoteMemory { // other pipelines have the machine's other devices
 		sharers = f.countOnMachine(i, f.allNodes())
 	}
-	out := port{n.Link.BytesPerSecond / float64(sharers), 0} // its NIC is the others' too
+	peers, _ := f.peerRate(i, others)
+	out := port{min(n.Link.BytesPerSecond/float64(sharers), peers), 0} // its NIC is the others' too
 	if here > 1 {
 		out.rate = min(out.rate, n.Bus)
 	}

@@ -38,7 +38,7 @@ func TestCacheEntryLeavesComfyUIsMachineOnlyForAClearGain(t *testing.T) {
 			n.device("cuda:0").Rates = []Rates{{DType: "bf16", Elements: 1, Linear: flops, Attention: flops, Expand: 1e13, Elementwise: 1e13}}
 			n.Link.BytesPerSecond, n.Sharing, n.Members = link, sharingAnyEngine, true
 			d := n.device("cuda:0")
-			d.Members = []string{d.class("bf16")}
+			d.Members, d.HostToDevice = []string{d.class("bf16")}, 25e9 // K and V also cross this bus
 		}
 		spec.ComfyUI = &ClientMachine{Nodes: []string{"a"}, HasCoordinator: true}
 		p := Propose(c.snapshot, fluxSpec(spec))

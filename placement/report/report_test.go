@@ -68,7 +68,7 @@ func TestSharedTokens(t *testing.T) {
 			"tokens over 2 nodes: 40.0 s/it, one host 60.0; needs 4.0 Gbit/s, has 38\n", "each of the 2 holds a full copy of the stage's weights: 24.0 GB to transfer and store\n",
 			"  on one host: 60.0 s/it, 1.50 times as long (a 0-39)\n",
 		},
-		0.1: {"model wan: 60", "one host: this plan; no split is faster\n", "  sequence parallelism: ", "Gbit/s, has 0.094)\n", "  10 Gbit/s on every network: 40.1 s/it"},
+		0.1: {"model wan: 60", "one host: this plan; no split is faster\n", "  sequence parallelism: ", "Gbit/s, has 0.094)\n", "  10 Gbit/s on every network: 40.2 s/it"},
 	} {
 		p := sharing(gbit)
 		text := report(t, p, everything(p)).Explain()
