@@ -133,7 +133,7 @@ class Survey:
             self._loaded, self._loaded_due = set(), -math.inf
         elif now >= self._loaded_due:  # all at once, because one workflow may evict another
             self._loaded_due = now + REPLICAS_SECONDS
-            self._loaded = {models for models, demand in demands.items() if _is_loaded(demand)}
+            self._loaded = {models for models, demand in demands.items() if _is_loaded(demand)} - find_conflicting(demands)
         found = {models: self._list_machines(now, demand) for models, demand in demands.items()}
         is_due = now >= self._demand_due
         for demand, machines in zip(demands.values(), found.values()):
@@ -150,6 +150,12 @@ class Survey:
             self._replicas_due = now + REPLICAS_SECONDS
             known = [replicas.list_replicas(target, refresh=True) for target in demand.models]
         return combine(known, self._usable)
+
+
+def find_conflicting(demands: Mapping[Models, Demand]) -> set[Models]:
+    """Returns the workflows that replace each other's deployment, because they load one file with different settings."""
+    targets = [(models, target) for models, demand in demands.items() for target in (*demand.models, *demand.parts)]
+    return {models for models, a in targets for _, b in targets if a.part == b.part and a.wanted != b.wanted}
 
 
 def _is_loaded(demand: Demand) -> bool:

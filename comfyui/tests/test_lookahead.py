@@ -237,13 +237,23 @@ class Machines(unittest.TestCase):
         shared = machines.combine([replicas("den+attic")], {"den", "attic"})
         self.assertEqual((shared.has_idle, shared.spare_count), (False, 1))
 
-    def test_workflow_with_an_evicted_part_is_not_loaded(self):
-        ready = [Replica(("den",), "class", 1.0, True)]
-        listed = {"flux": ready, "clip": ready, "wan": ready, "t5": []}
-        demands = {model: machines.Demand([model], [part], 1, 0, False) for model, part in (("flux", "clip"), ("wan", "t5"))}
-        cluster = types.SimpleNamespace(list_replicas=lambda target, refresh=False: listed[target])
+    def survey_loaded(self, *workflows):
+        """Each workflow has a model, its dtype and an encoder. Only t5 is evicted."""
+        ready, target = [Replica(("den",), "class", 1.0, True)], types.SimpleNamespace
+        demands = {
+            (model, dtype): machines.Demand([target(part=model, wanted={"dtype": dtype})], [target(part=encoder, wanted={})], 1, 0, False)
+            for model, dtype, encoder in workflows
+        }
+        cluster = types.SimpleNamespace(list_replicas=lambda target, refresh=False: [] if target.part == "t5" else ready)
         with unittest.mock.patch.multiple(machines, replicas=cluster, nodes=unittest.mock.Mock(), find_usable=lambda _: {"den", "attic"}):
-            self.assertEqual([found.is_loaded for found in machines.Survey().read(0.0, demands).values()], [True, False])
+            return [found.is_loaded for found in machines.Survey().read(0.0, demands).values()]
+
+    def test_workflow_with_an_evicted_part_is_not_loaded(self):
+        self.assertEqual(self.survey_loaded(("flux", "f32", "clip"), ("wan", "f32", "t5")), [True, False])
+
+    def test_workflows_that_replace_each_other_are_not_loaded(self):
+        found = self.survey_loaded(("flux", "f32", "clip"), ("flux", "bf16", "clip"), ("wan", "f32", "clip"))
+        self.assertEqual(found, [False, False, True])
 
     def test_other_numerics_class_is_named(self):
         listed = [Replica((name,), numerics, 1.0, True) for name, numerics in (("den", "a"), ("attic", "b"), ("shed", "a"))]

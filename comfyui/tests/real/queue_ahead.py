@@ -18,7 +18,7 @@ import torch
 from graph import Graph
 from PIL import Image
 from processes import wait_for
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from world import MODEL, PINS, World
 
 STEPS, MILLISECONDS, SIDE = 8, 40, 32
@@ -27,6 +27,7 @@ TEXT = "large red circle on blue"
 TEXTS = [f"small {colour} circle on {ground}" for colour in ("red", "green") for ground in ("blue", "white", "black")]
 ALLOWED = ["DistorchTestPaced", "DistorchTestLoadEncoder", "DistorchTestFamilyText", "VAELoader"]
 UNET = "unet.safetensors"  # a small SD 1.5, which has no hand-written graph
+SECOND_MODEL = "second_demo.safetensors"
 WAIT_SECONDS = 60
 NUMBERS = itertools.count()
 
@@ -61,12 +62,12 @@ class Base(unittest.TestCase):
         self.addCleanup(self.release)
         self.addCleanup(self.comfy.post, "/queue", {"clear": True})
 
-    def prompt(self, seed, tag=None, text=TEXT, is_local=False, latent=None, lora=None, dtype="f32", is_paced=True, **loader):
+    def prompt(self, seed, tag=None, text=TEXT, is_local=False, latent=None, lora=None, dtype="f32", is_paced=True, file=MODEL, **loader):
         """Returns a prompt that saves an image. A new tag keeps ComfyUI's cache from answering it."""
         if loader.get("model") == UNET:
             return self.recorded_prompt(seed, is_paced)
         g = Graph()
-        model = g.add(self.world.loader, model=MODEL, dtype=dtype, virtual_vram_gb=0.0, allocation="", **loader)
+        model = g.add(self.world.loader, model=file, dtype=dtype, virtual_vram_gb=0.0, allocation="", **loader)
         clip = g.add("DistorchTestLoadEncoder") if is_local else None
         if lora:
             model = g.add("LoraLoaderModelOnly", model=model, lora_name=lora, strength_model=1.0)
@@ -84,7 +85,7 @@ class Base(unittest.TestCase):
             image = g.add("DistorchDemoPicture", samples=g.sampler, enlarge=1)
         g.output = g.add("SaveImage", images=image, filename_prefix=f"ahead/{g.tag}")[0]
         g.latent = g.save(g.sampler, g.tag) if self.saves_latents else None
-        g.recipe = {"seed": seed, "text": text, "is_local": is_local, "latent": latent, "lora": lora, "dtype": dtype}
+        g.recipe = {"seed": seed, "text": text, "is_local": is_local, "latent": latent, "lora": lora, "dtype": dtype, "file": file}
         return g
 
     def recorded_prompt(self, seed, is_paced):
@@ -342,8 +343,17 @@ class QueueAhead(Base):
         self.assertEqual(self.log().count("the pack distorch-test changes comfy.k_diffusion.sampling.sample_euler_ancestral"), 1)
 
     def test_i_alternating_models(self):
-        self.load_replicas(1, dtype="bf16")
-        runs = self.queue_behind_held([self.prompt(seed, dtype=dtype) for seed in range(4) for dtype in ("f32", "bf16")])
+        runs = self.queue([self.prompt(seed, dtype=dtype) for seed in range(2) for dtype in ("f32", "bf16")])
+        self.assert_right_images(runs)
+        self.assertEqual(self.journal("start", "child"), [])
+
+    def test_i_alternating_loaded_models(self):
+        folder = self.world.folder / "models"
+        save_file({name: 1.02 * t for name, t in load_file(folder / MODEL).items()}, folder / SECOND_MODEL)
+        self.addCleanup((folder / SECOND_MODEL).unlink)
+        self.addCleanup(self.world.cluster.undeploy_all)
+        self.load_replicas(1, file=SECOND_MODEL)
+        runs = self.queue_behind_held([self.prompt(seed, file=file) for seed in range(4) for file in (MODEL, SECOND_MODEL)])
         done = {entry["id"] for entry in self.wait_for_results(2)}
         self.assert_right_images(runs)
         self.assertEqual({run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set())
