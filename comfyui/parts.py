@@ -16,71 +16,18 @@ import weakref
 from typing import Any, Callable
 
 import comfy.model_management
-import comfy.model_patcher
 import torch
 
-from . import merging, recording, refuse
+from . import merging, recording
 from .deferred import loops, prefetch
-from .errors import ClusterError, NeedsLocalModel, for_comfyui, shown
+from .errors import NeedsLocalModel, for_comfyui, shown
+from .part_patcher import MERGER, PartPatcher, refuse_weights
 from .recording import loading
 from .recording.deployment import Deployment, NoRoom
 
 log = logging.getLogger("distorch")
 
-MERGER = "distorch_merger"  # an attachment, which all clones of a patcher share
-
 Runner = Callable[..., Any]  # calls its first argument with the others, and returns real tensors
-
-
-@shown
-def _refuse_weights(*args: Any, **kwargs: Any) -> None:
-    raise ClusterError(
-        "the weights are on the cluster, so they cannot be merged or saved here: load the model with ComfyUI's own "
-        "loader",
-        "unsupported",
-    )
-
-
-class PartPatcher(comfy.model_patcher.ModelPatcher):
-    """The patcher of a module whose weights are on the cluster."""
-
-    def get_free_memory(self, device: Any) -> int:
-        return 0  # so that a VAE takes one image at a time, whatever memory this ComfyUI has
-
-    @shown
-    def add_patches(self, patches: dict[Any, Any], *args: Any, **kwargs: Any) -> Any:
-        merging.check(patches)
-        return super().add_patches(patches, *args, **kwargs)
-
-    def _load_list(self, *args: Any, **kwargs: Any) -> list[Any]:
-        return []  # of modules for ComfyUI to patch, offload and pin
-
-    @shown
-    def load(self, device_to: Any = None, *args: Any, **kwargs: Any) -> None:
-        self.attachments[MERGER].restore()
-        super().load(device_to, full_load=True)
-        self.attachments[MERGER].apply(self)
-
-    @shown
-    def inject_model(self) -> None:
-        super().inject_model()
-        if self.injections:
-            self.attachments[MERGER].bring_bypass_adapters(self.model)
-
-    def unpatch_model(self, device_to: Any = None, unpatch_weights: bool = True) -> None:
-        if unpatch_weights:
-            self.attachments[MERGER].restore()
-        super().unpatch_model(device_to, unpatch_weights)
-
-    @shown
-    def add_hook_patches(self, hook: Any, *args: Any, **kwargs: Any) -> None:
-        raise refuse.refusal([refuse.hook(hook)])
-
-    @shown
-    def deepclone_multigpu(self, *args: Any, **kwargs: Any) -> None:
-        raise NeedsLocalModel(refuse.COPY)
-
-    get_key_patches = state_dict_for_saving = model_state_dict_for_saving = _refuse_weights
 
 
 def connect_clip(clip: Any, deployment: Deployment) -> None:
@@ -111,7 +58,7 @@ def connect_vae(vae: Any, deployment: Deployment) -> None:
     def tiled(name: str) -> Runner:
         return lambda self, *args, **kwargs: loops.run_passes(self, getattr(stock, name), *args, **kwargs)
 
-    methods = {"decode": decode, "encode": encode, "get_sd": _refuse_weights}
+    methods = {"decode": decode, "encode": encode, "get_sd": refuse_weights}
     vae.__class__ = type(stock.__name__, (stock,), {**methods, **{name: tiled(name) for name in loops.TILED_METHODS}})
 
 
