@@ -136,6 +136,7 @@ class Client:
         self._looked = float("-inf")
         self._first = 0  # index of the address that answered last
         self._blobs: set[str] = set()  # digests that the coordinator has
+        self.uploading = threading.Lock()  # held during an upload of weights
 
     @property
     def name(self) -> str:
@@ -157,6 +158,8 @@ class Client:
 
         With read, the body of a successful answer is streamed, and the result is that of
         read(fill, length), as in wire.read. A body that is cut off is read again from its start.
+
+        The request's body is bytes, or a function that returns its chunks. headers must then have Content-Length.
         """
         call = call or Call()
         lost = None  # since when nobody answers: what was under way before may have taken long
@@ -272,13 +275,12 @@ class Client:
             if conn.sock is None:
                 conn.connect()
             conn.sock.settimeout(timeout)
-            conn.request(
-                method,
-                path,
-                body=body or None,
-                headers={"Authorization": "Bearer " + self.connection.token, **(headers or {})},
-            )
-            answer = conn.getresponse()
+            headers = {"Authorization": "Bearer " + self.connection.token, **(headers or {})}
+            if callable(body):
+                answer = _send_chunks(conn, method, path, body(), headers)
+            else:
+                conn.request(method, path, body=body or None, headers=headers)
+                answer = conn.getresponse()
             self._learn(answer.getheader("Distorch-Coordinators") or "")
             if read is not None and answer.status < 400:
                 return answer.status, _stream(answer, read)
@@ -295,6 +297,13 @@ class Client:
             self._closed, idle, self._idle = True, self._idle, []
         for _, conn in idle:
             conn.close()
+
+    def has_blob(self, digest: str) -> bool:
+        """Returns whether the coordinator had a blob or a file of weights when it was last asked."""
+        return digest in self._blobs
+
+    def remember_blobs(self, digests):
+        self._blobs.update(digests)
 
     def forget_blobs(self, digests):
         self._blobs.difference_update(digests)
@@ -314,13 +323,19 @@ class Client:
         with self._lock:
             self._sending.pop(digest, None)
 
-    def _send_blob(self, digest, make, call):
+    def probe_blob(self, digest: str, call: Call | None) -> bool:
+        """Asks the coordinator whether it has a blob."""
         try:
             self.call("HEAD", f"/v1/blobs/{digest}", patience=PATIENCE_SECONDS, call=call)
-            return
         except ClusterError as e:
             if e.code != "not_found":
                 raise
+            return False
+        return True
+
+    def _send_blob(self, digest, make, call):
+        if self.probe_blob(digest, call):
+            return
         body = make()
         timeout = BLOB_SECONDS + len(body) / SLOWEST_LINK
         headers = {"Content-Type": "application/octet-stream"}
@@ -329,6 +344,16 @@ class Client:
 
 def digest(body) -> str:
     return hashlib.sha256(body).hexdigest()
+
+
+def _send_chunks(conn, method, path, chunks, headers):
+    """Returns the answer to a streamed request. A coordinator that refuses the body answers before its end."""
+    try:
+        conn.request(method, path, body=chunks, headers=headers)
+    except CLOSED:
+        if conn.sock is None:
+            raise
+    return conn.getresponse()
 
 
 def _read(answer, method) -> bytearray:

@@ -14,6 +14,7 @@ import ctypes
 import io
 import json
 import math
+from collections.abc import Iterator
 
 import torch
 
@@ -30,10 +31,13 @@ DTYPES = {
     "BOOL": torch.bool,
 }
 NAMES = {v: k for k, v in DTYPES.items()}
+# The dtypes that can be written to a file.
+FILE_NAMES = {**NAMES, torch.float8_e4m3fn: "F8_E4M3", torch.float8_e5m2: "F8_E5M2", torch.complex64: "C64"}
 
 HEADER_LIMIT = 16 << 20  # bytes of the JSON header
 DIMENSIONS_LIMIT = 16
 SKIP_BYTES = 1 << 20  # read at a time between tensors
+CHUNK_BYTES = 4 << 20  # of a tensor that are copied, hashed or sent at a time
 
 
 class Malformed(ValueError):
@@ -41,30 +45,49 @@ class Malformed(ValueError):
 
 
 def pack(tensors: dict, metadata: dict | None = None) -> bytearray:
-    """The file with these tensors (any device) and metadata (strings), keys sorted."""
-    header, blocks, at = {}, [], 0
+    """Returns the file with these tensors (any device) and metadata (strings), keys sorted."""
+    header, size = encode_header(tensors, metadata)
+    out = bytearray(size)
+    view, at = memoryview(out), len(header)
+    view[:at] = header
+    for chunk in iterate_data(tensors):
+        view[at : at + len(chunk)] = chunk
+        at += len(chunk)
+    return out
+
+
+def encode_header(tensors: dict, metadata: dict | None = None) -> tuple[bytes, int]:
+    """Returns the bytes of a file that precede its data, and the size of the whole file."""
+    header, at = {}, 0
     if metadata:
         header["__metadata__"] = {k: metadata[k] for k in sorted(metadata)}
     for name in sorted(tensors):
-        t = tensors[name].detach().to("cpu").contiguous()
-        if t.dtype not in NAMES:
+        t = tensors[name]
+        if t.dtype not in FILE_NAMES:
             raise Malformed(f"tensor {name} is {t.dtype}, which cannot be sent to the cluster")
         size = t.numel() * t.element_size()
-        header[name] = {"dtype": NAMES[t.dtype], "shape": list(t.shape), "data_offsets": [at, at + size]}
-        blocks.append(t)
+        header[name] = {"dtype": FILE_NAMES[t.dtype], "shape": list(t.shape), "data_offsets": [at, at + size]}
         at += size
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
     text += b" " * (-len(text) % 8)
-    out = bytearray(8 + len(text) + at)
-    out[:8] = len(text).to_bytes(8, "little")
-    out[8 : 8 + len(text)] = text
-    view, at = memoryview(out), 8 + len(text)
-    for t in blocks:
-        size = t.numel() * t.element_size()
-        if size:
-            view[at : at + size] = memoryview(t.reshape(-1).view(torch.uint8).numpy())
-        at += size
-    return out
+    return len(text).to_bytes(8, "little") + text, 8 + len(text) + at
+
+
+def iterate_data(tensors: dict) -> Iterator[memoryview]:
+    """Yields the data of a file in chunks of at most CHUNK_BYTES. Contiguous tensors on the CPU are not copied."""
+    for name in sorted(tensors):
+        yield from _iterate_tensor(tensors[name].detach())
+
+
+def _iterate_tensor(t: torch.Tensor) -> Iterator[memoryview]:
+    size = t.numel() * t.element_size()
+    if size > CHUNK_BYTES:
+        rows = CHUNK_BYTES * len(t) // size
+        for part in t.split(rows) if rows else t.unbind():
+            yield from _iterate_tensor(part)
+    elif size:
+        t = t.to("cpu").resolve_conj().resolve_neg().contiguous()
+        yield memoryview(t.as_strided((t.numel(),), (1,)).view(torch.uint8).numpy())
 
 
 def unpack(body) -> tuple[dict, dict]:

@@ -1,0 +1,203 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Uploads tensors as files of weights.
+
+A file is named by its SHA-256, and is streamed from its tensors. Hashing can be nearly as slow as the link, so the
+next files are hashed while one is sent. The coordinator reserves space for all files before the first is sent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+import uuid
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import torch
+
+from . import interrupt, wire
+from .client import BLOB_SECONDS, PATIENCE_SECONDS, Call, Client
+from .cluster import lacks_route
+from .errors import ClusterError
+from .meter import Meter, run_interruptibly
+
+FIRST_FILE_BYTES = 32 << 20  # the link is idle while the first file is hashed
+MAX_FILE_BYTES = 1 << 30  # unless one module is larger
+MAX_ATTEMPTS = 3  # of an upload whose reservation is lost, as in a restart of the coordinator
+END_SECONDS = 2.0  # to end a reservation, which otherwise expires
+# The limits of a coordinator that has no route for uploads, and takes weights as blobs.
+OLD_FILE_BYTES, OLD_STORE_BYTES = 4 << 30, 8 << 30
+OLD_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+# The module of a weight, as the coordinator groups weights into blocks.
+_NUMBERED_MODULE = re.compile(r"(.*\.transformer_blocks\.\d+|(?:.*?\.)??\d+(?:\.\d+)?)\.")
+
+
+class Changed(ClusterError):
+    """The tensors of a file were changed in place after it was hashed."""
+
+
+class WeightFile:
+    """A safetensors file that exists only as its tensors."""
+
+    def __init__(self, tensors: dict[str, torch.Tensor]):
+        self.tensors = tensors
+        self._header, self.size = wire.encode_header(tensors)
+        self.known_digest = ""  # empty until the file is hashed
+
+    @property
+    def digest(self) -> str:
+        return self.known_digest or self.hash(Call())
+
+    def hash(self, call: Call) -> str:
+        """Returns the file's SHA-256, which is computed once."""
+        if not self.known_digest:
+            sha256 = hashlib.sha256()
+            for chunk in self.iterate_chunks(call):
+                sha256.update(chunk)
+            self.known_digest = sha256.hexdigest()
+        return self.known_digest
+
+    def iterate_chunks(self, call: Call) -> Iterator[bytes | memoryview]:
+        yield self._header
+        for chunk in wire.iterate_data(self.tensors):
+            call.check()
+            yield chunk
+
+
+def split(tensors: dict[str, torch.Tensor]) -> list[dict[str, torch.Tensor]]:
+    """Divides tensors among files of growing size. The result depends only on their names and sizes.
+
+    A numbered module stays in one file, and neighbours stay together, so that a stage reads few files.
+    """
+    modules: dict[str, dict[str, torch.Tensor]] = {}
+    for name in sorted(tensors, key=lambda name: (re.sub(r"\d+", lambda n: n[0].zfill(9), name), name)):
+        found = _NUMBERED_MODULE.match(name)
+        modules.setdefault(found[1] if found else name, {})[name] = tensors[name]
+    files: list[dict[str, torch.Tensor]] = []
+    total = end = 0  # bytes so far, and at the end of the last file if it were full
+    for module in modules.values():
+        size = sum(t.nbytes for t in module.values())
+        if not files or total + size > end:
+            files.append({})
+            end = total + min(FIRST_FILE_BYTES + total // 2, MAX_FILE_BYTES)
+        files[-1].update(module)
+        total += size
+    return files
+
+
+def send(client: Client, files: Iterable[WeightFile], call: Call | None = None) -> None:
+    """Uploads the files that the coordinator lacks. None of the files is evicted meanwhile.
+
+    Without call, it raises ComfyUI's interrupt. After an error, the coordinator keeps only the complete files.
+    """
+    distinct = list({f.known_digest or id(f): f for f in files}.values())
+    if all(client.has_blob(f.known_digest) for f in distinct):
+        return
+    if call is None:
+        run_interruptibly(lambda own: send(client, distinct, own))
+        return
+    while not client.uploading.acquire(timeout=interrupt.POLL_SECONDS):  # branches of a step need the same files
+        call.check()
+    try:
+        _Upload(client, distinct, call).run()
+    finally:
+        client.uploading.release()
+
+
+class _Upload:
+    """One call of send, with its reservation on the coordinator."""
+
+    def __init__(self, client: Client, files: list[WeightFile], call: Call):
+        self.client, self.files, self.call = client, files, call
+        self.route = f"/v1/uploads/{uuid.uuid4().hex}"
+        self.meter = Meter("sending weights to the cluster", sum(f.size for f in files))
+        self.hashes: list[Future[str]] = []  # of the files
+
+    def run(self) -> None:
+        hashing = Call()
+        with self.meter, ThreadPoolExecutor(1, "distorch-hash") as thread:
+            self.hashes = [thread.submit(f.hash, hashing) for f in self.files]
+            try:
+                self._send_with_retries()
+            finally:
+                hashing.cancel()
+                with contextlib.suppress(ClusterError):
+                    self.client.call("DELETE", self.route, timeout=END_SECONDS)
+        self.client.remember_blobs([f.digest for f in self.files])
+
+    def _send_with_retries(self) -> None:
+        for attempts_left in reversed(range(MAX_ATTEMPTS)):
+            self.meter.done = 0
+            try:
+                return self._send_files()
+            except ClusterError as e:
+                if lacks_route(e):
+                    return self._send_as_blobs()
+                if e.code != "not_found" or not attempts_left:
+                    raise
+
+    def _await_hashes(self, hashes: list[Future[str]]) -> None:
+        for _ in interrupt.until_done(hashes):
+            self.call.check()
+            self.meter.add(0)
+
+    def _send_files(self) -> None:
+        for file, hashed in zip(self.files, self.hashes):
+            self._await_hashes([hashed])
+            if file.digest in self._reserve():
+                self._put(f"{self.route}/files/{file.digest}", file)
+            else:
+                self.meter.add(file.size)
+
+    def _reserve(self) -> list[str]:
+        """Creates or renews the reservation. Returns the missing digests among those that are known."""
+        digests = [f.known_digest for f in self.files if f.known_digest]
+        body = {"bytes": self.meter.total, "files": digests}
+        try:
+            return list(self.client.send("PUT", self.route, body, call=self.call, patience=PATIENCE_SECONDS)["missing"])
+        except ClusterError as e:
+            if e.code != "no_space" or len(digests) == len(self.files):
+                raise
+        self._await_hashes(self.hashes)  # the coordinator may have the other files already
+        return self._reserve()
+
+    def _put(self, route: str, file: WeightFile) -> None:
+        before = self.meter.done
+
+        def iterate_body() -> Iterator[bytes | memoryview]:
+            self.meter.done = before
+            for chunk in file.iterate_chunks(self.call):
+                yield chunk
+                self.meter.add(len(chunk))
+
+        headers = {"Content-Type": "application/octet-stream", "Content-Length": str(file.size)}
+        try:
+            self.client.call("PUT", route, iterate_body, headers, BLOB_SECONDS, PATIENCE_SECONDS, self.call)
+        except ClusterError as e:
+            if e.code == "bad_request" and WeightFile(file.tensors).hash(self.call) != file.digest:
+                raise Changed(
+                    f"a node changed {min(file.tensors)} or a weight beside it before its upload had ended; "
+                    "load the model again",
+                    "changed",
+                ) from None
+            raise
+
+    def _send_as_blobs(self) -> None:
+        """Sends the files to a coordinator that has no route for uploads."""
+        problems = [f"{k}, which is {t.dtype}" for f in self.files for k, t in f.tensors.items() if t.dtype not in OLD_DTYPES]
+        if self.meter.total > OLD_STORE_BYTES or any(f.size > OLD_FILE_BYTES for f in self.files):
+            problems.append(f"{self.meter.total >> 20:,} MiB of weights")
+        if problems:
+            raise ClusterError(
+                f"the coordinator is too old for {problems[0]}; install this node pack's version of distorch on every PC",
+                "unsupported",
+            )
+        for file, hashed in zip(self.files, self.hashes):
+            self._await_hashes([hashed])
+            if self.client.probe_blob(file.digest, self.call):
+                self.meter.add(file.size)
+            else:
+                self._put(f"/v1/blobs/{file.digest}", file)
