@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from typing import Any, Callable
@@ -24,10 +25,11 @@ import torch
 
 from .. import recording
 from ..cluster import Cluster
+from . import dtypes
 from .headers import File, Reader, path
 from .overrides import override, override_flag, override_method, returning
 
-__all__ = ["File", "assuming_memory", "list_devices", "loading", "path"]
+__all__ = ["File", "assuming_memory", "install", "list_devices", "loading", "path"]
 
 CPU = torch.device("cpu")
 HALF_DTYPES = (torch.float16, torch.bfloat16)
@@ -57,16 +59,24 @@ _thread = _Thread()
 _install_lock = threading.Lock()
 
 
+def install() -> None:
+    """Installs the replacements once. A model that loading() did not build needs them before it is recorded."""
+    with _install_lock:
+        _install()
+
+
 @contextlib.contextmanager
-def loading(cluster: Cluster, dtype: torch.dtype | None = None, allocate: bool = False) -> Iterator[None]:
+def loading(
+    cluster: Cluster, dtype: torch.dtype | None = None, allocate: bool = False, wanted: dict[str, Any] | None = None
+) -> Iterator[None]:
     """Makes ComfyUI's loaders read headers from the cluster in this thread.
 
     Files are named by path(), or by their names in ComfyUI's model folders. A dtype of None selects each model's
-    default. allocate gives parameters memory until they are loaded, for constructors that compute with them.
+    default on the GPUs that the spec `wanted` allows. allocate gives parameters memory until they are loaded, for
+    constructors that compute with them.
     """
-    with _install_lock:
-        _install()
-    load, outer = _Load(cluster, dtype, allocate), _thread.load
+    install()
+    load, outer = _Load(cluster, dtype, allocate, wanted or {}), _thread.load
     _thread.load = load
     try:
         with load:
@@ -88,17 +98,20 @@ def assuming_memory(find_size: Callable[[], int]) -> Iterator[None]:
 
 def list_devices(cluster: Cluster) -> list[dict[str, Any]]:
     """Returns the devices of all nodes, as GET /v1/nodes describes them."""
+    return [device for node in _list_nodes(cluster) for device in node.get("devices") or [] if not device.get("lost")]
+
+
+def _list_nodes(cluster: Cluster) -> list[dict[str, Any]]:
     answer = cluster.client().get("/v1/nodes")
-    nodes = answer["nodes"] if isinstance(answer, dict) else answer
-    return [device for node in nodes for device in node.get("devices") or [] if not device.get("lost")]
+    return list(answer["nodes"] if isinstance(answer, dict) else answer)
 
 
 class _Load(torch.overrides.TorchFunctionMode):
     """The state of one loading() context. As a mode, it fetches the weights that a loader inspects."""
 
-    def __init__(self, cluster: Cluster, dtype: torch.dtype | None, allocate: bool) -> None:
+    def __init__(self, cluster: Cluster, dtype: torch.dtype | None, allocate: bool, wanted: dict[str, Any]) -> None:
         super().__init__()
-        self.cluster, self.dtype, self.allocate = cluster, dtype, allocate
+        self.cluster, self.dtype, self.allocate, self.wanted = cluster, dtype, allocate, wanted
         self.reader = Reader(cluster, dtype or torch.bfloat16)
         self.modules: dict[int, torch.nn.Module] = {}  # all that have parameters
         self.replaced: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}  # old and new parameter, by the old one's id
@@ -113,20 +126,8 @@ class _Load(torch.overrides.TorchFunctionMode):
         return function(*args, **kwargs)
 
     @functools.cached_property
-    def has_gpu(self) -> bool:
-        return any(device["kind"] != "cpu" for device in list_devices(self.cluster))
-
-    def choose_dtype(self, supported: Sequence[torch.dtype], stored: torch.dtype | None = None) -> torch.dtype:
-        """Returns the requested dtype, the file's 16-bit dtype, or what ComfyUI chooses on the cluster's hardware.
-
-        Agents do not compute in float16 on CPUs.
-        """
-        if self.dtype is not None:
-            return self.dtype
-        halves = [d for d in supported if d == torch.bfloat16 or d == torch.float16 and self.has_gpu]
-        if stored in halves:
-            return stored
-        return halves[0] if halves and self.has_gpu else torch.float32
+    def gpus(self) -> list[dtypes.Gpu]:
+        return dtypes.find_gpus(_list_nodes(self.cluster), self.wanted)
 
     def fill_missing(self) -> None:
         """Restores tied parameters, and makes those that the file lacks zeros that take no memory."""
@@ -262,7 +263,7 @@ def _create_patcher(original: Any, patcher: Any, *args: Any, **kwargs: Any) -> N
 
 def _override_dtypes() -> None:
     override(MANAGEMENT, "unet_dtype", _is_loading, _unet_dtype)
-    override(MANAGEMENT, "unet_manual_cast", _is_loading, returning(None))
+    override(MANAGEMENT, "unet_manual_cast", _is_loading, _unet_manual_cast)
     override(MANAGEMENT, "vae_dtype", _is_loading, _vae_dtype)
     # ComfyUI stores text encoders in this dtype, and computes them in float32.
     override(MANAGEMENT, "text_encoder_dtype", _is_loading, lambda *_, **__: _current().dtype or torch.float16)
@@ -279,11 +280,15 @@ def _unet_dtype(
     supported_dtypes: Sequence[torch.dtype] = HALF_DTYPES,
     weight_dtype: torch.dtype | None = None,
 ) -> torch.dtype:
-    return _current().choose_dtype(supported_dtypes, weight_dtype)
+    return _current().dtype or dtypes.choose_for_diffusion(_current().gpus, supported_dtypes, weight_dtype)
+
+
+def _unet_manual_cast(original: Any, weight_dtype: torch.dtype, *args: Any, **kwargs: Any) -> torch.dtype | None:
+    return None if _current().dtype else dtypes.choose_manual_cast(_current().gpus, weight_dtype)
 
 
 def _vae_dtype(original: Any, device: Any = None, allowed_dtypes: Sequence[torch.dtype] = ()) -> torch.dtype:
-    return _current().choose_dtype(allowed_dtypes)
+    return _current().dtype or dtypes.choose_for_vae(_current().gpus, allowed_dtypes)
 
 
 def _pick_operations(original: Any, weight_dtype: Any, compute_dtype: Any, *args: Any, **kwargs: Any) -> Any:
@@ -296,17 +301,17 @@ def _override_kernels() -> None:
     """Selects the forms of attention and convolution that PyTorch has on every device."""
     for name in ("optimized_attention", "optimized_attention_masked"):
         override(ATTENTION, name, recording.is_recording, _pytorch_attention)
-    override(ATTENTION, "optimized_attention_for_device", _is_loading_or_recording, _choose_attention)
+    attention = functools.partial(_pytorch_attention, None)
+    override(ATTENTION, "optimized_attention_for_device", _is_loading_or_recording, returning(attention))
     override(MANAGEMENT, "xformers_enabled_vae", _is_loading, returning(False))
     override(MANAGEMENT, "pytorch_attention_enabled_vae", _is_loading, returning(True))
     override_flag("comfy.ops", "NVIDIA_MEMORY_CONV_BUG_WORKAROUND", lambda on: on and not recording.is_recording())
+    # These select kernels and allocators of ComfyUI's own GPU, which need the addresses of tensors.
+    override("comfy.ops", "_fp16_linear_wanted", recording.is_recording, returning(False))
+    override("comfy.model_prefetch", "malloc_graph_enabled", recording.is_recording, returning(False))
+    override("comfy.model_prefetch", "make_prefetch_queue", recording.is_recording, returning(None))
 
 
-def _choose_attention(*args: Any, **kwargs: Any) -> Callable[..., torch.Tensor]:
-    import comfy.ldm.modules.attention
-
-    return comfy.ldm.modules.attention.attention_pytorch
-
-
-def _pytorch_attention(original: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
-    return _choose_attention()(*args, **kwargs)
+def _pytorch_attention(original: Any, *args: Any, preferred_attention: Any = None, **kwargs: Any) -> torch.Tensor:
+    """Calls PyTorch's attention. preferred_attention would replace it with a kernel of ComfyUI's own GPU."""
+    return sys.modules[ATTENTION].attention_pytorch(*args, **kwargs)

@@ -183,6 +183,8 @@ class _EagerForm:
         self._macro: Macro | None = None
 
     def __call__(self, recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        if op._schema.is_mutable and not self._is_in_place:  # It has an argument out. A macro would omit that write.
+            return recorder.enter(self._function, *args, **kwargs)
         results, self._macro = recorder.record_macro(self._macro, self._function, args, kwargs)
         if not self._is_in_place:
             return results[0] if len(results) == 1 else tuple(results)
