@@ -109,13 +109,20 @@ class Merger:
 
         def collect(name: str, tensor: torch.Tensor) -> torch.Tensor:
             # ComfyUI moves bypass LoRAs to its GPU, where the file would keep them for as long as the deployment.
-            tensors[name] = tensor.to("cpu", tensor.dtype if tensor.dtype in PLAIN_DTYPES else torch.float32)
+            tensors[name] = tensor.to("cpu", _upload_dtype(tensor.dtype))
             return tensor
 
         for key in sorted(values):
             _map_tensors(values[key], key, collect)
         weights = self.deployment.bring(tensors) if tensors else {}
         return {key: _map_tensors(value, key, lambda name, _: weights[name]) for key, value in values.items()}
+
+
+def _upload_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Returns the dtype in which a patch's tensor is uploaded. bfloat16 holds every fp8 value exactly."""
+    if dtype in PLAIN_DTYPES or not dtype.is_floating_point:
+        return dtype
+    return torch.bfloat16 if dtype.itemsize == 1 else torch.float32
 
 
 def _move(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
@@ -127,9 +134,9 @@ def _move(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 
 def _map_tensors(value: Any, name: str, function: Callable[[str, torch.Tensor], torch.Tensor]) -> Any:
-    """Returns a copy of an adapter or a tuple in which function has replaced each real floating-point tensor."""
+    """Returns a copy of an adapter or a tuple in which function has replaced each real tensor."""
     if isinstance(value, torch.Tensor):
-        return function(name, value) if value.is_floating_point() and not recording.is_remote(value) else value
+        return function(name, value) if not recording.is_remote(value) else value
     if isinstance(value, (tuple, list)):
         return type(value)(_map_tensors(v, f"{name}.part{i}", function) for i, v in enumerate(value))
     if isinstance(getattr(value, "weights", None), (tuple, list)) and getattr(value, "name", "") not in LOCAL_ADAPTERS:

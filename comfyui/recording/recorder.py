@@ -143,6 +143,7 @@ class Recorder(TorchDispatchMode):
         self.depth = -1  # the length of PyTorch's stack of dispatch modes while this one is on top
         self.has_returned, self.has_ended = threading.Event(), threading.Event()  # the function, and the whole call
         self.observe: Callable[[int, torch.UntypedStorage], None] | None = None  # is told of every event
+        self.pack_weights: Any = None  # a pack_weights.Finder, which turns the real weights of other packs into weights of the graph
         self._events = 0
         self._first_position = next(_positions)
         self._made: list[weakref.ref] = []  # Remotes; the live ones are the outputs of the graph
@@ -260,7 +261,8 @@ class Recorder(TorchDispatchMode):
         return self.dispatch(aten.as_strided.default, (memory, t.shape[:], t.stride(), t.storage_offset()), None)
 
     def _record_mixed(self, call: Call, tensors: list) -> Any:
-        values = [t._value if type(t) is Remote else self._make_input(t) for t in tensors]
+        found = self.pack_weights.find_operands(call, tensors) if self.pack_weights else {}
+        values = [t._value if type(t) is Remote else found.get(i) or self._make_input(t) for i, t in enumerate(tensors)]
         is_persistent = all((v.base or v).owner is None for v in values)
         return self.record(call, tensors, values, None if is_persistent else self)
 
@@ -358,7 +360,11 @@ class Recorder(TorchDispatchMode):
 
     def _compute_here(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Computes an operation on real tensors, and notes the storages that it made or changed."""
+        if self.pack_weights and (recorded := self.pack_weights.record_layer(op, args, kwargs)) is not None:
+            return recorded
         out = op(*args, **kwargs)
+        if self.pack_weights:
+            self.pack_weights.follow(op, args, out)
         if self is OUTSIDE:
             return out
         if op._schema.is_mutable:
@@ -504,6 +510,8 @@ class Recorder(TorchDispatchMode):
         if any(getattr(t, "_is_param", False) for t in live):
             raise Refused("a weight that is changed during a forward")
         roots = list(dict.fromkeys([root_of(t) for t in live] + self._changed))
+        if self.pack_weights:
+            self.pack_weights.seal()
         return graph.build(roots), roots
 
     def finish(self, recorded: Graph, roots: list[Value], results: Iterable[Remote] | None = None) -> None:
