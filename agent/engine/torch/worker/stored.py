@@ -12,6 +12,11 @@ CHUNK = {"cpu": 1 << 18}  # elements expanded at a time, by kind of device; the 
 
 PLAIN = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16, "F64": torch.float64}
 FLOAT8 = {"F8_E4M3": "float8_e4m3fn", "F8_E5M2": "float8_e5m2", "F8_E4M3FNUZ": "float8_e4m3fnuz", "F8_E5M2FNUZ": "float8_e5m2fnuz"}
+# The dtypes that a packed weight can have. A weight that is stored in its packed dtype is only copied.
+PACKED = {
+    **PLAIN, "BOOL": torch.bool, "U8": torch.uint8, "I8": torch.int8, "I16": torch.int16, "I32": torch.int32, "I64": torch.int64,
+    "F8_E4M3": torch.float8_e4m3fn, "F8_E5M2": torch.float8_e5m2, "C64": torch.complex64,
+}  # fmt: skip
 E2M1 = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
 IQ4 = (-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113)
 KEPT = {}  # by function, arguments and device
@@ -262,8 +267,8 @@ def chunk(device):
 
 def size(dtype, elements):
     """Bytes of so many elements."""
-    if dtype in PLAIN:
-        return elements * PLAIN[dtype].itemsize
+    if dtype in PACKED:
+        return elements * PACKED[dtype].itemsize
     if dtype in FLOAT8:
         return elements
     per, width, _ = BLOCKS[dtype]
