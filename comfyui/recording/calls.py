@@ -201,6 +201,18 @@ def _dense_layout(t: torch.Tensor) -> Layout:
     return of._replace(offset=0) if of.extent == t.numel() else contiguous_layout(t.shape, t.dtype)
 
 
+def _describe_arguments(name: str, args: list[Any], tensors: list[torch.Tensor]) -> str:
+    """Names an operation and the shapes of its tensors. For a convolution, it explains a wrong number of channels."""
+    text = f"aten.{name} of {', '.join(str(list(t.shape)) for t in tensors)}"
+    if name == "convolution.default" and args[0].dim() == args[1].dim() > 2:
+        image, weight, *_, is_transposed, _, groups = args
+        channels = weight.shape[0] if is_transposed else weight.shape[1] * groups
+        if image.shape[1] != channels:
+            text += f": the layer expects {channels} channels, but its input has {image.shape[1]}"
+            text += "; remove the image's alpha channel" if (channels, image.shape[1]) == (3, 4) else ""
+    return text
+
+
 def _run_on_meta(op: Any, call: dict[str, Any]) -> tuple[list[torch.Tensor], list[torch.Tensor], Any]:
     """Returns a call's tensor arguments, those that it writes into, and its result."""
     given = []
@@ -210,7 +222,11 @@ def _run_on_meta(op: Any, call: dict[str, Any]) -> tuple[list[torch.Tensor], lis
         return given[-1]
 
     args, kwargs = decode(call, make, META)
-    out = op(*args, **kwargs)
+    try:
+        out = op(*args, **kwargs)
+    except RuntimeError as e:  # the errors of meta kernels often name neither the operation nor a size
+        e.args = (f"{e} ({_describe_arguments(call['op'], args, given)})",)
+        raise
     # Real kernels choose these strides, so stating them saves the worker a copy.
     if call["op"] == "scaled_dot_product_attention.default" and out.shape == args[0].shape:
         out = torch.empty_like(args[0])
