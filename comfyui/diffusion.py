@@ -54,7 +54,7 @@ def load_file(cluster: Cluster, folder: str, name: str, options: Spec) -> patche
 
 def load_unknown(cluster: Cluster, file: loading.File, options: Spec) -> patcher.RemotePatcher:
     """Returns the MODEL of a file that has no hand-written graph."""
-    model = _run_loader(cluster, file, DTYPES[options.get("dtype", "default")])
+    model = _run_loader(cluster, file, DTYPES[options.get("dtype", "default")], options)
     return patcher.build(model, None, _deployment(cluster, file, options))
 
 
@@ -105,14 +105,14 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
     return patcher.build(model, remote, deployment, obstacle)
 
 
-def _run_loader(cluster: Cluster, file: loading.File, dtype: torch.dtype | None) -> Any:
+def _run_loader(cluster: Cluster, file: loading.File, dtype: torch.dtype | None, wanted: Spec | None = None) -> Any:
     """Returns the BaseModel that ComfyUI's own loader builds from a file's header."""
     import comfy.sd
 
     # Only the checkpoint loader sees the tensors beside the model, such as the mark of a v-prediction model.
     is_checkpoint = any(t["name"].startswith(CHECKPOINT_PREFIX) for t in file.header["tensors"])
     try:
-        with loading.loading(cluster, dtype):
+        with loading.loading(cluster, dtype, wanted=wanted):
             if is_checkpoint:
                 return comfy.sd.load_checkpoint_guess_config(file, output_vae=False, output_clip=False)[0].model
             return comfy.sd.load_diffusion_model(file).model

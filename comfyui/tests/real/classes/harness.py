@@ -137,7 +137,7 @@ def check_coverage(classes: list[str], cases: list[Case], left_out: dict[str, st
     return problems + [f"{name} has a case; remove it from {LEFT_OUT.name}" for name in left_out if name in covered]
 
 
-def run_all(modules: list, options, folder: pathlib.Path) -> int:
+def run_all(modules: list, options, folder: pathlib.Path, run_case=run_case, start_agents=Agents) -> int:
     """Runs the selected cases, prints one line for each, and returns the exit code."""
     warnings.simplefilter("default" if options.verbose else "ignore")
     logging.disable(logging.NOTSET if options.verbose else logging.WARNING)
@@ -150,7 +150,7 @@ def run_all(modules: list, options, folder: pathlib.Path) -> int:
     models, counts = folder / "models", collections.Counter()
     models.mkdir()
     with contextlib.ExitStack() as stack:
-        agents = options.distorch and stack.enter_context(Agents(options.distorch.resolve(), folder / "cluster", models, not options.no_kill))
+        agents = options.distorch and stack.enter_context(start_agents(options.distorch.resolve(), folder / "cluster", models, not options.no_kill))
         for case in selected:
             began, detail = time.monotonic(), ""
             try:
