@@ -11,23 +11,21 @@ and the cluster computes the recorded operations.
 from __future__ import annotations
 
 import contextlib
-import functools
-import inspect
-import types
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import torch
-
-from . import inputs, inside, recording, refuse
+from . import entries, inputs, inside, provenance, recording, refuse, speed
 from .errors import ClusterError, NeedsLocalModel, shown
 from .merging import Merger
 from .recording.deployment import Deployment, NoRoom
-from .remote import RemoteModel, Run, not_compiled
+from .remote import RemoteModel, Run, find_patcher, is_patched, not_compiled
 
 HAND_WRITTEN, RECORDED = "hand-written", "recorded"
 ATTRIBUTE = "distorch_forms"  # of the BaseModel
+# Methods that manage Qwen-Image 2.1's local K/V cache, and their results in both forms. The hand-written graph has its
+# own cache. In a recorded graph, the cache would travel to ComfyUI and back in every step.
+CACHE_METHODS = {"reset_prefix_cache": None, "can_cache_prefix": False}
 
 Method = Callable[..., Any]
 
@@ -53,10 +51,15 @@ class Forms:
         self.records_apart = False  # the loader's record_apart
         self.reasons: list[str] = []  # why the running sampling of a known family is recorded
         self.watch = remote.watch if remote else inside.Watch(own)
-        for name in _public_methods(type(own)):
-            vars(own)[name] = types.MethodType(self._divert(type(own), name), own)
-        vars(own).update(_apply=lambda *args, **kwargs: own, __deepcopy__=_refuse_copy)  # ComfyUI moves no weights
-        vars(model).update({ATTRIBUTE: self, "extra_conds": self._divert_extra_conds(model)}, __deepcopy__=_refuse_copy)
+        self._code = remote.code if remote else provenance.CodeWatch(self.watch.classes)
+        self._patched_by_loader = provenance.find_patched_modules(own)
+        self._model, self._own = weakref.ref(model), own
+        for name in entries.list_public_methods(type(own)):
+            entries.divert(own, name, self._make_runner(name), is_weak=False)
+        entries.attach(own, "_apply", lambda module, *args, **kwargs: module)  # ComfyUI moves no weights
+        entries.divert(model, "extra_conds", self._run_extra_conds)
+        vars(own).update(__deepcopy__=_refuse_copy)
+        vars(model).update({ATTRIBUTE: self}, __deepcopy__=_refuse_copy)
         self.watch.accept()
 
     @property
@@ -90,42 +93,57 @@ class Forms:
                 raise refusal from None
             raise
 
-    def _divert(self, cls: type, name: str) -> Method:
-        """Returns the replacement of a method of the diffusion model."""
+    def find_replaced_code(self, patcher: Any) -> list[str]:
+        """Names the replacements that the watch of the module tree cannot see."""
+        model = patcher.model
+        if model is not self._model() or speed.uncompiled(model.diffusion_model) is not self._own:
+            return ["the replaced diffusion model"]
+        found = self._patched_by_loader + self._code.find_replaced()
+        if self.remote is not None and self.remote.preparers and is_patched(patcher, "extra_conds"):
+            found.append("the replaced extra_conds")  # it would get text that the cluster has yet to prepare
+        return inside.shorten(found)
+
+    def may_combine_rows(self, patcher: Any) -> bool:
+        """Returns whether replaced code sees the batch, so that its rows and conditions must stay together."""
+        return bool(self.find_replaced_code(patcher)) or is_patched(patcher, "apply_model", "_apply_model")
+
+    def _make_runner(self, name: str) -> entries.Runner:
+        """Returns the runner for a method of the diffusion model."""
+        if name in CACHE_METHODS:
+            return lambda *args, **kwargs: CACHE_METHODS[name]
         hand_written = self.remote.substitute(name) if self.remote else None
 
-        @functools.wraps(getattr(cls, name))
-        def method(own: torch.nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        def run(method: Any, /, *args: Any, **kwargs: Any) -> Any:
             if recording.is_recording():
-                return getattr(cls, name)(own, *args, **kwargs)
+                return method(*args, **kwargs)
             if self.deployment is None or self.form == HAND_WRITTEN or (name == "forward" and not self.is_recording):
                 if hand_written is None:
                     raise refuse.refusal([f"a direct call of the model's method {name}"])
+                if method.__self__ is not self._own:
+                    raise refuse.refusal(["a copy of the diffusion model"])
                 return hand_written(*args, **kwargs)
-            return self.record(getattr(cls, name), own, *args, **kwargs)
+            with self._merging_loaded_patches():
+                return self.record(method, *args, **kwargs)
 
-        return not_compiled(shown(method))
+        return not_compiled(shown(run))
 
-    def _divert_extra_conds(self, model: Any) -> Method:
-        """Returns a BaseModel's extra_conds. Some run a part of the diffusion model, such as a text adapter."""
-        owner, own = weakref.ref(model), type(model).extra_conds
-        is_marked = self.remote is not None and self.remote.info.get("connected_text_width")
-        marking = inputs.marking_connected_text(model, self.remote.info) if self.remote and is_marked else None
+    @contextlib.contextmanager
+    def _merging_loaded_patches(self) -> Iterator[None]:
+        """Applies the LoRAs for a call outside a sampling. Loading a MODEL of a known family does not merge them."""
+        patcher = None if self.is_recording else find_patcher(self._model())
+        with contextlib.ExitStack() as stack:
+            if patcher is not None and self.merger is not None:
+                stack.callback(self.merger.restore)
+                self.merger.apply(patcher)
+            yield
 
-        @shown
-        def extra_conds(**kwargs: Any) -> Any:
-            if self.is_recording:
-                return self.record(own, owner(), **kwargs)
-            with self.using(HAND_WRITTEN):
-                return marking(**kwargs) if marking else own(owner(), **kwargs)
-
-        return extra_conds
-
-
-def _public_methods(cls: type) -> set[str]:
-    """Returns the names of the methods through which other code may compute with a module's weights."""
-    own = {name for c in cls.__mro__ for name in vars(c)} - set(dir(torch.nn.Module))
-    return {"forward", *(n for n in own if not n.startswith("_") and inspect.isfunction(inspect.getattr_static(cls, n)))}
+    @shown
+    def _run_extra_conds(self, method: Method, /, **kwargs: Any) -> Any:
+        """Some BaseModels run a part of the diffusion model there, such as a text adapter."""
+        if self.is_recording or self.remote is None:
+            return self.record(method, **kwargs)
+        with self.using(HAND_WRITTEN):
+            return {**method(**kwargs), **inputs.mark_connected_text(self.remote.info, kwargs)}
 
 
 @shown

@@ -10,15 +10,13 @@ coordinator is older.
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable
 from typing import Any
 
 import comfy.conds
 import torch
 
 from . import refuse
-from .errors import ClusterError, shown
+from .errors import ClusterError
 
 CONNECTED = "connected_context"  # LTX-2's input for text that has passed the connectors
 CONNECTED_FLAG = "distorch_connected_text"  # the condition that marks such text
@@ -50,34 +48,23 @@ def missing_pooled(info: dict[str, Any], tensors: dict[str, torch.Tensor]) -> di
     return {"y": torch.zeros(1, int(declared(info)["y"]["dims"][-1]))}
 
 
-def marking_connected_text(model: Any, info: dict[str, Any]) -> Callable[..., dict[str, Any]]:
-    """Returns an extra_conds method for an LTX-2 BaseModel that marks connected text.
+def mark_connected_text(info: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
+    """Returns the conditions that mark LTX-2's connected text. given has the arguments of extra_conds.
 
     ComfyUI runs the connectors unless the text has their output's width and lacks the option
-    unprocessed_ltxav_embeds. The forward does not see that option, so a condition carries
-    the decision. The method holds the model weakly, because the model holds the method.
+    unprocessed_ltxav_embeds. The forward does not see that option, so a condition carries the decision.
     """
-    owner, has_connectors = weakref.ref(model), CONNECTED in declared(info)
-
-    @shown
-    def extra_conds(**kwargs: Any) -> dict[str, Any]:
-        base: Any = owner()
-        conditions: dict[str, Any] = type(base).extra_conds(base, **kwargs)
-        text = kwargs.get("cross_attn")
-        if text is None:
-            return conditions
-        connected = text.shape[-1] == info["connected_text_width"] and not kwargs.get("unprocessed_ltxav_embeds")
-        if not connected and not has_connectors:
-            raise ClusterError(
-                f"distorch: {info.get('name')} has no text connectors, and the text encoder did not apply them; "
-                "choose a checkpoint that includes the connectors, or a text encoder that runs them",
-                "unsupported",
-            )
-        if connected and has_connectors:
-            conditions[CONNECTED_FLAG] = comfy.conds.CONDConstant(True)
-        return conditions
-
-    return extra_conds
+    text, has_connectors = given.get("cross_attn"), CONNECTED in declared(info)
+    if text is None or not info.get("connected_text_width"):
+        return {}
+    connected = text.shape[-1] == info["connected_text_width"] and not given.get("unprocessed_ltxav_embeds")
+    if not connected and not has_connectors:
+        raise ClusterError(
+            f"distorch: {info.get('name')} has no text connectors, and the text encoder did not apply them; "
+            "choose a checkpoint that includes the connectors, or a text encoder that runs them",
+            "unsupported",
+        )
+    return {CONNECTED_FLAG: comfy.conds.CONDConstant(True)} if connected and has_connectors else {}
 
 
 def rename_connected_text(conditions: dict[str, Any]) -> dict[str, Any]:

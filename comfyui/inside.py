@@ -9,19 +9,28 @@ A tree without weights is built on PyTorch's device `meta`, for a cluster that c
 from __future__ import annotations
 
 import copy
+import dataclasses
 import functools
 import inspect
+import operator
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 
 import torch
 
 from . import refuse, speed
 from .errors import ClusterError, for_comfyui, shown
+from .recording.tensors import Remote
 
 SAID = 3  # changes that a refusal names
 DEVICE = torch.Tensor.device.__get__
 # Attributes that change in every sampling, and that only a local forward reads.
 UNWATCHED = ("training", "current_patcher")
+CLASS = "__class__"
+STRUCTURE = (CLASS, "_modules", "_forward_hooks", "_forward_pre_hooks")  # a model's own forward changes none of these
+MAX_COMPARED_ELEMENTS = 16  # of a weight whose values are in ComfyUI
+
+_value_of = operator.attrgetter("_value")  # of a Remote. Assigning to its data changes it.
 
 
 class Weight(torch.Tensor):
@@ -60,7 +69,7 @@ def _called(name: str, module, args):
 
 
 class Watch:
-    """Notices changes in the modules of a model."""
+    """Notices changes in the modules of a model: their classes, attributes, settings objects and weights."""
 
     def __init__(self, root: torch.nn.Module):
         self._root = root
@@ -70,20 +79,36 @@ class Watch:
     def accept(self):
         """Takes the present state as the unchanged one."""
         self._parts = list(self._root.named_modules())
+        self._helpers = [
+            (f"{name}.{key}".lstrip("."), v) for name, m in self._parts for key, v in vars(m).items() if _is_helper(v)
+        ]
+        self._objects = [m for _, m in self._parts + self._helpers]
+        self.classes = list(map(type, self._objects))
+        weights = {(name, key): t for name, m in self._parts for key, t in m._parameters.items()}
+        self._remote = {at: t for at, t in weights.items() if type(t) is Remote}
+        self._small = {at: t for at, t in weights.items() if _is_small(t)}
+        self._weights = self._read_weights()
         self._was = dict(self._now())
         # The same once more, to be compared in a millisecond: attributes and the
         # containers among them, which are changed in place.
-        attributes = [vars(m) for _, m in self._parts]
+        attributes = list(map(vars, self._objects))
         self._live = attributes[1:] + [v for a in attributes for v in a.values() if isinstance(v, (dict, list, set))]
         self._copies = [copy.copy(v) for v in self._live]
         self._root_copy = self._root_attributes()
 
     def accept_changes(self):
-        """Does the same as accept, but takes only a millisecond if nothing has changed."""
-        if not self._is_unchanged():
+        """Accepts the values that a forward has cached in the modules, unless a node has changed their code too."""
+        if self._is_unchanged():
+            return
+        if not any(name in STRUCTURE or callable(value) for (_, name), value in self.changes().items()):
             self.accept()
 
+    def _read_weights(self) -> list:
+        return [*map(_value_of, self._remote.values()), *(repr(t.tolist()) for t in self._small.values())]
+
     def _is_unchanged(self) -> bool:
+        if list(map(type, self._objects)) != self.classes or self._read_weights() != self._weights:
+            return False
         try:
             return self._live == self._copies and self._root_attributes() == self._root_copy
         except (RuntimeError, ClusterError):  # a tensor was replaced, and tensors without memory cannot be compared
@@ -93,7 +118,9 @@ class Watch:
         return {key: value for key, value in vars(self._root).items() if key not in UNWATCHED}
 
     def _now(self) -> Iterator[tuple[tuple[str, str], object]]:
-        for name, module in self._parts:
+        yield from zip([*self._remote, *self._small], map(_content, self._read_weights()))
+        for name, module in self._parts + self._helpers:
+            yield (name, CLASS), _content(type(module))
             for key, value in vars(module).items():
                 if key not in UNWATCHED:
                     yield (name, key), _content(value)
@@ -132,8 +159,24 @@ class Watch:
 
 def named(changes: dict[tuple[str, str], object]) -> list[str]:
     """What a refusal says of changes."""
-    names = [f"the changed {attribute.strip('_')} of {part or 'the model'}" for part, attribute in changes]
+    return shorten([f"the changed {attribute.strip('_')} of {part or 'the model'}" for part, attribute in changes])
+
+
+def shorten(names: list[str]) -> list[str]:
+    """Returns the first few names, and the number of the others."""
     return names[:SAID] + ([f"{len(names) - SAID} more changes"] if len(names) > SAID else [])
+
+
+def _is_helper(value) -> bool:
+    """Returns whether an attribute is an object with settings of the model, such as FLUX's params or a patchifier."""
+    if not hasattr(value, "__dict__") or isinstance(value, (type, dict, torch.nn.Module)):
+        return False
+    is_settings = dataclasses.is_dataclass(value) or isinstance(value, SimpleNamespace)
+    return is_settings or type(value).__module__.startswith("comfy.ldm")
+
+
+def _is_small(t) -> bool:
+    return type(t) is torch.nn.Parameter and not t.is_meta and t.numel() <= MAX_COMPARED_ELEMENTS
 
 
 def _content(value):

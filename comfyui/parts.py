@@ -10,16 +10,15 @@ modules, so every node that takes such an object works with it.
 from __future__ import annotations
 
 import functools
-import inspect
 import logging
-import weakref
-from typing import Any, Callable
+from typing import Any
 
 import comfy.model_management
 import torch
 
-from . import merging, recording
+from . import entries, merging, recording, vae_batches
 from .deferred import loops, prefetch
+from .entries import Runner
 from .errors import NeedsLocalModel, for_comfyui, shown
 from .part_patcher import MERGER, PartPatcher, refuse_weights
 from .recording import loading
@@ -27,7 +26,8 @@ from .recording.deployment import Deployment, NoRoom
 
 log = logging.getLogger("distorch")
 
-Runner = Callable[..., Any]  # calls its first argument with the others, and returns real tensors
+# Nodes also call submodules, such as a VAE's decoder or a text encoder's clip_l.transformer.
+WRAPPED_DEPTH = 2
 
 
 def connect_clip(clip: Any, deployment: Deployment) -> None:
@@ -47,13 +47,13 @@ def connect_vae(vae: Any, deployment: Deployment) -> None:
 
     @shown
     def decode(self: Any, samples_in: Any, *args: Any, **kwargs: Any) -> Any:
-        if prefetch.is_rehearsing():
-            return loops.run_batch(self, stock.decode, samples_in, *args, **kwargs)
-        with loading.assuming_memory(functools.partial(_largest_memory, deployment)):  # for the size of a video's tiles
-            return loops.run_batch(self, stock.decode, samples_in, *args, **kwargs)
+        # The memory decides the size of a video's tiles.
+        with loading.assuming_memory(functools.partial(vae_batches.largest_memory, deployment)):
+            return vae_batches.run(deployment, self, stock, "decode", samples_in, *args, **kwargs)
 
+    @shown
     def encode(self: Any, pixel_samples: Any, *args: Any, **kwargs: Any) -> Any:
-        return loops.run_batch(self, stock.encode, pixel_samples, *args, **kwargs)
+        return vae_batches.run(deployment, self, stock, "encode", pixel_samples, *args, **kwargs)
 
     def tiled(name: str) -> Runner:
         return lambda self, *args, **kwargs: loops.run_passes(self, getattr(stock, name), *args, **kwargs)
@@ -119,7 +119,7 @@ def connect_model_patch(patcher: Any, deployment: Deployment) -> None:
         )
     _adopt(patcher, deployment, comfy.model_management.get_torch_device())
     for module in patcher.model.modules():
-        _wrap_methods(module, functools.partial(_join_or_run, deployment))
+        _wrap_methods(module, functools.partial(_join_or_run, deployment), depth=0)
 
 
 def _is_placed(deployment: Deployment) -> bool:
@@ -135,18 +135,13 @@ def _adopt(patcher: Any, deployment: Deployment, device: torch.device | None = N
         patcher.load_device = device
 
 
-def _wrap_methods(module: torch.nn.Module, run: Runner) -> None:
-    """Sends forward, and the public methods that a module's classes add to torch.nn.Module, through a runner."""
-    for name in dir(type(module)):
-        is_entry = name == "forward" or not (name.startswith("_") or hasattr(torch.nn.Module, name))
-        if is_entry and inspect.isfunction(inspect.getattr_static(module, name)):
-            _wrap_method(module, name, run)
-
-
-def _wrap_method(owner: Any, name: str, run: Runner) -> None:
-    # A strong reference would be a cycle, which ComfyUI reports as a leaked model.
-    method = weakref.WeakMethod(getattr(owner, name))
-    setattr(owner, name, lambda *args, **kwargs: run(method(), *args, **kwargs))
+def _wrap_methods(module: torch.nn.Module, run: Runner, depth: int = WRAPPED_DEPTH) -> None:
+    """Sends the public methods of a module, and of its submodules down to a depth, through a runner."""
+    is_container = type(module).__module__ == torch.nn.ModuleList.__module__  # its other methods compute nothing
+    for name in ["forward"] if is_container else entries.list_public_methods(type(module)):
+        entries.divert(module, name, run)
+    for child in module.children() if depth else ():
+        _wrap_methods(child, run, depth - 1)
 
 
 @shown
@@ -161,14 +156,11 @@ def _join_or_run(deployment: Deployment, function: Any, /, *args: Any, **kwargs:
 @shown
 def _run_or_tile(deployment: Deployment, function: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Reports a graph that fits nowhere as ComfyUI's out-of-memory error, after which ComfyUI uses smaller tiles."""
+    if not recording.is_recording():
+        vae_batches.note_call(deployment, args)
     try:
         return prefetch.call(deployment, function, *args, **kwargs)
     except NoRoom as e:
         log.info("distorch: %s", e)
+        vae_batches.note_call(deployment, args, fits=False)
         raise for_comfyui(e, comfy.model_management.OOM_EXCEPTION) from None
-
-
-def _largest_memory(deployment: Deployment) -> int:
-    """Returns the bytes of the cluster's largest GPU, or of its largest CPU if it has no GPU."""
-    devices = loading.list_devices(deployment.target.cluster)
-    return int(max(((d["kind"] != "cpu", d["memory"]) for d in devices), default=(False, 0))[1])

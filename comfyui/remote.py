@@ -21,10 +21,11 @@ import weakref
 import torch
 
 import comfy.model_management
-from comfy.patcher_extension import WrapperExecutor
+from comfy.patcher_extension import WrapperExecutor, WrappersMP
 
 from . import cluster as clusters
 from . import easycache, inputs, inside, interrupt, late, lora, outcome, precision, refuse, released, replicas, speed, wire
+from . import entries, provenance
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable
 
@@ -44,8 +45,6 @@ WITHOUT_GUIDANCE = "without_guidance"
 PADDING = "context_padding"  # rows of the text that are padding, of models that look at them
 TOKEN_STEP = 64  # text lengths above it are rounded up, so that the next text needs no other plan
 PIXEL_STEP = 16
-# Methods that manage Qwen-Image 2.1's local K/V cache, and their results. The cluster has its own cache.
-CACHE_METHODS = {"reset_prefix_cache": None, "can_cache_prefix": False}
 
 not_compiled = getattr(getattr(torch, "compiler", None), "disable", lambda f: f)
 
@@ -65,6 +64,7 @@ class Run:
         self._branches, self._steps = {}, {}
         self._heard, self._news = set(), []
         self.notices: list[str] = []  # all news of the run
+        self.raw_texts: list[torch.Tensor] = []  # that ComfyUI takes for prepared ones
         self.outcome = outcome.Outcome()
         self.routing = replicas.Routing()
         self._rows: dict[int, int] = {}  # the batch row of each branch
@@ -174,6 +174,9 @@ class RemoteModel:
     def __init__(self, target, info: dict, dtype: torch.dtype, own: torch.nn.Module):
         self.target, self.info, self.dtype, self.own = target, info, dtype, own
         self.watch = inside.Watch(own)
+        # The methods that ComfyUI calls once for each text, and that are part of the cluster's graph.
+        self.preparers = [n for n in entries.list_public_methods(type(own)) if n != "forward" and self.substitute(n)]
+        self.code = provenance.CodeWatch(self.watch.classes, self.preparers)
         self.run: Run | None = None
         self.intercept = None  # replaces _gather while it is set
         self.interrupts, self.digests = Interrupts(), lora.Digests()
@@ -191,10 +194,26 @@ class RemoteModel:
         if name in (self.info.get("prepares") or ()) or (
             name == inputs.PREPARE_TEXT and self.info.get("connected_text_width")
         ):
-            return lambda text, *args, **kwargs: text  # the cluster's part of the model does it
-        if name in CACHE_METHODS:
-            return lambda *args, **kwargs: CACHE_METHODS[name]
+            return self._defer_preparation
         return {"forward": self.forward, "preprocess_conds": self.preprocess_conds}.get(name)
+
+    def _defer_preparation(self, text, *args, **kwargs):
+        """Returns a text unchanged, because the cluster's graph prepares it."""
+        if self.run is not None:
+            self.run.raw_texts.append(text)
+        return text
+
+    def _find_edited_text(self, text, patcher, options: dict) -> list[str]:
+        """Names a wrapper's change of the text. The cluster would apply it before the preparation instead of after."""
+        raw = self.run.raw_texts if self.run is not None else []
+        if not raw or patcher is None or not torch.is_tensor(text):
+            return []
+        wrappers = (options.get("wrappers") or {}).get(WrappersMP.APPLY_MODEL) or {}
+        is_wrapped = any(wrappers.values()) or "model_function_wrapper" in patcher.model_options
+        if not is_wrapped and not is_patched(patcher, "apply_model", "_apply_model"):
+            return []
+        is_raw = all(any(torch.equal(row, known.to(row)) for t in raw for known in t) for row in text)
+        return [] if is_raw else ["a wrapper that changes the prepared text"]
 
     def forward(self, x=None, timestep=None, context=None, control=None, transformer_options=None, **conditions):
         latents, times = several(x), several(timestep)
@@ -204,8 +223,10 @@ class RemoteModel:
                 [f"a call that does not come from a sampler (this is a {name} model, and the node expects another architecture)"]
             )
         options = transformer_options or {}
-        patcher = self.owner().current_patcher
+        patcher = find_patcher(self.owner())
         found = refuse.in_options(options) + (refuse.in_patcher(patcher) if patcher is not None else [])
+        found += inside.shorten(self.code.find_replaced())
+        found += self._find_edited_text(conditions.get("txt_states", context), patcher, options)
         refuse.check(found + inside.named(self.watch.changes()) + (["ControlNet"] if control is not None else []))
         wrappers = easycache.wrappers(options) if easycache.runs_wrappers(self.own) else []
         executor = WrapperExecutor.new_class_executor(self._send, self.own, wrappers)
@@ -217,7 +238,7 @@ class RemoteModel:
             self.interrupts.started.set()
         if context is not None:
             conditions["context"] = context
-        latents, patcher = several(x), self.owner().current_patcher
+        latents, patcher = several(x), find_patcher(self.owner())
         rows = self._rows(latents, several(timestep), conditions, options)
         loras = [(self.digests.of(r), r) for r in (patcher.loras if patcher is not None else ())]
         run = self.run
@@ -233,6 +254,7 @@ class RemoteModel:
         what comes of it with every step. The cluster does that itself: they stay as they are,
         the references as cells, one after another. unprocessed is the inverse.
         """
+        self._defer_preparation(context)
         if not ref_latents:
             return context, None
         n = max(t.shape[0] for t in (context, *ref_latents))
@@ -588,6 +610,24 @@ def end(cluster, run: Run):
             pass
 
     threading.Thread(target=tell, name="distorch-end", daemon=True).start()
+
+
+def find_patcher(model):
+    """Returns the patcher whose patches a BaseModel has now: the sampling one, the loaded one, or None."""
+    if getattr(model, "current_patcher", None) is not None:
+        return model.current_patcher
+    return next((p for p in comfy.model_management.loaded_models() if p is not None and p.model is model), None)
+
+
+def is_patched(patcher, *names: str) -> bool:
+    """Returns whether a node pack has replaced one of these methods of a patcher's BaseModel, in any way."""
+    model = patcher.model
+    return any(
+        name in patcher.object_patches
+        or entries.is_replaced(model, name)
+        or provenance.is_foreign(getattr(type(model), name, None))
+        for name in names
+    )
 
 
 def several(value) -> list:

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from .. import entries
 from ..recording.deployment import Deployment
 from ..recording.overrides import override
 from . import prefetch
@@ -49,9 +50,14 @@ def _install() -> None:
 
 
 def _find_deployment(owner: Any) -> Deployment | None:
-    """Returns the deployment of a VAE or an upscale model, and None for a local one or any other object."""
+    """Returns the deployment of a VAE or an upscale model, and None for a local one or any other object.
+
+    It also returns None if a node has replaced a method of the model, because a rehearsal would run that code twice.
+    """
     module = getattr(getattr(owner, "patcher", None), "model", None)
-    return _deployments.get(module) if isinstance(module, torch.nn.Module) else None
+    if not isinstance(module, torch.nn.Module) or module not in _deployments:
+        return None
+    return None if owner.patcher.object_patches or entries.has_replaced_method(module) else _deployments[module]
 
 
 def _run_loop(deployment: Deployment, loop: Callable[[], Any], probes: list[Probe]) -> Any:
@@ -64,13 +70,11 @@ def _run_loop(deployment: Deployment, loop: Callable[[], Any], probes: list[Prob
 
 
 def run_batch(vae: Any, method: Callable, batch: torch.Tensor, /, *args: Any, **kwargs: Any) -> Any:
-    """Calls VAE.decode or VAE.encode, which compute one image at a time."""
+    """Calls VAE.decode or VAE.encode for a batch of independent images."""
     run = functools.partial(_call_with_batch, vae, method, args, kwargs)
     deployment = _find_deployment(vae)
-    if deployment is None or not _may_rehearse(method) or type(batch) is not torch.Tensor or len(batch) < 2:
+    if deployment is None or not may_rehearse(method) or type(batch) is not torch.Tensor:
         return run(batch)
-    if method.__name__ == "encode" and batch.dim() < 5 and vae.latent_dim == 3 and not getattr(vae, "not_video", False):
-        return run(batch)  # the images are the frames of one video
     probes = [Probe(functools.partial(run, image)) for image in batch.split(1)]
     return _run_loop(deployment, functools.partial(run, batch), probes)
 
@@ -83,12 +87,12 @@ def run_passes(vae: Any, method: Callable, /, *args: Any, **kwargs: Any) -> Any:
     """Calls one of TILED_METHODS. The first tiles of a pass are sent while the previous pass ends."""
     run = functools.partial(method, vae, *args, **kwargs)
     deployment = _find_deployment(vae)
-    if deployment is None or not _may_rehearse(method):
+    if deployment is None or not may_rehearse(method):
         return run()
     return _run_loop(deployment, run, [Probe(run)])
 
 
-def _may_rehearse(function: Callable) -> bool:
+def may_rehearse(function: Callable) -> bool:
     """Returns whether a function is ComfyUI's own. If it is not, a rehearsal ends here."""
     if is_comfyui_code(function):
         return True
@@ -100,8 +104,8 @@ def _may_rehearse(function: Callable) -> bool:
 def _scale_tiled(original: Callable, samples: torch.Tensor, function: Callable, *args: Any, **kwargs: Any) -> Any:
     """Replaces comfy.utils.tiled_scale_multidim."""
     run = functools.partial(original, samples, function, *args, **kwargs)
-    deployment = _find_deployment_in_closure(function) if _may_rehearse(function) else None
-    if deployment is None or not _may_rehearse(inspect.unwrap(original)):
+    deployment = _find_deployment_in_closure(function) if may_rehearse(function) else None
+    if deployment is None or not may_rehearse(inspect.unwrap(original)):
         return run()
     list_tiles = functools.partial(_list_tiles, run, function)
     if prefetch.is_rehearsing():

@@ -16,7 +16,7 @@ from comfy import image_vae
 from local_forwards import LocalForwards
 from test_recorder import OTHER_DEVICE, noise
 
-from comfyui import parts, recording
+from comfyui import parts, recording, vae_batches
 from comfyui.deferred import loops, pacing, prefetch
 from comfyui.recording import deferral
 
@@ -84,7 +84,7 @@ async def get_output_data(prompt_id, unique_id, obj, input_data_all):
 class Parts(unittest.TestCase):
     def setUp(self):
         self.enterContext(torch.inference_mode())
-        self.enterContext(mock.patch.object(parts, "_largest_memory", return_value=1 << 30))
+        self.enterContext(mock.patch.object(vae_batches, "largest_memory", return_value=1 << 30))
         self.cluster = LocalForwards(self)
         self.weight = self.cluster.backend.weights("vae", {"weight": WEIGHT})["weight"]
         mm.interrupted.clear()

@@ -10,14 +10,16 @@ from . import model_management, model_patcher, utils
 
 class VAE:
     latent_dim = 2
+    bytes_per_row = 1 << 20
 
     def __init__(self, module):
         self.first_stage_model, self.pbar = module, None
         self.patcher = model_patcher.ModelPatcher(module, torch.device("cpu"), torch.device("cpu"))
 
     def decode(self, samples_in):
+        rows = max(1, self.patcher.get_free_memory(None) // self.bytes_per_row)
         try:
-            return torch.cat([self.first_stage_model.decode(image) for image in samples_in.split(1)])
+            return torch.cat([self.first_stage_model.decode(image) for image in samples_in.split(rows)])
         except model_management.OOM_EXCEPTION:
             pass
         return self.decode_tiled_(samples_in)

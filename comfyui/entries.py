@@ -1,0 +1,110 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Intercepts the methods of one PyTorch module, without changing its class.
+
+An entry is an attribute of the instance that passes a call to a runner. It hides the class's method, so it looks that
+method up in every call. A node pack can therefore replace the method or the class at any time.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import types
+import weakref
+from typing import Any, Callable
+
+import torch
+
+Method = Callable[..., Any]
+Runner = Callable[..., Any]  # receives the bound method of the module's class, and then the call's arguments
+
+_MODULE_NAMES = frozenset(dir(torch.nn.Module)) - {"forward"}
+_functions: weakref.WeakSet[Method] = weakref.WeakSet()  # of all entries. functools.wraps would copy a mark.
+
+
+class _WeakMethod:
+    """A bound method without a reference cycle. ComfyUI reports a model in a cycle as leaked."""
+
+    def __init__(self, function: Method, module: Any) -> None:
+        self.__func__, self.__name__, self._module = function, function.__name__, weakref.ref(module)
+
+    @property
+    def __self__(self) -> Any:
+        return self._module()
+
+    @property
+    def __signature__(self) -> inspect.Signature:
+        return inspect.signature(types.MethodType(self.__func__, self))
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.__func__(self._module(), *args, **kwargs)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _WeakMethod:
+        return _WeakMethod(self.__func__, memo.get(id(self.__self__), self.__self__))
+
+
+def list_public_methods(cls: type) -> list[str]:
+    """Returns the names of the methods through which other code may compute with a module's weights."""
+    members = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
+    return [n for n in sorted(members.keys() - _MODULE_NAMES) if n[0] != "_" and inspect.isfunction(members[n])]
+
+
+def is_entry(value: Any) -> bool:
+    return type(value) in (types.MethodType, _WeakMethod) and value.__func__ in _functions
+
+
+def is_replaced(module: Any, name: str) -> bool:
+    """Returns whether a node has replaced a method on this instance."""
+    value, method = vars(module).get(name), getattr(type(module), name, None)
+    if not callable(value) or not callable(method) or is_entry(value):
+        return False
+    # ComfyUI undoes an object patch by assigning the bound method.
+    return getattr(value, "__func__", None) is not method or getattr(value, "__self__", None) is not module
+
+
+def has_replaced_method(module: Any) -> bool:
+    return any(is_replaced(module, name) for name, value in vars(module).items() if callable(value))
+
+
+def divert(module: Any, name: str, run: Runner, is_weak: bool = True) -> None:
+    """Sends the calls of a method through a runner. A method that is replaced on the instance stays as it is."""
+    if not is_replaced(module, name):
+        attach(module, name, _make_entry(getattr(type(module), name), name, run), is_weak)
+
+
+def attach(module: Any, name: str, function: Method, is_weak: bool = True) -> None:
+    """Makes a function a method of one module and of its copies."""
+    _functions.update((function, _reduce))
+    vars(module)[name] = _WeakMethod(function, module) if is_weak else types.MethodType(function, module)
+    vars(module)["__reduce_ex__"] = _WeakMethod(_reduce, module)
+
+
+def _make_entry(original: Method, name: str, run: Runner) -> Method:
+    suspended: set[int] = set()  # ids of the modules in which a replacement is running
+
+    def call_replacement(module: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Suspends the entry. The replacement may have saved it as the old method, and may also call itself."""
+        hidden = {name: vars(module).pop(name)} if is_entry(vars(module).get(name)) else {}
+        suspended.add(id(module))
+        try:
+            return getattr(type(module), name)(module, *args, **kwargs)
+        finally:
+            suspended.discard(id(module))
+            if name not in vars(module):
+                vars(module).update(hidden)
+
+    @functools.wraps(original)
+    def entry(module: Any, /, *args: Any, **kwargs: Any) -> Any:
+        is_original = getattr(type(module), name) is original or id(module) in suspended
+        return run(types.MethodType(original if is_original else call_replacement, module), *args, **kwargs)
+
+    return entry
+
+
+def _reduce(module: Any, protocol: int) -> tuple[Any, ...]:
+    """Serves copy.copy and copy.deepcopy. A copy's entries would otherwise call the original module."""
+    twin = object.__new__(type(module))
+    state = {name: type(v)(v.__func__, twin) if is_entry(v) else v for name, v in vars(module).items()}
+    return lambda: twin, (), state

@@ -1,0 +1,215 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the code of a model that a node pack has replaced, in ComfyUI's classes or in its Python modules.
+
+The search starts at the model's forward and follows the names in the bytecode. Code counts as replaced if another
+pack's file defines it, or if it differs from the code at the time of loading. Code that the model cannot reach, such
+as a sampler or another family's blocks, does not count. Nor does ComfyUI's memory management.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import os
+import sys
+import types
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import comfy.utils
+import torch
+
+from . import speed
+
+COMFYUI, DISTORCH, TORCH, LIBRARY, PACK = "ComfyUI", "distorch", "PyTorch", "library", "pack"  # origins of a file
+# Prefixes of the Python modules whose functions are part of a model's formula.
+FORMULA_MODULES = ("comfy.ldm", "comfy.ops", "comfy.rmsnorm", "comfy.taesd", "torch.nn")
+MEMORY_FUNCTIONS = frozenset(("cast_bias_weight", "uncast_bias_weight", "run_every_op"))  # in comfy.ops
+ATTENTION = "comfy.ldm.modules.attention"
+MAX_WRAPPERS = 16  # around one function
+
+_IGNORED_METHODS = frozenset(dir(torch.nn.Module)) - {"forward", "__call__"}
+# The embedded Python of ComfyUI's Windows build names these files without a folder.
+_STANDARD_WRAPPERS = ("contextlib.py", "functools.py")
+
+Slot = tuple[Any, str]  # a class or a Python module, and the name of an attribute
+
+
+def is_foreign(value: Any, is_method: bool = False) -> bool:
+    """Returns whether another pack defines a callable, or a function that it wraps.
+
+    ComfyUI imports functions from libraries, but no library except PyTorch defines the methods of its classes.
+    """
+    origins = {_find_origin(_find_file(layer)) for layer in _unwrap(value)} if callable(value) else set()
+    return PACK in origins or is_method and LIBRARY in origins
+
+
+def changes_formula(function: Any) -> bool:
+    """Returns whether a function is another pack's, and not a known dense attention kernel."""
+    return is_foreign(function) and getattr(function, "__qualname__", "") not in speed.KJNODES_KERNELS
+
+
+def find_patched_modules(root: torch.nn.Module) -> list[str]:
+    """Names the modules that have another pack's code as an attribute or as a hook."""
+    return [
+        f"the patched module {name or 'at the top'}"
+        for name, m in root.named_modules()
+        if any(map(changes_formula, filter(callable, vars(m).values())))
+        or any(map(is_foreign, (*m._forward_hooks.values(), *m._forward_pre_hooks.values())))
+    ]
+
+
+class CodeWatch:
+    """Watches the code that the classes of a model can reach. It holds no module of the model."""
+
+    def __init__(self, classes: Iterable[type], methods: Iterable[str] = ()) -> None:
+        """methods names the entry points beside forward."""
+        classes = list(dict.fromkeys(classes))
+        self._slots = _Search(classes, {"forward", "__call__", *methods}).run()
+        self._owners, self._names = [owner for owner, _ in self._slots], [name for _, name in self._slots]
+        values = [getattr(*slot) for slot in self._slots]
+        self._functions = [f for v in values for f in _unwrap(v) if isinstance(f, types.FunctionType)]
+        # A slot that is replaced already has no baseline, so restoring it is no change.
+        self._loaded = {s: _normalise(v) for s, v in zip(self._slots, values) if not _has_foreign_code(s)}
+        built = [(c, "__init__") for c in classes if issubclass(c, torch.nn.Module)]
+        self._constructors = [s for s in built if s[0].__module__.startswith("comfy.ldm") and _has_foreign_code(s)]
+        self._latest: tuple[object, list[str]] = None, []  # the slots' values and code, and the result for them
+
+    def find_replaced(self) -> list[str]:
+        """Names the replaced code. While nothing changes, it only compares references."""
+        values = list(map(getattr, self._owners, self._names, itertools.repeat(None)))
+        state = values, [f.__code__ for f in self._functions]
+        if not _is_equal(state, self._latest[0]):
+            replaced = self._constructors + [slot for slot in self._slots if self._is_replaced(slot)]
+            self._latest = state, [f"the replaced {owner.__name__}.{name}" for owner, name in replaced]
+        return self._latest[1]
+
+    def _is_replaced(self, slot: Slot) -> bool:
+        now = _normalise(getattr(*slot, None))
+        return _has_foreign_code(slot) or not _is_equal([now], [self._loaded.get(slot, now)])
+
+
+class _Search:
+    """A reachability search by name. A name in any reached function reaches that attribute of every class."""
+
+    def __init__(self, classes: list[type], names: set[str]) -> None:
+        self._classes, self._names = dict.fromkeys(classes), names
+        self._slots: dict[Slot, None] = {}
+        self._followed: set[types.FunctionType] = set()
+
+    def run(self) -> list[Slot]:
+        size = None
+        while size != (size := (len(self._classes), len(self._names))):
+            for cls in list(self._classes):
+                self._visit_class(cls)
+        return sorted(self._slots, key=lambda slot: (slot[0].__name__, slot[1]))
+
+    def _visit_class(self, cls: type) -> None:
+        for base in cls.__mro__:
+            for name in (vars(base).keys() & self._names) - _IGNORED_METHODS:
+                self._slots[cls, name] = self._slots[base, name] = None  # super() reaches the base's method
+                if base is not torch.nn.Module:
+                    self._follow(getattr(base, name))
+
+    def _follow(self, value: Any) -> None:
+        for function in _unwrap(_normalise(value)):
+            if not isinstance(function, types.FunctionType) or function in self._followed:
+                continue
+            self._followed.add(function)
+            names = set(_list_names(function.__code__)) - MEMORY_FUNCTIONS
+            module = sys.modules.get(function.__globals__.get("__name__", ""))
+            if module is not None and module is not torch.nn.functional:
+                self._names |= {name for name in names if not name.startswith("__")}
+                self._visit_module(module, names, set())
+
+    def _visit_module(self, module: types.ModuleType, names: set[str], seen: set[types.ModuleType]) -> None:
+        """Visits the global variables with these names, and chains such as comfy.ldm.common_dit.rms_norm."""
+        seen.add(module)
+        for name in vars(module).keys() & names:
+            value = vars(module)[name]
+            if isinstance(value, types.ModuleType):
+                if value not in seen and value.__name__.partition(".")[0] in ("comfy", "torch"):
+                    self._visit_module(value, names, seen)
+            elif callable(value) and module.__name__.startswith(FORMULA_MODULES):
+                self._slots[module, name] = None
+                if not str(getattr(value, "__module__", "")).startswith(FORMULA_MODULES):
+                    continue
+                if not isinstance(value, type):
+                    self._follow(value)
+                elif value.__module__.startswith("comfy.ldm"):
+                    self._classes[value] = None
+
+
+def _has_foreign_code(slot: Slot) -> bool:
+    value = getattr(*slot, None)
+    return is_foreign(value, is_method=True) if isinstance(slot[0], type) else changes_formula(value)
+
+
+def _normalise(value: Any) -> Any:
+    """Removes the differences that keep the formula: torch.compile, this pack's overrides and the attention kernel."""
+    if not isinstance(value, types.FunctionType):
+        return value
+    value = speed.uncompiled(value)
+    while hasattr(value, "__wrapped__") and _find_origin(_find_file(value)) == DISTORCH:
+        value = value.__wrapped__
+    if speed.kernel_name(value) and not changes_formula(value):
+        return getattr(sys.modules.get(ATTENTION), "attention_pytorch", value)
+    return value
+
+
+def _is_equal(a: object, b: object) -> bool:
+    with contextlib.suppress(RuntimeError, ValueError):  # tensors and arrays have no truth value
+        return a == b
+    return False
+
+
+def _list_names(code: types.CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _list_names(constant)
+
+
+def _unwrap(value: Any) -> Iterator[Any]:
+    """Yields a callable and the functions that it wraps."""
+    for _ in range(MAX_WRAPPERS):
+        if isinstance(value, types.MethodType):
+            value = value.__func__
+        elif isinstance(value, functools.partial):
+            value = value.func
+        elif callable(value):
+            yield value
+            value = getattr(value, "__dict__", {}).get("__wrapped__")
+        else:
+            return
+
+
+def _find_file(value: Any) -> str:
+    """Returns the file that defines a function, a class or the class of an object. It is "" for built-in code."""
+    if isinstance(value, types.FunctionType):
+        return value.__code__.co_filename
+    name = (value if isinstance(value, type) else type(value)).__module__
+    return getattr(sys.modules.get(name), "__file__", None) or ""
+
+
+@functools.lru_cache(1 << 10)
+def _find_origin(file: str) -> str:
+    """Python's own code counts as PyTorch's. Code that was compiled from a string counts as a pack's."""
+    if not file or file.startswith("<"):
+        return PACK if file and not file.startswith("<frozen") else TORCH
+    path = os.path.realpath(file)
+    for origin, sibling in ((DISTORCH, __file__), (COMFYUI, comfy.utils.__file__), (TORCH, torch.__file__)):
+        if _is_beside(path, sibling):
+            return origin
+    folders = set(path.split(os.sep))
+    if folders & {"site-packages", "dist-packages"}:
+        return PACK if "custom_nodes" in folders else LIBRARY
+    return TORCH if file in _STANDARD_WRAPPERS or _is_beside(path, os.__file__) else PACK
+
+
+def _is_beside(path: str, file: str) -> bool:
+    """Returns whether a path is in or below the folder of a file."""
+    return path.startswith(os.path.join(os.path.dirname(os.path.realpath(file)), ""))
