@@ -87,7 +87,7 @@ class Loader:
     @shown
     def load(self, **inputs: Any) -> tuple[Any, ...]:
         files = self.find_files(inputs)
-        with loading.loading(nodes.CLUSTER, nodes.DTYPES[inputs.get("dtype", "default")]):
+        with loading.loading(nodes.CLUSTER, nodes.DTYPES[inputs.get("dtype", "default")], wanted=placement(inputs)):
             loaded = self.build(files, inputs)
         self.attach(loaded, files, placement(inputs))
         return (loaded,)
@@ -276,14 +276,14 @@ class LoadCheckpoint(Loader):
         model = diffusion.load_file(nodes.CLUSTER, self.FOLDER, inputs[self.INPUT], options)
         model.forms.records_apart = inputs.get("record_apart", False)
         embeddings = folder_paths.get_folder_paths("embeddings")
-        with loading.loading(nodes.CLUSTER):
+        vae_wanted = nodes.wanted("default", 0, inputs.get("vae_allocation", ""))
+        with loading.loading(nodes.CLUSTER, wanted=vae_wanted):
             loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False)
         clip, vae = loaded[1:3]
         if clip is not None:
             wanted = nodes.wanted("default", 0, inputs.get("clip_allocation", ""))
             LoadCLIP().attach(clip, [file], wanted)
-        wanted = nodes.wanted("default", 0, inputs.get("vae_allocation", ""))
-        parts.connect_vae(vae, create_deployment("vae", file.header, wanted))
+        parts.connect_vae(vae, create_deployment("vae", file.header, vae_wanted))
         return model, clip, vae
 
 

@@ -14,15 +14,15 @@ from typing import Any, Callable
 
 import torch
 
-from .. import recording, wire
-from ..client import PATIENCE_SECONDS
+from .. import downloads, recording, wire
 from ..cluster import Cluster, lacks_route
 from ..errors import ClusterError
 from . import blobs
 from .api import WEIGHT_DTYPES
 
 MAX_SMALL_ELEMENTS = 16  # of a tensor that stays in ComfyUI, as in a header
-QUANTISATION_TENSORS = (".comfy_quant", "scaled_fp8")
+# Agents dequantise. With the last, a newer ComfyUI would choose an attention kernel by its own GPU.
+HIDDEN_TENSORS = (".comfy_quant", "scaled_fp8", ".comfy_attention.config")
 QUANTISATION_METADATA = "_quantization_metadata"
 OLD_COORDINATOR = "the coordinator is too old for this loader: update distorch on the cluster's machines"
 
@@ -103,7 +103,7 @@ class Reader:
         """Returns a file's state dict and metadata. Agents dequantise, so both describe a plain file."""
         if file.tensors is not None:
             return dict(file.tensors), None
-        entries = [e for e in file.header["tensors"] if not e["name"].endswith(QUANTISATION_TENSORS)]
+        entries = [e for e in file.header["tensors"] if not e["name"].endswith(HIDDEN_TENSORS)]
         names = _loader_names(file)
         tensors = {_rename(e["name"], names): self._tensor(file, e) for e in entries}
         metadata = {k: v for k, v in (file.header.get("metadata") or {}).items() if k != QUANTISATION_METADATA}
@@ -141,8 +141,7 @@ def _declare_quantised(file: File, entry: dict[str, Any], dtype: torch.dtype) ->
 
 
 def _download(cluster: Cluster, file: File, entry: dict[str, Any]) -> torch.Tensor:
-    route = "/v1/files/tensor?" + urllib.parse.urlencode({"id": file.id, "name": entry["name"]})
-    return _decode(file, entry, cluster.client().call("GET", route, timeout=120, patience=PATIENCE_SECONDS))
+    return downloads.read_tensor(cluster.client(), file.id, entry)
 
 
 def _decode(file: File, entry: dict[str, Any], data: bytes | bytearray) -> torch.Tensor:
