@@ -53,6 +53,8 @@ func embedded() ([]Module, error) {
 		"program",
 		"calls",
 		"pieces",
+		"gpu_rules",
+		"convolution",
 		"recorded_kernels",
 		"recorded",
 		"worker",
@@ -154,6 +156,9 @@ type helloDevice struct {
 	Lacks  string            `json:"lacks"`  // the architecture that this PyTorch has no code for
 	Shared bool              `json:"shared"` // its memory is the host's RAM
 	DTypes map[string]string `json:"dtypes"` // compute dtype to attention kernels
+
+	Emulated       []string `json:"emulated"`        // as engine.Device.EmulatedDTypes
+	RecordedSuffix string   `json:"recorded_suffix"` // as engine.Device.RecordedClassSuffix
 }
 
 // answer is any other message from the worker.

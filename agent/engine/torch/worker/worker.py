@@ -35,6 +35,7 @@ import torch  # noqa: E402: the agent is told when this fails
 import attention  # noqa: E402
 import calls  # noqa: E402
 import emulation  # noqa: E402
+import gpu_rules  # noqa: E402
 import driver  # noqa: E402
 import heap  # noqa: E402
 import int8  # noqa: E402
@@ -66,6 +67,7 @@ class Device:
     def __init__(self, name, kind, threads, pinned):
         self.id, self.kind, self.threads = name, kind, threads
         self.torch = torch.device(name)
+        self.rules = gpu_rules.find(kind, self.torch)
         self.streams = {"cuda": torch.cuda, "rocm": torch.cuda, "xpu": getattr(torch, "xpu", None)}.get(kind)
         self.complex = kind in ("cpu", "cuda", "rocm")
         self.pinned, self.backends = pinned, {}
@@ -128,7 +130,7 @@ class Device:
             most = int(getattr(torch.mps, "recommended_max_memory", int)())
             d["memory"] = most if most >> 30 else 0  # no Mac has so little: it is not known
         d["dtypes"] = {n: self.arithmetic(dtype) for n, dtype in program.DTYPES.items()}
-        return d
+        return {**d, **self.rules.describe()}
 
 
 def in_ram(kind, p):
@@ -722,7 +724,7 @@ class Worker:
             n = program.math.prod(shape)
             raw = src.part(start, stored.size(dtype, n))
             size = n * p.dtypes[i].itemsize
-            if stored.PLAIN.get(dtype) == p.dtypes[i] and scale == 1:
+            if stored.PACKED.get(dtype) == p.dtypes[i] and scale == 1:
                 last, last_plain = plain[-1] if last_plain == i - 1 else None, i
                 if last and offset - last[0] == start - last[1] and start >= last[1]:
                     last[2] = offset + size - last[0]
