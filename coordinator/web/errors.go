@@ -28,8 +28,11 @@ const (
 	CodeTimeout         Code = "timeout" // the request did not arrive in time
 	CodeConflict        Code = "conflict"
 	CodeMissingBlobs    Code = "missing_blobs"
-	CodeUnplaced        Code = "unplaced" // a recorded graph needs other weights or more memory than its deployment has
+	CodeUnplaced        Code = "unplaced"      // a recorded graph needs other weights or more memory than its deployment has
+	CodeOutOfMemory     Code = "out_of_memory" // a device ran out of memory while it computed a recorded graph
 	CodeTooLarge        Code = "too_large"
+	CodeQuotaExceeded   Code = "quota_exceeded"
+	CodeNoSpace         Code = "no_space" // on the coordinator's disk, or in its store of uploads
 	CodeCanceled        Code = "canceled"
 	CodeBusy            Code = "busy"
 	CodeUnavailable     Code = "unavailable"
@@ -53,10 +56,12 @@ func (c Code) Status() int {
 		return http.StatusNotFound
 	case CodeTimeout:
 		return http.StatusRequestTimeout
-	case CodeConflict, CodeMissingBlobs, CodeUnplaced:
+	case CodeConflict, CodeMissingBlobs, CodeUnplaced, CodeOutOfMemory:
 		return http.StatusConflict
 	case CodeTooLarge:
 		return http.StatusRequestEntityTooLarge
+	case CodeQuotaExceeded, CodeNoSpace:
+		return http.StatusInsufficientStorage
 	case CodeCanceled:
 		return statusCanceled
 	case CodeBusy:
