@@ -3,7 +3,7 @@
 
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
-from . import heap, input_copies, interrupt, loaders, lookahead, page
+from . import heap, input_copies, interrupt, loaders, lookahead, page, run_on_cluster
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .text import SaveConditioning
@@ -21,6 +21,7 @@ NODE_CLASS_MAPPINGS = {
     "DistorchDemoPicture": DemoPicture,
     "DistorchSend": Send,
     "DistorchReceive": Receive,
+    "DistorchRunOnCluster": run_on_cluster.RunOnCluster,
     **{name: node for name, (node, _) in loaders.NODES.items()},
 }
 
@@ -34,6 +35,7 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     "DistorchDemoPicture": "Demo Picture (distorch)",
     "DistorchSend": "Send (distorch)",
     "DistorchReceive": "Receive (distorch)",
+    "DistorchRunOnCluster": run_on_cluster.TITLE,
     **{name: title for name, (_, title) in loaders.NODES.items()},
 }
 

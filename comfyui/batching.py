@@ -202,6 +202,7 @@ class _Announcer:
 
     def __init__(self, deployment: Any) -> None:
         self._deployment = deployment
+        self.attach = getattr(deployment, "attach", contextlib.nullcontext)
 
     def compute(self, graph: recording.Graph) -> list[torch.Tensor]:
         self._deployment.expect(graph)

@@ -14,13 +14,14 @@ from typing import Any
 
 import torch
 
+from .. import wire
 from . import calls, recorder, tensors
 from .graph import Graph, Value, Weight
 from .recorder import Backend, Recorder
 from .refusal import Refused
 from .tensors import Remote
 
-WEIGHT_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+WEIGHT_DTYPES = (torch.float32, torch.bfloat16, torch.float16)  # agents convert between these when they load a weight
 # The causes of PyTorch's errors, by a part of their text. Without fullgraph, compiled code is recorded uncompiled.
 _CAUSES = {
     "Cannot access data pointer": tensors.ADDRESS,
@@ -37,8 +38,8 @@ def weight(
 
     fetch returns the real tensor. With it, Python can read small weights without a forward on the cluster.
     """
-    if dtype not in WEIGHT_DTYPES:
-        raise ValueError(f"weight {name} is declared as {dtype}; declare it as float32, bfloat16 or float16")
+    if dtype not in wire.FILE_NAMES:
+        raise ValueError(f"weight {name} is declared as {dtype}, which no file has; convert it to float32")
     of = calls.tensor_type(calls.contiguous_layout(shape, dtype), calls.CPU)
     with torch.inference_mode():
         return tensors.wrap(Value(of, Weight(file, name, fetch)), of)
@@ -46,7 +47,7 @@ def weight(
 
 def redeclare(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     """Returns a tensor in another dtype. For a weight or a view of one, the agent converts it once when loading."""
-    if tensor.dtype == dtype or dtype not in WEIGHT_DTYPES or type(tensor) is not Remote:
+    if tensor.dtype == dtype or not {dtype, tensor.dtype}.issubset(WEIGHT_DTYPES) or type(tensor) is not Remote:
         return tensor.to(dtype)
     root = tensors.root_of(tensor)
     if type(root.source) is not Weight or calls.NAMED[root.type.layout.dtype] != tensor.dtype:
@@ -133,7 +134,7 @@ def _record(
             results.append(t)
         return t
 
-    with _collector.paused():
+    with _collector.paused(), getattr(active.backend, "attach", contextlib.nullcontext)(active):
         tensors.map_tensors(lambda t: type(t) is Remote or active.note(t), (args, kwargs))
         out = tensors.map_tensors(pin, active.enter(function, *args, **kwargs))
         active.has_returned.set()

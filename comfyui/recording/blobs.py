@@ -9,21 +9,25 @@ import collections
 import functools
 import weakref
 import zlib
+from collections.abc import Callable
 from typing import Any
 
+import comfy.model_management
 import torch
 
-from .. import wire
+from .. import uploads, wire
 from ..client import Call, Client, digest
 from . import api, calls
 from .ahead import is_equal
-from .graph import Graph
+from .graph import Graph, Weight
 
 PREFIX = "blob:"  # of a brought file's name in a graph
 MAX_SMALL_ELEMENTS = 16  # of a brought tensor that stays in ComfyUI, where Python can read it
 MIN_KEPT_BYTES = 32 << 10  # smaller inputs cost less in the body than as blobs
 MAX_KEPT_BYTES = 152 << 20  # of one forward; the coordinator takes 160 MiB, padding included
 REMEMBERED_FORWARDS = 3  # of a branch, whose inputs are compared with the next one's
+# Small constant inputs are bundled from this count or size on. Fewer cost less in the body than a request for a blob.
+MIN_BUNDLED_INPUTS, MIN_BUNDLED_BYTES = 32, 64 << 10
 
 
 class Blob:
@@ -48,36 +52,87 @@ class Blob:
         return self.tensors[name]
 
 
-# Brought files by their name in graphs. The weights of a file keep it alive.
-_brought: weakref.WeakValueDictionary[str, Blob] = weakref.WeakValueDictionary()
-# The same files by _fingerprint. A file keeps its tensors alive, so their ids are not reused.
-_by_fingerprint: weakref.WeakValueDictionary[tuple[Any, ...], Blob] = weakref.WeakValueDictionary()
+class BroughtFile(uploads.WeightFile):
+    """A file of weights that this ComfyUI uploads. Its weights and their graphs keep it alive."""
+
+    def __init__(self, tensors: dict[str, torch.Tensor]):
+        super().__init__({name: t if t.dim() else t.view(1) for name, t in tensors.items()})
+        self.snapshots: list[object] = []  # of its tensors, which live as long as the file
+
+    @property
+    def name(self) -> str:
+        """The file's name in graphs."""
+        return PREFIX + self.digest
+
+    def read(self, name: str) -> torch.Tensor:
+        return self.tensors[name].cpu()
+
+    def describe(self, name: str) -> Weight:
+        return Weight(self.name, name, functools.partial(self.read, name))
+
+    def declare(self, name: str, dtype: torch.dtype | None = None) -> torch.Tensor:
+        """Returns a tensor of the file as a weight. Agents convert it to dtype when they load it."""
+        t = self.tensors[name]
+        return api.weight(self.name, name, t.shape, dtype or t.dtype, self.describe(name).fetch)
+
+
+Sender = Callable[[list[BroughtFile]], None]  # uploads files while it hashes them
+
+_brought: weakref.WeakValueDictionary[str, BroughtFile] = weakref.WeakValueDictionary()  # by name
+_by_fingerprint: weakref.WeakValueDictionary[tuple[Any, ...], BroughtFile] = weakref.WeakValueDictionary()
+
+
+def find_file(name: str) -> BroughtFile | None:
+    return _brought.get(name)
+
+
+def register(file: BroughtFile) -> BroughtFile:
+    """Returns the one object for a file's content. It gets these tensors, because older ones may be overwritten."""
+    known = _brought.setdefault(file.name, file)
+    known.tensors = file.tensors
+    return known
 
 
 def _fingerprint(tensors: dict[str, torch.Tensor]) -> tuple[Any, ...]:
-    """Returns a key that is equal for the same tensor objects, unless one has been changed in place.
+    """Returns a key that is equal for the same memory, unless it has been changed in place.
 
-    ComfyUI keeps a LoRA's tensors while its strength changes. Packing and hashing them again would take several times
-    as long as their CRC. Tensors of inference mode have no version counter.
+    ComfyUI keeps a LoRA's tensors while its strength changes. Hashing them again would take several times as long as
+    their CRC. Tensors of inference mode have no version counter.
     """
     crc = 0
-    for t in tensors.values():
-        crc = zlib.crc32(t.detach().to("cpu").contiguous().view(-1).view(torch.uint8).numpy().data, crc)
-    return (crc, *((name, id(t), t.dtype, t.shape) for name, t in tensors.items()))
+    for chunk in wire.iterate_data(tensors):
+        crc = zlib.crc32(chunk, crc)
+    return (crc, *((name, t.data_ptr(), t.dtype, t.shape) for name, t in tensors.items()))
+
+
+def make_files(tensors: dict[str, torch.Tensor], send: Sender | None = None) -> dict[str, BroughtFile]:
+    """Returns the file of each tensor. Without send, a file is uploaded before its first use."""
+    is_one_file = send is None and sum(t.nbytes for t in tensors.values()) <= uploads.MAX_FILE_BYTES
+    with calls.unrecorded():
+        files = {}
+        for part in [tensors] if is_one_file else uploads.split(tensors):
+            if send is not None:
+                comfy.model_management.throw_exception_if_processing_interrupted()
+            key, file = _fingerprint(part), BroughtFile(part)
+            files[key], file.known_digest = file, getattr(_by_fingerprint.get(key), "known_digest", "")
+        if send is not None:
+            send(list(files.values()))
+        files = {key: register(file) for key, file in files.items()}
+    _by_fingerprint.update(files)
+    return {name: file for file in files.values() for name in file.tensors}
 
 
 def bring(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Returns weights for real tensors, which become one file that is uploaded before its first use.
+    """Returns weights for real tensors, which are uploaded before their first use.
 
-    Small tensors, and those with a dtype that no weight has, are returned unchanged.
+    Small tensors are returned unchanged, unless others are integers. They are then likely to be scales, and a value is
+    merged only once if all its operands are weights.
     """
-    large = {k: t for k, t in tensors.items() if t.dtype in api.WEIGHT_DTYPES and t.numel() > MAX_SMALL_ELEMENTS}
-    with calls.unrecorded():
-        blob = _by_fingerprint.setdefault(_fingerprint(large), Blob(large))
-        file = PREFIX + blob.digest
-    blob = _brought.setdefault(file, blob)
-    weights = {k: api.weight(file, k, t.shape, t.dtype, functools.partial(blob.read, k)) for k, t in large.items()}
-    return {**tensors, **weights}
+    sendable = {k: t for k, t in tensors.items() if t.dtype in wire.FILE_NAMES and t.numel()}
+    large = {k: t for k, t in sendable.items() if t.numel() > MAX_SMALL_ELEMENTS}
+    files = make_files(large if all(t.is_floating_point() for t in large.values()) else sendable)
+    weights = {k: file.declare(k) for k, file in files.items()}
+    return {**tensors, **{k: w if tensors[k].dim() else w.view(()) for k, w in weights.items()}}
 
 
 class GraphBlob(Blob):
@@ -121,3 +176,26 @@ class KeptInputs:
                 budget -= given.data.numel()
         self._recent.appendleft(seen)
         return kept
+
+
+class BundledInputs:
+    """Collects the small inputs that have been constant in a branch's forwards in one blob, named by their indices."""
+
+    def __init__(self) -> None:
+        self._constant: dict[str, Blob] = {}  # by the digest of a recent graph
+
+    def choose(self, graph: Graph, kept: dict[int, Blob]) -> Blob | None:
+        """Returns the bundle of a forward, if it is worth one, and remembers the forward."""
+        before = self._constant.pop(graph.digest, None)
+        if before is None:
+            small = {str(i): given.data for i, given in enumerate(graph.inputs) if 0 < len(given.data) < MIN_KEPT_BYTES}
+        else:
+            small = {i: t for i, t in before.tensors.items() if is_equal(t, graph.inputs[int(i)].data)}
+        size = sum(map(len, small.values()))
+        if len(small) < MIN_BUNDLED_INPUTS and size < MIN_BUNDLED_BYTES:
+            small = {}
+        bundle = self._constant[graph.digest] = before if before and len(small) == len(before.tensors) else Blob(small)
+        if len(self._constant) > REMEMBERED_FORWARDS:
+            del self._constant[next(iter(self._constant))]
+        fits = size + sum(len(blob.read("data")) for blob in kept.values()) <= MAX_KEPT_BYTES
+        return bundle if before and small and fits else None

@@ -13,16 +13,18 @@ import threading
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
+import comfy.model_management
 import torch
 
-from .. import released, remote, sharing
+from .. import interrupt, released, remote, sharing, uploads
 from ..client import Call
 from ..cluster import Target
-from ..errors import ClusterError
-from . import blobs
+from ..errors import Cancelled, ClusterError
+from . import blobs, pack_weights
 from .ahead import ChangingInputs, FirstStepPredictor, Prediction, Predictor
 from .blobs import Blob, GraphBlob
 from .graph import Graph
+from .recorder import Recorder
 
 log = logging.getLogger("distorch")
 
@@ -34,7 +36,7 @@ _changing_inputs: ChangingInputs = {}  # shared by the predictors of all runs
 
 
 class NoRoom(ClusterError):
-    """A graph fits on no device of the cluster, or its inputs exceed the coordinator's limit."""
+    """A graph fits on no device of the cluster, ran out of memory on one, or has inputs above the coordinator's limit."""
 
 
 class RecordedTarget(Target):
@@ -46,6 +48,7 @@ class RecordedTarget(Target):
         self._graphs_lock = threading.Lock()
         self._graphs: dict[str, GraphBlob] = {}  # by Graph.digest, the most recently used last
         self._in_use: set[str] = set()  # those of the current run
+        self.takes_bundles: bool | None = None  # of inputs; None until the coordinator is asked in this run
 
     def remember(self, graph: Graph) -> GraphBlob:
         """Adds a graph to the next request for a deployment, and returns its blob."""
@@ -70,7 +73,7 @@ class RecordedTarget(Target):
 
     def end_run(self, run: remote.Run) -> None:
         with self._graphs_lock:
-            self._in_use = set()
+            self._in_use, self.takes_bundles = set(), None
         if run.forwards:
             self.cluster.last[self.part] = run.summary()
 
@@ -84,7 +87,8 @@ class RecordedTarget(Target):
         for attempts_left in reversed(range(4)):
             with self._graphs_lock:
                 graphs = list(self._graphs.values())
-            for blob in [b for g in graphs for b in (g, *g.brought)]:
+            uploads.send(client, [file for g in graphs for file in g.brought], call)
+            for blob in graphs:
                 blob.upload(client, call)
             try:
                 return super()._acquire(need, earlier, call, run, wanted)
@@ -104,17 +108,29 @@ class RecordedTarget(Target):
 class RecordedForward(remote.Request):
     """One forward of a recorded graph on its way."""
 
-    def __init__(self, target: RecordedTarget, run: remote.Run, branch: Hashable, graph: Graph, kept: dict[int, Blob]):
+    def __init__(
+        self,
+        target: RecordedTarget,
+        run: remote.Run,
+        branch: Hashable,
+        graph: Graph,
+        kept: dict[int, Blob],
+        bundle: Blob | None = None,
+    ):
         place = run.place(branch if isinstance(branch, int) else -1, branch, 0)
         super().__init__(target, target.cluster.client(), run, place)
-        self.graph, self.kept, self.blob = graph, kept, target.remember(graph)
+        self.graph, self.kept, self.bundle, self.blob = graph, kept, bundle, target.remember(graph)
         self.future = self.client.threads.submit(self.run)
+
+    def _read_limit(self, name: str) -> int:
+        """Returns a limit of the coordinator, or 0 if its version has no such limit."""
+        return int((self.client.get("/v1", call=self.call).get("limits") or {}).get(name) or 0)
 
     def _check_size(self) -> None:
         """Raises the coordinator's error for a body that is too large, before any placement or upload."""
         size = sum(given.data.numel() for i, given in enumerate(self.graph.inputs) if i not in self.kept)
         if size >= MIN_CHECKED_BYTES:
-            limit = (self.client.get("/v1", call=self.call).get("limits") or {}).get("forward_bytes")
+            limit = self._read_limit("forward_bytes")
             if limit and size > limit:
                 raise ClusterError(
                     f"the forward's inputs have {size >> 20} MiB, and the coordinator accepts {limit >> 20} MiB; "
@@ -126,7 +142,10 @@ class RecordedForward(remote.Request):
         self._check_size()
         name = self.target.ready({}, self.call, self.of.id, self.of.wanted)
         self.of.notify(self.target.notices)
-        for blob in (self.blob, *self.kept.values()):
+        if self.bundle is not None and self.target.takes_bundles is None:
+            self.target.takes_bundles = self._read_limit("bundled_inputs") > 0
+        self.bundle = self.bundle if self.target.takes_bundles else None
+        for blob in filter(None, (self.blob, self.bundle, *self.kept.values())):
             blob.upload(self.client, self.call)
         return name
 
@@ -140,6 +159,9 @@ class RecordedForward(remote.Request):
     def _ask(self, name: str) -> list[torch.Tensor]:
         body = {str(i): given.data for i, given in enumerate(self.graph.inputs) if i not in self.kept}
         metadata = {"graph": self.blob.digest, "kept": json.dumps({i: blob.digest for i, blob in self.kept.items()})}
+        if self.bundle is not None:
+            body = {i: data for i, data in body.items() if i not in self.bundle.tensors}
+            metadata["bundle"] = self.bundle.digest
         return self._post(f"/v1/deployments/{name}/recorded", body, metadata)
 
     def _read(self, tensors: dict[str, torch.Tensor]) -> list[torch.Tensor]:
@@ -154,15 +176,15 @@ class _History:
     """What the forwards of one branch of a run teach about the next one."""
 
     def __init__(self) -> None:
-        self.kept, self.predictor = blobs.KeptInputs(), Predictor(_changing_inputs)
+        self.kept, self.bundled, self.predictor = blobs.KeptInputs(), blobs.BundledInputs(), Predictor(_changing_inputs)
         self.has_stepped = False  # a forward has followed Deployment.begin_steps
 
 
 class _Sampling:
     """A run with several forwards."""
 
-    def __init__(self, run: remote.Run):
-        self.run = run
+    def __init__(self, run: remote.Run, weights: pack_weights.History):
+        self.run, self.weights = run, weights
         self.histories: dict[Hashable, _History] = collections.defaultdict(_History)
         self.first_steps: dict[Hashable, FirstStepPredictor] | None = None  # by branch; set by Deployment.begin_steps
 
@@ -205,6 +227,34 @@ class Branch:
             self._prediction = None
             self._cancel_ahead()
 
+    @contextlib.contextmanager
+    def attach(self, active: Recorder) -> Iterator[None]:
+        """Surrounds the Python of one recorded call, and lets its recorder find the weights of other packs."""
+        parent = self.parent
+        history = parent.sampling.weights if parent.sampling else pack_weights.History()
+        finder = pack_weights.Finder(active, history, self._upload, lambda: parent.target.drop_graphs(bool))
+        active.pack_weights = finder
+        try:
+            with parent.surround():
+                yield
+        finally:
+            active.pack_weights = None
+            finder.abandon()
+
+    def _upload(self, files: list[blobs.BroughtFile]) -> None:
+        """Uploads files of weights. It is cancelled in the same way as a forward."""
+        self._cancel_ahead()  # its graph lacks these files
+        client, call = self.parent.target.cluster.client(), Call()
+        try:
+            for _ in interrupt.until_done([client.threads.submit(uploads.send, client, files, call)]):
+                if self._stop is None:
+                    comfy.model_management.throw_exception_if_processing_interrupted()
+                elif self._stop.is_set():
+                    raise Cancelled("cancelled", "canceled")
+        except BaseException:
+            call.cancel()
+            raise
+
     def _send_ahead(self, graph: Graph) -> None:
         sampling = self.parent.sampling
         if sampling is not None and sampling.find_predictor(self.key).is_reliable:
@@ -216,8 +266,10 @@ class Branch:
             self._ahead = None
 
     def _send(self, graph: Graph, sampling: _Sampling) -> RecordedForward:
-        kept = sampling.histories[self.key].kept.choose(graph)
-        return RecordedForward(self.parent.target, sampling.run, self.key, graph, kept)
+        history = sampling.histories[self.key]
+        kept = history.kept.choose(graph)
+        bundle = history.bundled.choose(graph, kept)
+        return RecordedForward(self.parent.target, sampling.run, self.key, graph, kept, bundle)
 
     def compute(self, graph: Graph) -> list[torch.Tensor]:
         """Returns the bytes of a graph's outputs. It raises NoRoom if the graph fits nowhere."""
@@ -243,7 +295,7 @@ class Branch:
         try:
             return remote.gather([forward], [forward.future], self._stop)[0]
         except ClusterError as e:
-            is_too_large = e.details.get("feasible") is False or e.code == "too_large"
+            is_too_large = e.details.get("feasible") is False or e.code in ("too_large", "out_of_memory")
             if is_too_large or e.code == "bad_request":  # it would spoil the next request for a deployment
                 self.parent.target.drop_graphs(lambda blob: blob is forward.blob)
             if is_too_large:
@@ -301,6 +353,11 @@ class Deployment(Branch):
         self._first_steps: dict[Hashable, FirstStepPredictor] = {}  # for that setup, by branch
         # If set, recording.call returns intercept(backend, function, args, kwargs) for this deployment's branches.
         self.intercept: Callable[..., Any] | None = None
+        self.surround: Callable[[], Any] = contextlib.nullcontext  # makes a context for the Python of each call
+        self.next_history: pack_weights.History | None = None  # replaces the default of the next sampling
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Deployment:
+        return self  # a node may copy a VAE before it patches it
 
     def branch(self, key: Hashable, stop: threading.Event | None = None) -> Branch:
         """Returns a backend for another thread. key is equal in all steps: 0 is positive, 1 is negative.
@@ -313,7 +370,8 @@ class Deployment(Branch):
     def running(self, run: remote.Run, wanted: dict[str, Any] | None = None) -> Iterator[None]:
         """Makes the forwards inside it part of a run, which the caller ends. wanted replaces the loader's settings."""
         run.wanted = wanted or run.wanted
-        outer, self.sampling, self._has_started = self.sampling, _Sampling(run), False
+        history, self.next_history = self.next_history or pack_weights.History(moves_layers=True), None
+        outer, self.sampling, self._has_started = self.sampling, _Sampling(run, history), False
         try:
             yield
         finally:

@@ -70,6 +70,7 @@ class Graph(NamedTuple):
     inputs: list[Input]
     outputs: list[Layout]
     files: list[str]
+    sources: Sequence[Weight] = ()  # one of each file, which keeps a brought file alive
 
 
 def find_operations(outputs: Sequence[Value], since: int = 0) -> list[Operation]:
@@ -127,11 +128,12 @@ def build(outputs: Sequence[Value]) -> Graph:
     ops = find_operations(outputs)
     leaves = find_leaves(ops, outputs)
     files: dict[str, int] = {}
+    sources: dict[str, Weight] = {}
     weights: dict[tuple, int] = {}
     numbers: dict[Value, int] = {}
     for v in leaves:
         if type(source := v.source) is Weight:
-            layout = v.type.layout
+            layout, sources[source.file] = v.type.layout, source
             entry = files.setdefault(source.file, len(files)), source.name, layout.dtype, layout.shape
             numbers[v] = weights.setdefault(entry, len(weights))
     inputs = [v for v in leaves if type(v.source) is Input]
@@ -163,7 +165,8 @@ def build(outputs: Sequence[Value]) -> Graph:
         "outputs": [first[v.source[0]] + v.index if type(v.source) is tuple else numbers[v] for v in outputs],
     }
     text, digest = _encode(rest, list(texts))
-    return Graph(text, digest, [v.source for v in inputs], [v.type.layout for v in outputs], list(files))
+    layouts = [v.type.layout for v in outputs]
+    return Graph(text, digest, [v.source for v in inputs], layouts, list(files), list(sources.values()))
 
 
 def _encode(fields: dict[str, Any], call_texts: list[str]) -> tuple[bytes, str]:

@@ -149,6 +149,27 @@ class RecordedOnCluster(unittest.TestCase):
             want = torch.nn.functional.linear(x, self.local.last.weight + change)
         self.assertTrue(torch.equal(recording.call(backend, torch.nn.functional.linear, x, merged), want))
 
+    def test_an_adapter_is_not_sent_in_later_steps(self):
+        backend, run, client = self.deployment(), remote.Run(), self.cluster.client()
+        self.addCleanup(remote.end, self.cluster, run)
+        layers = [((noise(WIDTH, WIDTH, seed=i) / 16).half(), noise(WIDTH, seed=i)) for i in range(40)]
+
+        def adapted(model, x):
+            for weight, gate in layers:
+                x = torch.nn.functional.linear(x, weight.to(x)).tanh() + gate
+            return model.last(x)
+
+        with backend.running(run), torch.inference_mode():
+            for step in range(5):
+                if step == 4:  # the forward that is sent ahead has the old values
+                    layers[3][0].neg_(), layers[5][1].neg_()
+                x = noise(2, WIDTH, seed=step)
+                with unittest.mock.patch.object(client, "call", wraps=client.call) as call:
+                    self.assertTrue(torch.equal(recording.call(backend, adapted, self.model, x), adapted(self.local, x)))
+                if step in (2, 3):
+                    sent = [c.args[2] for c in call.call_args_list if c.args[0] in ("POST", "PUT")]
+                    self.assertLess(sum(map(len, sent)), 2 * x.nbytes)
+
     def test_faulty_graphs_do_not_spoil_the_next_one(self):
         backend, weight = self.deployment(), self.model.last.weight
         with self.assertRaises(deployment.NoRoom):

@@ -1,0 +1,206 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The weights of other packs, with a deployment that computes its graphs in this process."""
+
+import gc
+import json
+import types
+import unittest
+from unittest import mock
+
+import torch
+import torch.nn.functional as F
+from local_backend import LocalBackend
+from test_recorder import foreign_kernel, noise
+
+from comfyui import local_layers, module_copies, recording, remote
+from comfyui.cluster import Target
+from comfyui.errors import NeedsLocalModel
+from comfyui.recording import blobs, deployment, pack_weights, snapshots
+
+WIDTH = 64
+
+
+def matrix(seed):
+    return noise(WIDTH, WIDTH, seed=seed) / 8
+
+
+def layer(seed):
+    made = torch.nn.Linear(WIDTH, WIDTH)
+    made.load_state_dict({"weight": matrix(seed), "bias": noise(WIDTH, seed=seed)})
+    return made
+
+
+class Case(unittest.TestCase):
+    def setUp(self):
+        self.backend, self.uploaded = LocalBackend(), []  # the bytes of each upload
+        self.graphs, self.base = self.backend.graphs, matrix(0)
+        self.addCleanup(self.graphs.clear)
+        self.weight = self.backend.weights("file", {"w": self.base})["w"]
+        self.deployment = deployment.Deployment(Target(None, "model"), "diffusion")
+        self.deployment.compute = self.backend.compute
+        self.deployment._upload = self.upload
+        mode = torch.inference_mode()  # as in ComfyUI, where tensors have no version counter
+        mode.__enter__()
+        self.addCleanup(mode.__exit__, None, None, None)
+        gc.collect()
+
+    def upload(self, files):
+        self.uploaded.append(sum(t.nbytes for file in files for t in file.tensors.values()))
+
+    def sample(self, patch, between=lambda step: None, steps=3):
+        """Checks each step of a patch against the local result. patch takes the model's output and its real input."""
+        with self.deployment.running(remote.Run()):
+            for step in range(steps):
+                between(step)
+                x = noise(1, 2, WIDTH, seed=100 + step)
+                got = recording.call(self.deployment, lambda x: patch(F.linear(x, self.weight), x), x)
+                torch.testing.assert_close(got, patch(F.linear(x, self.base), x), rtol=0, atol=0)
+
+    def assert_only_x_is_sent(self):
+        self.assertEqual({len(graph.inputs) for graph in self.graphs}, {1})
+        self.assertEqual(len({graph.digest for graph in self.graphs}), 1)
+
+
+class Finding(Case):
+    def test_weights_are_uploaded_once(self):
+        w, half, fp8, bias = matrix(1), matrix(2).half(), matrix(3).to(torch.float8_e4m3fn), noise(WIDTH)
+        own, gate, wide = layer(4), torch.nn.Parameter(noise(WIDTH, seed=5)), noise(WIDTH, 2 * WIDTH)
+        quantised = (matrix(6) * 99).abs().to(torch.uint8)
+        cases = {
+            "product": (lambda h, x: h @ w, w.nbytes),
+            "read in two layouts": (lambda h, x: h @ w.T @ w, w.nbytes),
+            "columns": (lambda h, x: h @ wide[:, WIDTH:], wide.nbytes - 4 * WIDTH),
+            "plain bias": (lambda h, x: F.linear(h, w, bias), w.nbytes + bias.nbytes),
+            "cast": (lambda h, x: h @ half.to(h), half.nbytes),
+            "cast_to": (lambda h, x: h @ torch.empty_like(fp8, dtype=h.dtype).copy_(fp8), fp8.nbytes),
+            "dequantised": (lambda h, x: h @ (quantised.float() / 255 - 0.5), w.nbytes),
+            "parameter": (lambda h, x: h * gate[None], gate.nbytes),
+            "layer on a real input": (lambda h, x: h + own(x), w.nbytes + bias.nbytes),
+        }
+        for name, (patch, size) in cases.items():
+            with self.subTest(name):
+                self.graphs.clear(), self.uploaded.clear()
+                self.sample(patch), self.sample(patch)
+                self.assertEqual(self.uploaded, [size])
+                self.assert_only_x_is_sent()
+
+    def test_files_depend_only_on_the_content(self):
+        def find_files():
+            own = layer(1)
+            self.sample(lambda h, x: own(h), steps=1)
+            return self.graphs.pop().files
+
+        files = find_files()
+        self.assertIsNone(blobs.find_file(files[1]))  # the copies are freed with their last graph
+        self.assertEqual(find_files(), files)
+
+    def test_tensors_of_a_prompt_stay_inputs(self):
+        own = layer(1)
+
+        def make_patch(seed):
+            text, mask = noise(1, WIDTH, WIDTH, seed=seed), matrix(seed + 1)
+            return lambda h, x: h @ text[0].T @ own(text) + (h[0, 0] * mask).sum(0)
+
+        self.sample(make_patch(2)), self.sample(make_patch(4))
+        self.assertEqual((len(self.uploaded), len({graph.digest for graph in self.graphs})), (1, 1))
+
+    def test_a_whole_local_model_stays_in_comfyui(self):
+        own = layer(1)
+        self.sample(lambda h, x: h + local_layers._run_locally(type(own).forward, own, x))
+        self.assertEqual(self.uploaded, [])
+
+    def test_refused_layers_run_in_comfyui(self):
+        own = layer(1)
+        guider = mock.Mock(conds={}, model_patcher=types.SimpleNamespace(forms=self))
+        with self.assertLogs("distorch", "WARNING"):
+            local_layers.sample_or_fall_back(guider, lambda: self.sample(lambda h, x: h + foreign_kernel(own(x))))
+        self.assertEqual((self.uploaded, len(self.graphs)), ([], 3))
+
+    def test_a_quantised_patch_is_made_only_of_weights(self):
+        tensors = {"q": (matrix(1) * 99).abs().to(torch.uint8), "scale": torch.tensor(0.01)}
+        brought = blobs.bring(tensors)
+        got = recording.call(self.backend, lambda: self.weight + brought["q"].float() * brought["scale"])
+        self.assertTrue(torch.equal(got, self.base + tensors["q"].float() * tensors["scale"]))
+        self.assertEqual(self.graphs[0].inputs, [])
+
+    def test_small_constant_inputs_are_bundled_until_they_change(self):
+        gates, bundler = [noise(WIDTH, seed=i) for i in range(40)], blobs.BundledInputs()
+        self.sample(lambda h, x: sum(gates, h), lambda step: step == 3 and gates[0].neg_(), steps=4)
+        first, second, third, changed = (bundler.choose(graph, {}) for graph in self.graphs)
+        self.assertEqual((first, third, len(second.tensors), len(changed.tensors)), (None, second, 40, 39))
+
+
+class Changes(Case):
+    def test_one_changed_element_makes_a_weight_an_input(self):
+        w, own = matrix(1), layer(2)
+
+        def change(step):
+            if step >= 2:
+                w.numpy()[0, 1] += 1
+                own.weight.data[0, 1] += 1
+
+        self.sample(lambda h, x: own(h @ w), change, steps=5)
+        self.assertEqual([len(graph.inputs) for graph in self.graphs], [1, 1, 3, 3, 3])
+        self.sample(lambda h, x: own(h @ w))
+        self.assertEqual((len(self.uploaded), len(self.graphs[-1].inputs)), (2, 1))
+
+    def test_a_new_tensor_in_each_step_is_an_input(self):
+        state = {}
+        self.sample(lambda h, x: h @ state["w"], lambda step: state.update(w=matrix(1 + step)))
+        self.assertEqual(len(self.uploaded), 1)
+
+    def test_large_changed_weights_are_uploaded_again(self):
+        w = matrix(1)
+        with mock.patch.object(pack_weights, "MAX_CHANGING_BYTES", 0):
+            self.sample(lambda h, x: h @ w, lambda step: step == 2 and w.neg_(), steps=4)
+        self.assertEqual(self.uploaded, [w.nbytes] * 2)
+
+    def test_a_change_between_two_uses(self):
+        w = matrix(1)
+        self.sample(lambda h, x: h @ w.mul_(2) @ w.mul_(0.5))
+
+    def test_the_checksum_depends_on_order_and_signs(self):
+        w = matrix(1)
+        variants = (w, w.clone(), w.flip(0), -w, w.T.contiguous())
+        self.assertEqual(len({tuple(snapshots.compute_checksum(t)) for t in variants}), 4)
+
+
+class ModuleCopies(Case):
+    def copy(self, original):
+        copies = module_copies.Copies("MODEL")
+        made = copies.copy(original)
+        copies.upload(original, lambda module, t: t.dtype, self.upload)
+        self.deployment.surround = copies.redirecting
+        return made, copies
+
+    def test_files_share_the_memory_of_the_original(self):
+        original, x = torch.nn.Sequential(layer(1), layer(2)), noise(2, WIDTH)
+        original[1].weight = original[0].weight
+        made, _ = self.copy(original)
+        self.assertTrue(torch.equal(recording.call(self.deployment, made, x), original(x)))
+        self.assertEqual(len(json.loads(self.graphs[0].text)["weights"]), 3)
+        stored = blobs.find_file(self.graphs[0].files[0]).tensors
+        self.assertEqual(stored["0.weight"].data_ptr(), original[0].weight.data_ptr())
+
+    def test_a_captured_layer_has_the_patches_of_its_copy(self):
+        original, x = layer(1), noise(2, WIDTH)
+        made, _ = self.copy(original)
+        made.weight = torch.nn.Parameter(made.weight * 2, requires_grad=False)
+        got = recording.call(self.deployment, original, x)
+        self.assertTrue(torch.equal(got, F.linear(x, 2 * matrix(1), original.bias)))
+        self.assertTrue(torch.equal(original.weight, matrix(1)))
+
+    def test_a_write_into_the_original_is_refused(self):
+        original = layer(1)
+        _, copies = self.copy(original)
+        with self.assertRaisesRegex(NeedsLocalModel, "bias, which a node has changed"), copies.refusing_writes():
+            original.bias.mul_(2)
+
+    def test_a_tensor_subclass_is_refused_before_any_upload(self):
+        original = torch.nn.Sequential(layer(1))
+        original[0]._parameters["weight"] = matrix(1).as_subclass(type("PackedTensor", (torch.Tensor,), {}))
+        with self.assertRaisesRegex(NeedsLocalModel, "MODEL has the weight 0.weight of the tensor class PackedTensor"):
+            self.copy(original)
+        self.assertEqual(self.uploaded, [])
