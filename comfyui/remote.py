@@ -31,9 +31,8 @@ from .errors import Cancelled, ClusterError, Unreachable
 
 log = logging.getLogger("distorch")
 
-DEADLINE_SECONDS = (
-    300.0  # of one forward, and ten times its forecast: a plan may change meanwhile, and weights be loaded
-)
+DEADLINE_SECONDS = 300.0  # without progress, plus ten times the forecast. A new plan may have to load meanwhile.
+MAX_FORWARD_SECONDS = 1800.0  # up to which the coordinator extends the deadline of a forward that makes progress
 SILENCE_SECONDS = 60.0  # that the cluster may be late in keeping the deadline
 BUSY_SECONDS = 0.25  # until a forward that found no room asks again
 REMEMBERED = 16  # conditionings of which the digest is kept
@@ -486,7 +485,7 @@ class Request:
         """Sends the forward once, and returns what _read makes of the answer's tensors."""
         begin = time.monotonic()
         deadline = DEADLINE_SECONDS + 10 * self.of.forecast
-        self.end = begin + deadline + SILENCE_SECONDS
+        self.end = begin + max(deadline, MAX_FORWARD_SECONDS) + SILENCE_SECONDS
         common = {
             "run": self.of.id,
             "id": uuid.uuid4().hex,
@@ -499,6 +498,7 @@ class Request:
         def send(routed: dict, changed: dict, call: Call) -> tuple[dict, dict]:
             body = wire.pack(tensors, {**common, **metadata, **changed})
             headers = {"Content-Type": "application/octet-stream", **self.of.headers, **routed}
+            headers["Distorch-Deadline-From"] = "progress"
             return self.client.call("POST", path, body, headers, timeout, PATIENCE_SECONDS, call, wire.read)
 
         def repeat(routed: dict, branch: int, call: Call) -> tuple[dict, int]:
