@@ -23,7 +23,7 @@ from typing import Any, Callable
 import comfy.model_patcher
 import torch
 
-from .. import recording
+from .. import provenance, recording
 from ..cluster import Cluster
 from . import dtypes
 from .headers import File, Reader, path
@@ -300,9 +300,8 @@ def _pick_operations(original: Any, weight_dtype: Any, compute_dtype: Any, *args
 def _override_kernels() -> None:
     """Selects the forms of attention and convolution that PyTorch has on every device."""
     for name in ("optimized_attention", "optimized_attention_masked"):
-        override(ATTENTION, name, recording.is_recording, _pytorch_attention)
-    attention = functools.partial(_pytorch_attention, None)
-    override(ATTENTION, "optimized_attention_for_device", _is_loading_or_recording, returning(attention))
+        override(ATTENTION, name, recording.is_recording, _attend)
+    override(ATTENTION, "optimized_attention_for_device", _is_loading_or_recording, _choose_attention)
     override(MANAGEMENT, "xformers_enabled_vae", _is_loading, returning(False))
     override(MANAGEMENT, "pytorch_attention_enabled_vae", _is_loading, returning(True))
     override_flag("comfy.ops", "NVIDIA_MEMORY_CONV_BUG_WORKAROUND", lambda on: on and not recording.is_recording())
@@ -312,6 +311,15 @@ def _override_kernels() -> None:
     override("comfy.model_prefetch", "make_prefetch_queue", recording.is_recording, returning(None))
 
 
-def _pytorch_attention(original: Any, *args: Any, preferred_attention: Any = None, **kwargs: Any) -> torch.Tensor:
+def _choose_attention(original: Any, *args: Any, **kwargs: Any) -> Any:
+    return original(*args, **kwargs) if provenance.changes_formula(original) else _pytorch_attention
+
+
+def _attend(original: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+    """Keeps another node pack's replacement of ComfyUI's attention, unless it only selects a kernel."""
+    return (original if provenance.changes_formula(original) else _pytorch_attention)(*args, **kwargs)
+
+
+def _pytorch_attention(*args: Any, preferred_attention: Any = None, **kwargs: Any) -> torch.Tensor:
     """Calls PyTorch's attention. preferred_attention would replace it with a kernel of ComfyUI's own GPU."""
     return sys.modules[ATTENTION].attention_pytorch(*args, **kwargs)
