@@ -9,7 +9,7 @@ from typing import Any
 
 import comfy.model_patcher
 
-from . import merging, refuse
+from . import merging, refuse, vae_batches
 from .errors import ClusterError, NeedsLocalModel, shown
 
 MERGER = "distorch_merger"  # an attachment, which all clones of a patcher share
@@ -28,7 +28,7 @@ class PartPatcher(comfy.model_patcher.ModelPatcher):
     """The patcher of a module whose weights are on the cluster."""
 
     def get_free_memory(self, device: Any) -> int:
-        return 0  # so that a VAE takes one image at a time, whatever memory this ComfyUI has
+        return vae_batches.free_memory(self.attachments[MERGER].deployment)
 
     @shown
     def add_patches(self, patches: dict[Any, Any], *args: Any, **kwargs: Any) -> Any:

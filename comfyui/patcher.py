@@ -14,9 +14,10 @@ import comfy.model_patcher
 from comfy.patcher_extension import WrappersMP
 
 from . import batching, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
-from . import progress, speed, versions
+from . import local_layers, progress, speed, versions
 from .deferred import windows
 from .errors import ClusterError, NeedsLocalModel, shown
+from .recording import reading
 from .remote import RemoteModel, Run, end, tokens
 
 log = logging.getLogger("distorch")
@@ -232,7 +233,7 @@ def sampling(executor, *args, **kwargs):
     if state.deployment is None:
         state.refused = True
         raise refuse.Refusal(reasons, state.obstacle)
-    return sample_recorded(guider, lambda: executor(*args, **kwargs), list(dict.fromkeys(reasons)), headers)
+    return local_layers.sample_or_fall_back(guider, lambda: sample_recorded(guider, lambda: executor(*args, **kwargs), list(dict.fromkeys(reasons)), headers))
 
 
 def find_reasons(guider) -> list[str]:
@@ -240,6 +241,7 @@ def find_reasons(guider) -> list[str]:
     patcher, options = guider.model_patcher, guider.model_options
     found = refuse.in_conditions(guider.conds) + refuse.in_options(options.get("transformer_options") or {})
     found += refuse.in_patcher(patcher) + inside.named(patcher.forms.watch.changes())
+    found += patcher.forms.find_replaced_code(patcher)
     return found + (refuse.in_guidance(options) if patcher.forms.deployment is not None else [])
 
 
@@ -249,7 +251,7 @@ def sample_hand_written(guider, sample, headers: dict):
     run, outer = Run(least(guider.conds), headers), remote.run
     remote.run = run
     try:
-        with patcher.forms.using(forms.HAND_WRITTEN):
+        with patcher.forms.using(forms.HAND_WRITTEN), reading.forbidding_downloads():
             return sample_and_report(sample, run, remote.target, patcher.load_device, "hand-written graph")
     finally:
         remote.run = outer
@@ -263,6 +265,7 @@ def sample_recorded(guider, sample, reasons: list[str], headers: dict):
     is_changed = bool(state.watch.changes())
     injected = set(patcher.injections) - set(patcher.distorch_injected) - {bypass.KEY}
     state.is_modified = is_changed or bool(injected) or any(map(refuse.inside, patcher.object_patches))
+    state.is_modified |= state.may_combine_rows(patcher)
     state.reasons, state.is_first_step = reasons, True
     form = "recorded graph, because " + (f"of {', '.join(reasons)}" if reasons else "the model has no hand-written one")
     run = state.recorded_run = Run(headers=headers)

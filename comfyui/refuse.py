@@ -61,6 +61,10 @@ def weights_are_remote() -> ClusterError:
     return NeedsLocalModel(WEIGHTS)
 
 
+def cannot_copy() -> ClusterError:
+    return NeedsLocalModel(COPY)
+
+
 def check(found: list[str]):
     if found:
         raise refusal(found)
@@ -103,6 +107,8 @@ def in_options(options: dict) -> list[str]:
         found.append("block-sparse attention (Model Sparse Attention)")
     elif options.get(speed.OVERRIDE) and not speed.override_name(options[speed.OVERRIDE]):
         found.append(attention(options[speed.OVERRIDE]))
+    if options.get("stg_skip_self_attn"):
+        found.append("skipped self-attention (stg_skip_self_attn)")
     if rope(options.get("rope_options") or {}):
         found.append("changed rope positions (rope_options)")
     return found
@@ -142,6 +148,14 @@ def in_conditions(conditions: dict) -> list[str]:
 def hook(h) -> str:
     kind = getattr(h, "hook_type", None)
     return f"the hook {type(h).__name__}" + (f" ({getattr(kind, 'value', kind)})" if kind else "")
+
+
+def list_hooks(condition: dict) -> list:
+    return getattr(condition.get("hooks"), "hooks", None) or []
+
+
+def is_weight_hook(h) -> bool:
+    return getattr(getattr(h, "hook_type", None), "value", "") == "weight"
 
 
 def weight_hooks(hooks) -> list[str]:

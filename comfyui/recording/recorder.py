@@ -9,19 +9,20 @@ returns a Remote. The model's Python runs in every step, so its branches and cac
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from numbers import Number
 from typing import Any, Protocol
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from . import calls, graph, rewrites
+from . import calls, graph, reading, rewrites
 from .calls import Call, TensorType
 from .graph import Graph, Input, Macro, Value, Weight
 from .refusal import Refused
@@ -42,7 +43,7 @@ log = logging.getLogger("distorch")
 aten = torch.ops.aten
 
 MAX_READS = 2  # of values in the middle of one call; each is a round trip that downloads all live values
-MAX_WEIGHT_READ_BYTES = 1 << 20  # of the weights behind a value that Python reads
+MAX_CONSTANT_ELEMENTS = 16  # of a real tensor that may be part of a value that is made of weights
 RETURN_SECONDS = 5.0  # that a thread waits for another one to stop recording; that one may be waiting for it
 MAX_CACHED_CALLS = 1 << 14
 LARGE_STATE_BYTES = 8 << 20  # state that returns to ComfyUI is logged from this size
@@ -123,6 +124,7 @@ class _Storage:
 
 class _Thread(threading.local):
     recorder: Recorder | None = None
+    is_building_weights = False
 
 
 thread = _Thread()
@@ -131,6 +133,27 @@ thread = _Thread()
 def current() -> Recorder:
     """Returns the recorder of this thread's innermost call, or OUTSIDE."""
     return thread.recorder or OUTSIDE
+
+
+@contextlib.contextmanager
+def building_weights() -> Iterator[None]:
+    """Keeps the results of operations on weights remote in this thread, even if they have large real arguments.
+
+    The results are persistent, so they belong to no call.
+    """
+    outer = thread.recorder, thread.is_building_weights
+    thread.recorder, thread.is_building_weights = None, True
+    try:
+        with calls.unrecorded() if outer[0] else contextlib.nullcontext():
+            yield
+    finally:
+        thread.recorder, thread.is_building_weights = outer
+
+
+def _can_download(tensors: Sequence[torch.Tensor]) -> bool:
+    """Returns whether all Remotes among tensors can be read without a forward on the cluster."""
+    roots = [root_of(t) for t in tensors if type(t) is Remote]
+    return all(root.owner is None for root in roots) and reading.can_download(reading.find_weights(roots))
 
 
 class Recorder(TorchDispatchMode):
@@ -219,7 +242,13 @@ class Recorder(TorchDispatchMode):
             return self.dispatch(op, map_tensors(self._make_usable, args), map_tensors(self._make_usable, kwargs))
         call = chosen.get(tuple(key))
         if call is None:
-            call = rewrites.choose(op, args, kwargs, type_of)
+            try:
+                call = rewrites.choose(op, args, kwargs, type_of)
+            except Refused:
+                # In a forward, another pack's kernel may compute every layer, which would download the whole model.
+                if (self is OUTSIDE or op.namespace == "aten") and _can_download(tensors):
+                    return self.compute_from_values(op, args, kwargs)
+                raise
             remember(tuple(key), call)
         if not isinstance(call, Call):
             return call(self, op, args, kwargs)
@@ -229,6 +258,11 @@ class Recorder(TorchDispatchMode):
             for t in real:
                 self._take_over(t)
             return self.dispatch(op, args, kwargs)
+        if self is OUTSIDE and not call.writes and not thread.is_building_weights:
+            # A node combines its own data with a weight. The result may be a latent, which has to be real.
+            has_data = any(type(t) is not Remote and t.numel() > MAX_CONSTANT_ELEMENTS for t in tensors)
+            if has_data and _can_download(tensors):
+                return self.compute_from_values(op, args, kwargs)
         return self._record_mixed(call, tensors)
 
     def _is_pending(self, t: torch.Tensor) -> bool:
@@ -471,17 +505,13 @@ class Recorder(TorchDispatchMode):
         self.finish(*self.close())
 
     def _read_persistent(self, t: Remote, reason: str) -> torch.Tensor:
-        """Returns a value that is made of small weights. It is computed here if they can be downloaded."""
-        root = root_of(t)
-        leaves = graph.find_leaves(graph.find_operations([root]), [root])
-        weights = {(v.source.file, v.source.name): v for v in leaves if type(v.source) is Weight}
-        name = next(iter(weights))[1] if weights else ""
-        if sum(v.type.layout.bytes for v in weights.values()) > MAX_WEIGHT_READ_BYTES:
+        """Returns a value that is made of weights. It is computed here if they can be downloaded."""
+        weights = reading.find_weights([root_of(t)])
+        name = weights[0].source.name if weights else ""
+        if not reading.can_download(weights) and sum(v.type.layout.bytes for v in weights) > reading.MAX_SMALL_BYTES:
             raise Refused(f"code that reads the values of the weight {name} (by {reason})")
-        if all(v.source.fetch for v in weights.values()):
-            with calls.unrecorded():
-                (data,) = graph.evaluate(graph.build([root]), lambda *key: weights[key].source.fetch())
-                return t._type.layout.view(data.to(t.device).untyped_storage())
+        if all(v.source.fetch for v in weights):
+            return reading.compute(root_of(t), t._type, weights)
         if self is OUTSIDE:
             raise Refused(f"code that reads the values of the weight {name} (by {reason}) outside a model's forward")
         return self.read(self.pin(t), reason)

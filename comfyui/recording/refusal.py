@@ -13,16 +13,17 @@ from types import FrameType
 
 import torch
 
+from .. import culprit
 from ..errors import NeedsLocalModel
 
 _PACK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _TORCH = os.path.dirname(torch.__file__) + os.sep
-_OWN_FOLDERS = (_PACK, os.path.join(_PACK, "recording"), os.path.dirname(traceback.__file__))
+_OWN_FOLDERS = (_PACK, *(os.path.join(_PACK, name) for name in ("recording", "deferred", "lookahead")), os.path.dirname(traceback.__file__))
 _FIX = "remove the node that does this, or load the model with ComfyUI's own loader"
 
 
 class Refused(NeedsLocalModel):
-    """Names an operation that the cluster cannot compute, and the line that asked for it."""
+    """Names an operation that the cluster cannot compute, and the line and node that asked for it."""
 
     def __init__(self, what: str, frames: Iterable[tuple[FrameType, int]] | None = None):
         """frames are searched for the caller, innermost first. None means the current stack."""
@@ -32,9 +33,12 @@ class Refused(NeedsLocalModel):
 
 
 def _find_caller(frames: Iterable[tuple[FrameType, int]]) -> str:
-    """Returns the file and line of the first frame outside PyTorch, the standard library and this pack."""
-    for frame, line in frames:
-        path = frame.f_code.co_filename
-        if not path.startswith((_TORCH, "<frozen")) and os.path.dirname(os.path.abspath(path)) not in _OWN_FOLDERS:
-            return f"{path}, line {line}"
-    return "unknown caller"
+    """Returns the file, line and node of the first frame outside PyTorch, the standard library and this pack."""
+    places = [(frame.f_code.co_filename, line) for frame, line in frames if _is_foreign(frame.f_code.co_filename)]
+    place = f"{places[0][0]}, line {places[0][1]}" if places else "unknown caller"
+    node = culprit.describe([path for path, _ in places])
+    return f"{place}, of {node}" if node else place
+
+
+def _is_foreign(path: str) -> bool:
+    return not path.startswith((_TORCH, "<frozen")) and os.path.dirname(os.path.abspath(path)) not in _OWN_FOLDERS

@@ -317,7 +317,7 @@ class Weights(Case):
 
     def test_a_file_is_hashed_again_only_if_its_tensors_change(self):
         tensors = {"up": noise(8, 8, seed=4).t()}
-        with mock.patch.object(blobs, "digest", wraps=blobs.digest) as digest:
+        with mock.patch.object(blobs.uploads.hashlib, "sha256", wraps=blobs.uploads.hashlib.sha256) as digest:
             brought = [self.backend.bring(tensors), self.backend.bring(dict(tensors))]
             self.assertEqual(digest.call_count, 1)
             tensors["up"].neg_()

@@ -27,6 +27,7 @@ import patches
 import queue_ahead
 import report
 import sidebar_tab
+import simulated_gpu
 import speed_nodes
 import timing
 import workflows
@@ -646,6 +647,7 @@ ORDER = {
     Day: 120,
     farm.Farm: 70,
     differential.Differential: 90,
+    simulated_gpu.SimulatedGPU: 150,
     EveryClass: 1200,
 }
 
@@ -687,7 +689,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
-        sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = world
+        sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = simulated_gpu.SimulatedGPU.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:
             if a.write_workflows:

@@ -51,6 +51,9 @@ class ModelPatcher:
         n.wrappers = {k: {k1: w[:] for k1, w in v.items()} for k, v in self.wrappers.items()}
         return n
 
+    def get_free_memory(self, device):
+        return 0
+
     def model_size(self):
         return self.size
 

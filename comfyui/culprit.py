@@ -1,0 +1,47 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the node of the running prompt that is responsible for a refusal."""
+
+from __future__ import annotations
+
+import pathlib
+import sys
+from collections.abc import Sequence
+
+PACKS_FOLDER = "custom_nodes"
+
+
+def describe(paths: Sequence[str] = ()) -> str:
+    """Returns a text such as "node 7, FreeU", or "" if no prompt is running.
+
+    paths are the source files of a call stack, innermost first. A patch runs in a sampler's node, so the nodes that
+    share a file or a pack with the stack come before the running node.
+    """
+    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
+    running = list(getattr(getattr(server, "prompt_queue", None), "currently_running", {}).values())
+    if not running:
+        return ""
+    classes = {str(key): node.get("class_type", "") for key, node in running[0][2].items()}  # (number, id, nodes, ...)
+    files = {key: _find_source(name) for key, name in classes.items()}
+    current, found = str(getattr(server, "last_node_id", None)), []
+    for path in paths:
+        pack = _find_pack(path)
+        found = [key for key, file in files.items() if file == path]
+        found = found or [key for key, file in files.items() if pack and _find_pack(file) == pack]
+        if found:
+            break
+    if current in found or not found:
+        found = [current]
+    return " or ".join(f"node {key}, {classes[key]}" for key in found if key in classes)
+
+
+def _find_source(class_type: str) -> str:
+    cls = getattr(sys.modules.get("nodes"), "NODE_CLASS_MAPPINGS", {}).get(class_type)
+    return getattr(sys.modules.get(getattr(cls, "__module__", "")), "__file__", None) or ""
+
+
+def _find_pack(path: str) -> tuple[str, ...]:
+    """Returns the parts of the path of the custom node pack that has a file. It is empty for other files."""
+    parts = pathlib.PurePath(path).parts
+    return parts[: parts.index(PACKS_FOLDER) + 2] if PACKS_FOLDER in parts else ()

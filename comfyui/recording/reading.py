@@ -1,0 +1,79 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Downloads the weights behind a value that Python reads, and computes that value in this process."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+
+from . import calls, graph
+from .calls import TensorType
+from .graph import Value, Weight
+
+MAX_SMALL_BYTES = 1 << 20  # of the weights behind a value that may be read while downloads are forbidden
+MAX_CACHED_BYTES = 256 << 20  # of recent downloads, so that a patch may read a weight in every step
+
+Fetch = Callable[[], torch.Tensor]
+
+_lock = threading.Lock()  # guards _cache
+_cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = collections.OrderedDict()  # least recently used first
+_is_forbidden = False
+
+
+@contextlib.contextmanager
+def forbidding_downloads() -> Iterator[None]:
+    """Makes can_download false in all threads. A hand-written sampling uses it, because its modules lack the LoRAs."""
+    global _is_forbidden
+    outer, _is_forbidden = _is_forbidden, True
+    try:
+        yield
+    finally:
+        _is_forbidden = outer
+
+
+def find_weights(roots: Sequence[Value]) -> list[Value]:
+    """Returns the distinct weights that values are made of."""
+    leaves = graph.find_leaves(graph.find_operations(roots), roots)
+    return list({(v.source.file, v.source.name): v for v in leaves if type(v.source) is Weight}.values())
+
+
+def can_download(weights: Sequence[Value]) -> bool:
+    """Returns whether weights may be downloaded whatever their size."""
+    return not _is_forbidden and all(v.source.fetch for v in weights)
+
+
+def compute(root: Value, of: TensorType, weights: Sequence[Value]) -> torch.Tensor:
+    """Returns a new real tensor for a view of a root value. weights is the result of find_weights."""
+    with calls.unrecorded():
+        if type(root.source) is Weight:
+            assert root.source.fetch is not None
+            data = _download(root.source.fetch).to(calls.NAMED[root.type.layout.dtype]).contiguous()
+            start = of.layout.offset * calls.NAMED[of.layout.dtype].itemsize
+            span = data.view(-1).view(torch.uint8)[start : start + of.layout.bytes].to(of.device, copy=True)
+            return of.layout._replace(offset=0).view(span.untyped_storage())
+        fetches = {(v.source.file, v.source.name): v.source.fetch for v in weights}
+        (data,) = graph.evaluate(graph.build([root]), lambda file, name: _download(fetches[file, name]))
+        return of.layout.view(data.to(of.device).untyped_storage())
+
+
+def _download(fetch: Fetch) -> torch.Tensor:
+    """Returns a weight's values, which the caller must not change."""
+    key = weakref.ref(fetch)
+    with _lock:
+        if key in _cache:
+            _cache.move_to_end(key)
+            return _cache[key]
+    data = fetch().detach().to(calls.CPU)
+    with _lock:
+        _cache[key] = data
+        size = sum(t.nbytes for t in _cache.values())
+        while size > MAX_CACHED_BYTES:
+            size -= _cache.popitem(last=False)[1].nbytes
+    return data
