@@ -28,6 +28,7 @@ from ..cluster import Cluster
 from . import dtypes
 from .headers import File, Reader, path
 from .overrides import override, override_flag, override_method, returning
+from .recorder import building_weights
 
 __all__ = ["File", "assuming_memory", "install", "list_devices", "loading", "path"]
 
@@ -79,7 +80,7 @@ def loading(
     load, outer = _Load(cluster, dtype, allocate, wanted or {}), _thread.load
     _thread.load = load
     try:
-        with load:
+        with building_weights(), load:
             yield
     finally:
         _thread.load = outer
