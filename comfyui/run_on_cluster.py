@@ -19,7 +19,7 @@ import comfy.model_patcher
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import loaders, nodes, patcher, precision, refuse, speed, uploads
+from . import entries, loaders, nodes, patcher, precision, refuse, speed, uploads
 from .errors import ClusterError, NeedsLocalModel, shown
 from .module_copies import FP8_DTYPES, ChooseDtype, Copies
 from .part_patcher import PartPatcher
@@ -120,7 +120,7 @@ def _move_clip(source: Any, inputs: Inputs) -> Any:
     chosen = _read_dtype(inputs)
 
     def choose_dtype(module: torch.nn.Module, t: torch.Tensor) -> torch.dtype:
-        if t.dtype in FP8_DTYPES:  # as in recording/fp8.py
+        if t.dtype in FP8_DTYPES:  # a table keeps 16 bits, because few of its rows are read
             is_table = isinstance(module, torch.nn.Embedding) and getattr(module, "layout_type", None) is None
             return torch.bfloat16 if is_table else torch.float32
         is_cast = t.dtype in WEIGHT_DTYPES and hasattr(module, "comfy_cast_weights")
@@ -156,6 +156,9 @@ def _move_part(source: Any, label: str, attribute: str, choose_dtype: ChooseDtyp
     vars(result).update({name: copy.copy(value) for name, value in vars(source).items() if type(value) is dict})
     module = vars(result)[attribute] = copies.copy(original)
     deployment = _deploy(source.patcher, copies, original, choose_dtype, loader.PART, loaders.placement(inputs))
+    for name, method in vars(module).items():
+        if entries.is_replaced(module, name):  # it starts no recording, and may have captured the original
+            vars(module)[name] = copies.redirecting()(method)
     result.patcher = comfy.model_patcher.ModelPatcher(module, CPU, CPU, size=1)
     loader.connect(result, deployment)
     _copy_patches(source.patcher, result.patcher, copies)

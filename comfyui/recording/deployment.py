@@ -400,7 +400,7 @@ class Deployment(Branch):
         if setup != self._setup:
             self._setup, self._first_steps = setup, {}
         if self.sampling is not None:
-            self.sampling.first_steps = self._first_steps
+            self.sampling.first_steps, self.sampling.weights.is_stepping = self._first_steps, True
 
     def start_with(self, graph: Graph) -> None:
         """Forgets the previous sampling's graphs if this one begins differently, since its patches may differ."""

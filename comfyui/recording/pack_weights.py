@@ -65,6 +65,7 @@ class History:
     def __init__(self, moves_layers: bool = False):
         """With moves_layers, a layer is recorded even if its input is real, as that of a local ControlNet is."""
         self.moves_layers, self.has_moved_layers = moves_layers, False
+        self.is_stepping = False  # layers that prepare the conditioning run only once, so they are not moved
         self.keys: set[Hashable] = set()  # the id of each Parameter, and the type of each plain tensor
 
 
@@ -111,9 +112,9 @@ class Finder:
         name = op.overloadpacket.__name__
         if name not in _LAYERS and name not in ("matmul", "mm") or op.namespace != "aten":
             return None
-        if not self._history.moves_layers or _thread.computes_locally or op._schema.is_mutable:
+        if not (self._history.moves_layers and self._history.is_stepping) or _thread.computes_locally:
             return None
-        if any(type(t) not in _PLAIN_TYPES for t in calls.tensors_in(args)):
+        if op._schema.is_mutable or any(type(t) not in _PLAIN_TYPES for t in calls.tensors_in(args)):
             return None
         value = self._make_weight(args[1], name in _LAYERS and args[1].numel() > MAX_CONSTANT_ELEMENTS)
         if value is None:

@@ -52,6 +52,7 @@ class Case(unittest.TestCase):
     def sample(self, patch, between=lambda step: None, steps=3):
         """Checks each step of a patch against the local result. patch takes the model's output and its real input."""
         with self.deployment.running(remote.Run()):
+            self.deployment.begin_steps(None)
             for step in range(steps):
                 between(step)
                 x = noise(1, 2, WIDTH, seed=100 + step)
