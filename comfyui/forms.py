@@ -15,8 +15,10 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
+
 from . import entries, inputs, inside, provenance, recording, refuse, speed
-from .errors import ClusterError, NeedsLocalModel, shown
+from .errors import ClusterError, shown
 from .merging import Merger
 from .recording.deployment import Deployment, NoRoom
 from .remote import RemoteModel, Run, find_patcher, is_patched, not_compiled
@@ -56,7 +58,7 @@ class Forms:
         self._model, self._own = weakref.ref(model), own
         for name in entries.list_public_methods(type(own)):
             entries.divert(own, name, self._make_runner(name), is_weak=False)
-        entries.attach(own, "_apply", lambda module, *args, **kwargs: module)  # ComfyUI moves no weights
+        entries.attach(own, "_apply", _apply_dtype)
         entries.divert(model, "extra_conds", self._run_extra_conds)
         vars(own).update(__deepcopy__=_refuse_copy)
         vars(model).update({ATTRIBUTE: self}, __deepcopy__=_refuse_copy)
@@ -146,6 +148,19 @@ class Forms:
             return {**method(**kwargs), **inputs.mark_connected_text(self.remote.info, kwargs)}
 
 
+def _apply_dtype(module: torch.nn.Module, convert: Method, *args: Any, **kwargs: Any) -> torch.nn.Module:
+    """Replaces Module._apply, which serves to and half. It converts weights, but moves none to another device."""
+    dtype, other = (convert(torch.empty(0, dtype=d)).dtype for d in (torch.float32, torch.float16))
+    if dtype == other:  # a move keeps them different
+        for layer in module.modules():
+            for tensors in (layer._parameters, layer._buffers):
+                for name, t in tensors.items():
+                    if t is not None and t.is_floating_point() and t.dtype != dtype:
+                        is_parameter = tensors is layer._parameters
+                        tensors[name] = torch.nn.Parameter(t.to(dtype), False) if is_parameter else t.to(dtype)
+    return module
+
+
 @shown
 def _refuse_copy(memo: Any) -> None:
-    raise NeedsLocalModel(refuse.COPY)
+    raise refuse.cannot_copy()

@@ -20,7 +20,7 @@ from . import entries, merging, recording, vae_batches
 from .deferred import loops, prefetch
 from .entries import Runner
 from .errors import NeedsLocalModel, for_comfyui, shown
-from .part_patcher import MERGER, PartPatcher, refuse_weights
+from .part_patcher import MERGER, PartPatcher
 from .recording import loading
 from .recording.deployment import Deployment, NoRoom
 
@@ -58,7 +58,7 @@ def connect_vae(vae: Any, deployment: Deployment) -> None:
     def tiled(name: str) -> Runner:
         return lambda self, *args, **kwargs: loops.run_passes(self, getattr(stock, name), *args, **kwargs)
 
-    methods = {"decode": decode, "encode": encode, "get_sd": refuse_weights}
+    methods = {"decode": decode, "encode": encode}
     vae.__class__ = type(stock.__name__, (stock,), {**methods, **{name: tiled(name) for name in loops.TILED_METHODS}})
 
 
