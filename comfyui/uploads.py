@@ -28,6 +28,8 @@ FIRST_FILE_BYTES = 32 << 20  # the link is idle while the first file is hashed
 MAX_FILE_BYTES = 1 << 30  # unless one module is larger
 MAX_ATTEMPTS = 3  # of an upload whose reservation is lost, as in a restart of the coordinator
 END_SECONDS = 2.0  # to end a reservation, which otherwise expires
+# Without it, agents would take a tensor such as weight_scale for a part of a quantised weight.
+METADATA = {"distorch_plain": "1"}
 # The limits of a coordinator that has no route for uploads, and takes weights as blobs.
 OLD_FILE_BYTES, OLD_STORE_BYTES = 4 << 30, 8 << 30
 OLD_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -44,7 +46,7 @@ class WeightFile:
 
     def __init__(self, tensors: dict[str, torch.Tensor]):
         self.tensors = tensors
-        self._header, self.size = wire.encode_header(tensors)
+        self._header, self.size = wire.encode_header(tensors, METADATA)
         self.known_digest = ""  # empty until the file is hashed
 
     @property

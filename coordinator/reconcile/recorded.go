@@ -88,6 +88,8 @@ func (in *inputs) checkRecording(d *Device) error {
 	switch {
 	case d.RecordingVersion >= in.model.RecordingVersion:
 		return nil
+	case d.RecordingVersion > 0:
+		return errors.New("its agent is too old for the data types or the size of this model's weights; install a newer distorch on it")
 	case d.usesPyTorch():
 		return errors.New("its agent is too old for recorded models; install a newer distorch on it")
 	case d.Simulated:

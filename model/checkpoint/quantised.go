@@ -30,15 +30,37 @@ type madeTensor struct {
 	weight *quantised.Weight
 }
 
+// plainKey is the metadata of a file whose tensors are all plain, whatever their names and dtypes. The
+// node pack sets it in uploads, because a recorded graph applies the scales itself.
+const plainKey = "distorch_plain"
+
+// LooksQuantised reports whether a file is marked as plain, and would be read differently without that mark.
+func LooksQuantised(f File) bool {
+	if f.Metadata()[plainKey] == "" {
+		return false
+	}
+	_, layout, err := (&quantisedFile{File: f}).readLayout()
+	return err != nil || layout != nil && len(layout.Weights)+len(layout.Hidden) > 0
+}
+
+// readLayout returns the tensors of the file, and which of them form quantised weights.
+func (q *quantisedFile) readLayout() ([]quantised.Tensor, *quantised.Layout, error) {
+	all := make([]quantised.Tensor, len(q.File.Tensors()))
+	for i, t := range q.File.Tensors() {
+		all[i] = quantised.Tensor{Name: t.Name, DType: t.DType, Shape: t.Shape}
+	}
+	layout, err := quantised.Read(all, q.Metadata(), q.raw)
+	return all, layout, err
+}
+
 // showQuantised is f, or a view of f where it has quantised weights. It owns f
 // unless it fails.
 func showQuantised(f File) (File, error) {
-	all := make([]quantised.Tensor, len(f.Tensors()))
-	for i, t := range f.Tensors() {
-		all[i] = quantised.Tensor{Name: t.Name, DType: t.DType, Shape: t.Shape}
+	if f.Metadata()[plainKey] != "" {
+		return f, nil
 	}
 	q := &quantisedFile{File: f, byName: map[string]Tensor{}}
-	layout, err := quantised.Read(all, f.Metadata(), q.raw)
+	all, layout, err := q.readLayout()
 	if err != nil {
 		return nil, fmt.Errorf("open %s: %w", f.Path(), err)
 	}

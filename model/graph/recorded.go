@@ -34,7 +34,7 @@ type Recorded struct {
 
 // RecordedWeight describes how a piece reads a weight.
 type RecordedWeight struct {
-	DType tensor.DType // F32, BF16 or F16
+	DType tensor.DType // F32, BF16, F16, or the dtype in which the weight is stored
 	// Linear is set if the weight is quantised and is read only as the matrix of linear layers, so
 	// that it may be packed in its stored format.
 	Linear bool

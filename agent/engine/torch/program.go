@@ -14,6 +14,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/models/linear"
+	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"
@@ -373,7 +374,11 @@ func (p *program) stored(i int, in *engine.Weight) (tensor.Bytes, error) {
 	if want := p.segment.Weights[i].Shape; !in.Shape.Equal(want) {
 		return 0, fmt.Errorf("shape %v, the program takes %v", in.Shape, want)
 	}
-	if !in.DType.Float() {
+	if want := p.segment.WeightDType(i); !recording.IsConvertedTo(want) {
+		if in.DType != want || cmp.Or(in.Scale, 1) != 1 {
+			return 0, fmt.Errorf("stored as %v with the scale %g, but the program takes plain %v", in.DType, cmp.Or(in.Scale, 1), want)
+		}
+	} else if !in.DType.Float() {
 		return 0, fmt.Errorf("stored as %v, which is no type of weights", in.DType)
 	}
 	if group, _ := in.DType.Int8(); p.codes[i] > 0 && (group != p.codes[i] || in.Scale != 0 && in.Scale != 1) {
@@ -395,7 +400,7 @@ func (p *program) stored(i int, in *engine.Weight) (tensor.Bytes, error) {
 func (s *session) expansionOf(in *engine.Weight, size tensor.Bytes, compute tensor.DType, staged bool) tensor.Bytes {
 	plain := in.DType == tensor.F32 || in.DType == tensor.BF16 || in.DType == tensor.F16 || in.DType == tensor.F64
 	scaled := in.Scale != 0 && in.Scale != 1
-	if plain && !scaled && in.DType == compute {
+	if !scaled && in.DType == compute {
 		return 0
 	}
 	var n tensor.Bytes

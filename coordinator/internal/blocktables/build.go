@@ -142,8 +142,9 @@ func (h Headers) AddUploads(digests []string, paths map[string]string) error {
 	for _, digest := range digests {
 		f, err := checkpoint.Open(paths[digest])
 		if err == nil {
+			isAmbiguous := checkpoint.LooksQuantised(f)
 			for _, t := range f.Tensors() {
-				h[[2]string{recording.BlobPrefix + digest, t.Name}] = recording.Stored{DType: t.DType, Shape: t.Shape, Product: t.Product}
+				h[[2]string{recording.BlobPrefix + digest, t.Name}] = recording.Stored{DType: t.DType, Shape: t.Shape, Product: t.Product, FileBytes: f.Size(), LooksQuantised: isAmbiguous}
 			}
 			err = f.Close()
 		}

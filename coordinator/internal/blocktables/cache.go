@@ -68,7 +68,7 @@ func decode(blocks []byte) Decoded {
 	}
 	return Decoded{t, &reconcile.Model{
 		Graph: t.Model(), Digest: t.Digest(), Stored: t.Stored(), Products: t.Products(),
-		RecordingVersion: recording.Version, Activation: float64(t.Activation),
+		RecordingVersion: uint32(max(t.Version, 1)), Activation: float64(t.Activation),
 	}, &stateSizes{}}
 }
 

@@ -13,8 +13,12 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Version numbers the format of graphs and the list of operations that they may use.
-const Version = 1
+// Version is the newest version of block tables. A device reports the newest one that it runs, and a
+// table has the lowest one that it needs.
+const Version = 2
+
+// graphVersion numbers the format of graphs and the list of operations that they may use.
+const graphVersion = 1
 
 // Limits of a graph.
 const (
@@ -26,7 +30,7 @@ const (
 	maxOperands   = 1 << 12 // tensor arguments or results of one operation
 	maxInputs     = 1 << 12 // and as many outputs
 	maxWeights    = 1 << 14
-	maxFiles      = 64
+	maxFiles      = 512
 	maxNameBytes  = 512
 	maxRank       = 16
 	maxElements   = 1 << 36 // of one tensor
@@ -138,14 +142,14 @@ func decodeGraph(data []byte) (*graphJSON, error) {
 	d.DisallowUnknownFields()
 	err := d.Decode(&j)
 	switch {
-	case j.Version > Version:
-		return nil, invalidf("it has version %d, and this cluster reads version %d; update distorch on all machines", j.Version, Version)
+	case j.Version > graphVersion:
+		return nil, invalidf("it has version %d, and this cluster reads version %d; update distorch on all machines", j.Version, graphVersion)
 	case err != nil:
 		return nil, invalidf("%.300s", err.Error())
 	case d.More():
 		return nil, invalidf("text follows its JSON object")
-	case j.Version != Version:
-		return nil, invalidf("it has version %d instead of %d", j.Version, Version)
+	case j.Version != graphVersion:
+		return nil, invalidf("it has version %d instead of %d", j.Version, graphVersion)
 	case len(j.Weights) == 0 || len(j.Outputs) == 0:
 		return nil, invalidf("it needs at least one weight and one output")
 	}
@@ -213,7 +217,7 @@ func (g *Graph) addWeights(*graphJSON) error {
 		}
 		l, err := contiguousLayout(w.dtype, w.shape)
 		if err != nil || l.elements == 0 || weightDTypes[w.dtype] == tensor.Invalid {
-			return invalidf("weight %.200q must be float32, bfloat16 or float16, with 1 to %d elements", w.tensor, int64(maxElements))
+			return invalidf("weight %.200q must have 1 to %d elements, and one of the dtypes %s", w.tensor, int64(maxElements), strings.Join(sortedKeys(weightDTypes), ", "))
 		}
 		w.name = WeightName(g.files[w.file], w.tensor)
 		g.values = append(g.values, value{l, i, -1})

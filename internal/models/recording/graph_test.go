@@ -28,7 +28,7 @@ func TestParseRejectsFaultyGraphs(t *testing.T) {
 		{`aaaaaaaaaaaaaaaa`, `../../etc/passwd`, "neither a model's id"},
 		{`[0,"blocks.0`, `[1,"blocks.0`, "lists 1 files"},
 		{`blocks.0.weight`, `blocks.{i}.weight`, "cannot be the name"},
-		{`"float32",[4,4]`, `"int64",[4,4]`, "must be float32"},
+		{`"float32",[4,4]`, `"complex128",[4,4]`, "one of the dtypes"},
 		{`[1,4],[4,1],4],0]],"writes":[]`, `[1,4],[4,1],5],0]],"writes":[]`, "outside its memory"},
 		{`[1,4],[4,1],4],0]],"writes":[]`, `[1,4],[4,-1],4],0]],"writes":[]`, "negative"},
 		{`"inputs":[["float32",[2,4]`, `"inputs":[["float32",[4611686018427387904,4]`, "more than"},

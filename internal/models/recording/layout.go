@@ -21,7 +21,17 @@ var itemSizes = map[string]int64{
 }
 
 // weightDTypes are the dtypes in which a graph may read a weight.
-var weightDTypes = map[string]tensor.DType{"float32": tensor.F32, "bfloat16": tensor.BF16, "float16": tensor.F16}
+var weightDTypes = map[string]tensor.DType{
+	"float32": tensor.F32, "bfloat16": tensor.BF16, "float16": tensor.F16,
+	"bool": tensor.Bool, "uint8": tensor.U8, "int8": tensor.I8, "int16": tensor.I16, "int32": tensor.I32, "int64": tensor.I64,
+	"float8_e4m3fn": tensor.F8E4M3, "float8_e5m2": tensor.F8E5M2, "float64": tensor.F64, "complex64": tensor.C64,
+}
+
+// IsConvertedTo reports whether agents convert any floating-point or quantised tensor to a dtype. A
+// weight of another dtype must be stored in exactly that dtype.
+func IsConvertedTo(d tensor.DType) bool {
+	return d == tensor.F32 || d == tensor.BF16 || d == tensor.F16
+}
 
 // layout describes a strided tensor. Its JSON is [dtype, shape, strides, offset], in elements.
 type layout struct {

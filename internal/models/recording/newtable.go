@@ -19,6 +19,19 @@ type Stored struct {
 	DType   tensor.DType
 	Shape   tensor.Shape
 	Product quantised.Product
+	// FileBytes is the size of the tensor's file, if a client uploaded it.
+	FileBytes tensor.Bytes
+	// LooksQuantised is set if the file is marked as plain, and agents of version 1 would dequantise it.
+	LooksQuantised bool
+}
+
+// isReadableAs reports whether a graph may read the tensor in a dtype. The header of a cluster's file
+// does not show the scales that belong to fp8 codes, so only an upload gives the bare codes.
+func (s Stored) isReadableAs(d tensor.DType, file string) bool {
+	if IsConvertedTo(d) {
+		return s.DType.Float()
+	}
+	return s.DType == d && (strings.HasPrefix(file, BlobPrefix) || d != tensor.F8E4M3 && d != tensor.F8E5M2)
 }
 
 // Lookup finds a tensor in a file, which is named as in a graph.
@@ -35,10 +48,11 @@ type Options struct {
 
 // NewTable returns a table that admits all the graphs. Errors are ErrInvalid.
 func NewTable(graphs []*Graph, lookup Lookup, o Options) (*Table, error) {
-	b := &tableBuilder{Table: Table{tableJSON: tableJSON{Version: Version}, byName: map[string]int{}}, graphs: graphs}
+	b := &tableBuilder{Table: Table{byName: map[string]int{}}, graphs: graphs}
 	if err := b.addWeights(lookup); err != nil {
 		return nil, err
 	}
+	b.Version = b.minVersion(lookup)
 	b.chooseUses()
 	if err := b.placeWeights(o.Whole); err != nil {
 		return nil, err
@@ -100,8 +114,8 @@ func (b *tableBuilder) addWeights(lookup Lookup) error {
 		switch {
 		case !ok:
 			return invalidf("file %.21s has no tensor %.200q", w.fileID, w.tensor)
-		case !stored.DType.Float() || !stored.Shape.ReadAs(w.shape):
-			return invalidf("tensor %.200q of file %.21s is %v %v, but the graph reads a floating-point %v", w.tensor, w.fileID, stored.DType, stored.Shape, tensor.Shape(w.shape))
+		case !stored.isReadableAs(weightDTypes[w.dtype], w.fileID) || !stored.Shape.ReadAs(w.shape):
+			return invalidf("tensor %.200q of file %.21s is %v %v, but the graph reads it as %s %v", w.tensor, w.fileID, stored.DType, stored.Shape, w.dtype, tensor.Shape(w.shape))
 		}
 		b.byName[name] = len(b.Weights)
 		b.Weights = append(b.Weights, tableWeight{
@@ -109,6 +123,33 @@ func (b *tableBuilder) addWeights(lookup Lookup) error {
 		})
 	}
 	return nil
+}
+
+// The limits of agents that run only tables of version 1.
+const (
+	version1Files       = 64             // of a graph
+	version1UploadBytes = 8 * tensor.GiB // of their cache
+)
+
+// minVersion returns the lowest version that agents need for the table's weights.
+func (b *tableBuilder) minVersion(lookup Lookup) int {
+	for _, g := range b.graphs {
+		if len(g.files) > version1Files || slices.ContainsFunc(g.weights, func(w weight) bool { return !IsConvertedTo(weightDTypes[w.dtype]) }) {
+			return 2
+		}
+	}
+	var uploaded tensor.Bytes
+	isCounted := make([]bool, len(b.Files))
+	for _, w := range b.Weights {
+		stored, _ := lookup(b.Files[w.File], w.Tensor) // addWeights has found it
+		if !isCounted[w.File] {
+			uploaded, isCounted[w.File] = uploaded+stored.FileBytes, true
+		}
+		if stored.LooksQuantised || uploaded > version1UploadBytes {
+			return 2
+		}
+	}
+	return 1
 }
 
 // chooseUses decides which weights a steady value replaces, and which may stay quantised. Either
@@ -138,7 +179,7 @@ func (b *tableBuilder) chooseUses() {
 		if isShared[i] {
 			w.Recipe = nil
 		}
-		if isDense[i] || w.Stored.Bits() >= 16 && !w.Stored.Blocked() || len(w.Shape) != 2 {
+		if isDense[i] || !IsConvertedTo(weightDTypes[w.DType]) || w.Stored.Bits() >= 16 && !w.Stored.Blocked() || len(w.Shape) != 2 {
 			w.Rows = 0
 		}
 	}

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import operations_source
 import torch
 
-VERSION = 1  # of the graph format and of operations.txt
+VERSION = 2  # of block tables, as recording.Version in Go
 ALLOWED = frozenset(line for line in operations_source.TEXT.splitlines() if line and not line.startswith("#"))
 
 MAX_RANK = 16

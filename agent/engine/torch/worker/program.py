@@ -20,6 +20,7 @@ import int8
 import kernels
 import linear
 import norms
+import stored
 
 DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
 ALIGN = 256  # of weights; products may choose their algorithm by it
@@ -101,7 +102,7 @@ class Block:
         self.device = device
         self.compute = DTYPES[seg["compute"]]
         self.kernels = kernels.load_set(seg.get("kernels", ""), device.torch)
-        self.dtypes = [DTYPES[name] for name in seg["dtypes"]]  # by weight
+        self.dtypes = [stored.PACKED[name] for name in seg["dtypes"]]  # by weight
         self.codes = {i: int(n) for i, n in enumerate(seg["codes"]) if n}  # weights of int8 codes: their group
         self.layouts = {  # of weights that a fused kernel multiplies
             i: linear.Layout(role, *(int(n) for n in seg["weights"][i]), self.codes.get(i, 0)) for i, role in enumerate(seg.get("roles", [])) if role
