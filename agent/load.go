@@ -32,11 +32,14 @@ func (a *Agent) load(ctx context.Context, h *loader.Deployment) (err error) {
 	h.Versions = model.Versions
 	report, stop := a.startProgress(ctx, p, model)
 	defer stop()
+	seats := loader.OwnSeats(p, a.ID(), a.node.Incarnation())
+	if err := a.models.OpenUploads(ctx, p, model, seats); err != nil {
+		return err
+	}
 	defer a.serve.Occupy()()
 	a.rates.Wait()
 	a.kernels.Wait()
 	defer a.beginLoad(ctx)()
-	seats := loader.OwnSeats(p, a.ID(), a.node.Incarnation())
 	previous := h.HandOver(seats)
 	defer previous.Close()
 	resume := func(s store.Seat, st *stage.Stage) (loader.Stage, error) {

@@ -18,20 +18,31 @@ import (
 // the table's weights. Part k of file i is its part k*len(files)+i.
 type joinedFile struct {
 	table *recording.Table
-	files []checkpoint.File // in the order of table.Files
+	files []checkpoint.File // in the order of table.Files; nil for an upload that this node does not read
 }
 
-// Path returns the paths of all files, for messages.
+// openFiles returns the files that are not nil.
+func (j *joinedFile) openFiles() []checkpoint.File {
+	return slices.DeleteFunc(slices.Clone(j.files), func(f checkpoint.File) bool { return f == nil })
+}
+
+// maxNamedFiles bounds the paths in a message.
+const maxNamedFiles = 3
+
+// Path returns the paths of the first files, for messages.
 func (j *joinedFile) Path() string {
-	paths := make([]string, len(j.files))
-	for i, f := range j.files {
-		paths[i] = f.Path()
+	var paths []string
+	for _, f := range j.openFiles() {
+		paths = append(paths, f.Path())
+	}
+	if others := len(paths) - maxNamedFiles; others > 0 {
+		paths = append(paths[:maxNamedFiles], fmt.Sprintf("%d more", others))
 	}
 	return strings.Join(paths, " and ")
 }
 
 func (j *joinedFile) Size() (n tensor.Bytes) {
-	for _, f := range j.files {
+	for _, f := range j.openFiles() {
 		n += f.Size()
 	}
 	return n
@@ -45,6 +56,9 @@ func (j *joinedFile) rename(i int, t checkpoint.Tensor) checkpoint.Tensor {
 
 func (j *joinedFile) Tensors() (all []checkpoint.Tensor) {
 	for i, f := range j.files {
+		if f == nil {
+			continue
+		}
 		for _, t := range f.Tensors() {
 			all = append(all, j.rename(i, t))
 		}
@@ -55,7 +69,7 @@ func (j *joinedFile) Tensors() (all []checkpoint.Tensor) {
 // locate returns the index of a weight's file, and its tensor in that file.
 func (j *joinedFile) locate(weight string) (i int, t checkpoint.Tensor, ok bool) {
 	file, name := j.table.Source(weight)
-	if i = slices.Index(j.table.Files, file); i >= 0 {
+	if i = slices.Index(j.table.Files, file); i >= 0 && j.files[i] != nil {
 		t, ok = j.files[i].Lookup(name)
 	}
 	return i, t, ok
@@ -81,27 +95,30 @@ func (j *joinedFile) ReadPart(dst []byte, part int, offset int64) error {
 	return j.files[part%len(j.files)].ReadPart(dst, part/len(j.files), offset)
 }
 
-// Metadata returns that of the first file.
-func (j *joinedFile) Metadata() map[string]string { return j.files[0].Metadata() }
+// Metadata returns nil, because a block table describes the weights.
+func (j *joinedFile) Metadata() map[string]string { return nil }
 
-// QuickID returns that of the first file.
-func (j *joinedFile) QuickID() (string, error) { return j.files[0].QuickID() }
+// QuickID returns the id of the table's first file.
+func (j *joinedFile) QuickID() (string, error) { return j.table.Files[0], nil }
 
 // Reopen opens all files again. The caller closes the result.
 func (j *joinedFile) Reopen() (checkpoint.File, error) {
-	again := &joinedFile{table: j.table}
-	for _, f := range j.files {
+	again := &joinedFile{table: j.table, files: make([]checkpoint.File, len(j.files))}
+	for i, f := range j.files {
+		if f == nil {
+			continue
+		}
 		reopened, err := f.Reopen()
 		if err != nil {
 			return nil, errors.Join(err, again.Close())
 		}
-		again.files = append(again.files, reopened)
+		again.files[i] = reopened
 	}
 	return again, nil
 }
 
 func (j *joinedFile) Close() (err error) {
-	for _, f := range j.files {
+	for _, f := range j.openFiles() {
 		err = errors.Join(err, f.Close())
 	}
 	return err

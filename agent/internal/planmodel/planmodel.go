@@ -14,6 +14,8 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/internal/models/recording"
@@ -40,11 +42,12 @@ type Model struct {
 	// hand-written graph, and files that a client uploaded, whose id is their checksum.
 	Versions map[string]modelfiles.Version
 
-	sources []*modelfiles.Source
-	closers []func() error // of the files that are not in sources
+	download atomic.Pointer[pb.WeightsCopy] // nil unless OpenUploads is running
+	sources  []*modelfiles.Source
+	closers  []func() error // of the files that are not in sources
 }
 
-// Open opens the model of a plan. The caller closes it after the load.
+// Open opens the model of a plan. The caller calls OpenUploads before the load, and closes it afterwards.
 func (o *Opener) Open(ctx context.Context, p *pb.Plan) (*Model, error) {
 	compute, err := tensor.ParseDType(strings.ToUpper(p.Dtype))
 	if err != nil {
@@ -84,6 +87,7 @@ func (m *Model) Close(err error) error {
 
 // Progress returns the sum of all transfers from other nodes, or nil if all files are local.
 func (m *Model) Progress() (sum *pb.WeightsCopy) {
+	sum = proto.CloneOf(m.download.Load())
 	for _, s := range m.sources {
 		p := s.Progress()
 		if p == nil {

@@ -5,7 +5,6 @@ package planmodel
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/distorch/distorch/agent/internal/modelfiles"
@@ -18,7 +17,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// openRecorded fills m with the block table of a recorded model and all files that it names.
+// openRecorded fills m with the block table of a recorded model and the cluster's files that it names.
 func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DType, m *Model) (err error) {
 	if m.Table, err = recording.DecodeTable(p.Recorded.Blocks); err != nil {
 		return fmt.Errorf("block table of %s: %w; install the same distorch on this node and the coordinator", p.ModelName, err)
@@ -33,12 +32,7 @@ func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DT
 	stamp, sources := checkpoint.Stamp{}, map[string]*modelfiles.Source{}
 	for _, file := range p.Recorded.Files {
 		if file.Brought {
-			f, was, end, err := o.Files.OpenLoRA(ctx, &pb.LoRA{Id: file.Id, Name: file.Name, Brought: true})
-			if err != nil {
-				return err
-			}
-			m.closers = append(m.closers, func() error { return errors.Join(f.Close(), end()) })
-			all.files, stamp = append(all.files, f), append(stamp, was...)
+			all.files = append(all.files, nil) // see OpenUploads
 			continue
 		}
 		ref := modelfiles.Ref{ID: file.Id, Name: file.Name, Content: file.Content}
