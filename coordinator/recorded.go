@@ -35,7 +35,10 @@ func (ac *acquirer) recordSpec(ctx context.Context, spec *pb.DeploymentSpec, r R
 		return nil, err
 	}
 	spec = proto.CloneOf(spec)
-	headers, err := ac.readHeaders(ctx, st, spec, r)
+	if err := ac.checkRecorded(spec); err != nil {
+		return nil, toStatus(err)
+	}
+	headers, err := ac.readHeaders(ctx, st, r)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -46,14 +49,19 @@ func (ac *acquirer) recordSpec(ctx context.Context, spec *pb.DeploymentSpec, r R
 	return blocktables.WithTable(spec, table), nil
 }
 
-// readHeaders validates and completes a recorded spec, and returns the headers of its graphs' files.
-func (ac *acquirer) readHeaders(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, r Recordings) (blocktables.Headers, error) {
+// checkRecorded validates and completes a recorded spec.
+func (ac *acquirer) checkRecorded(spec *pb.DeploymentSpec) error {
 	if !allCoordinators(ac.coordinators, (*pb.CoordinatorRecord).GetRecorded) {
-		return nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for recorded models; install this version of distorch on all that `distorch coordinators` lists")
+		return status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for recorded models; install this version of distorch on all that `distorch coordinators` lists")
 	}
 	if err := cmp.Or(checkSpec(spec), blocktables.CompleteSpec(spec)); err != nil {
-		return nil, &InvalidError{err}
+		return &InvalidError{err}
 	}
+	return nil
+}
+
+// readHeaders returns the headers of the graphs' files. That takes milliseconds even if they are cached.
+func (ac *acquirer) readHeaders(ctx context.Context, st *store.State, r Recordings) (blocktables.Headers, error) {
 	held, uploaded := blocktables.Files(r.Graphs)
 	headers, err := blocktables.ReadHeaders(ctx, held, func(ctx context.Context, id string) (*pb.FileHeaderResponse, error) {
 		return ac.headers.header(ctx, st, id)
@@ -83,11 +91,16 @@ func (ac *acquirer) acquireRecorded(ctx context.Context, st *store.State, req Ac
 	}
 	a := &acquisition{AcquireRequest: req, want: operatorSpec(st, req.Spec)}
 	a.Version = "" // graphs name their files by id
-	headers, err := ac.readHeaders(ctx, st, a.want, req.Recordings)
+	err := ac.checkRecorded(a.want)
 	if err != nil {
 		return "", err
 	}
 	held, _ := blocktables.Files(req.Recordings.Graphs)
+	for _, id := range held { // fills the cache, so that no node is asked under the lock
+		if _, err := ac.headers.header(ctx, st, id); err != nil {
+			return "", err
+		}
+	}
 	ac.hashChangedFiles(ctx, st, held...)
 
 	req.Lock.Lock()
@@ -110,11 +123,11 @@ func (ac *acquirer) acquireRecorded(ctx context.Context, st *store.State, req Ac
 			continue
 		}
 		if p := a.st.Plans[s.Name].Value; fit == blocktables.Oversized && !isFullyResident(p) || p.GetInfeasible() != "" && p.GetEviction() == nil {
-			return s.Name, ac.shrinkRecorded(ctx, a, headers, s)
+			return s.Name, ac.shrinkRecorded(ctx, a, s)
 		}
 		return s.Name, a.Enter([]string{s.Name}, false)
 	}
-	return ac.placeRecorded(ctx, a, headers, candidates)
+	return ac.placeRecorded(ctx, a, candidates)
 }
 
 // recordedWithSettings returns the clients' deployments of the wanted part and settings. That of the
@@ -136,7 +149,11 @@ func (a *acquisition) recordedWithSettings() (out []*pb.DeploymentSpec) {
 
 // placeRecorded changes the candidate with the same model so that it admits the graphs, or else creates
 // a deployment. It returns the name. A changed one keeps its id, so that agents keep its unchanged blocks.
-func (ac *acquirer) placeRecorded(ctx context.Context, a *acquisition, headers blocktables.Headers, candidates []*pb.DeploymentSpec) (string, error) {
+func (ac *acquirer) placeRecorded(ctx context.Context, a *acquisition, candidates []*pb.DeploymentSpec) (string, error) {
+	headers, err := ac.readHeaders(ctx, a.st, a.Recordings)
+	if err != nil {
+		return "", err
+	}
 	table, err := headers.Roomy(a.want.Recorded.Part, a.Recordings.Graphs)
 	if err != nil {
 		return "", &InvalidError{err}
@@ -169,7 +186,11 @@ func (a *acquisition) share(s *pb.DeploymentSpec) {
 }
 
 // shrinkRecorded replaces a table that admits the graphs by a smaller one, if that has a better plan.
-func (ac *acquirer) shrinkRecorded(ctx context.Context, a *acquisition, headers blocktables.Headers, s *pb.DeploymentSpec) error {
+func (ac *acquirer) shrinkRecorded(ctx context.Context, a *acquisition, s *pb.DeploymentSpec) error {
+	headers, err := ac.readHeaders(ctx, a.st, a.Recordings)
+	if err != nil {
+		return err
+	}
 	a.share(s)
 	table, err := headers.Roomy(s.Recorded.Part, a.Recordings.Graphs)
 	if err != nil {
