@@ -20,8 +20,6 @@ import (
 const (
 	// maxInlineElements is the size of the largest tensor whose values are part of a header.
 	maxInlineElements = 16
-	// maxTensorBytes is the size of the largest tensor that ReadTensor returns.
-	maxTensorBytes = 32 << 20
 	// chunkBytes is the size of one message of ReadTensor.
 	chunkBytes = 1 << 20
 	// quantisationKey is the metadata that describes quantised layers. Agents dequantise these, so
@@ -72,14 +70,14 @@ func (s *fileService) Header(ctx context.Context, req *pb.FileHeaderRequest) (*p
 	return h, nil
 }
 
-// ReadTensor streams the bytes of a tensor that is not quantised.
+// ReadTensor streams a range of a tensor.
 func (s *fileService) ReadTensor(req *pb.ReadTensorRequest, stream grpc.ServerStreamingServer[pb.ReadTensorResponse]) error {
 	data, err := s.readTensor(stream.Context(), req)
 	if err != nil {
 		return err
 	}
 	for chunk := range slices.Chunk(data, chunkBytes) {
-		if err := stream.Send(&pb.ReadTensorResponse{Data: chunk}); err != nil {
+		if err := stream.Send(&pb.ReadTensorResponse{Data: chunk, KnowsRanges: true}); err != nil {
 			return err
 		}
 	}
@@ -93,15 +91,10 @@ func (s *fileService) readTensor(ctx context.Context, req *pb.ReadTensorRequest)
 	}
 	defer f.Close()
 	t, ok := f.Lookup(req.GetName())
-	switch {
-	case !ok:
+	if !ok {
 		return nil, status.Errorf(codes.InvalidArgument, "the file has no tensor %.200q; its header lists the names", req.GetName())
-	case !isPlain(t):
-		return nil, status.Errorf(codes.InvalidArgument, "tensor %.200q is quantised (%v); use it as a weight of a recorded graph", t.Name, t.DType)
-	case t.Size > maxTensorBytes:
-		return nil, status.Errorf(codes.InvalidArgument, "tensor %.200q has %v, and the limit is %d MiB; use it as a weight of a recorded graph", t.Name, t.Size, maxTensorBytes>>20)
 	}
-	return readWholeTensor(f, t)
+	return readRange(f, t, req)
 }
 
 // open checks the caller and opens the node's file of a model. Its errors are gRPC status errors.

@@ -115,7 +115,7 @@ func (s *Server) fileTensor(w http.ResponseWriter, r *http.Request, c Client, fi
 		return err
 	}
 	defer release()
-	data, err := files.FileTensor(r.Context(), id, name)
+	data, err := readTensor(r, files, id, name)
 	if err != nil {
 		return err
 	}

@@ -83,7 +83,7 @@ func (x BlockTier_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BlockTier_Kind.Descriptor instead.
 func (BlockTier_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{28, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31, 0}
 }
 
 type Observed_State int32
@@ -138,7 +138,7 @@ func (x Observed_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Observed_State.Descriptor instead.
 func (Observed_State) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48, 0}
 }
 
 type Finding_Severity int32
@@ -193,7 +193,7 @@ func (x Finding_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Severity.Descriptor instead.
 func (Finding_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65, 0}
 }
 
 // Workload is the largest request that a deployment is placed for.
@@ -574,8 +574,11 @@ type Device struct {
 	// Of copies from RAM that is not pinned, through a pinned staging buffer; 0: not measured.
 	PageableToDeviceBytesPerSecond float64 `protobuf:"fixed64,511,opt,name=pageable_to_device_bytes_per_second,json=pageableToDeviceBytesPerSecond,proto3" json:"pageable_to_device_bytes_per_second,omitempty"`
 	RecordingVersion               uint32  `protobuf:"varint,530,opt,name=recording_version,json=recordingVersion,proto3" json:"recording_version,omitempty"` // newest format of recorded graphs that it runs; 0: none
-	unknownFields                  protoimpl.UnknownFields
-	sizeCache                      protoimpl.SizeCache
+	// Added to its numerics classes for recorded graphs, if it replaces some of PyTorch's kernels.
+	RecordedClassSuffix string   `protobuf:"bytes,540,opt,name=recorded_class_suffix,json=recordedClassSuffix,proto3" json:"recorded_class_suffix,omitempty"`
+	EmulatedDtypes      []string `protobuf:"bytes,541,rep,name=emulated_dtypes,json=emulatedDtypes,proto3" json:"emulated_dtypes,omitempty"` // bf16, f16: it multiplies them slowly or wrongly
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Device) Reset() {
@@ -802,6 +805,20 @@ func (x *Device) GetRecordingVersion() uint32 {
 		return x.RecordingVersion
 	}
 	return 0
+}
+
+func (x *Device) GetRecordedClassSuffix() string {
+	if x != nil {
+		return x.RecordedClassSuffix
+	}
+	return ""
+}
+
+func (x *Device) GetEmulatedDtypes() []string {
+	if x != nil {
+		return x.EmulatedDtypes
+	}
+	return nil
 }
 
 // KernelTrial is the result of trying one fused kernel on a device, in one compute dtype.
@@ -2334,9 +2351,10 @@ type HolderRecord struct {
 	Cached bool   `protobuf:"varint,470,opt,name=cached,proto3" json:"cached,omitempty"` // all of these files are copies from other nodes, in the node's file cache
 	// The product of each weight of the model's record, separated by commas; empty if none has one. It
 	// completes a record that an agent of the last release created, because agents cannot change records.
-	Products             string   `protobuf:"bytes,520,opt,name=products,proto3" json:"products,omitempty"`
-	PrefersInt8Attention bool     `protobuf:"varint,521,opt,name=prefers_int8_attention,json=prefersInt8Attention,proto3" json:"prefers_int8_attention,omitempty"` // as in ModelRecord, which it completes in the same way
-	Folders              []string `protobuf:"bytes,530,rep,name=folders,proto3" json:"folders,omitempty"`                                                          // ComfyUI's names for the kinds of folder that have the file, such as vae
+	Products             string      `protobuf:"bytes,520,opt,name=products,proto3" json:"products,omitempty"`
+	PrefersInt8Attention bool        `protobuf:"varint,521,opt,name=prefers_int8_attention,json=prefersInt8Attention,proto3" json:"prefers_int8_attention,omitempty"` // as in ModelRecord, which it completes in the same way
+	Folders              []string    `protobuf:"bytes,530,rep,name=folders,proto3" json:"folders,omitempty"`                                                          // ComfyUI's names for the kinds of folder that have the file, such as vae
+	Names                []*FileName `protobuf:"bytes,600,rep,name=names,proto3" json:"names,omitempty"`                                                              // empty for cached copies, and from agents of earlier releases
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -2483,6 +2501,181 @@ func (x *HolderRecord) GetFolders() []string {
 	return nil
 }
 
+func (x *HolderRecord) GetNames() []*FileName {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+// FileName is a name under which ComfyUI's loaders list a file.
+type FileName struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Folder        string                 `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"` // the kind of folder, such as vae; empty: every kind
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`     // the path below that folder, with slashes
+	Rank          int32                  `protobuf:"zigzag32,3,opt,name=rank,proto3" json:"rank,omitempty"`  // of one node's files of this name, the one with the lowest rank is used
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FileName) Reset() {
+	*x = FileName{}
+	mi := &file_distorch_v1_control_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FileName) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FileName) ProtoMessage() {}
+
+func (x *FileName) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FileName.ProtoReflect.Descriptor instead.
+func (*FileName) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *FileName) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+func (x *FileName) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FileName) GetRank() int32 {
+	if x != nil {
+		return x.Rank
+	}
+	return 0
+}
+
+// FileNameHistory is /file-names/<kind>, written by the leader. It keeps the names of files that were
+// deleted or whose nodes are off, so that such a name never comes to mean a file of another folder.
+type FileNameHistory struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Uses          []*FileNameUse         `protobuf:"bytes,1,rep,name=uses,proto3" json:"uses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FileNameHistory) Reset() {
+	*x = FileNameHistory{}
+	mi := &file_distorch_v1_control_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FileNameHistory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FileNameHistory) ProtoMessage() {}
+
+func (x *FileNameHistory) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FileNameHistory.ProtoReflect.Descriptor instead.
+func (*FileNameHistory) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *FileNameHistory) GetUses() []*FileNameUse {
+	if x != nil {
+		return x.Uses
+	}
+	return nil
+}
+
+// FileNameUse records that a file has or had a name.
+type FileNameUse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // as in FileName
+	Model         string                 `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"`
+	Replaced      bool                   `protobuf:"varint,3,opt,name=replaced,proto3" json:"replaced,omitempty"` // another file took the name later
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FileNameUse) Reset() {
+	*x = FileNameUse{}
+	mi := &file_distorch_v1_control_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FileNameUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FileNameUse) ProtoMessage() {}
+
+func (x *FileNameUse) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FileNameUse.ProtoReflect.Descriptor instead.
+func (*FileNameUse) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *FileNameUse) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FileNameUse) GetModel() string {
+	if x != nil {
+		return x.Model
+	}
+	return ""
+}
+
+func (x *FileNameUse) GetReplaced() bool {
+	if x != nil {
+		return x.Replaced
+	}
+	return false
+}
+
 // HolderCopy is a further file of a model on a node.
 type HolderCopy struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2495,7 +2688,7 @@ type HolderCopy struct {
 
 func (x *HolderCopy) Reset() {
 	*x = HolderCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[20]
+	mi := &file_distorch_v1_control_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2507,7 +2700,7 @@ func (x *HolderCopy) String() string {
 func (*HolderCopy) ProtoMessage() {}
 
 func (x *HolderCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[20]
+	mi := &file_distorch_v1_control_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2520,7 +2713,7 @@ func (x *HolderCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HolderCopy.ProtoReflect.Descriptor instead.
 func (*HolderCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{20}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *HolderCopy) GetPath() string {
@@ -2555,7 +2748,7 @@ type ContentBlock struct {
 
 func (x *ContentBlock) Reset() {
 	*x = ContentBlock{}
-	mi := &file_distorch_v1_control_proto_msgTypes[21]
+	mi := &file_distorch_v1_control_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2567,7 +2760,7 @@ func (x *ContentBlock) String() string {
 func (*ContentBlock) ProtoMessage() {}
 
 func (x *ContentBlock) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[21]
+	mi := &file_distorch_v1_control_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2580,7 +2773,7 @@ func (x *ContentBlock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContentBlock.ProtoReflect.Descriptor instead.
 func (*ContentBlock) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{21}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ContentBlock) GetName() string {
@@ -2609,7 +2802,7 @@ type Pin struct {
 
 func (x *Pin) Reset() {
 	*x = Pin{}
-	mi := &file_distorch_v1_control_proto_msgTypes[22]
+	mi := &file_distorch_v1_control_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2621,7 +2814,7 @@ func (x *Pin) String() string {
 func (*Pin) ProtoMessage() {}
 
 func (x *Pin) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[22]
+	mi := &file_distorch_v1_control_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2634,7 +2827,7 @@ func (x *Pin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Pin.ProtoReflect.Descriptor instead.
 func (*Pin) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{22}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Pin) GetNode() string {
@@ -2687,7 +2880,7 @@ type LoRA struct {
 
 func (x *LoRA) Reset() {
 	*x = LoRA{}
-	mi := &file_distorch_v1_control_proto_msgTypes[23]
+	mi := &file_distorch_v1_control_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2699,7 +2892,7 @@ func (x *LoRA) String() string {
 func (*LoRA) ProtoMessage() {}
 
 func (x *LoRA) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[23]
+	mi := &file_distorch_v1_control_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2712,7 +2905,7 @@ func (x *LoRA) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoRA.ProtoReflect.Descriptor instead.
 func (*LoRA) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{23}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *LoRA) GetId() string {
@@ -2791,7 +2984,7 @@ type RecordedModel struct {
 
 func (x *RecordedModel) Reset() {
 	*x = RecordedModel{}
-	mi := &file_distorch_v1_control_proto_msgTypes[24]
+	mi := &file_distorch_v1_control_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2803,7 +2996,7 @@ func (x *RecordedModel) String() string {
 func (*RecordedModel) ProtoMessage() {}
 
 func (x *RecordedModel) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[24]
+	mi := &file_distorch_v1_control_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2816,7 +3009,7 @@ func (x *RecordedModel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordedModel.ProtoReflect.Descriptor instead.
 func (*RecordedModel) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{24}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RecordedModel) GetBlocks() []byte {
@@ -2860,7 +3053,7 @@ type RecordedFile struct {
 
 func (x *RecordedFile) Reset() {
 	*x = RecordedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[25]
+	mi := &file_distorch_v1_control_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2872,7 +3065,7 @@ func (x *RecordedFile) String() string {
 func (*RecordedFile) ProtoMessage() {}
 
 func (x *RecordedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[25]
+	mi := &file_distorch_v1_control_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2885,7 +3078,7 @@ func (x *RecordedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordedFile.ProtoReflect.Descriptor instead.
 func (*RecordedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{25}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RecordedFile) GetId() string {
@@ -2963,7 +3156,7 @@ type DeploymentSpec struct {
 
 func (x *DeploymentSpec) Reset() {
 	*x = DeploymentSpec{}
-	mi := &file_distorch_v1_control_proto_msgTypes[26]
+	mi := &file_distorch_v1_control_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2975,7 +3168,7 @@ func (x *DeploymentSpec) String() string {
 func (*DeploymentSpec) ProtoMessage() {}
 
 func (x *DeploymentSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[26]
+	mi := &file_distorch_v1_control_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2988,7 +3181,7 @@ func (x *DeploymentSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentSpec.ProtoReflect.Descriptor instead.
 func (*DeploymentSpec) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{26}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DeploymentSpec) GetName() string {
@@ -3238,7 +3431,7 @@ type StageForecast struct {
 
 func (x *StageForecast) Reset() {
 	*x = StageForecast{}
-	mi := &file_distorch_v1_control_proto_msgTypes[27]
+	mi := &file_distorch_v1_control_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3250,7 +3443,7 @@ func (x *StageForecast) String() string {
 func (*StageForecast) ProtoMessage() {}
 
 func (x *StageForecast) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[27]
+	mi := &file_distorch_v1_control_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3263,7 +3456,7 @@ func (x *StageForecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageForecast.ProtoReflect.Descriptor instead.
 func (*StageForecast) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{27}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *StageForecast) GetComputeSeconds() float64 {
@@ -3398,7 +3591,7 @@ type BlockTier struct {
 
 func (x *BlockTier) Reset() {
 	*x = BlockTier{}
-	mi := &file_distorch_v1_control_proto_msgTypes[28]
+	mi := &file_distorch_v1_control_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3410,7 +3603,7 @@ func (x *BlockTier) String() string {
 func (*BlockTier) ProtoMessage() {}
 
 func (x *BlockTier) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[28]
+	mi := &file_distorch_v1_control_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3423,7 +3616,7 @@ func (x *BlockTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockTier.ProtoReflect.Descriptor instead.
 func (*BlockTier) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{28}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BlockTier) GetFirstBlock() uint32 {
@@ -3555,7 +3748,7 @@ type Stage struct {
 
 func (x *Stage) Reset() {
 	*x = Stage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[29]
+	mi := &file_distorch_v1_control_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3567,7 +3760,7 @@ func (x *Stage) String() string {
 func (*Stage) ProtoMessage() {}
 
 func (x *Stage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[29]
+	mi := &file_distorch_v1_control_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3580,7 +3773,7 @@ func (x *Stage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stage.ProtoReflect.Descriptor instead.
 func (*Stage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{29}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Stage) GetNode() string {
@@ -3826,7 +4019,7 @@ type Rank struct {
 
 func (x *Rank) Reset() {
 	*x = Rank{}
-	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	mi := &file_distorch_v1_control_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3838,7 +4031,7 @@ func (x *Rank) String() string {
 func (*Rank) ProtoMessage() {}
 
 func (x *Rank) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	mi := &file_distorch_v1_control_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3851,7 +4044,7 @@ func (x *Rank) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rank.ProtoReflect.Descriptor instead.
 func (*Rank) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{30}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Rank) GetDevice() string {
@@ -3905,7 +4098,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_distorch_v1_control_proto_msgTypes[31]
+	mi := &file_distorch_v1_control_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3917,7 +4110,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[31]
+	mi := &file_distorch_v1_control_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3930,7 +4123,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Member) GetNode() string {
@@ -4062,7 +4255,7 @@ type Forecast struct {
 
 func (x *Forecast) Reset() {
 	*x = Forecast{}
-	mi := &file_distorch_v1_control_proto_msgTypes[32]
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4074,7 +4267,7 @@ func (x *Forecast) String() string {
 func (*Forecast) ProtoMessage() {}
 
 func (x *Forecast) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[32]
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4087,7 +4280,7 @@ func (x *Forecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forecast.ProtoReflect.Descriptor instead.
 func (*Forecast) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Forecast) GetStepSeconds() float64 {
@@ -4165,7 +4358,7 @@ type Speedup struct {
 
 func (x *Speedup) Reset() {
 	*x = Speedup{}
-	mi := &file_distorch_v1_control_proto_msgTypes[33]
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4177,7 +4370,7 @@ func (x *Speedup) String() string {
 func (*Speedup) ProtoMessage() {}
 
 func (x *Speedup) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[33]
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4190,7 +4383,7 @@ func (x *Speedup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Speedup.ProtoReflect.Descriptor instead.
 func (*Speedup) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Speedup) GetNodeName() string {
@@ -4228,7 +4421,7 @@ type ComfyUIAlone struct {
 
 func (x *ComfyUIAlone) Reset() {
 	*x = ComfyUIAlone{}
-	mi := &file_distorch_v1_control_proto_msgTypes[34]
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4240,7 +4433,7 @@ func (x *ComfyUIAlone) String() string {
 func (*ComfyUIAlone) ProtoMessage() {}
 
 func (x *ComfyUIAlone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[34]
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4253,7 +4446,7 @@ func (x *ComfyUIAlone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyUIAlone.ProtoReflect.Descriptor instead.
 func (*ComfyUIAlone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{34}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ComfyUIAlone) GetNodeName() string {
@@ -4302,7 +4495,7 @@ type UnusedNode struct {
 
 func (x *UnusedNode) Reset() {
 	*x = UnusedNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4314,7 +4507,7 @@ func (x *UnusedNode) String() string {
 func (*UnusedNode) ProtoMessage() {}
 
 func (x *UnusedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4327,7 +4520,7 @@ func (x *UnusedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedNode.ProtoReflect.Descriptor instead.
 func (*UnusedNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *UnusedNode) GetNode() string {
@@ -4362,7 +4555,7 @@ type NodeLoss struct {
 
 func (x *NodeLoss) Reset() {
 	*x = NodeLoss{}
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4374,7 +4567,7 @@ func (x *NodeLoss) String() string {
 func (*NodeLoss) ProtoMessage() {}
 
 func (x *NodeLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4387,7 +4580,7 @@ func (x *NodeLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoss.ProtoReflect.Descriptor instead.
 func (*NodeLoss) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *NodeLoss) GetNode() string {
@@ -4422,7 +4615,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4434,7 +4627,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4447,7 +4640,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Certificate) GetOptimal() bool {
@@ -4490,7 +4683,7 @@ type BarredNode struct {
 
 func (x *BarredNode) Reset() {
 	*x = BarredNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4502,7 +4695,7 @@ func (x *BarredNode) String() string {
 func (*BarredNode) ProtoMessage() {}
 
 func (x *BarredNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4515,7 +4708,7 @@ func (x *BarredNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BarredNode.ProtoReflect.Descriptor instead.
 func (*BarredNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *BarredNode) GetNode() string {
@@ -4637,7 +4830,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4649,7 +4842,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4662,7 +4855,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Plan) GetDeployment() string {
@@ -4980,7 +5173,7 @@ type Eviction struct {
 
 func (x *Eviction) Reset() {
 	*x = Eviction{}
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4992,7 +5185,7 @@ func (x *Eviction) String() string {
 func (*Eviction) ProtoMessage() {}
 
 func (x *Eviction) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5005,7 +5198,7 @@ func (x *Eviction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Eviction.ProtoReflect.Descriptor instead.
 func (*Eviction) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Eviction) GetReason() string {
@@ -5049,7 +5242,7 @@ type ClaimRecord struct {
 
 func (x *ClaimRecord) Reset() {
 	*x = ClaimRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5061,7 +5254,7 @@ func (x *ClaimRecord) String() string {
 func (*ClaimRecord) ProtoMessage() {}
 
 func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5074,7 +5267,7 @@ func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRecord.ProtoReflect.Descriptor instead.
 func (*ClaimRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ClaimRecord) GetClients() []string {
@@ -5110,7 +5303,7 @@ type Demand struct {
 
 func (x *Demand) Reset() {
 	*x = Demand{}
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5122,7 +5315,7 @@ func (x *Demand) String() string {
 func (*Demand) ProtoMessage() {}
 
 func (x *Demand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5135,7 +5328,7 @@ func (x *Demand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Demand.ProtoReflect.Descriptor instead.
 func (*Demand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Demand) GetReady() uint32 {
@@ -5171,7 +5364,7 @@ type FreeRecord struct {
 
 func (x *FreeRecord) Reset() {
 	*x = FreeRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5183,7 +5376,7 @@ func (x *FreeRecord) String() string {
 func (*FreeRecord) ProtoMessage() {}
 
 func (x *FreeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5196,7 +5389,7 @@ func (x *FreeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreeRecord.ProtoReflect.Descriptor instead.
 func (*FreeRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *FreeRecord) GetDeploymentId() string {
@@ -5225,7 +5418,7 @@ type CacheStatus struct {
 
 func (x *CacheStatus) Reset() {
 	*x = CacheStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5237,7 +5430,7 @@ func (x *CacheStatus) String() string {
 func (*CacheStatus) ProtoMessage() {}
 
 func (x *CacheStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5250,7 +5443,7 @@ func (x *CacheStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheStatus.ProtoReflect.Descriptor instead.
 func (*CacheStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *CacheStatus) GetLocation() string {
@@ -5304,7 +5497,7 @@ type Observed struct {
 
 func (x *Observed) Reset() {
 	*x = Observed{}
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5316,7 +5509,7 @@ func (x *Observed) String() string {
 func (*Observed) ProtoMessage() {}
 
 func (x *Observed) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5329,7 +5522,7 @@ func (x *Observed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Observed.ProtoReflect.Descriptor instead.
 func (*Observed) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Observed) GetDeployment() string {
@@ -5479,7 +5672,7 @@ type WeightsCopy struct {
 
 func (x *WeightsCopy) Reset() {
 	*x = WeightsCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5491,7 +5684,7 @@ func (x *WeightsCopy) String() string {
 func (*WeightsCopy) ProtoMessage() {}
 
 func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5504,7 +5697,7 @@ func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WeightsCopy.ProtoReflect.Descriptor instead.
 func (*WeightsCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *WeightsCopy) GetCopiedBytes() uint64 {
@@ -5560,7 +5753,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5572,7 +5765,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5585,7 +5778,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TokenRecord) GetId() string {
@@ -5670,7 +5863,7 @@ type ClientRecord struct {
 
 func (x *ClientRecord) Reset() {
 	*x = ClientRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5682,7 +5875,7 @@ func (x *ClientRecord) String() string {
 func (*ClientRecord) ProtoMessage() {}
 
 func (x *ClientRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5695,7 +5888,7 @@ func (x *ClientRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientRecord.ProtoReflect.Descriptor instead.
 func (*ClientRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ClientRecord) GetName() string {
@@ -5762,7 +5955,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5774,7 +5967,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5787,7 +5980,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *CreateTokenRequest) GetTtl() *durationpb.Duration {
@@ -5836,7 +6029,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5848,7 +6041,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5861,7 +6054,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -5886,7 +6079,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5898,7 +6091,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5911,7 +6104,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
 }
 
 type ListTokensResponse struct {
@@ -5923,7 +6116,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5935,7 +6128,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5948,7 +6141,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListTokensResponse) GetClients() []*ClientRecord {
@@ -5967,7 +6160,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5979,7 +6172,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5992,7 +6185,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RevokeTokenRequest) GetClient() string {
@@ -6010,7 +6203,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6022,7 +6215,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6035,7 +6228,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
 }
 
 type ListNodesRequest struct {
@@ -6047,7 +6240,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6059,7 +6252,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6072,7 +6265,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListNodesRequest) GetSigns() bool {
@@ -6097,7 +6290,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6109,7 +6302,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6122,7 +6315,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *NodeStatus) GetRecord() *NodeRecord {
@@ -6187,7 +6380,7 @@ type NodeSigns struct {
 
 func (x *NodeSigns) Reset() {
 	*x = NodeSigns{}
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6199,7 +6392,7 @@ func (x *NodeSigns) String() string {
 func (*NodeSigns) ProtoMessage() {}
 
 func (x *NodeSigns) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6212,7 +6405,7 @@ func (x *NodeSigns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeSigns.ProtoReflect.Descriptor instead.
 func (*NodeSigns) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *NodeSigns) GetLeaseSeconds() float64 {
@@ -6257,7 +6450,7 @@ type AbsentNode struct {
 
 func (x *AbsentNode) Reset() {
 	*x = AbsentNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6269,7 +6462,7 @@ func (x *AbsentNode) String() string {
 func (*AbsentNode) ProtoMessage() {}
 
 func (x *AbsentNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6282,7 +6475,7 @@ func (x *AbsentNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbsentNode.ProtoReflect.Descriptor instead.
 func (*AbsentNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *AbsentNode) GetName() string {
@@ -6330,7 +6523,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6342,7 +6535,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6355,7 +6548,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -6384,7 +6577,7 @@ type MeasureLinkRequest struct {
 
 func (x *MeasureLinkRequest) Reset() {
 	*x = MeasureLinkRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6396,7 +6589,7 @@ func (x *MeasureLinkRequest) String() string {
 func (*MeasureLinkRequest) ProtoMessage() {}
 
 func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6409,7 +6602,7 @@ func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeasureLinkRequest.ProtoReflect.Descriptor instead.
 func (*MeasureLinkRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *MeasureLinkRequest) GetNode() string {
@@ -6439,7 +6632,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6451,7 +6644,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6464,7 +6657,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *DiagnoseRequest) GetNode() string {
@@ -6496,7 +6689,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6508,7 +6701,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6521,7 +6714,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Finding) GetSeverity() Finding_Severity {
@@ -6581,7 +6774,7 @@ type PeerReach struct {
 
 func (x *PeerReach) Reset() {
 	*x = PeerReach{}
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6593,7 +6786,7 @@ func (x *PeerReach) String() string {
 func (*PeerReach) ProtoMessage() {}
 
 func (x *PeerReach) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6606,7 +6799,7 @@ func (x *PeerReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReach.ProtoReflect.Descriptor instead.
 func (*PeerReach) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *PeerReach) GetNode() string {
@@ -6665,7 +6858,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6677,7 +6870,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6690,7 +6883,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *DiagnoseResponse) GetNode() string {
@@ -6750,7 +6943,7 @@ type LendRequest struct {
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6762,7 +6955,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6775,7 +6968,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *LendRequest) GetNode() string {
@@ -6830,7 +7023,7 @@ type LentStage struct {
 
 func (x *LentStage) Reset() {
 	*x = LentStage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6842,7 +7035,7 @@ func (x *LentStage) String() string {
 func (*LentStage) ProtoMessage() {}
 
 func (x *LentStage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6855,7 +7048,7 @@ func (x *LentStage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LentStage.ProtoReflect.Descriptor instead.
 func (*LentStage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *LentStage) GetDeployment() string {
@@ -6930,7 +7123,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6942,7 +7135,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6955,7 +7148,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *LendResponse) GetNode() string {
@@ -7023,7 +7216,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7035,7 +7228,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7048,7 +7241,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -7066,7 +7259,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7078,7 +7271,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7091,7 +7284,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
 }
 
 // CordonRequest keeps new stages off a node, or lets them on it again.
@@ -7107,7 +7300,7 @@ type CordonRequest struct {
 
 func (x *CordonRequest) Reset() {
 	*x = CordonRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7119,7 +7312,7 @@ func (x *CordonRequest) String() string {
 func (*CordonRequest) ProtoMessage() {}
 
 func (x *CordonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7132,7 +7325,7 @@ func (x *CordonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonRequest.ProtoReflect.Descriptor instead.
 func (*CordonRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CordonRequest) GetNode() string {
@@ -7174,7 +7367,7 @@ type CordonResponse struct {
 
 func (x *CordonResponse) Reset() {
 	*x = CordonResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7186,7 +7379,7 @@ func (x *CordonResponse) String() string {
 func (*CordonResponse) ProtoMessage() {}
 
 func (x *CordonResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7199,7 +7392,7 @@ func (x *CordonResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonResponse.ProtoReflect.Descriptor instead.
 func (*CordonResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *CordonResponse) GetNode() string {
@@ -7234,7 +7427,7 @@ type Staying struct {
 
 func (x *Staying) Reset() {
 	*x = Staying{}
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7246,7 +7439,7 @@ func (x *Staying) String() string {
 func (*Staying) ProtoMessage() {}
 
 func (x *Staying) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7259,7 +7452,7 @@ func (x *Staying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staying.ProtoReflect.Descriptor instead.
 func (*Staying) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *Staying) GetDeployment() string {
@@ -7290,7 +7483,7 @@ type ListModelsRequest struct {
 
 func (x *ListModelsRequest) Reset() {
 	*x = ListModelsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7302,7 +7495,7 @@ func (x *ListModelsRequest) String() string {
 func (*ListModelsRequest) ProtoMessage() {}
 
 func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7315,7 +7508,7 @@ func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsRequest.ProtoReflect.Descriptor instead.
 func (*ListModelsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ListModelsRequest) GetGraphOf() string {
@@ -7361,7 +7554,7 @@ type ModelStatus struct {
 
 func (x *ModelStatus) Reset() {
 	*x = ModelStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7373,7 +7566,7 @@ func (x *ModelStatus) String() string {
 func (*ModelStatus) ProtoMessage() {}
 
 func (x *ModelStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7386,7 +7579,7 @@ func (x *ModelStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelStatus.ProtoReflect.Descriptor instead.
 func (*ModelStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ModelStatus) GetRecord() *ModelRecord {
@@ -7456,7 +7649,7 @@ type ModelCopy struct {
 
 func (x *ModelCopy) Reset() {
 	*x = ModelCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7468,7 +7661,7 @@ func (x *ModelCopy) String() string {
 func (*ModelCopy) ProtoMessage() {}
 
 func (x *ModelCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7481,7 +7674,7 @@ func (x *ModelCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelCopy.ProtoReflect.Descriptor instead.
 func (*ModelCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ModelCopy) GetNode() string {
@@ -7558,7 +7751,7 @@ type HashRequest struct {
 
 func (x *HashRequest) Reset() {
 	*x = HashRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7570,7 +7763,7 @@ func (x *HashRequest) String() string {
 func (*HashRequest) ProtoMessage() {}
 
 func (x *HashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7583,7 +7776,7 @@ func (x *HashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashRequest.ProtoReflect.Descriptor instead.
 func (*HashRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *HashRequest) GetModel() string {
@@ -7610,7 +7803,7 @@ type HashProgress struct {
 
 func (x *HashProgress) Reset() {
 	*x = HashProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7622,7 +7815,7 @@ func (x *HashProgress) String() string {
 func (*HashProgress) ProtoMessage() {}
 
 func (x *HashProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7635,7 +7828,7 @@ func (x *HashProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashProgress.ProtoReflect.Descriptor instead.
 func (*HashProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *HashProgress) GetModel() string {
@@ -7698,7 +7891,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7710,7 +7903,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7723,7 +7916,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *FetchRequest) GetNode() string {
@@ -7755,7 +7948,7 @@ type FetchProgress struct {
 
 func (x *FetchProgress) Reset() {
 	*x = FetchProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7767,7 +7960,7 @@ func (x *FetchProgress) String() string {
 func (*FetchProgress) ProtoMessage() {}
 
 func (x *FetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7780,7 +7973,7 @@ func (x *FetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchProgress.ProtoReflect.Descriptor instead.
 func (*FetchProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *FetchProgress) GetModel() string {
@@ -7839,7 +8032,7 @@ type UnusedFile struct {
 
 func (x *UnusedFile) Reset() {
 	*x = UnusedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7851,7 +8044,7 @@ func (x *UnusedFile) String() string {
 func (*UnusedFile) ProtoMessage() {}
 
 func (x *UnusedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7864,7 +8057,7 @@ func (x *UnusedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedFile.ProtoReflect.Descriptor instead.
 func (*UnusedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *UnusedFile) GetNode() string {
@@ -7912,7 +8105,7 @@ type ListModelsResponse struct {
 
 func (x *ListModelsResponse) Reset() {
 	*x = ListModelsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7924,7 +8117,7 @@ func (x *ListModelsResponse) String() string {
 func (*ListModelsResponse) ProtoMessage() {}
 
 func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7937,7 +8130,7 @@ func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsResponse.ProtoReflect.Descriptor instead.
 func (*ListModelsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ListModelsResponse) GetModels() []*ModelStatus {
@@ -7965,7 +8158,7 @@ type PlanRequest struct {
 
 func (x *PlanRequest) Reset() {
 	*x = PlanRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7977,7 +8170,7 @@ func (x *PlanRequest) String() string {
 func (*PlanRequest) ProtoMessage() {}
 
 func (x *PlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7990,7 +8183,7 @@ func (x *PlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRequest.ProtoReflect.Descriptor instead.
 func (*PlanRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *PlanRequest) GetSpec() *DeploymentSpec {
@@ -8032,7 +8225,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8044,7 +8237,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8057,7 +8250,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *PlanOptions) GetMaxNodes() int32 {
@@ -8139,7 +8332,7 @@ type PlanResponse struct {
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8151,7 +8344,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8164,7 +8357,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -8233,7 +8426,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8245,7 +8438,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8258,7 +8451,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -8285,7 +8478,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8297,7 +8490,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8310,7 +8503,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -8353,7 +8546,7 @@ type DeploymentStatus struct {
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8365,7 +8558,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8378,7 +8571,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -8498,7 +8691,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8510,7 +8703,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8523,7 +8716,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -8562,7 +8755,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8574,7 +8767,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8587,7 +8780,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -8650,7 +8843,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8662,7 +8855,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8675,7 +8868,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -8785,7 +8978,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8797,7 +8990,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8810,7 +9003,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *StageStats) GetNode() string {
@@ -9040,7 +9233,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9052,7 +9245,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9065,7 +9258,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -9134,7 +9327,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9146,7 +9339,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9159,7 +9352,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -9186,7 +9379,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9198,7 +9391,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9211,7 +9404,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -9237,7 +9430,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9249,7 +9442,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9262,7 +9455,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -9280,7 +9473,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9292,7 +9485,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9305,7 +9498,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 type VersionRequest struct {
@@ -9316,7 +9509,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9328,7 +9521,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9341,7 +9534,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 type VersionResponse struct {
@@ -9356,7 +9549,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9368,7 +9561,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9381,7 +9574,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -9425,7 +9618,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9437,7 +9630,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9450,7 +9643,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -9505,7 +9698,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9517,7 +9710,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9530,7 +9723,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -9635,7 +9828,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9647,7 +9840,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9660,7 +9853,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -9693,7 +9886,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9705,7 +9898,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9718,7 +9911,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -9736,7 +9929,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9748,7 +9941,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9761,7 +9954,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
 }
 
 type ListComfyWorkersResponse struct {
@@ -9774,7 +9967,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9786,7 +9979,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9799,7 +9992,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -9825,7 +10018,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9837,7 +10030,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9850,7 +10043,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -9868,7 +10061,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9880,7 +10073,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9893,7 +10086,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
 }
 
 // EventsRequest asks for what has happened.
@@ -9911,7 +10104,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9923,7 +10116,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9936,7 +10129,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -10000,7 +10193,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10012,7 +10205,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10025,7 +10218,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -10109,7 +10302,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[109]
+	mi := &file_distorch_v1_control_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10121,7 +10314,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[109]
+	mi := &file_distorch_v1_control_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10134,7 +10327,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -10195,7 +10388,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\asamples\x18\x04 \x01(\x04R\asamples\x12\x12\n" +
 	"\x04base\x18\x05 \x01(\x01R\x04base\x12\x14\n" +
 	"\x05event\x18\x06 \x01(\tR\x05event\x12\x19\n" +
-	"\akernels\x18\x88\x04 \x01(\tR\akernels\"\x8e\t\n" +
+	"\akernels\x18\x88\x04 \x01(\tR\akernels\"\xed\t\n" +
 	"\x06Device\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04uuid\x18\x02 \x01(\tR\x04uuid\x12\x14\n" +
@@ -10226,7 +10419,9 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"unlikeRows\x123\n" +
 	"\akernels\x18\xfe\x03 \x03(\v2\x18.distorch.v1.KernelTrialR\akernels\x12L\n" +
 	"#pageable_to_device_bytes_per_second\x18\xff\x03 \x01(\x01R\x1epageableToDeviceBytesPerSecond\x12,\n" +
-	"\x11recording_version\x18\x92\x04 \x01(\rR\x10recordingVersion\"\x83\x02\n" +
+	"\x11recording_version\x18\x92\x04 \x01(\rR\x10recordingVersion\x123\n" +
+	"\x15recorded_class_suffix\x18\x9c\x04 \x01(\tR\x13recordedClassSuffix\x12(\n" +
+	"\x0femulated_dtypes\x18\x9d\x04 \x03(\tR\x0eemulatedDtypes\"\x83\x02\n" +
 	"\vKernelTrial\x12\x12\n" +
 	"\x04role\x18\x01 \x01(\tR\x04role\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -10390,7 +10585,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x16prefers_int8_attention\x18\x88\x04 \x01(\bR\x14prefersInt8Attention\x1aB\n" +
 	"\x14HyperParametersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xea\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x98\x04\n" +
 	"\fHolderRecord\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -10407,7 +10602,18 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06cached\x18\xd6\x03 \x01(\bR\x06cached\x12\x1b\n" +
 	"\bproducts\x18\x88\x04 \x01(\tR\bproducts\x125\n" +
 	"\x16prefers_int8_attention\x18\x89\x04 \x01(\bR\x14prefersInt8Attention\x12\x19\n" +
-	"\afolders\x18\x92\x04 \x03(\tR\afolders\"m\n" +
+	"\afolders\x18\x92\x04 \x03(\tR\afolders\x12,\n" +
+	"\x05names\x18\xd8\x04 \x03(\v2\x15.distorch.v1.FileNameR\x05names\"J\n" +
+	"\bFileName\x12\x16\n" +
+	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
+	"\x04rank\x18\x03 \x01(\x11R\x04rank\"?\n" +
+	"\x0fFileNameHistory\x12,\n" +
+	"\x04uses\x18\x01 \x03(\v2\x18.distorch.v1.FileNameUseR\x04uses\"S\n" +
+	"\vFileNameUse\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\x12\x1a\n" +
+	"\breplaced\x18\x03 \x01(\bR\breplaced\"m\n" +
 	"\n" +
 	"HolderCopy\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x18\n" +
@@ -11192,7 +11398,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 118)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 121)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -11217,264 +11423,269 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*WeightEntry)(nil),               // 20: distorch.v1.WeightEntry
 	(*ModelRecord)(nil),               // 21: distorch.v1.ModelRecord
 	(*HolderRecord)(nil),              // 22: distorch.v1.HolderRecord
-	(*HolderCopy)(nil),                // 23: distorch.v1.HolderCopy
-	(*ContentBlock)(nil),              // 24: distorch.v1.ContentBlock
-	(*Pin)(nil),                       // 25: distorch.v1.Pin
-	(*LoRA)(nil),                      // 26: distorch.v1.LoRA
-	(*RecordedModel)(nil),             // 27: distorch.v1.RecordedModel
-	(*RecordedFile)(nil),              // 28: distorch.v1.RecordedFile
-	(*DeploymentSpec)(nil),            // 29: distorch.v1.DeploymentSpec
-	(*StageForecast)(nil),             // 30: distorch.v1.StageForecast
-	(*BlockTier)(nil),                 // 31: distorch.v1.BlockTier
-	(*Stage)(nil),                     // 32: distorch.v1.Stage
-	(*Rank)(nil),                      // 33: distorch.v1.Rank
-	(*Member)(nil),                    // 34: distorch.v1.Member
-	(*Forecast)(nil),                  // 35: distorch.v1.Forecast
-	(*Speedup)(nil),                   // 36: distorch.v1.Speedup
-	(*ComfyUIAlone)(nil),              // 37: distorch.v1.ComfyUIAlone
-	(*UnusedNode)(nil),                // 38: distorch.v1.UnusedNode
-	(*NodeLoss)(nil),                  // 39: distorch.v1.NodeLoss
-	(*Certificate)(nil),               // 40: distorch.v1.Certificate
-	(*BarredNode)(nil),                // 41: distorch.v1.BarredNode
-	(*Plan)(nil),                      // 42: distorch.v1.Plan
-	(*Eviction)(nil),                  // 43: distorch.v1.Eviction
-	(*ClaimRecord)(nil),               // 44: distorch.v1.ClaimRecord
-	(*Demand)(nil),                    // 45: distorch.v1.Demand
-	(*FreeRecord)(nil),                // 46: distorch.v1.FreeRecord
-	(*CacheStatus)(nil),               // 47: distorch.v1.CacheStatus
-	(*Observed)(nil),                  // 48: distorch.v1.Observed
-	(*WeightsCopy)(nil),               // 49: distorch.v1.WeightsCopy
-	(*TokenRecord)(nil),               // 50: distorch.v1.TokenRecord
-	(*ClientRecord)(nil),              // 51: distorch.v1.ClientRecord
-	(*CreateTokenRequest)(nil),        // 52: distorch.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),       // 53: distorch.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),         // 54: distorch.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),        // 55: distorch.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),        // 56: distorch.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),       // 57: distorch.v1.RevokeTokenResponse
-	(*ListNodesRequest)(nil),          // 58: distorch.v1.ListNodesRequest
-	(*NodeStatus)(nil),                // 59: distorch.v1.NodeStatus
-	(*NodeSigns)(nil),                 // 60: distorch.v1.NodeSigns
-	(*AbsentNode)(nil),                // 61: distorch.v1.AbsentNode
-	(*ListNodesResponse)(nil),         // 62: distorch.v1.ListNodesResponse
-	(*MeasureLinkRequest)(nil),        // 63: distorch.v1.MeasureLinkRequest
-	(*DiagnoseRequest)(nil),           // 64: distorch.v1.DiagnoseRequest
-	(*Finding)(nil),                   // 65: distorch.v1.Finding
-	(*PeerReach)(nil),                 // 66: distorch.v1.PeerReach
-	(*DiagnoseResponse)(nil),          // 67: distorch.v1.DiagnoseResponse
-	(*LendRequest)(nil),               // 68: distorch.v1.LendRequest
-	(*LentStage)(nil),                 // 69: distorch.v1.LentStage
-	(*LendResponse)(nil),              // 70: distorch.v1.LendResponse
-	(*RemoveNodeRequest)(nil),         // 71: distorch.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 72: distorch.v1.RemoveNodeResponse
-	(*CordonRequest)(nil),             // 73: distorch.v1.CordonRequest
-	(*CordonResponse)(nil),            // 74: distorch.v1.CordonResponse
-	(*Staying)(nil),                   // 75: distorch.v1.Staying
-	(*ListModelsRequest)(nil),         // 76: distorch.v1.ListModelsRequest
-	(*ModelStatus)(nil),               // 77: distorch.v1.ModelStatus
-	(*ModelCopy)(nil),                 // 78: distorch.v1.ModelCopy
-	(*HashRequest)(nil),               // 79: distorch.v1.HashRequest
-	(*HashProgress)(nil),              // 80: distorch.v1.HashProgress
-	(*FetchRequest)(nil),              // 81: distorch.v1.FetchRequest
-	(*FetchProgress)(nil),             // 82: distorch.v1.FetchProgress
-	(*UnusedFile)(nil),                // 83: distorch.v1.UnusedFile
-	(*ListModelsResponse)(nil),        // 84: distorch.v1.ListModelsResponse
-	(*PlanRequest)(nil),               // 85: distorch.v1.PlanRequest
-	(*PlanOptions)(nil),               // 86: distorch.v1.PlanOptions
-	(*PlanResponse)(nil),              // 87: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 88: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 89: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 90: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 91: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 92: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 93: distorch.v1.TierStats
-	(*StageStats)(nil),                // 94: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 95: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 96: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 97: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 98: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 99: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 100: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 101: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 102: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 103: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 104: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 105: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 106: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 107: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 108: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 109: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 110: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 111: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 112: distorch.v1.EventsResponse
-	nil,                               // 113: distorch.v1.Workload.DimsEntry
-	nil,                               // 114: distorch.v1.Rates.DequantiseBytesPerSecondEntry
-	nil,                               // 115: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 116: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 117: distorch.v1.LoRA.HyperParametersEntry
-	nil,                               // 118: distorch.v1.Plan.ComfyuiForwardSecondsEntry
-	nil,                               // 119: distorch.v1.Plan.KernelsEntry
-	nil,                               // 120: distorch.v1.DeploymentStatus.ReplacementsEntry
-	(*durationpb.Duration)(nil),       // 121: google.protobuf.Duration
-	(*Model)(nil),                     // 122: distorch.v1.Model
+	(*FileName)(nil),                  // 23: distorch.v1.FileName
+	(*FileNameHistory)(nil),           // 24: distorch.v1.FileNameHistory
+	(*FileNameUse)(nil),               // 25: distorch.v1.FileNameUse
+	(*HolderCopy)(nil),                // 26: distorch.v1.HolderCopy
+	(*ContentBlock)(nil),              // 27: distorch.v1.ContentBlock
+	(*Pin)(nil),                       // 28: distorch.v1.Pin
+	(*LoRA)(nil),                      // 29: distorch.v1.LoRA
+	(*RecordedModel)(nil),             // 30: distorch.v1.RecordedModel
+	(*RecordedFile)(nil),              // 31: distorch.v1.RecordedFile
+	(*DeploymentSpec)(nil),            // 32: distorch.v1.DeploymentSpec
+	(*StageForecast)(nil),             // 33: distorch.v1.StageForecast
+	(*BlockTier)(nil),                 // 34: distorch.v1.BlockTier
+	(*Stage)(nil),                     // 35: distorch.v1.Stage
+	(*Rank)(nil),                      // 36: distorch.v1.Rank
+	(*Member)(nil),                    // 37: distorch.v1.Member
+	(*Forecast)(nil),                  // 38: distorch.v1.Forecast
+	(*Speedup)(nil),                   // 39: distorch.v1.Speedup
+	(*ComfyUIAlone)(nil),              // 40: distorch.v1.ComfyUIAlone
+	(*UnusedNode)(nil),                // 41: distorch.v1.UnusedNode
+	(*NodeLoss)(nil),                  // 42: distorch.v1.NodeLoss
+	(*Certificate)(nil),               // 43: distorch.v1.Certificate
+	(*BarredNode)(nil),                // 44: distorch.v1.BarredNode
+	(*Plan)(nil),                      // 45: distorch.v1.Plan
+	(*Eviction)(nil),                  // 46: distorch.v1.Eviction
+	(*ClaimRecord)(nil),               // 47: distorch.v1.ClaimRecord
+	(*Demand)(nil),                    // 48: distorch.v1.Demand
+	(*FreeRecord)(nil),                // 49: distorch.v1.FreeRecord
+	(*CacheStatus)(nil),               // 50: distorch.v1.CacheStatus
+	(*Observed)(nil),                  // 51: distorch.v1.Observed
+	(*WeightsCopy)(nil),               // 52: distorch.v1.WeightsCopy
+	(*TokenRecord)(nil),               // 53: distorch.v1.TokenRecord
+	(*ClientRecord)(nil),              // 54: distorch.v1.ClientRecord
+	(*CreateTokenRequest)(nil),        // 55: distorch.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),       // 56: distorch.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),         // 57: distorch.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),        // 58: distorch.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),        // 59: distorch.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),       // 60: distorch.v1.RevokeTokenResponse
+	(*ListNodesRequest)(nil),          // 61: distorch.v1.ListNodesRequest
+	(*NodeStatus)(nil),                // 62: distorch.v1.NodeStatus
+	(*NodeSigns)(nil),                 // 63: distorch.v1.NodeSigns
+	(*AbsentNode)(nil),                // 64: distorch.v1.AbsentNode
+	(*ListNodesResponse)(nil),         // 65: distorch.v1.ListNodesResponse
+	(*MeasureLinkRequest)(nil),        // 66: distorch.v1.MeasureLinkRequest
+	(*DiagnoseRequest)(nil),           // 67: distorch.v1.DiagnoseRequest
+	(*Finding)(nil),                   // 68: distorch.v1.Finding
+	(*PeerReach)(nil),                 // 69: distorch.v1.PeerReach
+	(*DiagnoseResponse)(nil),          // 70: distorch.v1.DiagnoseResponse
+	(*LendRequest)(nil),               // 71: distorch.v1.LendRequest
+	(*LentStage)(nil),                 // 72: distorch.v1.LentStage
+	(*LendResponse)(nil),              // 73: distorch.v1.LendResponse
+	(*RemoveNodeRequest)(nil),         // 74: distorch.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 75: distorch.v1.RemoveNodeResponse
+	(*CordonRequest)(nil),             // 76: distorch.v1.CordonRequest
+	(*CordonResponse)(nil),            // 77: distorch.v1.CordonResponse
+	(*Staying)(nil),                   // 78: distorch.v1.Staying
+	(*ListModelsRequest)(nil),         // 79: distorch.v1.ListModelsRequest
+	(*ModelStatus)(nil),               // 80: distorch.v1.ModelStatus
+	(*ModelCopy)(nil),                 // 81: distorch.v1.ModelCopy
+	(*HashRequest)(nil),               // 82: distorch.v1.HashRequest
+	(*HashProgress)(nil),              // 83: distorch.v1.HashProgress
+	(*FetchRequest)(nil),              // 84: distorch.v1.FetchRequest
+	(*FetchProgress)(nil),             // 85: distorch.v1.FetchProgress
+	(*UnusedFile)(nil),                // 86: distorch.v1.UnusedFile
+	(*ListModelsResponse)(nil),        // 87: distorch.v1.ListModelsResponse
+	(*PlanRequest)(nil),               // 88: distorch.v1.PlanRequest
+	(*PlanOptions)(nil),               // 89: distorch.v1.PlanOptions
+	(*PlanResponse)(nil),              // 90: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 91: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 92: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 93: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 94: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 95: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 96: distorch.v1.TierStats
+	(*StageStats)(nil),                // 97: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 98: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 99: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 100: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 101: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 102: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 103: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 104: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 105: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 106: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 107: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 108: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 109: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 110: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 111: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 112: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 113: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 114: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 115: distorch.v1.EventsResponse
+	nil,                               // 116: distorch.v1.Workload.DimsEntry
+	nil,                               // 117: distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	nil,                               // 118: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 119: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 120: distorch.v1.LoRA.HyperParametersEntry
+	nil,                               // 121: distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	nil,                               // 122: distorch.v1.Plan.KernelsEntry
+	nil,                               // 123: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 124: google.protobuf.Duration
+	(*Model)(nil),                     // 125: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	113, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	116, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
-	114, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	117, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
 	4,   // 3: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 4: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	10,  // 5: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	9,   // 6: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	8,   // 7: distorch.v1.Device.kernels:type_name -> distorch.v1.KernelTrial
 	7,   // 8: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	115, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	118, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	12,  // 10: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	13,  // 11: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	121, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	121, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	124, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	124, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	14,  // 14: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	121, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	121, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	122, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	124, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	124, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	125, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	20,  // 18: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	116, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
-	24,  // 20: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
-	23,  // 21: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
-	24,  // 22: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	117, // 23: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
-	28,  // 24: distorch.v1.RecordedModel.files:type_name -> distorch.v1.RecordedFile
-	3,   // 25: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
-	25,  // 26: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
-	26,  // 27: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
-	27,  // 28: distorch.v1.DeploymentSpec.recorded:type_name -> distorch.v1.RecordedModel
-	0,   // 29: distorch.v1.BlockTier.kind:type_name -> distorch.v1.BlockTier.Kind
-	30,  // 30: distorch.v1.Stage.forecast:type_name -> distorch.v1.StageForecast
-	31,  // 31: distorch.v1.Stage.tiers:type_name -> distorch.v1.BlockTier
-	34,  // 32: distorch.v1.Stage.members:type_name -> distorch.v1.Member
-	33,  // 33: distorch.v1.Stage.ranks:type_name -> distorch.v1.Rank
-	31,  // 34: distorch.v1.Member.tiers:type_name -> distorch.v1.BlockTier
-	30,  // 35: distorch.v1.Member.forecast:type_name -> distorch.v1.StageForecast
-	3,   // 36: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
-	32,  // 37: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
-	35,  // 38: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
-	38,  // 39: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
-	39,  // 40: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
-	40,  // 41: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
-	41,  // 42: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
-	26,  // 43: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
-	42,  // 44: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
-	36,  // 45: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
-	37,  // 46: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
-	118, // 47: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
-	119, // 48: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
-	27,  // 49: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
-	43,  // 50: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
-	42,  // 51: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
-	45,  // 52: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
-	1,   // 53: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	49,  // 54: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	121, // 55: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	121, // 56: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	121, // 57: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	51,  // 58: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	11,  // 59: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	15,  // 60: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	60,  // 61: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	59,  // 62: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	61,  // 63: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 64: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	121, // 65: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	65,  // 66: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	66,  // 67: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	121, // 68: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	121, // 69: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	121, // 70: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	69,  // 71: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	75,  // 72: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	21,  // 73: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	78,  // 74: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	49,  // 75: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	77,  // 76: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	83,  // 77: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	29,  // 78: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	86,  // 79: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	42,  // 80: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	87,  // 81: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	29,  // 82: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	29,  // 83: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	29,  // 84: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	29,  // 85: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	42,  // 86: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	48,  // 87: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	94,  // 88: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	90,  // 89: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	91,  // 90: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	120, // 91: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	92,  // 92: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	91,  // 93: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	47,  // 94: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 95: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	121, // 96: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	121, // 97: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	121, // 98: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 99: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	93,  // 100: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	121, // 101: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	121, // 102: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	95,  // 103: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	90,  // 104: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	102, // 105: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	103, // 106: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	103, // 107: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	111, // 108: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	100, // 109: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	52,  // 110: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	54,  // 111: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	56,  // 112: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	58,  // 113: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	63,  // 114: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	64,  // 115: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	68,  // 116: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	71,  // 117: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	73,  // 118: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	76,  // 119: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	79,  // 120: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	81,  // 121: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	85,  // 122: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	88,  // 123: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	96,  // 124: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	98,  // 125: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	104, // 126: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	106, // 127: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	108, // 128: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	110, // 129: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	101, // 130: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	53,  // 131: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	55,  // 132: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	57,  // 133: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	62,  // 134: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	14,  // 135: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	67,  // 136: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	70,  // 137: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	72,  // 138: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	74,  // 139: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	84,  // 140: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	80,  // 141: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	82,  // 142: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	87,  // 143: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	89,  // 144: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	97,  // 145: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	99,  // 146: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	105, // 147: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	107, // 148: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	109, // 149: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	112, // 150: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	130, // [130:151] is the sub-list for method output_type
-	109, // [109:130] is the sub-list for method input_type
-	109, // [109:109] is the sub-list for extension type_name
-	109, // [109:109] is the sub-list for extension extendee
-	0,   // [0:109] is the sub-list for field type_name
+	119, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	27,  // 20: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
+	26,  // 21: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
+	23,  // 22: distorch.v1.HolderRecord.names:type_name -> distorch.v1.FileName
+	25,  // 23: distorch.v1.FileNameHistory.uses:type_name -> distorch.v1.FileNameUse
+	27,  // 24: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
+	120, // 25: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	31,  // 26: distorch.v1.RecordedModel.files:type_name -> distorch.v1.RecordedFile
+	3,   // 27: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
+	28,  // 28: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
+	29,  // 29: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
+	30,  // 30: distorch.v1.DeploymentSpec.recorded:type_name -> distorch.v1.RecordedModel
+	0,   // 31: distorch.v1.BlockTier.kind:type_name -> distorch.v1.BlockTier.Kind
+	33,  // 32: distorch.v1.Stage.forecast:type_name -> distorch.v1.StageForecast
+	34,  // 33: distorch.v1.Stage.tiers:type_name -> distorch.v1.BlockTier
+	37,  // 34: distorch.v1.Stage.members:type_name -> distorch.v1.Member
+	36,  // 35: distorch.v1.Stage.ranks:type_name -> distorch.v1.Rank
+	34,  // 36: distorch.v1.Member.tiers:type_name -> distorch.v1.BlockTier
+	33,  // 37: distorch.v1.Member.forecast:type_name -> distorch.v1.StageForecast
+	3,   // 38: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
+	35,  // 39: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
+	38,  // 40: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
+	41,  // 41: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
+	42,  // 42: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
+	43,  // 43: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
+	44,  // 44: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
+	29,  // 45: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
+	45,  // 46: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
+	39,  // 47: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
+	40,  // 48: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
+	121, // 49: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	122, // 50: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
+	30,  // 51: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
+	46,  // 52: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
+	45,  // 53: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
+	48,  // 54: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
+	1,   // 55: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	52,  // 56: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	124, // 57: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	124, // 58: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	124, // 59: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	54,  // 60: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	11,  // 61: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	15,  // 62: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	63,  // 63: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	62,  // 64: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	64,  // 65: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 66: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	124, // 67: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	68,  // 68: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	69,  // 69: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	124, // 70: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	124, // 71: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	124, // 72: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	72,  // 73: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	78,  // 74: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	21,  // 75: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	81,  // 76: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	52,  // 77: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	80,  // 78: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	86,  // 79: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	32,  // 80: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	89,  // 81: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	45,  // 82: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	90,  // 83: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	32,  // 84: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	32,  // 85: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	32,  // 86: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	32,  // 87: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	45,  // 88: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	51,  // 89: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	97,  // 90: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	93,  // 91: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	94,  // 92: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	123, // 93: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	95,  // 94: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	94,  // 95: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	50,  // 96: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 97: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	124, // 98: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	124, // 99: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	124, // 100: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 101: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	96,  // 102: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	124, // 103: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	124, // 104: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	98,  // 105: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	93,  // 106: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	105, // 107: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	106, // 108: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	106, // 109: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	114, // 110: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	103, // 111: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	55,  // 112: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	57,  // 113: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	59,  // 114: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	61,  // 115: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	66,  // 116: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	67,  // 117: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	71,  // 118: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	74,  // 119: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	76,  // 120: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	79,  // 121: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	82,  // 122: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	84,  // 123: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	88,  // 124: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	91,  // 125: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	99,  // 126: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	101, // 127: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	107, // 128: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	109, // 129: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	111, // 130: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	113, // 131: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	104, // 132: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	56,  // 133: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	58,  // 134: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	60,  // 135: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	65,  // 136: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	14,  // 137: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	70,  // 138: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	73,  // 139: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	75,  // 140: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	77,  // 141: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	87,  // 142: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	83,  // 143: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	85,  // 144: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	90,  // 145: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	92,  // 146: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	100, // 147: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	102, // 148: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	108, // 149: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	110, // 150: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	112, // 151: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	115, // 152: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	132, // [132:153] is the sub-list for method output_type
+	111, // [111:132] is the sub-list for method input_type
+	111, // [111:111] is the sub-list for extension type_name
+	111, // [111:111] is the sub-list for extension extendee
+	0,   // [0:111] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -11490,7 +11701,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   118,
+			NumMessages:   121,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
