@@ -276,11 +276,8 @@ class Client:
                 conn.connect()
             conn.sock.settimeout(timeout)
             headers = {"Authorization": "Bearer " + self.connection.token, **(headers or {})}
-            if callable(body):
-                answer = _send_chunks(conn, method, path, body(), headers)
-            else:
-                conn.request(method, path, body=body or None, headers=headers)
-                answer = conn.getresponse()
+            conn.request(method, path, body=body() if callable(body) else body or None, headers=headers)
+            answer = conn.getresponse()
             self._learn(answer.getheader("Distorch-Coordinators") or "")
             if read is not None and answer.status < 400:
                 return answer.status, _stream(answer, read)
@@ -344,16 +341,6 @@ class Client:
 
 def digest(body) -> str:
     return hashlib.sha256(body).hexdigest()
-
-
-def _send_chunks(conn, method, path, chunks, headers):
-    """Returns the answer to a streamed request. A coordinator that refuses the body answers before its end."""
-    try:
-        conn.request(method, path, body=chunks, headers=headers)
-    except CLOSED:
-        if conn.sock is None:
-            raise
-    return conn.getresponse()
 
 
 def _read(answer, method) -> bytearray:

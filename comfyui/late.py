@@ -41,6 +41,8 @@ class Lookout:
                 self.due = float("inf")
 
     def why(self) -> str:
+        if self.client.uploading.locked():  # the upload shows its own progress
+            return ""
         if self.target.waiting:
             return self.target.waiting
         try:

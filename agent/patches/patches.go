@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package patches downloads LoRA files that clients uploaded to a coordinator, and keeps them in a
+// Package patches downloads LoRAs and weights that clients uploaded to a coordinator, and keeps them in a
 // least-recently-used cache.
 //
 // The agent uses this package. A download is accepted only if it has the digest that the plan
@@ -89,9 +89,9 @@ func (c *Cache) File(ctx context.Context, digest string) (path string, release f
 	began := time.Now()
 	path, release, err = c.fetch(ctx, digest)
 	if err != nil {
-		return "", nil, fmt.Errorf("LoRA %s from the coordinator: %w", digest, err)
+		return "", nil, fmt.Errorf("upload %s from the coordinator: %w", digest, err)
 	}
-	c.log.Info("client's LoRA fetched", "digest", digest, "seconds", time.Since(began).Seconds())
+	c.log.Info("client's upload fetched", "digest", digest, "seconds", time.Since(began).Seconds())
 	return path, release, nil
 }
 
@@ -150,6 +150,9 @@ func (c *Cache) from(ctx context.Context, address, digest string) (path string, 
 	total := part.GetFileBytes()
 	if total == 0 || total > math.MaxInt64 {
 		return "", nil, fmt.Errorf("it offers a file of %d bytes", total)
+	}
+	if err := c.files.MakeSpace(digestdir.Budget{Limit: int64(c.cfg.Limit), Setting: "uploads.storage"}, int64(total), nil); err != nil {
+		return "", nil, fmt.Errorf("this node has no space for its %v: %w", tensor.Bytes(total), err)
 	}
 	path, release, err = c.files.Put(digest, int64(total), func(w io.Writer) error {
 		for {

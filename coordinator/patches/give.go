@@ -38,13 +38,16 @@ func (p *Patches) Fetch(req *pb.FetchPatchesRequest, stream grpc.ServerStreaming
 		return status.Errorf(codes.PermissionDenied, "%s is not registered", peer)
 	}
 	path, release, err := p.files.Use(req.GetDigest())
+	if errors.Is(err, digestdir.ErrMissing) {
+		path, release, err = p.uploads.Files().Use(req.GetDigest())
+	}
 	switch {
 	case errors.Is(err, digestdir.ErrMissing):
-		return status.Errorf(codes.NotFound, "LoRA %.80s is not stored on this coordinator", req.GetDigest())
+		return status.Errorf(codes.NotFound, "upload %.80s is not stored on this coordinator", req.GetDigest())
 	case errors.Is(err, digestdir.ErrMismatch):
-		return status.Errorf(codes.DataLoss, "LoRA %.80s: %v", req.GetDigest(), err)
+		return status.Errorf(codes.DataLoss, "upload %.80s: %v", req.GetDigest(), err)
 	case err != nil:
-		return status.Errorf(codes.InvalidArgument, "LoRA: %v", err)
+		return status.Errorf(codes.InvalidArgument, "upload: %v", err)
 	}
 	defer release()
 	select {

@@ -14,9 +14,11 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"path/filepath"
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/uploads"
 	"github.com/distorch/distorch/internal/base/digestdir"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -48,6 +50,8 @@ type Config struct {
 	// InUse returns the LoRAs that open runs on a deployment use. If it is nil, a LoRA counts as
 	// in use for a minute after its last forward.
 	InUse func(deployment string) []string
+	// UploadLimit bounds the bytes of uploaded weights, and UploadQuota those that one client uploads at a time.
+	UploadLimit, UploadQuota int64
 }
 
 // A LoRA that no client has used for idleAfter is evicted when another one comes, even if it
@@ -63,11 +67,12 @@ type use struct{ deployment, digest string }
 // Patches implements distorchv1.PatchesServer and the endpoint's LoRAs.
 type Patches struct {
 	pb.UnimplementedPatchesServer
-	cfg   Config
-	log   *slog.Logger
-	files *digestdir.Dir
-	began time.Time
-	gives chan struct{} // a token for each agent that is being given a file
+	cfg     Config
+	log     *slog.Logger
+	files   *digestdir.Dir
+	uploads *uploads.Store
+	began   time.Time
+	gives   chan struct{} // a token for each agent that is being given a file
 
 	mu    sync.Mutex
 	used  map[use]time.Time
@@ -93,10 +98,18 @@ func New(cfg Config) (*Patches, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Patches{
+	p := &Patches{
 		cfg: cfg, log: cfg.Log, files: files, began: cfg.Now(), gives: make(chan struct{}, maxGives),
 		used: map[use]time.Time{}, turns: map[string]chan struct{}{}, wants: map[string]int{},
-	}, nil
+	}
+	p.uploads, err = uploads.Open(uploads.Config{
+		Dir: filepath.Join(cfg.Dir, "weights"), Quota: cfg.UploadQuota, InUse: p.listNeededFiles,
+		Budget: digestdir.Budget{Limit: cfg.UploadLimit, Setting: "uploads.storage"},
+	})
+	if err != nil {
+		return nil, err
+	}
+	return p, nil
 }
 
 // sweepEvery is how often files and records that no deployment has are looked
@@ -154,6 +167,7 @@ func (p *Patches) sweep(ctx context.Context) error {
 		}
 		errs = append(errs, p.cfg.Deployments.Forget(ctx, id, e.Revision))
 	}
+	p.verifyUploads(ctx, wanted)
 	return errors.Join(errs...)
 }
 

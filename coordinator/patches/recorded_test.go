@@ -46,3 +46,18 @@ func TestRecordedFileStaysWhileASpecNamesIt(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyUnloadedEntriesReleaseTheirUploads(t *testing.T) {
+	pl := newPlane()
+	p := newPatches(t, pl)
+	evictions := map[string]*pb.Eviction{"loaded": nil, "waiting": {Waiting: true}, "ram": {InRam: &pb.Plan{}}, "unloaded": {}}
+	pl.st.Plans = map[string]store.Entry[*pb.Plan]{}
+	for name, e := range evictions {
+		recorded := &pb.RecordedModel{Files: []*pb.RecordedFile{{Id: name, Brought: true}}}
+		pl.st.Specs[name] = store.Entry[*pb.DeploymentSpec]{Value: &pb.DeploymentSpec{Recorded: recorded}}
+		pl.st.Plans[name] = store.Entry[*pb.Plan]{Value: &pb.Plan{Eviction: e}}
+	}
+	if needed, err := p.listNeededFiles(t.Context()); err != nil || len(needed) != 3 || needed["unloaded"] {
+		t.Errorf("got %v, %v", needed, err)
+	}
+}

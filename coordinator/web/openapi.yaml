@@ -310,6 +310,7 @@ paths:
       summary: Rescan a model's files on the nodes and return the weights that its name refers to now. Scope run.
       parameters:
         - {name: model, in: path, required: true, description: Its id or name., schema: {type: string}}
+        - {name: folder, in: query, description: "The kind of folder in which the name is resolved, as in GET /v1/files. Without it, diffusion models and checkpoints come first.", schema: {type: string}}
       requestBody:
         required: true
         content:
@@ -366,7 +367,7 @@ paths:
                       additionalProperties: false
                       properties:
                         id: {type: string}
-                        name: {type: string, description: with enough folders to distinguish it from the other files of the kind}
+                        name: {type: string, description: the path below ComfyUI's folder of the kind}
                         folder: {type: string}
                         bytes: {type: integer}
         "400": {$ref: "#/components/responses/BadRequest"}
@@ -436,13 +437,16 @@ paths:
         "504": {description: Planning took too long., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
   /v1/files/tensor:
     get:
-      summary: Read a tensor of up to 32 MiB that is not quantised, such as a tokeniser. Scopes run and record.
+      summary: Read up to 32 MiB of a tensor. Scopes run and record.
       parameters:
         - {name: id, in: query, required: true, description: The file's id., schema: {type: string}}
         - {name: name, in: query, required: true, description: The tensor's name., schema: {type: string}}
+        - {name: first, in: query, description: "The first element, in row-major order. It must begin a block of a quantised tensor.", schema: {type: integer}}
+        - {name: count, in: query, description: The number of elements. The default is all that follow., schema: {type: integer}}
+        - {name: dtype, in: query, description: Converts the elements. A quantised tensor needs it., schema: {enum: [F32]}}
       responses:
         "200":
-          description: The tensor's bytes as in the file.
+          description: The elements as in the file, or in dtype.
           content: {application/octet-stream: {schema: {type: string, format: binary}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
@@ -614,6 +618,59 @@ paths:
         "401": {description: The request has no valid token.}
         "403": {description: The token lacks the scope run.}
         "404": {description: "The blob was never stored, or was evicted."}
+  /v1/uploads/{id}:
+    parameters:
+      - {name: id, in: path, required: true, description: The client's own name for the upload., schema: {type: string}}
+    put:
+      summary: Reserve space for files of weights, or renew the reservation. It expires after 60 s without a request. Scopes run and record.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [bytes]
+              additionalProperties: false
+              properties:
+                bytes: {type: integer, description: "The size of all files, including those that are stored or not hashed yet."}
+                files: {type: array, items: {$ref: "#/components/schemas/Digest"}, description: The files that are hashed so far. They are not evicted.}
+      responses:
+        "200":
+          description: The space is reserved. missing lists the files to send.
+          content: {application/json: {schema: {type: object, required: [missing], additionalProperties: false, properties: {missing: {type: array, items: {$ref: "#/components/schemas/Digest"}}}}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "507": {$ref: "#/components/responses/NoSpace"}
+    delete:
+      summary: End a reservation. Its complete files stay until they are evicted. Scopes run and record.
+      responses:
+        "200":
+          description: The reservation has ended, or did not exist.
+          content: {application/json: {schema: {type: object}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/uploads/{id}/files/{sha256}:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+      - {name: sha256, in: path, required: true, schema: {$ref: "#/components/schemas/Digest"}}
+    put:
+      summary: Store a safetensors file that the reservation lists. After 404, reserve again. Scopes run and record.
+      requestBody:
+        required: true
+        content: {application/octet-stream: {}}
+      responses:
+        "200":
+          description: The file is stored.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Blob"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "507": {$ref: "#/components/responses/NoSpace"}
   /v1/deployments/{name}/trace:
     parameters:
       - {$ref: "#/components/parameters/Name"}
@@ -632,6 +689,7 @@ paths:
       - {$ref: "#/components/parameters/Replica"}
       - {$ref: "#/components/parameters/ReplicaOnly"}
       - {$ref: "#/components/parameters/Steps"}
+      - {$ref: "#/components/parameters/DeadlineFrom"}
       - {$ref: "#/components/parameters/Label"}
     post:
       summary: One forward of a deployment. Scope run.
@@ -685,6 +743,7 @@ paths:
       - {$ref: "#/components/parameters/Replica"}
       - {$ref: "#/components/parameters/ReplicaOnly"}
       - {$ref: "#/components/parameters/Steps"}
+      - {$ref: "#/components/parameters/DeadlineFrom"}
       - {$ref: "#/components/parameters/Label"}
     post:
       summary: One forward of a recorded graph. Scopes run and record.
@@ -1156,6 +1215,11 @@ components:
       in: path
       required: true
       schema: {type: string}
+    DeadlineFrom:
+      name: Distorch-Deadline-From
+      in: header
+      description: Makes deadline_ms count from the deployment's last progress, up to 30 minutes in all. Each extension sends the interim response 100.
+      schema: {type: string, enum: [progress]}
     Steps:
       name: Distorch-Steps
       in: header
@@ -1190,6 +1254,7 @@ components:
     Timeout: {description: The body did not arrive in time., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Conflict: {description: "The request conflicts with the current state. With code missing_blobs, details.missing lists the blobs to send. With code unplaced, acquire a deployment for the recorded graph.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     TooLarge: {description: The request exceeds a limit that GET /v1 lists., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    NoSpace: {description: "The upload exceeds the client's quota (quota_exceeded), or the coordinator's storage or disk (no_space).", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Busy: {description: Too many requests are in progress. Retry later., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Canceled: {description: The client canceled it., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Unavailable: {description: A node or the deployment is unavailable., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
@@ -1998,7 +2063,7 @@ components:
           required: [code, message]
           additionalProperties: false
           properties:
-            code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, unplaced, too_large, canceled, busy, unavailable, deadline, internal]}
+            code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, unplaced, out_of_memory, too_large, quota_exceeded, no_space, canceled, busy, unavailable, deadline, internal]}
             message: {type: string, minLength: 1}
             details: {type: object}
     About:
@@ -2055,6 +2120,7 @@ components:
               memory: {type: integer, description: bytes that distorch may use}
               free: {type: integer, description: bytes of that memory that no plan uses}
               class: {type: array, items: {type: string}, description: numerics classes}
+              emulated_dtypes: {type: array, items: {type: string}, description: 16-bit dtypes that the device multiplies slowly or wrongly}
               lost: {type: string, description: why the device is no longer used}
     Model:
       type: object

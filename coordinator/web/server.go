@@ -22,6 +22,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/lru"
 	"github.com/distorch/distorch/coordinator/internal/sessions"
+	"github.com/distorch/distorch/coordinator/internal/uploads"
 	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
@@ -127,6 +128,7 @@ type Config struct {
 	Farm         Farm // nil: the ComfyUI API is off
 	// Results is the store of Forwards, whose memory budget request bodies share. It may be nil.
 	Results *spool.Store
+	Uploads *uploads.Store // nil: clients send weights as blobs
 }
 
 // Server is the endpoint.
@@ -225,6 +227,9 @@ func (s *Server) routes() []route {
 		{method: "DELETE", pattern: "/v1/deployments/{name}", scope: deploy, serve: s.undeploy},
 		{method: "PUT", pattern: "/v1/blobs/{sha256}", scope: run, serve: s.putBlob},
 		{method: "HEAD", pattern: "/v1/blobs/{sha256}", scope: run, serve: s.headBlob},
+		{method: "PUT", pattern: "/v1/uploads/{id}", scope: run, serve: s.withUpload(s.reserveUpload)},
+		{method: "DELETE", pattern: "/v1/uploads/{id}", scope: run, serve: s.withUpload(s.endUpload)},
+		{method: "PUT", pattern: "/v1/uploads/{id}/files/{sha256}", scope: run, serve: s.withUpload(s.putUploadFile)},
 		{method: "POST", pattern: "/v1/deployments/{name}/forward", scope: run, serve: s.forward},
 		{method: "POST", pattern: "/v1/deployments/{name}/recorded", scope: run, serve: s.recordedForward},
 		{method: "GET", pattern: "/v1/deployments/{name}/replicas", scope: run, serve: s.replicas},

@@ -184,6 +184,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.historyAnswers()
 	r.traceAnswers()
 	synctest.Test(t, r.slowAnswers)
+	synctest.Test(t, r.uploadAnswers)
 	r.replicaAnswers()
 	r.limitedAnswers(blob)
 	r.forwardAnswers(body)

@@ -256,14 +256,10 @@ func runWith(ctx context.Context, ag *agent.Agent, beside ...func(context.Contex
 	return g.Wait()
 }
 
-// clientLoRALimit bounds the disk space for clients' LoRA files. A FLUX.1 LoRA of rank 16 takes 0.1
-// to 0.2 GB.
-const clientLoRALimit = 8 << 30
-
-// clientLoRAs returns the cache that downloads clients' LoRA files from the coordinators.
+// clientLoRAs returns the cache that downloads clients' LoRAs and weights from the coordinators.
 func (a Agent) clientLoRAs(creds *identity.Credentials) (*patches.Cache, error) {
 	return patches.New(patches.Config{
-		Dir: filepath.Join(a.Config.DataDir, "patches", "fetched"), Limit: clientLoRALimit, Log: a.Log,
+		Dir: filepath.Join(a.Config.DataDir, "patches", "fetched"), Limit: tensor.Bytes(a.Config.Uploads.Storage), Log: a.Log,
 		Credentials: creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}}),
 		Coordinators: func() ([]string, error) {
 			c, err := a.Dir.Cluster()

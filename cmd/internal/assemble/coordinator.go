@@ -269,13 +269,16 @@ func (c Coordinator) registerMetrics(co *coordinator.Coordinator, n *node.Node, 
 
 // newWebServer creates the HTTPS endpoint and the service for clients' LoRAs.
 func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Server, ui *farm.Farm, clients *web.Directory, all func() []string, dashboard web.Dashboard) (*patches.Patches, *web.Server, error) {
-	brought, err := patches.New(patches.Config{Deployments: co, Dir: filepath.Join(c.Dir.Path(), "patches", "kept"), InUse: ep.LoRAsInUse, Log: c.Log})
+	brought, err := patches.New(patches.Config{
+		Deployments: co, Dir: filepath.Join(c.Dir.Path(), "patches", "kept"), InUse: ep.LoRAsInUse, Log: c.Log,
+		UploadLimit: int64(c.Config.Uploads.Storage), UploadQuota: int64(c.Config.Uploads.ClientQuota),
+	})
 	if err != nil {
 		return nil, nil, err
 	}
 	ws, err := web.New(web.Config{
 		Control: co, Forwards: ep, Clients: clients, BlobDir: filepath.Join(c.Dir.Path(), "blobs"), LoRAs: brought, Log: c.Log, Coordinators: all,
-		Dashboard: dashboard, Farm: ui, Results: ep.Results(),
+		Dashboard: dashboard, Farm: ui, Results: ep.Results(), Uploads: brought.Uploads(),
 	})
 	return brought, ws, err
 }

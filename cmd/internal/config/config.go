@@ -30,6 +30,7 @@ type Config struct {
 	Page        Page        `mapstructure:"page"`
 	Agent       Agent       `mapstructure:"agent"`
 	Models      Models      `mapstructure:"models"`
+	Uploads     Uploads     `mapstructure:"uploads"`
 	Transport   Transport   `mapstructure:"transport"`
 	Client      Client      `mapstructure:"client"`
 	Health      Health      `mapstructure:"health"`
@@ -68,6 +69,15 @@ type Coordinator struct {
 	// a CA.
 	CADir string `mapstructure:"ca_dir"`
 	Etcd  Etcd   `mapstructure:"etcd"`
+}
+
+// Uploads configures the storage of the weights that clients upload.
+type Uploads struct {
+	// Disk space in `data_dir` for uploaded weights, on a coordinator and on each agent. The least
+	// recently used files are evicted, also to keep 2 GiB of the disk free.
+	Storage Bytes `mapstructure:"storage"`
+	// Size limit of the weights that one client uploads at a time, such as a model with its adapters.
+	ClientQuota Bytes `mapstructure:"client_quota"`
 }
 
 // Comfy configures the ComfyUI-compatible API of the coordinator.
@@ -321,9 +331,10 @@ func Default() Config {
 			LeaseTTL: 20 * time.Second,
 			Etcd:     Etcd{ClientListen: "127.0.0.1:7802", PeerListen: "127.0.0.1:7804", Quota: 512 << 20},
 		},
-		Comfy:  Comfy{Precision: "exact", Order: "number", Storage: 20_000_000_000, MaxUploadSize: 100 << 20, S3: S3{Timeout: 15 * time.Second}, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
-		Agent:  Agent{Listen: "127.0.0.1:7800", Engine: "auto", Torch: Torch{Attention: "auto", Workers: "auto"}},
-		Models: Models{Cache: 64_000_000_000},
+		Comfy:   Comfy{Precision: "exact", Order: "number", Storage: 20_000_000_000, MaxUploadSize: 100 << 20, S3: S3{Timeout: 15 * time.Second}, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
+		Agent:   Agent{Listen: "127.0.0.1:7800", Engine: "auto", Torch: Torch{Attention: "auto", Workers: "auto"}},
+		Models:  Models{Cache: 64_000_000_000},
+		Uploads: Uploads{Storage: 100_000_000_000, ClientQuota: 64_000_000_000},
 		Transport: Transport{
 			HandshakeTimeout: 10 * time.Second,
 			RedialFor:        time.Second,

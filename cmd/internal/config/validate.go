@@ -128,6 +128,9 @@ func (c *Config) Validate() error {
 	check("agent.devices", a.devices())
 	_, err := a.LabelMap()
 	check("agent.labels", err)
+	if c.Uploads.Storage <= 0 {
+		check("uploads.storage", fmt.Errorf("%s: want more than 0", c.Uploads.Storage))
+	}
 	for _, dir := range c.Models.Dirs {
 		check("models.dirs", notEmpty(dir))
 	}

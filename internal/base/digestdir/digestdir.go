@@ -4,7 +4,7 @@
 // Package digestdir is a content-addressed file cache: each file is named by its SHA-256 and is
 // verified before use. Package filecache bounds its size.
 //
-// The coordinator imports it for the LoRAs that clients upload, and the agent for its copies of them.
+// The coordinator imports it for the files that clients upload, and the agent for its copies of them.
 package digestdir
 
 import (
@@ -53,12 +53,23 @@ func Open(path string, limit int64) (*Dir, error) {
 	return &Dir{cache}, err
 }
 
-func (d *Dir) file(digest string) string { return d.cache.Path(digest + suffix) }
+// Path returns where a file is or would be stored.
+func (d *Dir) Path(digest string) string { return d.cache.Path(digest + suffix) }
 
 // Has reports whether the file exists, without verifying it.
 func (d *Dir) Has(digest string) bool {
-	_, err := os.Stat(d.file(digest))
+	_, err := os.Stat(d.Path(digest))
 	return err == nil
+}
+
+// Find returns a file's path and size, and marks it as used. It neither verifies nor pins the file.
+func (d *Dir) Find(digest string) (path string, bytes int64, ok bool) {
+	bytes, ok = d.cache.Use(digest+suffix, math.MaxInt64) // a new modification time would hide a change from Use
+	if ok && !d.Has(digest) {
+		_ = d.cache.Remove(digest+suffix, true) // another program has deleted it
+		return "", 0, false
+	}
+	return d.Path(digest), bytes, ok
 }
 
 // Use returns a file's path and pins the file until release is called. It returns ErrMissing if there
@@ -77,7 +88,7 @@ func (d *Dir) pinned(digest string, ensure func(digest string) error) (path stri
 		release()
 		return "", nil, err
 	}
-	return d.file(digest), release, nil
+	return d.Path(digest), release, nil
 }
 
 func (d *Dir) verify(digest string) error {
@@ -88,7 +99,7 @@ func (d *Dir) verify(digest string) error {
 	case err != nil:
 		return err
 	case got != digest:
-		return errors.Join(fmt.Errorf("%s: %w", d.file(digest), mismatch(got, digest)), d.cache.Remove(digest+suffix, true))
+		return errors.Join(fmt.Errorf("%s: %w", d.Path(digest), mismatch(got, digest)), d.cache.Remove(digest+suffix, true))
 	}
 	d.cache.Use(digest+suffix, 0)
 	return nil
@@ -103,14 +114,14 @@ func mismatch(got, want string) error {
 func (d *Dir) Put(digest string, bytes int64, fill func(io.Writer) error) (path string, release func(), err error) {
 	limited := func(w io.Writer) error { return fill(&limitedWriter{to: w, limit: bytes}) }
 	return d.pinned(digest, func(string) error {
-		return d.cache.Put(digest+suffix, max(bytes, 0), limited, func(f *os.File, written int64, got string) error {
+		return d.cache.Put(digest+suffix, max(bytes, 0), limited, func(_ *os.File, written int64, got string) error {
 			switch {
 			case written != bytes:
 				return fmt.Errorf("%w: received %d of %d bytes", ErrMismatch, written, bytes)
 			case got != digest:
 				return mismatch(got, digest)
 			}
-			return f.Sync()
+			return nil // no fsync: Use detects a file that a crash has damaged
 		})
 	})
 }

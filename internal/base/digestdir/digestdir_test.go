@@ -60,7 +60,7 @@ func TestWhatIsPutIsThere(t *testing.T) {
 		t.Errorf("%v is left of a process that ended", left)
 	}
 	// Changed on disk: another process finds it, and it is gone afterwards.
-	if err := os.WriteFile(d.file(digestOf(b)), []byte("some other"), 0o600); err != nil {
+	if err := os.WriteFile(d.Path(digestOf(b)), []byte("some other"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := again.Use(digestOf(b)); !errors.Is(err, ErrMismatch) {

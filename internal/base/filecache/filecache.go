@@ -277,6 +277,19 @@ func (c *Cache) Remove(name string, force bool) error {
 	return c.remove(name, force)
 }
 
+// Evictable returns the least recently used files that are neither pinned nor kept, until they have at
+// least the wanted bytes, and their total size. It calls isKept with the cache locked.
+func (c *Cache) Evictable(wanted int64, isKept func(name string) bool) (names []string, bytes int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for at := c.order.Front(); at != nil && bytes < wanted; at = at.Next() {
+		if e := at.Value.(*entry); c.pins[e.name] == 0 && !isKept(e.name) {
+			names, bytes = append(names, e.name), bytes+e.info.Size()
+		}
+	}
+	return names, bytes
+}
+
 // The remaining methods require c.mu.
 
 func (c *Cache) remove(name string, force bool) error {

@@ -1,0 +1,227 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package uploads stores the files of weights that clients upload for recorded graphs.
+//
+// A model comes as many files, so a client first reserves space for all of them. The reservation
+// protects its files from eviction until it ends or expires. Other files are evicted in least recently
+// used order, unless a deployment needs them. Files survive a restart, and reservations do not.
+//
+// The HTTPS endpoint imports it to receive files, and package patches to serve them to agents.
+package uploads
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/distorch/distorch/internal/base/digestdir"
+	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/model/tensor"
+)
+
+// Errors that callers distinguish, besides digestdir.ErrFull and digestdir.ErrMismatch.
+var (
+	ErrQuota       = errors.New("the upload exceeds the client's quota")
+	ErrNotReserved = errors.New("no space is reserved for the file; reserve it with PUT /v1/uploads/ID")
+	ErrInvalid     = errors.New("the file is not a valid safetensors file")
+)
+
+const (
+	// expireAfter is how long a reservation lasts without a request.
+	expireAfter = time.Minute
+	// maxReservations bounds those of one client.
+	maxReservations = 64
+	copyBytes       = 256 << 10
+)
+
+// Config describes a Store.
+type Config struct {
+	Dir    string
+	Budget digestdir.Budget
+	Quota  int64 // bytes of one client's reservations
+	// InUse returns a new set of the digests that deployments need.
+	InUse func(context.Context) (map[string]bool, error)
+}
+
+// Key identifies a reservation. The client chooses the ID.
+type Key struct{ Client, ID string }
+
+type reservation struct {
+	bytes   int64    // of all its files
+	files   []string // the digests that the client has computed so far
+	writing int64    // bytes of the files that are arriving
+	renewed time.Time
+}
+
+// Store is the cache of uploaded weights. It is safe for concurrent use.
+type Store struct {
+	cfg   Config
+	files *digestdir.Dir
+
+	mu           sync.Mutex
+	reservations map[Key]*reservation
+}
+
+// Open opens or creates a store, and removes the files that a crash has truncated.
+func Open(cfg Config) (*Store, error) {
+	files, err := digestdir.Open(cfg.Dir, 0) // eviction needs to know the deployments
+	if err != nil {
+		return nil, fmt.Errorf("folder of uploaded weights: %w", err)
+	}
+	files.Keep(func(digest string) bool { return !errors.Is(checkHeader(files.Path(digest)), ErrInvalid) })
+	return &Store{cfg: cfg, files: files, reservations: map[Key]*reservation{}}, nil
+}
+
+func checkHeader(path string) error {
+	f, err := safetensors.Open(path)
+	if format, ok := errors.AsType[*safetensors.FormatError](err); ok {
+		return fmt.Errorf("%w: %w", ErrInvalid, format)
+	} else if err != nil {
+		return err
+	}
+	return f.Close()
+}
+
+// Files returns the stored files, for reading.
+func (s *Store) Files() *digestdir.Dir { return s.files }
+
+// Reserve creates or replaces a reservation for files with the given total size, and returns the digests
+// that are not stored. digests may list only some of the files. It evicts nothing, because a later
+// digest may name a stored file. After an error, the reservation does not exist.
+func (s *Store) Reserve(ctx context.Context, key Key, bytes int64, digests []string) (missing []string, err error) {
+	kept, err := s.cfg.InUse(ctx)
+	if err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.reservations, key)
+	s.addReservedFiles(kept)
+	if err := s.checkQuota(key.Client, bytes); err != nil {
+		return nil, err
+	}
+	r := &reservation{bytes: bytes, renewed: time.Now()}
+	for _, digest := range digests {
+		if slices.Contains(r.files, digest) {
+			continue
+		}
+		if _, _, ok := s.files.Find(digest); !ok {
+			missing = append(missing, digest)
+		}
+		r.files, kept[digest] = append(r.files, digest), true
+	}
+	if needed := s.unusedBytes(r); needed > 0 {
+		for _, other := range s.reservations {
+			needed += s.unusedBytes(other)
+		}
+		if err := s.files.CheckSpace(s.cfg.Budget, needed, kept); err != nil {
+			return nil, fmt.Errorf("the coordinator has no space for %v of weights: %w", tensor.Bytes(bytes), err)
+		}
+	}
+	s.reservations[key] = r
+	return missing, nil
+}
+
+// End ends a reservation, if it exists. Its complete files stay until they are evicted.
+func (s *Store) End(key Key) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.reservations, key)
+}
+
+// Put stores a file of a reservation, after checking its digest and its header. After an error, nothing
+// of the file remains.
+func (s *Store) Put(ctx context.Context, key Key, digest string, bytes int64, body io.Reader) error {
+	if _, _, ok := s.files.Find(digest); ok {
+		_, err := io.Copy(io.Discard, body)
+		return err
+	}
+	end, err := s.beginWrite(ctx, key, digest, bytes)
+	if err != nil {
+		return err
+	}
+	defer end()
+	path, release, err := s.files.Put(digest, bytes, func(w io.Writer) error {
+		_, err := io.CopyBuffer(w, body, make([]byte, copyBytes))
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	err = checkHeader(path)
+	release()
+	if err != nil {
+		s.files.Keep(func(other string) bool { return other != digest })
+	}
+	return err
+}
+
+// beginWrite frees the space for a file. The reservation does not expire until end is called.
+func (s *Store) beginWrite(ctx context.Context, key Key, digest string, bytes int64) (end func(), err error) {
+	kept, err := s.cfg.InUse(ctx)
+	if err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.addReservedFiles(kept)
+	r := s.reservations[key]
+	if r == nil || !slices.Contains(r.files, digest) || bytes > s.unusedBytes(r) {
+		return nil, ErrNotReserved
+	}
+	if err := s.files.MakeSpace(s.cfg.Budget, bytes, kept); err != nil {
+		return nil, fmt.Errorf("the coordinator has no space for %v of weights: %w", tensor.Bytes(r.bytes), err)
+	}
+	r.writing += bytes
+	return func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		r.writing, r.renewed = r.writing-bytes, time.Now()
+	}, nil
+}
+
+// The remaining methods require s.mu.
+
+// addReservedFiles drops the expired reservations, and adds the files of the others to a set.
+func (s *Store) addReservedFiles(digests map[string]bool) {
+	maps.DeleteFunc(s.reservations, func(_ Key, r *reservation) bool { return r.writing == 0 && time.Since(r.renewed) > expireAfter })
+	for _, r := range s.reservations {
+		for _, digest := range r.files {
+			digests[digest] = true
+		}
+	}
+}
+
+// unusedBytes returns the part of a reservation that is neither stored nor arriving. It marks the
+// stored files as used.
+func (s *Store) unusedBytes(r *reservation) int64 {
+	bytes := r.bytes - r.writing
+	for _, digest := range r.files {
+		_, stored, _ := s.files.Find(digest)
+		bytes -= stored
+	}
+	return max(bytes, 0)
+}
+
+func (s *Store) checkQuota(client string, bytes int64) error {
+	count, left := 0, s.cfg.Quota
+	for key, r := range s.reservations {
+		if key.Client == client {
+			count, left = count+1, left-r.bytes
+		}
+	}
+	switch {
+	case bytes > s.cfg.Quota:
+		return fmt.Errorf("%w: it has %v, and client %s may upload %v at a time; raise uploads.client_quota on the coordinator, or put the model into a node's model folder",
+			ErrQuota, tensor.Bytes(bytes), client, tensor.Bytes(s.cfg.Quota))
+	case bytes > left || count >= maxReservations:
+		return fmt.Errorf("%w: client %s has other uploads of %v in progress; try again when they have ended", ErrQuota, client, tensor.Bytes(s.cfg.Quota-left))
+	}
+	return nil
+}
