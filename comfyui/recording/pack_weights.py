@@ -30,7 +30,8 @@ aten = torch.ops.aten
 
 MAX_CONSTANT_ELEMENTS = 1 << 10  # of a plain tensor that stays an input, such as the kernel of a blur
 MAX_CHANGING_BYTES = 64 << 20  # of the changed weights of a call that become inputs; the others are uploaded again
-BLOCK_BYTES = 64 << 20  # of consecutive weights that the planner places together
+MAX_BLOCK_BYTES = 64 << 20  # of consecutive weights that the planner places together
+MIN_BLOCKS = 8  # of one upload; the coordinator joins blocks that are much smaller than the model's
 
 _LAYERS = {"linear", "convolution", *(f"conv{kind}{n}d" for kind in ("", "_transpose") for n in (1, 2, 3))}
 _NORMS = {"layer_norm", "native_layer_norm", "group_norm", "native_group_norm", "rms_norm", "batch_norm"}
@@ -215,8 +216,9 @@ def _view_memory(t: torch.Tensor) -> torch.Tensor:
 def _upload(new: list[Snapshot], send: blobs.Sender) -> dict[str, blobs.BroughtFile]:
     """Uploads snapshots, and returns their files by name. Names follow the order of use, so a restart repeats them."""
     named, size = {}, 0
+    block_bytes = min(MAX_BLOCK_BYTES, sum(s.data.nbytes for s in new) // MIN_BLOCKS)
     for i, snapshot in enumerate(new):
-        named[f"pack.{size // BLOCK_BYTES}.w{i}"] = snapshot
+        named[f"pack.{size // block_bytes}.w{i}"] = snapshot
         size += snapshot.data.nbytes
     files = [blobs.BroughtFile(part) for part in uploads.split({name: s.data for name, s in named.items()})]
     send(files)
