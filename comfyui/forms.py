@@ -136,7 +136,8 @@ class Forms:
         with contextlib.ExitStack() as stack:
             if patcher is not None and self.merger is not None:
                 stack.callback(self.merger.restore)
-                self.merger.apply(patcher)
+                with torch.inference_mode():
+                    self.merger.apply(patcher)
             yield
 
     @shown

@@ -28,6 +28,7 @@ COMFYUI, DISTORCH, TORCH, LIBRARY, PACK = "ComfyUI", "distorch", "PyTorch", "lib
 # Prefixes of the Python modules whose functions are part of a model's formula.
 FORMULA_MODULES = ("comfy.ldm", "comfy.ops", "comfy.rmsnorm", "comfy.taesd", "torch.nn")
 MEMORY_FUNCTIONS = frozenset(("cast_bias_weight", "uncast_bias_weight", "run_every_op"))  # in comfy.ops
+LAYER_LIBRARIES = frozenset(("einops", "torchaudio", "torchvision"))  # count as PyTorch: ComfyUI's models use their layers
 ATTENTION = "comfy.ldm.modules.attention"
 MAX_WRAPPERS = 16  # around one function
 
@@ -206,7 +207,7 @@ def _find_origin(file: str) -> str:
             return origin
     folders = set(path.split(os.sep))
     if folders & {"site-packages", "dist-packages"}:
-        return PACK if "custom_nodes" in folders else LIBRARY
+        return PACK if "custom_nodes" in folders else TORCH if folders & LAYER_LIBRARIES else LIBRARY
     return TORCH if file in _STANDARD_WRAPPERS or _is_beside(path, os.__file__) else PACK
 
 
