@@ -6,6 +6,7 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"strings"
 
@@ -23,7 +24,7 @@ import (
 // File is a model file of any family that a node offers for one kind of ComfyUI's folders.
 type File struct {
 	ID           string
-	Name         string // with enough folders to distinguish it from the other files of the kind
+	Name         string // the path below ComfyUI's folder of the kind
 	Folder       string // the kind, such as vae
 	Architecture string // empty for a file of no known family
 	Bytes        uint64
@@ -45,10 +46,10 @@ func (c *modelCatalog) files(folder string) ([]File, error) {
 		return nil, nil
 	}
 	var out []File
-	index := c.indexer.Index(st)
+	index, resolver := c.indexer.Index(st), modelfiles.NewResolver(st)
 	for _, kind := range kinds {
 		// Outside ComfyUI's folders, a LoRA is recognised by its content and is offered only as a LoRA.
-		out = append(out, slices.DeleteFunc(describeFiles(st, index.InFolder(kind), kind), func(f File) bool {
+		out = append(out, slices.DeleteFunc(describeFiles(st, resolver, index.InFolder(kind), kind), func(f File) bool {
 			return f.Architecture == lora.Architecture && kind != comfyfolders.LoRAs && len(index.Folders(f.ID)) == 0
 		})...)
 	}
@@ -62,25 +63,57 @@ func (c *modelCatalog) findFile(ctx context.Context, folder, name string) (File,
 	if err != nil {
 		return File{}, err
 	}
-	st, err := c.reader.read(ctx)
+	st, unused, err := c.scanAndRead(ctx, name)
 	if err != nil {
 		return File{}, err
 	}
-	unused := c.nodeFiles.scanFolders(ctx, st, []string{name})
-	if st, err = c.reader.read(ctx); err != nil {
+	index, resolver := c.indexer.Index(st), modelfiles.NewResolver(st)
+	m, err := resolveFile(st, index, resolver, kind, name, unused)
+	if err != nil {
 		return File{}, err
 	}
-	index := c.indexer.Index(st)
-	all := index.InFolder(kind)
-	switch found := naming.Find(all, name); len(found) {
-	case 0:
-		return File{}, missingFile(st, index, kind, name, unused)
-	case 1:
-		files := describeFiles(st, all, kind)
-		return files[slices.IndexFunc(files, func(f File) bool { return f.ID == found[0].ID })], nil
-	default:
-		return File{}, toStatus(ambiguousName(all, found, kindFile, name))
+	names := resolver.Names(index.InFolder(kind), kind)[m.ID]
+	return describeFile(st, m, kind, names[max(0, slices.Index(names, naming.Normal(name)))]), nil
+}
+
+// scanAndRead has all nodes scan their folders. It returns the state after the scan, and the unused
+// files of a name. It runs for each loader before each prompt, so it usually reads the state only once.
+func (c *modelCatalog) scanAndRead(ctx context.Context, name string) (*store.State, []*pb.UnusedFile, error) {
+	if err := requireOperatorOrClient(ctx); err != nil {
+		return nil, nil, toStatus(err)
 	}
+	scanned := cmp.Or(c.state.Latest(), &store.State{})
+	unused := c.nodeFiles.scanFolders(ctx, scanned, []string{name})
+	st, err := c.reader.read(ctx)
+	isSame := func(a, b store.Entry[*pb.NodeRecord]) bool { return a.Value.GetAddress() == b.Value.GetAddress() }
+	if err == nil && !maps.EqualFunc(scanned.Nodes, st.Nodes, isSame) {
+		unused = c.nodeFiles.scanFolders(ctx, st, []string{name})
+		st, err = c.reader.read(ctx)
+	}
+	return st, unused, err
+}
+
+// resolveFile returns the file that a name or id means in a kind of folder. Its errors are gRPC status errors.
+func resolveFile(st *store.State, index *modelfiles.Index, resolver modelfiles.Resolver, kind, name string, unused []*pb.UnusedFile) (naming.Model, error) {
+	all := index.InFolder(kind)
+	switch found := resolver.Find(all, name, kind); {
+	case len(found) > 1:
+		return naming.Model{}, toStatus(ambiguousName(all, found, kindFile, name))
+	case len(found) == 0 || len(resolver.Exact(name, kind)) == 0 && mayMeanUnusable(unused, found[0], name):
+		return naming.Model{}, missingFile(st, index, kind, name, unused)
+	default:
+		return found[0], nil
+	}
+}
+
+// mayMeanUnusable reports whether a name, which is only the end of a model's path, also fits a file
+// that is damaged or still being written, in a folder above that model.
+func mayMeanUnusable(unused []*pb.UnusedFile, m naming.Model, name string) bool {
+	return slices.ContainsFunc(unused, func(f *pb.UnusedFile) bool {
+		folder, fits := strings.CutSuffix(naming.Normal(f.GetPath()), "/"+naming.Normal(name))
+		isBelow := func(path string) bool { return strings.HasPrefix(naming.Normal(path), folder+"/") }
+		return fits && !slices.Contains(m.Paths, f.GetPath()) && slices.ContainsFunc(m.Paths, isBelow)
+	})
 }
 
 // fileByID implements [Coordinator.FileByID].
@@ -104,27 +137,45 @@ func folderKind(folder string) (string, error) {
 	return "", status.Errorf(codes.InvalidArgument, "folder %.80q is not known; use one of %s", folder, strings.Join(comfyfolders.Kinds(), ", "))
 }
 
-func describeFiles(st *store.State, all []naming.Model, kind string) (out []File) {
-	names := naming.Names(all)
+// describeFiles returns one File for each name of each model.
+func describeFiles(st *store.State, resolver modelfiles.Resolver, all []naming.Model, kind string) (out []File) {
+	names := resolver.Names(all, kind)
 	for _, m := range all {
-		r := st.Models[m.ID].Value
-		out = append(out, File{ID: m.ID, Name: names[m.ID], Folder: kind, Architecture: r.GetArchitecture(), Bytes: r.GetFileBytes(), Paths: m.Paths})
+		for _, name := range names[m.ID] {
+			out = append(out, describeFile(st, m, kind, name))
+		}
 	}
 	return out
+}
+
+func describeFile(st *store.State, m naming.Model, kind, name string) File {
+	r := st.Models[m.ID].Value
+	return File{ID: m.ID, Name: name, Folder: kind, Architecture: r.GetArchitecture(), Bytes: r.GetFileBytes(), Paths: m.Paths}
 }
 
 // missingFile returns the error for a name that matches no file of a kind.
 func missingFile(st *store.State, index *modelfiles.Index, kind, name string, unused []*pb.UnusedFile) error {
 	e := unknownModel(index.InFolder(kind), func(naming.Model) bool { return true }, kindFile, name)
 	e.Advice = "put it into ComfyUI's folder models/" + kind + " on a node, or into a folder that a node lists in --models"
-	others := naming.Find(modelfiles.List(st), name)
-	if len(others) > 0 && len(others[0].Paths) > 0 {
-		e.Unused = others[0].Paths[0] + " is in a folder for " + strings.Join(index.Folders(others[0].ID), " and ") + "; move it to one for " + kind
-	} else {
-		e.Unused, e.Unsupported = describeUnused(unused, name)
-	}
-	if len(others) > 0 && e.Unused == "" {
-		e.Unused = "no running node has it any more"
+	all := modelfiles.List(st)
+	elsewhere := slices.DeleteFunc(naming.Find(all, name), func(m naming.Model) bool {
+		return len(index.Folders(m.ID)) == 0 || slices.Contains(index.Folders(m.ID), kind)
+	})
+	switch e.Unused, e.Unsupported = describeUnused(withoutListed(unused, all), name); {
+	case e.Unused != "":
+	case len(modelfiles.NewResolver(st).Exact(name, kind)) > 0:
+		e.Unused = fileGone
+	case len(elsewhere) > 0:
+		e.Unused = elsewhere[0].Paths[0] + " is in a folder for " + strings.Join(index.Folders(elsewhere[0].ID), " and ") + "; move it to one for " + kind
 	}
 	return toStatus(mentionAbsent(st, nil, e))
+}
+
+const fileGone = "no running node has it any more; put it back, start the node that has it, or choose another file"
+
+// withoutListed returns the unused files that no loader can use. Agents also report files that only lack a graph.
+func withoutListed(unused []*pb.UnusedFile, all []naming.Model) []*pb.UnusedFile {
+	return slices.DeleteFunc(slices.Clone(unused), func(f *pb.UnusedFile) bool {
+		return slices.ContainsFunc(all, func(m naming.Model) bool { return slices.Contains(m.Paths, f.GetPath()) })
+	})
 }

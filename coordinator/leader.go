@@ -132,9 +132,15 @@ func (ld *leaderLoop) lead(ctx context.Context, l *store.Leadership) {
 		if retry == nil && pending {
 			retry = time.After(pendingRecheckInterval) // a pending node may never register
 		}
-		// These records only inform people, so they come after the plans that runs wait for.
+		// These records come after the plans that runs wait for.
 		if err := ld.departures.record(ctx, st); err != nil && ctx.Err() == nil {
 			ld.log.Warn("cannot record departed nodes", "error", err)
+			if retry == nil {
+				retry = time.After(delay.Next())
+			}
+		}
+		if err := recordFileNames(ctx, l, st); err != nil && ctx.Err() == nil {
+			ld.log.Warn("cannot record file names", "error", err)
 			if retry == nil {
 				retry = time.After(delay.Next())
 			}

@@ -9,14 +9,11 @@ import (
 	"maps"
 	"slices"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
-	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/lora"
@@ -146,43 +143,4 @@ func compareModels(a, b *pb.ModelStatus) int {
 	}
 	heldFirst := cmp.Compare(min(len(b.Holders), 1), min(len(a.Holders), 1)) // a replaced file follows its successor
 	return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Record.Name, b.Record.Name), heldFirst)
-}
-
-// ModelCheck is the result of CheckModel.
-type ModelCheck struct {
-	ID      string // of the model that the name means now
-	Version string // of its files, and of those of the other model of a pair
-	Changed bool   // the weights differ from those of the version that was given
-	Warning string // names copies of the file that differ; empty: there are none
-}
-
-// checkModel implements [Coordinator.CheckModel].
-func (c *modelCatalog) checkModel(ctx context.Context, name, since string) (ModelCheck, error) {
-	before, err := fileversion.Parse(since)
-	if err != nil {
-		return ModelCheck{}, toStatus(&InvalidError{err})
-	}
-	all, err := c.listModels(ctx, &pb.ListModelsRequest{Look: true, LookFor: name, AllFiles: true})
-	if err != nil {
-		return ModelCheck{}, err
-	}
-	id, err := FindModel(all.Models, all.Unused, name)
-	if err != nil {
-		return ModelCheck{}, err
-	}
-	st, err := c.reader.read(ctx)
-	if err != nil {
-		return ModelCheck{}, err
-	}
-	files := c.indexer.Index(st)
-	if why, _ := describeUnused(all.Unused, name); why != "" && len(files.Originals.ByModel[id]) == 0 {
-		// The name still resolves to the file that is being overwritten.
-		return ModelCheck{}, status.Errorf(codes.FailedPrecondition, "model %s cannot be used: %s", name, why)
-	}
-	models := []string{id}
-	if first, second := Pair(all.Models, id); first != "" {
-		models = []string{first, second}
-	}
-	now := files.Originals.Version(models...)
-	return ModelCheck{ID: id, Version: now.String(), Changed: before.Differs(now), Warning: modelfiles.Difference(name, files.Copies(id))}, nil
 }

@@ -5,11 +5,14 @@ package coordinator
 
 import (
 	"cmp"
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/internal/base/comfyfolders"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
@@ -28,18 +31,19 @@ func resolveModel(st *store.State, kind, ref string, has ...string) (string, err
 	}
 	all := modelfiles.List(st)
 	is := func(m naming.Model) bool { return checkKind(st.Models[m.ID].Value, kind) == nil }
-	found := naming.Find(slices.DeleteFunc(slices.Clone(all), func(m naming.Model) bool { return m.ID != ref && !is(m) }), ref)
-	if len(found) > 1 {
-		if i := slices.IndexFunc(found, func(m naming.Model) bool { return slices.Contains(has, m.ID) }); i >= 0 {
-			found = found[i : i+1]
-		}
+	usable := slices.DeleteFunc(slices.Clone(all), func(m naming.Model) bool { return m.ID != ref && !is(m) })
+	found := naming.Find(usable, ref)
+	if i := slices.IndexFunc(found, func(m naming.Model) bool { return slices.Contains(has, m.ID) }); i >= 0 && len(found) > 1 {
+		found = found[i : i+1]
+	} else if st.Models[ref].Value == nil {
+		found = modelfiles.NewResolver(st).Find(usable, ref, foldersOf(kind)...)
 	}
 	switch len(found) {
 	case 1:
 		return found[0].ID, checkKind(st.Models[found[0].ID].Value, kind)
 	case 0:
 		// For a file without a graph, the nodes' scan explains why no family accepts it.
-		if other := naming.Find(all, ref); len(other) > 0 && !modelfiles.HasNoGraph(st.Models[other[0].ID].Value) {
+		if other := naming.Find(all, ref); len(other) > 0 && !is(other[0]) && !modelfiles.HasNoGraph(st.Models[other[0].ID].Value) {
 			return "", checkKind(st.Models[other[0].ID].Value, kind)
 		}
 		return "", unknownModel(all, is, kind, ref)
@@ -47,10 +51,34 @@ func resolveModel(st *store.State, kind, ref string, has ...string) (string, err
 	return "", ambiguousName(all, found, kind, ref)
 }
 
+// foldersOf returns the kinds of ComfyUI's folders in which the name of a model or LoRA is resolved.
+func foldersOf(kind string) []string {
+	switch kind {
+	case kindModel:
+		return []string{comfyfolders.DiffusionModels, comfyfolders.Checkpoints}
+	case kindLoRA:
+		return []string{comfyfolders.LoRAs}
+	}
+	return nil
+}
+
+// recordFileNames writes the histories of file names that are outdated in a state.
+func recordFileNames(ctx context.Context, l *store.Leadership, st *store.State) error {
+	for kind, history := range modelfiles.ChangedHistories(st) {
+		key := store.FileNamesKey(kind)
+		_, err := store.Fenced(ctx, l, key, history, store.Unchanged(key, st.FileNames[kind].Revision))
+		if err != nil && !errors.Is(err, store.ErrConflict) { // After a conflict, a newer state follows.
+			return err
+		}
+	}
+	return nil
+}
+
 // unknownModel returns the error for an unknown name, with the names that exist.
 func unknownModel(all []naming.Model, is func(naming.Model) bool, kind, ref string) *UnknownError {
 	names := naming.Names(all)
 	var known, held, also []string // also: further names of files that are held
+	namesake := ""                 // a file of this name in another folder
 	for _, m := range all {
 		if !is(m) {
 			continue
@@ -61,13 +89,17 @@ func unknownModel(all []naming.Model, is func(naming.Model) bool, kind, ref stri
 		}
 		for _, p := range m.Paths {
 			also = append(also, naming.Base(p))
+			if naming.Key(p) == naming.Key(ref) {
+				parts := strings.Split(naming.Normal(p), "/")
+				namesake = max(namesake, strings.Join(parts[max(0, len(parts)-2):], "/"))
+			}
 		}
 	}
 	slices.Sort(known)
 	slices.Sort(held)
 	name := naming.Base(ref)
 	return &UnknownError{
-		Kind: kind, Name: ref, Nearest: cmp.Or(nearest(name, held), nearest(name, also), nearest(name, known)), Known: held,
+		Kind: kind, Name: ref, Nearest: cmp.Or(namesake, nearest(name, held), nearest(name, also), nearest(name, known)), Known: held,
 		Advice: "no node has one; put the file into a folder that a node lists in --models",
 	}
 }

@@ -15,6 +15,7 @@ import (
 //	links/<id>                 that agent, under its lease
 //	models/<id>                anyone, once; then the leader, by Fenced: its graph
 //	holders/<model>/<node>     that agent, under its lease
+//	file-names/<kind>          the leader, by Fenced; agents cannot read them
 //	deployments/<name>/spec    a coordinator, by Update
 //	deployments/<name>/plan    the leader, by WritePlan
 //	deployments/<name>/next    the leader, by WriteNext: what takes the plan's place once it is loaded
@@ -42,6 +43,7 @@ const (
 	kindLinks       = "links"
 	kindModels      = "models"
 	kindHolders     = "holders"
+	kindFileNames   = "file-names"
 	kindDeployments = "deployments"
 	kindObserved    = "observed"
 	kindTokens      = "tokens"
@@ -94,6 +96,11 @@ func ModelKey(id string) Key[*distorchv1.ModelRecord] {
 // HolderKey says that a node has a checkpoint.
 func HolderKey(model, node string) Key[*distorchv1.HolderRecord] {
 	return newKey[*distorchv1.HolderRecord](kindHolders, model, node)
+}
+
+// FileNamesKey is the history of the file names in one kind of ComfyUI's folders.
+func FileNamesKey(kind string) Key[*distorchv1.FileNameHistory] {
+	return newKey[*distorchv1.FileNameHistory](kindFileNames, kind)
 }
 
 // Models are all checkpoints and LoRAs that nodes have or had.

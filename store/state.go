@@ -42,7 +42,8 @@ type State struct {
 	Claims   map[NodeOf]Entry[*distorchv1.ClaimRecord] // Of a cache entry, by coordinator
 	Frees    map[string]Entry[*distorchv1.FreeRecord]
 
-	ClientMachines map[string]Entry[*distorchv1.ClientMachine] // by client
+	ClientMachines map[string]Entry[*distorchv1.ClientMachine]   // by client
+	FileNames      map[string]Entry[*distorchv1.FileNameHistory] // by kind of folder
 }
 
 func newState() *State {
@@ -63,6 +64,7 @@ func newState() *State {
 		Frees:    map[string]Entry[*distorchv1.FreeRecord]{},
 
 		ClientMachines: map[string]Entry[*distorchv1.ClientMachine]{},
+		FileNames:      map[string]Entry[*distorchv1.FileNameHistory]{},
 	}
 }
 
@@ -86,6 +88,7 @@ func (st *State) clone() *State {
 		Frees:    maps.Clone(st.Frees),
 
 		ClientMachines: maps.Clone(st.ClientMachines),
+		FileNames:      maps.Clone(st.FileNames),
 	}
 }
 
@@ -173,6 +176,8 @@ func (st *State) apply(key string, kv *mvccpb.KeyValue) (known bool, err error) 
 		err = take(st.Frees, p[1], kv)
 	case len(p) == 2 && p[0] == kindMachines:
 		err = take(st.ClientMachines, p[1], kv)
+	case len(p) == 2 && p[0] == kindFileNames:
+		err = take(st.FileNames, p[1], kv)
 	default:
 		return false, nil
 	}

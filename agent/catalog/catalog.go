@@ -35,6 +35,8 @@ type Entry struct {
 	Stamp  Stamp
 	// Kinds are ComfyUI's kinds of the folders that contain the file. Nil means any kind.
 	Kinds []string
+	// Names are the names under which ComfyUI's loaders list the file.
+	Names []Name
 	// NoGraph is the reason why no family accepts the file. It is nil for known families and LoRAs.
 	NoGraph error
 	// HashOnDemand is set if the file is hashed only when a client or a plan needs it.

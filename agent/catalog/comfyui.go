@@ -29,6 +29,8 @@ type Folder struct {
 	From     string // who names it; "" for models.dirs
 	Optional bool   // ComfyUI passes over folders that are not there
 	Kind     string // ComfyUI's kind of its files, such as vae; empty if it may hold any kind
+
+	rank int32 // position in ComfyUI's search order; negative for the folders of sections with is_default
 }
 
 const (
@@ -52,13 +54,13 @@ func (f Folders) list() ([]Folder, error) {
 		err = nil
 	}
 	if f.Copies != "" {
-		out = append(out, Folder{f.Copies, copiesKey, true, ""})
+		out = append(out, Folder{Path: f.Copies, From: copiesKey, Optional: true})
 	}
 	if f.Fetched != "" {
-		out = append(out, Folder{f.Fetched, fetchedKey, true, ""})
+		out = append(out, Folder{Path: f.Fetched, From: fetchedKey, Optional: true})
 	}
 	if f.BuiltIn != "" {
-		out = append(out, Folder{f.BuiltIn, builtInKey, true, ""})
+		out = append(out, Folder{Path: f.BuiltIn, From: builtInKey, Optional: true})
 	}
 	return out, err
 }
@@ -80,12 +82,17 @@ func (f Folders) named() ([]Folder, error) {
 	for _, d := range f.Dirs {
 		out = append(out, Folder{Path: d})
 	}
+	var offset int32 // exceeds the ranks of the earlier files
 	read := func(key, file string) {
 		extra, err := readExtra(file)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", key, err))
 		}
-		out = append(out, extra...)
+		offset += maxExtra
+		for _, d := range extra {
+			d.rank += offset * int32(cmp.Compare(d.rank, 0))
+			out = append(out, d)
+		}
 	}
 	if f.ComfyUI != "" {
 		root, err := comfyRoot(f.ComfyUI)
@@ -94,12 +101,12 @@ func (f Folders) named() ([]Folder, error) {
 		}
 		read(comfyKey, filepath.Join(root, extraPaths))
 		for _, kind := range comfyfolders.Names() {
-			own = append(own, Folder{filepath.Join(root, "models", kind), comfyKey, true, comfyfolders.KindOf(kind)})
+			own = append(own, Folder{filepath.Join(root, "models", kind), comfyKey, true, comfyfolders.KindOf(kind), comfyfolders.SearchOrder(kind)})
 		}
 	}
 	for _, file := range f.PathFiles {
 		if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
-			own = append(own, Folder{file, pathFilesKey, true, ""}) // listed as absent; Desktop may have removed it
+			own = append(own, Folder{Path: file, From: pathFilesKey, Optional: true}) // listed as absent; Desktop may have removed it
 		}
 		read(pathFilesKey, file)
 	}
@@ -178,11 +185,15 @@ func parseExtra(raw []byte, file string) ([]Folder, error) {
 		}
 		var found []Folder
 		for _, kind := range comfyfolders.Names() {
-			for _, line := range lines(section.last(kind)) {
-				found = append(found, Folder{place(line, cmp.Or(base, filepath.Dir(file))), file, true, comfyfolders.KindOf(kind)})
+			for i, line := range lines(section.last(kind)) {
+				rank := int32(section.last(kind).Line + i)
+				found = append(found, Folder{place(line, cmp.Or(base, filepath.Dir(file))), file, true, comfyfolders.KindOf(kind), rank})
 			}
 		}
 		if v := section.last("is_default"); v != nil && slices.Contains([]string{"true", "yes", "on", "1"}, strings.ToLower(v.Value)) {
+			for i := range found {
+				found[i].rank *= -1 // ComfyUI puts each of them before all earlier folders.
+			}
 			first = append(first, found...)
 		} else {
 			rest = append(rest, found...)

@@ -131,9 +131,9 @@ func (c *Catalog) scan(budget *sampleBudget, postpone func(unread []file) map[st
 	dirs, err := c.folders.list()
 	errs := []error{err}
 	var absent []Folder
-	w := &walk{seen: map[folderID]string{}, roots: map[string][]string{}}
+	w := &walk{seen: map[folderID]string{}, roots: map[string][]Folder{}, aliases: map[string][]string{}, prefixes: map[string][]Name{}}
 	for _, d := range dirs {
-		err := w.folder(d.Path, d.Kind)
+		err := w.folder(d)
 		switch {
 		case err == nil:
 		case c.folders.ComfyUIFound && (d.From == comfyKey || filepath.IsAbs(d.From)):
@@ -160,7 +160,8 @@ func (c *Catalog) scan(budget *sampleBudget, postpone func(unread []file) map[st
 		switch {
 		case k.entry != nil:
 			e := *k.entry
-			e.Kinds = w.kindsOf(f.path)
+			e.Names = w.namesOf(f.path)
+			e.Kinds = kindsOf(e.Names)
 			l.Entries = append(l.Entries, e)
 		case k.isPostponed():
 			l.Pending++

@@ -243,7 +243,7 @@ func TestTooManyFiles(t *testing.T) {
 	for i := range maxFiles + 1 {
 		put(t, filepath.Join(dir, fmt.Sprintf("%d.gguf", i)), nil)
 	}
-	if err := (&walk{seen: map[folderID]string{}, roots: map[string][]string{}}).folder(dir, ""); err == nil || !strings.Contains(err.Error(), "more than 10000") {
+	if err := (&walk{seen: map[folderID]string{}, roots: map[string][]Folder{}}).folder(Folder{Path: dir}); err == nil || !strings.Contains(err.Error(), "more than 10000") {
 		t.Errorf("%d files gave %v", maxFiles+1, err)
 	}
 }

@@ -4,7 +4,6 @@
 package catalog
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -31,11 +30,13 @@ type file struct {
 // all that lies in the folder itself, and no folder is looked through twice: so
 // loops end, and a file has the path without a link where it has one.
 type walk struct {
-	seen  map[folderID]string // the path under which each folder was read
-	roots map[string][]string // kinds of the named folders and their link targets, by the paths in seen
-	files []file
-	dead  []Skipped // links that end nowhere, and files that are fetched
-	named []string  // files that may be models under other endings
+	seen     map[folderID]string // the path under which each folder was read
+	roots    map[string][]Folder // the named folders, by absolute path
+	aliases  map[string][]string // other paths of the folders, by the paths in seen
+	prefixes map[string][]Name   // cached results of namesOfFolder
+	files    []file
+	dead     []Skipped // links that end nowhere, and files that are fetched
+	named    []string  // files that may be models under other endings
 }
 
 // link is one to a folder; in is where it lies and to where it leads, both
@@ -44,7 +45,8 @@ type link struct{ path, in, to string }
 
 // folder looks through a folder that was named. The error is of itself alone:
 // one below that cannot be read holds nothing for us.
-func (w *walk) folder(dir, kind string) error {
+func (w *walk) folder(d Folder) error {
+	dir := d.Path
 	root, err := filepath.Abs(dir)
 	if err != nil {
 		return err
@@ -58,7 +60,7 @@ func (w *walk) folder(dir, kind string) error {
 	if err != nil {
 		return err
 	}
-	w.addRoot(real, kind)
+	w.roots[root] = append(w.roots[root], d)
 	for len(links) > 0 {
 		l := links[0]
 		links = links[1:]
@@ -68,7 +70,6 @@ func (w *walk) folder(dir, kind string) error {
 		if links, err = w.below(l.path, l.to, links); err != nil {
 			w.dead = append(w.dead, Skipped{Path: l.path, Err: fmt.Errorf("a link to a folder that cannot be read: %w", err)})
 		}
-		w.addRoot(l.to, cmp.Or(kind, kindBelow(root, l.path)))
 		if len(w.files)-before > maxFiles {
 			break
 		}
@@ -97,7 +98,10 @@ func (w *walk) below(dir, real string, links []link) ([]link, error) {
 		return links, fmt.Errorf("%s is a file, not a folder", dir)
 	}
 	id := folderOf(real, info)
-	if w.seen[id] != "" {
+	if first := w.seen[id]; first != "" {
+		if first != dir {
+			w.aliases[first] = append(w.aliases[first], dir)
+		}
 		return links, nil
 	}
 	w.seen[id] = dir

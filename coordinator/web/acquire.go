@@ -22,6 +22,13 @@ type acquirer interface {
 	Acquire(context.Context, coordinator.AcquireRequest) (string, error)
 }
 
+// fileChecker is the optional part of Control that checks a name in one kind of folder.
+type fileChecker interface {
+	CheckFile(ctx context.Context, folder, name, since string) (coordinator.ModelCheck, error)
+}
+
+var _ fileChecker = (*coordinator.Coordinator)(nil)
+
 // runRegistry is the optional part of Forwards that knows which runs are open.
 type runRegistry interface {
 	OpenRuns(deployments []string) []endpoint.OpenRun
@@ -47,7 +54,13 @@ func (s *Server) checkModel(w http.ResponseWriter, r *http.Request, _ Client) er
 	if err := s.readJSON(w, r, "the version of an earlier answer", &b); err != nil {
 		return err
 	}
-	found, err := control.CheckModel(r.Context(), r.PathValue("model"), b.Version)
+	var found coordinator.ModelCheck
+	var err error
+	if files, ok := control.(fileChecker); ok && r.URL.Query().Has("folder") {
+		found, err = files.CheckFile(r.Context(), r.URL.Query().Get("folder"), r.PathValue("model"), b.Version)
+	} else {
+		found, err = control.CheckModel(r.Context(), r.PathValue("model"), b.Version)
+	}
 	if err != nil {
 		return err
 	}

@@ -71,13 +71,16 @@ func Base(p string) string {
 	return file
 }
 
+// Normal returns a relative path of any system with slashes, in Unicode form NFC.
+func Normal(p string) string { return norm.NFC.String(strings.ReplaceAll(p, `\`, "/")) }
+
 // Key returns a checkpoint's path or name without folders and ending, in Unicode form NFC.
 // Files with equal keys compete for one name.
 func Key(ref string) string { return checkpoint.Stem(norm.NFC.String(Base(ref))) }
 
-// Match says how well ref names the file at a path: 0 not at all, more with its
-// ending than without, and most with the folders that it is in. Folders that the
-// path has not count less than none: a workflow may come from another machine.
+// Match returns how well ref names the file at a path. The score is 0 if the names or the folders
+// differ. It is higher with the file's extension, and highest with its folders. It is lowest if the
+// path is too short to confirm the folders of ref.
 func Match(file, ref string) int {
 	folders, name := split(norm.NFC.String(file)) // macOS writes accents as characters of their own
 	asked, want := split(norm.NFC.String(ref))
@@ -98,8 +101,10 @@ func Match(file, ref string) int {
 		return score + 2
 	case n >= 0 && slices.Equal(folders[n:], asked):
 		return score + 4
+	case n < 0 && slices.Equal(folders, asked[-n:]):
+		return score
 	}
-	return score
+	return 0
 }
 
 // Find lists the models that ref means: the one of that id, or those that match
@@ -111,7 +116,10 @@ func Find(all []Model, ref string) []Model {
 		if m.ID == ref {
 			return []Model{m}
 		}
-		score := Match(m.Name, ref)
+		score := 0
+		if len(m.Paths) == 0 || Base(ref) == ref { // Otherwise the paths decide, because Name may lack folders.
+			score = Match(m.Name, ref)
+		}
 		for _, p := range m.Paths {
 			score = max(score, Match(p, ref))
 		}

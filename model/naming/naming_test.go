@@ -33,13 +33,13 @@ func TestFind(t *testing.T) {
 		"demo":                         {"3"},
 		"demo.safetensors":             {"3"},
 		"FLUX1-krea":                   {"3"},
-		"other/place/demo":             {"3"}, // a workflow of another machine
+		"other/place/demo":             nil,
 		"diffusion_pytorch_model":      {"1", "2"},
 		"krea/diffusion_pytorch_model": {"1"},
 		`flux\diffusion_pytorch_model`: {"2"},
 		"flux/diffusion_pytorch_model.safetensors": {"2"},
-		"wan/diffusion_pytorch_model":              {"1", "2"},
-		"rea/diffusion_pytorch_model":              {"1", "2"},
+		"wan/diffusion_pytorch_model":              nil,
+		"rea/diffusion_pytorch_model":              nil,
 		"old":                                      {"5"}, // the other has no file any more
 		"gone":                                     {"7"},
 		"big":                                      {"6"},

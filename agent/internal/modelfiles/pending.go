@@ -11,6 +11,7 @@ import (
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/store"
 )
 
@@ -74,6 +75,9 @@ func (m *Manager) deployedNames(ctx context.Context) (names []string) {
 func (m *Manager) fileNames(ctx context.Context, refs ...string) []string {
 	names := slices.Clone(refs)
 	for _, ref := range refs {
+		if checkpoint.Named(ref) {
+			continue // It is no id. This saves a request before each prompt.
+		}
 		if model, err := store.Get(ctx, m.cfg.Store, store.ModelKey(ref)); err == nil {
 			names = append(names, model.Value.GetName())
 		}

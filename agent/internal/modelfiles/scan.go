@@ -197,6 +197,12 @@ func (m *Manager) holderRecord(model string, files []catalog.Entry) *pb.HolderRe
 	h.PrefersInt8Attention = files[0].Record.GetPrefersInt8Attention()
 	for _, e := range files {
 		h.Paths = append(h.Paths, naming.Printable(e.Path))
+		if m.cfg.Cache.Holds(e.Path) {
+			continue
+		}
+		for _, n := range e.Names {
+			h.Names = append(h.Names, &pb.FileName{Folder: n.Kind, Name: naming.Normal(naming.Printable(n.Path)), Rank: n.Rank})
+		}
 	}
 	h.Path = h.Paths[0]
 	h.Cached = !slices.ContainsFunc(files, func(e catalog.Entry) bool { return !m.cfg.Cache.Holds(e.Path) })

@@ -5,11 +5,14 @@ package assemble
 
 import (
 	"bytes"
+	"errors"
 	"net/http"
+	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -71,5 +74,40 @@ func testFilesOfNoFamily(t *testing.T) {
 	a.stop()
 	if code, body := web.do("GET", "/v1/files/tensor?id="+id+"&name=spiece_model", nil); code != http.StatusOK || !bytes.Equal(body, tokeniser) {
 		t.Errorf("from the copy on b: %d, %.200s; the copy ended with %v", code, body, err)
+	}
+}
+
+// TestDeletedFileIsNotReplaced deletes files whose names another subfolder has too.
+func TestDeletedFileIsNotReplaced(t *testing.T) { simulate(t, testDeletedFileIsNotReplaced) }
+
+func testDeletedFileIsNotReplaced(t *testing.T) {
+	dir, names := t.TempDir(), []string{"x.sft", "depth/x.sft", "canny/x.sft"}
+	for _, name := range names {
+		path := filepath.Join(dir, "checkpoints", name)
+		data := safetensors.Data{Entry: safetensors.Entry{Name: name, DType: tensor.U8, Shape: tensor.Shape{1}}, Bytes: []byte{1}}
+		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), safetensors.WriteFile(path, []safetensors.Data{data}, nil)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	conn, cfg := operator(t, startCoordinator(t, testConfig(t.TempDir()))), testConfig(t.TempDir())
+	cfg.Models.Dirs = []string{dir}
+	startAgentWith(t, "a", token(t, conn), cfg)
+	web := newWebClient(t, conn, "comfy")
+	for _, name := range []string{names[1], names[0]} {
+		header, check := "/v1/files/header?folder=checkpoints&name="+name, "/v1/models/"+url.PathEscape(name)+"/check"
+		expect := func(code int, text string) {
+			for path, method := range map[string]string{header: "GET", check: "POST", check + "?folder=checkpoints": "POST"} {
+				if got, body := web.do(method, path, []byte("{}")); got != code || !strings.Contains(string(body), text) {
+					t.Errorf("%s: %d %s, want %d with %s", path, got, body, code, text)
+				}
+			}
+		}
+		id, _ := web.json("GET", header, nil)["id"].(string)
+		expect(http.StatusOK, id)
+		<-time.After(time.Second) // virtual time, in which the leader records the names
+		if err := os.Remove(filepath.Join(dir, "checkpoints", name)); err != nil {
+			t.Fatal(err)
+		}
+		expect(http.StatusNotFound, "no running node has it any more")
 	}
 }

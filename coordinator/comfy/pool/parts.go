@@ -89,9 +89,13 @@ func (p *Pool) placePart(v *view, id string, l partLoader) (out place) {
 	inputs := objectOf(field(compareInput, quoted(true)))
 	for _, input := range l.files {
 		// The menu of the worker's node pack lists the cluster's files.
-		file, listed := w.classes[l.ours].inputs[l.ourInput(input)].spelt(n.inputs.Text(input))
+		menu, value := w.classes[l.ours].inputs[l.ourInput(input)], n.inputs.Text(input)
+		file, listed := menu.spelt(value)
 		if !listed {
-			return out
+			if out.own || !menu.sharesPathEnd(value) {
+				return out
+			}
+			file = value // The loader resolves it, or reports that the file is missing.
 		}
 		inputs.Set(l.ourInput(input), quote(file))
 	}
@@ -107,6 +111,18 @@ func (p *Pool) placePart(v *view, id string, l partLoader) (out place) {
 	}
 	out.ours, out.inputs, out.said = l.ours, inputs.Merge(placement...), placement != nil
 	return out
+}
+
+// sharesPathEnd reports whether a value and an option may be the ends of one path. Earlier releases listed
+// the shortest unique end of a file's path.
+func (in input) sharesPathEnd(value string) bool {
+	value = "/" + slashed(value)
+	for option := range in.options {
+		if name := "/" + strings.TrimPrefix(option, "s"); strings.HasSuffix(name, value) || strings.HasSuffix(value, name) {
+			return true
+		}
+	}
+	return false
 }
 
 // placementInputs translates a loader's DisTorch settings into inputs of the node pack's class.

@@ -343,10 +343,10 @@ func (p *Pool) choose(choices []string, model offered) (chosen string, deployed 
 		switch {
 		case isDeployment && bare == model.Deployment:
 			return s, true
-		case isDeployment || chosen != "" || baseName(s) != baseName(model.File):
-		case alike > 1 && model.ID != "":
+		case isDeployment || baseName(s) != baseName(model.File):
+		case (alike > 1 || chosen != "") && model.ID != "": // The menu also has files without a graph.
 			chosen = model.ID
-		default:
+		case chosen == "":
 			chosen = s
 		}
 	}

@@ -33,11 +33,18 @@ func (c *Index) Folders(id string) []string {
 	return slices.Sorted(maps.Keys(kinds))
 }
 
+// IsInFolder reports whether a node offers a file for one of the kinds of folder.
+func (c *Index) IsInFolder(id string, kinds ...string) bool {
+	own := c.Folders(id)
+	isOwn := func(kind string) bool { return slices.Contains(own, kind) }
+	return c.st.Models[id].Value != nil && len(c.Holders[id]) > 0 && (len(own) == 0 || slices.ContainsFunc(kinds, isOwn))
+}
+
 // InFolder returns the files that nodes offer for a kind of folder, sorted by id.
 func (c *Index) InFolder(kind string) (out []naming.Model) {
 	for _, id := range slices.Sorted(maps.Keys(c.Holders)) {
 		r := c.st.Models[id].Value
-		if kinds := c.Folders(id); r == nil || len(kinds) > 0 && !slices.Contains(kinds, kind) {
+		if !c.IsInFolder(id, kind) {
 			continue
 		}
 		m := naming.Model{ID: id, Name: r.GetName()}

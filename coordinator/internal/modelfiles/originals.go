@@ -23,13 +23,14 @@ import (
 // Originals indexes the files in the nodes' model folders. They decide what a name means. A copy
 // in a node's file cache only follows them.
 type Originals struct {
-	ByModel map[string][]*pb.HolderRecord
-	byName  map[string][]naming.Model // by file name without folders, one path each
-	records map[string]store.Entry[*pb.ModelRecord]
+	ByModel   map[string][]*pb.HolderRecord
+	byName    map[string][]naming.Model // by file name without folders, one path each
+	records   map[string]store.Entry[*pb.ModelRecord]
+	histories map[string]store.Entry[*pb.FileNameHistory]
 }
 
 func indexOriginals(st *store.State) Originals {
-	o := Originals{map[string][]*pb.HolderRecord{}, map[string][]naming.Model{}, st.Models}
+	o := Originals{map[string][]*pb.HolderRecord{}, map[string][]naming.Model{}, st.Models, st.FileNames}
 	for of, e := range st.Holders {
 		if e.Value.GetCached() {
 			continue
@@ -52,6 +53,7 @@ func (o Originals) Successor(id, name string) (next string) {
 		switch {
 		case naming.Match(m.Paths[0], name) < naming.Match(naming.Base(name), naming.Base(name)): // in other folders
 		case HasNoGraph(o.records[m.ID].Value) != HasNoGraph(o.records[id].Value): // such as a VAE of the same name
+		case !o.mayReplace(m.ID, id, naming.Base(name)):
 		case next != "" && next != m.ID:
 			return ""
 		default:

@@ -8,8 +8,24 @@ package comfyfolders
 
 import "slices"
 
-// LoRAs is the kind of the folders with LoRAs.
-const LoRAs = "loras"
+// The kinds of the folders with diffusion models, checkpoints and LoRAs.
+const (
+	DiffusionModels = "diffusion_models"
+	Checkpoints     = "checkpoints"
+	LoRAs           = "loras"
+)
+
+// SearchOrder returns the position of a folder name among those of its kind, from 0 to 2. ComfyUI
+// takes a file from the first folder that has it.
+func SearchOrder(name string) int32 {
+	switch name {
+	case DiffusionModels, "clip", "t2i_adapter":
+		return 1
+	case "unet_gguf", "clip_gguf":
+		return 2
+	}
+	return 0
+}
 
 // Kinds returns the kinds by ComfyUI's current names.
 func Kinds() []string {

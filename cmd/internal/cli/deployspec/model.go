@@ -8,16 +8,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"unicode"
 
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/base/home"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
@@ -83,7 +80,7 @@ func resolveModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (string, er
 		return id, checkHeld(cmd, o, ref, id)
 	}
 	if !IDPrefix.MatchString(ref) {
-		return naming.Printable(ref), warnMissingPath(cmd, o, naming.Printable(ref))
+		return naming.Printable(ref), nil
 	}
 	answer, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
 	if err != nil {
@@ -102,27 +99,6 @@ func resolveModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (string, er
 		return found[0], nil
 	}
 	return "", cmdutil.UsageError(fmt.Errorf("model %s: the ids of %d checkpoints start with these digits; give more digits", ref, len(found)))
-}
-
-// warnMissingPath warns if a path exists neither here nor on a node. The model is then
-// looked up by its file name.
-func warnMissingPath(cmd *cobra.Command, o *cmdutil.Client, ref string) error {
-	if !filepath.IsAbs(ref) && !strings.HasPrefix(ref, "./") && !strings.HasPrefix(ref, "../") {
-		return nil
-	}
-	answer, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
-	if err != nil {
-		return err
-	}
-	for _, m := range answer.Models {
-		for _, c := range m.GetCopies() {
-			if c.GetPath() == ref || slices.Contains(c.GetPaths(), ref) {
-				return nil
-			}
-		}
-	}
-	fmt.Fprintf(cmd.ErrOrStderr(), "no file %s here or on a node: looking for a model named %s\n", output.Clean(ref), output.Clean(naming.Base(ref)))
-	return nil
 }
 
 // checkHeld fails for a file of this machine that no node has.
