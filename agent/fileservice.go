@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/models/sentencepiece"
 	"github.com/distorch/distorch/model/checkpoint"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
@@ -90,6 +91,9 @@ func (s *fileService) readTensor(ctx context.Context, req *pb.ReadTensorRequest)
 		return nil, err
 	}
 	defer f.Close()
+	if _, ok := f.Lookup(req.GetName()); !ok && req.GetName() == sentencepiece.Tensor {
+		return readTokeniser(f)
+	}
 	t, ok := f.Lookup(req.GetName())
 	if !ok {
 		return nil, status.Errorf(codes.InvalidArgument, "the file has no tensor %.200q; its header lists the names", req.GetName())
@@ -114,6 +118,15 @@ func (s *fileService) open(ctx context.Context, model string) (checkpoint.File, 
 		return nil, unreadableFile(err)
 	}
 	return f, nil
+}
+
+// readTokeniser builds the tokeniser of a GGUF text encoder, which has it as metadata instead of a tensor.
+func readTokeniser(f checkpoint.File) ([]byte, error) {
+	data, err := sentencepiece.ReadGGUF(f.Path())
+	if err != nil {
+		return nil, status.Errorf(codes.InvalidArgument, "the file has no tokeniser: %s", validUTF8(err.Error()))
+	}
+	return data, nil
 }
 
 // isPlain reports whether a tensor's bytes are its values.

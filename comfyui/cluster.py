@@ -31,6 +31,8 @@ DEPLOYMENT = " (deployment)"
 NOTHING = "(no cluster)"
 DEMO = "distorch_demo.safetensors"  # built into every agent, which lists it after its first use
 ANY = "(any model)"  # what examples name, which cannot know a cluster's files
+MODEL_FOLDERS = ("diffusion_models", "checkpoints")  # in the order in which a diffusion model is looked for
+FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 USUAL = {"width": 1024, "height": 1024, "text_tokens": 512, "batch": 1, "in_flight": 2}
 
 log = logging.getLogger("distorch")
@@ -51,10 +53,23 @@ class Listing:
         """Returns the names of the cluster's files in one of ComfyUI's model folders."""
         return [f["name"] for f in self.files if f.get("folder") == folder]
 
+    def model_files(self) -> dict[str, str]:
+        """Returns the ids of the diffusion models and checkpoints by name. A hidden checkpoint is checkpoints/NAME."""
+        ids = {}
+        for folder in MODEL_FOLDERS:
+            earlier = dict(ids)
+            for f in (f for f in self.files if f.get("folder") == folder):
+                if earlier.get(f["name"], f["id"]) == f["id"]:
+                    ids[f["name"]] = f["id"]
+                elif f["id"] not in earlier.values():
+                    ids[f"{folder}/{f['name']}"] = f["id"]
+        return ids
+
     def names(self) -> list[str]:
-        found = [d["name"] + DEPLOYMENT for d in self.deployments] + [
-            m["name"] for m in self.models if not m.get("problem")
-        ]
+        found, files = [d["name"] + DEPLOYMENT for d in self.deployments], self.model_files()
+        for m in self.models:
+            if not m.get("problem"):
+                found += [name for name, file_id in files.items() if file_id == m["id"]] or [m["name"]]
         if self.problem:
             return [NOTHING]  # coordinators recognise an unconnected worker by this menu
         return list(dict.fromkeys([*found, DEMO]))  # a replaced file may be listed beside its successor
@@ -88,7 +103,7 @@ class Cluster:
         self._listing = None
         self._refresh = None
         self._informed = {}
-        self._checked = {}  # menu entry to the coordinator's last answer about its files
+        self._checked = {}  # the coordinator's last answer about a file, by folder and menu entry
         self.last = {}  # deployment to a sentence on its last run
         self.last_image = None  # outcome.Image of the last sampling that finished
 
@@ -153,13 +168,14 @@ class Cluster:
                 continue
         return told
 
-    def check(self, choice: str) -> dict | None:
+    def check(self, choice: str, folder: str = "") -> dict | None:
         """Has the nodes look at a model's files, and returns its id, its version and a revision
         that changes only when a file was replaced. None if the coordinator is too old for that.
+        Without a folder, the name is that of a diffusion model.
         """
         client = self.client()
-        before = self._checked.get(choice, {})
-        path = f"/v1/models/{urllib.parse.quote(choice, safe='')}/check"
+        before = self._checked.get((folder, choice), {})
+        path = f"/v1/models/{urllib.parse.quote(choice, safe='')}/check" + (f"?folder={folder}" if folder else "")
         try:
             found = client.send("POST", path, {"version": before.get("version", "")})
         except ClusterError as e:
@@ -176,11 +192,13 @@ class Cluster:
             found["revision"] = found["version"]
             with self._lock:
                 self._informed.pop(found["id"], None)  # the other model of its pair may be another file now
-        self._checked[choice] = found
+        self._checked[folder, choice] = found
         return found
 
     def revision(self, choice: str) -> str:
         """A text that changes whenever a menu's entry comes to mean other weights."""
+        if choice.endswith(FILE_EXTENSIONS) and (checked := self.check(choice)):
+            return f"{checked['id']}:{checked['revision']}"
         name, model = self.find(choice)
         if model is not None:
             return model.get("revision") or model["id"]
@@ -199,11 +217,11 @@ class Cluster:
 
     def find(self, choice: str) -> tuple[str | None, dict | None]:
         """The deployment's name or the model's list entry that a menu's entry means.
-        A bare name is a deployment's first, then a model's as the cluster reads it: an id,
+        A name without an extension is a deployment's first, then a model's as the cluster reads it: an id,
         or a node's name for the file. ANY is the first model that can be used.
         """
-        client = self.client()
-        deployments = _items(client.get("/v1/deployments"), "deployments")
+        is_file = choice.endswith(FILE_EXTENSIONS)
+        deployments = [] if is_file else _items(self.client().get("/v1/deployments"), "deployments")
         name = choice.removesuffix(DEPLOYMENT)
         if any(d["name"] == name for d in deployments):
             return name, None
@@ -223,6 +241,8 @@ class Cluster:
             checked = self.check(name) or {}
             which = checked.get("id", name)
             found = next((m for m in self._models() if which in (m["id"], m["name"])), None) or self.model(name)
+            if checked and found["id"] != which:  # a namesake in another folder
+                raise ClusterError(f"{name} is not a model with a hand-written graph", "bad_request")
         except ClusterError as e:
             if e.code not in ("not_found", "bad_request"):
                 raise

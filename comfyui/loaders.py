@@ -13,10 +13,10 @@ import comfy.utils
 import folder_paths
 import nodes as comfy_nodes
 
-from . import diffusion, nodes, parts, precision, revisions, same
+from . import diffusion, mmproj, nodes, parts, precision, revisions, same
 from .cluster import NOTHING, Target, deployment_name
-from .errors import ClusterError, shown
-from .recording import fp8, headers, loading
+from .errors import ClusterError, NeedsLocalModel, shown
+from .recording import encoder_dtypes, headers, loading
 from .recording.deployment import Deployment
 
 NO_FILE = "(none)"
@@ -87,13 +87,14 @@ class Loader:
     @shown
     def load(self, **inputs: Any) -> tuple[Any, ...]:
         files = self.find_files(inputs)
-        with loading.loading(nodes.CLUSTER, nodes.DTYPES[inputs.get("dtype", "default")], wanted=placement(inputs)):
+        dtype = nodes.DTYPES[inputs.get("dtype", "default")]
+        with loading.loading(nodes.CLUSTER, dtype, wanted=placement(inputs)):
             loaded = self.build(files, inputs)
-        self.attach(loaded, files, placement(inputs))
+        self.attach(loaded, files, placement(inputs), dtype)
         return (loaded,)
 
-    def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any]) -> None:
-        """Connects a loaded part to a new deployment. wanted has fields of its spec."""
+    def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any], dtype: Any = None) -> None:
+        """Connects a loaded part to a new deployment. wanted has fields of its spec, and dtype is the user's choice."""
         self.connect(loaded, create_deployment(self.PART, files[0].header, wanted))
 
     def find_files(self, inputs: dict[str, Any]) -> list[loading.File]:
@@ -160,13 +161,24 @@ class LoadCLIP(Loader):
         others = [inputs[key] for key in CLIP_NAMES[1:] if inputs.get(key) not in (None, "", NO_FILE)]
         return [inputs.get("clip_name") or inputs.get(CLIP_NAMES[0]) or "", *others]
 
+    @classmethod
+    def revision(cls, name: str) -> str:
+        own = super().revision(name)
+        tower = mmproj.find_name(nodes.CLUSTER, name, own)
+        return f"{own} {super().revision(tower)}" if tower else own
+
     def build(self, files: list[loading.File], inputs: dict[str, Any]) -> Any:
+        for file in files:
+            mmproj.attach(nodes.CLUSTER, file)
         clip_type = getattr(comfy.sd.CLIPType, inputs.get("type", "").upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
         return comfy.sd.load_clip(files, folder_paths.get_folder_paths("embeddings"), clip_type)
 
-    def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any]) -> None:
-        if fp8.find_tensors(files):
-            fp8.declare_in_float32(loaded.cond_stage_model, files)
+    def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any], dtype: Any = None) -> None:
+        towers = [file.vision_tower for file in files if file.vision_tower]
+        encoder_dtypes.declare(loaded.cond_stage_model, [*files, *towers], dtype)
+        for file in files:
+            mmproj.refuse_images_without_tower(loaded.cond_stage_model, file)
+        if encoder_dtypes.has_fp8(files):
             wanted = {**wanted, "kernels": "dequantise=fastest"}  # it scales in the same pass, with bit-identical values
         super().attach(loaded, files, wanted)
 
@@ -176,6 +188,16 @@ class LoadVAE(Loader):
     RETURN_TYPES = ("VAE",)
     STOCK, FOLDER, INPUT, PART = "VAELoader", "vae", "vae_name", "vae"
     connect = staticmethod(parts.connect_vae)
+
+    def find_files(self, inputs: dict[str, Any]) -> list[loading.File]:
+        name, stock = inputs.get(self.INPUT) or "", comfy_nodes.VAELoader
+        try:
+            return super().find_files(inputs)
+        except ClusterError as e:
+            special = ("pixel_space", *getattr(stock, "image_taes", ()), *getattr(stock, "video_taes", ()))
+            if e.code == "not_found" and os.path.splitext(name)[0] in special:
+                raise NeedsLocalModel(f"{name} is not a file of a vae folder: load it with ComfyUI's Load VAE") from None
+            raise
 
 
 class LoadCLIPVision(Loader):
@@ -214,7 +236,7 @@ class LoadUpscaleModel(Loader):
 
     @classmethod
     def menu(cls, *more: str) -> tuple[list[str], dict[str, Any]]:
-        return super().menu(*more, *folder_paths.get_filename_list(cls.FOLDER))
+        return super().menu(*more, *(name.replace("\\", "/") for name in folder_paths.get_filename_list(cls.FOLDER)))
 
     @classmethod
     def revision(cls, name: str) -> str:
@@ -223,11 +245,12 @@ class LoadUpscaleModel(Loader):
 
     @classmethod
     def find_local_file(cls, name: str) -> str | None:
-        """Returns the path of a file that this ComfyUI has and the cluster lacks."""
+        """Returns the path of a file that this ComfyUI has and the cluster lacks under this name."""
+        name = name.replace("\\", "/")
         local = folder_paths.get_full_path(cls.FOLDER, name)
         try:
-            if local:
-                loading.path(nodes.CLUSTER, cls.FOLDER, name)
+            if local and loading.path(nodes.CLUSTER, cls.FOLDER, name).header["name"] != name:
+                return local
         except ClusterError as e:
             if e.code not in ("not_found", "bad_request"):
                 raise

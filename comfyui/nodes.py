@@ -34,8 +34,7 @@ def choice(*before: str):
 def loader_choice():
     """The loader's menu. It also has the files that run only as recorded graphs."""
     known = CLUSTER.listing()
-    files = [name for folder in diffusion.FOLDERS for name in known.file_names(folder)]
-    names = [name for name in dict.fromkeys([*known.names(), *files]) if name != NOTHING]
+    names = [name for name in dict.fromkeys([*known.names(), *known.model_files()]) if name != NOTHING]
     names.sort(key=DEMO.__eq__)  # the first entry is the default, which should be one of the user's models
     return (names or [NOTHING], known.menu_options())
 
@@ -198,13 +197,25 @@ def find(choice: str) -> tuple:
     try:
         name, entry = CLUSTER.find(choice)
     except ClusterError as e:
-        if e.code in ("not_found", "bad_request") and (file := diffusion.find_unknown(CLUSTER, choice)):
+        if e.code in ("not_found", "bad_request") and (file := find_file(choice)):
             return None, None, file
         raise
     if entry is not None and (entry.get("problem") or not entry.get("architecture")):
         if file := diffusion.find_unknown(CLUSTER, entry["id"]):
             return None, None, file
     return name, entry, None
+
+
+def find_file(choice: str):
+    """Returns the diffusion model or checkpoint that a name means, or None. One request searches both folders."""
+    try:
+        choice = (CLUSTER.check(choice) or {}).get("id", choice)
+    except ClusterError as e:
+        if e.code == "not_found":
+            return None
+        if e.code != "bad_request":  # a short name may be ambiguous only among files of other kinds
+            raise
+    return diffusion.find_unknown(CLUSTER, choice)
 
 
 def revision(choice: str) -> str:

@@ -18,7 +18,7 @@ def check_known(cluster: Cluster, folder: str, name: str) -> str | None:
     if (folder, name) not in _ids:
         return None
     try:
-        found = cluster.check(name)
+        found = cluster.check(name, folder)
     except ClusterError as e:
         if e.code not in ("not_found", "bad_request", "conflict"):
             raise
@@ -31,5 +31,5 @@ def resolve(cluster: Cluster, folder: str, name: str, find_id: Callable[[], str]
     if revision := check_known(cluster, folder, name):
         return revision
     file_id = _ids[folder, name] = find_id()
-    # Several folders may have files of this name. Then only the id finds the right one.
+    # An older coordinator ignores the folder. If several have files of this name, only the id finds the right one.
     return check_known(cluster, folder, name) or f"{file_id}:{(cluster.check(file_id) or {}).get('revision', '')}"

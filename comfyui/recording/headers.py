@@ -8,16 +8,16 @@ from __future__ import annotations
 import base64
 import functools
 import math
-import re
 import urllib.parse
 from typing import Any, Callable
 
 import torch
 
 from .. import downloads, recording, wire
+from ..client import PATIENCE_SECONDS
 from ..cluster import Cluster, lacks_route
 from ..errors import ClusterError
-from . import blobs
+from . import blobs, gguf_encoders
 from .api import WEIGHT_DTYPES
 
 MAX_SMALL_ELEMENTS = 16  # of a tensor that stays in ComfyUI, as in a header
@@ -25,33 +25,7 @@ MAX_SMALL_ELEMENTS = 16  # of a tensor that stays in ComfyUI, as in a header
 HIDDEN_TENSORS = (".comfy_quant", "scaled_fp8", ".comfy_attention.config")
 QUANTISATION_METADATA = "_quantization_metadata"
 OLD_COORDINATOR = "the coordinator is too old for this loader: update distorch on the cluster's machines"
-
-# llama.cpp's tensor names and Hugging Face's. N stands for a block's number.
-T5_NAMES = {
-    "token_embd": "shared",
-    "enc.output_norm": "encoder.final_layer_norm",
-    "enc.blk.N.attn_norm": "encoder.block.N.layer.0.layer_norm",
-    "enc.blk.N.attn_rel_b": "encoder.block.N.layer.0.SelfAttention.relative_attention_bias",
-    **{f"enc.blk.N.attn_{x}": f"encoder.block.N.layer.0.SelfAttention.{x}" for x in "qkvo"},
-    "enc.blk.N.ffn_norm": "encoder.block.N.layer.1.layer_norm",
-    "enc.blk.N.ffn_gate": "encoder.block.N.layer.1.DenseReluDense.wi_0",
-    "enc.blk.N.ffn_up": "encoder.block.N.layer.1.DenseReluDense.wi_1",
-    "enc.blk.N.ffn_down": "encoder.block.N.layer.1.DenseReluDense.wo",
-}
-QWEN_NAMES = {
-    "token_embd": "model.embed_tokens",
-    "output_norm": "model.norm",
-    "output": "lm_head",
-    "blk.N.attn_norm": "model.layers.N.input_layernorm",
-    **{f"blk.N.attn_{x}": f"model.layers.N.self_attn.{x}_proj" for x in "qkv"},
-    **{f"blk.N.attn_{x}_norm": f"model.layers.N.self_attn.{x}_norm" for x in "qk"},
-    "blk.N.attn_output": "model.layers.N.self_attn.o_proj",
-    "blk.N.ffn_norm": "model.layers.N.post_attention_layernorm",
-    **{f"blk.N.ffn_{x}": f"model.layers.N.mlp.{x}_proj" for x in ("gate", "up", "down")},
-}
-# For other architectures, llama.cpp also changes the weights' values or the tokeniser's format.
-GGUF_NAMES = {"t5": T5_NAMES, "t5encoder": T5_NAMES, "qwen2": QWEN_NAMES, "qwen3": QWEN_NAMES}
-UMT5_TENSOR = "enc.blk.1.attn_rel_b.weight"  # T5 has this bias only in its first block
+TOKENISER = "spiece_model"  # a tensor of ComfyUI's files. Agents build it from the metadata of a GGUF file.
 
 
 class File(str):
@@ -59,6 +33,7 @@ class File(str):
 
     header: dict[str, Any]
     tensors: dict[str, torch.Tensor] | None = None  # the state dict of a file that this ComfyUI brings
+    vision_tower: File | None = None  # the mmproj file of a GGUF text encoder
 
     @property
     def id(self) -> str:
@@ -103,9 +78,12 @@ class Reader:
         """Returns a file's state dict and metadata. Agents dequantise, so both describe a plain file."""
         if file.tensors is not None:
             return dict(file.tensors), None
-        entries = [e for e in file.header["tensors"] if not e["name"].endswith(HIDDEN_TENSORS)]
-        names = _loader_names(file)
-        tensors = {_rename(e["name"], names): self._tensor(file, e) for e in entries}
+        stored = self._read_stored(file)
+        tensors = gguf_encoders.convert_encoder(file, file.header, stored)
+        if gguf_encoders.UMT5_TENSOR in stored and TOKENISER not in stored:
+            tensors[TOKENISER] = _download_tokeniser(self._cluster, file)
+        if file.vision_tower is not None:
+            tensors.update(gguf_encoders.convert_vision_tower(self._read_stored(file.vision_tower)))
         metadata = {k: v for k, v in (file.header.get("metadata") or {}).items() if k != QUANTISATION_METADATA}
         return tensors, metadata or None
 
@@ -113,21 +91,27 @@ class Reader:
         """Returns the values of a weight that read() returned. Quantised weights and all else stay as they are."""
         return self._downloads[id(tensor)][1]() if id(tensor) in self._downloads else tensor
 
+    def _read_stored(self, file: File) -> dict[str, torch.Tensor]:
+        entries = [e for e in file.header["tensors"] if not e["name"].endswith(HIDDEN_TENSORS)]
+        return {e["name"]: self._tensor(file, e) for e in entries}
+
     def _tensor(self, file: File, entry: dict[str, Any]) -> torch.Tensor:
         dtype = wire.DTYPES.get(entry["dtype"])
+        download = functools.partial(_download, self._cluster, file, entry)
         if dtype is None:
-            return _declare_quantised(file, entry, self._quantised_dtype)
+            return _declare_quantised(file, entry, self._quantised_dtype, download)
         if entry.get("data") or math.prod(entry["shape"]) == 0:
             return _decode(file, entry, base64.b64decode(entry.get("data") or ""))
         if dtype not in WEIGHT_DTYPES:
-            return _download(self._cluster, file, entry)
-        download = functools.partial(_download, self._cluster, file, entry)
-        weight = recording.weight(file.id, entry["name"], entry["shape"], dtype, functools.cache(download))
+            return download()
+        weight = recording.weight(file.id, entry["name"], entry["shape"], dtype, download)
         self._downloads[id(weight)] = weight, download
         return weight
 
 
-def _declare_quantised(file: File, entry: dict[str, Any], dtype: torch.dtype) -> torch.Tensor:
+def _declare_quantised(
+    file: File, entry: dict[str, Any], dtype: torch.dtype, fetch: Callable[[], torch.Tensor]
+) -> torch.Tensor:
     """Returns a quantised weight. It is a view of a vector if the blocks of its format cross its rows.
 
     ComfyUI-GGUF's converter stores the kernels and narrow matrices of SD 1 and SDXL that way. Agents read only rows of
@@ -136,8 +120,8 @@ def _declare_quantised(file: File, entry: dict[str, Any], dtype: torch.dtype) ->
     shape = entry["shape"]
     block = 256 if entry["dtype"].endswith(("_K", "_XS")) else 32
     if file.header.get("format") == "gguf" and shape and shape[-1] % block:
-        return recording.weight(file.id, entry["name"], [math.prod(shape)], dtype).view(shape)
-    return recording.weight(file.id, entry["name"], shape, dtype)
+        return recording.weight(file.id, entry["name"], [math.prod(shape)], dtype, fetch).view(shape)
+    return recording.weight(file.id, entry["name"], shape, dtype, fetch)
 
 
 def _download(cluster: Cluster, file: File, entry: dict[str, Any]) -> torch.Tensor:
@@ -153,26 +137,16 @@ def _decode(file: File, entry: dict[str, Any], data: bytes | bytearray) -> torch
     return torch.frombuffer(bytearray(data), dtype=dtype).reshape(shape)
 
 
-def _loader_names(file: File) -> dict[str, str]:
-    """Returns the table that renames a llama.cpp text encoder's tensors. It is empty for all other files."""
-    stored = {e["name"] for e in file.header["tensors"]}
-    if file.header.get("format") != "gguf" or "token_embd.weight" not in stored:
-        return {}
-    architecture = (file.header.get("metadata") or {}).get("general.architecture", "unknown")
-    if UMT5_TENSOR in stored:
-        architecture = "umt5"
-    if architecture not in GGUF_NAMES:
+def _download_tokeniser(cluster: Cluster, file: File) -> torch.Tensor:
+    route = "/v1/files/tensor?" + urllib.parse.urlencode({"id": file.id, "name": TOKENISER})
+    try:
+        data = cluster.client().call("GET", route, timeout=120, patience=PATIENCE_SECONDS)
+    except ClusterError as e:
+        if e.code != "bad_request":
+            raise
         raise ClusterError(
-            f"{file} is a GGUF text encoder of the architecture {architecture}, and the cluster loads only T5, Qwen 2 "
-            "and Qwen 3 from GGUF: use its safetensors file, or load it with ComfyUI-GGUF",
+            f"cannot read the tokeniser of {file} ({e}): update distorch on the machines that have the file, "
+            "or use its safetensors file",
             "unsupported",
-        )
-    return GGUF_NAMES[architecture]
-
-
-def _rename(name: str, names: dict[str, str]) -> str:
-    layer, _, parameter = name.rpartition(".")
-    renamed = names.get(re.sub(r"\d+", "N", layer)) if names else None
-    if renamed is None:
-        return name
-    return renamed.replace(".N.", "." + "".join(re.findall(r"\d+", layer)) + ".") + "." + parameter
+        ) from None
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)

@@ -18,10 +18,10 @@ import comfy.utils
 import torch
 from local_backend import LocalBackend
 
-from comfyui import loaders, nodes, recording, wire
+from comfyui import loaders, mmproj, nodes, recording, wire
 from comfyui.cluster import Listing
 from comfyui.errors import ClusterError
-from comfyui.recording import deployment, headers, loading
+from comfyui.recording import deployment, encoder_dtypes, loading
 
 WIDTH = 256  # a square weight of this width is not allocated
 
@@ -36,7 +36,7 @@ class FakeCluster:
     def client(self):
         return self
 
-    def check(self, file):
+    def check(self, file, folder=""):
         return None
 
     def listing(self):
@@ -56,7 +56,7 @@ class FakeCluster:
 
     def call(self, method, path, **kwargs):
         self.downloads.append(urllib.parse.parse_qs(path.partition("?")[2])["name"][0])
-        return self.tensors[self.downloads[-1]].numpy().tobytes()
+        return bytearray(self.tensors[self.downloads[-1]].numpy().tobytes())
 
 
 def read(cluster, dtype=None):
@@ -134,9 +134,28 @@ class Loading(unittest.TestCase):
             ["shared.weight", "encoder.block.12.layer.1.DenseReluDense.wi_1.weight"],
         )
         self.assertIn("model.layers.3.self_attn.q_norm.weight", read(gguf("qwen3", "blk.3.attn_q_norm.weight"))[0])
-        for name, cluster in {"gemma3": gguf("gemma3"), "umt5": gguf("t5encoder", headers.UMT5_TENSOR)}.items():
-            with self.assertRaisesRegex(ClusterError, f"architecture {name}.*use its safetensors file"):
-                read(cluster)
+        with self.assertRaisesRegex(ClusterError, "architecture gemma3.*use its safetensors file"):
+            read(gguf("gemma3"))
+
+    def test_the_mmproj_file_is_beside_its_encoder(self):
+        names = ["Qwen-7B-mmproj-BF16.gguf", "Qwen-7B-tuned-mmproj.gguf", "vl/mmproj-qwen-7b-f16.gguf", "x/mmproj-F16.gguf"]
+        for encoder, expected in {"Qwen-7B-UD-Q4_K_XL.gguf": names[0], "vl/Qwen-7B.Q8_0.gguf": names[2], "x/Qwen-7B.gguf": None}.items():
+            self.assertEqual(mmproj.choose(encoder, names), expected)
+
+    def test_a_quantised_encoder_with_float32_norms_has_16_bits(self):
+        for stored, dtype, expected in (
+            ("Q8_0", None, torch.float16),
+            ("BF16", None, torch.bfloat16),
+            ("Q8_0", torch.bfloat16, torch.bfloat16),
+            ("F8_E4M3", torch.bfloat16, torch.bfloat16),
+        ):
+            cluster = FakeCluster({"weight": torch.ones(WIDTH, WIDTH), "bias": torch.ones(WIDTH)}, {"weight": stored}, format="gguf")
+            with loading.loading(cluster):
+                layer = torch.nn.Linear(WIDTH, WIDTH)
+                layer.load_state_dict(read(cluster)[0])
+            layer.comfy_cast_weights = True
+            encoder_dtypes.declare(layer, [loading.path(cluster, "vae", "a.safetensors")], dtype)
+            self.assertEqual((layer.weight.dtype, layer.bias.dtype), (expected, torch.float32))
 
     def test_gguf_blocks_that_cross_rows(self):
         tensors = {"kernel": torch.randn(8, 32, 3, 3), "narrow": torch.randn(4, 320), "whole": torch.randn(4, 320)}
@@ -176,8 +195,6 @@ class Nodes(unittest.TestCase):
             self.assertTrue(torch.equal(vae.decode(x), torch.nn.functional.linear(x, *self.file.values())))
         self.assertEqual(seen, [("comfyui-vae-a", {"virtual_vram": 1 << 30})])
         self.assertEqual(vae.patcher.clone().model_size(), 1)
-        with self.assertRaisesRegex(RuntimeError, "cannot be merged or saved"):
-            vae.get_sd()
 
     def test_vae_that_fits_nowhere_is_out_of_memory(self):
         with mock.patch.object(deployment.Session, "compute", side_effect=deployment.NoRoom("it fits nowhere")):
@@ -195,7 +212,8 @@ class Nodes(unittest.TestCase):
         self.cluster.header["id"] = "id2"
         self.assertNotEqual(before, loaders.LoadVAE.IS_CHANGED(vae_name="a.safetensors"))
         self.assertTrue(math.isnan(loaders.LoadVAE.IS_CHANGED(vae_name="b.safetensors")))
-        for name, message in {"b.safetensors": "no file b.safetensors", loaders.NO_FILES: "into a vae folder"}.items():
+        messages = {"b.safetensors": "no file b.safetensors", loaders.NO_FILES: "into a vae folder", "pixel_space": "ComfyUI's Load VAE"}
+        for name, message in messages.items():
             with self.assertRaisesRegex(RuntimeError, message):
                 self.load(vae_name=name)
 

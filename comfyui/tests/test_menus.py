@@ -16,9 +16,15 @@ class Menu(unittest.TestCase):
 
     def test_the_demo_is_offered_before_its_first_use(self) -> None:
         self.assertEqual(self.menu(cluster.Listing()), [cluster.DEMO])
-        files = [{"folder": "checkpoints", "name": "sdxl.sft"}]
+        files = [{"folder": "checkpoints", "name": "sdxl.sft", "id": "s"}]
         self.assertEqual(self.menu(cluster.Listing(files=files)), ["sdxl.sft", cluster.DEMO])
         self.assertEqual(self.menu(cluster.Listing([{"name": cluster.DEMO, "id": "d"}])), [cluster.DEMO])
+
+    def test_a_model_is_listed_by_its_path_alone(self) -> None:
+        rows = [("diffusion_models", "flux/dev.sft", "f"), ("diffusion_models", "x.sft", "a"), ("checkpoints", "x.sft", "b")]
+        files = [{"folder": folder, "name": name, "id": file_id} for folder, name, file_id in rows]
+        listing = cluster.Listing([{"name": "dev.sft", "id": "f"}], files=files)
+        self.assertEqual(self.menu(listing), ["flux/dev.sft", "x.sft", "checkpoints/x.sft", cluster.DEMO])
 
     def test_a_menu_without_a_cluster_has_one_entry(self) -> None:
         self.assertEqual(self.menu(cluster.Listing(problem="no cluster is set")), [cluster.NOTHING])

@@ -34,7 +34,7 @@ def node(number, kind, *values, **more):
 
 def run(workflow, *commands, faster_here=None):
     """Returns the workflow and the message after each command."""
-    files = [{"folder": folder, "name": name} for folder, names in CLUSTER_FILES.items() for name in names]
+    files = [{"folder": folder, "name": name, "id": name} for folder, names in CLUSTER_FILES.items() for name in names]
     with mock.patch.object(nodes.CLUSTER, "listing", return_value=Listing([{"id": "m", "name": "dev.sft"}], files=files)):
         definitions = {name: {"input": c.INPUT_TYPES()} for name, c in NODE_CLASS_MAPPINGS.items() if "Load" in name}
     definitions.update({name: {"input": {"required": inputs}} for name, inputs in STOCK.items()})
@@ -70,7 +70,8 @@ class MoveLoaders(unittest.TestCase):
         self.assertEqual(model["widgets_values"][4:7], ["comfyui", "", True])  # precision, kernels and record_apart
         self.assertEqual(clip["widgets_values"][:5], ["l.sft", "t5/xxl.sft", "(none)", "(none)", "flux"])
         self.assertEqual((vae["type"], vae["widgets_values"]), ("DistorchLoadVAE", ["ae.sft", "default", 0, ""]))
-        self.assertEqual((there["toast"]["summary"], there["toast"]["detail"]), ("Moved 3 loaders to the cluster", ""))
+        self.assertEqual(there["toast"]["summary"], "Moved 3 loaders to the cluster")
+        self.assertEqual(there["toast"]["detail"], "UNETLoader (#1) now loads dev.sft instead of flux/dev.sft.")
         self.assertEqual(summary(back["workflow"]), summary(workflow))
 
     def test_a_part_that_is_faster_in_comfyui_stays(self):
@@ -104,6 +105,10 @@ class MoveLoaders(unittest.TestCase):
             self.assertEqual([n["type"] for n in result["workflow"]["nodes"]], [kind, "Consumer"])
             self.assertIn(text, result["toast"]["detail"])
 
+    def test_names_of_earlier_releases_move_back(self):
+        (back,) = run({"nodes": [node(1, "DistorchLoadCLIP", "text_encoders/l.sft", "xxl.sft", "(none)", "(none)", "flux")]}, BACK)
+        self.assertEqual(back["workflow"]["nodes"][0]["widgets_values"], ["l.sft", "t5\\xxl.sft", "flux"])
+
     def test_placement_survives_a_round_trip(self):
         workflow = {"nodes": [node(1, "DistorchLoadVAE", "ae.sft", "f32", 0, "attic/cuda:0,*")]}
         back, there = run(workflow, BACK, THERE)
@@ -132,6 +137,9 @@ class MoveLoaders(unittest.TestCase):
     def test_reasons_for_loaders_that_stay(self):
         cases = [
             (THERE, node(1, "VAELoader", "local.sft", title="Mine"), "Mine (#1) stays: the cluster has no file local.sft."),
+            (THERE, node(1, "UNETLoader", "krea/dev.sft"), "the cluster has no file krea/dev.sft"),
+            (THERE, node(1, "VAELoader", "old.pth"), 'only ComfyUI reads. Add the node "Run on the cluster (distorch)"'),
+            (THERE, node(1, "VAELoader", "taesdxl"), "taesdxl needs ComfyUI's own loader"),
             (THERE, node(1, "StyleModelLoader", "redux.sft"), "distorch has no such loader"),
             (THERE, node(1, "UnetLoaderGGUF", "dev.sft"), "its node pack is not installed"),
             (BACK, node(1, "DistorchLoadVAE", "remote.sft"), "this ComfyUI has no file remote.sft"),

@@ -17,7 +17,7 @@ class Revisions(unittest.TestCase):
         self.cluster, self.find_id = mock.Mock(), mock.Mock(return_value="id1")
         self.cluster.check.side_effect = self.check
 
-    def check(self, name):
+    def check(self, name, folder=""):
         if name not in self.answers:
             raise ClusterError(f"{name} is ambiguous", "bad_request")
         return self.answers[name]

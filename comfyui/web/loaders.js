@@ -38,6 +38,9 @@ const MAX_COMPARED_MODELS = 4;
 const MOVE_ALL = "Move all loaders to the distorch cluster";
 const MULTI_GPU = /(DisTorch2?)?MultiGPU$/;
 const NO_FILE = "(none)";
+const PICKLE = /\.(ckpt|pt2?|pth|bin|pkl)$/i;
+const LOCAL_VAE = /^(pixel_space$|(light)?tae)/; // entries of ComfyUI's Load VAE that are no files of a vae folder
+const KIND_FOLDER = /^(.*\/)?(diffusion_models|unet|checkpoints|text_encoders|clip|vae|clip_vision|controlnet|t2i_adapter|model_patches|upscale_models)\//;
 const BEFORE = "distorch_moved_from"; // a node's property: its class and values before the last move
 const SPLIT_FROM = "distorch_split_from"; // a property of the loader for a checkpoint's local parts: the moved node's id
 const LOADER_GAP = 60; // pixels between these two nodes, with a title bar
@@ -55,13 +58,34 @@ function widgetsOf(definition) {
 		});
 }
 
-// Returns the choice that names a file. With byBaseName, a unique file of another folder matches too.
-function findFile(choices, file, byBaseName) {
-	const slashed = (path) => String(path).replaceAll("\\", "/");
-	const base = (path) => slashed(path).split("/").pop();
-	const alike = choices.filter((c) => base(c) === base(file));
-	const bare = alike.length === 1 && [alike[0], file].some((path) => slashed(path) === base(path));
-	return alike.find((c) => slashed(c) === slashed(file)) ?? (byBaseName && bare ? alike[0] : undefined);
+const slashed = (path) => String(path).replaceAll("\\", "/");
+const baseName = (path) => slashed(path).split("/").pop();
+const findPath = (choices, path) => choices.find((c) => slashed(c) === slashed(path));
+
+// Returns the entry of the pack's menu for a saved value. Earlier releases listed the shortest unique end of a file's path.
+function currentName(menu, file) {
+	const longer = menu.filter((c) => slashed(c).endsWith(`/${slashed(file)}`));
+	return findPath(menu, file) ?? (longer.length === 1 ? longer[0] : findPath(menu, slashed(file).replace(KIND_FOLDER, ""))) ?? file;
+}
+
+// Returns the choice that names a file of the node's own menu. With byBaseName, the file may be in a subfolder
+// on one side only, unless a menu has a second file of that name.
+function findFile(choices, ownMenu, file, byBaseName) {
+	const [alike, own] = [choices, ownMenu].map((menu) => menu.filter((c) => baseName(c) === baseName(file)));
+	const isUnique = alike.length === 1 && own.length === 1 && findPath(own, file) && [alike[0], file].includes(baseName(file));
+	return findPath(choices, file) ?? (byBaseName && isUnique ? alike[0] : undefined);
+}
+
+// Returns why a class of the pack does not list a file.
+function explainMissing(file, type) {
+	if (type === "DistorchLoadVAE" && LOCAL_VAE.test(file)) {
+		return `${file} needs ComfyUI's own loader`;
+	}
+	if (!PICKLE.test(file)) {
+		return `the cluster has no file ${file}`;
+	}
+	const fix = type in PARTS ? 'Add the node "Run on the cluster (distorch)" after this loader' : "Convert it to safetensors";
+	return `${file} is a pickle file, which only ComfyUI reads. ${fix}`;
 }
 
 // Returns the classes that can replace a node, best first, each with the renaming of its file inputs.
@@ -81,17 +105,19 @@ function targetsOf(node, values, toCluster) {
 }
 
 // Returns the widget values of the new node and the new names of inputs, or why this class cannot take the node's place.
-function planMove(node, values, connected, target, definition, toCluster) {
-	const widgets = widgetsOf(definition);
+function planMove(node, values, connected, target, definitions, toCluster) {
+	const widgets = widgetsOf(definitions[target.type]);
 	const before = node.properties?.[BEFORE];
 	const kept = before?.type === target.type ? before.values : {};
 	const next = Object.fromEntries(widgets.map(({ name, initial }) => [name, (!/^clip_name\d/.test(name) ? kept[name] : undefined) ?? initial]));
 	const choices = (name) => widgets.find((w) => w.name === name)?.choices ?? [];
 	const names = Object.fromEntries(target.files);
 	for (const [from, to] of target.files) {
-		next[to] = findFile(choices(to), values[from], [from, to].includes("model"));
+		const ownMenu = widgetsOf(definitions[node.type]).find((w) => w.name === from)?.choices ?? [];
+		const file = toCluster ? values[from] : currentName(ownMenu, values[from]);
+		next[to] = findFile(choices(to), ownMenu, file, [from, to].includes("model"));
 		if (next[to] === undefined) {
-			return { why: `${toCluster ? "the cluster" : "this ComfyUI"} has no file ${values[from]}` };
+			return { why: toCluster ? explainMissing(file, target.type) : `this ComfyUI has no file ${file}` };
 		}
 	}
 	if ("type" in values && "type" in next) {
@@ -165,7 +191,7 @@ function moveNode(node, graph, graphs, definitions, toCluster, fasterHere) {
 	const connected = [...(node.inputs ?? []).filter((i) => i.link != null).map((i) => i.name), ...promoted.map(([, name]) => name)];
 	let why;
 	for (const target of targets.filter(({ type }) => definitions[type])) {
-		const plan = planMove(node, values, connected, target, definitions[target.type], toCluster);
+		const plan = planMove(node, values, connected, target, definitions, toCluster);
 		if (!plan.why) {
 			applyMove(node, graph, promoted, values, target.type, plan);
 			for (const [name, instance, widget] of given) {
@@ -283,6 +309,10 @@ function describeResult({ node, name, result, kept }, fasterHere) {
 	}
 	if (result !== true) {
 		return `${name} stays: ${result}.`;
+	}
+	const { unet_name, model = unet_name } = node.properties[BEFORE].values;
+	if (model && slashed(model) !== slashed(node.widgets_values[0])) {
+		return `${name} now loads ${node.widgets_values[0]} instead of ${model}.`;
 	}
 	if (kept.length > 0) {
 		return `${name} moved. A second loader keeps its ${kept.map((part) => PART_NAMES[part]).join(" and ")} in ComfyUI, which is forecast to be faster.`;

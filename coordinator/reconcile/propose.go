@@ -206,7 +206,7 @@ func (w *reconciler) newInputs(out *Plan, spec *Spec, barred []Barred) (*inputs,
 	if in.table, err = w.tableOf(spec, m, dtype, w.commonProductKernels(in)); err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
-	in.staysInFP8 = in.isFP8EncoderInF32() && w.hasDiscreteGPU()
+	in.staysInFP8 = in.isFP8EncoderInF32()
 	in.activationSize, in.files = cmp.Or(m.Activation, largestActivation(m.Graph, spec.Workload)), w.filesOf(spec)
 	return in, nil
 }
@@ -408,7 +408,7 @@ func (in *inputs) forms() []int {
 }
 
 // isFP8EncoderInF32 reports whether the deployment is a text encoder that reads fp8 weights in f32. It runs once per
-// image, which does not repay up to four times the memory of a GPU. A CPU converts fp8 too slowly to do so per use.
+// image, which does not repay up to four times the memory.
 func (in *inputs) isFP8EncoderInF32() bool {
 	t := in.table
 	return in.spec.role() == workflow.TextEncoder && strings.HasPrefix(string(t.stored.StoredDType), "f8") && t.packed.Weights() > 2*t.stored.Weights()

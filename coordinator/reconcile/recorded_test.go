@@ -128,7 +128,7 @@ func TestFP8EncoderStaysInFP8(t *testing.T) {
 		}
 		c = newCluster()
 		c.node("a", 30e9).Devices[0].RecordingVersion = 1
-		if p := Propose(c.snapshot, spec); p.Err != nil || p.Plan.Stages[0].Stored {
+		if p := Propose(c.snapshot, spec); p.Err != nil || p.Plan.Stages[0].Stored != wantsStored {
 			t.Errorf("%s on a CPU: %v: %s", part, p.Err, show([]Effect{{Plan: &p.Plan}}))
 		}
 	}
