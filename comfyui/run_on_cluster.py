@@ -217,7 +217,7 @@ def _check_patcher(source: Any, label: str) -> None:
 def _copy_patches(source: Any, result: Any, copies: Copies) -> None:
     """Gives a patcher of the cluster the patches of a local one, and the methods of a pack's patcher class."""
     if _find_pack_classes(source):
-        result.__class__ = _combine_classes(type(result), type(source))
+        result.__class__ = _combine_classes(result.__class__, source.__class__)
     state = {name: value for name, value in vars(source.clone()).items() if name not in MODULE_STATE}
     wrappers, objects = state.pop("wrappers"), state.pop("object_patches")
     result.attachments.update(state.pop("attachments"))

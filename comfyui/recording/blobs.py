@@ -6,10 +6,12 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import functools
 import weakref
 import zlib
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import comfy.model_management
@@ -57,6 +59,7 @@ class BroughtFile(uploads.WeightFile):
 
     def __init__(self, tensors: dict[str, torch.Tensor]):
         super().__init__({name: t if t.dim() else t.view(1) for name, t in tensors.items()})
+        self.crc: int | None = None  # of its data; set by make_files
         self.snapshots: list[object] = []  # of its tensors, which live as long as the file
 
     @property
@@ -79,7 +82,7 @@ class BroughtFile(uploads.WeightFile):
 Sender = Callable[[list[BroughtFile]], None]  # uploads files while it hashes them
 
 _brought: weakref.WeakValueDictionary[str, BroughtFile] = weakref.WeakValueDictionary()  # by name
-_by_fingerprint: weakref.WeakValueDictionary[tuple[Any, ...], BroughtFile] = weakref.WeakValueDictionary()
+_by_memory: weakref.WeakValueDictionary[tuple[Any, ...], BroughtFile] = weakref.WeakValueDictionary()
 
 
 def find_file(name: str) -> BroughtFile | None:
@@ -93,33 +96,40 @@ def register(file: BroughtFile) -> BroughtFile:
     return known
 
 
-def _fingerprint(tensors: dict[str, torch.Tensor]) -> tuple[Any, ...]:
-    """Returns a key that is equal for the same memory, unless it has been changed in place.
+def _describe_memory(file: BroughtFile) -> tuple[Any, ...]:
+    return tuple((name, t.data_ptr(), t.dtype, t.shape) for name, t in file.tensors.items())
 
-    ComfyUI keeps a LoRA's tensors while its strength changes. Hashing them again would take several times as long as
-    their CRC. Tensors of inference mode have no version counter.
-    """
+
+def _compute_crc(file: BroughtFile) -> int:
     crc = 0
-    for chunk in wire.iterate_data(tensors):
+    for chunk in wire.iterate_data(file.tensors):
         crc = zlib.crc32(chunk, crc)
-    return (crc, *((name, t.data_ptr(), t.dtype, t.shape) for name, t in tensors.items()))
+    return crc
 
 
 def make_files(tensors: dict[str, torch.Tensor], send: Sender | None = None) -> dict[str, BroughtFile]:
-    """Returns the file of each tensor. Without send, a file is uploaded before its first use."""
+    """Returns the file of each tensor. Without send, a file is uploaded before its first use.
+
+    ComfyUI keeps its tensors while a LoRA's strength changes, and inference tensors have no version counter. The same
+    memory with the same CRC is not hashed again, which would take several times as long.
+    """
     is_one_file = send is None and sum(t.nbytes for t in tensors.values()) <= uploads.MAX_FILE_BYTES
-    with calls.unrecorded():
-        files = {}
-        for part in [tensors] if is_one_file else uploads.split(tensors):
+    with calls.unrecorded(), contextlib.ExitStack() as stack:
+        thread = ThreadPoolExecutor(1, "distorch-crc")  # so that a first upload does not wait for it
+        stack.callback(thread.shutdown, cancel_futures=True)
+        files = [BroughtFile(part) for part in ([tensors] if is_one_file else uploads.split(tensors))]
+        crcs = [thread.submit(_compute_crc, file) for file in files]
+        for file, crc in zip(files, crcs):
+            if (known := _by_memory.get(_describe_memory(file))) and known.crc == crc.result():
+                file.known_digest = known.digest
             if send is not None:
                 comfy.model_management.throw_exception_if_processing_interrupted()
-            key, file = _fingerprint(part), BroughtFile(part)
-            files[key], file.known_digest = file, getattr(_by_fingerprint.get(key), "known_digest", "")
         if send is not None:
-            send(list(files.values()))
-        files = {key: register(file) for key, file in files.items()}
-    _by_fingerprint.update(files)
-    return {name: file for file in files.values() for name in file.tensors}
+            send(files)
+        files = [register(file) for file in files]
+        for file, crc in zip(files, crcs):
+            file.crc, _by_memory[_describe_memory(file)] = crc.result(), file
+    return {name: file for file in files for name in file.tensors}
 
 
 def bring(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -76,7 +76,7 @@ class PackPatcher(comfy.model_patcher.ModelPatcher):
 class Captured(Flux):
     """A pack has a patcher class, replaces a layer, and keeps a layer in a closure. LoRAs follow the node."""
 
-    name, stages = "any_loader/captured layer", 3
+    name = "any_loader/captured layer"
 
     def load(self, side):
         model = FLUX.load(LOCAL)
