@@ -143,6 +143,7 @@ type Agent struct {
 	rates      *rates.Meter
 	kernels    *kerneltrials.Manager
 	losses     chan struct{} // holds a token when a device was lost
+	lostWorker chan struct{} // holds a token when a worker process was lost
 	stepCaches stage.Keeper  // of all stages
 	models     planmodel.Opener
 
@@ -179,7 +180,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	a := &Agent{cfg: cfg, log: cfg.Log, losses: make(chan struct{}, 1), slowDevices: make(chan *localDevice, 8)}
+	a := &Agent{cfg: cfg, log: cfg.Log, losses: make(chan struct{}, 1), lostWorker: make(chan struct{}, 1), slowDevices: make(chan *localDevice, 8)}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, a.closeDevices())

@@ -178,6 +178,9 @@ func (a *Agent) attach(ctx context.Context, u *localDevice, s engine.Session) (e
 	defer u.mu.Unlock()
 	u.session, u.lost, u.total, u.reserve = s, nil, total, reserve
 	u.memory = gpumemory.NewTracker(s, u.info, reserve, memory.Others())
+	if worker, ok := s.(engine.LossNotifier); ok {
+		worker.OnLoss(a.recheckWorkers)
+	}
 	return nil
 }
 

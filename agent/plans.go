@@ -39,6 +39,7 @@ func (a *Agent) followPlans(ctx context.Context) error {
 		})
 	})
 	g.Go(func() error { return a.recoverDevices(ctx, r.Wake) })
+	g.Go(func() error { return a.watchWorkers(ctx) })
 	g.Go(func() error {
 		r.Run(ctx)
 		return nil

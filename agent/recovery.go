@@ -60,6 +60,46 @@ func (a *Agent) lostDevices(atFault *localDevice) (lost []*localDevice) {
 	return lost
 }
 
+// recheckWorkers wakes watchWorkers. It does not block.
+func (a *Agent) recheckWorkers() {
+	select {
+	case a.lostWorker <- struct{}{}:
+	default:
+	}
+}
+
+// watchWorkers marks the devices of a lost worker process at once, even if no stage uses them. It
+// publishes the loss itself, because recoverDevices may be waiting for another worker to start.
+func (a *Agent) watchWorkers(ctx context.Context) error {
+	for {
+		select {
+		case <-a.lostWorker:
+		case <-ctx.Done():
+			return nil
+		}
+		for _, u := range a.devices {
+			s, _ := u.open()
+			if worker, ok := s.(engine.Supervised); ok && worker.Err() != nil {
+				a.markLost(u, worker.Err())
+			}
+		}
+		a.publishLost(ctx)
+	}
+}
+
+// lossCause classifies an engine.ErrLost. It returns "" for any other failure of a device.
+func lossCause(err error) event.Cause {
+	switch {
+	case errors.Is(err, engine.ErrWorkerFrozen):
+		return event.CauseWorkerFrozen
+	case errors.Is(err, engine.ErrWorkerExited):
+		return event.CauseWorkerExited
+	case errors.Is(err, engine.ErrHung):
+		return event.CauseHung
+	}
+	return ""
+}
+
 // markLost records that a device is lost, unless that is known.
 func (a *Agent) markLost(u *localDevice, err error) {
 	u.mu.Lock()
@@ -71,7 +111,7 @@ func (a *Agent) markLost(u *localDevice, err error) {
 	if already {
 		return
 	}
-	a.cfg.Events.Emit(event.DeviceChanged{On: a.eventSource(), Device: string(u.info.ID), Lost: err.Error()})
+	a.cfg.Events.Emit(event.DeviceChanged{On: a.eventSource(), Device: string(u.info.ID), Lost: err.Error(), Cause: lossCause(err)})
 	a.recheckStages()
 }
 

@@ -60,7 +60,7 @@ func (w *planWriter) apply(ctx context.Context, l *store.Leadership, st *store.S
 func planChanged(p *pb.Plan, e reconcile.Effect) event.PlanChanged {
 	out := convert.PlanEvent(p)
 	out.Cause, out.Trigger, out.Why, out.NoRoom = e.Cause, e.Trigger, e.Why, p.GetInfeasible()
-	out.FailedNode, out.FailedDevice = e.FailedNode, e.FailedDevice
+	out.FailedNode, out.FailedDevice, out.Stalled = e.FailedNode, e.FailedDevice, e.Stalled
 	return out
 }
 

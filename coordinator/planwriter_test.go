@@ -36,7 +36,7 @@ func testHistoryOfRewordedFailover(t *testing.T) {
 		t.Fatal(err)
 	}
 	failed := c.until("a plan", planned("demo", 1)).Plans["demo"].Value.Stages[0]
-	co.Blame(endpoint.Blame{Node: failed.Node, Incarnation: failed.Incarnation, Why: "connection refused"})
+	co.Blame(endpoint.Blame{Node: failed.Node, Incarnation: failed.Incarnation, Why: "connection refused", Silent: true})
 	failover := <-failovers
 	failover.Why = "other words"
 	fields, err := json.Marshal(failover)

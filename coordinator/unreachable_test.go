@@ -122,7 +122,7 @@ func testBlame(t *testing.T) {
 	before := st.Plans["demo"].Value
 	first := before.Stages[0]
 	co.Blame(endpoint.Blame{Node: first.Node, Incarnation: "another", Why: "it is gone"})
-	co.Blame(endpoint.Blame{Node: first.Node, Incarnation: first.Incarnation, Why: "connection refused"})
+	co.Blame(endpoint.Blame{Node: first.Node, Incarnation: first.Incarnation, Why: "connection refused", Silent: true})
 	st = c.until("a plan without the first node", planned("demo", 2))
 	p := st.Plans["demo"].Value
 	if p.Stages[0].Node == first.Node || p.Cause != "node "+first.NodeName+" lost" {

@@ -70,7 +70,8 @@ type Region struct {
 	areaAt uint64
 	closed bool
 
-	unseen atomic.Int64 // completions in the queue
+	unseen   atomic.Int64  // completions in the queue
+	received atomic.Uint64 // see Received
 
 	waits  sync.Mutex
 	onPeer []interrupter // what may wait for a peer with the fence held
@@ -166,6 +167,9 @@ func (r *Region) Key() RemoteKey {
 
 // Info describes the region.
 func (r *Region) Info() RegionInfo { return r.info }
+
+// Received returns how many bytes peers have written so far, including those of unfinished transfers.
+func (r *Region) Received() uint64 { return r.received.Load() }
 
 // Completions is the channel of the region's queue; nil after NoCompletions.
 func (r *Region) Completions() <-chan Completion {
@@ -265,6 +269,7 @@ func (r *Region) place(h *header, p payload) error {
 		if err := p.land(h, dst); err != nil {
 			return fmt.Errorf("bytes %d to %d of transfer %d: %w: %w", h.position, h.position+uint64(h.payload), h.transfer, err, ErrChecksum)
 		}
+		r.received.Add(uint64(h.payload))
 		return nil
 	}
 	if r.sink != nil {

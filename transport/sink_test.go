@@ -38,6 +38,9 @@ func testSink(t *testing.T, f *fixture) {
 	if err := a.WriteImm(t.Context(), addr, "b", r.Key(), 0, [][]byte{src}, testImmediate()); err != nil {
 		t.Fatal(err)
 	}
+	if got := r.Received(); got < uint64(len(src)) {
+		t.Errorf("the region has counted %d of %d bytes", got, len(src))
+	}
 	if c := next(t, b.Completions()); c.Imm != testImmediate() {
 		t.Errorf("completion of %+v", c.Imm)
 	}

@@ -224,10 +224,13 @@ func (d *driver) send(e *pb.StageEvent) {
 func (d *driver) beat() {
 	tick := time.NewTicker(heartbeat)
 	defer tick.Stop()
+	before := d.hosted.sampleProgress()
 	for {
 		select {
 		case <-tick.C:
-			d.send(&pb.StageEvent{Event: &pb.StageEvent_Heartbeat{Heartbeat: durationpb.New(time.Since(d.began))}})
+			now := d.hosted.sampleProgress()
+			d.send(&pb.StageEvent{Event: &pb.StageEvent_Heartbeat{Heartbeat: durationpb.New(time.Since(d.began))}, Progress: now.since(before)})
+			before = now
 		case <-d.ctx.Done():
 			return
 		}
@@ -267,6 +270,8 @@ func (d *driver) read() {
 }
 
 func (d *driver) command(c *pb.StageCommand) {
+	d.hosted.busy.Add(1)
+	defer d.hosted.busy.Add(-1)
 	switch c := c.Command.(type) {
 	case *pb.StageCommand_BeginRun:
 		ready := &pb.RunReady{Run: c.BeginRun.Run}

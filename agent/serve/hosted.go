@@ -47,6 +47,7 @@ type Hosted struct {
 	wg     sync.WaitGroup
 
 	blocksRun, forwards atomic.Uint64
+	busy                atomic.Int32 // forwards and commands in progress
 	compute             atomic.Int64
 	switched            atomic.Int64 // how long it took to get the device back, the last time
 }
@@ -317,6 +318,8 @@ func (j *job) stale() bool { return j.ctx.Err() != nil }
 // forward computes one job and hands it with its output to a sender, or says
 // that it did not.
 func (h *Hosted) forward(j *job) (handed bool) {
+	h.busy.Add(1)
+	defer h.busy.Add(-1)
 	d := j.run.driver
 	if j.stale() {
 		return false

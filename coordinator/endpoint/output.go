@@ -142,6 +142,7 @@ func (o *owner) reportTransfers() {
 		for _, out := range p.outputs {
 			if out.sampleProgress() {
 				o.step(runcore.Receiving{Epoch: id.epoch, Pipeline: id.number})
+				o.notifyProgress()
 			}
 		}
 	}

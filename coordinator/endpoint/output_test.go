@@ -164,10 +164,11 @@ func TestArrivingBytesAreProgress(t *testing.T) {
 					}
 					out.arrived(imm.Sequence)
 				}
-				f := w.forward(s, "r", 0)
+				f, hasAdvanced := w.forward(s, "r", 0), false
+				f.OnProgress = func() { hasAdvanced = true }
 				a, err := s.Ask(t.Context(), f)
-				if err != nil {
-					t.Fatal(err)
+				if err != nil || !hasAdvanced {
+					t.Fatalf("error %v, progress reported: %v", err, hasAdvanced)
 				}
 				defer a.Close()
 				requireOutput(t, a, f.Tensors[0].Data)

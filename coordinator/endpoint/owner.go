@@ -434,6 +434,7 @@ func (o *owner) handleEvent(s *session, ev *pb.StageEvent) {
 	case *pb.StageEvent_Heartbeat:
 		s.clock.Observe(e.Heartbeat.AsDuration(), s.lastHeard)
 		o.step(runcore.Pong{Link: s.link, Number: s.ping})
+		o.handleProgress(s, ev.GetProgress())
 	case *pb.StageEvent_Done:
 		o.handleDone(s, e.Done)
 	case *pb.StageEvent_Fault:
@@ -582,7 +583,7 @@ func (o *owner) scheduleRetry(l runcore.Link, f *attempt, why string) {
 func (o *owner) reportFailure(a runcore.Blame) {
 	p := o.plans[pipelineID{a.Epoch, a.Pipeline}]
 	for i, s := range p.sessions {
-		if s == nil || s.stage.Node != a.Node || a.Peer != "" || s.closed {
+		if s == nil || s.stage.Node != a.Node || a.Peer != "" || a.Continues || s.closed {
 			continue
 		}
 		if s.up {

@@ -210,6 +210,12 @@ func (p *pipeline) clearSlot(slot int) {
 	}
 }
 
+// isPreparing reports whether an attempt waits for the stages to accept its run or its conditioning.
+// A stage does not see a command before its last byte has arrived.
+func (p *pipeline) isPreparing() bool {
+	return slices.ContainsFunc(p.attempts, func(f *attempt) bool { return f != nil && !f.sent && f.ctx.Err() == nil })
+}
+
 // hasSession reports whether any stage has a session.
 func (p *pipeline) hasSession() bool {
 	return slices.ContainsFunc(p.sessions, func(s *session) bool { return s != nil })

@@ -169,7 +169,7 @@ func (w *reconciler) unload(e *entry, reason string) {
 // discard unloads an entry whose stages are of no further use. Unlike an eviction, that is not for lack of memory.
 func (w *reconciler) discard(e *entry, why cause) {
 	for _, s := range e.specs {
-		w.setPlan(w.evictedPlan(s, &Eviction{Reason: why.text}), cause{class: event.CauseUnloaded, text: why.text, trigger: why.class, node: why.node, device: why.device})
+		w.setPlan(w.evictedPlan(s, &Eviction{Reason: why.text}), cause{class: event.CauseUnloaded, text: why.text, trigger: why.class, node: why.node, device: why.device, stalled: why.stalled})
 	}
 }
 

@@ -21,6 +21,7 @@ type Blame struct {
 	Node, Incarnation     string
 	Peer, PeerIncarnation string // empty: the node itself
 	Why                   string
+	Stalled               bool // the process answers, but a forward makes no progress on it
 }
 
 // quarantines indexes quarantine records by node and peer. The peer is "" for the node itself.

@@ -24,6 +24,7 @@ type Effect struct {
 	Turn       int         // lower turns are applied first; effects of one turn may be applied in any order
 	// FailedNode and FailedDevice name the subject of a failure. See event.PlanChanged.
 	FailedNode, FailedDevice string
+	Stalled                  bool
 	// Amends means that only the on-demand replicas change. The plan keeps its epoch, and Cause is empty.
 	Amends bool
 	// Model and Graph are set if the effect corrects the graph in a model's record. Deployment is empty then.
@@ -145,12 +146,13 @@ type cause struct {
 
 	node    string      // name of the node that failed, if there is one
 	device  string      // its lost device, with event.CauseDevice
+	stalled bool        // see Blame
 	trigger event.Cause // see event.PlanChanged
 }
 
 // effect returns the write of a plan that has this cause.
 func (c cause) effect(deployment string, p *Plan) Effect {
-	return Effect{Deployment: deployment, Plan: p, Why: c.text, Cause: c.class, Trigger: c.trigger, FailedNode: c.node, FailedDevice: c.device}
+	return Effect{Deployment: deployment, Plan: p, Why: c.text, Cause: c.class, Trigger: c.trigger, FailedNode: c.node, FailedDevice: c.device, Stalled: c.stalled}
 }
 
 // summary returns the cause as a short text for clients that wait for the next plan, or "" for a routine cause.
@@ -158,6 +160,8 @@ func (c cause) summary() string {
 	switch {
 	case c.class == event.CauseFirst, c.class == event.CauseChanged, c.class == event.CauseRoom, c.class == event.CauseRequested:
 		return ""
+	case c.stalled:
+		return "node " + c.node + " stalled"
 	case c.node != "" && (c.class == event.CauseLeft || c.class == event.CauseUnreachable):
 		return "node " + c.node + " lost"
 	}
@@ -217,6 +221,8 @@ func (w *reconciler) staleAssignment(p *Plan, s *Stage) cause {
 		return cause{class: event.CauseRestarted, node: s.Name, text: "node " + s.Name + " restarted"}
 	case n.Address != s.Address:
 		return cause{class: event.CauseMoved, node: s.Name, text: "node " + s.Name + " has another address"}
+	case w.nodeQuarantine(n) != nil && w.nodeQuarantine(n).Stalled:
+		return cause{class: event.CauseUnreachable, node: s.Name, stalled: true, text: "node " + s.Name + " has stalled: " + w.nodeQuarantine(n).Why}
 	case w.nodeQuarantine(n) != nil:
 		return cause{class: event.CauseUnreachable, node: s.Name, text: "node " + s.Name + " cannot be reached at " + n.Address + ": " + w.nodeQuarantine(n).Why}
 	}

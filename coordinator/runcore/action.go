@@ -71,6 +71,8 @@ type Blame struct {
 	// Alone means that no other node answered either. The endpoint itself may be partitioned, so an
 	// indirect probe must confirm the failure.
 	Alone bool
+	// Continues means that the node has stalled, but keeps its forwards until they can move.
+	Continues bool
 }
 
 func (Attach) action() {}

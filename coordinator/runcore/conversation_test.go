@@ -25,6 +25,7 @@ import (
 //	ok NODE...: they answer what they were asked last, attach or ping; apart NODE: only a ping beside its session
 //	silent, refused, restarted, unready NODE: its session or the attach ends; misses NODE PEER: as it does not reach a peer
 //	arrived, done, failed, declined, unreached NODE: about the newest attempt; output [ATTEMPT]: all of it arrives
+//	advances, idle NODE: its stage reports progress, or that it has no work
 //	without [CLASS]: from here on stages are computed without somebody who shares them, in that class; or by all again
 func TestConversations(t *testing.T) {
 	datadriven.Walk(t, "testdata/conversations", func(t *testing.T, path string) {
@@ -182,6 +183,8 @@ func (s *script) event(cmd string, w []string, options map[string]string) Event 
 		return Down{Link: link, Cause: Unready, Why: "the stage is not there"}
 	case "misses":
 		return Down{Link: link, Peer: w[1]}
+	case "advances", "idle":
+		return Progress{link, cmd == "advances", cmd == "idle"}
 	case "arrived":
 		return Arrived{w[0], s.try}
 	case "done":
@@ -279,6 +282,9 @@ func show(a Action) string {
 		s := fmt.Sprintf("blame %s.%s", a.Node, a.Incarnation)
 		if a.Peer != "" {
 			s += " and " + a.Peer
+		}
+		if a.Continues {
+			s += ", which continues"
 		}
 		if a.Alone {
 			s += ", nobody else answers either"

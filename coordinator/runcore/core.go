@@ -127,6 +127,10 @@ func (c *Core) handleStageEvent(e Event) {
 		if _, l := c.findLink(e.Link); l != nil {
 			c.handlePong(l, e.Number)
 		}
+	case Progress:
+		if p, l := c.findLink(e.Link); l != nil {
+			c.handleProgress(p, l, e)
+		}
 	case Down:
 		if p, l := c.findLink(e.Link); l != nil {
 			c.handleDown(p, l, e)
@@ -138,7 +142,8 @@ func (c *Core) handleStageEvent(e Event) {
 	case Done:
 		if f := c.forwardOnLink(e.Link, e.Attempt); f != nil {
 			f.unfinished = slices.DeleteFunc(f.unfinished, func(l *link) bool { return l.Link == e.Link })
-			f.lastProgress, f.class = c.now, cmp.Or(e.Class, f.class)
+			f.class = cmp.Or(e.Class, f.class)
+			c.recordProgress(f)
 			c.answerIfComplete(f)
 		}
 	case Unreached: // the next attach shows which node failed

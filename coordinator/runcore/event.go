@@ -67,6 +67,12 @@ type (
 		Link   Link
 		Number uint64
 	}
+	// Progress describes a stage since its previous heartbeat. Older agents do not report it.
+	Progress struct {
+		Link        Link
+		HasAdvanced bool // it has computed, or received bytes of an input
+		IsIdle      bool // it has no work, so a retry discards none
+	}
 	// Down reports that a session has ended or could not be opened.
 	Down struct {
 		Link  Link
@@ -134,6 +140,7 @@ func (Hold) event()      {}
 func (End) event()       {}
 func (Attached) event()  {}
 func (Pong) event()      {}
+func (Progress) event()  {}
 func (Down) event()      {}
 func (Arrived) event()   {}
 func (Receiving) event() {}

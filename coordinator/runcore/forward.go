@@ -52,6 +52,7 @@ type forward struct {
 	failures     int      // Failed events in the epoch of the latest attempt
 	lastFailedOn *plan    // pipeline to avoid on a retry
 	stalls       int      // number of stall timeouts
+	isStalled    bool     // the attempt has made no progress since its stall timeout
 	refusedBy    []*plan  // on-demand replicas that do not accept its graph
 
 	backup    *forward // its backup in flight, or nil
@@ -115,7 +116,7 @@ func (c *Core) startAttempt(f *forward, p *plan, slot int) {
 	p.seq[slot]++
 	p.inFlight[slot], p.abandoned[slot] = f, false
 	f.plan, f.attempt, f.lastProgress, f.missingParts, f.unfinished, f.class = p, Attempt{p.Epoch, p.Pipeline, slot, p.seq[slot]}, c.now, nil, slices.Clone(p.links), ""
-	f.attempts, f.hadBackup = f.attempts+1, false
+	f.attempts, f.hadBackup, f.isStalled = f.attempts+1, false, false
 	for _, l := range p.links {
 		if l.Stage == 0 {
 			c.emit(Write{l.Link, f.attempt, f.Forward, f.original != nil})
@@ -150,7 +151,7 @@ func (c *Core) forwardOf(try Attempt) *forward {
 func (c *Core) handleArrived(e Arrived) {
 	if f := c.forwardOf(e.Attempt); f != nil {
 		f.missingParts = slices.DeleteFunc(f.missingParts, func(n string) bool { return n == e.Node })
-		f.lastProgress = c.now
+		c.recordProgress(f)
 		c.answerIfComplete(f)
 	}
 }

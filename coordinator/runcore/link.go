@@ -3,10 +3,7 @@
 
 package runcore
 
-import (
-	"math"
-	"slices"
-)
+import "math"
 
 // Intervals and timeouts of links, in ticks.
 const (
@@ -17,8 +14,6 @@ const (
 	heartbeatSpacing = 4   // minimum time between two heartbeats that are counted
 	isolationTimeout = 10  // without a heartbeat from any node, the endpoint may be partitioned
 )
-
-const stallReason = "holds a forward and does not compute"
 
 type state int
 
@@ -42,6 +37,7 @@ type link struct {
 	probe         uint64 // number of the probe sent because the session is unresponsive, or 0
 	probedAt      int    // tick of that probe
 	probeAnswered bool   // the node answered that probe
+	isIdle        bool   // see Progress
 	missedPeer    Link   // session of the peer that this node could not reach
 	missedAfter   uint64 // the peer is alive if it answers a ping with a higher number
 }
@@ -114,7 +110,7 @@ func (c *Core) handleAttached(l *link, e Attached) {
 		c.failLink(l, Restarted, "was restarted")
 	default:
 		l.state, l.missedPeer, l.tried = up, Link{}, true
-		l.ping, l.pingedAt = 0, c.now
+		l.ping, l.pingedAt, l.isIdle = 0, c.now, false
 		c.recordHeartbeat()
 	}
 }
@@ -163,14 +159,6 @@ func (c *Core) reconnect(p *plan, l *link) {
 	c.attach(l)
 }
 
-// reportStalled reports a node that answers pings but does not compute, and requeues the pipeline's
-// forwards.
-func (c *Core) reportStalled(p *plan, l *link, why string) {
-	l.state, l.since = down, c.now
-	c.requeueAll(p)
-	c.reportSuspect(l, Blame{Why: why})
-}
-
 // failLink marks a link as down after a failed attach or probe. It reports the node unless the
 // cause is Unready.
 func (c *Core) failLink(l *link, cause Cause, why string) {
@@ -212,38 +200,4 @@ func (c *Core) reportSuspect(l *link, b Blame) {
 	c.noPlanReason = "node " + l.member.Name + " " + b.Why
 	b.Epoch, b.Pipeline, b.Node, b.Incarnation = l.Epoch, l.Pipeline, l.Node, l.member.Incarnation
 	c.emit(b)
-}
-
-// handleReceiving restarts the stall timeout of all forwards on a pipeline. One of them is sending
-// its output, and the outputs of the others wait for the same connection.
-func (c *Core) handleReceiving(e Receiving) {
-	for _, p := range c.plans {
-		for _, f := range p.inFlight {
-			if f != nil && p.Epoch == e.Epoch && p.Pipeline == e.Pipeline {
-				f.lastProgress = c.now
-			}
-		}
-	}
-}
-
-// checkStalls reports a stage that holds a forward too long although its node answers. The timeout
-// doubles with each stall of the forward, up to a factor of 64, so that a slow stage can finish if no
-// other node can take over.
-func (c *Core) checkStalls(p *plan) {
-	silent := slices.ContainsFunc(p.links, func(l *link) bool { return l.ping != 0 && c.now-l.pingedAt > pingInterval })
-	for _, f := range p.inFlight {
-		if f != nil && silent {
-			f.lastProgress = c.now // an unresponsive node may have made progress
-		}
-		if f == nil || p.Patience == 0 || c.now-f.lastProgress <= p.Patience<<min(f.stalls, 6) {
-			continue
-		}
-		f.stalls++
-		for _, l := range f.blockingLinks() {
-			if l.state == up {
-				c.reportStalled(p, l, stallReason)
-			}
-		}
-		return // the pipeline's forwards were requeued
-	}
 }

@@ -287,6 +287,7 @@ func (w *world) compute(out output) {
 			switch peer := w.beyond(x, l); {
 			case w.hung[x] > w.now:
 				hangs = true
+				w.say(x, Progress{Link: l, IsIdle: true}, took) // it has lost the forward
 				continue
 			case out.forward.Inputs[0] == 'p', w.broken[x] > w.now:
 				w.say(x, Failed{Link: l, Attempt: try, Why: "it cannot be computed"}, took)

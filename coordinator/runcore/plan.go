@@ -20,8 +20,8 @@ type Plan struct {
 	Slots    int        // maximum number of forwards in flight
 	Class    string     // numerics class: equal classes give bit-identical output
 	Room     Needs      // upper limits for a forward's needs
-	// Patience is the stall timeout in ticks: how long a stage may hold a forward, including the time
-	// in its queue. 0 disables the timeout.
+	// Patience is the stall timeout in ticks: how long a stage may hold a forward without progress.
+	// 0 disables the timeout.
 	Patience int
 	// Takes is the latency of one forward, and Every is the interval between the results of consecutive
 	// forwards. All pipelines of an epoch must use the same unit.

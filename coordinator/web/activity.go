@@ -46,6 +46,10 @@ func (f *forwardRequest) readRunHeaders(h http.Header) (err error) {
 	if f.label, err = url.PathUnescape(h.Get(headerLabel)); err != nil {
 		return fail(CodeBadRequest, "header %s %.40q: give percent-encoded UTF-8", headerLabel, h.Get(headerLabel))
 	}
+	from := h.Get(headerDeadlineFrom)
+	if f.extendsDeadline = from == "progress"; !f.extendsDeadline && from != "" {
+		return fail(CodeBadRequest, "header %s %.40q: give progress, or omit it", headerDeadlineFrom, from)
+	}
 	f.binding, err = readBinding(h)
 	return err
 }

@@ -42,6 +42,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 			}
 			ask.Client, ask.Deployment, ask.Moves = client, deployment, true
 			ask.Steps, ask.Label, ask.Binding = f.steps, f.label, f.binding
+			ask.OnProgress = f.onProgress
 			answer, err := s.cfg.Forwards.Ask(ctx, ask)
 			_, lacks := errors.AsType[*runcore.LacksError](err)
 			_, gone := errors.AsType[*endpoint.MissingError](err)

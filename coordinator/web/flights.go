@@ -7,7 +7,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"net/http"
 	"time"
 
@@ -40,7 +39,6 @@ func (s *Server) registerForward(ctx context.Context, client, deployment string,
 	if s.forwards >= s.limits.Forwards || s.perName[client] >= max(s.limits.Forwards/2, 1) {
 		return nil, nil, fail(CodeBusy, "%d forwards are in progress, %d of them from client %s; send this one again when some have been answered", s.forwards, s.perName[client], client)
 	}
-	ctx, late := context.WithTimeoutCause(ctx, f.deadline, fmt.Errorf("%w: the forward of step %d did not finish in %s", context.DeadlineExceeded, f.step, f.deadline))
 	ctx, cancel := context.WithCancelCause(ctx)
 	own := &flight{deployment, body, cancel}
 	if f.id != "" {
@@ -50,7 +48,6 @@ func (s *Server) registerForward(ctx context.Context, client, deployment string,
 	s.perName[client]++
 	return ctx, func() {
 		cancel(nil)
-		late()
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if s.flying[key] == own {

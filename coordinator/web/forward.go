@@ -49,6 +49,10 @@ type forwardRequest struct {
 	loras        []loraUse
 	dims         map[string]int64
 	deadline     time.Duration
+
+	extendsDeadline bool   // see headerDeadlineFrom
+	onProgress      func() // may be nil
+
 	xType        tensor.DType
 	step32       []*pb.Tensor          // x, timestep and what else the model takes with every step, f32
 	conditioning map[string]*pb.Tensor // what came with the forward, f32, by the graph's names
@@ -442,9 +446,12 @@ func (s *Server) serveForward(w http.ResponseWriter, r *http.Request, c Client, 
 		return err
 	}
 	defer land()
+	ctx, stopDeadline := s.startDeadline(ctx, w, f)
 	res, err := s.ask(ctx, c.Name, r.PathValue("name"), f)
+	cause := context.Cause(ctx)
+	stopDeadline()
 	if err != nil {
-		if cause := context.Cause(ctx); ctx.Err() != nil && r.Context().Err() == nil {
+		if cause != nil && r.Context().Err() == nil {
 			err = f.overdue(cause, err)
 		}
 		return err

@@ -54,6 +54,7 @@ type PlanChanged struct {
 	// FailedNode is the name of the node whose failure is the cause or the trigger. It is empty for a broken link.
 	FailedNode   string `json:"failed_node,omitempty"`
 	FailedDevice string `json:"failed_device,omitempty"` // with CauseDevice
+	Stalled      bool   `json:"stalled,omitempty"`       // with CauseUnreachable; see NodeChanged
 }
 
 // Kind implements Event.

@@ -35,6 +35,8 @@ type NodeChanged struct {
 	Peer    string `json:"peer,omitempty"` // unreachable, or reachable again, from this node alone
 	PeerID  string `json:"peer_id,omitempty"`
 	Why     string `json:"why,omitempty"`
+	// Stalled qualifies NodeUnreachable: the node answers, but a forward makes no progress on it.
+	Stalled bool `json:"stalled,omitempty"`
 	// Expected makes NodeLeft no warning: the node was not seen to fail.
 	Expected bool `json:"-"`
 }
@@ -52,7 +54,11 @@ func (e NodeChanged) Text() string {
 	text := "node " + e.Node + " "
 	switch e.Change {
 	case NodeUnreachable:
-		text += "cannot be reached"
+		if e.Stalled {
+			text += "has stalled"
+		} else {
+			text += "cannot be reached"
+		}
 	case NodeReachable:
 		text += "can be reached again"
 	case NodeDrained: // told when it begins
@@ -95,8 +101,16 @@ func (e Leading) Text() string {
 type DeviceChanged struct {
 	nodename.On
 	Device string `json:"device"`
-	Lost   string `json:"lost,omitempty"` // why; empty: it is back
+	Lost   string `json:"lost,omitempty"`  // why; empty: it is back
+	Cause  Cause  `json:"cause,omitempty"` // of the loss, if it is one of those below
 }
+
+// Causes of a lost device.
+const (
+	CauseWorkerFrozen Cause = "worker_frozen" // its process was suspended
+	CauseWorkerExited Cause = "worker_exited"
+	CauseHung         Cause = "hung"
+)
 
 // Kind implements Event.
 func (DeviceChanged) Kind() string { return "device_changed" }

@@ -13,6 +13,8 @@ import (
 type pool struct {
 	jobs []chan *job
 	wg   sync.WaitGroup
+
+	progress atomic.Uint64 // pieces that worker 0 has finished; counting all would contend for it
 }
 
 type job struct {
@@ -29,7 +31,7 @@ func newPool(workers int) *pool {
 		p.jobs = append(p.jobs, ch)
 		p.wg.Go(func() {
 			for j := range ch {
-				j.run(w)
+				p.run(j, w)
 				j.done.Done()
 			}
 		})
@@ -45,6 +47,7 @@ func (p *pool) Do(n int, f func(worker, i int)) {
 	if n == 1 || len(p.jobs) == 0 {
 		for i := range n {
 			f(0, i)
+			p.progress.Add(1)
 		}
 		return
 	}
@@ -53,17 +56,20 @@ func (p *pool) Do(n int, f func(worker, i int)) {
 		j.done.Add(1)
 		ch <- j
 	}
-	j.run(0)
+	p.run(j, 0)
 	j.done.Wait()
 }
 
-func (j *job) run(worker int) {
+func (p *pool) run(j *job, worker int) {
 	for {
 		i := int(j.next.Add(1)) - 1
 		if i >= j.n {
 			return
 		}
 		j.f(worker, i)
+		if worker == 0 {
+			p.progress.Add(1)
+		}
 	}
 }
 

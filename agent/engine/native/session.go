@@ -253,6 +253,13 @@ func (s *session) buffer(n tensor.Bytes, from allocator) (engine.Buffer, error) 
 	return b, nil
 }
 
+// Progress implements engine.ProgressCounter.
+func (s *session) Progress() uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return uint64(s.passed[Computing]+s.passed[Copying]) + s.pool.progress.Load()
+}
+
 // Device is the CPU.
 func (s *session) Device() engine.Device { return s.engine.device() }
 

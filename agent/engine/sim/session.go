@@ -223,3 +223,6 @@ func (s *session) HostAccount() (used, peak, limit tensor.Bytes) { return s.host
 
 // Close ends the queues. Buffers stay valid until freed.
 func (s *session) Close() error { return s.native.Close() }
+
+// Progress implements engine.ProgressCounter.
+func (s *session) Progress() uint64 { return engine.ProgressOf(s.native) }

@@ -24,7 +24,8 @@ func BackdateProgress(of engine.Session, d time.Duration) {
 	s, _ := of.(*session)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.progress = s.progress.Add(-d)
+	s.stalledFor += d
+	s.device.Unified = false // like a GPU, so that the CPU time of the worker's start is no progress
 }
 
 // BackdateLastAnswer makes the last answer of a session's worker older by d.
@@ -32,5 +33,5 @@ func BackdateLastAnswer(of engine.Session, d time.Duration) {
 	s, _ := of.(*session)
 	s.worker.mu.Lock()
 	defer s.worker.mu.Unlock()
-	s.worker.heard = s.worker.heard.Add(-d)
+	s.worker.liveness.unanswered += d
 }

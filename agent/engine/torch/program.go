@@ -179,6 +179,8 @@ func (s *session) Compile(ctx context.Context, seg *graph.Segment) (engine.Progr
 	s.programs++
 	p := &program{session: s, id: s.programs, segment: seg, codes: seg.Int8Weights(), roles: linear.Roles(seg)}
 	s.mu.Unlock()
+	s.compiling.Add(1)
+	defer s.compiling.Add(-1)
 	a, err := s.worker.ask(ctx, map[string]any{"op": "compile", "s": s.id, "p": p.id, "segment": toWire(seg)}, nil)
 	if err != nil {
 		p.Release() // The worker completes a compilation that ctx has cancelled.

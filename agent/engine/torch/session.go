@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -43,21 +44,24 @@ type session struct {
 	capacity tensor.Bytes
 	relays   [queues]relay
 
-	issuing sync.Mutex // numbers and sends go together
+	issuing   sync.Mutex   // numbers and sends go together
+	compiling atomic.Int32 // unanswered compilations
 
-	mu        sync.Mutex
-	cond      *sync.Cond
-	issued    uint64
-	passed    [queues]engine.Event
-	waiting   [queues][]pending
-	progress  time.Time
-	errs      map[engine.Event]error         // of events that failed
-	causes    map[engine.Event]error         // what this side found wrong, by event
-	took      map[engine.Event]time.Duration // of the latest runs
-	callbacks []callback
-	programs  uint64
-	closed    bool
-	dead      error
+	mu         sync.Mutex
+	cond       *sync.Cond
+	issued     uint64
+	passed     [queues]engine.Event
+	waiting    [queues][]pending
+	progress   uint64                         // see engine.ProgressCounter
+	stalledFor time.Duration                  // since the last progress, or since work was queued
+	onLoss     func()                         // may be nil
+	errs       map[engine.Event]error         // of events that failed
+	causes     map[engine.Event]error         // what this side found wrong, by event
+	took       map[engine.Event]time.Duration // of the latest runs
+	callbacks  []callback
+	programs   uint64
+	closed     bool
+	dead       error
 }
 
 var _ interface {
@@ -65,6 +69,8 @@ var _ interface {
 	engine.MemoryReader
 	engine.Pinner
 	engine.Supervised
+	engine.LossNotifier
+	engine.ProgressCounter
 } = (*session)(nil)
 
 func newSession(ctx context.Context, e *Engine, w *worker, d engine.Device, limit tensor.Bytes) (_ *session, err error) {
@@ -170,8 +176,8 @@ func (s *session) issue(queue int, after []engine.Event, order func() (order, er
 		o = refusal()
 	}
 	s.forget(e)
-	if len(s.waiting[computing])+len(s.waiting[copying]) == 0 {
-		s.progress = time.Now()
+	if !s.hasQueuedWork() {
+		s.stalledFor = 0
 	}
 	s.waiting[queue] = append(s.waiting[queue], pending{e, o.budget, o.what})
 	s.mu.Unlock()
@@ -232,26 +238,10 @@ func (s *session) done(a answer) error {
 	}
 	s.took[e] = time.Duration(a.Micros) * time.Microsecond
 	s.waiting[q] = s.waiting[q][1:]
-	s.passed[q], s.progress = e, time.Now()
+	s.passed[q] = e
+	s.recordProgress()
 	s.cond.Broadcast()
 	return nil
-}
-
-// stuck is an error when the worker makes no progress with the session's work.
-func (s *session) stuck(waitLimit float64) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	var most time.Duration
-	what := ""
-	for _, w := range s.waiting {
-		if len(w) > 0 && w[0].budget > most {
-			most, what = w[0].budget, w[0].what
-		}
-	}
-	if most == 0 || time.Since(s.progress) <= time.Duration(float64(most)*waitLimit) {
-		return nil
-	}
-	return fmt.Errorf("%w: it hangs in %s on %s for %v%s", ErrWorkerLost, what, s.device.ID, time.Since(s.progress).Round(time.Millisecond), s.worker.stderr.said())
 }
 
 // lose ends the session with its worker.
@@ -261,6 +251,9 @@ func (s *session) lose(err error) {
 	defer s.mu.Unlock()
 	if s.dead == nil {
 		s.dead = err
+	}
+	if s.onLoss != nil && !errors.Is(err, errClosed) {
+		s.onLoss()
 	}
 	s.cond.Broadcast()
 }

@@ -42,6 +42,7 @@ func embedded() ([]Module, error) {
 	for _, name := range []string{ // Each module comes after those that it imports.
 		"driver",
 		"heap",
+		"markers",
 		"kernels",
 		"stored",
 		"int8",
@@ -144,6 +145,7 @@ type hello struct {
 	Devices  []helloDevice `json:"devices"`
 
 	Recording int `json:"recording"` // the version of recorded graphs that it computes
+	PID       int `json:"pid"`       // differs from the started process if that is a launcher, as in a virtual environment on Windows
 }
 
 type helloDevice struct {
@@ -171,6 +173,8 @@ type answer struct {
 	Root    uint64 `json:"root"` // the event at whose fault this one failed
 	Kind    string `json:"kind"` // of an error: error, memory, lost, refused, unavailable
 	Err     string `json:"err"`
+
+	Advanced []uint32 // sessions whose GPU has passed a marker since the previous ping
 
 	Library      string // that provides a kernel
 	RowAlignment int    `json:"row_alignment"`
@@ -221,7 +225,7 @@ type worker struct {
 	next     uint64
 	ids      uint32
 	buffers  atomic.Uint64 // ids
-	heard    time.Time     // when it last said anything
+	liveness liveness
 }
 
 // startWorker starts a worker and waits for its hello.
@@ -298,7 +302,7 @@ func (w *worker) spawn() error {
 // greet takes the connection and the hello, then begins to listen.
 func (w *worker) greet(ctx context.Context, link *link) error {
 	begin := time.Now()
-	ctx, cancel := context.WithTimeout(ctx, time.Duration(float64(startFor)*w.cfg.Patience))
+	ctx, cancel := context.WithTimeout(ctx, scaled(startFor, w.cfg.Patience))
 	defer cancel()
 	type outcome struct {
 		conn net.Conn
@@ -346,9 +350,10 @@ func (w *worker) greet(ctx context.Context, link *link) error {
 		_ = o.conn.Close()
 		return fmt.Errorf("%w: its first message is no hello of protocol %d%s", ErrWorkerLost, protocolVersion, w.stderr.said())
 	}
-	w.conn, w.heard = o.conn, time.Now()
+	w.conn = o.conn
 	w.wg.Go(func() { w.listen(o.in) })
-	w.wg.Go(w.watch)
+	w.wg.Go(func() { w.repeat(pingInterval, w.ping) })
+	w.wg.Go(func() { w.repeat(checkInterval, w.check) })
 	return nil
 }
 
@@ -410,16 +415,16 @@ func (w *worker) reason(err error) error {
 	said := w.stderr.said
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed) || isReset(err) {
 		if end := w.reap(); end != nil {
-			return fmt.Errorf("%w: it ended: %w%s", ErrWorkerLost, end, said())
+			return fmt.Errorf("%w: %w: %w%s", ErrWorkerLost, engine.ErrWorkerExited, end, said())
 		}
-		return fmt.Errorf("%w: it ended%s", ErrWorkerLost, said())
+		return fmt.Errorf("%w: %w%s", ErrWorkerLost, engine.ErrWorkerExited, said())
 	}
 	return fmt.Errorf("%w: %w%s", ErrWorkerLost, err, said())
 }
 
 func (w *worker) take(a answer) error {
 	w.mu.Lock()
-	w.heard = time.Now()
+	w.liveness.recordAnswer()
 	switch a.Op {
 	case "reply":
 		ch := w.queries[a.Query]
@@ -534,50 +539,6 @@ func (w *worker) end(why error) {
 	w.lose(why)
 	_ = w.stdin.Close()
 	w.wg.Wait()
-}
-
-// How long a worker may be silent, and how often it is asked.
-const (
-	silence   = time.Minute
-	pingEvery = 2 * time.Second
-)
-
-// watch asks for a sign of life, and looks at the progress of every session.
-func (w *worker) watch() {
-	limit := time.Duration(float64(silence) * w.cfg.Patience)
-	tick := time.NewTicker(min(pingEvery, max(limit/4, time.Millisecond)))
-	defer tick.Stop()
-	for {
-		select {
-		case <-w.gone:
-			return
-		case <-tick.C:
-		}
-		w.mu.Lock()
-		quiet := time.Since(w.heard)
-		sessions := make([]*session, 0, len(w.sessions))
-		for _, s := range w.sessions {
-			sessions = append(sessions, s)
-		}
-		w.next++
-		q := w.next
-		w.queries[q] = make(chan answer, 1)
-		w.mu.Unlock()
-		if quiet > limit {
-			w.lose(fmt.Errorf("%w: it was unresponsive for %v%s", ErrWorkerLost, quiet.Round(time.Millisecond), w.stderr.said()))
-			return
-		}
-		for _, s := range sessions {
-			if err := s.stuck(w.cfg.Patience); err != nil {
-				w.lose(err)
-				return
-			}
-		}
-		if err := w.send(map[string]any{"op": "ping", "q": q}, nil); err != nil {
-			w.lose(err)
-			return
-		}
-	}
 }
 
 // tail keeps the end of what a process prints.

@@ -43,11 +43,31 @@ func describeMachine(e *Entry, f facts) {
 		if e.Level == Warning {
 			e.Fix, e.Command = "Check the network and the firewalls between the two machines.", "distorch doctor"
 		}
+	case f.Stalled:
+		e.Title, e.Cause = "Machine "+f.Node+" stalled", "It was connected, but a step made no progress on it."
+		e.Fix, e.Command = "Check its GPU's driver, and whether other programs fill its GPU or RAM.", "distorch doctor "+f.Node
 	case e.Level == Warning:
 		e.Title = "Machine " + f.Node + " stopped answering"
 		e.Fix, e.Command = "Check that the machine is on and connected, and that its agent runs.", "distorch nodes"
 	case f.Change == event.NodeLeft:
 		e.Cause = cmp.Or(e.Cause, "Its agent stopped.")
+	}
+}
+
+func describeLostDevice(e *Entry, f facts) {
+	e.Title = fmt.Sprintf("Machine %s lost %s", f.Node, f.Device)
+	e.Fix, e.Command = "Check the GPU's driver, power supply and temperature.", "distorch doctor"
+	switch f.Cause {
+	case event.CauseWorkerFrozen:
+		e.Cause = "Its PyTorch worker was frozen. The agent starts a new one."
+		e.Fix = "Check whether a debugger, a task manager or a script suspends Python processes on that machine."
+	case event.CauseWorkerExited:
+		e.Cause = "Its PyTorch worker crashed or was killed. The agent starts a new one."
+		e.Fix = "Check the agent's log, and whether the machine ran out of RAM."
+	case event.CauseHung:
+		e.Cause = "The device or its PyTorch worker hung. The agent starts a new worker."
+	default:
+		e.Cause = "The device failed, or the process that computes on it ended or hung."
 	}
 }
 
@@ -66,8 +86,7 @@ func describe(e *Entry, r *record) {
 	case "device_changed":
 		e.Category = Machine
 		if f.Lost != "" {
-			e.Title, e.Cause = fmt.Sprintf("Machine %s lost %s", f.Node, f.Device), "The device failed, or the process that computes on it ended or hung."
-			e.Fix, e.Command = "Check the GPU's driver, power supply and temperature.", "distorch doctor"
+			describeLostDevice(e, f)
 		}
 	case "leading":
 		e.Category, e.Title = Machine, "The coordinator at "+f.Coordinator+" stopped being the leader"

@@ -176,6 +176,8 @@ func (x *explainer) explainPlan(r *record) {
 // The entry's events keep that error.
 func describeFailure(cause event.Cause, f facts) string {
 	switch {
+	case f.Stalled:
+		return "Machine " + f.FailedNode + " was connected, but made no progress."
 	case cause == event.CauseUnreachable && f.FailedNode != "":
 		return "Machine " + f.FailedNode + " stopped answering."
 	case cause == event.CauseDevice && f.FailedDevice != "":
@@ -220,8 +222,8 @@ func (x *explainer) joinTransition(r *record) bool {
 func (x *explainer) explainMachine(r *record) {
 	f := r.facts
 	outage := x.outages[f.Node]
-	if f.Peer != "" {
-		outage = nil // only one link is affected
+	if f.Peer != "" || f.Stalled {
+		outage = nil // the machine itself answers
 	}
 	if outage != nil && (f.Change == event.NodeLeft || f.Change == event.NodeUnreachable) {
 		outage.attach(r)
@@ -230,7 +232,7 @@ func (x *explainer) explainMachine(r *record) {
 	e := x.add(r)
 	describeMachine(e, f)
 	switch {
-	case f.Peer != "":
+	case f.Peer != "", f.Stalled:
 	case e.Level == Warning:
 		x.outages[f.Node] = e
 	case outage != nil && (f.Change == event.NodeJoined || f.Change == event.NodeReachable || f.Change == event.NodeRemoved):

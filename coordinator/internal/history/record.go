@@ -60,6 +60,7 @@ type facts struct {
 	Why             string           `json:"why"`
 	FailedNode      string           `json:"failed_node"`
 	FailedDevice    string           `json:"failed_device"`
+	Stalled         bool             `json:"stalled"`
 	NoRoom          string           `json:"no_room"`
 	Failed          string           `json:"failed"`
 	Lost            string           `json:"lost"`
@@ -125,7 +126,10 @@ func (r *record) event() *pb.EventRecord {
 // class groups the records that compete for space.
 func (r *record) class() string {
 	class := r.Kind + " " + strconv.Itoa(int(r.Level)) + " " + string(r.facts.Change)
-	if r.Kind == kindPlanChanged { // the cause of other kinds is free text
+	if r.facts.Stalled {
+		class += " stalled "
+	}
+	if r.Kind == kindPlanChanged || r.Kind == "device_changed" { // the cause of other kinds is free text
 		class += string(r.facts.Cause + r.facts.Trigger)
 	}
 	return class

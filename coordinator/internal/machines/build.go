@@ -134,8 +134,9 @@ func newMachine(in Input, r *pb.NodeRecord, tenants []tenant) Machine {
 }
 
 func stateOf(in Input, r *pb.NodeRecord) string {
-	switch id := r.GetId(); {
-	case in.Samples[id].Unresponsive, quarantine.OfNode(in.State, id, r.GetIncarnation()) != nil:
+	id := r.GetId()
+	switch q := quarantine.OfNode(in.State, id, r.GetIncarnation()); {
+	case in.Samples[id].Unresponsive, q != nil && !quarantine.IsStall(q):
 		return Unresponsive
 	case clusterstate.IsDraining(in.State, id):
 		return Draining

@@ -77,7 +77,9 @@ func (m *Monitor) writeQuarantine(ctx context.Context, st *store.State, q health
 		return err
 	}
 	if q.Kind == health.Unreachable || q.Kind == health.Link {
-		m.Events.Emit(reachabilityEvent(event.NodeUnreachable, n, st.Nodes[q.Subject].Value, r.Why))
+		e := reachabilityEvent(event.NodeUnreachable, n, st.Nodes[q.Subject].Value, r.Why)
+		e.Stalled = quarantine.IsStall(r)
+		m.Events.Emit(e)
 	} else {
 		m.Log.Info("node quarantined", "node", n.GetName(), "kind", q.Kind, "subject", q.Subject, "seconds", q.Duration.Seconds(), "reason", r.Why)
 	}

@@ -65,6 +65,10 @@ func InForce(st *store.State, k health.Key) bool {
 	return true
 }
 
+// IsStall reports whether a record is about a node that answers, but makes no progress. Only such a
+// quarantine of a whole node has no probation. r may be nil.
+func IsStall(r *pb.BlameRecord) bool { return r != nil && r.GetPeer() == "" && r.GetProbation() == nil }
+
 // kindOf classifies a record. The store has no field for the kind.
 func kindOf(st *store.State, r *pb.BlameRecord) health.Kind {
 	switch {
@@ -116,7 +120,7 @@ func ForPlanning(st *store.State) (out []reconcile.Blame) {
 		if !InForce(st, health.Key{Node: r.GetNode(), Subject: r.GetPeer()}) {
 			continue
 		}
-		out = append(out, reconcile.Blame{Node: r.GetNode(), Incarnation: r.GetIncarnation(), Peer: r.GetPeer(), PeerIncarnation: r.GetPeerIncarnation(), Why: r.GetWhy()})
+		out = append(out, reconcile.Blame{Node: r.GetNode(), Incarnation: r.GetIncarnation(), Peer: r.GetPeer(), PeerIncarnation: r.GetPeerIncarnation(), Why: r.GetWhy(), Stalled: IsStall(r)})
 	}
 	return out
 }

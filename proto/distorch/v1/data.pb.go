@@ -2091,6 +2091,7 @@ type StageEvent struct {
 	//	*StageEvent_Fault
 	//	*StageEvent_Stats
 	Event         isStageEvent_Event `protobuf_oneof:"event"`
+	Progress      *StageProgress     `protobuf:"bytes,8,opt,name=progress,proto3" json:"progress,omitempty"` // beside a heartbeat; absent from agents up to 0.2.0-beta.2
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2195,6 +2196,13 @@ func (x *StageEvent) GetStats() *StageStats {
 	return nil
 }
 
+func (x *StageEvent) GetProgress() *StageProgress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
 type isStageEvent_Event interface {
 	isStageEvent_Event()
 }
@@ -2241,6 +2249,59 @@ func (*StageEvent_Fault) isStageEvent_Event() {}
 
 func (*StageEvent_Stats) isStageEvent_Event() {}
 
+// StageProgress describes a stage since its previous heartbeat.
+type StageProgress struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Advanced      bool                   `protobuf:"varint,1,opt,name=advanced,proto3" json:"advanced,omitempty"` // its device has worked for it, or bytes of an input have arrived
+	Idle          bool                   `protobuf:"varint,2,opt,name=idle,proto3" json:"idle,omitempty"`         // it neither computes a forward nor prepares a run
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StageProgress) Reset() {
+	*x = StageProgress{}
+	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StageProgress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StageProgress) ProtoMessage() {}
+
+func (x *StageProgress) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StageProgress.ProtoReflect.Descriptor instead.
+func (*StageProgress) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *StageProgress) GetAdvanced() bool {
+	if x != nil {
+		return x.Advanced
+	}
+	return false
+}
+
+func (x *StageProgress) GetIdle() bool {
+	if x != nil {
+		return x.Idle
+	}
+	return false
+}
+
 // DonateRequest asks a node for RAM in which one stage of another node keeps
 // blocks that it reads ahead of their use.
 type DonateRequest struct {
@@ -2259,7 +2320,7 @@ type DonateRequest struct {
 
 func (x *DonateRequest) Reset() {
 	*x = DonateRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	mi := &file_distorch_v1_data_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2271,7 +2332,7 @@ func (x *DonateRequest) String() string {
 func (*DonateRequest) ProtoMessage() {}
 
 func (x *DonateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	mi := &file_distorch_v1_data_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2284,7 +2345,7 @@ func (x *DonateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonateRequest.ProtoReflect.Descriptor instead.
 func (*DonateRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DonateRequest) GetHello() *Hello {
@@ -2360,7 +2421,7 @@ type Donation struct {
 
 func (x *Donation) Reset() {
 	*x = Donation{}
-	mi := &file_distorch_v1_data_proto_msgTypes[28]
+	mi := &file_distorch_v1_data_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2372,7 +2433,7 @@ func (x *Donation) String() string {
 func (*Donation) ProtoMessage() {}
 
 func (x *Donation) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[28]
+	mi := &file_distorch_v1_data_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2385,7 +2446,7 @@ func (x *Donation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Donation.ProtoReflect.Descriptor instead.
 func (*Donation) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Donation) GetHello() *Hello {
@@ -2444,7 +2505,7 @@ type DonorCommand struct {
 
 func (x *DonorCommand) Reset() {
 	*x = DonorCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[29]
+	mi := &file_distorch_v1_data_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2456,7 +2517,7 @@ func (x *DonorCommand) String() string {
 func (*DonorCommand) ProtoMessage() {}
 
 func (x *DonorCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[29]
+	mi := &file_distorch_v1_data_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2469,7 +2530,7 @@ func (x *DonorCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorCommand.ProtoReflect.Descriptor instead.
 func (*DonorCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DonorCommand) GetCommand() isDonorCommand_Command {
@@ -2542,7 +2603,7 @@ type DonorEvent struct {
 
 func (x *DonorEvent) Reset() {
 	*x = DonorEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[30]
+	mi := &file_distorch_v1_data_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2554,7 +2615,7 @@ func (x *DonorEvent) String() string {
 func (*DonorEvent) ProtoMessage() {}
 
 func (x *DonorEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[30]
+	mi := &file_distorch_v1_data_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2567,7 +2628,7 @@ func (x *DonorEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorEvent.ProtoReflect.Descriptor instead.
 func (*DonorEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DonorEvent) GetEvent() isDonorEvent_Event {
@@ -2642,7 +2703,7 @@ type MeetRequest struct {
 
 func (x *MeetRequest) Reset() {
 	*x = MeetRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[31]
+	mi := &file_distorch_v1_data_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2654,7 +2715,7 @@ func (x *MeetRequest) String() string {
 func (*MeetRequest) ProtoMessage() {}
 
 func (x *MeetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[31]
+	mi := &file_distorch_v1_data_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2667,7 +2728,7 @@ func (x *MeetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetRequest.ProtoReflect.Descriptor instead.
 func (*MeetRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MeetRequest) GetHello() *Hello {
@@ -2732,7 +2793,7 @@ type MeetResponse struct {
 
 func (x *MeetResponse) Reset() {
 	*x = MeetResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[32]
+	mi := &file_distorch_v1_data_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2744,7 +2805,7 @@ func (x *MeetResponse) String() string {
 func (*MeetResponse) ProtoMessage() {}
 
 func (x *MeetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[32]
+	mi := &file_distorch_v1_data_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2757,7 +2818,7 @@ func (x *MeetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetResponse.ProtoReflect.Descriptor instead.
 func (*MeetResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{32}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MeetResponse) GetHello() *Hello {
@@ -2800,7 +2861,7 @@ type MemberConditioning struct {
 
 func (x *MemberConditioning) Reset() {
 	*x = MemberConditioning{}
-	mi := &file_distorch_v1_data_proto_msgTypes[33]
+	mi := &file_distorch_v1_data_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2812,7 +2873,7 @@ func (x *MemberConditioning) String() string {
 func (*MemberConditioning) ProtoMessage() {}
 
 func (x *MemberConditioning) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[33]
+	mi := &file_distorch_v1_data_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2825,7 +2886,7 @@ func (x *MemberConditioning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberConditioning.ProtoReflect.Descriptor instead.
 func (*MemberConditioning) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{33}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MemberConditioning) GetRun() string {
@@ -2869,7 +2930,7 @@ type MemberForward struct {
 
 func (x *MemberForward) Reset() {
 	*x = MemberForward{}
-	mi := &file_distorch_v1_data_proto_msgTypes[34]
+	mi := &file_distorch_v1_data_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2881,7 +2942,7 @@ func (x *MemberForward) String() string {
 func (*MemberForward) ProtoMessage() {}
 
 func (x *MemberForward) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[34]
+	mi := &file_distorch_v1_data_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2894,7 +2955,7 @@ func (x *MemberForward) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberForward.ProtoReflect.Descriptor instead.
 func (*MemberForward) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{34}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MemberForward) GetRun() string {
@@ -2975,7 +3036,7 @@ type MemberPart struct {
 
 func (x *MemberPart) Reset() {
 	*x = MemberPart{}
-	mi := &file_distorch_v1_data_proto_msgTypes[35]
+	mi := &file_distorch_v1_data_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2987,7 +3048,7 @@ func (x *MemberPart) String() string {
 func (*MemberPart) ProtoMessage() {}
 
 func (x *MemberPart) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[35]
+	mi := &file_distorch_v1_data_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3000,7 +3061,7 @@ func (x *MemberPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberPart.ProtoReflect.Descriptor instead.
 func (*MemberPart) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MemberPart) GetBundles() bool {
@@ -3057,7 +3118,7 @@ type MemberOpened struct {
 
 func (x *MemberOpened) Reset() {
 	*x = MemberOpened{}
-	mi := &file_distorch_v1_data_proto_msgTypes[36]
+	mi := &file_distorch_v1_data_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3069,7 +3130,7 @@ func (x *MemberOpened) String() string {
 func (*MemberOpened) ProtoMessage() {}
 
 func (x *MemberOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[36]
+	mi := &file_distorch_v1_data_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3082,7 +3143,7 @@ func (x *MemberOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberOpened.ProtoReflect.Descriptor instead.
 func (*MemberOpened) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MemberOpened) GetKey() *RemoteKey {
@@ -3112,7 +3173,7 @@ type MemberDone struct {
 
 func (x *MemberDone) Reset() {
 	*x = MemberDone{}
-	mi := &file_distorch_v1_data_proto_msgTypes[37]
+	mi := &file_distorch_v1_data_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3124,7 +3185,7 @@ func (x *MemberDone) String() string {
 func (*MemberDone) ProtoMessage() {}
 
 func (x *MemberDone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[37]
+	mi := &file_distorch_v1_data_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3137,7 +3198,7 @@ func (x *MemberDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberDone.ProtoReflect.Descriptor instead.
 func (*MemberDone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MemberDone) GetAttempt() uint64 {
@@ -3186,7 +3247,7 @@ type MemberFault struct {
 
 func (x *MemberFault) Reset() {
 	*x = MemberFault{}
-	mi := &file_distorch_v1_data_proto_msgTypes[38]
+	mi := &file_distorch_v1_data_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3198,7 +3259,7 @@ func (x *MemberFault) String() string {
 func (*MemberFault) ProtoMessage() {}
 
 func (x *MemberFault) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[38]
+	mi := &file_distorch_v1_data_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3211,7 +3272,7 @@ func (x *MemberFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberFault.ProtoReflect.Descriptor instead.
 func (*MemberFault) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MemberFault) GetAttempt() uint64 {
@@ -3253,7 +3314,7 @@ type MeetCommand struct {
 
 func (x *MeetCommand) Reset() {
 	*x = MeetCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[39]
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3265,7 +3326,7 @@ func (x *MeetCommand) String() string {
 func (*MeetCommand) ProtoMessage() {}
 
 func (x *MeetCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[39]
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3278,7 +3339,7 @@ func (x *MeetCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetCommand.ProtoReflect.Descriptor instead.
 func (*MeetCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MeetCommand) GetCommand() isMeetCommand_Command {
@@ -3414,7 +3475,7 @@ type MeetEvent struct {
 
 func (x *MeetEvent) Reset() {
 	*x = MeetEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3426,7 +3487,7 @@ func (x *MeetEvent) String() string {
 func (*MeetEvent) ProtoMessage() {}
 
 func (x *MeetEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3439,7 +3500,7 @@ func (x *MeetEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetEvent.ProtoReflect.Descriptor instead.
 func (*MeetEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MeetEvent) GetEvent() isMeetEvent_Event {
@@ -3553,7 +3614,7 @@ type StageStatsRequest struct {
 
 func (x *StageStatsRequest) Reset() {
 	*x = StageStatsRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3565,7 +3626,7 @@ func (x *StageStatsRequest) String() string {
 func (*StageStatsRequest) ProtoMessage() {}
 
 func (x *StageStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3578,7 +3639,7 @@ func (x *StageStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStatsRequest.ProtoReflect.Descriptor instead.
 func (*StageStatsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *StageStatsRequest) GetDeploymentId() string {
@@ -3605,7 +3666,7 @@ type StageStatsResponse struct {
 
 func (x *StageStatsResponse) Reset() {
 	*x = StageStatsResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3617,7 +3678,7 @@ func (x *StageStatsResponse) String() string {
 func (*StageStatsResponse) ProtoMessage() {}
 
 func (x *StageStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3630,7 +3691,7 @@ func (x *StageStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStatsResponse.ProtoReflect.Descriptor instead.
 func (*StageStatsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *StageStatsResponse) GetStages() []*StageStats {
@@ -3661,7 +3722,7 @@ type NodeUsage struct {
 
 func (x *NodeUsage) Reset() {
 	*x = NodeUsage{}
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3673,7 +3734,7 @@ func (x *NodeUsage) String() string {
 func (*NodeUsage) ProtoMessage() {}
 
 func (x *NodeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3686,7 +3747,7 @@ func (x *NodeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeUsage.ProtoReflect.Descriptor instead.
 func (*NodeUsage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *NodeUsage) GetUptimeSeconds() float64 {
@@ -3740,7 +3801,7 @@ type DeviceUsage struct {
 
 func (x *DeviceUsage) Reset() {
 	*x = DeviceUsage{}
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3752,7 +3813,7 @@ func (x *DeviceUsage) String() string {
 func (*DeviceUsage) ProtoMessage() {}
 
 func (x *DeviceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3765,7 +3826,7 @@ func (x *DeviceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeviceUsage.ProtoReflect.Descriptor instead.
 func (*DeviceUsage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DeviceUsage) GetName() string {
@@ -3830,7 +3891,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3842,7 +3903,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3855,7 +3916,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ShareRequest) GetModel() string {
@@ -3896,7 +3957,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3908,7 +3969,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3921,7 +3982,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ShareResponse) GetHello() *Hello {
@@ -3977,7 +4038,7 @@ type SharedFile struct {
 
 func (x *SharedFile) Reset() {
 	*x = SharedFile{}
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3989,7 +4050,7 @@ func (x *SharedFile) String() string {
 func (*SharedFile) ProtoMessage() {}
 
 func (x *SharedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4002,7 +4063,7 @@ func (x *SharedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedFile.ProtoReflect.Descriptor instead.
 func (*SharedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SharedFile) GetName() string {
@@ -4029,7 +4090,7 @@ type LookRequest struct {
 
 func (x *LookRequest) Reset() {
 	*x = LookRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4041,7 +4102,7 @@ func (x *LookRequest) String() string {
 func (*LookRequest) ProtoMessage() {}
 
 func (x *LookRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4054,7 +4115,7 @@ func (x *LookRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookRequest.ProtoReflect.Descriptor instead.
 func (*LookRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LookRequest) GetNames() []string {
@@ -4075,7 +4136,7 @@ type LookResponse struct {
 
 func (x *LookResponse) Reset() {
 	*x = LookResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4087,7 +4148,7 @@ func (x *LookResponse) String() string {
 func (*LookResponse) ProtoMessage() {}
 
 func (x *LookResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4100,7 +4161,7 @@ func (x *LookResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookResponse.ProtoReflect.Descriptor instead.
 func (*LookResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LookResponse) GetUnused() []*UnusedFile {
@@ -4119,7 +4180,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4131,7 +4192,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4144,7 +4205,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ProbeRequest) GetPayload() []byte {
@@ -4163,7 +4224,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4175,7 +4236,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4188,7 +4249,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ProbeResponse) GetBytes() uint64 {
@@ -4206,7 +4267,7 @@ type DonorCommand_Release struct {
 
 func (x *DonorCommand_Release) Reset() {
 	*x = DonorCommand_Release{}
-	mi := &file_distorch_v1_data_proto_msgTypes[56]
+	mi := &file_distorch_v1_data_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4218,7 +4279,7 @@ func (x *DonorCommand_Release) String() string {
 func (*DonorCommand_Release) ProtoMessage() {}
 
 func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[56]
+	mi := &file_distorch_v1_data_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4231,7 +4292,7 @@ func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorCommand_Release.ProtoReflect.Descriptor instead.
 func (*DonorCommand_Release) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30, 0}
 }
 
 type DonorEvent_Released struct {
@@ -4242,7 +4303,7 @@ type DonorEvent_Released struct {
 
 func (x *DonorEvent_Released) Reset() {
 	*x = DonorEvent_Released{}
-	mi := &file_distorch_v1_data_proto_msgTypes[57]
+	mi := &file_distorch_v1_data_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4254,7 +4315,7 @@ func (x *DonorEvent_Released) String() string {
 func (*DonorEvent_Released) ProtoMessage() {}
 
 func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[57]
+	mi := &file_distorch_v1_data_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4267,7 +4328,7 @@ func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorEvent_Released.ProtoReflect.Descriptor instead.
 func (*DonorEvent_Released) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31, 0}
 }
 
 var File_distorch_v1_data_proto protoreflect.FileDescriptor
@@ -4452,7 +4513,7 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\tCANCELLED\x10\x05\x12\x0f\n" +
 	"\vSTALE_EPOCH\x10\x06\x12\f\n" +
 	"\bDEADLINE\x10\a\x12\v\n" +
-	"\aREFUSED\x10\b\"\xa2\x03\n" +
+	"\aREFUSED\x10\b\"\xda\x03\n" +
 	"\n" +
 	"StageEvent\x129\n" +
 	"\battached\x18\x01 \x01(\v2\x1b.distorch.v1.AttachResponseH\x00R\battached\x129\n" +
@@ -4461,8 +4522,12 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x12conditioning_ready\x18\x04 \x01(\v2\x1e.distorch.v1.ConditioningReadyH\x00R\x11conditioningReady\x12,\n" +
 	"\x04done\x18\x05 \x01(\v2\x16.distorch.v1.StageDoneH\x00R\x04done\x12/\n" +
 	"\x05fault\x18\x06 \x01(\v2\x17.distorch.v1.StageFaultH\x00R\x05fault\x12/\n" +
-	"\x05stats\x18\a \x01(\v2\x17.distorch.v1.StageStatsH\x00R\x05statsB\a\n" +
-	"\x05event\"\x85\x02\n" +
+	"\x05stats\x18\a \x01(\v2\x17.distorch.v1.StageStatsH\x00R\x05stats\x126\n" +
+	"\bprogress\x18\b \x01(\v2\x1a.distorch.v1.StageProgressR\bprogressB\a\n" +
+	"\x05event\"?\n" +
+	"\rStageProgress\x12\x1a\n" +
+	"\badvanced\x18\x01 \x01(\bR\badvanced\x12\x12\n" +
+	"\x04idle\x18\x02 \x01(\bR\x04idle\"\x85\x02\n" +
 	"\rDonateRequest\x12(\n" +
 	"\x05hello\x18\x01 \x01(\v2\x12.distorch.v1.HelloR\x05hello\x12\x1e\n" +
 	"\n" +
@@ -4650,7 +4715,7 @@ func file_distorch_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_distorch_v1_data_proto_goTypes = []any{
 	(StageFault_Kind)(0),            // 0: distorch.v1.StageFault.Kind
 	(*Tensor)(nil),                  // 1: distorch.v1.Tensor
@@ -4680,186 +4745,188 @@ var file_distorch_v1_data_proto_goTypes = []any{
 	(*LostMember)(nil),              // 25: distorch.v1.LostMember
 	(*StageFault)(nil),              // 26: distorch.v1.StageFault
 	(*StageEvent)(nil),              // 27: distorch.v1.StageEvent
-	(*DonateRequest)(nil),           // 28: distorch.v1.DonateRequest
-	(*Donation)(nil),                // 29: distorch.v1.Donation
-	(*DonorCommand)(nil),            // 30: distorch.v1.DonorCommand
-	(*DonorEvent)(nil),              // 31: distorch.v1.DonorEvent
-	(*MeetRequest)(nil),             // 32: distorch.v1.MeetRequest
-	(*MeetResponse)(nil),            // 33: distorch.v1.MeetResponse
-	(*MemberConditioning)(nil),      // 34: distorch.v1.MemberConditioning
-	(*MemberForward)(nil),           // 35: distorch.v1.MemberForward
-	(*MemberPart)(nil),              // 36: distorch.v1.MemberPart
-	(*MemberOpened)(nil),            // 37: distorch.v1.MemberOpened
-	(*MemberDone)(nil),              // 38: distorch.v1.MemberDone
-	(*MemberFault)(nil),             // 39: distorch.v1.MemberFault
-	(*MeetCommand)(nil),             // 40: distorch.v1.MeetCommand
-	(*MeetEvent)(nil),               // 41: distorch.v1.MeetEvent
-	(*StageStatsRequest)(nil),       // 42: distorch.v1.StageStatsRequest
-	(*StageStatsResponse)(nil),      // 43: distorch.v1.StageStatsResponse
-	(*NodeUsage)(nil),               // 44: distorch.v1.NodeUsage
-	(*DeviceUsage)(nil),             // 45: distorch.v1.DeviceUsage
-	(*ShareRequest)(nil),            // 46: distorch.v1.ShareRequest
-	(*ShareResponse)(nil),           // 47: distorch.v1.ShareResponse
-	(*SharedFile)(nil),              // 48: distorch.v1.SharedFile
-	(*LookRequest)(nil),             // 49: distorch.v1.LookRequest
-	(*LookResponse)(nil),            // 50: distorch.v1.LookResponse
-	(*ProbeRequest)(nil),            // 51: distorch.v1.ProbeRequest
-	(*ProbeResponse)(nil),           // 52: distorch.v1.ProbeResponse
-	nil,                             // 53: distorch.v1.BeginRunRequest.DimsEntry
-	nil,                             // 54: distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	nil,                             // 55: distorch.v1.ForwardRequest.LoraStrengthsEntry
-	nil,                             // 56: distorch.v1.BeginStageRun.DimsEntry
-	(*DonorCommand_Release)(nil),    // 57: distorch.v1.DonorCommand.Release
-	(*DonorEvent_Released)(nil),     // 58: distorch.v1.DonorEvent.Released
-	(*Plan)(nil),                    // 59: distorch.v1.Plan
-	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
-	(*StageStats)(nil),              // 61: distorch.v1.StageStats
-	(*ErrorCause)(nil),              // 62: distorch.v1.ErrorCause
-	(*ContentBlock)(nil),            // 63: distorch.v1.ContentBlock
-	(*UnusedFile)(nil),              // 64: distorch.v1.UnusedFile
-	(*MeasureLinkRequest)(nil),      // 65: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 66: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 67: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 68: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 69: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 70: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 71: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 72: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 73: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 74: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 75: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 76: distorch.v1.EventsResponse
+	(*StageProgress)(nil),           // 28: distorch.v1.StageProgress
+	(*DonateRequest)(nil),           // 29: distorch.v1.DonateRequest
+	(*Donation)(nil),                // 30: distorch.v1.Donation
+	(*DonorCommand)(nil),            // 31: distorch.v1.DonorCommand
+	(*DonorEvent)(nil),              // 32: distorch.v1.DonorEvent
+	(*MeetRequest)(nil),             // 33: distorch.v1.MeetRequest
+	(*MeetResponse)(nil),            // 34: distorch.v1.MeetResponse
+	(*MemberConditioning)(nil),      // 35: distorch.v1.MemberConditioning
+	(*MemberForward)(nil),           // 36: distorch.v1.MemberForward
+	(*MemberPart)(nil),              // 37: distorch.v1.MemberPart
+	(*MemberOpened)(nil),            // 38: distorch.v1.MemberOpened
+	(*MemberDone)(nil),              // 39: distorch.v1.MemberDone
+	(*MemberFault)(nil),             // 40: distorch.v1.MemberFault
+	(*MeetCommand)(nil),             // 41: distorch.v1.MeetCommand
+	(*MeetEvent)(nil),               // 42: distorch.v1.MeetEvent
+	(*StageStatsRequest)(nil),       // 43: distorch.v1.StageStatsRequest
+	(*StageStatsResponse)(nil),      // 44: distorch.v1.StageStatsResponse
+	(*NodeUsage)(nil),               // 45: distorch.v1.NodeUsage
+	(*DeviceUsage)(nil),             // 46: distorch.v1.DeviceUsage
+	(*ShareRequest)(nil),            // 47: distorch.v1.ShareRequest
+	(*ShareResponse)(nil),           // 48: distorch.v1.ShareResponse
+	(*SharedFile)(nil),              // 49: distorch.v1.SharedFile
+	(*LookRequest)(nil),             // 50: distorch.v1.LookRequest
+	(*LookResponse)(nil),            // 51: distorch.v1.LookResponse
+	(*ProbeRequest)(nil),            // 52: distorch.v1.ProbeRequest
+	(*ProbeResponse)(nil),           // 53: distorch.v1.ProbeResponse
+	nil,                             // 54: distorch.v1.BeginRunRequest.DimsEntry
+	nil,                             // 55: distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	nil,                             // 56: distorch.v1.ForwardRequest.LoraStrengthsEntry
+	nil,                             // 57: distorch.v1.BeginStageRun.DimsEntry
+	(*DonorCommand_Release)(nil),    // 58: distorch.v1.DonorCommand.Release
+	(*DonorEvent_Released)(nil),     // 59: distorch.v1.DonorEvent.Released
+	(*Plan)(nil),                    // 60: distorch.v1.Plan
+	(*durationpb.Duration)(nil),     // 61: google.protobuf.Duration
+	(*StageStats)(nil),              // 62: distorch.v1.StageStats
+	(*ErrorCause)(nil),              // 63: distorch.v1.ErrorCause
+	(*ContentBlock)(nil),            // 64: distorch.v1.ContentBlock
+	(*UnusedFile)(nil),              // 65: distorch.v1.UnusedFile
+	(*MeasureLinkRequest)(nil),      // 66: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 67: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 68: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 69: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 70: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 71: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 72: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 73: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 74: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 75: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 76: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 77: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
-	53,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
-	54,  // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	54,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
+	55,  // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
 	2,   // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
-	59,  // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
+	60,  // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
 	1,   // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
 	1,   // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
-	60,  // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
-	55,  // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
-	60,  // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
-	60,  // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
+	61,  // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
+	56,  // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
+	61,  // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
+	61,  // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
 	9,   // 10: distorch.v1.StageTiming.spans:type_name -> distorch.v1.StageSpans
 	10,  // 11: distorch.v1.StageSpans.devices:type_name -> distorch.v1.DeviceSpans
 	1,   // 12: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
 	8,   // 13: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
-	60,  // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
-	60,  // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
-	59,  // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
-	61,  // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
+	61,  // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
+	61,  // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
+	60,  // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
+	62,  // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
 	11,  // 18: distorch.v1.ForwardChunk.response:type_name -> distorch.v1.ForwardResponse
 	16,  // 19: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
 	15,  // 20: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
 	16,  // 21: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
 	15,  // 22: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
-	56,  // 23: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
+	57,  // 23: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
 	2,   // 24: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
-	62,  // 25: distorch.v1.RunReady.cause:type_name -> distorch.v1.ErrorCause
-	62,  // 26: distorch.v1.ConditioningReady.cause:type_name -> distorch.v1.ErrorCause
+	63,  // 25: distorch.v1.RunReady.cause:type_name -> distorch.v1.ErrorCause
+	63,  // 26: distorch.v1.ConditioningReady.cause:type_name -> distorch.v1.ErrorCause
 	17,  // 27: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
 	20,  // 28: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
 	5,   // 29: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
 	19,  // 30: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
 	19,  // 31: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
-	60,  // 32: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
-	60,  // 33: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
+	61,  // 32: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
+	61,  // 33: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
 	25,  // 34: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
 	9,   // 35: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
 	19,  // 36: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
 	0,   // 37: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
 	18,  // 38: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	60,  // 39: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	61,  // 39: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
 	21,  // 40: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
 	22,  // 41: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
 	24,  // 42: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
 	26,  // 43: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	61,  // 44: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
-	16,  // 45: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
-	16,  // 46: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
-	15,  // 47: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	60,  // 48: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
-	28,  // 49: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	60,  // 50: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	57,  // 51: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
-	29,  // 52: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	60,  // 53: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	58,  // 54: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
-	16,  // 55: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
-	16,  // 56: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
-	15,  // 57: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
-	36,  // 58: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
-	15,  // 59: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
-	15,  // 60: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	60,  // 61: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	60,  // 62: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
-	32,  // 63: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	60,  // 64: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
-	20,  // 65: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	34,  // 66: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
-	35,  // 67: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
-	33,  // 68: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	60,  // 69: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
-	21,  // 70: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
-	37,  // 71: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
-	38,  // 72: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
-	39,  // 73: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	61,  // 74: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
-	44,  // 75: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
-	45,  // 76: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
-	16,  // 77: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	48,  // 78: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	63,  // 79: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	15,  // 80: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	64,  // 81: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	3,   // 82: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,   // 83: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,   // 84: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	12,  // 85: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	7,   // 86: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
-	42,  // 87: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	23,  // 88: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	17,  // 89: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	65,  // 90: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	30,  // 91: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	40,  // 92: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	66,  // 93: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	67,  // 94: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	68,  // 95: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	49,  // 96: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	46,  // 97: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	69,  // 98: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	70,  // 99: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	51,  // 100: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	51,  // 101: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	51,  // 102: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,   // 103: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,   // 104: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	11,  // 105: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	13,  // 106: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	14,  // 107: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
-	43,  // 108: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	27,  // 109: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	18,  // 110: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	71,  // 111: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	31,  // 112: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	41,  // 113: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	72,  // 114: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	73,  // 115: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	74,  // 116: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	50,  // 117: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	47,  // 118: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	75,  // 119: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	76,  // 120: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	52,  // 121: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	52,  // 122: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	52,  // 123: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	103, // [103:124] is the sub-list for method output_type
-	82,  // [82:103] is the sub-list for method input_type
-	82,  // [82:82] is the sub-list for extension type_name
-	82,  // [82:82] is the sub-list for extension extendee
-	0,   // [0:82] is the sub-list for field type_name
+	62,  // 44: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	28,  // 45: distorch.v1.StageEvent.progress:type_name -> distorch.v1.StageProgress
+	16,  // 46: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
+	16,  // 47: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
+	15,  // 48: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
+	61,  // 49: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	29,  // 50: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
+	61,  // 51: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	58,  // 52: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	30,  // 53: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
+	61,  // 54: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	59,  // 55: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	16,  // 56: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
+	16,  // 57: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
+	15,  // 58: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
+	37,  // 59: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
+	15,  // 60: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
+	15,  // 61: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
+	61,  // 62: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	61,  // 63: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	33,  // 64: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
+	61,  // 65: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	20,  // 66: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	35,  // 67: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
+	36,  // 68: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
+	34,  // 69: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
+	61,  // 70: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	21,  // 71: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
+	38,  // 72: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
+	39,  // 73: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
+	40,  // 74: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
+	62,  // 75: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	45,  // 76: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
+	46,  // 77: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
+	16,  // 78: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	49,  // 79: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	64,  // 80: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	15,  // 81: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	65,  // 82: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	3,   // 83: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,   // 84: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,   // 85: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	12,  // 86: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	7,   // 87: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
+	43,  // 88: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	23,  // 89: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	17,  // 90: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	66,  // 91: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	31,  // 92: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	41,  // 93: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	67,  // 94: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	68,  // 95: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	69,  // 96: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	50,  // 97: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	47,  // 98: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	70,  // 99: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	71,  // 100: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	52,  // 101: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	52,  // 102: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	52,  // 103: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,   // 104: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,   // 105: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	11,  // 106: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	13,  // 107: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	14,  // 108: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
+	44,  // 109: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	27,  // 110: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	18,  // 111: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	72,  // 112: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	32,  // 113: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	42,  // 114: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	73,  // 115: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	74,  // 116: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	75,  // 117: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	51,  // 118: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	48,  // 119: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	76,  // 120: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	77,  // 121: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	53,  // 122: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	53,  // 123: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	53,  // 124: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	104, // [104:125] is the sub-list for method output_type
+	83,  // [83:104] is the sub-list for method input_type
+	83,  // [83:83] is the sub-list for extension type_name
+	83,  // [83:83] is the sub-list for extension extendee
+	0,   // [0:83] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
@@ -4885,17 +4952,17 @@ func file_distorch_v1_data_proto_init() {
 		(*StageEvent_Fault)(nil),
 		(*StageEvent_Stats)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[29].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[30].OneofWrappers = []any{
 		(*DonorCommand_Request)(nil),
 		(*DonorCommand_Heartbeat)(nil),
 		(*DonorCommand_Release_)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[30].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[31].OneofWrappers = []any{
 		(*DonorEvent_Granted)(nil),
 		(*DonorEvent_Heartbeat)(nil),
 		(*DonorEvent_Released_)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[39].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[40].OneofWrappers = []any{
 		(*MeetCommand_Request)(nil),
 		(*MeetCommand_Heartbeat)(nil),
 		(*MeetCommand_BeginRun)(nil),
@@ -4904,7 +4971,7 @@ func file_distorch_v1_data_proto_init() {
 		(*MeetCommand_Cancel)(nil),
 		(*MeetCommand_EndRun)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[40].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[41].OneofWrappers = []any{
 		(*MeetEvent_Met)(nil),
 		(*MeetEvent_Heartbeat)(nil),
 		(*MeetEvent_RunReady)(nil),
@@ -4918,7 +4985,7 @@ func file_distorch_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_data_proto_rawDesc), len(file_distorch_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   58,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   5,
 		},

@@ -351,6 +351,20 @@ class Heap(unittest.TestCase):
         self.assertEqual(counts, [0, 0, 0, 0, 1, 1, 1])
 
 
+class Markers(unittest.TestCase):
+    def test_only_passed_events_are_progress(self) -> None:
+        markers, streams = recorded.markers.Markers(), mock.Mock()
+        markers.activate(streams)
+        self.addCleanup(markers.activate, None)
+        Case(lambda w, x: (w + x).sin(), torch.ones(8), torch.ones(8)).run()
+        streams.Event.assert_not_called()
+        with mock.patch("markers.SPACING_BYTES", 64):
+            case = Case(lambda w, x: (w + x).sin().cos().exp(), torch.ones(8), torch.ones(8))
+            self.assertTrue(torch.equal(case.run(), case.want))
+        streams.Event().query.side_effect = [False, True, False, True]
+        self.assertEqual([markers.poll() for _ in range(4)], [False, True, True, False])
+
+
 if __name__ == "__main__":
     torch.set_num_threads(1)
     with torch.inference_mode():

@@ -45,6 +45,9 @@ class Event:
     def synchronize(self) -> None:
         time.sleep(max(0.0, self.at - time.perf_counter()))
 
+    def query(self) -> bool:
+        return time.perf_counter() >= self.at
+
     def elapsed_time(self, other: Event) -> float:
         return (other.at - self.at) * 1e3
 

@@ -36,6 +36,9 @@ class Event:
     def synchronize(self):
         time.sleep(max(0.0, self.at - time.perf_counter()))
 
+    def query(self):
+        return time.perf_counter() >= self.at
+
     def elapsed_time(self, other):
         return (other.at - self.at) * 1e3
 

@@ -20,6 +20,7 @@ import attention
 import calls
 import driver
 import emulation
+import markers
 import pieces
 import program
 import recorded_kernels
@@ -102,6 +103,7 @@ def plan_steps(piece: pieces.Piece, block: Any) -> list[Step]:
         steps.append(Step(name, run, tuple(set(operands) - needed)))
         needed.update(operands)
 
+    unmarked_bytes = 0
     for op in reversed(piece.operations):
         used = [value for value in op.results if value in needed]
         computed = [value for value in used if value not in anchors]
@@ -109,6 +111,10 @@ def plan_steps(piece: pieces.Piece, block: Any) -> list[Step]:
             if value in anchors:
                 add(op.call.name, view_step(piece, value, anchors[value]), [anchors[value]])
         if computed or op.call.writes:
+            unmarked_bytes += sum(piece.layouts[value].end for value in computed)
+            if unmarked_bytes >= markers.SPACING_BYTES:
+                unmarked_bytes = 0
+                add(op.call.name, markers.mark, ())
             add(op.call.name, kernel_step(piece, op, computed, block), op.operands)
     return steps[::-1]
 

@@ -40,6 +40,7 @@ import driver  # noqa: E402
 import heap  # noqa: E402
 import int8  # noqa: E402
 import kernels  # noqa: E402
+import markers  # noqa: E402
 import program  # noqa: E402
 import recorded  # noqa: E402
 import stored  # noqa: E402
@@ -242,7 +243,7 @@ class Session:
         self.programs, self.failed = {}, collections.OrderedDict()
         self.lock = threading.Condition()
         self.passed, self.arena, self.closed = [0, 0], 0, False
-        self.m = device.streams
+        self.m, self.markers = device.streams, markers.Markers()
         self.inbox = [queue.SimpleQueue(), queue.SimpleQueue()]
         if self.m:
             self.m.set_device(device.torch)
@@ -530,7 +531,7 @@ class Worker:
         self.devices = find_devices(self.config["threads"], self.config["attention"])
         version, _, local = torch.__version__.partition("+")
         runtime = f"cu{torch.version.cuda.replace('.', '')}" if torch.version.cuda else "rocm" + ".".join(torch.version.hip.split(".")[:2]) if torch.version.hip else "xpu" if local.startswith("xpu") else "cpu"
-        self.send({"op": "hello", "protocol": PROTOCOL, "recording": calls.VERSION, "torch": version, "runtime": runtime, "python": platform.python_version(), "prefix": sys.prefix, "system": driver.system(),
+        self.send({"op": "hello", "protocol": PROTOCOL, "pid": os.getpid(), "recording": calls.VERSION, "torch": version, "runtime": runtime, "python": platform.python_version(), "prefix": sys.prefix, "system": driver.system(),
                    "archs": torch.cuda.get_arch_list() if torch.cuda.is_available() else [], "devices": [d.describe() for d in self.devices.values()]})  # fmt: skip
         while True:
             msg = self.receive()
@@ -566,7 +567,7 @@ class Worker:
 
     def ask_ping(self, msg):
         self.trimmer.trim_if_idle()
-        return {}
+        return {"advanced": [s.id for s in list(self.sessions.values()) if s.markers.poll()]}
 
     def ask_open(self, msg):
         device = self.devices[msg["device"]]
@@ -757,6 +758,7 @@ class Worker:
             scratch.flat = empty
         places = zip(cmd["b"], [*p.input_bytes, p.output_bytes])
         bound = [self.buffers[b].part(at, n) if n else empty for (b, at), n in places]
+        s.markers.activate(s.m)
         p.run(self.bind_weights(p, *cmd["w"]) if p.packed else p.view_weights(empty), bound)
 
     def bind_weights(self, p, b, at):
