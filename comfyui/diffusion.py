@@ -15,7 +15,7 @@ import torch
 
 from . import inside, patcher, precision
 from .client import Call
-from .cluster import Cluster, Target
+from .cluster import MODEL_FOLDERS, Cluster, Target
 from .errors import ClusterError, Unreachable
 from .recording import headers, loading
 from .recording.deployment import Deployment
@@ -24,7 +24,6 @@ from .remote import RemoteModel
 log = logging.getLogger("distorch")
 
 PART = "diffusion"
-FOLDERS = ("diffusion_models", "checkpoints")
 DTYPES = {"default": None, "bf16": torch.bfloat16, "f32": torch.float32, "f16": torch.float16}
 CHECKPOINT_PREFIX = "model.diffusion_model."
 
@@ -33,7 +32,7 @@ Spec = dict[str, Any]
 
 def find_unknown(cluster: Cluster, name: str) -> loading.File | None:
     """Returns the diffusion model or checkpoint with a name or id. Returns None unless the cluster lists exactly one."""
-    for folder in FOLDERS:
+    for folder in MODEL_FOLDERS:
         try:
             return loading.path(cluster, folder, name)
         except ClusterError as e:

@@ -11,9 +11,13 @@ from typing import Any
 
 import comfy.utils
 
+from ..recording import overrides
+
 
 def is_comfyui_code(function: Any) -> bool:
-    """Returns whether a function or method is defined in ComfyUI itself. A wrapper counts as its author's code."""
+    """Returns whether a function or method is defined in ComfyUI itself. Another pack's wrapper is not."""
+    while getattr(function, "__globals__", None) is vars(overrides) and hasattr(function, "__wrapped__"):
+        function = function.__wrapped__
     code = getattr(function, "__code__", None)
     return code is not None and _is_comfyui_file(code.co_filename)
 
