@@ -40,7 +40,7 @@ def find_model(cls: str, **settings) -> diffusion_cases.Model:
 
 
 def sample(model, positive, shape, during):
-    x = noise(1, *shape)
+    x = noise(2, *shape)
     return comfy.sample.sample(
         model, x, 3, 1.0, "euler", "simple", positive, positive, torch.zeros_like(x), disable_pbar=True,
         callback=lambda step, *_: during() if step == 1 else None,
@@ -105,7 +105,7 @@ class Checkpoint(Combined):
         torch.manual_seed(0)
         with encoder_cases.folding_tokens():
             text = encoder_cases.encode(clip, "a red circle")
-        return vae.decode(sample(model, text, (4, 8, 8), during))
+        return vae_cases.run_batch(vae, vae.decode, sample(model, text, (4, 8, 8), during))
 
 
 class FluxControlNet(harness.Case):

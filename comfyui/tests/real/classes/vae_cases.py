@@ -15,7 +15,7 @@ import harness
 import small
 import torch
 
-IMAGE, VIDEO, SOUND = (1, 32, 48), (5, 32, 32), (1, 8192, 2)
+IMAGE, VIDEO, SOUND = (2, 32, 48), (5, 32, 32), (2, 8192, 2)
 LTX_AUDIO = {
     "audio_vae": {
         "model": {
@@ -60,13 +60,30 @@ class VAE(small.Part):
         return side.node("VAELoader", "DistorchLoadVAE", vae_name="a.safetensors")[0]
 
     def run(self, vae, during):
-        torch.manual_seed(0)  # some VAEs draw noise
         if self.pixels is None:
-            during()
-            return vae.decode(harness.noise(*self.latent))
-        latent = vae.encode(harness.noise(*self.pixels) / 3 if self.pixels[-1] == 2 else small.image(*self.pixels))
+            latent = harness.noise(*self.latent)
+        else:
+            latent = run_batch(vae, vae.encode, harness.noise(*self.pixels) / 3 if self.pixels[-1] == 2 else small.image(*self.pixels))
         during()
-        return latent, vae.decode(latent)
+        return latent, run_batch(vae, vae.decode, latent if len(latent) > 1 else torch.cat([latent, latent.flip(-1)]))
+
+
+def run_batch(vae, method, batch):
+    """Encodes or decodes a batch. A local VAE takes one row at a time if that changes only the rounding."""
+
+    def run_with(free_bytes):
+        torch.manual_seed(0)
+        with mock.patch.object(vae.patcher, "get_free_memory", return_value=free_bytes):
+            return method(batch)
+
+    if type(vae) is not comfy.sd.VAE:
+        torch.manual_seed(0)  # some VAEs draw noise
+        return method(batch)
+    together = run_with(1 << 50)
+    if len(together) == 1 or vae.patcher.object_patches:
+        return together
+    apart = run_with(0)
+    return apart if (apart - together).norm() <= 1e-4 * together.norm() else together
 
 
 class Renamed(VAE):
@@ -148,11 +165,11 @@ def cases():
         VAE("AutoencoderKL:flux2", {**SD_KEYS, "bn.running_mean": (1,)}, KL, IMAGE),
         VAE("AutoencoderKL:hunyuan video", {"decoder.conv_in.conv.weight": (1, 16), "post_quant_conv.weight": (16, 16)}, KL),
         TooLarge("AutoencoderKL:fits nowhere", SD_KEYS, {**KL, "num_res_blocks": 1}),
-        VAE("modules.temporal_ae.VideoDecoder", "decoder.mid.block_1.mix_factor", KL, (1, 32, 32)),
+        VAE("modules.temporal_ae.VideoDecoder", "decoder.mid.block_1.mix_factor", KL, (3, 32, 32)),
         VAE("taesd.taesd.TAESD", {"taesd_decoder.1.weight": (64, 4)}, {}, IMAGE),
         VAE("taesd.taehv.TAEHV", {"decoder.22.bias": (3,), "decoder.1.weight": (256, 16)}),
         VAE("StageA", "vquantizer.codebook.weight", {"c_hidden": 32, "bottleneck_blocks": 2}, IMAGE),
-        VAE("StageC_coder", "encoder.backbone.1.0.block.0.1.num_batches_tracked", {"c_hidden": 32}, (1, 64, 64)),
+        VAE("StageC_coder", "encoder.backbone.1.0.block.0.1.num_batches_tracked", {"c_hidden": 32}, (2, 64, 64)),
         VAE("seedvr.vae.VideoAutoencoderKLWrapper", "decoder.up_blocks.2.upsamplers.0.upscale_conv.weight", WIDE),
         Renamed("mage_flow.vae.MageVAE", "student.dconv_encoder.proj_out.weight", {"num_blocks": 2, "num_cond_blocks": 1}, IMAGE),
         VAE(
@@ -162,7 +179,7 @@ def cases():
             (9, 64, 64),
         ),
         VAE("lightricks.vae.causal_video_autoencoder.VideoVAE", "decoder.up_blocks.0.res_blocks.0.conv1.conv.weight", {"base_channels": 32}, (9, 64, 64)),
-        VAE("hunyuan_video.vae.Decoder", {"decoder.conv_in.weight": (1, 64)}, {"block_out_channels": 128}, (1, 64, 64)),
+        VAE("hunyuan_video.vae.Decoder", {"decoder.conv_in.weight": (1, 64)}, {"block_out_channels": 128}, (2, 64, 64)),
         VAE("hunyuan_video.vae_refiner.Decoder", {"decoder.conv_in.conv.weight": (1, 32)}, WIDE),
         VAE("genmo.vae.model.VideoVAE", "decoder.blocks.2.blocks.3.stack.5.weight", {"base_channels": 32, "num_res_blocks": 1}, (7, 16, 16)),
         VAE("cogvideo.vae.AutoencoderKLCogVideoX", {**cogvideo, "encoder.conv_out.conv.weight": (32,)}, {"block_out_channels": 32}),
@@ -172,5 +189,5 @@ def cases():
         Shape("hunyuan3d.vae.ShapeVAE", "geo_decoder.cross_attn_decoder.ln_1.bias", {"width": 32, "heads": 2}),
         VAE("AudioOobleckVAE", "decoder.layers.1.layers.0.beta", {"c_mults": 1}, SOUND),
         VAE("audio.vae_sa3.SA3AudioVAE", "decoder.layers.3.transformers.0.pre_norm.alpha", {"c_mults": 1}, SOUND),
-        VAE("lightricks.vae.audio_vae.AudioVAE", "vocoder.resblocks.0.convs1.0.weight", {}, None, (1, 8, 4, 16), {"config": json.dumps(LTX_AUDIO)}),
+        VAE("lightricks.vae.audio_vae.AudioVAE", "vocoder.resblocks.0.convs1.0.weight", {}, None, (2, 8, 4, 16), {"config": json.dumps(LTX_AUDIO)}),
     ]
