@@ -69,6 +69,12 @@ func householdParts() []householdPart {
 	cost := func(name string, target float64, request func(round int) imageRequest) householdPart {
 		return householdPart{name: name, compare: (*householdBench).compareWithComfyUI, target: target, prompts: image(request)}
 	}
+	scheduled := func(form, model string) householdPart {
+		return householdPart{
+			name: "steps with a scheduled LoRA, " + form, compare: (*householdBench).compareWithComfyUI, target: 1.1,
+			prompts: single(func(w promptWriter, round int) promptGraph { return w.scheduledLoRA(model, round) }),
+		}
+	}
 	gain := (*householdBench).compareAgents
 	batch := image(func(round int) imageRequest { return imageRequest{model: "flux", seed: round, batch: 4} })
 	return []householdPart{
@@ -83,6 +89,8 @@ func householdParts() []householdPart {
 		cost("after another ControlNet", 1.1, func(round int) imageRequest {
 			return imageRequest{model: "unet", controlNet: fmt.Sprint("control_", round)}
 		}),
+		scheduled("hand-written", "flux"),
+		scheduled("recorded", "unet"),
 		{name: "an interrupt during a step", compare: (*householdBench).measureInterrupt, target: 20, prompts: image(func(round int) imageRequest {
 			return imageRequest{model: "flux", seed: 100 + round}
 		})},

@@ -15,6 +15,8 @@ const (
 	// A video of 97 frames has six windows of 17 frames that overlap by 4.
 	householdWindows, windowSteps = 6, 2
 	householdTiles                = 16
+	// Five keyframes are the default of ComfyUI's node.
+	scheduledSteps, scheduledKeyframes = 8, 5
 )
 
 type nodeInputs map[string]any
@@ -36,6 +38,9 @@ var movedLoaders = map[string]struct{ class, input string }{
 	"VAELoader":        {"DistorchLoadVAE", "vae_name"},
 	"ControlNetLoader": {"DistorchLoadControlNet", "control_net_name"},
 }
+
+// emptyLatents has the class that makes each model's empty latent.
+var emptyLatents = map[string]string{"flux": "EmptySD3LatentImage", "unet": "EmptyLatentImage"}
 
 // promptWriter writes the prompts of `bench household` for one ComfyUI.
 type promptWriter struct {
@@ -80,7 +85,7 @@ func (w promptWriter) image(r imageRequest) promptGraph {
 	g := promptGraph{}
 	model := w.load(g, "UNETLoader", "unet_name", r.model)
 	if r.lora != 0 {
-		model = g.add("LoraLoaderModelOnly", nodeInputs{"model": model, "lora_name": "style.safetensors", "strength_model": r.lora})
+		model = g.add("LoraLoaderModelOnly", nodeInputs{"model": model, "lora_name": r.model + "_style.safetensors", "strength_model": r.lora})
 	}
 	positive, negative := w.encode(g, r.text)
 	size := householdPixels + r.extraPixels
@@ -92,11 +97,29 @@ func (w promptWriter) image(r imageRequest) promptGraph {
 		})
 		negative = []any{positive[0], 1}
 	}
-	empty := map[string]string{"flux": "EmptySD3LatentImage", "unet": "EmptyLatentImage"}[r.model]
-	latent := g.add(empty, nodeInputs{"width": size, "height": householdPixels, "batch_size": max(r.batch, 1)})
+	latent := g.add(emptyLatents[r.model], nodeInputs{"width": size, "height": householdPixels, "batch_size": max(r.batch, 1)})
 	latent = addSampler(g, model, positive, negative, latent, r.seed, householdSteps)
 	images := g.add("VAEDecode", nodeInputs{"samples": latent, "vae": w.load(g, "VAELoader", "vae_name", r.model+"_vae")})
 	g.add("SaveImage", nodeInputs{"images": images, "filename_prefix": "image"})
+	return g
+}
+
+// scheduledLoRA returns a prompt that only samples, while a LoRA hook fades out. Each round has
+// other strengths. ComfyUI caches the encoded text.
+func (w promptWriter) scheduledLoRA(model string, round int) promptGraph {
+	g := promptGraph{}
+	hooks := g.add("SetHookKeyframes", nodeInputs{
+		"hooks": g.add("CreateHookLoraModelOnly", nodeInputs{"lora_name": model + "_style.safetensors", "strength_model": 1.0}),
+		"hook_kf": g.add("CreateHookKeyframesInterpolated", nodeInputs{
+			"strength_start": 1 + float64(round)/20, "strength_end": 0.2, "interpolation": "linear",
+			"start_percent": 0.0, "end_percent": 0.8, "keyframes_count": scheduledKeyframes, "print_keyframes": false,
+		}),
+	})
+	positive, negative := w.encode(g, "")
+	positive = g.add("ConditioningSetProperties", nodeInputs{"cond_NEW": positive, "strength": 1.0, "set_cond_area": "default", "hooks": hooks})
+	latent := g.add(emptyLatents[model], nodeInputs{"width": householdPixels, "height": householdPixels, "batch_size": 1})
+	latent = addSampler(g, w.load(g, "UNETLoader", "unet_name", model), positive, negative, latent, 0, scheduledSteps)
+	g.add("SaveLatent", nodeInputs{"samples": latent, "filename_prefix": "scheduled"})
 	return g
 }
 

@@ -59,7 +59,8 @@ def main():
 
     clip = json.loads(Path(checkout, "comfy", "sd1_clip_config.json").read_text(encoding="utf-8"))
     write("text_encoders/clip_l", comfy.clip_model.CLIPTextModel(clip, **empty), torch.float16)
-    write("diffusion_models/flux", comfy.ldm.flux.model.Flux(**FLUX, **empty))
+    flux = comfy.ldm.flux.model.Flux(**FLUX, **empty)
+    write("diffusion_models/flux", flux)
     wan_settings = {"config": json.dumps({"transformer": {"text_dim": TEXT_WIDTH}})}
     write("diffusion_models/wan", comfy.ldm.wan.model.WanModel(**WAN, **empty), metadata=wan_settings)
     unet = comfy.ldm.modules.diffusionmodules.openaimodel.UNetModel(**UNET, **empty)
@@ -70,12 +71,13 @@ def main():
     for index in range(controlnets):
         write(f"controlnet/control_{index}", control, torch.float16)
 
-    lora = {}
-    for name, weight in unet.state_dict().items():
-        if ".transformer_blocks." in name and weight.ndim == 2:
-            for side, shape in (("up", (weight.shape[0], LORA_RANK)), ("down", (LORA_RANK, weight.shape[1]))):
-                lora[f"diffusion_model.{name.removesuffix('weight')}lora_{side}.weight"] = draw(name, torch.Size(shape)) / 4
-    save("models/loras/style.safetensors", lora)
+    for model, module, blocks in (("unet", unet, ".transformer_blocks."), ("flux", flux, "_blocks.")):
+        lora = {}
+        for name, weight in module.state_dict().items():
+            if blocks in name and weight.ndim == 2:
+                for side, shape in (("up", (weight.shape[0], LORA_RANK)), ("down", (LORA_RANK, weight.shape[1]))):
+                    lora[f"diffusion_model.{name.removesuffix('weight')}lora_{side}.weight"] = draw(name, torch.Size(shape)) / 4
+        save(f"models/loras/{model}_style.safetensors", lora)
     latent = torch.randn((1, 16, TILED_CELLS, TILED_CELLS), generator=generator)
     save("input/tiles.latent", {"latent_tensor": latent, "latent_format_version_0": torch.tensor([])})
 
