@@ -19,6 +19,7 @@ import torch
 from . import wire
 from .client import digest
 from .errors import ClusterError
+from .recording import is_remote
 
 PREFIX = "diffusion_model."
 SUPPORTED = "without recorded graphs, only LoRA, LoHa, LoKr, DoRA and plain differences are supported"
@@ -124,6 +125,8 @@ def read(patches: dict, keys: dict, strength: float) -> LoRA:
         key, offset, function = (at, None, None) if isinstance(at, str) else (*at, None)[:3]
         if key in keys:
             found.append(_patch(keys[key], value, offset, function))
+            if any(map(is_remote, found[-1].tensors.values())):
+                raise Unsupported(keys[key], "it is made of weights on the cluster")
     found.sort(key=lambda p: (p.key, p.offset or (), p.kind))
     return LoRA(found, float(strength))
 

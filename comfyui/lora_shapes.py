@@ -21,6 +21,8 @@ from . import inside, lora
 
 log = logging.getLogger("distorch")
 
+HAS_SUBMODULES = "ComfyUI does not patch a parameter of a module that has submodules"
+
 Shape = tuple[int, ...]
 
 
@@ -39,21 +41,26 @@ def split_applicable(patches: Mapping[Any, Any], shapes: Mapping[str, Shape]) ->
     """Returns the patches that a local MODEL applies, and the keys of those that it accepts
     and skips. Logs a warning for each skipped patch.
     """
+    skipped = find_skipped(patches, shapes)
+    for at, reason in skipped.items():
+        log.warning("distorch: the patch of %s is skipped, as on a local MODEL: %s", at if isinstance(at, str) else at[0], reason)
+    return {at: value for at, value in patches.items() if at not in skipped}, list(skipped)
+
+
+def find_skipped(patches: Mapping[Any, Any], shapes: Mapping[str, Shape]) -> dict[Any, str]:
+    """Returns the reason for each patch that a local MODEL accepts and skips."""
     parents = {name.rsplit(".", depth)[0] for name in shapes for depth in range(2, name.count(".") + 1)}
-    applicable, skipped = {}, []
+    skipped = {}
     for at, value in patches.items():
         key, offset = (at, None) if isinstance(at, str) else at[:2]
         reason = None
         if key in shapes and key.rpartition(".")[0] in parents:
-            reason = "ComfyUI does not patch a parameter of a module that has submodules"
+            reason = HAS_SUBMODULES
         elif key in shapes:
             reason = _mismatch(value, _narrowed(shapes[key], offset))
-        if reason is None:
-            applicable[at] = value
-        else:
-            log.warning("distorch: the patch of %s is skipped, as on a local MODEL: %s", key, reason)
-            skipped.append(at)
-    return applicable, skipped
+        if reason is not None:
+            skipped[at] = reason
+    return skipped
 
 
 def _narrowed(shape: Shape, offset: Sequence[int] | None) -> Shape:

@@ -10,13 +10,14 @@ import logging
 import torch
 
 import comfy.model_management
-import comfy.model_patcher
 from comfy.patcher_extension import WrappersMP
 
 from . import batching, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
-from . import local_layers, progress, speed, versions
+from . import hook_conditions, local_layers, progress, speed, versions
+from .base_patcher import ClusterPatcher
 from .deferred import windows
-from .errors import ClusterError, NeedsLocalModel, shown
+from .errors import ClusterError, shown
+from .lora_hooks import HookLoras
 from .recording import reading
 from .remote import RemoteModel, Run, end, tokens
 
@@ -32,7 +33,7 @@ def elsewhere(*args, **kwargs):
     raise refuse.weights_are_remote()
 
 
-class RemotePatcher(comfy.model_patcher.ModelPatcher):
+class RemotePatcher(ClusterPatcher):
     """Keeps patches as a local MODEL does, and LoRAs also in the form that hand-written graphs take.
 
     The constructor is ModelPatcher's, as clone calls it.
@@ -44,24 +45,41 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
         self.distorch_injected: dict[str, list[lora.LoRA]] = {}  # the injections that are bypass LoRAs
         self.distorch_patch_count = 0  # of the entries that add_patches has put into self.patches
         self.distorch_reasons: list[str] = []  # weight patches that only a recorded graph can apply
+        self._hook_loras: tuple[object, HookLoras] | None = None  # with the patches that they were made from
 
     @shown
     def clone(self, *args, **kwargs):
         if kwargs.get("force_deepcopy"):
-            raise NeedsLocalModel(refuse.COPY)
+            raise refuse.cannot_copy()
         n = super().clone(*args, **kwargs)
         n.distorch_loras, n.distorch_injected = list(self.distorch_loras), dict(self.distorch_injected)
         n.distorch_patch_count, n.distorch_reasons = self.distorch_patch_count, list(self.distorch_reasons)
         return n
 
-    @shown
-    def deepclone_multigpu(self, *args, **kwargs):
-        raise NeedsLocalModel(refuse.COPY)
-
     @property
     def loras(self) -> list[lora.LoRA]:
-        """All that the forwards use."""
+        """The LoRAs of this thread's next hand-written forward."""
+        return self._fixed_loras + (self.find_hook_loras().list_loras() if self.hook_patches else [])
+
+    @property
+    def _fixed_loras(self) -> list[lora.LoRA]:
         return self.distorch_loras + [r for found in self.distorch_injected.values() for r in found]
+
+    def find_hook_loras(self) -> HookLoras:
+        """Returns the registered weight hooks in the form that hand-written graphs take."""
+        revision = (self.patches_uuid, *self.hook_patches)
+        if self._hook_loras is None or self._hook_loras[0] != revision:
+            self._hook_loras = revision, HookLoras(self.remote, self._keys, self.hook_patches, self._fixed_loras)
+        return self._hook_loras[1]
+
+    def _select_hooks(self, hooks):
+        super()._select_hooks(hooks if self.forms.is_recording else None)
+        if self.hook_patches and not self.forms.is_recording:
+            self.find_hook_loras().select(hooks)
+
+    @property
+    def merger(self) -> merging.Merger | None:
+        return self.forms.merger
 
     def is_dynamic(self):
         return False
@@ -87,9 +105,9 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
 
     @shown
     def add_patches(self, patches, strength_patch=1.0, strength_model=1.0):
-        if strength_model != 1.0 and self.forms.deployment is None:
-            raise refuse.weights_are_remote()
-        merging.check(patches)
+        is_merge = any(isinstance(value, list) for value in patches.values())  # another model's weights
+        if is_merge or strength_model != 1.0:
+            self._require_merger()
         preferences = [k for k in patches if isinstance(k, str) and k.endswith(PREFERENCE)]
         if preferences:
             log.info(
@@ -98,14 +116,15 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
             )
             patches = {k: v for k, v in patches.items() if k not in preferences}
         skipped = []
-        if self.remote is not None:
+        if self.remote is not None and not is_merge:
             shapes = lora_shapes.current(self.remote, self.distorch_loras)
             patches, skipped = lora_shapes.split_applicable(patches, shapes)
             self._keep_lora(patches, strength_patch)
         taken = super().add_patches(patches, strength_patch, strength_model)
         self.distorch_patch_count += len(taken)
-        if taken and strength_model != 1.0:
-            self.distorch_reasons.append("scaled weights")
+        reason = "a model merge" if is_merge else "scaled weights"
+        if taken and (is_merge or strength_model != 1.0) and reason not in self.distorch_reasons:
+            self.distorch_reasons.append(reason)
         return taken + skipped + preferences
 
     def _keep_lora(self, patches, strength):
@@ -120,13 +139,6 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
         self.distorch_loras.extend(found.uploads())
         if any(p.reshape for p in found.patches):
             self.add_object_patch("concat_cond", lora_shapes.widened_concat_cond(self.remote, self.distorch_loras))
-
-    # Whoever asks for weights, in whatever way, is told where they are.
-    get_key_patches = patch_weight_to_device = elsewhere
-    state_dict_for_saving = model_state_dict_for_saving = elsewhere
-
-    def _load_list(self, *args, **kwargs):
-        return []  # of parts with weights, to be moved and patched here
 
     @shown
     def patch_model(self, *args, **kwargs):
@@ -198,15 +210,6 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
         self.distorch_injected.pop(key, None)
         super().remove_injections(key)
 
-    @shown
-    def register_all_hook_patches(self, hooks, *args, **kwargs):
-        refuse.check(refuse.weight_hooks(hooks))
-        return super().register_all_hook_patches(hooks, *args, **kwargs)
-
-    @shown
-    def add_hook_patches(self, hook, *args, **kwargs):
-        raise refuse.refusal([refuse.hook(hook)])
-
 
 @shown
 def sampling(executor, *args, **kwargs):
@@ -217,8 +220,7 @@ def sampling(executor, *args, **kwargs):
     guider = executor.class_obj
     patcher = guider.model_patcher
     state = patcher.forms
-    if patcher.hook_patches or patcher.current_hooks:
-        raise refuse.refusal(["weight hooks (Create Hook LoRA and similar)"])
+    restore_keyframes = hook_conditions.save_keyframes(guider.conds.values())
     headers = progress.describe(args, kwargs)
     reasons = find_reasons(guider) if state.remote is not None else []
     if state.remote is not None and not reasons:
@@ -233,7 +235,12 @@ def sampling(executor, *args, **kwargs):
     if state.deployment is None:
         state.refused = True
         raise refuse.Refusal(reasons, state.obstacle)
-    return local_layers.sample_or_fall_back(guider, lambda: sample_recorded(guider, lambda: executor(*args, **kwargs), list(dict.fromkeys(reasons)), headers))
+
+    def sample():
+        restore_keyframes()  # an abandoned attempt has advanced them
+        return sample_recorded(guider, lambda: executor(*args, **kwargs), list(dict.fromkeys(reasons)), headers)
+
+    return local_layers.sample_or_fall_back(guider, sample)
 
 
 def find_reasons(guider) -> list[str]:
@@ -332,7 +339,8 @@ def build(model, remote: RemoteModel | None, deployment, obstacle: str = "") -> 
     model.device = None  # left to the patcher
     # No memory of ComfyUI's is used, so nothing is to be reserved, moved out or split.
     model.memory_required = lambda *args, **kwargs: 0
-    model.state_dict_for_saving = elsewhere
+    if deployment is None:
+        model.state_dict_for_saving = elsewhere
     patcher = RemotePatcher(
         model,
         load_device=comfy.model_management.get_torch_device(),

@@ -12,7 +12,7 @@ from __future__ import annotations
 import comfy.model_sampling
 from comfy.patcher_extension import WrappersMP
 
-from . import easycache, speed
+from . import culprit, easycache, speed
 from .errors import ClusterError, NeedsLocalModel
 
 WAY_OUT = "remove the node that adds it, or use a local MODEL"
@@ -58,11 +58,16 @@ def cause(e: Exception) -> BaseException | None:
 
 
 def weights_are_remote() -> ClusterError:
-    return NeedsLocalModel(WEIGHTS)
+    return _naming_node(WEIGHTS)
 
 
 def cannot_copy() -> ClusterError:
-    return NeedsLocalModel(COPY)
+    return _naming_node(COPY)
+
+
+def _naming_node(text: str) -> ClusterError:
+    node = culprit.describe()
+    return NeedsLocalModel(f"{text} ({node})" if node else text)
 
 
 def check(found: list[str]):
@@ -138,8 +143,7 @@ def in_conditions(conditions: dict) -> list[str]:
     for c in [c for listed in conditions.values() for c in listed or []]:
         if c.get("control") is not None:
             found.append(f"ControlNet ({type(c['control']).__name__})")
-        if c.get("hooks") is not None:
-            found += [hook(h) for h in getattr(c["hooks"], "hooks", [])] or ["hooks"]
+        found += [hook(h) for h in list_hooks(c) if not is_weight_hook(h)]
         if c.get("gligen") is not None:
             found.append("GLIGEN")
     return found
@@ -158,11 +162,6 @@ def is_weight_hook(h) -> bool:
     return getattr(getattr(h, "hook_type", None), "value", "") == "weight"
 
 
-def weight_hooks(hooks) -> list[str]:
-    """Names the hooks of a HookGroup that write into weights. No form can run them."""
-    return [hook(h) for h in getattr(hooks, "hooks", None) or [] if getattr(h.hook_type, "value", "") == "weight"]
-
-
 def in_patcher(patcher) -> list[str]:
     """Names the changes that a ModelPatcher itself carries."""
     found = [f"the weight wrapper of {n}" for n in patcher.weight_wrapper_patches]
@@ -171,6 +170,8 @@ def in_patcher(patcher) -> list[str]:
     found += [f"the injection {n}" for n, v in patcher.injections.items() if v and n not in patcher.distorch_injected]
     if sum(len(v) for v in patcher.patches.values()) != patcher.distorch_patch_count:
         found.append("weights that were patched without add_patches")
+    if patcher.hook_patches:
+        found += patcher.find_hook_loras().reasons
     return found + patcher.distorch_reasons
 
 

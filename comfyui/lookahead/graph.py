@@ -22,7 +22,8 @@ MODEL_LOADER = "DistorchLoadDiffusionModel"
 INPUT_NODE = "DistorchLookaheadInput"  # replaces a node whose outputs ComfyUI sends to the child
 # Types whose values can be sent between processes, and types of small objects that each process builds itself.
 DATA_TYPES = {"LATENT", "IMAGE", "MASK", "CONDITIONING", "SIGMAS", "AUDIO", "INT", "FLOAT", "STRING", "BOOLEAN"}
-LIGHT_TYPES = {"NOISE", "SAMPLER", "VIDEO", "COMBO", "DISTORCH_WORKLOAD"}
+LIGHT_TYPES = {"NOISE", "SAMPLER", "VIDEO", "COMBO", "DISTORCH_WORKLOAD", "HOOKS", "HOOK_KEYFRAMES", "TIMESTEPS_RANGE"}
+CHECKPOINT_HOOKS = {"CreateHookModelAsLora", "CreateHookModelAsLoraModelOnly"}  # their HOOKS hold a whole local model
 MODEL_TYPES = {"MODEL", "GUIDER"}
 # Nodes whose first output does not depend on their input "clip", which may be None.
 LORA_LOADERS = {"LoraLoader", "LoraLoaderBypass"}
@@ -169,6 +170,8 @@ class _Planner:
 
     def is_local_loader(self, node: str) -> bool:
         """Returns whether a node makes a new object out of plain data alone, or is named as a loader of one."""
+        if self.prompt[node]["class_type"] in CHECKPOINT_HOOKS:
+            return True
         objects = set(self.input_types(node).values()) - DATA_TYPES - LIGHT_TYPES
         made = {kind for kind in self.classes[node].outputs if not _is_wildcard(kind)} - DATA_TYPES - LIGHT_TYPES
         is_loader = not objects or "Load" in self.prompt[node]["class_type"]

@@ -31,17 +31,17 @@ INHERITED = {
         set_model_patch_replace add_weight_wrapper get_injections""",
     # compare and describe MODELs
     "facts": """is_clone clone_has_same_weights get_clone_model_override model_size loaded_size lowvram_patch_counter
-        memory_required model_dtype current_loaded_device get_free_memory model_state_dict loaded_ram_size
+        memory_required model_dtype current_loaded_device get_free_memory loaded_ram_size
         pinned_memory_size match_multigpu_clones""",
     # move and patch weights, of which there are none here
     "weights": """model_patches_to model_patches_models model_patches_call_function load
         partially_load partially_unload partially_unload_ram detach cleanup pin_weight_to_device unpin_weight
         unpin_all_weights calculate_weight eject_model use_ejected pre_run prepare_state
         writable_models""",
-    # are of weight hooks, which are refused when they are registered
-    "hooks": """restore_hook_patches set_hook_mode prepare_hook_patches_current_keyframe _handle_changed_hook_keyframes
-        get_combined_hook_patches apply_hooks patch_hooks patch_cached_hook_weights clear_cached_hook_weights
-        patch_hook_weight_to_device unpatch_hooks clean_hooks""",
+    # register weight hooks, or are reached only through patch_hooks, which is overridden
+    "hooks": """register_all_hook_patches add_hook_patches restore_hook_patches set_hook_mode clean_hooks
+        _handle_changed_hook_keyframes get_combined_hook_patches patch_cached_hook_weights clear_cached_hook_weights
+        patch_hook_weight_to_device""",
 }
 
 
@@ -61,6 +61,6 @@ class Recorded(unittest.TestCase):
 
     def test_every_method_has_an_answer(self):
         given = {n for names in INHERITED.values() for n in names.split()}
-        own = vars(patcher.RemotePatcher)
+        own = {**vars(patcher.ClusterPatcher), **vars(patcher.RemotePatcher)}
         self.assertEqual([m for m in self.record["methods"] if m not in given and m not in own], [])
         self.assertEqual([m for m in given if m in own], [], "they are overridden, so their reason is another")

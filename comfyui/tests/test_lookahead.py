@@ -34,6 +34,9 @@ CLASSES = {
     "ApplyPatch": NodeClass(("MODEL",)),
     "LoraLoader": NodeClass(("MODEL", "CLIP")),
     "CLIPTextEncode": NodeClass(("CONDITIONING",)),
+    "CreateHookLora": NodeClass(("HOOKS",)),
+    "CreateHookModelAsLora": NodeClass(("HOOKS",)),
+    "ConditioningSetProperties": NodeClass(("CONDITIONING",)),
     "KSampler": NodeClass(("LATENT",)),
     "VAEDecode": NodeClass(("IMAGE",)),
     "CreateVideo": NodeClass(("VIDEO",)),
@@ -87,6 +90,11 @@ class Plans(unittest.TestCase):
         )
         self.assertEqual(found.inputs, ("text",))
         self.assertEqual(found.child_prompt["lora"], node("LoraLoader", model=["model", 0], clip=None))
+
+    def test_child_makes_lora_hooks_but_loads_no_checkpoint(self):
+        hooked = node("ConditioningSetProperties", cond_NEW=["text", 0], hooks=["hook", 0])
+        for name, inputs in (("CreateHookLora", ()), ("CreateHookModelAsLora", ("hooked",))):
+            self.assertEqual(plan(hook=node(name), hooked=hooked, sampler=sampler(positive=["hooked", 0])).inputs, inputs)
 
     def test_obstacle_names_the_node(self):
         patch = {"file": node("ModelPatchLoader"), "patch": node("ApplyPatch", model=["model", 0], patch=["file", 0])}

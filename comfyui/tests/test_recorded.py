@@ -7,7 +7,6 @@ import contextlib
 import functools
 import json
 import threading
-import types
 from unittest import mock
 
 import case
@@ -82,7 +81,7 @@ def squash(h, sigma):
     return h.tanh()
 
 
-class Recorded(case.Connected):
+class WithBothForms(case.Connected):
     def setUp(self):
         super().setUp()
         generator = torch.Generator().manual_seed(1)
@@ -118,6 +117,8 @@ class Recorded(case.Connected):
     def weight_names(self, graph):
         return {name for _, name, *_ in json.loads(graph.text)["weights"]}
 
+
+class Recorded(WithBothForms):
     def test_each_sampling_chooses_its_form(self):
         plain = self.sample(self.model, steps=1)
         self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (1, 0))
@@ -222,9 +223,6 @@ class Recorded(case.Connected):
     def test_refusals_name_the_fault(self):
         with self.refused("address of a tensor", r"test_recorded.py, line \d+", "use a local MODEL"):
             self.sample(self.patched(lambda h, sigma: h.data_ptr()))
-        hooks = types.SimpleNamespace(hooks=[types.SimpleNamespace(hook_type=types.SimpleNamespace(value="weight"))])
-        with self.refused("the hook .* .weight"):
-            self.sample(self.model, positive=server.condition(hooks=hooks))
         self.backend.compute = mock.Mock(side_effect=NoRoom("no node has PyTorch"))
         with self.refused("model patch double_block", "no node has PyTorch", "use a local MODEL"):
             self.sample(self.patched())

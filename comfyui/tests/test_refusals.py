@@ -4,7 +4,6 @@
 
 import copy
 import gc
-import types
 import weakref
 
 import torch
@@ -12,20 +11,12 @@ import torch
 import case
 import server
 from comfy import model_sampling
+from comfy.hooks import Hook, HookGroup
 from comfy.patcher_extension import WrappersMP
 
 
 class Control:
     pass
-
-
-class Hooks:
-    def __init__(self, *hooks):
-        self.hooks = list(hooks)
-
-
-class WeightHook:
-    hook_type = types.SimpleNamespace(value="weight")
 
 
 class Change:
@@ -43,7 +34,6 @@ class AtTheNode(case.Connected):
 
     def test_by_name(self):
         for name, call in (
-            ("hook WeightHook .weight", lambda m: m.add_hook_patches(WeightHook(), {})),
             ("cannot merge, save or train", lambda m: m.add_patches({}, 0.5, 0.5)),
             ("cannot merge, save or train", lambda m: m.add_patches({"diffusion_model.img_in.bias": [(torch.ones(1), id)]})),
             ("cannot merge, save or train", lambda m: m.get_key_patches("diffusion_model.")),
@@ -80,14 +70,15 @@ class BeforeSampling(case.Connected):
             m.model_options["transformer_options"][key] = value
 
         self.refuses("ControlNet .Control", lambda m: None, control=Control())
-        self.refuses("hook WeightHook", lambda m: None, hooks=Hooks(WeightHook()))
+        self.refuses("hook Hook .transformer_options", lambda m: None, hooks=HookGroup(Hook({}, kind="transformer_options")))
         self.refuses("GLIGEN", lambda m: None, gligen=("position", object(), []))
         self.refuses("model patch attn2_patch", lambda m: options(m, "patches", {"attn2_patch": [1]}))
         self.refuses("replaced attn1 blocks", lambda m: options(m, "patches_replace", {"attn1": {("input", 1): 1}}))
         self.refuses("attention override", lambda m: options(m, "optimized_attention_override", 1))
         self.refuses("rope positions", lambda m: options(m, "rope_options", {"scale_x": 2.0, "shift_x": 0.0}))
         self.refuses("weight wrapper of w", lambda m: m.weight_wrapper_patches.update(w=[id]))
-        self.refuses("weight hooks", lambda m: m.hook_patches.update(h={}))
+        replacing = HookGroup(Hook({"diffusion_model.img_in.weight": ("set", (torch.ones(2, 2),))}))
+        self.refuses("a LoRA hook with the patch of img_in.weight", lambda m: None, hooks=replacing)
         self.refuses(
             "patched without add_patches", lambda m: m.patches.update(w=[(1, ("diff", (torch.zeros(1),)), 1, None, None)])
         )

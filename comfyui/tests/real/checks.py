@@ -294,9 +294,7 @@ class Refusals(Check):
         self.refuse("PerturbedAttentionGuidance", lambda g, m, c: (g.add("PerturbedAttentionGuidance", model=m, scale=3.0), c), "PerturbedAttentionGuidance")
         self.refuse("SkipLayerGuidanceDiT", lambda g, m, c: (g.add(
             "SkipLayerGuidanceDiT", model=m, double_layers="0", single_layers="1", scale=3.0, start_percent=0.0, end_percent=1.0, rescaling_scale=0.0), c), "SkipLayerGuidanceDiT", "PyTorch")
-        self.refuse("a LoRA hook", lambda g, m, c: (m, g.add(
-            "ConditioningSetProperties", cond_NEW=c, strength=1.0, set_cond_area="default",
-            hooks=g.add("CreateHookLoraModelOnly", lora_name="kohya.safetensors", strength_model=1.0))), "hook")
+        self.refuse("a model merge", lambda g, m, c: (g.add("ModelMergeSimple", model1=m, model2=m, ratio=0.5), c), "a model merge", "PyTorch")
 
     def test_connection(self):
         world, comfy = self.world, self.comfy

@@ -271,15 +271,11 @@ class UNet(Case):
             self.remote.model.diffusion_model.out[2].weight.mul_(2)
             return h
 
-        hooks = comfy.hooks.create_hook_lora(lora("time_embed.0", 128, 32), 1.0, 0.0)
         here = r"patch_cases.py, line \d+.*use a local MODEL"
         for words, action in (
             (f"more than 2 times.*{here}", patched(lambda h, options: h * float(h.mean()))),
             (f"address of a tensor.*{here}", patched(lambda h, options: h.data_ptr())),
             (f"write into the weight out.2.weight.*{here}", patched(write_weight)),
-            ("the hook WeightHook", lambda: self.sample(self.remote, hooks=hooks)),
-            ("cannot merge, save or train", lambda: self.remote.clone().add_patches(self.local.get_key_patches())),
-            ("cannot merge, save or train", lambda: comfy.sd.save_checkpoint("unwritten.safetensors", self.remote)),
         ):
             with self.subTest(words), self.assertRaisesRegex(RuntimeError, words):
                 action()
@@ -349,6 +345,28 @@ class Flux(Case):
             (name, lambda m, weights=weights: patched(m, local if m is self.local else weights), "replaced dit blocks")
             for name, weights in (("ComfyUI's loader", local), ("distorch's loader", remote))
         )
+
+    def test_a_scheduled_lora_has_one_plan_in_both_forms(self):
+        pair = lora("double_blocks.1.img_attn.qkv", 384, 128) | lora("single_blocks.2.linear2", 128, 640)
+        hooks, keyframes = comfy.hooks.create_hook_lora(pair, 0.9, 0.0), comfy.hooks.HookKeyframeGroup()
+        for strength, start in ((0.0, 0.0), (1.0, 0.2), (-0.5, 0.6)):
+            keyframes.add(comfy.hooks.HookKeyframe(strength, start))
+        hooks.set_keyframes_on_hooks(keyframes)
+        for form, patch, tolerance, backend in (
+            ("hand-written", with_lora(pair), 1e-3, self.remote.remote),
+            ("recorded", node("rope", "ScaleROPE", 2.0, 0.0, 1.5, 0.0, 1.0, 0.0), 0, self.remote.forms.deployment),
+        ):
+            plans = set()
+
+            def note_plan(*_, plans=plans, backend=backend):
+                found = nodes.CLUSTER.deployment(backend.target.part)
+                plans.add((found["name"], found["epoch"]))
+
+            latent, line = self.sample_remote(patch(self.remote), hooks=hooks, negative_tokens=7, callback=note_plan)
+            self.assertIn(form, line)
+            expected = self.sample(patch(self.local), hooks=hooks, negative_tokens=7)
+            torch.testing.assert_close(latent, expected, rtol=tolerance, atol=tolerance)
+            self.assertEqual(len(plans), 1)
 
     def test_changed_weights(self):
         rope = node("rope", "ScaleROPE", 2.0, 0.0, 1.5, 0.0, 1.0, 0.0)

@@ -28,6 +28,7 @@ func recordingWorker(t *testing.T, cfg comfyworker.Config) *comfyworker.Worker {
 		"DualCLIPLoader":   json.RawMessage(`{"input": {"required": {"clip_name1": [[]], "clip_name2": [[]], "type": [["flux"]]}}, "output": ["CLIP"]}`),
 		"TomePatchModel":   json.RawMessage(patcher),
 		"ModelMergeSimple": json.RawMessage(patcher),
+		"TrainLoraNode":    json.RawMessage(patcher),
 	}
 	return packed(t, cfg, "flux.safetensors")
 }
@@ -90,13 +91,13 @@ func TestPartLoadersAreReplaced(t *testing.T) {
 func TestRecordingDecidesWhatIsReplaced(t *testing.T) {
 	vae := withNode(t, "10", "VAELoaderMultiGPU", `"vae_name": "vae.safetensors", "device": "cuda:1"`)
 	for records, want := range map[bool][]string{
-		true:  {"DistorchLoadVAE", DefaultLoader, "UNETLoader"},
-		false: {"VAELoader", "UNETLoader", "UNETLoader"},
+		true:  {"DistorchLoadVAE", DefaultLoader, DefaultLoader, "UNETLoader"},
+		false: {"VAELoader", "UNETLoader", "UNETLoader", "UNETLoader"},
 	} {
 		w := recordingWorker(t, comfyworker.Config{})
 		p := recordingPool(t, records, w)
 		var got []string
-		for _, tc := range [][2]string{{"10", vae}, {"4", patched("TomePatchModel")}, {"4", patched("ModelMergeSimple")}} {
+		for _, tc := range [][2]string{{"10", vae}, {"4", patched("TomePatchModel")}, {"4", patched("ModelMergeSimple")}, {"4", patched("TrainLoraNode")}} {
 			if _, _, err := ran(t, p, prompted(t, "p", tc[1])); err != nil {
 				t.Fatal(err)
 			}

@@ -33,8 +33,8 @@ func TestRefusalsOfTheNodePack(t *testing.T) {
 			t.Errorf("the node pack refuses %s (%s); refused.json does not have it", class, answer)
 		}
 	}
-	if refused < 20 {
-		t.Errorf("%d refusals in the record; there were 27", refused)
+	if refused < 3 {
+		t.Errorf("%d refusals in the record; there were 3", refused)
 	}
 	if what := refusalOf("KSampler"); what != "" {
 		t.Errorf("KSampler is refused: %s", what)

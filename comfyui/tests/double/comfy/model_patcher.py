@@ -23,6 +23,7 @@ class ModelPatcher:
             {},
             {},
         )
+        self.forced_hooks = None
         self.current_hooks, self.is_injected, self.force_cast_weights = None, False, False
         if self.model.device is None:
             self.model.device = offload_device
@@ -66,9 +67,6 @@ class ModelPatcher:
                 taken.append(k)
         self.patches_uuid = uuid.uuid4()
         return taken
-
-    def get_key_patches(self, filter_prefix=None):
-        raise AssertionError("a weight of a remote MODEL was read")
 
     def set_model_patch(self, patch, name):
         self.model_options["transformer_options"].setdefault("patches", {}).setdefault(name, []).append(patch)
@@ -123,7 +121,19 @@ class ModelPatcher:
         self.is_injected = False
 
     def register_all_hook_patches(self, hooks, target_dict, model_options=None, registered=None):
+        for hook in hooks.hooks:
+            if hook.hook_type.value == "weight":
+                self.hook_patches[hook.hook_ref] = {key: [(1.0, value, 1.0, None, None)] for key, value in hook.weights.items()}
         return registered
+
+    def prepare_hook_patches_current_keyframe(self, t, hook_group, model_options):
+        for hook in hook_group.hooks:
+            hook.hook_keyframe.prepare_current_keyframe(float(t[0]))
+
+    def apply_hooks(self, hooks):
+        if self.current_hooks != hooks:
+            self.patch_hooks(hooks)
+        return {}
 
     def _load_list(self):
         return list(self.model.parameters())

@@ -85,10 +85,13 @@ def calc_cond_batch(model, conds, x, sigma, options):
     """
     out = [torch.zeros_like(x) for _ in conds]
     todo = [(c, i) for i, listed in enumerate(conds) for c in listed or []]
+    for hooks in filter(None, (c.get("hooks") for c, _ in todo)):
+        model.current_patcher.prepare_hook_patches_current_keyframe(sigma, hooks, options)
     model.current_patcher.prepare_state(sigma, options)
     while todo:
-        first = todo[0][0]["model_conds"]
-        batch = [t for t in todo if fits(t[0]["model_conds"], first)][::-1]
+        first, hooks = todo[0][0]["model_conds"], todo[0][0].get("hooks")
+        model.current_patcher.apply_hooks(hooks=hooks)
+        batch = [t for t in todo if fits(t[0]["model_conds"], first) and t[0].get("hooks") is hooks][::-1]
         todo = [t for t in todo if not any(t is b for b in batch)]
         n = len(batch)
         keyword = {k: join([t[0]["model_conds"][k].cond for t in batch], x.shape[0]) for k in first}
