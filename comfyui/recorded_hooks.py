@@ -232,7 +232,7 @@ def _is_linear(value: Any) -> bool:
     return type(value).__module__ in LINEAR_ADAPTERS
 
 
-def _describe(value: Any) -> Hashable:
+def _describe(value: Any) -> Any:
     """Returns a key that is equal for patches whose merges have the same operations."""
     if isinstance(value, torch.Tensor):
         return type_of(value)
