@@ -40,7 +40,7 @@ func (st *Stage) NewRecordedRun(ctx context.Context, text []byte, kept []int) (*
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", engine.ErrRefused, err)
 		}
-		bound, err := st.cfg.Recorded.Bind(g, kept, st.cfg.Program.Compute)
+		bound, err := st.cfg.Recorded.BindAccepted(g, kept, st.cfg.Program.Compute)
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", engine.ErrRefused, err)
 		}

@@ -33,6 +33,17 @@ type cutGraph struct {
 // Bind cuts a graph for the table. kept lists the inputs that are sent as conditioning, in ascending
 // order. Errors are ErrUnplaced or ErrInvalid.
 func (t *Table) Bind(g *Graph, kept []int, compute tensor.DType) (*Bound, error) {
+	return t.bind(g, kept, compute, false)
+}
+
+// BindAccepted is Bind for a graph that a coordinator has accepted. That coordinator may be of a
+// release that allows less for the temporaries of kernels, so the table's arena counts as enough.
+// The worker still refuses a piece whose values exceed it.
+func (t *Table) BindAccepted(g *Graph, kept []int, compute tensor.DType) (*Bound, error) {
+	return t.bind(g, kept, compute, true)
+}
+
+func (t *Table) bind(g *Graph, kept []int, compute tensor.DType, isAccepted bool) (*Bound, error) {
 	for k, i := range kept {
 		if i < 0 || i >= g.inputs || k > 0 && i <= kept[k-1] {
 			return nil, invalidf("kept input %d is repeated, out of order, or not among its %d inputs", i, g.inputs)
@@ -41,6 +52,12 @@ func (t *Table) Bind(g *Graph, kept []int, compute tensor.DType) (*Bound, error)
 	c, err := t.cutGraph(g, kept)
 	if err != nil {
 		return nil, err
+	}
+	if isAccepted {
+		c.needs.Arena = min(c.needs.Arena, t.Limits.Arena)
+		for _, p := range c.pieces {
+			p.Peak = min(p.Peak, t.Limits.Arena)
+		}
 	}
 	for _, size := range []struct {
 		name       string
@@ -252,4 +269,16 @@ func (b *Bound) OutputRanges() []Range {
 		out[i] = Range{int64(s.offset), int64(b.graph.memory(s.memory))}
 	}
 	return out
+}
+
+// EachOutput calls visit with the range and the dtype of each output, until it returns an error. The
+// ranges are those of OutputRanges for any table.
+func (g *Graph) EachOutput(visit func(Range, tensor.DType) error) error {
+	slots, _ := g.arrange(g.outputs)
+	for _, s := range slots {
+		if err := visit(Range{int64(s.offset), int64(g.memory(s.memory))}, weightDTypes[g.values[s.memory].layout.dtype]); err != nil {
+			return err
+		}
+	}
+	return nil
 }

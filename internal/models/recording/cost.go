@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // work is the estimated work of operations, in FLOPs and moved bytes.
@@ -52,6 +53,19 @@ func (g *Graph) work(n int) work {
 		read += float64(min(l.bytes(), l.end))
 	}
 	return work{moved: read + written}
+}
+
+func (c *call) isConvolution() bool { return strings.HasPrefix(c.Op, "conv") }
+
+// ProductDTypes returns the dtypes of the graph's matrix products, convolutions and attentions.
+func (g *Graph) ProductDTypes() map[tensor.DType]bool {
+	found := map[tensor.DType]bool{}
+	for n := range g.ops {
+		if w := g.work(n); w.linear+w.attention > 0 {
+			found[weightDTypes[g.calls[g.ops[n].call].Results[0].layout.dtype]] = true
+		}
+	}
+	return found
 }
 
 // productWork estimates a matrix product, convolution or attention with at least two tensor arguments.

@@ -143,8 +143,8 @@ func (b *pieceBuilder) build(inputs [][]slot, outputs []slot) (*piece, error) {
 const allocationAlign = 512
 
 // peak returns the most bytes that the operations hold at one time. An input counts from the start
-// if it is written into, because the worker copies it. Each operation gets an allowance of its
-// largest tensor for the temporaries of its kernel.
+// if it is written into, because the worker copies it. Each operation gets an allowance for the
+// temporaries of its kernel.
 func (b *pieceBuilder) peak(ops []int, outputs []slot) (peak tensor.Bytes) {
 	g := b.g
 	first, last := map[int]int{}, map[int]int{}
@@ -179,16 +179,22 @@ func (b *pieceBuilder) peak(ops []int, outputs []slot) (peak tensor.Bytes) {
 	return peak
 }
 
-func (b *pieceBuilder) allowance(n int) (largest tensor.Bytes) {
+// allowance returns the size of an operation's largest tensor. A convolution gets the sum of all its
+// tensors, because cuDNN and oneDNN copy each to another layout. Where a GPU would unfold the input
+// instead, the worker computes strips that fit this sum (convolution.py).
+func (b *pieceBuilder) allowance(n int) (size tensor.Bytes) {
 	o := &b.g.ops[n]
 	if b.g.calls[o.call].isView() {
 		return 0
 	}
 	for _, v := range slices.Concat(o.in, o.out) {
 		root := b.g.values[v].root
-		if _, isWeight := b.weightOf(root); !isWeight {
-			largest = max(largest, min(b.g.values[v].layout.bytes(), b.g.memory(root)))
+		bytes := min(b.g.values[v].layout.bytes(), b.g.memory(root))
+		if b.g.calls[o.call].isConvolution() {
+			size = min(size+bytes, maxMemory)
+		} else if _, isWeight := b.weightOf(root); !isWeight {
+			size = max(size, bytes)
 		}
 	}
-	return largest
+	return size
 }
