@@ -73,6 +73,7 @@ func (a *Agent) describeDevice(u *localDevice) *pb.Device {
 		Overlaps: !u.info.Unified && u.info.Kind != "mps", // where one thread does all
 		Threads:  uint32(u.info.Threads), Isa: u.info.ISA,
 		MemberClasses: memberClasses(u.info), RecordingVersion: uint32(u.info.RecordingVersion),
+		RecordedClassSuffix: u.info.RecordedClassSuffix, EmulatedDtypes: u.info.EmulatedDTypes,
 	}
 	u.mu.Lock()
 	d.MemoryTotalBytes, d.MemoryAllocatableBytes, d.ReserveBytes = uint64(u.total), uint64(u.total-u.reserve), uint64(u.reserve)

@@ -53,6 +53,11 @@ type Device struct {
 	AnyRows bool
 	// RecordingVersion is the newest format of recorded graphs that the device runs, or 0 for none.
 	RecordingVersion int
+	// RecordedClassSuffix is added to its numerics classes for recorded graphs, if it replaces some of
+	// PyTorch's kernels.
+	RecordedClassSuffix string
+	// EmulatedDTypes has "bf16" and "f16" if the hardware multiplies them slowly or wrongly.
+	EmulatedDTypes []string
 
 	Simulated bool                      // made of host memory and rates from the configuration
 	DTypes    []tensor.DType            // compute dtypes

@@ -233,7 +233,11 @@ func (w *reconciler) commonProductKernels(in *inputs) kernels.Set {
 
 // class returns the numerics class of a device with its kernels for the deployment.
 func (in *inputs) class(d *Device) string {
-	return d.class(in.dtype) + d.Trials[in.dtype].ClassSuffix(in.kernelsOf(d))
+	class := d.class(in.dtype) + d.Trials[in.dtype].ClassSuffix(in.kernelsOf(d))
+	if in.spec.Recorded != nil {
+		class += d.RecordedSuffix
+	}
+	return class
 }
 
 // describeGPUClasses returns "NODE/DEVICE has CLASS" for the first GPU of each numerics class.

@@ -295,3 +295,17 @@ func TestRefusedGraphExcludesNoNode(t *testing.T) {
 		t.Errorf("an idle refused entry is %s: %+v", c.locations(), p)
 	}
 }
+
+func TestReplacedKernelsHaveTheirOwnClass(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	c.torchNode("a", 4e9, 9e9)
+	c.torchNode("b", 4e9, 9e9).Devices[1].RecordedSuffix = "/strips"
+	p := Propose(c.snapshot, recordedSpec(t))
+	got := show([]Effect{{Plan: &p.Plan}}) + strings.Join(p.Plan.Notes, "\n")
+	for _, want := range []string{"torch/2/x/bf16/recorded", "torch/2/x/bf16/strips/recorded", "(2 classes"} {
+		if !strings.Contains(got, want) {
+			t.Errorf("%v, and no %q in:\n%s", p.Err, want, got)
+		}
+	}
+}

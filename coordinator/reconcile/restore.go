@@ -126,6 +126,9 @@ func (w *reconciler) isSupported(spec *Spec, p *Plan) bool {
 		s := &p.Stages[i]
 		n := w.node[s.Node]
 		class := n.device(s.Device).classWith(s.Kernels, p.DType)
+		if class != "" && p.Recorded != nil {
+			class += n.device(s.Device).RecordedSuffix
+		}
 		if class == "" || len(s.Members) == 0 && !strings.HasPrefix(s.Class, class) || len(s.Ranks) > 0 && w.rankSupport(n) == placement.RanksNone {
 			return false
 		}

@@ -100,6 +100,7 @@ type Device struct {
 	Trials map[string]kernels.Trials // of fused kernels, by compute dtype
 
 	RecordingVersion uint32 // newest version of recorded graphs that it computes; 0: none
+	RecordedSuffix   string // added to its numerics classes for recorded graphs
 }
 
 // Unlike records a model for which a device is not batch-invariant: its results change when it computes only

@@ -44,6 +44,8 @@ type deviceView struct {
 	Free   uint64   `json:"free"`           // of these, what no plan counts on
 	Class  []string `json:"class"`          // numerics classes
 	Lost   string   `json:"lost,omitempty"` // why it is not used any more
+
+	EmulatedDTypes []string `json:"emulated_dtypes,omitempty"` // that it multiplies slowly or wrongly
 }
 
 func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
@@ -63,7 +65,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
 			most := d.MemoryAllocatableBytes
 			v.Devices = append(v.Devices, deviceView{
 				Name: d.Name, UUID: d.Uuid, Kind: cmp.Or(d.Kind, "cpu"), Model: d.Model, Memory: most,
-				Free: most - min(most, taken[d.Name]), Class: append([]string{}, d.NumericsClasses...),
+				Free: most - min(most, taken[d.Name]), Class: append([]string{}, d.NumericsClasses...), EmulatedDTypes: d.EmulatedDtypes,
 			})
 		}
 		for _, d := range n.Record.Lost {

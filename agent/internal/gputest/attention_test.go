@@ -31,6 +31,9 @@ func TestGeForceOnPyTorch(t *testing.T) {
 	t.Run("classes", func(t *testing.T) {
 		checkClasses(t, ampere, "/f32/efficient", "/bf16/cudnn", "/f16/cudnn")
 		checkClasses(t, turing, "/f32/efficient", "/bf16/efficient/via-f16", "/f16/efficient")
+		if d := turing.Device(); len(d.EmulatedDTypes) != 1 || d.EmulatedDTypes[0] != "bf16" || !strings.HasPrefix(d.RecordedClassSuffix, "/strips") {
+			t.Errorf("Turing emulates %q, and has the suffix %q", d.EmulatedDTypes, d.RecordedClassSuffix)
+		}
 	})
 	t.Run("bf16 on Turing", func(t *testing.T) {
 		checkClose(t, runDemo(t, turing, 64, tensor.BF16, "").output, runDemo(t, host, 64, tensor.BF16, "").output, tensor.F32, 3e-2)

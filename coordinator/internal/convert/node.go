@@ -41,6 +41,7 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 			HostToDevice: d.GetHostToDeviceBytesPerSecond(), DeviceToHost: d.GetDeviceToHostBytesPerSecond(), PageableToDevice: d.GetPageableToDeviceBytesPerSecond(),
 		}
 		device.Members, device.Trials, device.RecordingVersion = d.GetMemberClasses(), trialsFromProto(d.GetKernels()), d.GetRecordingVersion()
+		device.RecordedSuffix = d.GetRecordedClassSuffix()
 		for _, u := range d.GetUnlikeRows() {
 			device.Unlike = append(device.Unlike, reconcile.Unlike{Model: u.GetModel(), Class: u.GetNumericsClass(), Reason: clusterstate.Truncate(u.GetReason(), clusterstate.MaxMessage), Exchange: u.GetExchange(), Untried: u.GetUntried()})
 		}

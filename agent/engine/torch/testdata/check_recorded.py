@@ -27,8 +27,10 @@ sys.path.insert(0, str(WORKER))
 sys.modules["operations_source"] = types.ModuleType("operations_source")
 vars(sys.modules["operations_source"])["TEXT"] = (WORKER / "operations.txt").read_text()
 attention, calls, heap, pieces, recorded = map(importlib.import_module, ("attention", "calls", "heap", "pieces", "recorded"))
+gpu_rules = importlib.import_module("gpu_rules")
 aten = torch.ops.aten
 CPU = types.SimpleNamespace(id="cpu", torch=torch.device("cpu"), product_dtype=lambda d: d, attention=lambda *_: "flash")
+CPU.rules = gpu_rules.Rules()
 SLOT_BYTES = 1 << 14  # of each input and output
 
 
@@ -87,7 +89,7 @@ class Case(TorchDispatchMode):
         """Computes the piece between guard bytes, and fails if it changes anything but its output."""
         text = json.dumps(piece or self.piece)
         segment = {"compute": "F32", "kernels": "", "roles": [""], "codes": [0], "arena": arena}
-        segment.update(weights=[self.weight.shape], dtypes=["F32" if self.weight.dtype == torch.float32 else "BF16"])
+        segment.update(weights=[self.weight.shape], dtypes=[{torch.float32: "F32", torch.float16: "F16"}.get(self.weight.dtype, "BF16")])
         segment["recorded"] = {"piece": text, "prepare": [], "inputs": [self.inputs.numel()], "output": SLOT_BYTES}
         program = recorded.Program(segment, device)
         whole = torch.full((4 * SLOT_BYTES + self.inputs.numel(),), 0xFF, dtype=torch.uint8)
@@ -325,6 +327,113 @@ class Test(unittest.TestCase):
             case.run()
         self.assertEqual([seen[name] for name in ("scatter_add.default", "index_put_.default", "add.Tensor")], [True, True, False])
         self.assertFalse(torch._C._get_deterministic_fill_uninitialized_memory())
+
+
+class Kernels(TorchDispatchMode):
+    """Runs a case on the CPU with the rules of a GPU. seen has the arguments and results of operations by name."""
+
+    def __init__(self, case: Case, rules: Any) -> None:
+        super().__init__()
+        self.seen: dict[str, list[tuple[Any, Any]]] = {}
+        device = types.SimpleNamespace(**{**vars(CPU), "id": str(rules), "rules": rules})
+        case.run(device=device)  # The first run also checks the calls.
+        with self:
+            self.output = case.run(device=device)
+
+    def __torch_dispatch__(self, op: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        out = op(*args, **(kwargs or {}))
+        self.seen.setdefault(op.overloadpacket.__name__, []).append((args, out))
+        return out
+
+
+def nvidia(name: str, major: int, pytorch: tuple[int, int] = (2, 11), cudnn: int | None = 91900) -> Any:
+    return gpu_rules.for_nvidia(types.SimpleNamespace(name=name, major=major), pytorch, cudnn)
+
+
+def amd(architecture: str) -> Any:
+    return gpu_rules.for_amd(types.SimpleNamespace(gcnArchName=architecture))
+
+
+def integers(*shape: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+    """Returns numbers whose sums are exact in any order."""
+    return torch.randint(-2, 3, shape, generator=torch.Generator().manual_seed(1)).to(dtype)
+
+
+class GPURules(unittest.TestCase):
+    def test_descriptions(self) -> None:
+        for rules, emulated, suffix in (
+            (nvidia("RTX 4090", 8), [], ""),
+            (nvidia("RTX 4090", 8, (2, 8), 91002), [], ""),
+            (nvidia("RTX 4090", 8, (2, 10), 91002), [], "/direct-conv3d"),
+            (nvidia("RTX 4090", 8, (2, 9), 90800), [], "/strips"),
+            (nvidia("RTX 4090", 8, cudnn=None), [], "/strips"),
+            (nvidia("RTX 2060", 7), ["bf16"], "/strips"),
+            (nvidia("GTX 1660 SUPER", 7), ["bf16", "f16"], "/strips"),
+            (amd("gfx1030"), ["bf16"], "/strips"),
+            (amd("gfx906:sramecc+"), ["bf16"], "/strips"),
+            (amd("gfx90a"), [], "/strips"),
+            (amd("gfx1100"), [], "/strips"),
+        ):
+            self.assertEqual(rules.describe(), {"emulated": emulated, "recorded_suffix": suffix})
+
+    def test_convolutions_in_parts_equal_whole_ones(self) -> None:
+        for function, weight, x in (
+            (lambda w, x, b: F.conv1d(x, w, b, padding=40), (4, 4, 7), (2, 4, 30)),
+            (lambda w, x, b: F.conv2d(x, w, b, padding=1), (4, 4, 3, 3), (4, 17, 9)),
+            (lambda w, x, b: F.conv2d(x.transpose(2, 3), w, None, (1, 2), (3, 1), (1, 2), 2), (4, 2, 5, 3), (2, 4, 23, 9)),
+            (lambda w, x, b: F.conv2d(x, w, b, padding="same"), (4, 4, 4, 2), (1, 4, 11, 9)),
+            (lambda w, x, b: F.conv3d(x, w, b, padding="valid"), (4, 3, 3, 3, 3), (1, 3, 5, 8, 13)),
+            (lambda w, x, b: F.conv_transpose1d(x, w, None, 2), (3, 4, 16), (2, 3, 40)),
+            (lambda w, x, b: F.conv_transpose2d(x, w, b, 2, 1, 1, 2), (4, 2, 5, 5), (1, 4, 9, 7)),
+            (lambda w, x, b: torch.convolution(x, w, b, [1], [1], [1], True, [0], 1), (2, 4, 3, 3, 3), (1, 2, 3, 5, 4)),
+        ):
+            for rules, dtype in ((amd("gfx1100"), torch.float32), (nvidia("RTX 2060", 7), torch.bfloat16)):
+                with self.subTest(weight=weight, dtype=dtype):
+                    case = Case(function, *(integers(*shape, dtype=dtype) for shape in (weight, x, (4,))))
+                    ran = Kernels(case, rules)
+                    self.assertTrue(torch.equal(ran.output, case.want))
+                    self.assertGreater(len(ran.seen["_convolution"]), 1)
+                    for args, out in ran.seen["_convolution"]:
+                        self.assertEqual((out.dtype, args[11]), (torch.float32, rules.uses_library))
+
+    def test_strips_fit_the_plans_allowance(self) -> None:
+        for rules in (amd("gfx1100"), nvidia("RTX 2060", 7), nvidia("RTX 4090", 8, (2, 9), 90800)):
+            w, x = integers(2, 2, 3, 3, 3, dtype=torch.bfloat16), integers(1, 2, 3, 150, 8, dtype=torch.bfloat16)
+            case = Case(lambda w, x: F.conv3d(x, w, padding=1), w, x)
+            for (window, *_), out in Kernels(case, rules).seen["_convolution"]:
+                unfolded = w[0].numel() * out[0, 0].nbytes
+                self.assertLessEqual(window.nbytes + unfolded + out.nbytes, x.nbytes + case.want.nbytes)
+
+    def test_only_half_conv3d_calls_cudnn_directly(self) -> None:
+        def cudnn(x: Any, w: Any, padding: Any, stride: Any, dilation: Any, groups: int, *_: bool) -> torch.Tensor:
+            return F.conv3d(x, w, None, stride, padding, dilation, groups)
+
+        with torch.library._scoped_library("aten", "IMPL") as library:
+            library.impl("cudnn_convolution", cudnn, "CPU")
+            for dtype, kernel in ((torch.bfloat16, "cudnn_convolution"), (torch.float32, "conv3d")):
+                operands = (integers(*shape, dtype=dtype) for shape in ((4, 2, 3, 3, 3), (1, 2, 5, 6, 7), (4,)))
+                case = Case(lambda w, x, b: F.conv3d(x, w, b, (1, 2, 2), (0, 1, 1)), *operands)
+                ran = Kernels(case, nvidia("RTX 4090", 8, (2, 10), 91002))
+                self.assertTrue(torch.equal(ran.output, case.want))
+                self.assertIn(kernel, ran.seen)
+
+    def test_a_gtx_16_multiplies_float16_in_float32(self) -> None:
+        def model(w: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+            y = F.linear(F.conv2d(x, w.view(8, 8, 1, 1)), w)
+            return F.scaled_dot_product_attention(x, x, y)
+
+        case = Case(model, integers(8, 8, dtype=torch.float16) / 8, integers(1, 8, 4, 8, dtype=torch.float16))
+        ran = Kernels(case, nvidia("GTX 1660", 7))
+        torch.testing.assert_close(ran.output, case.want, atol=2e-3, rtol=2e-3)
+        for name in ("_convolution", "mm", "scaled_dot_product_attention"):
+            self.assertEqual({out.dtype for _, out in ran.seen[name]}, {torch.float32})
+
+    def test_amd_computes_wide_heads_without_a_fused_kernel(self) -> None:
+        for size in (256, 512):
+            case = Case(lambda w, x: F.scaled_dot_product_attention(x, x, x), integers(1), integers(1, 1, 6, size) / 4)
+            ran = Kernels(case, amd("gfx1100"))
+            torch.testing.assert_close(ran.output, case.want)
+            self.assertEqual("scaled_dot_product_attention" in ran.seen, size == 256)
 
 
 class Heap(unittest.TestCase):

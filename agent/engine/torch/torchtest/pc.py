@@ -42,6 +42,7 @@ class Model:
 
 
 MODELS = {
+    "gtx1660": Model("NVIDIA GeForce GTX 1660", "sm_75", 6144),
     "rtx2080ti": Model("NVIDIA GeForce RTX 2080 Ti", "sm_75", 11264),
     "rtx3060": Model("NVIDIA GeForce RTX 3060", "sm_86", 12288),
     "rtx3090": Model("NVIDIA GeForce RTX 3090", "sm_86", 24576),

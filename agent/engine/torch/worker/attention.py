@@ -126,6 +126,11 @@ def plan_parts(shape: Sequence[int], keys: int, dtype: torch.dtype, is_math: boo
     return Parts(heads, rows, heads * head_bytes + 8 * 512)  # The allocator rounds each tensor up to 512 bytes.
 
 
+def attend_unfused(*tensors: Any, scale: float) -> torch.Tensor:
+    """Calls the math back end. PyTorch's switches for back ends would apply to all threads."""
+    return torch.ops.aten._scaled_dot_product_attention_math.default(*tensors, scale=scale)[0]
+
+
 def attend_in_parts(
     q: torch.Tensor,
     k: torch.Tensor,
@@ -136,11 +141,13 @@ def attend_in_parts(
     heads: int,
     rows: int,
     dtype: torch.dtype,
+    force_math: bool = False,
 ) -> None:
     """Computes attention in dtype, for a number of heads and query rows at a time.
 
     Tensors are [batch, heads, rows, head size]. The mask is [batch, rows, keys], [batch, heads, rows, keys] or None.
     """
+    attend = attend_unfused if force_math else torch.nn.functional.scaled_dot_product_attention
     if mask is not None:
         mask = mask.to(dtype, copy=True).clamp_(min=torch.finfo(dtype).min)
         mask = (mask.unsqueeze(1) if mask.dim() == 3 else mask).expand(-1, -1, q.shape[2], k.shape[2])
@@ -152,7 +159,7 @@ def attend_in_parts(
             values, factor = emulation.normalise(values, (2, 3), dtype)
         for row in range(0, q.shape[2], rows):
             span = slice(row, row + rows)
-            part = torch.nn.functional.scaled_dot_product_attention(
+            part = attend(
                 q[:, group, span].to(dtype), keys, values, None if masks is None else masks[:, :, span], scale=scale
             )
             if factor is None:

@@ -265,7 +265,7 @@ class Program(program.Block):
 
     def part_bytes(self) -> int:
         """Returns the temporaries of the kernels that work in parts on this device."""
-        if self.codes.keys() - self.layouts.keys() or self.device.product_dtype(self.compute) != self.compute:
+        if self.codes.keys() - self.layouts.keys() or recorded_kernels.product_dtype(self.device, self.compute) != self.compute:
             return 3 * emulation.PART_BYTES
         return attention.PART_BYTES if self.device.attention(self.compute) == "math" else 0
 

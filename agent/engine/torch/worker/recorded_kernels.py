@@ -10,6 +10,7 @@ from typing import Any, Optional
 
 import attention
 import calls
+import convolution
 import emulation
 import int8
 import torch
@@ -36,10 +37,17 @@ def choose(call: Call, block: Any, weight: int | None) -> Kernel:
         kernel = choose_linear(call, block, weight)
     elif call.name == "scaled_dot_product_attention.default":
         kernel = choose_attention(call, block.device, block.kernels.get("attention"))
+    elif call.name.startswith(convolution.OPERATIONS):
+        kernel = convolution.choose(call, block.device.rules)
     elif call.name.partition(".")[0] in UNINITIALISED:  # Old contents could be those of another client's forward.
         layout, device = call.results[0].layout, block.device.torch
         return lambda *_: zeros(layout, device)
     return kernel or bind_arguments(call, block.device.torch)
+
+
+def product_dtype(device: Any, dtype: torch.dtype) -> torch.dtype:
+    """Returns the dtype in which recorded linear layers and attention multiply operands of a dtype."""
+    return torch.float32 if dtype == torch.float16 and dtype in device.rules.emulated else device.product_dtype(dtype)
 
 
 def zeros(layout: calls.Layout, device: torch.device) -> Tensor:
@@ -98,7 +106,7 @@ def find_product(block: Any, weight: int | None, features: int, dtype: torch.dty
             return out
 
         return multiply_int8
-    via = block.device.product_dtype(dtype)
+    via = product_dtype(block.device, dtype)
     if via != dtype:
         return lambda x, w, bias: emulation.linear(x, w, bias, x.new_empty(len(x), features), via)
     return None
@@ -118,10 +126,11 @@ def choose_attention(call: Call, device: Any, int8_kernel: Any) -> Kernel | None
     if int8_kernel and has_equal_heads and q.dtype != torch.float64 and int8_kernel.supports(size, is_masked or is_causal):
         numbers = [named[name].number for name in ("query", "key", "value")]
         return lambda *tensors: int8_kernel.attend(*(tensors[i] for i in numbers), scale=scale)
-    via, backend = device.product_dtype(q.dtype), device.attention(q.dtype, size, is_masked)
+    via, is_too_wide = product_dtype(device, q.dtype), size > (device.rules.max_fused_head_size or size)
+    backend = "math" if is_too_wide else device.attention(via, size, is_masked)
     is_fused = backend != "math" and (has_equal_heads or is_regular and named.get("enable_gqa") and backend == "flash")
     score_bytes = attention.SCORE_BYTES * math.prod(result.shape[:-1]) * k.shape[-2]
-    if via == q.dtype and (is_fused or score_bytes <= attention.PART_BYTES):
+    if via == q.dtype and not is_too_wide and (is_fused or score_bytes <= attention.PART_BYTES):
         return None
     shape = (1, 1, *result.shape)
     parts = attention.plan_parts((math.prod(shape[:-3]), shape[-2], shape[-3], size), k.shape[-2], via, not is_fused)
@@ -130,12 +139,14 @@ def choose_attention(call: Call, device: Any, int8_kernel: Any) -> Kernel | None
         given = [calls.fill(named.get(name), tensors, device.torch) for name in ("query", "key", "value", "attn_mask")]
         if is_causal:
             given[3] = torch.ones(q.shape[-2], k.shape[-2], dtype=torch.bool, device=device.torch).tril_()
-        return attend_in_parts(*given, shape=shape, scale=scale, parts=parts, via=via).view(result.shape)
+        return attend_in_parts(*given, shape=shape, scale=scale, parts=parts, via=via, force_math=is_too_wide).view(result.shape)
 
     return run
 
 
-def attend_in_parts(*tensors: Any, shape: tuple[int, ...], scale: float, parts: attention.Parts, via: torch.dtype) -> Tensor:
+def attend_in_parts(
+    *tensors: Any, shape: tuple[int, ...], scale: float, parts: attention.Parts, via: torch.dtype, force_math: bool
+) -> Tensor:
     """Brings queries, keys, values and a mask to four dimensions, and computes attention with bounded temporaries."""
     batch, heads = shape[:-3], shape[-3]
 
@@ -152,5 +163,5 @@ def attend_in_parts(*tensors: Any, shape: tuple[int, ...], scale: float, parts: 
     if mask is not None and mask.dtype == torch.bool:
         mask = torch.zeros_like(mask, dtype=via).masked_fill_(~mask, -math.inf)
     out = q.new_empty(len(q), *shape[-3:])
-    attention.attend_in_parts(q, k, v, mask, out, scale, parts.heads, parts.rows, via)
+    attention.attend_in_parts(q, k, v, mask, out, scale, parts.heads, parts.rows, via, force_math)
     return out
