@@ -43,6 +43,7 @@ func (p *Prober) Probes() map[string]Probe {
 	return map[string]Probe{
 		CheckTorch:    p.findGPUs,
 		CheckGolden:   p.onGPU(runGoldenCases),
+		CheckRecorded: p.onGPU(runRecordedModels),
 		CheckBlock:    p.onGPU(p.timeFluxBlock),
 		CheckTransfer: p.onAllGPUs(checkTransfers),
 		CheckPinning:  p.onAllGPUs(p.checkPinning),

@@ -74,6 +74,19 @@ func TestJudgeGolden(t *testing.T) {
 	}
 }
 
+func TestJudgeRecorded(t *testing.T) {
+	good, nan := []float32{1, -2.001}, []float32{float32(math.NaN()), -2}
+	for want, passes := range map[string][2][]float32{
+		"ok a VAE ran twice with bit-identical output; it differs from the CPU's by 5.0e-04 in f16": {good, good},
+		"broken a VAE in f16 differs from the CPU's output by 0.5":                                  {{0, -2}, good},
+		"broken a VAE in f16 differs from the CPU's output by NaN":                                  {nan, nan},
+		"broken a VAE in f16 gave two different results":                                            {good, {1, -2}},
+	} {
+		f, _ := judgeRecorded("a VAE", []float32{1, -2}, []recordedRun{{tensor.F16, passes}})
+		requireLines(t, fmt.Sprintf("%s %s", f.Severity, f.Text), want)
+	}
+}
+
 // fullEngine is an engine whose sessions have no memory, and report that in unusual words.
 type fullEngine struct{ engine.Engine }
 
@@ -226,6 +239,7 @@ func TestProbesOnPyTorch(t *testing.T) {
 	run(CheckTorch, "ok torch cuda:0: NVIDIA GeForce RTX 3060")
 	r.machine.GPUs[0].SharedWith = "" // it has found the worker of the first call
 	run(CheckGolden, "ok golden cuda:0: 5 cases ran twice", " in f32, ", " in bf16")
+	run(CheckRecorded, "ok recorded cuda:0: a convolutional model ran twice", "ok recorded cuda:0: a VAE decoder ran twice", " in f16")
 	run(CheckTransfer, "checksums match")
 	run(CheckPinning, "warning pinning cuda:0: the driver refused to pin more than ")
 	run(CheckLending, "ok lending cuda:0: the demo model lent ")

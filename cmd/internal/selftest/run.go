@@ -54,6 +54,7 @@ func laterSteps(n int) (steps []step) {
 	}
 	once(CheckService)
 	eachGPU(CheckGolden, hangTime)
+	eachGPU(CheckRecorded, hangTime)
 	eachGPU(CheckBlock, hangTime)
 	if n > 0 {
 		once(CheckTransfer)
@@ -100,7 +101,7 @@ func Run(ctx context.Context, o Options) (Report, error) {
 	defer r.stopChild()
 	err := r.runSteps(ctx, firstSteps())
 	if err == nil && len(r.report.Machine.GPUs) == 0 {
-		r.add(step{probe: "gpu", gpu: wholeMachine}, Skipped, "no GPU can be tested, so the checks golden, block, transfer, pinning, lending, recovery and kernel did not run", "")
+		r.add(step{probe: "gpu", gpu: wholeMachine}, Skipped, "no GPU can be tested, so the checks golden, recorded, block, transfer, pinning, lending, recovery and kernel did not run", "")
 	}
 	if err == nil {
 		err = r.runSteps(ctx, laterSteps(len(r.report.Machine.GPUs)))

@@ -34,6 +34,7 @@ const (
 	CheckTorch    = "torch"
 	CheckService  = "service"
 	CheckGolden   = "golden"
+	CheckRecorded = "recorded"
 	CheckBlock    = "block"
 	CheckTransfer = "transfer"
 	CheckPinning  = "pinning"
