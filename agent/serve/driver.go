@@ -297,8 +297,8 @@ func (d *driver) command(c *pb.StageCommand) {
 	}
 }
 
-// commandCause returns the cause of a failed command. It is never nil, so that the endpoint does
-// not read the error's text.
+// commandCause returns the cause of a failed command or forward. It is never nil, so that the endpoint
+// does not read the error's text.
 func commandCause(err error) *pb.ErrorCause {
 	if errors.Is(err, engine.ErrNoMemory) {
 		return &pb.ErrorCause{Code: pb.ErrorCause_OUT_OF_MEMORY}
@@ -433,7 +433,7 @@ func (d *driver) fault(j *job, kind pb.StageFault_Kind, culprit string, err erro
 		culprit = d.hosted.server.cfg.Hello.Node
 	}
 	d.hosted.server.log.Warn("forward failed", "deployment", d.hosted.plan.Deployment, "stage", d.hosted.key.stage, "step", j.Step, "error", err)
-	f := &pb.StageFault{Forward: forwardID(j), Kind: kind, Message: err.Error(), Culprit: culprit}
+	f := &pb.StageFault{Forward: forwardID(j), Kind: kind, Message: err.Error(), Culprit: culprit, Cause: commandCause(err)}
 	if w, ok := errors.AsType[interface {
 		error
 		Witness() string

@@ -13,6 +13,7 @@ import (
 
 // localCause returns the cause of an error of this process. It is never nil.
 func localCause(err error) *pb.ErrorCause {
+	fault, isFault := errors.AsType[*Fault](err)
 	switch notReady, isNotReady := errors.AsType[*NotReadyError](err); {
 	case errors.Is(err, errStopped):
 		return &pb.ErrorCause{Code: pb.ErrorCause_STOPPING}
@@ -22,6 +23,8 @@ func localCause(err error) *pb.ErrorCause {
 		return &pb.ErrorCause{Code: pb.ErrorCause_DRIVER_GONE}
 	case isNotReady:
 		return &pb.ErrorCause{Code: pb.ErrorCause_NOT_READY, Detail: notReady.Why}
+	case isFault && fault.cause.GetCode() == pb.ErrorCause_OUT_OF_MEMORY:
+		return fault.cause
 	}
 	return &pb.ErrorCause{}
 }
@@ -48,6 +51,20 @@ func agentCause(err error) *pb.ErrorCause {
 		return cause
 	}
 	return releasedAgentCause(err)
+}
+
+// faultCause returns the cause of a forward's failure at a stage, or nil.
+func faultCause(f *pb.StageFault) *pb.ErrorCause {
+	if f.Cause != nil {
+		return f.Cause
+	}
+	return releasedReplyCause(f.Message)
+}
+
+// IsOutOfMemory reports whether an error, local or received over gRPC, means that a stage ran out of
+// memory.
+func IsOutOfMemory(err error) bool {
+	return causeOf(err).GetCode() == pb.ErrorCause_OUT_OF_MEMORY
 }
 
 // NotReadyReason returns why a deployment is not running, if an error, local or received over gRPC,

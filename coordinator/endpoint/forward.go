@@ -119,8 +119,10 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (result *Answer, _ error) 
 	if err == nil {
 		err = s.checkWeights(f, answer)
 	}
-	if err == nil && f.Recording == nil { // the output of a recorded graph is not float32
+	if err == nil && f.Recording == nil {
 		err = checkOverflow(answer)
+	} else if err == nil {
+		err = checkRecordedOverflow(answer, f.Recording.Graph)
 	}
 	done := event.ForwardDone{Deployment: f.Deployment, Run: f.Run, Step: f.Step, Branch: f.Branch, Outcome: outcomeOf(err), Seconds: time.Since(began).Seconds()}
 	if err != nil {

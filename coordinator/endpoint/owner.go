@@ -504,7 +504,8 @@ func (o *owner) handleFault(s *session, e *pb.StageFault) {
 	at := slices.IndexFunc(p.stages, func(st *pb.Stage) bool { return st.Node == e.Culprit })
 	why := errors.New("deployment " + o.name + ": " + e.Message)
 	if at >= 0 {
-		why = p.newFault(at, e.Kind, e.Message)
+		fault := p.newFault(at, e.Kind, e.Message)
+		fault.cause, why = faultCause(e), fault
 	}
 	if e.Kind == pb.StageFault_REFUSED {
 		o.failRefused(f, why)

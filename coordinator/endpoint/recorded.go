@@ -21,8 +21,9 @@ import (
 type RecordedGraph struct {
 	Graph *recording.Graph
 
-	text   []byte // JSON
-	digest string // of text
+	text     []byte                // JSON
+	digest   string                // of text
+	products map[tensor.DType]bool // caches Graph.ProductDTypes
 
 	mu       sync.Mutex
 	bindings map[string]*binding // by table, dtype and kept inputs
@@ -45,7 +46,7 @@ func ParseGraph(text []byte) (*RecordedGraph, error) {
 		return nil, &InputError{err}
 	}
 	sum := sha256.Sum256(text)
-	return &RecordedGraph{Graph: g, text: text, digest: hex.EncodeToString(sum[:]), bindings: map[string]*binding{}}, nil
+	return &RecordedGraph{Graph: g, text: text, digest: hex.EncodeToString(sum[:]), products: g.ProductDTypes(), bindings: map[string]*binding{}}, nil
 }
 
 // Recording selects the computation of a forward on a recorded deployment, as dimensions do on a

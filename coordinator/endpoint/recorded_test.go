@@ -248,3 +248,27 @@ func testRelayedRecording(t *testing.T) {
 		t.Errorf("a run without a graph: %v", err)
 	}
 }
+
+func TestOutOfMemoryKeepsItsCause(t *testing.T) {
+	for name, c := range map[string]struct {
+		text  string
+		cause *pb.ErrorCause
+		want  bool
+	}{
+		"by its code":      {"other words", &pb.ErrorCause{Code: pb.ErrorCause_OUT_OF_MEMORY}, true},
+		"another code":     {releasedNoMemory, &pb.ErrorCause{}, false},
+		"a released agent": {releasedNoMemory, nil, true},
+	} {
+		runVirtual(t, name, func(t *testing.T) {
+			s, w := newRecordedStages(t)
+			w.onWrite = func(int) error {
+				return fault{&pb.StageFault{Kind: pb.StageFault_ENGINE, Culprit: "n-a", Message: c.text, Cause: c.cause}}
+			}
+			_, err := s.Ask(t.Context(), w.recordedForward(s, chain, 0, 0))
+			relayed := (&statusError{Code(err), err}).GRPCStatus().Err()
+			if IsOutOfMemory(err) != c.want || IsOutOfMemory(relayed) != c.want {
+				t.Errorf("%v: out of memory is not %v", err, c.want)
+			}
+		})
+	}
+}

@@ -51,6 +51,8 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 				lacked++
 			case gone && !resent: // the conditioning is sent again
 				resent = true
+			case f.recorded != nil && endpoint.IsOutOfMemory(err): // the client can send a smaller graph
+				return nil, fail(CodeOutOfMemory, "%s", asError(err).Message)
 			default:
 				return answer, withWorkload(err, ask.Dims)
 			}

@@ -352,7 +352,7 @@ export type Digest = string;
 
 export type ErrorBody = {
   error: {
-    code: "bad_request" | "unauthenticated" | "forbidden" | "not_found" | "timeout" | "conflict" | "missing_blobs" | "unplaced" | "too_large" | "canceled" | "busy" | "unavailable" | "deadline" | "internal";
+    code: "bad_request" | "unauthenticated" | "forbidden" | "not_found" | "timeout" | "conflict" | "missing_blobs" | "unplaced" | "out_of_memory" | "too_large" | "quota_exceeded" | "no_space" | "canceled" | "busy" | "unavailable" | "deadline" | "internal";
     details?: { [key: string]: unknown };
     message: string;
   };
@@ -751,6 +751,8 @@ export type Node = {
   devices: Array<{
     /** numerics classes */
     class: Array<string>;
+    /** 16-bit dtypes that the device multiplies slowly or wrongly */
+    emulated_dtypes?: Array<string>;
     /** bytes of that memory that no plan uses */
     free: number;
     kind: string;

@@ -2009,7 +2009,8 @@ type StageFault struct {
 	Culprit string                 `protobuf:"bytes,4,opt,name=culprit,proto3" json:"culprit,omitempty"` // node id
 	// The id of the node of a rank that could not write to the culprit, though the first rank
 	// hears both; empty: nothing is known of a way.
-	Witness       string `protobuf:"bytes,460,opt,name=witness,proto3" json:"witness,omitempty"`
+	Witness       string      `protobuf:"bytes,460,opt,name=witness,proto3" json:"witness,omitempty"`
+	Cause         *ErrorCause `protobuf:"bytes,540,opt,name=cause,proto3" json:"cause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2077,6 +2078,13 @@ func (x *StageFault) GetWitness() string {
 		return x.Witness
 	}
 	return ""
+}
+
+func (x *StageFault) GetCause() *ErrorCause {
+	if x != nil {
+		return x.Cause
+	}
+	return nil
 }
 
 type StageEvent struct {
@@ -4495,14 +4503,15 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\n" +
 	"LostMember\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x10\n" +
-	"\x03why\x18\x02 \x01(\tR\x03why\"\xe8\x02\n" +
+	"\x03why\x18\x02 \x01(\tR\x03why\"\x98\x03\n" +
 	"\n" +
 	"StageFault\x120\n" +
 	"\aforward\x18\x01 \x01(\v2\x16.distorch.v1.ForwardIDR\aforward\x120\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1c.distorch.v1.StageFault.KindR\x04kind\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessage\x12\x18\n" +
 	"\aculprit\x18\x04 \x01(\tR\aculprit\x12\x19\n" +
-	"\awitness\x18\xcc\x03 \x01(\tR\awitness\"\xa6\x01\n" +
+	"\awitness\x18\xcc\x03 \x01(\tR\awitness\x12.\n" +
+	"\x05cause\x18\x9c\x04 \x01(\v2\x17.distorch.v1.ErrorCauseR\x05cause\"\xa6\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14CONDITIONING_MISSING\x10\x01\x12\x14\n" +
@@ -4835,98 +4844,99 @@ var file_distorch_v1_data_proto_depIdxs = []int32{
 	9,   // 35: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
 	19,  // 36: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
 	0,   // 37: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
-	18,  // 38: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	61,  // 39: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
-	21,  // 40: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
-	22,  // 41: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
-	24,  // 42: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
-	26,  // 43: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	62,  // 44: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
-	28,  // 45: distorch.v1.StageEvent.progress:type_name -> distorch.v1.StageProgress
-	16,  // 46: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
-	16,  // 47: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
-	15,  // 48: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	61,  // 49: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
-	29,  // 50: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	61,  // 51: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	58,  // 52: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
-	30,  // 53: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	61,  // 54: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	59,  // 55: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
-	16,  // 56: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
-	16,  // 57: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
-	15,  // 58: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
-	37,  // 59: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
-	15,  // 60: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
-	15,  // 61: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	61,  // 62: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	61,  // 63: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
-	33,  // 64: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	61,  // 65: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
-	20,  // 66: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	35,  // 67: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
-	36,  // 68: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
-	34,  // 69: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	61,  // 70: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
-	21,  // 71: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
-	38,  // 72: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
-	39,  // 73: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
-	40,  // 74: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	62,  // 75: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
-	45,  // 76: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
-	46,  // 77: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
-	16,  // 78: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	49,  // 79: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	64,  // 80: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	15,  // 81: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	65,  // 82: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	3,   // 83: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,   // 84: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,   // 85: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	12,  // 86: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	7,   // 87: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
-	43,  // 88: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	23,  // 89: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	17,  // 90: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	66,  // 91: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	31,  // 92: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	41,  // 93: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	67,  // 94: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	68,  // 95: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	69,  // 96: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	50,  // 97: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	47,  // 98: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	70,  // 99: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	71,  // 100: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	52,  // 101: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	52,  // 102: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	52,  // 103: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,   // 104: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,   // 105: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	11,  // 106: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	13,  // 107: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	14,  // 108: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
-	44,  // 109: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	27,  // 110: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	18,  // 111: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	72,  // 112: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	32,  // 113: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	42,  // 114: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	73,  // 115: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	74,  // 116: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	75,  // 117: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	51,  // 118: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	48,  // 119: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	76,  // 120: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	77,  // 121: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	53,  // 122: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	53,  // 123: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	53,  // 124: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	104, // [104:125] is the sub-list for method output_type
-	83,  // [83:104] is the sub-list for method input_type
-	83,  // [83:83] is the sub-list for extension type_name
-	83,  // [83:83] is the sub-list for extension extendee
-	0,   // [0:83] is the sub-list for field type_name
+	63,  // 38: distorch.v1.StageFault.cause:type_name -> distorch.v1.ErrorCause
+	18,  // 39: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
+	61,  // 40: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	21,  // 41: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
+	22,  // 42: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
+	24,  // 43: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
+	26,  // 44: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
+	62,  // 45: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	28,  // 46: distorch.v1.StageEvent.progress:type_name -> distorch.v1.StageProgress
+	16,  // 47: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
+	16,  // 48: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
+	15,  // 49: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
+	61,  // 50: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	29,  // 51: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
+	61,  // 52: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	58,  // 53: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	30,  // 54: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
+	61,  // 55: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	59,  // 56: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	16,  // 57: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
+	16,  // 58: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
+	15,  // 59: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
+	37,  // 60: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
+	15,  // 61: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
+	15,  // 62: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
+	61,  // 63: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	61,  // 64: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	33,  // 65: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
+	61,  // 66: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	20,  // 67: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	35,  // 68: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
+	36,  // 69: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
+	34,  // 70: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
+	61,  // 71: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	21,  // 72: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
+	38,  // 73: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
+	39,  // 74: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
+	40,  // 75: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
+	62,  // 76: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	45,  // 77: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
+	46,  // 78: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
+	16,  // 79: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	49,  // 80: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	64,  // 81: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	15,  // 82: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	65,  // 83: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	3,   // 84: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,   // 85: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,   // 86: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	12,  // 87: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	7,   // 88: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
+	43,  // 89: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	23,  // 90: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	17,  // 91: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	66,  // 92: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	31,  // 93: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	41,  // 94: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	67,  // 95: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	68,  // 96: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	69,  // 97: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	50,  // 98: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	47,  // 99: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	70,  // 100: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	71,  // 101: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	52,  // 102: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	52,  // 103: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	52,  // 104: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,   // 105: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,   // 106: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	11,  // 107: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	13,  // 108: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	14,  // 109: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
+	44,  // 110: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	27,  // 111: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	18,  // 112: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	72,  // 113: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	32,  // 114: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	42,  // 115: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	73,  // 116: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	74,  // 117: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	75,  // 118: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	51,  // 119: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	48,  // 120: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	76,  // 121: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	77,  // 122: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	53,  // 123: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	53,  // 124: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	53,  // 125: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	105, // [105:126] is the sub-list for method output_type
+	84,  // [84:105] is the sub-list for method input_type
+	84,  // [84:84] is the sub-list for extension type_name
+	84,  // [84:84] is the sub-list for extension extendee
+	0,   // [0:84] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
