@@ -20,6 +20,8 @@ LEFT_OUT = {
     "comfy-angle", "pyopengl", "pyopengl-accelerate",
 }
 
+TEST_PACKAGES = ["diffusers"]  # it has the class of the model in classes/published_cases.py
+
 TORCHAUDIO = '''"""Stands in for torchaudio: no test makes a sound."""
 import sys
 import types
@@ -72,7 +74,7 @@ def prepare(venv: pathlib.Path, torch: pathlib.Path, comfyui: pathlib.Path) -> p
     foreign = [p.name.split("-")[0] for name in LEFT_OUT if name.startswith("comfyui-") for p in site.glob(f"{name.replace('-', '_')}-*.dist-info")]
     if foreign:
         subprocess.run([str(python), "-m", "pip", "uninstall", "--disable-pip-version-check", "--quiet", "--yes", *foreign], check=True)
-    wanted = requirements(comfyui)
+    wanted = requirements(comfyui) + TEST_PACKAGES
     mark = venv / f".done-{hashlib.sha256(chr(10).join(wanted).encode()).hexdigest()[:16]}"
     if not mark.exists():
         print(f"installing what {comfyui}/requirements.txt asks for into {venv}", flush=True)
