@@ -18,7 +18,7 @@ import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import easycache, forms, interrupt, recording, refuse, replicas, rows
+from . import easycache, forms, hook_conditions, interrupt, recording, refuse, replicas, rows
 from .errors import shown
 
 log = logging.getLogger("distorch")
@@ -108,10 +108,12 @@ def _compute_recorded(
     deployment: Any = state.deployment
     if state.is_first_step and not state.is_modified:
         batches = [p for p in parts if not p.row] or [_Part(0, None, conds)]  # all rows have the same graph
+        restore_keyframes = hook_conditions.save_keyframes(conds)
         for sigma, bare in _find_late_steps(conds, timestep, options.get("transformer_options") or {}):
             for batch in batches:
                 with contextlib.suppress(_Announced):
                     recording.call(_Announcer(deployment), run, batch.conds, _copy_options(bare), batch.of(sigma), batch.of(x_in))
+        restore_keyframes()
     state.is_first_step = False
     if not parts:
         return state.record(run, conds, options)
@@ -140,7 +142,7 @@ def _describe_setup(model: Any, conds: list[Any], x_in: Any, parts: list[_Part])
 
     def describe(cond: dict[str, Any]) -> object:
         shapes = {name: getattr(getattr(v, "cond", v), "shape", None) for name, v in (cond.get("model_conds") or {}).items()}
-        return refer(cond.get("control")), cond.get("area"), shapes
+        return refer(cond.get("control")), hook_conditions.identify(cond), cond.get("area"), shapes
 
     return refer(model.current_patcher), x_in.shape, len(parts), [[describe(c) for c in listed or []] for listed in conds]
 
@@ -154,7 +156,7 @@ def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in:
     given = [c for c in conds if c]
     if not given or state.is_modified or _has_patches(options):
         return []
-    if any(c.get("hooks") is not None or c.get("gligen") is not None for listed in given for c in listed):
+    if any(hook_conditions.has_other_hooks(c) or c.get("gligen") is not None for listed in given for c in listed):
         return []
     if state.records_apart and x_in.shape[0] > 1 and rows.are_independent(conds):
         return [part for row in range(x_in.shape[0]) for part in _split(rows.select(conds, row), row)]
@@ -172,7 +174,7 @@ def _has_patches(options: Options) -> bool:
 
 
 def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[tuple[Any, Options]]:
-    """Returns the noise level and the model options of each later step in which a ControlNet or model patch starts.
+    """Returns the noise level and the model options of each later step in which a ControlNet, hook or model patch starts.
 
     Tracing these steps first lets one plan hold all weights. Unrelated patches are left out, as they may count calls.
     """
@@ -181,7 +183,7 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     starts += [c.timestep_range[0] for cond in controlled for c in _chain(cond["control"]) if c.timestep_range]
     patches = options.get("patches") or {}
     timed = [p for listed in patches.values() for p in listed if hasattr(p, "sigma_start") and hasattr(p, "models")]
-    starts += [p.sigma_start for p in timed]
+    starts += [p.sigma_start for p in timed] + hook_conditions.find_starts(conds)
     sigmas = options["sample_sigmas"][:-1].tolist() if starts and "sample_sigmas" in options else []
     late = {max((s for s in sigmas if s <= start), default=None) for start in starts if start < timestep[0]}
     sources = {type(p).__module__ for p in timed}
@@ -228,6 +230,8 @@ def _is_one_batch(conds: list[Any]) -> bool:
     """Returns whether ComfyUI would compute these conditions in one call. Lists of several are left to ComfyUI."""
     if any(len(c) != 1 for c in conds):
         return True
+    if any(c[0].get("hooks") is not conds[0][0].get("hooks") for c in conds):
+        return False
     first, *others = (c[0].get("model_conds") or {} for c in conds)
     return all(first.keys() == o.keys() and all(v.can_concat(o[k]) for k, v in first.items()) for o in others)
 

@@ -45,7 +45,7 @@ class LocalForwards:
             patch.start()
             test.addCleanup(patch.stop)
 
-    def _send(self, target, run, branch, graph, kept):
+    def _send(self, target, run, branch, graph, kept, bundle=None):
         forward = types.SimpleNamespace(target=target, of=run, graph=graph, client=None, end=None, call=Call())
         forward.blob, forward.future = target.remember(graph), concurrent.futures.Future()
         forward.planned = list(target._graphs)
