@@ -6,14 +6,14 @@ package serve
 import "testing"
 
 func TestProgressOfAStage(t *testing.T) {
-	for now, want := range map[progress]bool{
+	for sample, want := range map[progress]bool{
 		{device: 1, isBusy: true}: true,
 		{received: 1}:             true,
 		{isBusy: true}:            false,
 		{device: 1}:               false, // the work of another stage
 	} {
-		if got := now.since(progress{}); got.Advanced != want || got.Idle == now.isBusy {
-			t.Errorf("%+v: %v", now, got)
+		if got := sample.since(progress{}); got.Advanced != want || got.Idle == sample.isBusy {
+			t.Errorf("%+v: %v", sample, got)
 		}
 	}
 }

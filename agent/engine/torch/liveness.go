@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/agent/internal/procstat"
+	"github.com/distorch/distorch/internal/base/procstat"
 )
 
 // Timeouts are counted in checks, not read from a clock. Time in which the agent did not run, for

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/agent/internal/procstat"
+	"github.com/distorch/distorch/internal/base/procstat"
 )
 
 // repeat calls do at an interval until the worker is lost.

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/agent/internal/procstat"
+	"github.com/distorch/distorch/internal/base/procstat"
 )
 
 // TestWatchdog runs 20 minutes of checks. The watchdog has no clock, so a machine's sleep between two
