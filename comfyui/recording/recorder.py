@@ -246,7 +246,8 @@ class Recorder(TorchDispatchMode):
                 call = rewrites.choose(op, args, kwargs, type_of)
             except Refused:
                 # In a forward, another pack's kernel may compute every layer, which would download the whole model.
-                if (self is OUTSIDE or op.namespace == "aten") and _can_download(tensors):
+                is_download = (self is OUTSIDE or op.namespace == "aten") and _can_download(tensors)
+                if is_download or "linalg_" in op.__name__:  # the decomposition of an activation counts as a read
                     return self.compute_from_values(op, args, kwargs)
                 raise
             remember(tuple(key), call)

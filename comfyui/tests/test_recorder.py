@@ -342,7 +342,7 @@ class Refusals(Case):
             (lambda w: foreign_kernel(w), "the kernel distorch_tests::double", 0),
             (lambda w: w.data_ptr(), "takes the address", 0),
             (lambda w: w.untyped_storage().data_ptr(), "takes the address", 0),
-            (lambda w: torch.linalg.cholesky(w), "the operation aten.linalg_cholesky", 0),
+            (lambda w: torch.cholesky_inverse(w), "the operation aten.cholesky_inverse", 0),
             (lambda w: large.tolist(), "the weight table", 0),
             (reads_often, "more than 2 times", 2),
         ):

@@ -92,9 +92,12 @@ class Reads(unittest.TestCase):
             self.assertIs(type(found), torch.Tensor)
             torch.testing.assert_close(found, function(self.real))
 
-    def test_missing_operation_on_an_activation_is_refused(self):
-        with self.assertRaisesRegex(recording.Refused, "the operation aten.linalg_pinv"):
-            recording.call(LocalBackend(), lambda x: torch.linalg.pinv(self.weight * x), torch.ones(8))
+    def test_only_linear_algebra_on_an_activation_is_computed_here(self):
+        backend = LocalBackend({"file": {"table": self.real}})
+        found = recording.call(backend, lambda x: torch.linalg.eigh(self.weight[:8] * x)[0] * self.weight[0], torch.ones(8))
+        torch.testing.assert_close(found, torch.linalg.eigh(self.real[:8])[0] * self.real[0])
+        with self.assertRaisesRegex(recording.Refused, "the operation aten.cholesky_inverse"):
+            recording.call(backend, lambda x: torch.cholesky_inverse(self.weight[:8] * x), torch.ones(8))
 
     def test_hand_written_sampling_downloads_no_large_weight(self):
         with reading.forbidding_downloads(), self.assertRaisesRegex(recording.Refused, "the weight table"):
