@@ -124,7 +124,7 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+names())
 	flags.StringVar(&o.device, "device", "", "gpu: `device`, the first GPU otherwise")
-	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, kernel-ROLE; of recorded recording, sdxl, step; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated")
+	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, kernel-ROLE; of recorded recording, sdxl, step, upload; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated")
 	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded, household: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.IntVar(&o.ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figuresPage)

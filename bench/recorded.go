@@ -43,6 +43,9 @@ func recordedFigures(ctx context.Context, o *options, r *report) (err error) {
 	if o.parts.MatchString("step") {
 		err = errors.Join(err, recordedStepFigures(ctx, o, r, comfy))
 	}
+	if o.parts.MatchString("upload") {
+		err = errors.Join(err, uploadFigures(ctx, o, r))
+	}
 	return err
 }
 
