@@ -28,9 +28,9 @@ imagePullSecrets: []
 coordinator:
   # Use 1, or 3 to survive the loss of one, or 5 to survive the loss of two.
   replicas: 1
-  # A volume claim holds each coordinator's identity and its copy of the cluster's state. It also
-  # caches the weights that ComfyUI uploads, up to DISTORCH_UPLOADS_STORAGE. Use 40Gi for a MODEL of 24 GB.
+  # A volume claim holds each coordinator's identity and its copy of the cluster's state.
   storage:
+    # Size of each volume claim. It also caches the weights that ComfyUI uploads, so a MODEL of 24 GB needs 40Gi.
     size: 10Gi
     # Empty: the cluster's default storage class.
     className: ""
