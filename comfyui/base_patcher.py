@@ -103,6 +103,15 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
         self._require_merger()
         return exporting.download(super().state_dict_for_saving(*args, **kwargs))
 
+    def add_hook_patches(self, *args: Any, **kwargs: Any) -> Any:
+        """Every sampling registers its hooks again, which must not hash and merge the other patches again."""
+        revision = self.patches_uuid
+        with self._listing_keys():
+            taken = super().add_hook_patches(*args, **kwargs)
+        if self.merger is not None:
+            self.merger.keep_merged(revision, self.patches_uuid)
+        return taken
+
     def prepare_hook_patches_current_keyframe(self, *args: Any, **kwargs: Any) -> None:
         # Its comparisons differ between steps. As events of a recording, they would defeat the prediction of inputs.
         with _keyframe_lock, calls.unrecorded():

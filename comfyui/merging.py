@@ -41,6 +41,11 @@ class Merger:
                 self._merged, self._revision = self._merge_all(patcher), patcher.patches_uuid
         return self._merged
 
+    def keep_merged(self, old: object, new: object) -> None:
+        """Keeps the merged weights across a change of patches_uuid that has left the patches as they were."""
+        if self._revision == old:
+            self._revision = new
+
     def find_original(self, model: torch.nn.Module, key: str) -> Any:
         """Returns a parameter or buffer without the patches and hooks of any clone, or None if there is none."""
         try:

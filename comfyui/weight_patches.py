@@ -76,6 +76,8 @@ def _dequantise(value: Any) -> Any:
     (weight, convert), *patches = value
     if not recording.is_remote(weight) and type(weight) not in (torch.Tensor, torch.nn.Parameter):
         plain = convert(weight.to("cpu", torch.float32, copy=True), inplace=True)
+        if type(plain) is not torch.Tensor:
+            raise recording.Refused(f"a merge with local weights of the class {type(weight).__name__}")
         weight, convert = plain.to(_upload_dtype(weight.dtype)), keep_weight
     return [(weight, convert), *((p[0], _dequantise(p[1]), *p[2:]) for p in patches)]
 

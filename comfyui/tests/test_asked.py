@@ -39,7 +39,7 @@ INHERITED = {
         unpin_all_weights calculate_weight eject_model use_ejected pre_run prepare_state
         writable_models""",
     # register weight hooks, or are reached only through patch_hooks, which is overridden
-    "hooks": """register_all_hook_patches add_hook_patches restore_hook_patches set_hook_mode clean_hooks
+    "hooks": """register_all_hook_patches restore_hook_patches set_hook_mode clean_hooks
         _handle_changed_hook_keyframes get_combined_hook_patches patch_cached_hook_weights clear_cached_hook_weights
         patch_hook_weight_to_device""",
 }

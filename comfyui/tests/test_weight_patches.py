@@ -58,6 +58,20 @@ class Patches(test_recorded.WithBothForms):
         self.assertEqual(len(self.backend.expected), 1)
         self.assertEqual(positive[0][1]["hooks"].hooks[0].strength, 0.3)
 
+    def test_hooks_leave_other_patches_merged(self):
+        model = self.patched()
+        model.add_patches({LAYER: (self.difference,)})
+        merged = model.merger.merge(model)
+        latent = self.sample(model, positive=self.hooked(0.5), steps=1)
+        torch.testing.assert_close(latent, self.expected(self.weight + 1.5 * self.difference))
+        self.assertIs(model.merger.merge(model), merged)
+
+    def test_merge_with_local_weights_that_stay_quantised_is_refused(self):
+        model, packed = self.patched(), self.weight.as_subclass(type("Packed", (torch.Tensor,), {}))
+        model.add_patches({LAYER: [(packed, lambda weight, inplace: weight)]}, 0.5, 0.5)
+        with self.refused("local weights of the class Packed"):
+            self.sample(model)
+
     def test_merge_downloads_nothing_and_ignores_the_loaded_clone(self):
         other, model = self.model.clone(), self.patched()
         other.add_patches({LAYER: (self.difference,)})

@@ -123,8 +123,12 @@ class ModelPatcher:
     def register_all_hook_patches(self, hooks, target_dict, model_options=None, registered=None):
         for hook in hooks.hooks:
             if hook.hook_type.value == "weight":
-                self.hook_patches[hook.hook_ref] = {key: [(1.0, value, 1.0, None, None)] for key, value in hook.weights.items()}
+                self.add_hook_patches(hook, hook.weights)
         return registered
+
+    def add_hook_patches(self, hook, patches):
+        self.hook_patches[hook.hook_ref] = {key: [(1.0, value, 1.0, None, None)] for key, value in patches.items()}
+        self.patches_uuid = uuid.uuid4()
 
     def prepare_hook_patches_current_keyframe(self, t, hook_group, model_options):
         for hook in hook_group.hooks:
