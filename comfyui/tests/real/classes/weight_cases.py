@@ -110,7 +110,8 @@ def saves(first, second, local, during):
         lora = nodes_lora_extract.calc_lora_model(model, 2, "diffusion_model.out.", "", {}, nodes_lora_extract.LORAType.STANDARD, True)
         comfy.utils.save_torch_file(lora, f"{folder}/lora.safetensors")
         files = [comfy.utils.load_torch_file(str(path)) for path in sorted(pathlib.Path(folder).iterdir())]
-        saved = [[file[key].clone() for key in sorted(file)] for file in files]
+        # ComfyUI loads no text projection from this checkpoint, and saves uninitialised memory.
+        saved = [[file[key].clone() for key in sorted(file) if "text_projection" not in key] for file in files]
     return saved, sample(first[0], during)
 
 
