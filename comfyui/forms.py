@@ -97,8 +97,7 @@ class Forms:
 
     def find_replaced_code(self, patcher: Any) -> list[str]:
         """Names the replacements that the watch of the module tree cannot see."""
-        model = patcher.model
-        if model is not self._model() or speed.uncompiled(model.diffusion_model) is not self._own:
+        if speed.uncompiled(patcher.model.diffusion_model) is not self._own or patcher.model is not self._model():
             return ["the replaced diffusion model"]
         found = self._patched_by_loader + self._code.find_replaced()
         if self.remote is not None and self.remote.preparers and is_patched(patcher, "extra_conds"):
