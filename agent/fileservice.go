@@ -36,6 +36,8 @@ type fileService struct {
 	Path func(ctx context.Context, model string) (string, error)
 	// Authorize returns a gRPC error if the caller lacks the role.
 	Authorize func(ctx context.Context, role identity.Role, action string) (caller string, err error)
+
+	idle idleFiles
 }
 
 // Header returns the metadata and the tensors of a file, by the file's own names. A quantised
@@ -45,7 +47,7 @@ func (s *fileService) Header(ctx context.Context, req *pb.FileHeaderRequest) (*p
 	if err != nil {
 		return nil, err
 	}
-	defer f.Close()
+	defer s.idle.release(req.GetModel(), f)
 	h := &pb.FileHeaderResponse{Format: "safetensors", Metadata: map[string]string{}}
 	var magic [4]byte
 	if err := f.ReadPart(magic[:], 0, 0); err != nil {
@@ -90,7 +92,7 @@ func (s *fileService) readTensor(ctx context.Context, req *pb.ReadTensorRequest)
 	if err != nil {
 		return nil, err
 	}
-	defer f.Close()
+	defer s.idle.release(req.GetModel(), f)
 	if _, ok := f.Lookup(req.GetName()); !ok && req.GetName() == sentencepiece.Tensor {
 		return readTokeniser(f)
 	}
@@ -98,11 +100,11 @@ func (s *fileService) readTensor(ctx context.Context, req *pb.ReadTensorRequest)
 	if !ok {
 		return nil, status.Errorf(codes.InvalidArgument, "the file has no tensor %.200q; its header lists the names", req.GetName())
 	}
-	return readRange(f, t, req)
+	return readRange(f.File, t, req)
 }
 
 // open checks the caller and opens the node's file of a model. Its errors are gRPC status errors.
-func (s *fileService) open(ctx context.Context, model string) (checkpoint.File, error) {
+func (s *fileService) open(ctx context.Context, model string) (*idleFile, error) {
 	if _, err := s.Authorize(ctx, identity.RoleCoordinator, "read model files"); err != nil {
 		return nil, err
 	}
@@ -113,7 +115,7 @@ func (s *fileService) open(ctx context.Context, model string) (checkpoint.File, 
 	if path == "" {
 		return nil, status.Error(codes.NotFound, "the file is no longer in the node's model folders")
 	}
-	f, err := checkpoint.Open(path)
+	f, err := s.idle.open(model, path)
 	if err != nil {
 		return nil, unreadableFile(err)
 	}
