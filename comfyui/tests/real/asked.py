@@ -11,6 +11,7 @@ the tests without ComfyUI.
 
 import json
 import pathlib
+import re
 
 from graph import Graph
 from report import distance
@@ -136,6 +137,7 @@ def answer(comfy, name: str, info: dict, remote, local) -> str:
     """What a distorch MODEL answers to a node; an answer that begins with "WRONG" is none."""
     ours, said, steps = ask(comfy, name, info, remote)
     if "distorch" in said:
+        said = re.sub(rf" \(node \d+, {re.escape(name)}\)$", "", said)  # the id depends on the graph
         return said.partition(": ")[2] if not steps else f"WRONG: refused after {steps} steps: {said}"
     theirs, words, _ = ask(comfy, name, info, local)
     if said or words:
