@@ -39,6 +39,7 @@ class Model(harness.Case):
     metadata: dict | None = None
     prefix: str = ""  # of the names in the file
     pretended: dict = dataclasses.field(default_factory=dict)  # settings that detection finds only at the published width
+    rows: int = 1  # of the batch, which are the frames of Stable Video Diffusion
     stages: int = 3
     refusal: str = ""
 
@@ -73,20 +74,25 @@ class Model(harness.Case):
         with mock.patch.object(comfy.model_detection, "model_config_from_unet_config", match_and_shrink):
             yield
 
-    def load(self, side):
+    def load_unpatched(self, side):
         inputs = {"model": self.file, "dtype": "f32", "virtual_vram_gb": 0.0, "allocation": ""}
         inputs = inputs if side.is_remote else {"unet_name": self.file, "weight_dtype": "default"}
         model = side.node("UNETLoader", "DistorchLoadDiffusionModel", **inputs)[0].clone()
         assert type(model.model.model_config).__name__ == self.cls
+        return model
+
+    def load(self, side):
+        model = self.load_unpatched(side)
+        assert not (side.is_remote and model.remote and (found := model.forms.find_replaced_code(model))), f"ComfyUI's own code counts as {found}"
         # With a patch inside the model, a known family is recorded too. Its hand-written graph has other bits.
         model.add_wrapper_with_key("diffusion_model", "identity", lambda executor, *args, **kwargs: executor(*args, **kwargs))
         return model
 
     def run(self, model, during):
         if isinstance(self.latent, list):
-            x = comfy.nested_tensor.NestedTensor([noise(1, *shape) for shape in self.latent])
+            x = comfy.nested_tensor.NestedTensor([noise(self.rows, *shape) for shape in self.latent])
         else:
-            x = noise(1, *self.latent)
+            x = noise(self.rows, *self.latent)
         return comfy.sample.sample(
             model, x, STEPS, CFG, "euler", "simple", self._condition(1), self._condition(2), x * 0,
             callback=lambda step, *_: step == 0 and during(), disable_pbar=True, seed=1)
@@ -268,6 +274,8 @@ MODELS = [
     # One stage of its backbone has half of all weights, so no memory limit forces a third agent.
     ImageModel("RT_DETR_v4", dict(enc_h=64, dec_h=64, enc_ff=64, dec_ff=64), (3, 640, 640), conds=dict(orig_size=(640, 640)), stages=2),
 ]
+# Their conditions describe one row, or two rows would exceed the pack's limit for a batch of both conditions.
+ONE_ROW = ("Trellis2", "SeedVR2", "PiD", "HiDreamO1")
 
 
 def classes() -> list[str]:
@@ -276,4 +284,5 @@ def classes() -> list[str]:
 
 def cases() -> list[Model]:
     """Returns the cases whose class this ComfyUI has."""
-    return [model for model in MODELS if hasattr(comfy.supported_models, model.cls)]
+    present = [model for model in MODELS if hasattr(comfy.supported_models, model.cls)]
+    return [model if model.cls in ONE_ROW else dataclasses.replace(model, rows=2) for model in present]
