@@ -3,12 +3,14 @@
 
 """The weights of other packs, with a deployment that computes its graphs in this process."""
 
+import concurrent.futures
 import gc
 import json
 import types
 import unittest
 from unittest import mock
 
+import comfy.model_management as mm
 import torch
 import torch.nn.functional as F
 from local_backend import LocalBackend
@@ -118,6 +120,19 @@ class Finding(Case):
         with self.assertLogs("distorch", "WARNING"):
             local_layers.sample_or_fall_back(guider, lambda: self.sample(lambda h, x: h + foreign_kernel(own(x))))
         self.assertEqual((self.uploaded, len(self.graphs)), ([], 3))
+
+    def test_an_interrupt_cancels_the_upload(self):
+        own, self.deployment.target.cluster = layer(1), mock.Mock()
+        submit = self.deployment.target.cluster.client().threads.submit
+        submit.side_effect = lambda *args: (mm.interrupt_current_processing(), concurrent.futures.Future())[1]
+        self.addCleanup(mm.interrupted.clear)
+        del self.deployment._upload
+        with self.assertRaises(mm.InterruptProcessingException):
+            self.sample(lambda h, x: own(h))
+        self.assertTrue(submit.call_args.args[-1].cancelled.is_set())
+        self.deployment._upload = self.upload
+        self.sample(lambda h, x: own(h))
+        self.assertEqual(len(self.uploaded), 1)
 
     def test_a_quantised_patch_is_made_only_of_weights(self):
         tensors = {"q": (matrix(1) * 99).abs().to(torch.uint8), "scale": torch.tensor(0.01)}

@@ -5,6 +5,7 @@
 
 import json
 
+import comfy.hooks
 import comfy.model_management
 import comfy.model_patcher
 import comfy.sd
@@ -142,6 +143,25 @@ class FP8Encoder(encoder_cases.TextEncoder):
         return move(side, clip=clip)[1]
 
 
+class HookedEncoder(FP8Encoder):
+    """A hook LoRA and a merge with another encoder precede the node."""
+
+    def __init__(self):
+        super().__init__()
+        self.name = "any_loader/hook and merge"
+
+    def load(self, side):
+        clip, other = (encoder_cases.TextEncoder.load(self, LOCAL) for _ in range(2))
+        add_lora(other.patcher, 1, "v_proj.weight")
+        clip.add_patches({k: p for k, p in other.get_key_patches().items() if "v_proj" in k}, 0.3, 0.7)
+        layer = "lora_te_text_model_encoder_layers_0_self_attn_k_proj"
+        lora = {f"{layer}.lora_up.weight": noise(WIDTH, 4) / 4, f"{layer}.lora_down.weight": noise(4, WIDTH) / 4}
+        hooks = clip.patcher.forced_hooks = comfy.hooks.create_hook_lora(lora, 0.0, 1.0)
+        clip.patcher.register_all_hook_patches(hooks, comfy.hooks.create_target_dict(comfy.hooks.EnumWeightTarget.Clip))
+        assert any(clip.patcher.hook_patches.values())
+        return move(side, clip=clip)[1]
+
+
 class Subclass(Flux):
     name, refusal = "any_loader/tensor subclass", "MODEL has the weight img_in.weight of the tensor class PackedTensor"
 
@@ -180,4 +200,5 @@ def classes() -> list[str]:
 
 
 def cases() -> list[harness.Case]:
-    return [Pickle(), Captured(), FP8(False), FP8(True), Dtype(), FP8Encoder(), Subclass(), LocalControlNet()]
+    models = [Captured(), FP8(False), FP8(True), Dtype(), Subclass()]
+    return [Pickle(), *models, FP8Encoder(), HookedEncoder(), LocalControlNet()]
