@@ -46,3 +46,13 @@ func TestNamesAndOrderAreComfyUIs(t *testing.T) {
 		}
 	}
 }
+
+func TestVisionTowerIsIdentifiedWithItsEncoder(t *testing.T) {
+	dir := t.TempDir()
+	for _, name := range []string{"qwen.sft", "qwen-mmproj.sft", "other.sft"} {
+		put(t, filepath.Join(dir, name), fileWith(t, name))
+	}
+	if l, err := New(Folders{Dirs: []string{dir}}).LookFor("qwen.sft"); err != nil || len(l.Entries) != 2 || l.Pending != 1 {
+		t.Errorf("identified %v: %v", paths(l, dir), err)
+	}
+}

@@ -51,7 +51,7 @@ func newSampleBudget(names ...string) *sampleBudget {
 
 // allows reports whether the scan may identify a file. A nil budget allows every file.
 func (b *sampleBudget) allows(path string) bool {
-	return b == nil || b.left > 0 || b.named[naming.Key(naming.Printable(filepath.Base(path)))]
+	return b == nil || b.left > 0 || isVisionTower(path) || b.named[naming.Key(naming.Printable(filepath.Base(path)))]
 }
 
 // describeWithoutGraph returns the entry of a file that no family accepts, with the families' refusal

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/model/naming"
 )
@@ -51,7 +52,7 @@ func postponed(unread []file, count int, names []string) map[string]bool {
 	keys := make([]string, len(unread))
 	for i, f := range unread {
 		keys[i] = naming.Key(naming.Printable(filepath.Base(f.path)))
-		if i < count || f.info.Size() >= LargeBytes {
+		if i < count || f.info.Size() >= LargeBytes || isVisionTower(f.path) {
 			wanted[keys[i]] = true
 		}
 	}
@@ -62,4 +63,10 @@ func postponed(unread []file, count int, names []string) map[string]bool {
 		}
 	}
 	return later
+}
+
+// isVisionTower reports whether a file is the mmproj file of a GGUF text encoder. It is never postponed,
+// because clients find it in the list of files and cannot ask for it by name.
+func isVisionTower(path string) bool {
+	return strings.Contains(strings.ToLower(filepath.Base(path)), "mmproj")
 }
