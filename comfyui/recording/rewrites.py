@@ -177,7 +177,8 @@ class _EagerForm:
         name = op.overloadpacket.__name__
         eager = importlib.import_module("comfy_kitchen.backends.eager") if op.namespace == "comfy_kitchen" else None
         # The in-place forms compare addresses, so the plain form is recorded and copied.
-        self._function, self._is_in_place = getattr(eager, name.removesuffix("_"), None), name.endswith("_")
+        self._function: Any = getattr(eager, name.removesuffix("_"), None)
+        self._is_in_place = name.endswith("_")
         if self._function is None:
             raise Refused(f"the kernel {op.namespace}::{name}, which is not part of PyTorch,")
         self._macro: Macro | None = None

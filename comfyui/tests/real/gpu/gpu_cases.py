@@ -68,6 +68,14 @@ class DTypes(harness.Case):
         return torch.tensor([DTYPES.index(dtype) for dtype in chosen])
 
 
+def planning_in_float32():
+    """Lets the agent take a graph with float16 weights. A CPU computes them, but has no forecast for them."""
+    from comfyui.recording.deployment import RecordedTarget
+
+    build = RecordedTarget._spec
+    return mock.patch.object(RecordedTarget, "_spec", lambda *args: {**build(*args), "dtype": "f32"})
+
+
 class SmallVAE(vae_cases.VAE):
     def __init__(self, name: str):
         super().__init__("AutoencoderKL", vae_cases.SD_KEYS, {**vae_cases.KL, "num_res_blocks": 1})
@@ -96,7 +104,8 @@ class Overflow(SmallVAE):
         return side.node("VAELoader", "DistorchLoadVAE", vae_name="a.safetensors", **inputs)[0]
 
     def run(self, vae, during):
-        return vae.decode(noise(1, 4, 2, 2) * 1e5)
+        with planning_in_float32():
+            return vae.decode(noise(1, 4, 2, 2) * 1e5)
 
 
 class Diffusion(part_cases.Combined):
@@ -146,6 +155,10 @@ class ManualCast(Diffusion):
             model = side.node("UNETLoader", "DistorchLoadDiffusionModel", **inputs)[0]
         assert (model.model.get_dtype(), model.model.manual_cast_dtype) == (torch.float16, torch.float32)
         return model
+
+    def run(self, model, during):
+        with planning_in_float32():
+            return super().run(model, during)
 
 
 class ControlNetWithLocalVAE(part_cases.ControlNet):

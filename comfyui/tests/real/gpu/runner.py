@@ -14,6 +14,7 @@ from unittest import mock
 import comfy.memory_management
 import comfy.model_management
 import comfy.model_patcher
+import fake_gpu
 import harness
 import small_worker
 from agents import Agents
@@ -65,7 +66,9 @@ def compute(case: harness.Case, side: harness.Side) -> list:
 def run_case(case: harness.Case, agents: Agents, kill: bool) -> str:
     """Is like harness.run_case, but neither cuts the model nor kills an agent."""
     _enabled_flag()
-    want = compute(case, harness.Side())
+    # With --force-fp32, ComfyUI would keep its own encoders on the CPU.
+    with mock.patch.object(comfy.model_management, "text_encoder_device", return_value=fake_gpu.GPU):
+        want = compute(case, harness.Side())
     assert want and all(t.isfinite().all() for t in want), "the local result is empty or not finite"
     with contextlib.nullcontext() if HAS_LOCAL_MODEL.search(case.name) else dynamic_vram():
         try:
