@@ -25,6 +25,7 @@ from .errors import ClusterError
 from .meter import Meter, run_interruptibly
 
 FIRST_FILE_BYTES = 32 << 20  # the link is idle while the first file is hashed
+GROWTH_DIVISOR = 4  # files grow by a quarter, so hashing stays ahead if it is 1.25 times as fast as the link
 MAX_FILE_BYTES = 1 << 30  # unless one module is larger
 MAX_ATTEMPTS = 3  # of an upload whose reservation is lost, as in a restart of the coordinator
 END_SECONDS = 2.0  # to end a reservation, which otherwise expires
@@ -84,7 +85,7 @@ def split(tensors: dict[str, torch.Tensor]) -> list[dict[str, torch.Tensor]]:
         size = sum(t.nbytes for t in module.values())
         if not files or total + size > end:
             files.append({})
-            end = total + min(FIRST_FILE_BYTES + total // 2, MAX_FILE_BYTES)
+            end = total + min(FIRST_FILE_BYTES + total // GROWTH_DIVISOR, MAX_FILE_BYTES)
         files[-1].update(module)
         total += size
     return files

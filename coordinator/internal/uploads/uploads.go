@@ -11,6 +11,8 @@
 package uploads
 
 import (
+	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -148,8 +150,9 @@ func (s *Store) Put(ctx context.Context, key Key, digest string, bytes int64, bo
 	}
 	defer end()
 	path, release, err := s.files.Put(digest, bytes, func(w io.Writer) error {
-		_, err := io.CopyBuffer(w, body, make([]byte, copyBytes))
-		return err
+		buffered := bufio.NewWriterSize(w, copyBytes) // a read returns only one TLS record of 16 KiB
+		_, err := buffered.ReadFrom(body)
+		return cmp.Or(err, buffered.Flush())
 	})
 	if err != nil {
 		return err
