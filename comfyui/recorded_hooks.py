@@ -242,7 +242,7 @@ def _describe(value: Any) -> Any:
 
 
 def _trace(weight: _Weight) -> _Trace | None:
-    """Runs ComfyUI's merge on placeholders. Returns None if its operations depend on a strength or a real tensor."""
+    """Runs ComfyUI's merge on symbolic tensors. Returns None if its operations depend on a strength or a real tensor."""
     count = len(weight.patches)
     strengths: list[_Strength] = []
 
