@@ -79,6 +79,9 @@ func householdParts() []householdPart {
 	batch := image(func(round int) imageRequest { return imageRequest{model: "flux", seed: round, batch: 4} })
 	return []householdPart{
 		{"eight queued prompts", gain, 1.75, queue(8), queueForecast(8)},
+		{name: "one prompt after a queue", compare: (*householdBench).compareAfterQueue, target: 1.03, prompts: image(func(round int) imageRequest {
+			return imageRequest{model: "flux", seed: 200 + round}
+		})},
 		{"a batch of four", gain, 1.75, batch, batchForecast(4)},
 		{"16 VAE tiles", gain, 1.6, single(promptWriter.tiles), tilesForecast()},
 		{"six context windows", gain, 1.6, single(promptWriter.windows), windowsForecast()},

@@ -1,0 +1,42 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/distorch/distorch/internal/base/backoff"
+)
+
+// compareAfterQueue times a single prompt when the demand of a queue has expired. The coordinator may then change the
+// plan, which must not make two agents slower than one.
+func (b *householdBench) compareAfterQueue(ctx context.Context, p householdPart) error {
+	const queued, pause = 6, 12 * time.Second // the coordinator forgets a demand after 10 s
+	if err := b.startBoth(ctx); err != nil {
+		return err
+	}
+	single := func(h *household) side {
+		round := 0
+		return func(ctx context.Context) (time.Duration, error) {
+			if round++; h == b.two {
+				if _, _, err := h.comfy.run(ctx, h.writer.queue(round, queued)); err != nil {
+					return 0, err
+				}
+				backoff.Sleep(ctx, pause)
+			}
+			took, _, err := h.comfy.run(ctx, p.prompts(h.writer, round))
+			return took, err
+		}
+	}
+	times, err := alternate(ctx, b.rounds, single(b.one), single(b.two))
+	if err != nil {
+		return err
+	}
+	one, two := times[0], times[1]
+	b.figure(p.name+": time of two agents ÷ one", medianRatio(one, two), target{p.target, true},
+		"%s and %s; at most %s and %s", seconds(median(two)), seconds(median(one)), seconds(slices.Max(two)), seconds(slices.Max(one)))
+	return nil
+}
