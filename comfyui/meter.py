@@ -31,6 +31,7 @@ class Meter:
 
     def __init__(self, action: str, total: int):
         self.action, self.total, self.done = action, total, 0
+        self.skipped = 0  # the part of done that the receiver had already
         self._began = self._updated = time.monotonic()
         self._is_shown = False
 
@@ -48,8 +49,14 @@ class Meter:
             self._updated, self._is_shown = now, True
             late.show(self._describe())
 
+    def skip(self, size: int) -> None:
+        """Counts bytes that need no transfer."""
+        self.skipped += size
+        self.add(size)
+
     def _describe(self) -> str:
-        return f"{self.action}: {self.done >> 20:,} of {self.total >> 20:,} MiB"
+        skipped = f" ({self.skipped >> 20:,} MiB were there already)" if self.skipped else ""
+        return f"{self.action}: {self.done >> 20:,} of {self.total >> 20:,} MiB{skipped}"
 
 
 def run_interruptibly(transfer: Callable[[Call], T]) -> T:

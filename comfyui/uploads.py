@@ -133,7 +133,7 @@ class _Upload:
 
     def _send_with_retries(self) -> None:
         for attempts_left in reversed(range(MAX_ATTEMPTS)):
-            self.meter.done = 0
+            self.meter.done = self.meter.skipped = 0
             try:
                 return self._send_files()
             except ClusterError as e:
@@ -153,7 +153,7 @@ class _Upload:
             if file.digest in self._reserve():
                 self._put(f"{self.route}/files/{file.digest}", file)
             else:
-                self.meter.add(file.size)
+                self.meter.skip(file.size)
 
     def _reserve(self) -> list[str]:
         """Creates or renews the reservation. Returns the missing digests among those that are known."""
@@ -201,6 +201,6 @@ class _Upload:
         for file, hashed in zip(self.files, self.hashes):
             self._await_hashes([hashed])
             if self.client.probe_blob(file.digest, self.call):
-                self.meter.add(file.size)
+                self.meter.skip(file.size)
             else:
                 self._put(f"/v1/blobs/{file.digest}", file)

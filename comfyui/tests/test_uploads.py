@@ -134,7 +134,9 @@ class OnCluster(unittest.TestCase):
         with mock.patch.object(uploads._Upload, "_put", restart_and_put):
             self.assertEqual(self.count_sent(files), 4)  # the second file is refused once, for its lost reservation
         self.client.forget_blobs([f.digest for f in files])
-        self.assertEqual(self.count_sent(make_files(3, 20, seed=1)), 0)
+        with mock.patch.object(meter, "SHOW_SECONDS", 0), self.assertLogs("distorch") as logged:
+            self.assertEqual(self.count_sent(make_files(3, 20, seed=1)), 0)
+        self.assertIn("60 MiB were there already", logged.output[-1])
 
     def test_an_upload_that_cannot_fit_changes_nothing(self):
         uploads.send(self.client, make_files(1, 1, seed=2))
