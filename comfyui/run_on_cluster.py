@@ -70,7 +70,14 @@ class RunOnCluster:
                     given = move(given, inputs)
                 inputs = inputs if given is None else {}
                 results.append(given)
-        return tuple(results)
+        return tuple(_block_output(kind) if r is None else r for kind, r in zip(self.RETURN_TYPES, results))
+
+
+def _block_output(kind: str) -> Any:
+    """Returns the output of an input that is not connected. A node that uses it fails with its message."""
+    from comfy_execution.graph import ExecutionBlocker
+
+    return ExecutionBlocker(f"the output {kind} of {TITLE} is used, but its input {kind.lower()} is not connected")
 
 
 def _move_model(source: Any, inputs: Inputs) -> Any:

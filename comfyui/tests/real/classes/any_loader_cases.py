@@ -27,7 +27,9 @@ LOCAL = harness.Side()
 def move(side, model=None, clip=None, vae=None, **inputs):
     if not side.is_remote:
         return model, clip, vae
-    return side.node(None, "DistorchRunOnCluster", model=model, clip=clip, vae=vae, **inputs)
+    outputs = side.node(None, "DistorchRunOnCluster", model=model, clip=clip, vae=vae, **inputs)
+    assert vae is not None or "its input vae is not connected" in outputs[2].message
+    return outputs
 
 
 def add_lora(patcher, seed: int, suffix: str):
