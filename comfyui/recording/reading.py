@@ -22,20 +22,22 @@ MAX_CACHED_BYTES = 256 << 20  # of recent downloads, so that a patch may read a 
 
 Fetch = Callable[[], torch.Tensor]
 
-_lock = threading.Lock()  # guards _cache
+_lock = threading.Lock()  # guards _cache and _forbidding
 _cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = collections.OrderedDict()  # least recently used first
-_is_forbidden = False
+_forbidding = 0  # open contexts of forbidding_downloads, which threads may leave in any order
 
 
 @contextlib.contextmanager
 def forbidding_downloads() -> Iterator[None]:
     """Makes can_download false in all threads. A hand-written sampling uses it, because its modules lack the LoRAs."""
-    global _is_forbidden
-    outer, _is_forbidden = _is_forbidden, True
+    global _forbidding
+    with _lock:
+        _forbidding += 1
     try:
         yield
     finally:
-        _is_forbidden = outer
+        with _lock:
+            _forbidding -= 1
 
 
 def find_weights(roots: Sequence[Value]) -> list[Value]:
@@ -46,7 +48,7 @@ def find_weights(roots: Sequence[Value]) -> list[Value]:
 
 def can_download(weights: Sequence[Value]) -> bool:
     """Returns whether weights may be downloaded whatever their size."""
-    return not _is_forbidden and all(v.source.fetch for v in weights)
+    return not _forbidding and all(v.source.fetch for v in weights)
 
 
 def compute(root: Value, of: TensorType, weights: Sequence[Value]) -> torch.Tensor:

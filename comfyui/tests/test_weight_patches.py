@@ -117,6 +117,14 @@ class Reads(unittest.TestCase):
         with reading.forbidding_downloads(), self.assertRaisesRegex(recording.Refused, "the weight table"):
             self.weight.tolist()
 
+    def test_overlapping_samplings_allow_downloads_when_both_have_ended(self):
+        first, second = reading.forbidding_downloads(), reading.forbidding_downloads()
+        first.__enter__()
+        with second:
+            first.__exit__(None, None, None)
+            self.assertFalse(reading.can_download([]))
+        self.assertTrue(reading.can_download([]))
+
     def test_local_model_gets_real_weights(self):
         exporting.install()
         module = torch.nn.Linear(1, 1)
