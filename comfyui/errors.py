@@ -45,7 +45,7 @@ class Cancelled(ClusterError):
 
 
 # Type names by (needs_local_model, is_first_step). Coordinators decide by them, so they must not change.
-_TYPE_NAMES = {
+TYPE_NAMES = {
     (True, False): "DistorchNeedsLocalModel",
     (False, True): "DistorchFirstStepFailed",
     (True, True): "DistorchNotPlaced",
@@ -54,7 +54,7 @@ _TYPE_NAMES = {
 
 def for_comfyui(e: ClusterError, base: type = RuntimeError) -> Exception:
     """Returns an error as an instance of base. Its type names the cause, because ComfyUI reports only type and text."""
-    name = _TYPE_NAMES.get((e.needs_local_model, e.is_first_step))
+    name = TYPE_NAMES.get((e.needs_local_model, e.is_first_step))
     # With any other module, ComfyUI would put the pack's path before the name.
     return (type(name, (base,), {"__module__": "builtins"}) if name else base)(str(e))
 

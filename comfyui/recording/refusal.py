@@ -14,7 +14,7 @@ from types import FrameType
 import torch
 
 from .. import culprit
-from ..errors import NeedsLocalModel
+from ..errors import TYPE_NAMES, NeedsLocalModel
 
 _PACK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _TORCH = os.path.dirname(torch.__file__) + os.sep
@@ -24,6 +24,9 @@ _FIX = "remove the node that does this, or load the model with ComfyUI's own loa
 
 class Refused(NeedsLocalModel):
     """Names an operation that the cluster cannot compute, and the line and node that asked for it."""
+
+    # Another pack's node may raise it without passing errors.shown, and the farm reads the name of its type.
+    __module__, __qualname__ = "builtins", TYPE_NAMES[True, False]
 
     def __init__(self, what: str, frames: Iterable[tuple[FrameType, int]] | None = None):
         """frames are searched for the caller, innermost first. None means the current stack."""

@@ -125,6 +125,12 @@ class Reads(unittest.TestCase):
             self.assertFalse(reading.can_download([]))
         self.assertTrue(reading.can_download([]))
 
+    def test_a_refusal_in_another_node_has_the_documented_type(self):
+        with self.assertRaises(recording.Refused) as raised, torch.inference_mode():
+            self.weight.add_(1)
+        kind = type(raised.exception)
+        self.assertEqual((kind.__module__, kind.__qualname__), ("builtins", "DistorchNeedsLocalModel"))
+
     def test_local_model_gets_real_weights(self):
         exporting.install()
         module = torch.nn.Linear(1, 1)
