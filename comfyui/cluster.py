@@ -43,8 +43,8 @@ class Listing:
 
     def __init__(self, models=(), deployments=(), problem="", forecasts=None, files=(), problem_code="internal"):
         self.models = [m for m in models if m.get("architecture") != "lora"]  # those come from ComfyUI's own loaders
-        self.deployments, self.problem = list(deployments), problem
-        self.problem_code = problem_code
+        self.deployments = [d for d in deployments if not d.get("recorded")]  # those are loaded by their files
+        self.problem, self.problem_code = problem, problem_code
         self.forecasts = forecasts or {}  # model id to a sentence
         self.files = list(files)  # of all families and folders
         self.at = time.monotonic()

@@ -26,6 +26,10 @@ class Menu(unittest.TestCase):
         listing = cluster.Listing([{"name": "dev.sft", "id": "f"}], files=files)
         self.assertEqual(self.menu(listing), ["flux/dev.sft", "x.sft", "checkpoints/x.sft", cluster.DEMO])
 
+    def test_recorded_deployments_are_not_offered(self) -> None:
+        listing = cluster.Listing(deployments=[{"name": "flux"}, {"name": "studio-vae", "recorded": {"part": "vae"}}])
+        self.assertEqual(self.menu(listing), ["flux (deployment)", cluster.DEMO])
+
     def test_a_menu_without_a_cluster_has_one_entry(self) -> None:
         self.assertEqual(self.menu(cluster.Listing(problem="no cluster is set")), [cluster.NOTHING])
 
