@@ -133,7 +133,7 @@ func TestMissingFileNamesAbsentNodes(t *testing.T) {
 	st.Models = map[string]store.Entry[*pb.ModelRecord]{"id1": {Value: &pb.ModelRecord{Id: "id1", Name: "sdxl.safetensors"}}}
 	index := newOffline(Config{}).catalog.indexer.Index(st)
 	for name, want := range map[string]string{
-		"sdxl.safetensors": "no running node has it any more; missing: den",
+		"sdxl.safetensors": fileGone + "; missing: den",
 		"other":            "missing: den",
 	} {
 		if err := missingFile(st, index, "checkpoints", name, nil); !strings.Contains(fmt.Sprint(err), want) {
