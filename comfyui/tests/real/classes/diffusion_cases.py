@@ -201,7 +201,7 @@ MODELS = [
     Model("LongCatImage", dict(FLUX, vec_in_dim=None, context_in_dim=3584, txt_ids_dims=[1, 2]), IMAGE16, 3584),
     Model("Flux2", dict(
         FLUX, in_channels=128, out_channels=128, patch_size=1, vec_in_dim=None, axes_dim=[32] * 4, mlp_ratio=3.0, qkv_bias=False, guidance_embed=True,
-        global_modulation=True, mlp_silu_act=True, ops_bias=False, txt_ids_dims=[3]), (128, 6, 4)),
+        global_modulation=True, mlp_silu_act=True, ops_bias=False, txt_ids_dims=[3], depth=6, depth_single_blocks=9), (128, 6, 4)),
     Model("Chroma", CHROMA, IMAGE16),
     Model("ChromaRadiance", RADIANCE, (3, 16, 12)),
     Model("Lens", dict(num_layers=6, num_attention_heads=1, enc_hidden_dim=24, selected_layer_index=(0, 1)), (128, 6, 4)),
