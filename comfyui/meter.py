@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import comfy.model_management
 
-from . import interrupt, late
+from . import cluster, interrupt, late
 from .client import Call
 
 log = logging.getLogger("distorch")
@@ -55,8 +55,8 @@ class Meter:
         self.add(size)
 
     def _describe(self) -> str:
-        skipped = f" ({self.skipped >> 20:,} MiB were there already)" if self.skipped else ""
-        return f"{self.action}: {self.done >> 20:,} of {self.total >> 20:,} MiB{skipped}"
+        skipped = f" ({cluster.size(self.skipped)} were there already)" if self.skipped else ""
+        return f"{self.action}: {cluster.size(self.done)} of {cluster.size(self.total)}{skipped}"
 
 
 def run_interruptibly(transfer: Callable[[Call], T]) -> T:

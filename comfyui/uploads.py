@@ -18,7 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import torch
 
-from . import interrupt, wire
+from . import cluster, interrupt, wire
 from .client import BLOB_SECONDS, PATIENCE_SECONDS, Call, Client
 from .cluster import lacks_route
 from .errors import ClusterError
@@ -192,7 +192,7 @@ class _Upload:
         """Sends the files to a coordinator that has no route for uploads."""
         problems = [f"{k}, which is {t.dtype}" for f in self.files for k, t in f.tensors.items() if t.dtype not in OLD_DTYPES]
         if self.meter.total > OLD_STORE_BYTES or any(f.size > OLD_FILE_BYTES for f in self.files):
-            problems.append(f"{self.meter.total >> 20:,} MiB of weights")
+            problems.append(f"{cluster.size(self.meter.total)} of weights")
         if problems:
             raise ClusterError(
                 f"the coordinator is too old for {problems[0]}; install this node pack's version of distorch on every PC",

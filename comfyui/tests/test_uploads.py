@@ -136,7 +136,7 @@ class OnCluster(unittest.TestCase):
         self.client.forget_blobs([f.digest for f in files])
         with mock.patch.object(meter, "SHOW_SECONDS", 0), self.assertLogs("distorch") as logged:
             self.assertEqual(self.count_sent(make_files(3, 20, seed=1)), 0)
-        self.assertIn("60 MiB were there already", logged.output[-1])
+        self.assertIn("62.9 MB were there already", logged.output[-1])
 
     def test_an_upload_that_cannot_fit_changes_nothing(self):
         uploads.send(self.client, make_files(1, 1, seed=2))
@@ -151,7 +151,7 @@ class OnCluster(unittest.TestCase):
 
         def show(text):
             shown.append(text)
-            if text.endswith(": 20 of 60 MiB"):
+            if text.endswith(": 21 MB of 62.9 MB"):
                 mm.interrupted.set()
                 call.cancelled.wait(60)
 
