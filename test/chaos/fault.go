@@ -9,6 +9,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"strings"
 	"syscall"
 
 	"github.com/distorch/distorch/internal/base/netns"
@@ -50,7 +51,7 @@ func faults() []*fault {
 		{name: "closed port", begin: on(func(h *netns.Host) error { return h.Lose(netns.Loss{Port: agentPort}) }), end: on((*netns.Host).Deliver)},
 		{name: "cut pair", pair: true, begin: cutPair, end: healPair},
 		{name: "disk full", harmless: true, begin: fillDisk, end: freeDisk},
-		{name: "address change", twice: true, begin: on(move(100)), end: on(move(-100))},
+		{name: "address change", twice: true, begin: on(move(addressOffset)), end: moveBack},
 		{name: "clock jump", harmless: true, begin: jump(3 * 3600), end: jump(0)},
 		{name: "SIGKILL", coordinator: true, begin: kill, end: restart},
 		{name: "SIGSTOP", coordinator: true, begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT)},
@@ -93,4 +94,35 @@ func move(by int) func(*netns.Host) error {
 		a[3] = byte(int(a[3]) + by)
 		return h.Move(netip.AddrFrom4(a))
 	}
+}
+
+const addressOffset = 100
+
+// moveBack gives a host its first address again. An agent notices a change only at its next poll, and
+// the node is unreachable until then, so the fault lasts until the agent has published both changes.
+func moveBack(ctx context.Context, w *world, node string) error {
+	if err := w.awaitAddress(ctx, node); err != nil {
+		return err
+	}
+	if err := move(-addressOffset)(w.host(node)); err != nil {
+		return err
+	}
+	return w.awaitAddress(ctx, node)
+}
+
+// awaitAddress waits until a node is registered with the address that its host has.
+func (w *world) awaitAddress(ctx context.Context, node string) error {
+	want := w.host(node).Addr().String()
+	return until(ctx, backWithin, "node "+node+" is registered at "+want, func(ctx context.Context) (bool, string) {
+		var nodes []struct{ Name, Address string }
+		if err := w.c.Query(ctx, &nodes, "nodes"); err != nil {
+			return false, err.Error()
+		}
+		for _, n := range nodes {
+			if n.Name == node {
+				return strings.HasPrefix(n.Address, want+":"), n.Address
+			}
+		}
+		return false, "it is not listed"
+	})
 }

@@ -183,6 +183,9 @@ func (w *world) prepare(ctx context.Context, t trial, r *record) error {
 		return err
 	}
 	began, err := w.ready(ctx, backWithin)
+	if err == nil && began.Former != nil && !w.setup.switches { // an interim plan must not become the original one
+		began, err = w.original, w.recovered(ctx)
+	}
 	if err != nil {
 		return err
 	}

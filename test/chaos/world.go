@@ -247,14 +247,18 @@ func until(ctx context.Context, within time.Duration, what string, is func(conte
 	defer cancel()
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
+	last := ""
 	for {
 		so, seen := is(ctx)
 		if so {
 			return nil
 		}
+		if last == "" || ctx.Err() == nil { // a question that the deadline cut short explains nothing
+			last = seen
+		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%s: not after %v; last: %s", what, within, seen)
+			return fmt.Errorf("%s: not after %v; last: %s", what, within, last)
 		case <-tick.C:
 		}
 	}
