@@ -37,7 +37,8 @@ class HookLoras:
 
     def select(self, hooks: Any) -> None:
         """Sets the HookGroup, or None, of this thread's next forwards."""
-        self._thread.strengths = {hook.hook_ref: hook.strength for hook in (hooks.hooks if hooks is not None else ())}
+        # The strength of an interpolated keyframe is a tensor.
+        self._thread.strengths = {hook.hook_ref: float(hook.strength) for hook in (hooks.hooks if hooks is not None else ())}
 
     def list_loras(self) -> list[lora.LoRA]:
         """Returns the LoRAs of this thread's next forward. Inactive ones have strength 0, so that one plan has all."""

@@ -31,7 +31,7 @@ class Patches(test_recorded.WithBothForms):
         return server.condition(hooks=HookGroup(Hook({LAYER: (self.difference,)}, strengths)), **more)
 
     def test_hand_written_forwards_have_the_strength_of_their_step_and_condition(self):
-        self.sample(self.model, cfg=2.0, positive=self.hooked(0.0, 1.0, 0.5))
+        self.sample(self.model, cfg=2.0, positive=self.hooked(0.0, 1.0, torch.tensor(0.5)))
         found = {(int(m["branch"]), int(m["step"])): [u["strength"] for u in json.loads(m["loras"])] for m, *_ in self.server.forwards}
         self.assertEqual([found[key] for key in sorted(found)], [[0], [1], [0.5], [0], [0], [0]])
 

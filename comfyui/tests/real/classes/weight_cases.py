@@ -64,10 +64,10 @@ def sample(model, during, positive=TEXT, negative=TEXT):
 
 
 def masked_hooks(first, second, local, during):
-    """A scheduled LoRA on one half and a DoRA on the other, over an ordinary LoRA."""
+    """A scheduled LoRA on one half and a DoRA on the other, over an ordinary LoRA. Interpolated strengths are tensors."""
     model = comfy.sd.load_lora_for_models(first[0], None, make_lora(*local[:2], 1000), 0.5, 0)[0]
-    left = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 2000), 0.9, 0), 0.0, 1.0, 0.3)
-    right = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 3000, True), 1.0, 0), 1.0, 0.6)
+    left = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 2000), 0.9, 0), 0.0, 1.0, torch.tensor(0.3))
+    right = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 3000, True), 1.0, 0), 1.0, torch.tensor(0.6))
     mask = (torch.arange(8) < 4).float().expand(1, 8, 8)
     halves = [comfy.hooks.set_conds_props([TEXT], 1.0, "default", m, hooks)[0][0] for m, hooks in ((mask, left), (1 - mask, right))]
     return sample(model, during, halves)
@@ -77,7 +77,7 @@ def clip_hooks(first, second, local, during):
     """A scheduled LoRA and another checkpoint as a LoRA. Afterwards the CLIP and the MODEL are unchanged."""
     model, clip, _ = first
     weights = map(comfy.hooks.get_patch_weights_from_model, (local[0], local[1].patcher))
-    hooks = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 2000), 0.9, 0.7), 1.0, 0.3)
+    hooks = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 2000), 0.9, 0.7), 1.0, torch.tensor(0.3))
     hooks = hooks.clone_and_combine(comfy.hooks.create_hook_model_as_lora(*weights, 0.2, 0.3))
     scheduled, fixed = (encode(nodes_hooks.SetClipHooks().apply_hooks(clip, flag, True, hooks)[0]) for flag in (True, False))
     return scheduled, fixed, sample(model, during, scheduled), encode(clip), sample(model, int)
