@@ -144,3 +144,17 @@ func TestMissingFileNamesAbsentNodes(t *testing.T) {
 		t.Errorf("%v does not name the command that lists files", err)
 	}
 }
+
+func TestIsModelLoaded(t *testing.T) {
+	t.Parallel()
+	for plan, want := range map[*pb.Plan]bool{
+		{Model: "m", Stages: []*pb.Stage{{}}}:                   true,
+		{Model: "m", Eviction: &pb.Eviction{InRam: &pb.Plan{}}}: true,
+		{Model: "m", Eviction: &pb.Eviction{}}:                  false,
+		{Model: "other", Stages: []*pb.Stage{{}}}:               false,
+	} {
+		if got := isModelLoaded(&store.State{Plans: map[string]store.Entry[*pb.Plan]{"d": {Value: plan}}}, "m"); got != want {
+			t.Errorf("%v: got %v", plan, got)
+		}
+	}
+}

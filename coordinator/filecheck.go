@@ -74,6 +74,9 @@ func (c *modelCatalog) checkFile(ctx context.Context, kind, name, since string) 
 	if why, _ := describeUnused(unused, name); why != "" && (isOverwritten || len(exact) == 0 && mayMeanUnusable(unused, m, name)) {
 		return ModelCheck{}, status.Errorf(codes.FailedPrecondition, "model %s cannot be used: %s", name, why)
 	}
+	if len(index.Holders[m.ID]) == 0 && !isModelLoaded(st, m.ID) {
+		return ModelCheck{}, toStatus(mentionAbsent(st, nil, &UnknownError{Kind: kindModel, Name: name, Unused: fileGone}))
+	}
 	warning := modelfiles.Difference(name, index.Copies(m.ID))
 	hasNames := slices.ContainsFunc(index.Originals.ByModel[m.ID], func(h *pb.HolderRecord) bool { return len(h.GetNames()) > 0 })
 	if len(exact) == 0 && checkpoint.Named(name) && hasNames && index.IsInFolder(m.ID, kinds...) {
@@ -81,6 +84,16 @@ func (c *modelCatalog) checkFile(ctx context.Context, kind, name, since string) 
 	}
 	now := index.Originals.Version(withPair(st, m.ID)...)
 	return ModelCheck{ID: m.ID, Version: now.String(), Changed: before.Differs(now), Warning: warning}, nil
+}
+
+// isModelLoaded reports whether a plan keeps a model on devices or in RAM.
+func isModelLoaded(st *store.State, id string) bool {
+	for _, e := range st.Plans {
+		if p := e.Value; p.GetModel() == id && (len(p.GetStages()) > 0 || p.GetEviction().GetInRam() != nil) {
+			return true
+		}
+	}
+	return false
 }
 
 // resolveAnyFile returns the diffusion model that a name or id means, or else a file of another kind.

@@ -165,6 +165,14 @@ class Daily(unittest.TestCase):
         os.remove(os.path.join(self.pcs.models, "backup.safetensors"))
         self.assertFalse(torch.equal(image(self.studio.load(name)), old))
 
+    def test_a_deleted_model_fails_at_its_loader(self) -> None:
+        name = "deleted.safetensors"
+        self.write(name, "deleted")
+        self.studio.load(name)
+        os.remove(os.path.join(self.pcs.models, name))
+        with self.assertRaisesRegex(RuntimeError, f"{name}.* no running node has it any more"):
+            self.studio.load(name)
+
     def test_status_of_an_operators_replaced_file(self) -> None:
         name, choice = "served.safetensors", "served (deployment)"
         self.write(name, "old")
