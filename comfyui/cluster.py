@@ -33,6 +33,8 @@ DEMO = "distorch_demo.safetensors"  # built into every agent, which lists it aft
 ANY = "(any model)"  # what examples name, which cannot know a cluster's files
 MODEL_FOLDERS = ("diffusion_models", "checkpoints")  # in the order in which a diffusion model is looked for
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
+PART_NAMES = {"diffusion": "diffusion model", "vae": "VAE"}
+ROUNDS_TO_ONE = 0.9995  # with three digits
 USUAL = {"width": 1024, "height": 1024, "text_tokens": 512, "batch": 1, "in_flight": 2}
 
 log = logging.getLogger("distorch")
@@ -42,7 +44,7 @@ class Listing:
     """What menus show."""
 
     def __init__(self, models=(), deployments=(), problem="", forecasts=None, files=(), problem_code="internal"):
-        self.models = [m for m in models if m.get("architecture") != "lora"]  # those come from ComfyUI's own loaders
+        self.models = [m for m in models if _is_offered(m)]
         self.deployments = [d for d in deployments if not d.get("recorded")]  # those are loaded by their files
         self.problem, self.problem_code = problem, problem_code
         self.forecasts = forecasts or {}  # model id to a sentence
@@ -65,11 +67,14 @@ class Listing:
                     ids[f"{folder}/{f['name']}"] = f["id"]
         return ids
 
+    def _name_models(self) -> list[tuple[str, dict]]:
+        """Returns each model under each of its names in the menu."""
+        files = self.model_files()
+        return [(name, m) for m in self.models for name in [n for n in files if files[n] == m["id"]] or [m["name"]]]
+
     def names(self) -> list[str]:
-        found, files = [d["name"] + DEPLOYMENT for d in self.deployments], self.model_files()
-        for m in self.models:
-            if not m.get("problem"):
-                found += [name for name, file_id in files.items() if file_id == m["id"]] or [m["name"]]
+        found = [d["name"] + DEPLOYMENT for d in self.deployments]
+        found += [name for name, m in self._name_models() if not m.get("problem")]
         if self.problem:
             return [NOTHING]  # coordinators recognise an unconnected worker by this menu
         return list(dict.fromkeys([*found, DEMO]))  # a replaced file may be listed beside its successor
@@ -86,10 +91,10 @@ class Listing:
             f = d.get("forecast") or {}
             speed = f", {seconds(f['step_s'])} per step" if f.get("step_s") else ""
             lines.append(f"{d['name']} (deployment): {d.get('state', '')}{speed}")
-        for m in self.models:
+        for name, m in self._name_models():
             said = m.get("problem") or self.forecasts.get(m["id"]) or ""
             lines.append(
-                f"{m['name']}: {m.get('architecture', '')}, {size(m.get('bytes', 0))}" + (f"; {said}" if said else "")
+                f"{name}: {m.get('architecture', '')}, {size(m.get('bytes', 0))}" + (f"; {said}" if said else "")
             )
         return "\n".join(lines) or "the cluster has no models: start an agent with --models DIR"
 
@@ -231,7 +236,7 @@ class Cluster:
                 f"the cluster has no deployment {name} ({names}); choose one in the loader, or a model", "not_found"
             )
         if choice == ANY:
-            sound = [m for m in self._models() if not m.get("problem")]
+            sound = [m for m in self._models() if _is_offered(m) and not m.get("problem")]
             if not sound:
                 raise ClusterError(
                     "the cluster has no model that can be used: start an agent with --models DIR", "not_found"
@@ -482,13 +487,27 @@ def describe_loading(deployment: dict) -> str:
     """Returns a line such as "Loading flux1-dev on den: 3.1 GB of 11.9 GB"."""
     stages = deployment.get("plan") or []
     nodes = dict.fromkeys(m.get("node", "") for stage in stages for m in stage.get("members") or [stage])
-    model = _bare((deployment.get("spec") or {}).get("model") or deployment.get("name", ""))
-    text = f"Loading {model} on {', '.join(nodes) or 'the cluster'}"
+    text = f"Loading {_describe_model(deployment)} on {', '.join(nodes) or 'the cluster'}"
     if deployment.get("loading_detail"):
         return f"{text}: {deployment['loading_detail']}"
     if deployment.get("total_bytes"):
         return f"{text}: {size(deployment.get('loaded_bytes', 0))} of {size(deployment['total_bytes'])}"
     return text
+
+
+def _describe_model(deployment: dict) -> str:
+    """Returns the name of a deployment's model. The cluster knows an uploaded file only by its hash."""
+    name = (deployment.get("spec") or {}).get("model") or deployment.get("name", "")
+    recorded = deployment.get("recorded") or {}
+    if any(f.get("uploaded") and f["name"] == name for f in recorded.get("files", ())):
+        part = PART_NAMES.get(recorded["part"], recorded["part"].replace("_", " "))
+        return f"the uploaded {part} ({deployment['name']})"
+    return _bare(name)
+
+
+def _is_offered(model: dict) -> bool:
+    """Returns whether menus offer a listed model. The cluster also lists LoRAs, and models whose files are gone."""
+    return model.get("architecture") != "lora" and model.get("holders") != []
 
 
 def _list_files(client: Client) -> list[dict]:
@@ -527,13 +546,22 @@ def deployment_name(client_name: str, model_name: str) -> str:
 
 
 def seconds(v: float) -> str:
-    return f"{v:.3g} s" if v >= 1 else f"{v * 1e3:.3g} ms"
+    """Formats a duration with three digits, and never with an exponent."""
+    for unit, scale, start in (("h", 3600, 7200), ("min", 60, 600), ("s", 1, ROUNDS_TO_ONE)):
+        if v >= start:
+            return f"{_format_number(v / scale)} {unit}"
+    return f"{_format_number(v * 1e3)} ms"
+
+
+def _format_number(v: float) -> str:
+    return f"{v:,.0f}" if v >= 100 else f"{round(v, 4):.3g}"
 
 
 def size(v: float) -> str:
+    """Formats the size of a file or a transfer in decimal units."""
     for unit, scale in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if v >= scale:
-            return f"{v / scale:.3g} {unit}"
+        if v >= scale * ROUNDS_TO_ONE:
+            return f"{_format_number(v / scale)} {unit}"
     return f"{v:.0f} B"
 
 

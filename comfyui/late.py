@@ -28,6 +28,7 @@ class Lookout:
         self.due = time.monotonic() + max(LONG_SECONDS, 2 * usual)
         self.asked = None
         self.said = ""
+        self._logged = ""  # the latest reason that came from the target, which logs its own
 
     def look(self):
         """Shows what is known; it never waits."""
@@ -43,8 +44,9 @@ class Lookout:
     def why(self) -> str:
         if self.client.uploading.locked():  # the upload shows its own progress
             return ""
-        if self.target.waiting:
-            return self.target.waiting
+        if waiting := self.target.waiting:
+            self._logged = waiting
+            return waiting
         try:
             d = self.client.get("/v1/deployments/" + urllib.parse.quote(self.target.part, safe=""), 5)
         except Unreachable:
@@ -58,7 +60,7 @@ class Lookout:
         if text == self.said:
             return
         self.said = text
-        if text:
+        if text and text != self._logged:
             log.info("distorch: a step takes longer: %s", text)
         show(text)
 

@@ -6,7 +6,7 @@
 import unittest
 from unittest import mock
 
-from comfyui import cluster, nodes
+from comfyui import cluster, late, meter, nodes
 
 
 class Menu(unittest.TestCase):
@@ -25,6 +25,24 @@ class Menu(unittest.TestCase):
         files = [{"folder": folder, "name": name, "id": file_id} for folder, name, file_id in rows]
         listing = cluster.Listing([{"name": "dev.sft", "id": "f"}], files=files)
         self.assertEqual(self.menu(listing), ["flux/dev.sft", "x.sft", "checkpoints/x.sft", cluster.DEMO])
+
+    def test_a_deleted_model_is_not_offered(self) -> None:
+        models = [{"name": "wan.sft", "id": "w", "holders": []}, {"name": "flux.sft", "id": "f", "holders": ["den"]}]
+        self.assertEqual(self.menu(cluster.Listing(models)), ["flux.sft", cluster.DEMO])
+        self.assertNotIn("wan", cluster.Listing(models).tooltip())
+        with mock.patch.object(cluster.Cluster, "client") as client:
+            client().get.return_value = {"deployments": [], "models": models}
+            self.assertEqual(cluster.Cluster().find(cluster.ANY), (None, models[1]))
+
+    def test_the_tooltip_has_the_names_of_the_menu(self) -> None:
+        model = {"name": "wan.sft", "id": "w", "architecture": "wan", "bytes": 2e9}
+        listing = cluster.Listing([model], files=[{"folder": "diffusion_models", "name": "sub/wan.sft", "id": "w"}])
+        self.assertEqual(listing.tooltip(), "sub/wan.sft: wan, 2 GB")
+
+    def test_numbers_have_no_exponent(self) -> None:
+        durations = {1e-9: "0 ms", 0.9997: "1 s", 12.34: "12.3 s", 1000: "16.7 min", 64400: "17.9 h", 3.6e7: "10,000 h"}
+        self.assertEqual({v: cluster.seconds(v) for v in durations}, durations)
+        self.assertEqual([cluster.size(v) for v in (999, 999.7e6, 2e12)], ["999 B", "1 GB", "2,000 GB"])
 
     def test_recorded_deployments_are_not_offered(self) -> None:
         listing = cluster.Listing(deployments=[{"name": "flux"}, {"name": "studio-vae", "recorded": {"part": "vae"}}])
@@ -45,3 +63,26 @@ class Loading(unittest.TestCase):
         ):
             line = cluster.describe_loading({**deployment, **more})
             self.assertEqual(line, "Loading distorch_demo on den, attic" + expected)
+
+    def test_an_upload_is_named_by_its_part(self) -> None:
+        recorded = {"part": "text_encoder", "files": [{"name": "t5.sft"}, {"name": "upload 15e3", "uploaded": True}]}
+        for model, expected in (("upload 15e3", "the uploaded text encoder (studio-t5)"), ("t5.sft", "t5")):
+            line = cluster.describe_loading({"name": "studio-t5", "spec": {"model": model}, "recorded": recorded})
+            self.assertEqual(line, f"Loading {expected} on the cluster")
+
+    def test_a_reason_is_logged_once(self) -> None:
+        client, target = mock.Mock(), cluster.Target(mock.Mock(), "flux")
+        client.uploading.locked.return_value, client.get.return_value = False, {"message": "node den lost"}
+        lookout = late.Lookout(client, target, 0)
+        with self.assertLogs(level="INFO") as logs, mock.patch.object(late, "show") as show:
+            target._report("Loading flux")
+            reason, target.waiting = lookout.why(), ""
+            lookout.say(reason)
+            lookout.say(lookout.why())
+        self.assertEqual([r.args for r in logs.records], [("Loading flux",), ("node den lost",)])
+        self.assertEqual(show.call_count, 2)
+
+    def test_a_transfer_has_the_units_of_loading(self) -> None:
+        with mock.patch.object(meter, "SHOW_SECONDS", 0), mock.patch.object(late, "show") as show:
+            meter.Meter("sending", 3_000_000_000).skip(2_000_000)
+        show.assert_called_once_with("sending: 2 MB of 3 GB (2 MB were there already)")
