@@ -426,3 +426,21 @@ func TestRanksThatDoNotReachEachOther(t *testing.T) {
 		})
 	}
 }
+
+func TestNewSpecIsNoRepeat(t *testing.T) {
+	for name, c := range map[string]struct {
+		edits   uint64
+		repeats int
+	}{"a failover": {0, 1}, "a new spec": {1, 0}} {
+		runVirtual(t, name, func(t *testing.T) {
+			s, w := newStages(t)
+			f := w.forward(s, "r", 0)
+			a := must(t, s, f)
+			a.Plan = planOf(2, a.Class, "a", "c")
+			a.Plan.Generation = w.now.Plan.Generation + c.edits
+			if s.recordAnswer(f, a); a.Attempts != 2 || a.countRepeats() != c.repeats {
+				t.Errorf("%d attempts and %d repeats, want 2 and %d", a.Attempts, a.countRepeats(), c.repeats)
+			}
+		})
+	}
+}

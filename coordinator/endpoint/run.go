@@ -125,6 +125,7 @@ func (s *Server) recordAnswer(f *Forward, a *Answer) string {
 		return a.Plan.GetNumerics()
 	}
 	if r.plan != nil && r.plan.GetEpoch() != a.Plan.GetEpoch() {
+		a.followsNewSpec = a.Attempts == 1 && r.plan.GetGeneration() != a.Plan.GetGeneration()
 		a.Attempts = max(a.Attempts, 2)
 	}
 	r.plan = a.Plan

@@ -109,6 +109,7 @@ func TestText(t *testing.T) {
 		{WeightsLoaded{Deployment: "flux", On: nodename.Of("a", ""), Failed: "no such file"}, "node a could not load flux: no such file"},
 		{WeightsCopied{Model: "m", On: nodename.Of("a", ""), From: "b", Bytes: 999_600_000, Seconds: 0.9996}, "node a copied 1 GB of m from b in 1 s"},
 		{ForwardDone{Deployment: "flux", Step: 4, Outcome: OutcomeDone, Seconds: 123.4, Repeats: 2}, "flux step 5: done in 123 s, repeated 2 times"},
+		{ForwardDone{Deployment: "flux", Step: 4, Outcome: OutcomeDone, Seconds: 123.4, Repeats: 1}, "flux step 5: done in 123 s, repeated once"},
 		{NodeChanged{On: nodename.Of("b", ""), Change: NodeUnreachable, Peer: "a", Why: "no answer"}, "node b cannot be reached from node a: no answer"},
 		{NodeChanged{On: nodename.Of("b", ""), Change: NodeReachable}, "node b can be reached again"},
 		{NodeChanged{On: nodename.Of("b", ""), Change: NodeRemoved}, "node b was removed"},

@@ -52,7 +52,7 @@ func (e ForwardDone) Level() slog.Level {
 	if e.Outcome == OutcomeFailed {
 		return slog.LevelWarn
 	}
-	if e.Outcome == OutcomeDone && e.Repeats > 0 { // the run continues after a failover
+	if e.Outcome == OutcomeDone && e.Repeats > 0 { // the run continues after a retry or a failover
 		return slog.LevelInfo
 	}
 	return slog.LevelDebug
@@ -61,7 +61,9 @@ func (e ForwardDone) Level() slog.Level {
 // Text implements Event.
 func (e ForwardDone) Text() string {
 	text := fmt.Sprintf("%s step %d: %s in %s", e.Deployment, e.Step+1, e.Outcome, seconds(e.Seconds))
-	if e.Repeats > 0 {
+	if e.Repeats == 1 {
+		text += ", repeated once"
+	} else if e.Repeats > 1 {
 		text += fmt.Sprintf(", repeated %d times", e.Repeats)
 	}
 	if e.Why != "" {

@@ -297,6 +297,21 @@ func TestLoadingFailoverAndAnotherClient(t *testing.T) {
 	}
 }
 
+func TestRetryIsNoFailover(t *testing.T) {
+	for want, plan := range map[string]*pb.Plan{"it was retried": testPlan(1), "the deployment moved to a new plan": testPlan(2)} {
+		c := newClient(9)
+		c.forward(0, 0, extra{})
+		c.forward(1, 0, extra{})
+		c.plan = plan
+		f, a := c.begin(2, 0), c.answer(extra{queue: 4000 * ms})
+		a.Attempts = 2
+		f.Done(a)
+		if got := c.activity().Times[2].Cause; got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
 func TestNoiseIsNotSlow(t *testing.T) {
 	if isSlow(0.09, 0.01) || isSlow(24, 20) || !isSlow(26, 20) {
 		t.Error("a step must be slower by both a factor and a duration")

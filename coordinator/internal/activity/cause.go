@@ -4,6 +4,7 @@
 package activity
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -16,6 +17,9 @@ const (
 	slowFactor  = 1.25
 	slowSeconds = 0.1
 )
+
+// retried is the cause of a step with several attempts for which the endpoint gives no reason.
+const retried = "it was retried"
 
 func isSlow(seconds, expected float64) bool {
 	return seconds > expected*slowFactor && seconds > expected+slowSeconds
@@ -43,6 +47,8 @@ func (r *run) explain(s *step) (cause string, expected float64) {
 	switch {
 	case s.plan().GetEpoch() != before.plan().GetEpoch():
 		return "the deployment moved to a new plan", expected
+	case slices.ContainsFunc(s.answers, func(a Answer) bool { return a.Attempts > 1 }):
+		return retried, expected
 	case r.reference == nil || !s.isLike(r.reference):
 		return "", 0 // no step of this plan can be compared with it yet
 	}
@@ -57,7 +63,7 @@ func (s *step) explainFirst() (cause string, expected float64) {
 	case !isSlow(s.seconds(), working):
 		return "", 0
 	case first.Attempts > 1:
-		return s.delay(), working
+		return cmp.Or(s.delay(), retried), working
 	case s.shared:
 		return "it waited for another client's run", 0
 	}
@@ -70,9 +76,6 @@ func (s *step) delay() string {
 		if a.Delay != "" {
 			return a.Delay
 		}
-	}
-	if slices.ContainsFunc(s.answers, func(a Answer) bool { return a.Attempts > 1 }) {
-		return "it was repeated after a failover"
 	}
 	return ""
 }

@@ -110,10 +110,10 @@ func describe(e *Entry, r *record) {
 	case "forward_repeated":
 		e.Category, e.Cause = Failover, sentence(f.Why)
 		e.Title = fmt.Sprintf("Step %d of %s was repeated", f.Step+1, f.Deployment)
-	case "forward_done":
-		e.Category, e.Title = Failover, fmt.Sprintf("Deployment %s continued with step %d", f.Deployment, f.Step+1)
+	case "forward_done": // After a failover, it is part of that entry instead.
+		e.Category, e.Title = Prompt, fmt.Sprintf("Deployment %s continued with step %d", f.Deployment, f.Step+1)
 		if f.Outcome == event.OutcomeFailed {
-			e.Category, e.Level, e.Cause = Prompt, Error, sentence(f.Why)
+			e.Level, e.Cause = Error, sentence(f.Why)
 			e.Title, e.Command = fmt.Sprintf("Step %d of %s failed", f.Step+1, f.Deployment), "distorch status "+f.Deployment
 			e.Fix = "Check the deployment, then start the run again."
 		}

@@ -352,3 +352,9 @@ func TestOversizedAndUnknownEvents(t *testing.T) {
 		t.Errorf("entries: %.200q", summarise(got))
 	}
 }
+
+func TestRetryIsNoFailover(t *testing.T) {
+	if e := explain([]*record{{Kind: continued.Kind()}})[0]; e.Category != Prompt {
+		t.Errorf("a retry without a lost machine has the category %v", e.Category)
+	}
+}
