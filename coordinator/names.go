@@ -130,7 +130,7 @@ func FindModel(all []*pb.ModelStatus, unused []*pb.UnusedFile, ref string) (stri
 
 // ambiguousName returns the error for a name that matches several files.
 func ambiguousName(all, found []naming.Model, kind, ref string) error {
-	return invalid("%s %q is the name of %d different files: %s", kind, ref, len(found), naming.OneOf(all, found))
+	return invalid("%s %q is the name of %d different files: %s", kind, ref, len(found), naming.Disambiguate(all, found, ref))
 }
 
 // checkKind rejects a LoRA where a model is expected, and the reverse. Only kindFile accepts a file

@@ -170,19 +170,42 @@ func Names(all []Model) map[string]string {
 	return out
 }
 
-// OneOf says how to name one of several models that a name fits: with its
-// folders, or by its id where those are alike on several nodes.
-func OneOf(all, found []Model) string {
-	names := Names(all)
-	var apart, ids []string
+// OneOf is [Disambiguate] for a caller that does not know the ambiguous name.
+func OneOf(all, found []Model) string { return Disambiguate(all, found, "") }
+
+// Disambiguate returns advice on how to name each of the models that ref matches. It lists longer forms
+// of ref, or ids if no path is unique. An empty ref matches every path.
+func Disambiguate(all, found []Model, ref string) string {
+	var names, ids []string
 	for _, m := range found {
-		apart, ids = append(apart, names[m.ID]), append(ids, m.ID)
+		names, ids = append(names, uniqueName(all, m, ref)), append(ids, m.ID)
 	}
-	slices.Sort(apart)
-	if len(slices.Compact(slices.Clone(apart))) < len(ids) {
+	slices.Sort(names)
+	list := strings.Join(names, ", ")
+	switch {
+	case slices.Contains(names, ""):
 		return "name one by its id: " + strings.Join(ids, ", ")
+	case strings.Contains(list, "/"):
+		return "name one with its folder: " + list
 	}
-	return "name one with its folder: " + strings.Join(apart, ", ")
+	return "name one with its extension: " + list
+}
+
+// uniqueName returns the shortest end of a path that finds only m, or "". It considers the paths that ref matches.
+func uniqueName(all []Model, m Model, ref string) string {
+	for _, p := range slices.Sorted(slices.Values(m.Paths)) {
+		if ref != "" && Match(p, ref) == 0 {
+			continue
+		}
+		folders, file := split(p)
+		for i := len(folders); i >= 0; i-- {
+			name := path.Join(path.Join(folders[i:]...), file)
+			if found := Find(all, name); len(found) == 1 && found[0].ID == m.ID {
+				return name
+			}
+		}
+	}
+	return ""
 }
 
 // apart gives each of several files of one name as few folders as no other ends

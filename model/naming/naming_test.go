@@ -133,3 +133,19 @@ func TestMatchUnfinished(t *testing.T) {
 		}
 	}
 }
+
+func TestAdviceListsTheFilesThatMatch(t *testing.T) {
+	all := []Model{
+		{"1", "flux.sft", []string{"/m/flux.sft", "/m/x/v.sft", "/m/a.sft", "/m/x/b.sft"}},
+		{"2", "unet.sft", []string{"/m/unet.sft", "/m/y/v.sft", "/m/a.gguf", "/m/w/b.sft", "/n/x/b.sft"}},
+	}
+	for ref, want := range map[string]string{
+		"v.sft": "name one with its folder: x/v.sft, y/v.sft",
+		"a":     "name one with its extension: a.gguf, a.sft",
+		"b":     "name one with its folder: m/x/b.sft, w/b.sft",
+	} {
+		if got := Disambiguate(all, Find(all, ref), ref); got != want {
+			t.Errorf("%s: %s, want %s", ref, got, want)
+		}
+	}
+}

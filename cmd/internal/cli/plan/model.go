@@ -72,7 +72,7 @@ func liveModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (*header.Model
 	known := wire.Named(all.Models)
 	found := naming.Find(known, ref)
 	if len(found) > 1 {
-		return nil, cmdutil.UsageError(fmt.Errorf("model %q is the name of %d different files: %s", ref, len(found), naming.OneOf(known, found)))
+		return nil, cmdutil.UsageError(fmt.Errorf("model %q is the name of %d different files: %s", ref, len(found), naming.Disambiguate(known, found, ref)))
 	}
 	var id string
 	for _, m := range all.Models {
