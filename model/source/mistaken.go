@@ -61,7 +61,7 @@ type kind struct {
 
 func kinds() []kind {
 	const (
-		convert  = "distorch does not load it, because loading it can run code; use the safetensors file of the same model, or convert it in ComfyUI or with the safetensors package"
+		convert  = `distorch does not load it, because loading it can run code; load it with ComfyUI's own loader and add the node "Run on the cluster (distorch)", or use a safetensors file of the same model`
 		download = "download the model itself"
 	)
 	return []kind{
