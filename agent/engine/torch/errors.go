@@ -24,7 +24,14 @@ var (
 
 // ErrWorkerLost is in the chain of every error of a session whose worker
 // process crashed, hung or said what it should not; so is engine.ErrLost.
-var ErrWorkerLost = fmt.Errorf("torch worker: %w", engine.ErrLost)
+var ErrWorkerLost error = workerLostError{}
+
+// workerLostError is the prefix of a reason. It omits the text of engine.ErrLost, because reports of a
+// lost device begin with that fact.
+type workerLostError struct{}
+
+func (workerLostError) Error() string { return "torch worker" }
+func (workerLostError) Unwrap() error { return engine.ErrLost }
 
 // errClosed is the error of work on a closed session.
 var errClosed = errors.New("the session is closed")

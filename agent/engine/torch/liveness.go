@@ -68,7 +68,7 @@ func (l *liveness) observe(stat *procstat.Stat) (hasWorked bool) {
 func (l *liveness) failure(scale float64) error {
 	switch {
 	case l.suspended >= scaled(suspendedTimeout, scale):
-		return fmt.Errorf("%w: a signal, a debugger or another program has suspended it", engine.ErrWorkerFrozen)
+		return fmt.Errorf("%w by a signal, a debugger or another program", engine.ErrWorkerFrozen)
 	case l.inactive >= scaled(inactiveTimeout, scale), l.unanswered >= scaled(answerTimeout, scale):
 		return fmt.Errorf("%w, and was unresponsive for %v", engine.ErrHung, l.unanswered)
 	}

@@ -212,7 +212,7 @@ func (s *session) window(eb engine.Buffer, offset, n tensor.Bytes, what string) 
 	case b.session.worker == s.worker:
 		return [2]int64{int64(b.id), int64(offset)}, nil
 	case !s.isPeer(b.session):
-		return [2]int64{}, fmt.Errorf("%s: the buffer is of another worker: %w", what, ErrWorkerLost)
+		return [2]int64{}, fmt.Errorf("%s: %w: the buffer is of another worker", what, ErrWorkerLost)
 	case size == 0:
 		return [2]int64{}, nil
 	case b.host == nil:

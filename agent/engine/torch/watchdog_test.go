@@ -5,6 +5,7 @@ package torch
 
 import (
 	"errors"
+	"fmt"
 	"testing"
 	"time"
 
@@ -77,5 +78,13 @@ func TestWatchdog(t *testing.T) {
 				t.Error("CPU time counted as the progress of a GPU")
 			}
 		})
+	}
+}
+
+func TestFrozenWorkerIsDescribedOnce(t *testing.T) {
+	err := fmt.Errorf("%w: %w", ErrWorkerLost, (&liveness{suspended: suspendedTimeout}).failure(1))
+	const want = "torch worker: its process is frozen by a signal, a debugger or another program"
+	if err.Error() != want || !errors.Is(err, engine.ErrLost) {
+		t.Errorf("got %q, want an engine.ErrLost with the text %q", err, want)
 	}
 }

@@ -238,7 +238,7 @@ func (v nodeView) row() []string {
 		}
 	}
 	for _, d := range v.Lost {
-		devices = append(devices, d.Name+" (lost: "+d.Reason+")")
+		devices = append(devices, d.Name+" (lost)")
 	}
 	link := ""
 	if v.NIC > 0 {
@@ -370,8 +370,20 @@ func listNodes(cmd *cobra.Command, o *cmdutil.Client, withAbsent, liveness bool)
 		if err := output.WriteTable(w, header, rows); err != nil {
 			return err
 		}
-		return writeUnusedGPUs(w, views)
+		return errors.Join(writeLostDevices(w, views), writeUnusedGPUs(w, views))
 	}}, nil
+}
+
+// writeLostDevices prints why devices are lost. The reasons are too long for a table cell.
+func writeLostDevices(w io.Writer, nodes []nodeView) error {
+	for _, n := range nodes {
+		for _, d := range n.Lost {
+			if _, err := fmt.Fprintln(w, output.Clean(n.Name+" lost "+d.Name+": "+d.Reason)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 func newNodesRemove(env *cmdutil.Env) *cobra.Command {

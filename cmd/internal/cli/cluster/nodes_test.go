@@ -29,3 +29,14 @@ func TestRowNamesTheDeviceOfEachRate(t *testing.T) {
 		t.Errorf("got %q, want %q in it", got, want)
 	}
 }
+
+func TestReasonOfALossIsBelowTheTable(t *testing.T) {
+	v := nodeView{Name: "den", Lost: []lostView{{"cpu", "it\nhangs"}}}
+	if row := strings.Join(v.row(), "|"); !strings.Contains(row, "|cpu (lost)|") {
+		t.Errorf("row %q", row)
+	}
+	var below strings.Builder
+	if err := writeLostDevices(&below, []nodeView{v, {Name: "attic"}}); err != nil || below.String() != "den lost cpu: it hangs\n" {
+		t.Errorf("below the table: %q, %v", below.String(), err)
+	}
+}
