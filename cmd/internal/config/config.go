@@ -77,6 +77,7 @@ type Uploads struct {
 	// recently used files are evicted, also to keep 2 GiB of the disk free.
 	Storage Bytes `mapstructure:"storage"`
 	// Size limit of the weights that one client uploads at a time, such as a model with its adapters.
+	// It applies to each part of a workflow separately: a MODEL, a CLIP and a VAE may each have this size.
 	ClientQuota Bytes `mapstructure:"client_quota"`
 }
 
