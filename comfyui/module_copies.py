@@ -18,7 +18,7 @@ import torch
 
 from . import wire
 from .errors import NeedsLocalModel
-from .recording import api, blobs, loading, snapshots
+from .recording import api, blobs, loading
 from .recording.overrides import override
 
 FP8_DTYPES = (torch.float8_e4m3fn, torch.float8_e5m2)
@@ -148,15 +148,6 @@ class Copies:
         while self._displaced:
             original, attributes = self._displaced.pop()
             object.__setattr__(original, "__dict__", attributes)
-
-    @contextlib.contextmanager
-    def refusing_writes(self) -> Iterator[None]:
-        """Raises an error at its end if sampled elements of the original's weights have changed meanwhile."""
-        before = {name: snapshots.sample(t) for name, t in self._stored.items()}
-        yield
-        for name, t in self._stored.items():
-            if snapshots.sample(t) != before[name]:
-                raise self._refuse(f"the weight {name}, which a node has changed in place during the sampling")
 
 
 def _is_weight(module: torch.nn.Module, key: str, t: torch.Tensor) -> bool:

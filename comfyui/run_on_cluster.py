@@ -11,7 +11,7 @@ import functools
 import logging
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import comfy.model_management
@@ -27,15 +27,17 @@ from .recording import loading
 from .recording.api import WEIGHT_DTYPES
 from .recording.calls import CPU
 from .recording.deployment import Deployment
+from .weight_guard import WeightGuard
 
 log = logging.getLogger("distorch")
 
 TITLE = "Run on the cluster (distorch)"
 NAME_DIGITS = 8  # of a digest, which distinguish the deployments of two models of one class
+BACKUPS = ("backup", "backup_buffers", "object_patches_backup", "hook_backup")  # of a ModelPatcher and its clones
 # The attributes of a ModelPatcher that belong to its modules. All others describe its patches.
 MODULE_STATE = (
     *("model", "size", "parent", "load_device", "offload_device", "weight_inplace_update", "clone_base_uuid"),
-    *("backup", "backup_buffers", "object_patches_backup", "hook_backup", "cached_hook_patches", "current_hooks"),
+    *(*BACKUPS, "cached_hook_patches", "current_hooks"),
     *("pinned", "is_injected", "cached_patcher_init", "non_dynamic_delegate_model"),
 )
 
@@ -56,6 +58,11 @@ class RunOnCluster:
         objects = {kind.lower(): (kind, {"tooltip": tooltip}) for kind in cls.RETURN_TYPES}
         settings = {**nodes.placement_inputs(), **precision.inputs(), **nodes.replica_inputs()}
         return {"required": {}, "optional": {**objects, **settings}}
+
+    @classmethod
+    def IS_CHANGED(cls, **inputs: Any) -> int:
+        """Has ComfyUI run the node again after a refusal of changed weights."""
+        return WeightGuard.refusals
 
     @shown
     def run(self, model: Any = None, clip: Any = None, vae: Any = None, **inputs: Any) -> tuple[Any, ...]:
@@ -98,27 +105,29 @@ def _move_model(source: Any, inputs: Inputs) -> Any:
     def choose_dtype(module: torch.nn.Module, t: torch.Tensor) -> torch.dtype:
         return dtype if t.dtype in FP8_DTYPES or chosen and t.dtype == stored else t.dtype
 
-    deployment = _deploy(source, copies, original.diffusion_model, choose_dtype, "diffusion", wanted)
+    deployment, guard = _deploy(source, copies, original.diffusion_model, choose_dtype, "diffusion", wanted)
     if chosen:
         model.manual_cast_dtype = chosen
         _replace_attributes(model.diffusion_model, "dtype", stored, chosen)
     result = patcher.build(model, None, deployment)
     result.forms.records_apart = inputs.get("record_apart", False)
-    result.add_wrapper_with_key(WrappersMP.SAMPLER_SAMPLE, patcher.KEY, _surround_steps(weakref.ref(original), copies))
+    wrapper = _surround_steps(weakref.ref(original), copies, guard)
+    result.add_wrapper_with_key(WrappersMP.SAMPLER_SAMPLE, patcher.KEY, wrapper)
     _copy_patches(source, result, copies)
     return result
 
 
-def _surround_steps(original: weakref.ref[Any], copies: Copies) -> Callable[..., Any]:
+def _surround_steps(original: weakref.ref[Any], copies: Copies, guard: WeightGuard) -> Callable[..., Any]:
     """Returns the SAMPLER_SAMPLE wrapper, which covers the code that runs between the recorded calls."""
 
     @shown
     def sample(executor: Any, *args: Any, **kwargs: Any) -> Any:
         with contextlib.ExitStack() as stack:
             if getattr(original(), "current_patcher", None) is None:  # a guider may sample the local MODEL too
-                stack.enter_context(copies.refusing_writes())
                 stack.enter_context(copies.redirecting())
-            return executor(*args, **kwargs)
+            result = executor(*args, **kwargs)
+        guard.check(is_last=True)
+        return result
 
     return sample
 
@@ -162,7 +171,7 @@ def _move_part(source: Any, label: str, attribute: str, choose_dtype: ChooseDtyp
     copies, result = Copies(label), copy.copy(source)
     vars(result).update({name: copy.copy(value) for name, value in vars(source).items() if type(value) is dict})
     module = vars(result)[attribute] = copies.copy(original)
-    deployment = _deploy(source.patcher, copies, original, choose_dtype, loader.PART, loaders.placement(inputs))
+    deployment, _ = _deploy(source.patcher, copies, original, choose_dtype, loader.PART, loaders.placement(inputs))
     for name, method in vars(module).items():
         if entries.is_replaced(module, name):  # it starts no recording, and may have captured the original
             vars(module)[name] = copies.redirecting()(method)
@@ -193,19 +202,28 @@ def _unload(source: Any, label: str) -> None:
 
 def _deploy(
     source: Any, copies: Copies, module: Any, choose_dtype: ChooseDtype, part: str, wanted: Inputs
-) -> Deployment:
-    """Uploads the weights of a module of a patcher, and returns the backend of its copy."""
+) -> tuple[Deployment, WeightGuard]:
+    """Uploads the weights of a module of a patcher. Returns the backend of its copy, and their guard."""
 
     def send(files: list[Any]) -> None:
         _check_patcher(source, copies.label)  # after the weights' classes, which explain more
         uploads.send(nodes.CLUSTER.client(), files)
 
     loading.install()
-    digest = copies.upload(module, choose_dtype, send)
+    guard = WeightGuard(copies.label, [getattr(source, name, ()) for name in BACKUPS])
+    with guard.uploading(module, "" if module is source.model else "diffusion_model"):
+        digest = copies.upload(module, choose_dtype, send)
     name = f"{digest[:NAME_DIGITS]}-{type(module).__name__}"
     deployment = loaders.create_deployment(part, {"id": "", "name": name}, wanted)
-    deployment.surround = copies.redirecting
-    return deployment
+    deployment.surround = functools.partial(_surround_call, weakref.proxy(deployment), copies, guard)
+    return deployment, guard
+
+
+@contextlib.contextmanager
+def _surround_call(deployment: Deployment, copies: Copies, guard: WeightGuard) -> Iterator[None]:
+    with copies.redirecting():
+        yield
+    guard.check(is_last=deployment.sampling is None)
 
 
 def _find_pack_classes(source: Any) -> list[type]:

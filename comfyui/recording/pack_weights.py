@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 
 from .. import uploads, wire
-from . import blobs, calls, snapshots
+from . import blobs, calls, dirty_flags, snapshots
 from .calls import Call
 from .graph import Input, Value
 from .recorder import Recorder
@@ -91,6 +91,10 @@ class Finder:
 
     def follow(self, op: Any, args: Sequence[Any], out: Any) -> None:
         """Notes the source of the result of an operation that ComfyUI has computed."""
+        if op._schema.is_mutable:
+            for t in calls.tensors_in([args[0] if out is None else out]):
+                if t.layout is torch.strided and (memory := dirty_flags.find_memory(t)):
+                    memory.recorded_writes += 1
         if not _is_candidate(out):
             return
         name, storage = op.overloadpacket.__name__, out.untyped_storage()

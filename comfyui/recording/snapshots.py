@@ -9,16 +9,15 @@ of a tensor proves nothing, and each use is compared with the uploaded copy. Cal
 
 from __future__ import annotations
 
-import functools
 import weakref
 from collections.abc import Hashable
 
 import torch
 
 from .calls import CPU
+from .checksums import compute_checksum
 
 SAMPLED_ELEMENTS = 32  # of a tensor, which select the snapshots that it is compared with
-CHECKSUM_ELEMENTS = 1 << 21  # that are multiplied at a time
 NARROW_DTYPES = (torch.float16, torch.bfloat16, torch.float8_e4m3fn, torch.float8_e5m2)  # agents widen them exactly
 _INTEGERS = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.int8}  # by their bytes
 
@@ -64,16 +63,3 @@ def has_equal_bytes(a: torch.Tensor, b: torch.Tensor) -> bool:
     counts = (a.nbytes, a.storage_offset() * a.itemsize, b.storage_offset() * b.itemsize)
     dtype = next(dtype for size, dtype in _INTEGERS.items() if not any(n % size for n in counts))
     return bool(torch.equal(a.view(-1).view(dtype), b.view(-1).view(dtype)))
-
-
-def compute_checksum(t: torch.Tensor) -> list[int]:
-    """Returns a multilinear hash modulo 2**64 of each chunk of a contiguous tensor, computed on its device."""
-    chunks = t.view(-1).view(_INTEGERS[min(t.itemsize, 4)]).split(CHECKSUM_ELEMENTS)
-    factors = _make_factors(t.device)
-    return list(torch.stack([(chunk * factors[: len(chunk)]).sum() for chunk in chunks]).tolist())
-
-
-@functools.cache
-def _make_factors(device: torch.device) -> torch.Tensor:
-    generator = torch.Generator().manual_seed(0)
-    return torch.randint(-(1 << 62), 1 << 62, (CHECKSUM_ELEMENTS,), generator=generator, device=CPU).to(device)

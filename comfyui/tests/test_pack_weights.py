@@ -16,10 +16,10 @@ import torch.nn.functional as F
 from local_backend import LocalBackend
 from test_recorder import foreign_kernel, noise
 
-from comfyui import local_layers, module_copies, recording, remote
+from comfyui import local_layers, module_copies, recording, remote, weight_guard
 from comfyui.cluster import Target
 from comfyui.errors import NeedsLocalModel
-from comfyui.recording import blobs, deployment, pack_weights, snapshots
+from comfyui.recording import blobs, checksums, deployment, pack_weights
 
 WIDTH = 64
 
@@ -180,7 +180,58 @@ class Changes(Case):
     def test_the_checksum_depends_on_order_and_signs(self):
         w = matrix(1)
         variants = (w, w.clone(), w.flip(0), -w, w.T.contiguous())
-        self.assertEqual(len({tuple(snapshots.compute_checksum(t)) for t in variants}), 4)
+        self.assertEqual(len({checksums.compute_checksum(t) for t in variants}), 4)
+
+    def test_a_gpu_computes_the_checksum_of_the_cpu(self):
+        for count in (1, 6, 2 * checksums.ROW_WORDS, 5 * checksums.ROW_WORDS + 1):
+            t = noise(count + 1).bfloat16()[1:]
+            self.assertEqual(checksums._sum_with_torch(t), checksums._sum_with_numpy(t))
+
+
+class Guard(Case):
+    def watch(self, original, backup=()):
+        guard = weight_guard.WeightGuard("MODEL", [backup])
+        with guard.uploading(original):
+            original.weight.detach().numpy()  # as an upload does
+        return guard
+
+    def assert_refused(self, guard, is_last=False):
+        self.assertRaisesRegex(NeedsLocalModel, "changed the weight weight of the MODEL", guard.check, is_last)
+
+    def test_each_kind_of_change_is_refused_in_the_next_call(self):
+        for name, change in {
+            "one element": lambda m: m.weight.data[0, 1].add_(1),
+            "NumPy": lambda m: m.weight.detach().numpy()[0, 1:2].fill(1),
+            "data": lambda m: setattr(m.weight, "data", matrix(2)),
+            "transposed": lambda m: setattr(m.weight, "data", m.weight.data.T),
+            "parameter": lambda m: setattr(m, "weight", torch.nn.Parameter(matrix(2))),
+            "undone in a call": lambda m: recording.call(self.deployment, lambda: m.weight.neg_().neg_()),
+        }.items():
+            with self.subTest(name):
+                guard = self.watch(original := layer(1))
+                guard.check(is_last=True)
+                change(original)
+                self.assert_refused(guard)
+
+    def test_a_write_through_an_earlier_view_is_refused_at_the_end(self):
+        view = (original := layer(1)).weight.detach().numpy()
+        guard = self.watch(original)
+        view[0, 1] += 1
+        self.assert_refused(guard, is_last=True)
+
+    def test_clean_weights_are_not_read_again(self):
+        first = self.watch(original := layer(1))
+        with mock.patch.object(weight_guard, "compute_checksum", side_effect=AssertionError):
+            self.watch(original).check(is_last=True)
+            first.check(is_last=True)
+
+    def test_comfyui_may_move_and_patch_the_original(self):
+        guard = self.watch(original := layer(1), backup := set())
+        original.bias.data = original.bias.clone()
+        backup.add("weight"), original.weight.neg_()
+        guard.check(is_last=True)
+        backup.clear(), original.weight.neg_()
+        guard.check(is_last=True)
 
 
 class ModuleCopies(Case):
@@ -207,12 +258,6 @@ class ModuleCopies(Case):
         got = recording.call(self.deployment, original, x)
         self.assertTrue(torch.equal(got, F.linear(x, 2 * matrix(1), original.bias)))
         self.assertTrue(torch.equal(original.weight, matrix(1)))
-
-    def test_a_write_into_the_original_is_refused(self):
-        original = layer(1)
-        _, copies = self.copy(original)
-        with self.assertRaisesRegex(NeedsLocalModel, "bias, which a node has changed"), copies.refusing_writes():
-            original.bias.mul_(2)
 
     def test_a_tensor_subclass_is_refused_before_any_upload(self):
         original = torch.nn.Sequential(layer(1))

@@ -175,6 +175,18 @@ class Subclass(Flux):
         return move(side, model)[0]
 
 
+class ChangedLater(Flux):
+    """Another branch of the workflow changes one element of the loader's MODEL."""
+
+    name, refusal = "any_loader/changed later", "changed the weight diffusion_model.img_in.weight of the MODEL"
+
+    def load(self, side):
+        self.original = FLUX.load(LOCAL)
+        model = move(side, self.original)[0]
+        self.original.model.diffusion_model.img_in.weight.data[0, 1] += 1
+        return model
+
+
 class LocalControlNet(part_cases.ControlNet):
     """The ControlNet's weights join the MODEL's plan. The VAE that encodes its hint stays in ComfyUI."""
 
@@ -202,5 +214,5 @@ def classes() -> list[str]:
 
 
 def cases() -> list[harness.Case]:
-    models = [Captured(), FP8(False), FP8(True), Dtype(), Subclass()]
+    models = [Captured(), FP8(False), FP8(True), Dtype(), Subclass(), ChangedLater()]
     return [Pickle(), *models, FP8Encoder(), HookedEncoder(), LocalControlNet()]
