@@ -4,7 +4,8 @@
 """Intercepts the methods of one PyTorch module, without changing its class.
 
 An entry is an attribute of the instance that passes a call to a runner. It hides the class's method, so it looks that
-method up in every call. A node pack can therefore replace the method or the class at any time.
+method up in every call. A node pack can therefore replace the method or the class at any time. A module that gets
+another class gets new entries, so that a saved entry still calls the old class, as a saved bound method does.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ Runner = Callable[..., Any]  # receives the bound method of the module's class, 
 
 _MODULE_NAMES = frozenset(dir(torch.nn.Module)) - {"forward"}
 _functions: weakref.WeakSet[Method] = weakref.WeakSet()  # of all entries. functools.wraps would copy a mark.
+_assigned: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # the id of a module's latest class
 
 
 class _WeakMethod:
@@ -71,7 +73,7 @@ def has_replaced_method(module: Any) -> bool:
 def divert(module: Any, name: str, run: Runner, is_weak: bool = True) -> None:
     """Sends the calls of a method through a runner. A method that is replaced on the instance stays as it is."""
     if not is_replaced(module, name):
-        attach(module, name, _make_entry(getattr(type(module), name), name, run), is_weak)
+        attach(module, name, _make_entry(type(module), name, run), is_weak)
 
 
 def attach(module: Any, name: str, function: Method, is_weak: bool = True) -> None:
@@ -81,15 +83,50 @@ def attach(module: Any, name: str, function: Method, is_weak: bool = True) -> No
     vars(module)["__reduce_ex__"] = _WeakMethod(_reduce, module)
 
 
-def _make_entry(original: Method, name: str, run: Runner) -> Method:
+def _observe_class_changes(cls: Any) -> None:
+    """Has the instances of a class renew their entries when they get another class. Basic layers are left alone."""
+    if cls.__setattr__ is torch.nn.Module.__setattr__ and not cls.__module__.startswith(("torch.", "comfy.ops")):
+
+        def set_attribute(module: Any, name: str, value: Any) -> None:
+            super(cls, module).__setattr__(name, value)
+            if name == "__class__":
+                _renew_entries(module)
+
+        cls.__setattr__ = set_attribute
+
+
+def _renew_entries(module: Any) -> None:
+    cls, _assigned[module] = type(module), id(type(module))
+    for name, value in list(vars(module).items()):
+        if _find_class(value) not in (None, cls) and value.__self__ is module and hasattr(cls, name):
+            first = value.__func__.first or value.__func__  # restoring the class leaves no change behind
+            entry = first if first.cls is cls else _make_entry(cls, name, first.run, first)
+            _functions.add(entry)
+            vars(module)[name] = type(value)(entry, module)
+
+
+def _find_class(value: Any) -> type | None:
+    """Returns the class that an entry was made for, or None for any other value."""
+    return getattr(value.__func__, "cls", None) if is_entry(value) else None
+
+
+def _make_entry(cls: type, name: str, run: Runner, first: Method | None = None) -> Method:
+    """first is the entry for the module's original class."""
+    _observe_class_changes(cls)
+    original = getattr(cls, name)
     suspended: set[int] = set()  # ids of the modules in which a replacement is running
+
+    def find_method(module: Any) -> Any:
+        is_saved = type(module) is not cls and _find_class(vars(module).get(name)) is not cls
+        return getattr(cls if is_saved and _assigned.get(module) == id(type(module)) else type(module), name)
 
     def call_replacement(module: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Suspends the entry. The replacement may have saved it as the old method, and may also call itself."""
+        method = find_method(module)
         hidden = {name: vars(module).pop(name)} if is_entry(vars(module).get(name)) else {}
         suspended.add(id(module))
         try:
-            return getattr(type(module), name)(module, *args, **kwargs)
+            return method(module, *args, **kwargs)
         finally:
             suspended.discard(id(module))
             if name not in vars(module):
@@ -97,9 +134,10 @@ def _make_entry(original: Method, name: str, run: Runner) -> Method:
 
     @functools.wraps(original)
     def entry(module: Any, /, *args: Any, **kwargs: Any) -> Any:
-        is_original = getattr(type(module), name) is original or id(module) in suspended
+        is_original = find_method(module) is original or id(module) in suspended
         return run(types.MethodType(original if is_original else call_replacement, module), *args, **kwargs)
 
+    vars(entry).update(cls=cls, run=run, first=first)
     return entry
 
 

@@ -4,8 +4,9 @@
 """Finds the code of a model that a node pack has replaced, in ComfyUI's classes or in its Python modules.
 
 The search starts at the model's forward and follows the names in the bytecode. Code counts as replaced if another
-pack's file defines it, or if it differs from the code at the time of loading. Code that the model cannot reach, such
-as a sampler or another family's blocks, does not count. Nor does ComfyUI's memory management.
+pack's file defines it, or if it differs from the code at the time of loading. A constant also counts if it differs
+from the source. Code that the model cannot reach, such as a sampler or another family's blocks, does not count. Nor
+does ComfyUI's memory management.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Any
 import comfy.utils
 import torch
 
-from . import speed
+from . import literals, speed
 
 COMFYUI, DISTORCH, TORCH, LIBRARY, PACK = "ComfyUI", "distorch", "PyTorch", "library", "pack"  # origins of a file
 # Prefixes of the Python modules whose functions are part of a model's formula.
@@ -30,8 +31,14 @@ FORMULA_MODULES = ("comfy.ldm", "comfy.ops", "comfy.rmsnorm", "comfy.taesd", "to
 MEMORY_FUNCTIONS = frozenset(("cast_bias_weight", "uncast_bias_weight", "run_every_op"))  # in comfy.ops
 LAYER_LIBRARIES = frozenset(("einops", "torchaudio", "torchvision"))  # count as PyTorch: ComfyUI's models use their layers
 ATTENTION = "comfy.ldm.modules.attention"
+OPERATION_MODULES = ("torch", "torch.fft", "torch.linalg", "torch.special")
+MEMORY_OPERATIONS = frozenset(("to", "cpu", "cuda", "empty", "empty_like", "pin_memory", "record_stream"))
 MAX_WRAPPERS = 16  # around one function
 
+_CONSTANT_TYPES = (bool, int, float, str, tuple, list, dict, set, type(None))
+# Methods of tensors that the bytecode calls without their names.
+_OPERATORS = {f"__{kind}{name}__" for name in ("add", "sub", "mul", "truediv", "matmul", "pow") for kind in ("", "r", "i")}
+_OPERATORS |= {"__neg__", "__getitem__", "__setitem__"}
 _IGNORED_METHODS = frozenset(dir(torch.nn.Module)) - {"forward", "__call__"}
 # The embedded Python of ComfyUI's Windows build names these files without a folder.
 _STANDARD_WRAPPERS = ("contextlib.py", "functools.py")
@@ -69,7 +76,9 @@ class CodeWatch:
     def __init__(self, classes: Iterable[type], methods: Iterable[str] = ()) -> None:
         """methods names the entry points beside forward."""
         classes = list(dict.fromkeys(classes))
-        self._slots = _Search(classes, {"forward", "__call__", *methods}).run()
+        reached = _Search(classes, {"forward", "__call__", *methods}).run()
+        self._literals = _find_literals(reached)
+        self._slots = [s for s in reached if s not in self._literals]
         self._owners, self._names = [owner for owner, _ in self._slots], [name for _, name in self._slots]
         values = [getattr(*slot) for slot in self._slots]
         self._functions = [f for v in values for f in _unwrap(v) if isinstance(f, types.FunctionType)]
@@ -77,14 +86,17 @@ class CodeWatch:
         self._loaded = {s: _normalise(v) for s, v in zip(self._slots, values) if not _has_foreign_code(s)}
         built = [(c, "__init__") for c in classes if issubclass(c, torch.nn.Module)]
         self._constructors = [s for s in built if s[0].__module__.startswith("comfy.ldm") and _has_foreign_code(s)]
+        read = [slot for cls, _ in built for slot in _list_constructor_slots(cls)]
+        self._constructors += _list_changed(_find_literals(read))
         self._latest: tuple[object, list[str]] = None, []  # the slots' values and code, and the result for them
 
     def find_replaced(self) -> list[str]:
         """Names the replaced code. While nothing changes, it only compares references."""
         values = list(map(getattr, self._owners, self._names, itertools.repeat(None)))
-        state = values, [f.__code__ for f in self._functions]
+        constants = _list_changed(self._literals)
+        state = values, constants, [f.__code__ for f in self._functions]
         if not _is_equal(state, self._latest[0]):
-            replaced = self._constructors + [slot for slot in self._slots if self._is_replaced(slot)]
+            replaced = dict.fromkeys([*self._constructors, *constants, *filter(self._is_replaced, self._slots)])
             self._latest = state, [f"the replaced {owner.__name__}.{name}" for owner, name in replaced]
         return self._latest[1]
 
@@ -106,6 +118,9 @@ class _Search:
         while size != (size := (len(self._classes), len(self._names))):
             for cls in list(self._classes):
                 self._visit_class(cls)
+        for name in (self._names | _OPERATORS).intersection(dir(torch.Tensor)):
+            if name in _OPERATORS or _is_operation(name):
+                self._slots[torch.Tensor, name] = None
         return sorted(self._slots, key=lambda slot: (slot[0].__name__, slot[1]))
 
     def _visit_class(self, cls: type) -> None:
@@ -134,7 +149,13 @@ class _Search:
             if isinstance(value, types.ModuleType):
                 if value not in seen and value.__name__.partition(".")[0] in ("comfy", "torch"):
                     self._visit_module(value, names, seen)
-            elif callable(value) and module.__name__.startswith(FORMULA_MODULES):
+            elif module.__name__ in OPERATION_MODULES:
+                if callable(value) and (module is not torch or _is_operation(name)):
+                    self._slots[module, name] = None
+            elif not callable(value):
+                if module.__name__.startswith("comfy.ldm") and module.__name__ != ATTENTION:  # that one selects kernels
+                    self._slots[module, name] = None
+            elif module.__name__.startswith(FORMULA_MODULES):
                 self._slots[module, name] = None
                 if not str(getattr(value, "__module__", "")).startswith(FORMULA_MODULES):
                     continue
@@ -142,6 +163,31 @@ class _Search:
                     self._follow(value)
                 elif value.__module__.startswith("comfy.ldm"):
                     self._classes[value] = None
+
+
+@functools.cache
+def _is_operation(name: str) -> bool:
+    """Returns whether a function of PyTorch computes. Packs also replace others, such as torch.load."""
+    return name not in MEMORY_OPERATIONS and hasattr(torch.ops.aten, name)
+
+
+def _list_constructor_slots(cls: Any) -> list[Slot]:
+    """Returns the global variables and class attributes that the constructors of one of ComfyUI's classes name."""
+    slots: list[Slot] = []
+    for base in cls.__mro__:
+        if base.__module__.startswith("comfy.ldm") and (code := getattr(vars(base).get("__init__"), "__code__", None)):
+            slots += itertools.product((cls, sys.modules.get(base.__module__)), _list_names(code))
+    return slots
+
+
+def _find_literals(slots: list[Slot]) -> dict[Slot, Any]:
+    """Returns the source's value of each slot that is a literal constant."""
+    found = {s: literals.find_literal(*s) for s in slots if type(getattr(*s, literals.UNKNOWN)) in _CONSTANT_TYPES}
+    return {slot: value for slot, value in found.items() if value is not literals.UNKNOWN}
+
+
+def _list_changed(expected: dict[Slot, Any]) -> list[Slot]:
+    return [slot for slot, value in expected.items() if not _is_equal([getattr(*slot, None)], [value])]
 
 
 def _has_foreign_code(slot: Slot) -> bool:

@@ -21,7 +21,7 @@ import weakref
 import torch
 
 import comfy.model_management
-from comfy.patcher_extension import WrapperExecutor, WrappersMP
+from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
 from . import easycache, inputs, inside, interrupt, late, lora, outcome, precision, refuse, released, replicas, speed, wire
@@ -199,20 +199,16 @@ class RemoteModel:
     def _defer_preparation(self, text, *args, **kwargs):
         """Returns a text unchanged, because the cluster's graph prepares it."""
         if self.run is not None:
-            self.run.raw_texts.append(text)
+            self.run.raw_texts.append(text.clone())  # a node may change it in place
         return text
 
-    def _find_edited_text(self, text, patcher, options: dict) -> list[str]:
-        """Names a wrapper's change of the text. The cluster would apply it before the preparation instead of after."""
+    def _find_edited_text(self, text) -> list[str]:
+        """Names a node's change of the text. The cluster would apply it before the preparation instead of after."""
         raw = self.run.raw_texts if self.run is not None else []
-        if not raw or patcher is None or not torch.is_tensor(text):
-            return []
-        wrappers = (options.get("wrappers") or {}).get(WrappersMP.APPLY_MODEL) or {}
-        is_wrapped = any(wrappers.values()) or "model_function_wrapper" in patcher.model_options
-        if not is_wrapped and not is_patched(patcher, "apply_model", "_apply_model"):
+        if not raw or not torch.is_tensor(text):
             return []
         is_raw = all(any(torch.equal(row, known.to(row)) for t in raw for known in t) for row in text)
-        return [] if is_raw else ["a wrapper that changes the prepared text"]
+        return [] if is_raw else ["a node that changes the prepared text"]
 
     def forward(self, x=None, timestep=None, context=None, control=None, transformer_options=None, **conditions):
         latents, times = several(x), several(timestep)
@@ -225,7 +221,7 @@ class RemoteModel:
         patcher = find_patcher(self.owner())
         found = refuse.in_options(options) + (refuse.in_patcher(patcher) if patcher is not None else [])
         found += inside.shorten(self.code.find_replaced())
-        found += self._find_edited_text(conditions.get("txt_states", context), patcher, options)
+        found += self._find_edited_text(conditions.get("txt_states", context))
         refuse.check(found + inside.named(self.watch.changes()) + (["ControlNet"] if control is not None else []))
         wrappers = easycache.wrappers(options) if easycache.runs_wrappers(self.own) else []
         executor = WrapperExecutor.new_class_executor(self._send, self.own, wrappers)

@@ -7,7 +7,9 @@ import contextlib
 import copy
 import functools
 import inspect
+import pathlib
 import sys
+import tempfile
 import types
 import unittest
 import weakref
@@ -26,7 +28,9 @@ from test_recorded import LAYER, SmallModel
 from test_recorder import noise
 
 from comfyui import diffusion, parts, provenance, recording, vae_batches
+from comfyui.errors import NeedsLocalModel
 from comfyui.recording import headers, loading, overrides
+from comfyui.remote import Run
 
 
 class Model(case.Connected):
@@ -82,6 +86,20 @@ class Model(case.Connected):
                     change(model, model.model.diffusion_model)
                     self.assert_halved(model)
         self.assertEqual(self.server.forwards, [])
+
+    def test_a_saved_method_calls_the_class_that_it_was_saved_from(self):
+        model = self.load_model()
+        inner = model.model.diffusion_model
+        replace_class(inner)
+        inner.forward = functools.partial(inner.forward)
+        replace_class(inner)
+        self.assert_halved(model)
+
+    def test_a_restored_class_keeps_the_hand_written_graph(self):
+        model = self.load_model()
+        replace_class(model.model.diffusion_model)
+        model.model.diffusion_model.__class__ = SmallModel
+        self.assertEqual(model.forms.watch.changes(), {})
 
     def test_a_class_that_was_patched_before_loading_and_then_restored(self):
         with mock.patch.object(SmallModel, "forward", functools.wraps(FORWARD)(halved(FORWARD))):
@@ -173,6 +191,14 @@ class Model(case.Connected):
             self.sample(model, steps=1)
             self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (1, graphs))
 
+    def test_text_that_is_changed_without_a_wrapper_needs_the_recorded_form(self):
+        with mock.patch.multiple(model_base, Flux=model_base.Flux3), mock.patch.object(test_recorded, "SmallModel", Preparing):
+            remote = self.load_model().remote
+        remote.run = Run()
+        text, _ = remote.preprocess_conds(noise(1, 2, 3))
+        with self.assertRaisesRegex(NeedsLocalModel, "a node that changes the prepared text"):
+            remote.forward(noise(1, 4), noise(1), text.mul_(2))
+
 
 FORWARD = SmallModel.forward
 
@@ -190,12 +216,19 @@ class Preparing(SmallModel):
 LAYERS = """
 import torch
 
-def rotate(x): return x
+THETA = 10**4
+AXES = [1, 2]
+EPS = 1e-6
+COMPUTED = abs(THETA)
+CACHE = {}
+
+def rotate(x): return CACHE.setdefault(x, torch.cos(x * THETA * COMPUTED).sum(AXES).to(x))
 def unused(x): return x
 def attend(x): return torch.nn.functional.silu(rotate(x))
 
 class Block(torch.nn.Module):
     scale = 1.0
+    def __init__(self): self.eps = EPS
     def forward(self, x): return self.mix(x) * self.scale
     def mix(self, x): return attend(x)
 """
@@ -204,6 +237,8 @@ class Block(torch.nn.Module):
 class Functions(unittest.TestCase):
     def setUp(self):
         self.layers = types.ModuleType("comfy.ldm.layers")
+        self.layers.__file__ = f"{self.enterContext(tempfile.TemporaryDirectory())}/layers.py"
+        pathlib.Path(self.layers.__file__).write_text(LAYERS)
         exec(compile(LAYERS, model_base.__file__, "exec"), vars(self.layers))
         self.enterContext(mock.patch.dict(sys.modules, {self.layers.__name__: self.layers}))
 
@@ -211,7 +246,8 @@ class Functions(unittest.TestCase):
         return provenance.CodeWatch([self.layers.Block])
 
     def test_reachable_code_counts_before_and_after_loading(self):
-        for owner, name in ((self.layers, "rotate"), (self.layers.Block, "mix"), (torch.nn.functional, "silu")):
+        of_torch = (torch.nn.functional, "silu"), (torch, "cos"), (torch.Tensor, "sum"), (torch.Tensor, "__mul__")
+        for owner, name in ((self.layers, "rotate"), (self.layers.Block, "mix"), *of_torch):
             earlier = self.watch()
             with mock.patch.object(owner, name, functools.partial(halved(getattr(owner, name)))):
                 for watch in (earlier, self.watch()):
@@ -225,6 +261,13 @@ class Functions(unittest.TestCase):
         self.assertEqual(len(watch.find_replaced()), 1)
         self.layers.Block.scale, self.layers.rotate = 2.0, self.layers.unused
         self.assertEqual(len(watch.find_replaced()), 3)
+
+    def test_constants_count_before_and_after_loading(self):
+        earlier = self.watch()
+        self.layers.THETA = self.layers.AXES[0] = self.layers.Block.scale = 3
+        self.layers.EPS = self.layers.COMPUTED = self.layers.CACHE[0] = 3
+        for watch, other in ((earlier, "COMPUTED"), (self.watch(), "EPS")):
+            self.assertCountEqual([n.split(".")[-1] for n in watch.find_replaced()], ["THETA", "AXES", "scale", other])
 
     def test_unreachable_code_does_not_count(self):
         earlier = self.watch()
