@@ -214,9 +214,10 @@ func (c *Cache) Put(name string, reserve int64, fill func(io.Writer) error, chec
 		if err != nil {
 			return "", "", err
 		}
-		h := sha256.New()
-		if err = fill(io.MultiWriter(f, h)); err == nil {
-			digest = hex.EncodeToString(h.Sum(nil))
+		h := startHasher(sha256.New())
+		defer h.finish()
+		if err = fill(io.MultiWriter(h, f)); err == nil {
+			digest = h.finish()
 			bytes, _ := f.Seek(0, io.SeekCurrent) // cannot fail on a regular file
 			err = check(f, bytes, digest)
 		}
