@@ -4,7 +4,7 @@
 """Uploads tensors as files of weights.
 
 A file is named by its SHA-256, and is streamed from its tensors. Hashing can be nearly as slow as the link, so the
-next files are hashed while one is sent. The coordinator reserves space for all files before the first is sent.
+next files are hashed while others are sent. The coordinator reserves space for all files before the first is sent.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
+import threading
 import uuid
 from collections.abc import Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 
 import torch
 
@@ -27,6 +28,7 @@ from .meter import Meter, run_interruptibly
 FIRST_FILE_BYTES = 32 << 20  # the link is idle while the first file is hashed
 GROWTH_DIVISOR = 4  # files grow by a quarter, so hashing stays ahead if it is 1.25 times as fast as the link
 MAX_FILE_BYTES = 1 << 30  # unless one module is larger
+PARALLEL_FILES = 2  # one keeps the link busy while the coordinator finishes hashing the other
 MAX_ATTEMPTS = 3  # of an upload whose reservation is lost, as in a restart of the coordinator
 END_SECONDS = 2.0  # to end a reservation, which otherwise expires
 # Without it, agents would take a tensor such as weight_scale for a part of a quantised weight.
@@ -118,6 +120,8 @@ class _Upload:
         self.route = f"/v1/uploads/{uuid.uuid4().hex}"
         self.meter = Meter("sending weights to the cluster", sum(f.size for f in files))
         self.hashes: list[Future[str]] = []  # of the files
+        self.sending: dict[Future[None], Call] = {}  # the requests in flight
+        self.meter_lock = threading.Lock()
 
     def run(self) -> None:
         hashing = Call()
@@ -145,15 +149,37 @@ class _Upload:
     def _await_hashes(self, hashes: list[Future[str]]) -> None:
         for _ in interrupt.until_done(hashes):
             self.call.check()
-            self.meter.add(0)
+            self._count(0)
+
+    def _count(self, size: int) -> None:
+        with self.meter_lock:
+            self.meter.add(size)
 
     def _send_files(self) -> None:
-        for file, hashed in zip(self.files, self.hashes):
-            self._await_hashes([hashed])
-            if file.digest in self._reserve():
-                self._put(f"{self.route}/files/{file.digest}", file)
-            else:
-                self.meter.skip(file.size)
+        """Sends the missing files. After an error, it cancels the other requests and waits for their threads."""
+        with ThreadPoolExecutor(PARALLEL_FILES, "distorch-upload") as threads:
+            try:
+                for file, hashed in zip(self.files, self.hashes):
+                    self._await_hashes([hashed])
+                    self._await_requests(PARALLEL_FILES - 1)
+                    if file.digest in self._reserve():
+                        call = Call()
+                        self.sending[threads.submit(self._put, f"{self.route}/files/{file.digest}", file, call)] = call
+                    else:
+                        with self.meter_lock:
+                            self.meter.skip(file.size)
+                self._await_requests(0)
+            finally:
+                while self.sending:
+                    self.sending.popitem()[1].cancel()
+
+    def _await_requests(self, max_left: int) -> None:
+        """Waits until at most max_left requests are in flight. Raises the error of a failed one."""
+        while len(self.sending) > max_left:
+            self.call.check()
+            for done in wait(self.sending, interrupt.POLL_SECONDS, FIRST_COMPLETED).done:
+                del self.sending[done]
+                done.result()
 
     def _reserve(self) -> list[str]:
         """Creates or renews the reservation. Returns the missing digests among those that are known."""
@@ -167,20 +193,24 @@ class _Upload:
         self._await_hashes(self.hashes)  # the coordinator may have the other files already
         return self._reserve()
 
-    def _put(self, route: str, file: WeightFile) -> None:
-        before = self.meter.done
+    def _put(self, route: str, file: WeightFile, call: Call) -> None:
+        sent = 0  # bytes of the latest attempt
 
         def iterate_body() -> Iterator[bytes | memoryview]:
-            self.meter.done = before
-            for chunk in file.iterate_chunks(self.call):
+            nonlocal sent
+            self._count(-sent)
+            sent = 0
+            for chunk in file.iterate_chunks(call):
+                self.call.check()
                 yield chunk
-                self.meter.add(len(chunk))
+                sent += len(chunk)
+                self._count(len(chunk))
 
         headers = {"Content-Type": "application/octet-stream", "Content-Length": str(file.size)}
         try:
-            self.client.call("PUT", route, iterate_body, headers, BLOB_SECONDS, PATIENCE_SECONDS, self.call)
+            self.client.call("PUT", route, iterate_body, headers, BLOB_SECONDS, PATIENCE_SECONDS, call)
         except ClusterError as e:
-            if e.code == "bad_request" and WeightFile(file.tensors).hash(self.call) != file.digest:
+            if e.code == "bad_request" and WeightFile(file.tensors).hash(call) != file.digest:
                 raise Changed(
                     f"a node changed {min(file.tensors)} or a weight beside it before its upload had ended; "
                     "load the model again",
@@ -203,4 +233,4 @@ class _Upload:
             if self.client.probe_blob(file.digest, self.call):
                 self.meter.skip(file.size)
             else:
-                self._put(f"/v1/blobs/{file.digest}", file)
+                self._put(f"/v1/blobs/{file.digest}", file, self.call)

@@ -5,6 +5,7 @@
 
 import os
 import pathlib
+import threading
 import time
 import unittest
 from unittest import mock
@@ -131,12 +132,29 @@ class OnCluster(unittest.TestCase):
                 self.processes.restart()
             put(*args)
 
-        with mock.patch.object(uploads._Upload, "_put", restart_and_put):
+        with mock.patch.object(uploads._Upload, "_put", restart_and_put), mock.patch.object(uploads, "PARALLEL_FILES", 1):
             self.assertEqual(self.count_sent(files), 4)  # the second file is refused once, for its lost reservation
         self.client.forget_blobs([f.digest for f in files])
         with mock.patch.object(meter, "SHOW_SECONDS", 0), self.assertLogs("distorch") as logged:
             self.assertEqual(self.count_sent(make_files(3, 20, seed=1)), 0)
         self.assertIn("62.9 MB were there already", logged.output[-1])
+
+    def test_two_files_travel_at_once_and_a_lost_reservation_cancels_both(self):
+        files, put = make_files(2, 1, seed=7), uploads._Upload._put
+        both, cancelled = threading.Barrier(2), []
+
+        def put_together(upload, route, file, call):
+            both.wait(60)
+            if not cancelled and file is files[0]:
+                cancelled.append(call.cancelled.wait(60))
+            elif not cancelled:
+                self.client.call("DELETE", upload.route)
+            put(upload, route, file, call)
+
+        with mock.patch.object(uploads._Upload, "_put", put_together):
+            uploads.send(self.client, files)
+        self.assertEqual(cancelled, [True])
+        self.assertLessEqual({f.digest for f in files}, self.list_stored())
 
     def test_an_upload_that_cannot_fit_changes_nothing(self):
         uploads.send(self.client, make_files(1, 1, seed=2))

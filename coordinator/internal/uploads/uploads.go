@@ -57,8 +57,14 @@ type Key struct{ Client, ID string }
 type reservation struct {
 	bytes   int64    // of all its files
 	files   []string // the digests that the client has computed so far
-	writing int64    // bytes of the files that are arriving
 	renewed time.Time
+}
+
+// arrival is a file that is being received. It outlives the replacement of its reservation.
+type arrival struct {
+	key    Key
+	digest string
+	bytes  int64
 }
 
 // Store is the cache of uploaded weights. It is safe for concurrent use.
@@ -66,8 +72,12 @@ type Store struct {
 	cfg   Config
 	files *digestdir.Dir
 
+	// admitting is held from a check of the free space until files counts the new file. It is locked before mu.
+	admitting sync.Mutex
+
 	mu           sync.Mutex
 	reservations map[Key]*reservation
+	arrivals     []*arrival
 }
 
 // Open opens or creates a store, and removes the files that a crash has truncated.
@@ -101,6 +111,8 @@ func (s *Store) Reserve(ctx context.Context, key Key, bytes int64, digests []str
 	if err != nil {
 		return nil, err
 	}
+	s.admitting.Lock()
+	defer s.admitting.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.reservations, key)
@@ -118,9 +130,9 @@ func (s *Store) Reserve(ctx context.Context, key Key, bytes int64, digests []str
 		}
 		r.files, kept[digest] = append(r.files, digest), true
 	}
-	if needed := s.unusedBytes(r); needed > 0 {
+	if needed := s.unusedBytes(r, ""); needed > 0 {
 		for _, other := range s.reservations {
-			needed += s.unusedBytes(other)
+			needed += s.unusedBytes(other, "")
 		}
 		if err := s.files.CheckSpace(s.cfg.Budget, needed, kept); err != nil {
 			return nil, fmt.Errorf("the coordinator has no space for %v of weights: %w", tensor.Bytes(bytes), err)
@@ -138,18 +150,26 @@ func (s *Store) End(key Key) {
 }
 
 // Put stores a file of a reservation, after checking its digest and its header. After an error, nothing
-// of the file remains.
+// of the file remains. Several files of a reservation may arrive at once.
 func (s *Store) Put(ctx context.Context, key Key, digest string, bytes int64, body io.Reader) error {
 	if _, _, ok := s.files.Find(digest); ok {
 		_, err := io.Copy(io.Discard, body)
 		return err
 	}
-	end, err := s.beginWrite(ctx, key, digest, bytes)
+	kept, err := s.cfg.InUse(ctx)
+	if err != nil {
+		return err
+	}
+	s.admitting.Lock()
+	endAdmission := sync.OnceFunc(s.admitting.Unlock)
+	defer endAdmission()
+	end, err := s.beginWrite(key, digest, bytes, kept)
 	if err != nil {
 		return err
 	}
 	defer end()
 	path, release, err := s.files.Put(digest, bytes, func(w io.Writer) error {
+		endAdmission()
 		buffered := bufio.NewWriterSize(w, copyBytes) // a read returns only one TLS record of 16 KiB
 		_, err := buffered.ReadFrom(body)
 		return cmp.Or(err, buffered.Flush())
@@ -166,26 +186,26 @@ func (s *Store) Put(ctx context.Context, key Key, digest string, bytes int64, bo
 }
 
 // beginWrite frees the space for a file. The reservation does not expire until end is called.
-func (s *Store) beginWrite(ctx context.Context, key Key, digest string, bytes int64) (end func(), err error) {
-	kept, err := s.cfg.InUse(ctx)
-	if err != nil {
-		return nil, err
-	}
+func (s *Store) beginWrite(key Key, digest string, bytes int64, kept map[string]bool) (end func(), err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.addReservedFiles(kept)
 	r := s.reservations[key]
-	if r == nil || !slices.Contains(r.files, digest) || bytes > s.unusedBytes(r) {
+	if r == nil || !slices.Contains(r.files, digest) || bytes > s.unusedBytes(r, digest) {
 		return nil, ErrNotReserved
 	}
 	if err := s.files.MakeSpace(s.cfg.Budget, bytes, kept); err != nil {
 		return nil, fmt.Errorf("the coordinator has no space for %v of weights: %w", tensor.Bytes(r.bytes), err)
 	}
-	r.writing += bytes
+	own := &arrival{key, digest, bytes}
+	s.arrivals = append(s.arrivals, own)
 	return func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		r.writing, r.renewed = r.writing-bytes, time.Now()
+		s.arrivals = slices.DeleteFunc(s.arrivals, func(a *arrival) bool { return a == own })
+		if current := s.reservations[key]; current != nil {
+			current.renewed = time.Now()
+		}
 	}, nil
 }
 
@@ -193,7 +213,9 @@ func (s *Store) beginWrite(ctx context.Context, key Key, digest string, bytes in
 
 // addReservedFiles drops the expired reservations, and adds the files of the others to a set.
 func (s *Store) addReservedFiles(digests map[string]bool) {
-	maps.DeleteFunc(s.reservations, func(_ Key, r *reservation) bool { return r.writing == 0 && time.Since(r.renewed) > expireAfter })
+	maps.DeleteFunc(s.reservations, func(key Key, r *reservation) bool {
+		return time.Since(r.renewed) > expireAfter && !slices.ContainsFunc(s.arrivals, func(a *arrival) bool { return a.key == key })
+	})
 	for _, r := range s.reservations {
 		for _, digest := range r.files {
 			digests[digest] = true
@@ -202,12 +224,21 @@ func (s *Store) addReservedFiles(digests map[string]bool) {
 }
 
 // unusedBytes returns the part of a reservation that is neither stored nor arriving. It marks the
-// stored files as used.
-func (s *Store) unusedBytes(r *reservation) int64 {
-	bytes := r.bytes - r.writing
+// stored files as used. The file named except does not count, because its broken request may not have
+// timed out when the client repeats it.
+func (s *Store) unusedBytes(r *reservation, except string) int64 {
+	bytes := r.bytes
 	for _, digest := range r.files {
-		_, stored, _ := s.files.Find(digest)
-		bytes -= stored
+		if digest == except {
+			continue
+		}
+		_, used, _ := s.files.Find(digest)
+		for _, a := range s.arrivals {
+			if a.digest == digest {
+				used = max(used, a.bytes)
+			}
+		}
+		bytes -= used
 	}
 	return max(bytes, 0)
 }

@@ -9,6 +9,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"os"
 	"testing"
@@ -122,5 +123,28 @@ func TestQuotaCountsOpenReservationsUntilTheyExpire(t *testing.T) {
 		<-time.After(2 * expireAfter)
 		f.send(next, "def", nil)
 		f.expectStored("cdef")
+	})
+}
+
+func TestFilesOfAReservationArriveAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, t.TempDir())
+		a, _ := encode('a')
+		b, data := encode('b')
+		stalled, client := io.Pipe()
+		f.Reserve(t.Context(), first, 4*f.size, []string{a})
+		go f.Put(t.Context(), first, a, f.size, stalled)
+		synctest.Wait()
+		if _, err := f.Reserve(t.Context(), first, 4*f.size, []string{a, b}); err != nil {
+			t.Errorf("the arriving file is counted twice: %v", err)
+		}
+		<-time.After(2 * expireAfter)
+		if err := f.Put(t.Context(), first, b, f.size, bytes.NewReader(data)); err != nil {
+			t.Errorf("the reservation expired while a file arrived: %v", err)
+		}
+		f.send(first, "a", nil) // the client repeats its stalled request
+		client.Close()
+		synctest.Wait()
+		f.expectStored("ab")
 	})
 }

@@ -17,6 +17,7 @@ import (
 	"math"
 	"os"
 	"strings"
+	"sync/atomic"
 
 	"github.com/distorch/distorch/internal/base/filecache"
 )
@@ -42,7 +43,10 @@ func Check(digest string) error {
 }
 
 // Dir is an open cache. It is safe for concurrent use.
-type Dir struct{ cache *filecache.Cache }
+type Dir struct {
+	cache     *filecache.Cache
+	unwritten atomic.Int64 // bytes that the running calls of Put have yet to write
+}
 
 // Open opens or creates the cache in the directory path. The limit is in bytes, and 0 means no limit.
 func Open(path string, limit int64) (*Dir, error) {
@@ -50,7 +54,7 @@ func Open(path string, limit int64) (*Dir, error) {
 		digest, ok := strings.CutSuffix(name, suffix)
 		return ok && Check(digest) == nil
 	}})
-	return &Dir{cache}, err
+	return &Dir{cache: cache}, err
 }
 
 // Path returns where a file is or would be stored.
@@ -112,7 +116,12 @@ func mismatch(got, want string) error {
 // Put stores a file of the given size, which fill writes, and returns it as Use does.
 // After an error, nothing of the file remains.
 func (d *Dir) Put(digest string, bytes int64, fill func(io.Writer) error) (path string, release func(), err error) {
-	limited := func(w io.Writer) error { return fill(&limitedWriter{to: w, limit: bytes}) }
+	limited := func(w io.Writer) error {
+		to := &limitedWriter{to: w, limit: bytes, unwritten: &d.unwritten}
+		d.unwritten.Add(bytes)
+		defer func() { d.unwritten.Add(to.n - bytes) }()
+		return fill(to)
+	}
 	return d.pinned(digest, func(string) error {
 		return d.cache.Put(digest+suffix, max(bytes, 0), limited, func(_ *os.File, written int64, got string) error {
 			switch {
@@ -152,11 +161,13 @@ func (d *Dir) Take(digest, from string) (path string, release func(), err error)
 
 // limitedWriter fails at the first write that would exceed its limit.
 type limitedWriter struct {
-	to       io.Writer
-	n, limit int64
+	to        io.Writer
+	n, limit  int64
+	unwritten *atomic.Int64 // decreases as n increases
 }
 
 func (c *limitedWriter) Write(b []byte) (int, error) {
+	c.unwritten.Add(-int64(len(b)))
 	if c.n += int64(len(b)); c.n > c.limit {
 		return 0, fmt.Errorf("%w: received more than %d bytes", ErrMismatch, c.limit)
 	}

@@ -179,3 +179,20 @@ func TestTake(t *testing.T) {
 		t.Errorf("the file that was offered: %v", err)
 	}
 }
+
+func TestUnwrittenBytesCountAgainstTheDisk(t *testing.T) {
+	d := open(t, 0)
+	budget := Budget{Limit: 1000, ReadSpace: func(string) (_, _ int64, _ error) { return 200, 1000, nil }}
+	expectSpace := func(bytes int64) {
+		t.Helper()
+		if d.CheckSpace(budget, bytes, nil) != nil || d.CheckSpace(budget, bytes+1, nil) == nil {
+			t.Errorf("want space for exactly %d bytes", bytes)
+		}
+	}
+	d.Put(digestOf(nil), 60, func(w io.Writer) error {
+		w.Write(make([]byte, 10))
+		expectSpace(50)
+		return io.ErrUnexpectedEOF
+	})
+	expectSpace(100)
+}

@@ -47,7 +47,7 @@ func (d *Dir) chooseEvictions(b Budget, bytes int64, kept map[string]bool) ([]st
 	dir := d.cache.Path("")
 	inLimit, onDisk := b.Limit-d.cache.Bytes(), int64(math.MaxInt64)
 	if free, total, err := b.ReadSpace(dir); err == nil && total > 0 {
-		onDisk = free - min(maxReserve, total/10)
+		onDisk = free - d.unwritten.Load() - min(maxReserve, total/10)
 	}
 	needed := bytes - min(inLimit, onDisk)
 	names, freed := d.cache.Evictable(needed, func(name string) bool { return kept[strings.TrimSuffix(name, suffix)] })
