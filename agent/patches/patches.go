@@ -70,6 +70,9 @@ func New(cfg Config) (*Cache, error) {
 	return &Cache{cfg: cfg, log: cfg.Log, files: files, alone: make(chan struct{}, 1)}, nil
 }
 
+// Folder returns the folder of the files and their size limit.
+func (c *Cache) Folder() (dir string, limit tensor.Bytes) { return c.cfg.Dir, c.cfg.Limit }
+
 // File gives the path of a file by its SHA-256, which stays until release is
 // called.
 func (c *Cache) File(ctx context.Context, digest string) (path string, release func(), err error) {
@@ -147,6 +150,7 @@ func (c *Cache) from(ctx context.Context, address, digest string) (path string, 
 		}
 		return "", nil, caused(ctx, err)
 	}
+	idle.Stop()
 	total := part.GetFileBytes()
 	if total == 0 || total > math.MaxInt64 {
 		return "", nil, fmt.Errorf("it offers a file of %d bytes", total)
@@ -156,6 +160,7 @@ func (c *Cache) from(ctx context.Context, address, digest string) (path string, 
 	}
 	path, release, err = c.files.Put(digest, int64(total), func(w io.Writer) error {
 		for {
+			idle.Stop() // a slow disk is no stalled transfer
 			if _, err := w.Write(part.GetData()); err != nil {
 				return err
 			}

@@ -31,6 +31,7 @@ class Agents:
         self.trials = {}  # stages by free bytes, for messages; 0 if the model did not fit
         self.names = (*NAMES, SPARE) if has_spare else NAMES
         self.cluster.env.update(DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable, DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all")
+        self.cluster.env["DISTORCH_UPLOADS_STORAGE"] = f"{MEMORY}B"  # With more, plans could use the disk instead of stages.
 
     def __enter__(self):
         try:
