@@ -150,6 +150,11 @@ func (r *statusReporter) deployment(st *store.State, name string) (endpoint.Depl
 	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message, Cached: s.Cache != nil}
 	d.Weights, d.Replaced = modelfiles.LoadedVersion(s), len(s.Replacements) > 0
 	d.ByCost = !slices.ContainsFunc(store.Seats(s.Plan), func(seat store.Seat) bool { return !clusterstate.AdmitsByCost(st, seat.GetNode()) })
+	for _, o := range s.Observed {
+		if o.GetEpoch() == s.Plan.GetEpoch() {
+			d.LoadProgress += o.GetCopy().GetCopiedBytes() + o.GetLoadedBytes()
+		}
+	}
 	for _, n := range s.Loading {
 		d.Loading = append(d.Loading, int(n))
 	}

@@ -60,6 +60,9 @@ type Deployment struct {
 	Ready   bool   // every stage of a pipeline reports ready at the plan's epoch
 	Loading []int  // pipelines that are not ready yet; the others may already serve
 	Message string // why it is not ready
+	// LoadProgress is the sum of the bytes that nodes have downloaded and loaded for the plan. It falls
+	// when a download ends.
+	LoadProgress uint64
 
 	ByCost   bool                // its nodes admit a request by the memory that it takes
 	Weights  fileversion.Version // version of the files that its nodes have loaded

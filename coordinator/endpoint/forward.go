@@ -47,7 +47,7 @@ type Forward struct {
 	Label        string // text that users know the run by; may be empty
 
 	Binding runcore.Binding // the replica that should compute it
-	// OnProgress is called when a stage of the deployment advances while the forward waits, unless the
+	// OnProgress is called when a stage of the deployment loads or advances while the forward waits, unless the
 	// forward is relayed. It may be nil and must not block.
 	OnProgress func()
 

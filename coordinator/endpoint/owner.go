@@ -40,6 +40,7 @@ type owner struct {
 	loading    []string    // the last runcore.Loading
 	sizes      []uint64    // output bytes of the latest answers, oldest first
 	unready    bool        // the core was told that the deployment is not ready
+	loaded     uint64      // the latest Deployment.LoadProgress
 	plans      map[pipelineID]*pipeline
 	calls      map[uint64]*call
 	lastCallID uint64
@@ -645,6 +646,7 @@ func (o *owner) applyDeployment(d Deployment, err error) {
 		o.retire()
 	case !d.Ready:
 		o.unready = true
+		o.handleLoadProgress(d.LoadProgress)
 		for _, c := range o.calls {
 			c.planMessage = d.Message
 		}

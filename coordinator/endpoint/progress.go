@@ -17,6 +17,15 @@ func (o *owner) handleProgress(s *session, progress *pb.StageProgress) {
 	}
 }
 
+// handleLoadProgress counts the loading of a plan as progress. After a failover, downloading a large model
+// can take longer than a forward's deadline.
+func (o *owner) handleLoadProgress(bytes uint64) {
+	if bytes > o.loaded {
+		o.notifyProgress()
+	}
+	o.loaded = bytes
+}
+
 // notifyProgress calls Forward.OnProgress of all calls. It includes the queued ones, which wait for
 // the forward that has advanced.
 func (o *owner) notifyProgress() {
