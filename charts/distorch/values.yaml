@@ -31,7 +31,8 @@ coordinator:
   # A volume claim holds each coordinator's identity and its copy of the cluster's state.
   storage:
     # Size of each volume claim. It also caches the weights that ComfyUI uploads, so a MODEL of 24 GB needs 40Gi.
-    size: 10Gi
+    # Empty: 40Gi for a new release, and the present size in an upgrade. Where Helm cannot read the cluster, as in Argo CD, it is 10Gi.
+    size: ""
     # Empty: the cluster's default storage class.
     className: ""
   resources:

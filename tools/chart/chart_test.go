@@ -17,6 +17,7 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	batchv1 "k8s.io/api/batch/v1"
 	corev1 "k8s.io/api/core/v1"
+	storagev1 "k8s.io/api/storage/v1"
 	"k8s.io/apimachinery/pkg/api/meta"
 	"k8s.io/apimachinery/pkg/api/resource"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -338,6 +339,40 @@ func TestLooks(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestCoordinatorClaimIsLargeOnlyInANewRelease(t *testing.T) {
+	c := load(t)
+	render := func(values, want string, has ...runtime.Object) runtime.Object {
+		t.Helper()
+		release := cluster
+		release.Has = has
+		files, err := release.Render(c, parse(t, values))
+		if err != nil {
+			t.Fatal(err)
+		}
+		objects, err := Objects(files)
+		for _, object := range objects {
+			if set, ok := object.(*appsv1.StatefulSet); ok && set.Name == "art-coordinator" {
+				if got := set.Spec.VolumeClaimTemplates[0].Spec.Resources.Requests.Storage().String(); got != want {
+					t.Errorf("the claim has %s, want %s", got, want)
+				}
+				set.Namespace = release.Namespace
+				return set
+			}
+		}
+		t.Fatalf("no coordinator was rendered: %v", err)
+		return nil
+	}
+	account := &corev1.ServiceAccount{ObjectMeta: metav1.ObjectMeta{Namespace: "studio", Name: "default"}}
+	withoutLookups := render("{}", "10Gi")
+	render("{}", "10Gi", account, withoutLookups)
+	fresh := render("{}", "40Gi", account)
+	render("{}", "40Gi", account, fresh)
+	render("coordinator: {storage: {size: 5Gi}}", "5Gi", account)
+	render("{}", "40Gi", &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: "kube-system"}}, &storagev1.StorageClass{
+		ObjectMeta: metav1.ObjectMeta{Name: "standard", Annotations: map[string]string{"storageclass.kubernetes.io/is-default-class": "true"}},
+	})
 }
 
 // TestPageOrigins checks that coordinators accept the dashboard's host only where TLS is terminated.

@@ -113,6 +113,22 @@ Whether an object that a value names is not there: "true", or nothing. Without a
 {{- if and (lookup "v1" "ServiceAccount" $ns "default") (not (lookup .api .kind $ns .name)) }}true{{ end }}
 {{- end }}
 
+{{/*
+The size of a coordinator's volume claim. Kubernetes lets no StatefulSet change it, so the default is
+40Gi only if a lookup shows that none exists. Without lookups, one of 10Gi may exist.
+*/}}
+{{- define "distorch.coordinator.size" -}}
+{{- $ns := .Release.Namespace }}
+{{- $default := "10Gi" }}
+{{- if or (lookup "v1" "ServiceAccount" $ns "default") (and (ne (toString .Values.join.clusterRole) "false") (lookup "v1" "Namespace" "" "kube-system")) }}
+  {{- $default = "40Gi" }}
+{{- end }}
+{{- range lookup "apps/v1" "StatefulSet" $ns (printf "%s-coordinator" (include "distorch.name" .)) | dig "spec" "volumeClaimTemplates" list }}
+  {{- $default = .spec.resources.requests.storage }}
+{{- end }}
+{{- .Values.coordinator.storage.size | default $default }}
+{{- end }}
+
 {{/* A quantity in bytes: Kubernetes writes 1024Mi as 1Gi. */}}
 {{- define "distorch.bytes" -}}
 {{- $units := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}

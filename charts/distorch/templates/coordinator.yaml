@@ -117,7 +117,7 @@ spec:
         {{- with $c.storage.className }}
         storageClassName: {{ . | quote }}
         {{- end }}
-        resources: {requests: {storage: {{ $c.storage.size }}}}
+        resources: {requests: {storage: {{ include "distorch.coordinator.size" $ }}}}
 {{- if gt (int $c.replicas) 1 }}
 ---
 apiVersion: policy/v1

@@ -111,7 +111,7 @@
   {{- if ne $class ($.Values.coordinator.storage.className | default "") }}
     {{- fail (printf "coordinator.storage.className: the coordinators' claims are there, and stay in their class; set it to %q again" $class) }}
   {{- end }}
-  {{- $wanted := $.Values.coordinator.storage.size }}
+  {{- $wanted := include "distorch.coordinator.size" $ }}
   {{- if ne (include "distorch.bytes" $size) (include "distorch.bytes" $wanted) }}
     {{- $grow := list }}
     {{- range until $before }}
@@ -154,8 +154,8 @@
   {{- end }}
   {{- $onClaim := and .Values.comfyui.enabled (not (include "distorch.s3.bucket" .)) }}
   {{- $pictures := $onClaim | ternary (include "distorch.bytes" (trimSuffix "B" .Values.comfyui.pictures)) "0" | int64 }}
-  {{- if gt (add $quota $pictures) (include "distorch.bytes" .Values.coordinator.storage.size | int64) }}
-    {{- fail (printf "coordinator.storage.size: %s has no room for etcd.quota, %s%s" .Values.coordinator.storage.size .Values.etcd.quota ($onClaim | ternary (printf ", and comfyui.pictures, %s" .Values.comfyui.pictures) "")) }}
+  {{- if gt (add $quota $pictures) (include "distorch.bytes" (include "distorch.coordinator.size" $) | int64) }}
+    {{- fail (printf "coordinator.storage.size: %s has no room for etcd.quota, %s%s" (include "distorch.coordinator.size" $) .Values.etcd.quota ($onClaim | ternary (printf ", and comfyui.pictures, %s" .Values.comfyui.pictures) "")) }}
   {{- end }}
 {{- end }}
 {{- with .Values.etcd }}
