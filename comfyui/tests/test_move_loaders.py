@@ -142,7 +142,7 @@ class MoveLoaders(unittest.TestCase):
             (THERE, node(1, "VAELoader", "taesdxl"), "taesdxl needs ComfyUI's own loader"),
             (THERE, node(1, "StyleModelLoader", "redux.sft"), "distorch has no such loader"),
             (THERE, node(1, "UnetLoaderGGUF", "dev.sft"), "its node pack is not installed"),
-            (BACK, node(1, "DistorchLoadVAE", "remote.sft"), "this ComfyUI has no file remote.sft"),
+            (BACK, node(1, "DistorchLoadVAE", "remote.sft"), "ComfyUI's VAELoader lists no file remote.sft"),
             (BACK, node(1, "DistorchLoadVAE", "ae.sft", inputs=[{"name": "allocation", "link": 1}]), "input allocation"),
         ]
         for command, loader, reason in cases:

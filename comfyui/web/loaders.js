@@ -117,7 +117,7 @@ function planMove(node, values, connected, target, definitions, toCluster) {
 		const file = toCluster ? values[from] : currentName(ownMenu, values[from]);
 		next[to] = findFile(choices(to), ownMenu, file, [from, to].includes("model"));
 		if (next[to] === undefined) {
-			return { why: toCluster ? explainMissing(file, target.type) : `this ComfyUI has no file ${file}` };
+			return { why: toCluster ? explainMissing(file, target.type) : `ComfyUI's ${target.type} lists no file ${file}` };
 		}
 	}
 	if ("type" in values && "type" in next) {
