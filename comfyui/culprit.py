@@ -24,7 +24,7 @@ def describe(paths: Sequence[str] = ()) -> str:
         return ""
     classes = {str(key): node.get("class_type", "") for key, node in running[0][2].items()}  # (number, id, nodes, ...)
     files = {key: _find_source(name) for key, name in classes.items()}
-    current, found = str(getattr(server, "last_node_id", None)), []
+    current, found = str(find_running_node(server)), []
     for path in paths:
         pack = _find_pack(path)
         found = [key for key, file in files.items() if file == path]
@@ -34,6 +34,15 @@ def describe(paths: Sequence[str] = ()) -> str:
     if current in found or not found:
         found = [current]
     return " or ".join(f"node {key}, {classes[key]}" for key in found if key in classes)
+
+
+def find_running_node(server: object) -> str | None:
+    """Returns the id of the node that ComfyUI is executing. Its server knows it only if the prompt has a client id."""
+    if (node := getattr(server, "last_node_id", None)) is not None:
+        return str(node)
+    registry = getattr(sys.modules.get("comfy_execution.progress"), "global_progress_registry", None)
+    started = list(getattr(registry, "nodes", {}).items())
+    return next((key for key, entry in reversed(started) if entry["state"].value == "running"), None)
 
 
 def _find_source(class_type: str) -> str:

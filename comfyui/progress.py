@@ -10,6 +10,8 @@ import sys
 import urllib.parse
 from typing import Any
 
+from . import culprit
+
 LABEL_CHARACTERS = 120
 # Samplers that call the model several times per step: (calls per step, calls fewer at the end).
 # The cluster sees each call as a step.
@@ -54,7 +56,7 @@ def find_running_prompt() -> str:
     server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
     running = getattr(getattr(server, "prompt_queue", None), "currently_running", {})
     for item in list(running.values()):  # (number, id, nodes, ...)
-        node_id = getattr(server, "last_node_id", None)
+        node_id = culprit.find_running_node(server)
         loras = ", ".join(find_loras(item[2], node_id))
         return " · ".join(filter(None, (loras and f"LoRA {loras}", find_prompt(item[2], node_id))))
     return ""

@@ -148,3 +148,7 @@ class Reads(unittest.TestCase):
         with mock.patch.dict(sys.modules, server=running, nodes=types.SimpleNamespace(NODE_CLASS_MAPPINGS={"Patch": Reads})):
             self.assertRegex(str(recording.Refused("it")), r"line \d+, of node 7, Patch\)")
             self.assertIn("(node 3, KSampler)", str(refuse.cannot_copy()))
+            running.PromptServer.instance.last_node_id = None  # a prompt without a client id
+            running.global_progress_registry.nodes = {k: {"state": mock.Mock(value=v)} for k, v in (("3", "running"), ("7", "finished"))}
+            sys.modules["comfy_execution.progress"] = running
+            self.assertIn("(node 3, KSampler)", str(refuse.cannot_copy()))
