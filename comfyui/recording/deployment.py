@@ -232,7 +232,9 @@ class Branch:
         """Surrounds the Python of one recorded call, and lets its recorder find the weights of other packs."""
         parent = self.parent
         history = parent.sampling.weights if parent.sampling else pack_weights.History()
-        finder = pack_weights.Finder(active, history, self._upload, lambda: parent.target.drop_graphs(bool))
+        finder = pack_weights.Finder(
+            active, history, parent.matrix_sides, self._upload, lambda: parent.target.drop_graphs(bool)
+        )
         active.pack_weights = finder
         try:
             with parent.surround():
@@ -354,6 +356,7 @@ class Deployment(Branch):
         # If set, recording.call returns intercept(backend, function, args, kwargs) for this deployment's branches.
         self.intercept: Callable[..., Any] | None = None
         self.surround: Callable[[], Any] = contextlib.nullcontext  # makes a context for the Python of each call
+        self.matrix_sides: set[int] = set()  # kept for pack_weights.Finder
         self.next_history: pack_weights.History | None = None  # replaces the default of the next sampling
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Deployment:

@@ -6,10 +6,14 @@
 A real tensor is a weight if it is a Parameter, or if it is older than the call and a layer reads it as its weight.
 Casts and scaled copies of such a tensor count too. How long a tensor has been constant does not count, so conditioning,
 masks and hints remain inputs. A wrong choice costs time, and never changes the result: see snapshots.py.
+
+A plain matrix in a product may be a weight or belong to the prompt. An adapter has many of one shape, and a prompt has
+few. So after a call with few of a shape, new matrices that share a side with them are inputs.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import threading
 import weakref
@@ -21,6 +25,7 @@ import torch
 from .. import uploads, wire
 from . import blobs, calls, dirty_flags, snapshots
 from .calls import Call
+from .checksums import compute_checksum
 from .graph import Input, Value
 from .recorder import Recorder
 from .snapshots import Snapshot
@@ -30,6 +35,7 @@ aten = torch.ops.aten
 
 MAX_CONSTANT_ELEMENTS = 1 << 10  # of a plain tensor that stays an input, such as the kernel of a blur
 MAX_CHANGING_BYTES = 64 << 20  # of the changed weights of a call that become inputs; the others are uploaded again
+MAX_PROMPT_MATRICES = 8  # of one call
 MAX_BLOCK_BYTES = 64 << 20  # of consecutive weights that the planner places together
 MIN_BLOCKS = 8  # of one upload; the coordinator joins blocks that are much smaller than the model's
 
@@ -80,14 +86,22 @@ class _Source(NamedTuple):
 class Finder:
     """Finds the weights among the real tensors of one recorded call."""
 
-    def __init__(self, recorder: Recorder, history: History, send: blobs.Sender, on_change: Callable[[], object]):
-        """on_change is called when new values replace uploaded ones, which no plan has to hold any longer."""
+    def __init__(
+        self, recorder: Recorder, history: History, sides: set[int], send: blobs.Sender, on_change: Callable[[], object]
+    ):
+        """sides has the side lengths of the matrices that may belong to a prompt. It gets those of this call.
+
+        on_change is called when new values replace uploaded ones, which no plan has to hold any longer.
+        """
         self._recorder, self._history, self._send, self._on_change = recorder, history, send, on_change
         # By storage. None marks values that are no weights. An absent storage is older than the call.
         self._sources: weakref.WeakKeyDictionary[torch.UntypedStorage, _Source | None] = weakref.WeakKeyDictionary()
         self._uses: list[tuple[Value, Snapshot]] = []
         self._keys: set[Hashable] = set()
         self._changing_bytes = 0
+        self._sides = sides
+        self._matrices: set[Snapshot] = set()  # the plain matrices of products that are weights
+        self._prompt_matrices: set[Hashable] = set()  # the checksums of those that are inputs
 
     def follow(self, op: Any, args: Sequence[Any], out: Any) -> None:
         """Notes the source of the result of an operation that ComfyUI has computed."""
@@ -134,7 +148,8 @@ class Finder:
             if type(t) is Remote or any(alias == i for _, alias in call.results):
                 continue
             is_large = bool(found) or t.numel() > MAX_CONSTANT_ELEMENTS  # a bias follows its weight
-            if value := self._make_weight(t, is_large and _is_weight_operand(call, tensors, i)):
+            is_product = call.name.partition(".")[0] in _PRODUCTS
+            if value := self._make_weight(t, is_large and _is_weight_operand(call, tensors, i), is_product):
                 found[i] = value
         return found
 
@@ -153,6 +168,8 @@ class Finder:
                 assert file is not None
                 value.source = file.describe(snapshot.name)
             self._history.keys |= self._keys
+            counts = collections.Counter(s.data.shape for s in self._matrices)
+            self._sides.update(*(shape for shape, count in counts.items() if count <= MAX_PROMPT_MATRICES))
         self._uses = []
 
     def abandon(self) -> None:
@@ -167,7 +184,15 @@ class Finder:
             return _Source(t.dtype, id(t))
         return self._sources.get(t.untyped_storage(), _Source(t.dtype))
 
-    def _make_weight(self, t: torch.Tensor, is_weight_operand: bool) -> Value | None:
+    def _admit_prompt_matrix(self, memory: torch.Tensor, checksum: Hashable) -> bool:
+        """Returns whether a matrix with new values is taken for a part of the prompt, and counts it if so."""
+        fits = len(self._prompt_matrices) < MAX_PROMPT_MATRICES and self._changing_bytes + memory.nbytes <= MAX_CHANGING_BYTES
+        if fits and checksum not in self._prompt_matrices and not self._sides.isdisjoint(memory.shape):
+            self._prompt_matrices.add(checksum)
+            self._changing_bytes += memory.nbytes
+        return checksum in self._prompt_matrices
+
+    def _make_weight(self, t: torch.Tensor, is_weight_operand: bool, is_product: bool = False) -> Value | None:
         """Returns the value of a real tensor as a weight, or None if it is to be an input."""
         source = self._find_source(t) if _is_candidate(t) else None
         if source is None or not (source.parameter or is_weight_operand):
@@ -178,6 +203,9 @@ class Finder:
         with _lock, calls.unrecorded():
             memory, key = _view_memory(t), source.parameter or (t.dtype, t.shape)
             snapshot = snapshots.find(memory)
+            is_matrix = is_product and not source.parameter
+            if snapshot is None and is_matrix and self._admit_prompt_matrix(memory, compute_checksum(memory)):
+                return None
             if snapshot is None and key in self._history.keys:  # it may change in every step
                 self._changing_bytes += memory.nbytes
                 if self._changing_bytes <= MAX_CHANGING_BYTES:
@@ -187,6 +215,8 @@ class Finder:
         value = Value(stored, None, owner=self._recorder)
         self._uses.append((value, snapshot))
         self._keys.add(key)
+        if is_matrix:
+            self._matrices.add(snapshot)
         if stored.layout == of.layout:
             return value
         view = (wrap(value, stored), of.layout.shape, of.layout.strides, 0)

@@ -84,7 +84,7 @@ class Finding(Case):
         }
         for name, (patch, size) in cases.items():
             with self.subTest(name):
-                self.graphs.clear(), self.uploaded.clear()
+                self.graphs.clear(), self.uploaded.clear(), self.deployment.matrix_sides.clear()
                 self.sample(patch), self.sample(patch)
                 self.assertEqual(self.uploaded, [size])
                 self.assert_only_x_is_sent()
@@ -108,6 +108,12 @@ class Finding(Case):
 
         self.sample(make_patch(2)), self.sample(make_patch(4))
         self.assertEqual((len(self.uploaded), len({graph.digest for graph in self.graphs})), (1, 1))
+
+    def test_the_matrices_of_another_adapter_are_weights(self):
+        for seed in (10, 20):
+            adapter = [matrix(seed + i) for i in range(pack_weights.MAX_PROMPT_MATRICES + 1)]
+            self.sample(lambda h, x, adapter=adapter: sum(h @ w for w in adapter))
+        self.assertEqual({len(graph.inputs) for graph in self.graphs}, {1})
 
     def test_a_whole_local_model_stays_in_comfyui(self):
         own = layer(1)
@@ -160,7 +166,7 @@ class Changes(Case):
         self.sample(lambda h, x: own(h @ w), change, steps=5)
         self.assertEqual([len(graph.inputs) for graph in self.graphs], [1, 1, 3, 3, 3])
         self.sample(lambda h, x: own(h @ w))
-        self.assertEqual((len(self.uploaded), len(self.graphs[-1].inputs)), (2, 1))
+        self.assertEqual((len(self.uploaded), len(self.graphs[-1].inputs)), (2, 2))  # w may be a new prompt's
 
     def test_a_new_tensor_in_each_step_is_an_input(self):
         state = {}

@@ -170,6 +170,21 @@ class RecordedOnCluster(unittest.TestCase):
                     sent = [c.args[2] for c in call.call_args_list if c.args[0] in ("POST", "PUT")]
                     self.assertLess(sum(map(len, sent)), 2 * x.nbytes)
 
+    def test_a_matrix_of_a_new_prompt_needs_no_new_plan(self):
+        backend, x, epochs = self.deployment(), noise(1, 4, 8, 8), []
+
+        def attend(model, text):
+            out = model(x, self.context).flatten()[None, :WIDTH]
+            return (out @ text.T).softmax(-1) @ text
+
+        for seed, tokens in enumerate((77, 77, 77, 60)):
+            run, text = remote.Run(), noise(tokens, WIDTH, seed=seed)
+            with backend.running(run), torch.inference_mode():
+                self.assertTrue(torch.equal(recording.call(backend, attend, self.model, text), attend(self.local, text)))
+            epochs.append(self.cluster.deployment(backend.target.part)["epoch"])
+            self.cluster.client().call("DELETE", f"/v1/runs/{run.id}")
+        self.assertEqual(len(set(epochs[1:])), 1)  # the second prompt needs more memory for inputs
+
     def test_faulty_graphs_do_not_spoil_the_next_one(self):
         backend, weight = self.deployment(), self.model.last.weight
         with self.assertRaises(deployment.NoRoom):
