@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 
 import numpy as np
 import torch
@@ -24,7 +24,12 @@ def compute_checksum(t: torch.Tensor) -> Hashable:
     Two different tensors have the same checksum with a probability of at most 2**-32.
     """
     t = t.contiguous()
-    return t.dtype, t.shape, _sum_with_numpy(t) if t.device == CPU else _sum_with_torch(t)
+    return finish_checksums([t], [start_checksum(t)])[0] if is_asynchronous(t) else (t.dtype, t.shape, _sum_with_numpy(t))
+
+
+def is_asynchronous(t: torch.Tensor) -> bool:
+    """Returns whether Python has to wait for a device before it gets a tensor's checksum."""
+    return bool(t.device != CPU)
 
 
 def _sum_with_numpy(t: torch.Tensor) -> bytes:
@@ -36,13 +41,21 @@ def _sum_with_numpy(t: torch.Tensor) -> bytes:
     return b"".join(part.tobytes() for part in sums)
 
 
-def _sum_with_torch(t: torch.Tensor) -> bytes:
+def start_checksum(t: torch.Tensor) -> torch.Tensor:
+    """Queues the sums of a contiguous tensor on its device, which computes them before any later write."""
     aligned = t.detach().clone() if t.storage_offset() * t.itemsize % 4 else t.detach()
     words = aligned.as_strided((t.numel(),), (1,)).view(torch.int8 if t.nbytes % 4 else torch.int32)
     factors, (rows, rest) = _make_factors(t.device), divmod(len(words), ROW_WORDS)
     chunks = [*words[: rows * ROW_WORDS].view(rows, -1).split(GPU_ROWS)] if rows else []
     chunks += [words[None, -rest:]] if rest else []
-    return bytes(torch.cat([(chunk * factors[: chunk.shape[1]]).sum(1) for chunk in chunks]).cpu().numpy())
+    sums = [(chunk * factors[: chunk.shape[1]]).sum(1) for chunk in chunks]
+    return torch.cat(sums) if len(sums) > 1 else sums[0]
+
+
+def finish_checksums(tensors: Sequence[torch.Tensor], started: Sequence[torch.Tensor]) -> list[Hashable]:
+    """Returns the checksums of tensors from the results of start_checksum. It waits for the device once."""
+    sums = torch.cat([s.to(started[0].device) for s in started]).cpu().split([len(s) for s in started])
+    return [(t.dtype, t.shape, s.numpy().tobytes()) for t, s in zip(tensors, sums)]
 
 
 @functools.cache

@@ -18,16 +18,17 @@ import contextlib
 import threading
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import torch
 
 from .. import uploads, wire
-from . import blobs, calls, dirty_flags, snapshots
+from . import blobs, calls, checksums, dirty_flags, snapshots
 from .calls import Call
-from .checksums import compute_checksum
 from .graph import Input, Value
 from .recorder import Recorder
+from .refusal import Refused
 from .snapshots import Snapshot
 from .tensors import Remote, root_of, type_of, wrap
 
@@ -37,6 +38,7 @@ MAX_CONSTANT_ELEMENTS = 1 << 10  # of a plain tensor that stays an input, such a
 MAX_CHANGING_BYTES = 64 << 20  # of the changed weights of a call that become inputs; the others are uploaded again
 MAX_PROMPT_MATRICES = 8  # of one call
 MAX_BLOCK_BYTES = 64 << 20  # of consecutive weights that the planner places together
+MIN_SPILLED_BYTES = 16 << 20  # of an uploaded file whose copy leaves the RAM
 MIN_BLOCKS = 8  # of one upload; the coordinator joins blocks that are much smaller than the model's
 
 _LAYERS = {"linear", "convolution", *(f"conv{kind}{n}d" for kind in ("", "_transpose") for n in (1, 2, 3))}
@@ -46,7 +48,10 @@ _CASTS = {"to", "_to_copy", "type_as", "clone", "contiguous"}
 _SCALINGS = {"add", "add_", "sub", "sub_", "mul", "mul_", "div", "div_"}
 _PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter)
 
+_Checksums = weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Hashable, Hashable]]  # by storage and view
+
 _lock = threading.RLock()  # guards all snapshots and histories; the branches of a step find the same weights
+_spiller = ThreadPoolExecutor(1, "distorch-spill")
 
 
 class _Thread(threading.local):
@@ -74,6 +79,8 @@ class History:
         self.moves_layers, self.has_moved_layers = moves_layers, False
         self.is_stepping = False  # layers that prepare the conditioning run only once, so they are not moved
         self.keys: set[Hashable] = set()  # the id of each Parameter, and the type of each plain tensor
+        self.may_guess = True  # no weight on a GPU has changed
+        self.checksums: _Checksums = weakref.WeakKeyDictionary()  # of the weights on a GPU
 
 
 class _Source(NamedTuple):
@@ -81,6 +88,14 @@ class _Source(NamedTuple):
 
     dtype: torch.dtype
     parameter: int = 0  # its id if it is a Parameter whose values were only cast
+
+
+class _Guess(NamedTuple):
+    """A use of a weight on a GPU, which counts as unchanged until its checksum is read."""
+
+    use: int  # its index
+    memory: torch.Tensor
+    sums: torch.Tensor
 
 
 class Finder:
@@ -99,6 +114,8 @@ class Finder:
         self._uses: list[tuple[Value, Snapshot]] = []
         self._keys: set[Hashable] = set()
         self._changing_bytes = 0
+        self._guesses: dict[torch.UntypedStorage, list[_Guess]] = {}
+        self._seen: _Checksums = weakref.WeakKeyDictionary()  # for later calls, so that no guess holds a temporary
         self._sides = sides
         self._matrices: set[Snapshot] = set()  # the plain matrices of products that are weights
         self._prompt_matrices: set[Hashable] = set()  # the checksums of those that are inputs
@@ -109,6 +126,8 @@ class Finder:
             for t in calls.tensors_in([args[0] if out is None else out]):
                 if t.layout is torch.strided and (memory := dirty_flags.find_memory(t)):
                     memory.recorded_writes += 1
+            if self._history.checksums and _is_candidate(out):  # ComfyUI casts offloaded weights into one buffer
+                self._history.checksums.pop(out.untyped_storage(), None)
         if not _is_candidate(out):
             return
         name, storage = op.overloadpacket.__name__, out.untyped_storage()
@@ -128,6 +147,10 @@ class Finder:
 
     def record_layer(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Records an operation on real tensors if it is a layer with a weight. Otherwise it returns None."""
+        if self._guesses and op._schema.is_mutable:  # a wrong guess needs the values from before the write
+            written = [t for t in calls.written_tensors(op, args, kwargs) if t.layout is torch.strided]
+            if any(t.untyped_storage() in self._guesses for t in written):
+                self._verify_guesses()
         name = op.overloadpacket.__name__
         if name not in _LAYERS and name not in ("matmul", "mm") or op.namespace != "aten":
             return None
@@ -157,6 +180,7 @@ class Finder:
         """Uploads the new weights, and gives all values their files."""
         if not self._uses:
             return
+        self._verify_guesses()
         with _lock, calls.unrecorded():
             files = {s.file: blobs.find_file(s.file) for _, s in self._uses}
             if new := list(dict.fromkeys(s for _, s in self._uses if files[s.file] is None)):
@@ -168,16 +192,47 @@ class Finder:
                 assert file is not None
                 value.source = file.describe(snapshot.name)
             self._history.keys |= self._keys
+            self._history.checksums.update(self._seen)
             counts = collections.Counter(s.data.shape for s in self._matrices)
             self._sides.update(*(shape for shape, count in counts.items() if count <= MAX_PROMPT_MATRICES))
         self._uses = []
 
     def abandon(self) -> None:
         """Turns the weights of a failed call into inputs, because Python may have kept values that read them."""
+        with contextlib.suppress(Refused):
+            self._verify_guesses()
         with calls.unrecorded():
             for value, snapshot in self._uses:
                 data = snapshot.data.to(calls.NAMED[value.type.layout.dtype]).view(-1).view(torch.uint8)
                 value.source = Input(data, None, value.type.layout)
+
+    def _guess_snapshot(self, memory: torch.Tensor) -> Snapshot | None:
+        """Returns the snapshot that a tensor on a GPU had before, and queues its checksum.
+
+        Waiting for each of thousands of checksums would take longer than a step, above all on a GPU that computes it.
+        """
+        storage = memory.untyped_storage()
+        if snapshot := snapshots.find(self._history.checksums.get(storage, {}).get(dirty_flags.describe_view(memory))):
+            guess = _Guess(len(self._uses), memory, checksums.start_checksum(memory))
+            self._guesses.setdefault(storage, []).append(guess)
+        return snapshot
+
+    def _verify_guesses(self) -> None:
+        """Gives each wrong guess its true values. The forward that was sent ahead then differs, and is repeated."""
+        guesses, self._guesses = [guess for listed in self._guesses.values() for guess in listed], {}
+        if not guesses:
+            return
+        with _lock, calls.unrecorded():
+            found = checksums.finish_checksums([g.memory for g in guesses], [g.sums for g in guesses])
+            for (use, memory, _), checksum in zip(guesses, found):
+                value, guessed = self._uses[use]
+                if checksum == guessed.checksum:
+                    continue
+                if checksums.compute_checksum(memory) != checksum:
+                    raise Refused(f"a kernel that rewrites a weight of shape {list(memory.shape)} during a forward")
+                self._history.may_guess = False
+                self._changing_bytes += memory.nbytes
+                self._uses[use] = value, snapshots.find(checksum) or Snapshot(memory, guessed.data.dtype, checksum)
 
     def _find_source(self, t: torch.Tensor) -> _Source | None:
         if type(t) is torch.nn.Parameter:
@@ -202,15 +257,20 @@ class Finder:
             return None
         with _lock, calls.unrecorded():
             memory, key = _view_memory(t), source.parameter or (t.dtype, t.shape)
-            snapshot = snapshots.find(memory)
+            may_guess = self._history.may_guess and checksums.is_asynchronous(t)
+            guessed = self._guess_snapshot(memory) if may_guess else None
+            checksum = guessed.checksum if guessed else checksums.compute_checksum(memory)
+            snapshot = snapshots.find(checksum)
             is_matrix = is_product and not source.parameter
-            if snapshot is None and is_matrix and self._admit_prompt_matrix(memory, compute_checksum(memory)):
+            if snapshot is None and is_matrix and self._admit_prompt_matrix(memory, checksum):
                 return None
             if snapshot is None and key in self._history.keys:  # it may change in every step
                 self._changing_bytes += memory.nbytes
                 if self._changing_bytes <= MAX_CHANGING_BYTES:
                     return None
-            snapshot = snapshot or Snapshot(memory, source.dtype)
+            snapshot = snapshot or Snapshot(memory, source.dtype, checksum)
+            if may_guess:
+                self._seen.setdefault(memory.untyped_storage(), {})[dirty_flags.describe_view(memory)] = checksum
         stored = calls.tensor_type(calls.contiguous_layout(memory.shape, t.dtype), t.device)
         value = Value(stored, None, owner=self._recorder)
         self._uses.append((value, snapshot))
@@ -261,4 +321,6 @@ def _upload(new: list[Snapshot], send: blobs.Sender) -> dict[str, blobs.BroughtF
         for name in file.tensors:
             named[name].file, named[name].name = file.name, name
             file.snapshots.append(named[name])
+        if file.size >= MIN_SPILLED_BYTES:
+            _spiller.submit(snapshots.spill, file, named)
     return {file.name: file for file in files}

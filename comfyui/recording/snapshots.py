@@ -4,62 +4,67 @@
 """Copies of other packs' weights, which are found again by their content.
 
 A pack may move, cast or overwrite a weight at any time, and inference tensors have no version counter. So the identity
-of a tensor proves nothing, and each use is compared with the uploaded copy. Callers are inside calls.unrecorded.
+of a tensor proves nothing, and each use is looked up by its checksum. Callers are inside calls.unrecorded.
 """
 
 from __future__ import annotations
 
+import logging
+import mmap
+import os
+import tempfile
 import weakref
 from collections.abc import Hashable
 
+import folder_paths
 import torch
 
+from .blobs import BroughtFile
 from .calls import CPU
 from .checksums import compute_checksum
 
-SAMPLED_ELEMENTS = 32  # of a tensor, which select the snapshots that it is compared with
+log = logging.getLogger("distorch")
+
 NARROW_DTYPES = (torch.float16, torch.bfloat16, torch.float8_e4m3fn, torch.float8_e5m2)  # agents widen them exactly
-_INTEGERS = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.int8}  # by their bytes
+ALIGNMENT = 64  # bytes, of a tensor in a temporary file
 
 
 class Snapshot:
     """The values that a contiguous tensor had at one moment."""
 
-    def __init__(self, t: torch.Tensor, stored: torch.dtype):
+    def __init__(self, t: torch.Tensor, stored: torch.dtype, checksum: Hashable):
         """stored is the dtype from which the tensor was cast. The copy has that dtype if no bit is lost."""
-        self.data = t.detach().to(CPU, copy=True)
+        data = t.detach()
         if stored in NARROW_DTYPES and t.dtype in (torch.float32, *NARROW_DTYPES) and stored.itemsize < t.itemsize:
-            narrow = self.data.to(stored)
-            self.data = narrow if has_equal_bytes(narrow.to(t.dtype), self.data) else self.data
+            narrow = data.to(CPU).to(stored)
+            data = narrow if compute_checksum(narrow.to(t.dtype)) == checksum else data
+        memory = mmap.mmap(-1, data.nbytes)  # malloc would keep it from the system after spill
+        self.data = torch.frombuffer(memory, dtype=torch.uint8).view(data.dtype).view(data.shape).copy_(data)
         self.file, self.name = "", ""  # in graphs; empty until it is uploaded
-        self._checksum = None if t.device == CPU else compute_checksum(t)
-        self._similar = _by_sample.setdefault(sample(t), weakref.WeakSet())
-        self._similar.add(self)
-
-    def matches(self, t: torch.Tensor) -> bool:
-        """Returns whether a tensor has these values. A GPU computes a checksum, which is faster than a download."""
-        if t.device == CPU or self._checksum is None:
-            return has_equal_bytes(self.data.to(t.dtype), t.to(CPU))
-        return compute_checksum(t) == self._checksum
+        self.checksum, _by_checksum[checksum] = checksum, self
 
 
-# The live snapshots. Each keeps its own set alive.
-_by_sample: weakref.WeakValueDictionary[Hashable, weakref.WeakSet[Snapshot]] = weakref.WeakValueDictionary()
+_by_checksum: weakref.WeakValueDictionary[Hashable, Snapshot] = weakref.WeakValueDictionary()
 
 
-def find(t: torch.Tensor) -> Snapshot | None:
-    """Returns the snapshot with the dtype, shape and bytes of a contiguous tensor."""
-    return next((s for s in tuple(_by_sample.get(sample(t), ())) if s.matches(t)), None)
+def find(checksum: Hashable) -> Snapshot | None:
+    return _by_checksum.get(checksum)
 
 
-def sample(t: torch.Tensor) -> Hashable:
-    """Returns the dtype, the shape and evenly spaced elements of a tensor."""
-    bits = t.detach().reshape(-1).view(_INTEGERS[t.itemsize])
-    return t.dtype, t.shape, *bits[:: t.numel() // SAMPLED_ELEMENTS | 1].tolist()
-
-
-def has_equal_bytes(a: torch.Tensor, b: torch.Tensor) -> bool:
-    """Compares two contiguous tensors of one size, as the widest integers that their alignment allows."""
-    counts = (a.nbytes, a.storage_offset() * a.itemsize, b.storage_offset() * b.itemsize)
-    dtype = next(dtype for size, dtype in _INTEGERS.items() if not any(n % size for n in counts))
-    return bool(torch.equal(a.view(-1).view(dtype), b.view(-1).view(dtype)))
+def spill(file: BroughtFile, named: dict[str, Snapshot]) -> None:
+    """Moves the snapshots of an uploaded file from RAM to a temporary file. Only another upload reads them again."""
+    tensors, offsets = file.tensors, {}
+    try:
+        os.makedirs(folder := folder_paths.get_temp_directory(), exist_ok=True)
+        with tempfile.TemporaryFile(dir=folder) as out:
+            for name, t in tensors.items():
+                offsets[name] = out.tell()
+                out.writelines((t.view(-1).view(torch.uint8).numpy().data, bytes(-t.nbytes % ALIGNMENT)))
+            out.flush()
+            memory = torch.frombuffer(mmap.mmap(out.fileno(), 0), dtype=torch.uint8)  # it keeps the file open
+    except OSError as e:
+        log.info("distorch: the copies of uploaded weights stay in RAM, because ComfyUI's temp folder failed: %s", e)
+        return
+    for name, t in tensors.items():
+        named[name].data = memory[offsets[name] : offsets[name] + t.nbytes].view(t.dtype).view(t.shape)
+    file.tensors = {name: named[name].data for name in tensors}

@@ -6,6 +6,8 @@
 import concurrent.futures
 import gc
 import json
+import operator
+import tempfile
 import types
 import unittest
 from unittest import mock
@@ -191,7 +193,50 @@ class Changes(Case):
     def test_a_gpu_computes_the_checksum_of_the_cpu(self):
         for count in (1, 6, 2 * checksums.ROW_WORDS, 5 * checksums.ROW_WORDS + 1):
             t = noise(count + 1).bfloat16()[1:]
-            self.assertEqual(checksums._sum_with_torch(t), checksums._sum_with_numpy(t))
+            self.assertEqual(checksums.finish_checksums([t], [checksums.start_checksum(t)]), [checksums.compute_checksum(t)])
+
+    def test_uploaded_copies_leave_the_ram(self):
+        own, folder = layer(1), self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+        self.enterContext(mock.patch("folder_paths.get_temp_directory", return_value=folder, create=True))
+        with mock.patch.multiple(pack_weights, MIN_SPILLED_BYTES=0, _spiller=types.SimpleNamespace(submit=operator.call)):
+            self.sample(lambda h, x: own(h))
+        file = blobs.find_file(self.graphs[0].files[1])
+        self.assertEqual(len({t.untyped_storage() for t in (*file.tensors.values(), *(s.data for s in file.snapshots))}), 1)
+        self.assertEqual(blobs.BroughtFile(file.tensors).digest, file.digest)
+
+
+class ChangesOnGPU(Case):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(mock.patch.object(checksums, "is_asynchronous", return_value=True))
+
+    def test_a_later_step_waits_for_the_gpu_once(self):
+        own = torch.nn.Sequential(layer(1), layer(2))
+        with mock.patch.object(checksums, "finish_checksums", wraps=checksums.finish_checksums) as finish:
+            self.sample(lambda h, x: own(h), lambda step: finish.reset_mock())
+        self.assertEqual(finish.call_count, 1)
+        self.assert_only_x_is_sent()
+
+    def test_a_change_takes_effect_in_its_step(self):
+        own = layer(1)
+        self.sample(lambda h, x: own(h), lambda step: step >= 2 and own.weight.data[0, 1].add_(1), steps=5)
+        self.assertEqual(len(self.uploaded), 2)
+
+    def test_a_changed_weight_is_overwritten_after_its_use(self):
+        w = matrix(1)
+        self.sample(lambda h, x: h @ w @ w.neg_() @ w.neg_(), lambda step: step == 1 and w[0, 1].add_(1))
+
+    def test_a_kernel_that_overwrites_a_changed_weight_is_refused(self):
+        w, state = matrix(1), {}
+
+        def patch(h, x):
+            w.numpy()[0, 1] = state["step"]
+            out = h @ w
+            w.numpy()[0, 1] = 0
+            return out
+
+        with self.assertRaisesRegex(recording.Refused, r"rewrites a weight of shape \[64, 64\]"):
+            self.sample(patch, lambda step: state.update(step=step))
 
 
 class Guard(Case):
