@@ -187,6 +187,25 @@ class ChangedLater(Flux):
         return model
 
 
+class ChangedInSteps(Flux):
+    """A wrapper changes one element of a captured weight for each forward, and then restores it."""
+
+    name, refusal = "any_loader/changed in steps", ChangedLater.refusal
+
+    def load(self, side):
+        model = FLUX.load(LOCAL)
+        weight = model.model.diffusion_model.img_in.weight
+
+        def wrapper(apply, args):
+            weight.data[0, 1].mul_(2)
+            out = apply(args["input"], args["timestep"], **args["c"])
+            weight.data[0, 1].div_(2)
+            return out
+
+        model.set_model_unet_function_wrapper(wrapper)
+        return move(side, model)[0]
+
+
 class LocalControlNet(part_cases.ControlNet):
     """The ControlNet's weights join the MODEL's plan. The VAE that encodes its hint stays in ComfyUI."""
 
@@ -214,5 +233,5 @@ def classes() -> list[str]:
 
 
 def cases() -> list[harness.Case]:
-    models = [Captured(), FP8(False), FP8(True), Dtype(), Subclass(), ChangedLater()]
+    models = [Captured(), FP8(False), FP8(True), Dtype(), Subclass(), ChangedLater(), ChangedInSteps()]
     return [Pickle(), *models, FP8Encoder(), HookedEncoder(), LocalControlNet()]
