@@ -53,6 +53,10 @@ class Cluster(test_recorded_cluster.Cluster):
             return super().launch(name, *args)
 
     def write_models(self):
+        """Agents that start with a file measure their disk. Timings would then choose between offloading and stages."""
+
+    def start(self):
+        super().start()
         tensors = {"large": LARGE, "layer.weight": CODES, "layer.weight_scale": torch.tensor(0.3)}
         pathlib.Path(self.models, "held.safetensors").write_bytes(wire.pack(tensors))
 
@@ -85,7 +89,9 @@ class OnCluster(unittest.TestCase):
         low, high = 0, test_recorded_cluster.MEMORY
         while (reserve := (low + high) // 2) > low:
             plan = self.client.send("POST", "/v1/plan", {"recorded": recorded, "reserve": reserve})
-            if plan["feasible"] and len(plan["report"]["stages"]) == stages:
+            placed = plan["report"]["stages"] if plan["feasible"] else []
+            self.assertNotIn("disk", {tier["tier"] for stage in placed for tier in stage["tiers"]})
+            if len(placed) == stages:
                 return reserve
             low, high = (reserve, high) if plan["feasible"] else (low, reserve)
         self.fail(f"no plan has {stages} stages")
