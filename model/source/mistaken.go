@@ -61,7 +61,8 @@ type kind struct {
 
 func kinds() []kind {
 	const (
-		convert  = `distorch does not load it, because loading it can run code; load it with ComfyUI's own loader and add the node "Run on the cluster (distorch)", or use a safetensors file of the same model`
+		convert = "distorch does not load it, because loading it can run code; use the safetensors file of the same model, or convert it; " +
+			`for a MODEL, CLIP or VAE, you can also add the node "Run on the cluster (distorch)" after ComfyUI's loader`
 		download = "download the model itself"
 	)
 	return []kind{
