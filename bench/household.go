@@ -31,6 +31,7 @@ const (
 // ComfyUI's host.
 type household struct {
 	cluster *cluster.Cluster // nil for ComfyUI alone
+	agents  []string
 	web     *cluster.Web
 	comfy   *comfyUI
 	writer  promptWriter
@@ -136,7 +137,7 @@ func (b *householdBench) startWithAgents(ctx context.Context, into **household, 
 	if err != nil {
 		return err
 	}
-	h := &household{writer: promptWriter{moved: map[string]nodeInputs{}}}
+	h := &household{agents: names, writer: promptWriter{moved: map[string]nodeInputs{}}}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, h.stop())
@@ -225,6 +226,7 @@ func (h *household) stop() (err error) {
 type householdRounds struct {
 	times   []time.Duration
 	outputs [][]string
+	cpu     householdCPU // of the warm rounds
 }
 
 // warm returns the times without the first round.
@@ -240,7 +242,11 @@ func (b *householdBench) measure(ctx context.Context, p householdPart, baseline,
 					return 0, err
 				}
 			}
+			before := h.readCPU()
 			took, outputs, err := h.comfy.run(ctx, p.prompts(h.writer, len(results.times)))
+			if len(results.times) > 0 {
+				results.cpu.addRound(before, h.readCPU())
+			}
 			results.times, results.outputs = append(results.times, took), append(results.outputs, outputs)
 			if err == nil && baseline == b.alone && h == candidate {
 				err = h.awaitIdleAgent(ctx)
@@ -267,11 +273,7 @@ func (h *household) awaitIdleAgent(ctx context.Context) error {
 	backoff.Sleep(ctx, 1100*time.Millisecond)
 	return h.comfy.await(ctx, func() (bool, error) {
 		before := last
-		last = 0
-		for _, pid := range processTree(h.cluster.Process("den").PID()) {
-			used, _ := cluster.CPUTimeOf(pid) // the process may have ended
-			last += used
-		}
+		last = treeCPUTime(h.cluster.Process("den"))
 		return last-before <= idle, nil
 	})
 }
@@ -330,8 +332,8 @@ func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure
 		}
 	}
 	gain := medianRatio(two.warm(), one.warm())
-	b.figure(p.name+": "+figure, gain/unit, target{want: p.target}, "%s and %s; with loading, %s and %s; identical outputs",
-		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0]))
+	b.figure(p.name+": "+figure, gain/unit, target{want: p.target}, "%s and %s; with loading, %s and %s; identical outputs; %s",
+		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0]), describeCPU(one, two))
 	forecast := median(forecaster.gains)
 	b.figure(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), target{0.1, true}, "forecast %.3g, measured %.3g", forecast, gain)
 	return nil

@@ -1,0 +1,72 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/bench/cluster"
+)
+
+// householdCPU is the CPU time of a household's processes, each with its descendants.
+type householdCPU struct {
+	agents               []time.Duration
+	comfyUI, coordinator time.Duration
+}
+
+// treeCPUTime returns the CPU time that a process and its descendants have used.
+func treeCPUTime(p *cluster.Process) (total time.Duration) {
+	for _, pid := range processTree(p.PID()) {
+		used, _ := cluster.CPUTimeOf(pid) // the process may have ended
+		total += used
+	}
+	return total
+}
+
+// readCPU returns the CPU time since the household's start.
+func (h *household) readCPU() householdCPU {
+	used := householdCPU{comfyUI: treeCPUTime(h.comfy.process)}
+	if h.cluster != nil {
+		used.coordinator = treeCPUTime(h.cluster.Process(cluster.Coordinator))
+	}
+	for _, name := range h.agents {
+		used.agents = append(used.agents, treeCPUTime(h.cluster.Process(name)))
+	}
+	return used
+}
+
+// addRound adds the CPU time between two readings.
+func (c *householdCPU) addRound(before, after householdCPU) {
+	if c.agents == nil {
+		c.agents = make([]time.Duration, len(after.agents))
+	}
+	for i := range c.agents {
+		c.agents[i] += after.agents[i] - before.agents[i]
+	}
+	c.comfyUI += after.comfyUI - before.comfyUI
+	c.coordinator += after.coordinator - before.coordinator
+}
+
+// describeCPU explains a gain by the warm rounds' CPU time. The gain is the sum of both agents' shares, divided by one
+// agent's share and by the ratio of their CPU times. That ratio exceeds 1 if the cores slow each other.
+func describeCPU(one, two *householdRounds) string {
+	share := func(r *householdRounds, used ...time.Duration) string {
+		var shares []string
+		for _, d := range used {
+			shares = append(shares, fmt.Sprintf("%.0f %%", 100*d.Seconds()/totalSeconds(r.warm())))
+		}
+		return strings.Join(shares, " and ")
+	}
+	return fmt.Sprintf("the agents computed for %s of the time (one agent %s), with %.2f times one agent's CPU time; ComfyUI and the coordinator took %s of a core",
+		share(two, two.cpu.agents...), share(one, one.cpu.agents...), totalSeconds(two.cpu.agents)/totalSeconds(one.cpu.agents), share(two, two.cpu.comfyUI, two.cpu.coordinator))
+}
+
+func totalSeconds(times []time.Duration) (total float64) {
+	for _, d := range times {
+		total += d.Seconds()
+	}
+	return total
+}
