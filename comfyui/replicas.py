@@ -92,7 +92,7 @@ class _Deployment:
         self._sent: dict[bool, tuple[float, int]] = {}  # time and Demand.ready of the last request, by any_class
         self._measured: dict[int, dict[str, collections.deque[float]]] = {}  # by size, the latest last, and by name
         # Independent forwards that ran without an on-demand replica. As many are expected to follow, so that many
-        # short batches justify a replica as one long batch does (the ski rental rule).
+        # short batches or queues justify a replica as a long one does (the ski rental rule).
         self._missed = 0
         self._single = 0  # forwards since the last batch or queue, for the same rule
 
@@ -200,6 +200,7 @@ class _Process:
         self.binding = _Binding()
         self.sampling_targets: list[Any] = []
         self.queue_demand: Demand | None = None
+        self.has_queue = False
 
 
 _process = _Process()
@@ -248,9 +249,12 @@ def bind(node: str, *, strict: bool = False, parts: bool = False) -> None:
     _process.binding = _Binding(node, strict, parts)
 
 
-def expect_queue(wanted: Demand | None) -> None:
-    """Sets the queued work that a sampling reports when it requests its deployment, or clears it with None."""
-    _process.queue_demand = wanted
+def expect_queue(wanted: Demand | None, *, has_queue: bool = False) -> None:
+    """Sets the queued work that a sampling reports when it requests its deployment, or clears it with None.
+
+    has_queue means that another PC could sample a queued prompt, so the following forwards count as independent work.
+    """
+    _process.queue_demand, _process.has_queue = wanted, has_queue
 
 
 def last_sampling_targets() -> list[Any]:
@@ -389,7 +393,7 @@ class Routing:
                 self._lost.add(bound)
             elif bound and bound in self._assigned.get(target.part, ()):
                 self._computed.setdefault((bound, numerics), set()).add(row)
-            is_independent = self._demand is not None and self._demand.ready > 1
+            is_independent = _process.has_queue or self._demand is not None and self._demand.ready > 1
         deployment = _deployment_of(target)
         deployment.count_forward(is_independent)
         deployment.record(stages[0], size, max(s.seconds for s in stages))

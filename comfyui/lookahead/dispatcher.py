@@ -134,7 +134,8 @@ class Dispatcher:
         assert self._latest is not None
         demand = self._describe_demand(self._latest.plan.models)
         is_first = demand.prompts > 1 and not self._machines.home
-        replicas.expect_queue(replicas.Demand(demand.prompts, demand.forwards, not demand.has_one_class) if is_first else None)
+        wanted = replicas.Demand(demand.prompts, demand.forwards, not demand.has_one_class)
+        replicas.expect_queue(wanted if is_first else None, has_queue=demand.prompts > 1)
 
     def record_step(self, running: Running, sampler: str, value: float, total: float, targets: list[Any]) -> None:
         with self.lock:
@@ -205,7 +206,7 @@ class Dispatcher:
             if is_used:
                 running.served_at, running.machine = self.clock(), job.machine
             elif not job.is_done and self._forecast.is_stalled(self.clock(), job.plan, job.machine, job.pace):
-                self._count_failure(job, "it made no progress")
+                self._count_failure(job, "is slower than forecast")
             if not is_used:
                 self._reserve_home()
             self._drop(job)
@@ -481,7 +482,7 @@ class Dispatcher:
             return
         for job in [job for job in self._jobs.values() if not job.is_done and not job.results]:
             if self._ready_in(job) > schedule.BLOCKED_WAIT * self._forecast.seconds(job.plan, HERE):
-                self._count_failure(job, "the running prompt needs its memory")
+                self._count_failure(job, "holds memory that the running prompt needs")
                 self._drop(job)
 
     def _choose_starts(self) -> list[tuple[Queued, str]]:
@@ -564,16 +565,17 @@ class Dispatcher:
             self._failures.pop(job.machine, None)
             self._note = ""
         elif not job.results:
-            self._count_failure(job, job.error)
+            self._count_failure(job, f"failed: {job.error}")
             self._drop(job)
 
-    def _count_failure(self, job: Job, reason: str) -> None:
+    def _count_failure(self, job: Job, outcome: str) -> None:
+        """Leaves a job's prompt to ComfyUI. outcome completes the sentence "its job on attic ..."."""
         self.stamper.forget_revisions()  # its model may have been replaced
         count = self._failures.get(job.machine, (0, 0.0))[0] + 1
         self._failures[job.machine] = count, self.clock() + backoff_seconds(count)
         for item in self._items.values():
             item.is_refused |= item.plan.key == job.plan.key
-        self._report(f"ComfyUI computes a queued prompt itself, because its job on {job.machine} failed: {reason}")
+        self._report(f"ComfyUI computes a queued prompt itself, because its job on {job.machine} {outcome}")
 
     def _drop(self, job: Job) -> None:
         self._pool.cancel(self.clock(), job)

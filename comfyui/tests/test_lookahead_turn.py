@@ -240,6 +240,17 @@ class Dispatching(Case):
         self.dispatcher.end(self.dispatcher.running, is_success=True)
         self.assertEqual(routing.query(target), "?ready=1&expected=4&any_class=false")
 
+    def test_earlier_queues_count_towards_a_replica(self):
+        self.patch(mock.patch.object(self.module, "replicas", replicas))
+        self.patch(mock.patch.object(replicas, "_process", replicas._Process()))
+        target, answer = mock.Mock(part="flux"), {"timing": '{"stages": [{"node_name": "den", "device": "cpu", "compute_seconds": 1}]}'}
+        self.start([self.prompt(1)])
+        self.dispatcher.begin_sampling()
+        replicas.Routing().record(target, 0, {}, answer, 4)
+        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        replicas.Routing().record(target, 0, {}, answer, 4)  # outside a queue
+        self.assertIn("expected=9", replicas._deployment_of(target).query(replicas.Demand(2, 8, True)))
+
     def test_only_a_queue_starts_a_child(self):
         self.start([])
         self.dispatcher.record_step(self.dispatcher.running, "sampler", 1, 4, [])
