@@ -9,7 +9,7 @@ import itertools
 import json
 import threading
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import calls
@@ -177,3 +177,21 @@ def find_peak(piece: Piece) -> int:
                 changes[i] += size
                 changes[last[value] + 1] -= size
     return max(itertools.accumulate(changes))
+
+
+def overwrite_in_place(piece: Piece, weight: int) -> Piece:
+    """Returns an equivalent of a checked piece whose output is to replace a weight of the segment.
+
+    A merge copies the weight and adds to the copy. If nothing else reads the weight, the returned piece adds to the
+    weight itself and has no output, which saves two copies. Any other piece is returned unchanged.
+    """
+    values = {value for value, i in enumerate(piece.weights) if i == weight}
+    readers = [op for op in piece.operations if not values.isdisjoint(op.operands)]
+    if len(readers) != 1 or readers[0].call.name != "clone.default":
+        return piece
+    clone = readers[0]
+    layout = clone.call.operands[0]
+    if piece.outputs != [(clone.results[0], 0)] or clone.call.results[0].layout != layout:
+        return piece
+    view = clone._replace(call=replace(clone.call, results=(calls.Result(layout, 0),)))
+    return replace(piece, operations=[view if op is clone else op for op in piece.operations], outputs=[])
