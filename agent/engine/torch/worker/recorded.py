@@ -47,13 +47,16 @@ class Executable:
     def __init__(self, piece: pieces.Piece, block: Any) -> None:
         self.piece = piece
         self.steps = plan_steps(piece, block)
+        self.inputs = [(binding, slice(offset, offset + layout.end), layout) for binding, offset, layout in piece.inputs]
+        outputs = [(value, offset, piece.layouts[value]) for value, offset in piece.outputs]
+        self.outputs = [(value, slice(offset, offset + of.end), of.extent) for value, offset, of in outputs if of.extent]
 
     def run(self, weights: Sequence[Any], inputs: Sequence[Tensor], output: Tensor) -> None:
         """Computes the piece. weights follows piece.weights. The inputs and the output are flat uint8 tensors."""
         piece = self.piece
         values: list[Any] = list(weights)
-        for binding, offset, layout in piece.inputs:
-            flat = inputs[binding][offset : offset + layout.end]
+        for binding, span, layout in self.inputs:
+            flat = inputs[binding][span]
             if len(values) in piece.written or flat.storage_offset() % layout.dtype.itemsize:
                 flat = flat.clone()
             values.append(flat.view(layout.dtype).as_strided(layout.shape, layout.strides))
@@ -69,11 +72,8 @@ class Executable:
                 raise
             raise RefusedError(f"operation {name!r}: {calls.brief(err)}") from None
         read_range_checks(values[RANGE_CHECKS])
-        for value, offset in piece.outputs:
-            layout = piece.layouts[value]
-            if layout.extent:
-                flat = values[value].as_strided((layout.extent,), (1,))
-                output[offset : offset + layout.end].copy_(flat.view(torch.uint8))
+        for value, span, extent in self.outputs:
+            output[span].copy_(values[value].as_strided((extent,), (1,)).view(torch.uint8))
 
 
 def read_range_checks(checks: list[tuple[str, IndexRange, Tensor]]) -> None:
