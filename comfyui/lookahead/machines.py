@@ -52,6 +52,7 @@ class Workflow:
     sampler_count: int = 0  # of the entries that samplers has after a whole prompt
     parts: list[Any] = dataclasses.field(default_factory=list)  # the Targets of text encoders and VAEs
     machines: Machines = Machines()
+    weights: frozenset[str] = frozenset()  # Plan.weights of its latest prompt
 
     @property
     def targets(self) -> list[Any]:
