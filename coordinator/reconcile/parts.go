@@ -21,9 +21,10 @@ import (
 // when the entry is placed or returns from RAM. A resident part is never moved for it, so each part moves at most once,
 // after an eviction that its old place has caused.
 type partPlacement struct {
-	only     []workflow.Device // nil: all devices
-	excluded []workflow.Device
-	note     string // for the plan
+	only      []workflow.Device // nil: all devices
+	excluded  []workflow.Device
+	note      string // for the plan
+	rejection string // why other nodes are not used; empty: a whole image is slower there
 }
 
 func (n *Node) label() string { return cmp.Or(n.Name, n.ID) }
@@ -58,6 +59,9 @@ func (p *partPlacement) allowing(kept *Plan) *partPlacement {
 func (p *partPlacement) reason(n *Node) placement.Reason {
 	if !p.isRestricted() || slices.ContainsFunc(n.computingDevices(), func(d *Device) bool { return p.allows(n, d.Name) }) {
 		return placement.Reason{}
+	}
+	if p.rejection != "" {
+		return placement.Reason{Kind: placement.ReasonNumerics, Detail: p.rejection}
 	}
 	return placement.Reason{Kind: placement.ReasonSlower, Detail: "a whole image, with text encoder and VAE, is faster with this model elsewhere"}
 }

@@ -124,6 +124,7 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 		out.Plan.Stages, out.Plan.Forecast = nil, Forecast{} // left over from an attempt that did not fit
 		return refuse(w.outOfMemoryError(&out.Plan, in, err))
 	}
+	best, problem = w.preferLoadedClass(&out.Plan, in, best, problem)
 	if in.part.isRestricted() {
 		out.Plan.IfLost = w.lossesOf(spec, &out.Plan)
 	}
