@@ -90,7 +90,7 @@ func (ld *leaderLoop) campaign(ctx context.Context) error {
 // mover returns the rebalancer for one term of leadership.
 func (ld *leaderLoop) mover(l *store.Leadership) *rebalance.Mover {
 	return rebalance.New(rebalance.Config{
-		Leadership: l, Store: ld.store, State: ld.state, Monitor: ld.monitor, Events: ld.events, Log: ld.log,
+		Leadership: l, Store: ld.store, State: ld.state, Monitor: ld.monitor, Cache: ld.cache, Events: ld.events, Log: ld.log,
 		Snapshot: ld.snapshots.snapshot, Status: ld.statuses.statusOf, Stats: ld.stats.stageStats, Apply: ld.writer.apply, InUse: ld.inUse,
 	})
 }

@@ -108,9 +108,10 @@ func largerDemand(a, b *pb.Demand) *pb.Demand {
 	return a
 }
 
-// HasDemand reports whether a client has independent work for a deployment.
-func HasDemand(st *store.State, spec *pb.DeploymentSpec) bool {
-	return claimedDemand(st, EntryName(spec)).Ready > 1
+// HasDemand reports whether a client has independent work for a deployment. Between two runs of a queue, no claim
+// carries the demand, so only the coordinator of that client knows it.
+func (cl *Cache) HasDemand(st *store.State, spec *pb.DeploymentSpec, now time.Time) bool {
+	return claimedDemand(st, EntryName(spec)).Ready > 1 || cl.LargestDemand(spec, nil, now).Ready > 1
 }
 
 // claimedDemand returns the largest demand that any coordinator has stored for an entry.

@@ -68,6 +68,7 @@ type Config struct {
 	Store      *store.Store
 	State      *clusterstate.Follower
 	Monitor    *monitor.Monitor
+	Cache      *modelcache.Cache
 	Events     event.Sink
 	Log        *slog.Logger
 
@@ -165,7 +166,7 @@ func (m *Mover) Advance(ctx context.Context, st *store.State, name string) error
 			loaded = false
 		}
 	}
-	if stays && !leaves && yieldsToDemand(st, name) && reconcile.DelaysReplicas(m.Snapshot(st), name) {
+	if stays && !leaves && m.yieldsToDemand(st, name) && reconcile.DelaysReplicas(m.Snapshot(st), name) {
 		stays, why = false, "a batch or a queue gains more from a replica"
 	}
 	w := m.usageOf(ctx, st, name, false)
@@ -193,9 +194,9 @@ func (m *Mover) Advance(ctx context.Context, st *store.State, name string) error
 
 // yieldsToDemand reports whether a faster plan could take over only after the independent work that a
 // client has for the deployment. Replicas can use its devices meanwhile.
-func yieldsToDemand(st *store.State, name string) bool {
+func (m *Mover) yieldsToDemand(st *store.State, name string) bool {
 	spec := st.Specs[name].Value
-	return spec.GetRebalance() != reconcile.RebalanceLive && modelcache.HasDemand(st, spec)
+	return spec.GetRebalance() != reconcile.RebalanceLive && m.Cache.HasDemand(st, spec, time.Now())
 }
 
 func (m *Mover) emitMove(p *pb.Plan, left bool) {
@@ -322,7 +323,7 @@ func (m *Mover) shouldMove(ctx context.Context, st *store.State, name string, b 
 	if mode == "" && (!b.Keeps(&now) || b.Joins(&now) && !asksForSequenceParallelism(st.Specs[name].Value)) || !b.Beside && !b.Grows && mode == reconcile.RebalanceLive || !b.Pays(m.usageOf(ctx, st, name, true).steps) {
 		return false
 	}
-	return b.Grows || (b.Leaves != "" || !yieldsToDemand(st, name)) && (b.Beside || m.isIdle(ctx, st, name))
+	return b.Grows || (b.Leaves != "" || !m.yieldsToDemand(st, name)) && (b.Beside || m.isIdle(ctx, st, name))
 }
 
 // asksForSequenceParallelism reports whether a spec asks for nodes that each hold all weights and

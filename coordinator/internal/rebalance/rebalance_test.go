@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -21,6 +22,25 @@ func TestReturnIsDecidedAgainForAnotherClaim(t *testing.T) {
 	if claimed("x", 5) == claimed("y", 7) {
 		t.Error("the decision is kept although another entry is in use now")
 	}
+}
+
+func TestMoveWaitsBetweenTwoRunsOfAQueue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache, err := modelcache.New(modelcache.Config{Store: &store.Store{}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		m, spec := New(Config{Cache: cache}), &pb.DeploymentSpec{Name: "demo", Client: "studio"}
+		unclaimed := &store.State{Specs: map[string]store.Entry[*pb.DeploymentSpec]{"demo": {Value: spec}}}
+		m.Cache.SetDemand(spec, "studio", &pb.Demand{Ready: 8}, time.Now())
+		if !m.yieldsToDemand(unclaimed, "demo") {
+			t.Error("a move may begin during the queue")
+		}
+		<-time.After(time.Minute) // of the bubble
+		if m.yieldsToDemand(unclaimed, "demo") {
+			t.Error("the demand does not expire")
+		}
+	})
 }
 
 // A deployment that has moved rests, unless somebody deploys it again.
