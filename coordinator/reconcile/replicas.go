@@ -218,6 +218,7 @@ func (s *replicaSet) keepWorking(spec *Spec) {
 	if p == nil || len(p.Replicas) == 0 {
 		return
 	}
+	spec = spec.asPlanned(p) // a client changes the spec before its claim, and only then is the next plan made
 	for i, r := range p.Replicas {
 		why := s.lossReason(spec, p, r)
 		isWorking := func(later Replica) bool { return s.lossReason(spec, p, later) == "" }
@@ -287,22 +288,22 @@ func (s *replicaSet) grow(spec *Spec) {
 	d := spec.Cache.Demand
 	d.AnyClass = d.AnyClass && spec.numerics() != placement.NumericsOne
 	isUsable := func(stages []Stage) bool { return d.AnyClass || hasClassOf(stages, p) }
-	var seconds []float64
-	for _, stages := range p.Pipelines() {
-		seconds = append(seconds, forwardSeconds(stages))
-	}
+	serving := p.Pipelines()
 	for _, r := range s.replicas[spec.Name] {
 		if isUsable(r) && s.lossReason(spec, p, r) == "" {
-			seconds = append(seconds, forwardSeconds(r))
+			serving = append(serving, r)
 		}
 	}
-	if d.Ready <= len(seconds) {
+	if d.Ready <= len(serving) {
 		return
 	}
 	candidates := slices.DeleteFunc(s.candidates(spec, p), func(c *Plan) bool {
 		return !isUsable(c.Stages) || s.plan(spec.Name).usesNode(c.Stages[0].Node) && !hasClassOf(c.Stages, p)
 	})
-	for _, c := range d.choose(seconds, candidates) {
+	if len(candidates) == 0 {
+		return
+	}
+	for _, c := range d.choose(s.currentForwardSeconds(spec, serving), candidates) {
 		r := Replica(c.Stages)
 		if !s.tryAdd(spec, r) {
 			continue
@@ -371,6 +372,22 @@ func forwardSeconds(stages []Stage) (seconds float64) {
 	for i := range stages {
 		f := stages[i].Forecast
 		seconds = max(seconds, f.Compute+f.Expand+f.Stall+2*f.Hop)
+	}
+	return seconds
+}
+
+// currentForwardSeconds returns the forwardSeconds of loaded pipelines by the latest calibrations and correction
+// factors, which the candidates for a replica have too.
+func (w *reconciler) currentForwardSeconds(spec *Spec, pipelines [][]Stage) (seconds []float64) {
+	in, err := w.newInputs(new(draftPlan(spec, nil)), spec, nil)
+	for _, stages := range pipelines {
+		if err == nil {
+			stages = slices.Clone(stages)
+			for i := range stages {
+				stages[i].Forecast.Compute = w.currentComputeSeconds(in, &stages[i])
+			}
+		}
+		seconds = append(seconds, forwardSeconds(stages))
 	}
 	return seconds
 }

@@ -88,6 +88,14 @@ func TestReplicasAreAdded(t *testing.T) {
 		{"one forward at a time", Demand{Ready: 1, Expected: 400}, nil, ""},
 		{"too few forwards to repay the load", Demand{Ready: 4, Expected: 40}, slowDisk, ""},
 		{"enough forwards to repay it", Demand{Ready: 4, Expected: 4000}, slowDisk, "b"},
+		{"few forwards that are slower than planned", Demand{Ready: 4, Expected: 40}, func(c *cluster) {
+			slowDisk(c)
+			d := &c.find("a").Devices[0]
+			d.Calibration = "later"
+			for i := range d.Rates {
+				d.Rates[i].Linear /= 200
+			}
+		}, "b"},
 		{"three PCs for six forwards", Demand{Ready: 6, Expected: 600}, more("c"), "b c"},
 		{"three PCs take two rounds for four forwards, as two do", batch, more("c"), "b"},
 		{"four PCs take one round", batch, more("c", "d", "e"), "b c d"},
@@ -240,8 +248,13 @@ func TestReplicasOutliveTheirPlan(t *testing.T) {
 	c.settle(t)
 	c.setDemand("d", Demand{})
 
+	c.release("d")
 	c.snapshot.Specs[0].Generation++
 	c.snapshot.Specs[0].Workload.Dims = words(768)
+	if effects := c.settle(t); len(effects) > 0 {
+		t.Errorf("between the change and its claim: %s", show(effects))
+	}
+	c.changeUse("d", func(u *CacheUse) { u.ClaimedAt = 1 })
 	if c.settle(t); c.plan("d").Epoch != 2 || c.replicaNodes("d") != "b" {
 		t.Errorf("after a change of size: epoch %d, replicas on %q", c.plan("d").Epoch, c.replicaNodes("d"))
 	}
