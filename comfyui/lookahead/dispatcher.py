@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Any
 
 from .. import progress, replicas
+from ..recording.deployment import RecordedTarget
 from . import fingerprints, graph, payload, reasons, schedule, settings
 from .catalog import Catalog, Comparer, read_list
 from .channel import Message
@@ -73,6 +74,7 @@ class Dispatcher:
         self._is_enabled = True
         self._items: dict[int, Queued] = {}  # by the identity of the prompt's dict, which they keep alive
         self._window: list[Queued] = []  # the next prompts that load no other models than _latest
+        self._has_same_weights = True  # see reasons.State
         self._latest: Queued | None = None  # the running prompt, or the last one
         self._workflows: dict[Models, Workflow] = {}  # the most recently used last
         self._workflow = Workflow()  # of _latest
@@ -251,6 +253,7 @@ class Dispatcher:
             self._failures, self._note = {}, ""
         new = Workflow(machines=Machines(spare_count=self._machines.spare_count))
         self._workflow = self._workflows[models] = self._workflows.pop(models, new)
+        self._workflow.weights = item.plan.weights
         self._workflow.sampler_count = len(set(item.plan.loaders.values()))
         if self._latest is not None and self._latest.plan.models != models and not self._machines.is_loaded:
             self._workflow.samplers, self._workflow.machines = {}, new.machines  # it may be placed again
@@ -354,6 +357,7 @@ class Dispatcher:
         items = [item for item in items if not item.plan.is_empty]
         count = next((i for i, item in enumerate(items) if not self._is_in_window(item.plan)), len(items))
         self._window = items[:count]
+        self._has_same_weights = not (items and self._needs_other_weights(items[0].plan))
         active, wanted = ({item.plan.key for item in current + found} for found in (self._window, items))
         for key, job in list(self._jobs.items()):
             if key not in (wanted if job.is_done else active):
@@ -364,7 +368,14 @@ class Dispatcher:
         if not self._window and not self.running:
             self._logged_note = ""
 
+    def _needs_other_weights(self, plan: Plan) -> bool:
+        """Returns whether a prompt replaces weights on all replicas. A hand-written graph gets its LoRAs with each forward."""
+        workflow = self._workflows.get(plan.models) or Workflow()
+        return any(isinstance(target, RecordedTarget) for target in workflow.targets) and plan.weights != workflow.weights
+
     def _is_in_window(self, plan: Plan) -> bool:
+        if self._needs_other_weights(plan):  # its job and the running prompt would replace each other's plan
+            return False
         if self._latest is not None and plan.models == self._latest.plan.models:
             return bool(plan.models)
         return self._machines.is_loaded and self._find_machines(plan).is_loaded
@@ -482,7 +493,7 @@ class Dispatcher:
             return
         for job in [job for job in self._jobs.values() if not job.is_done and not job.results]:
             if self._ready_in(job) > schedule.BLOCKED_WAIT * self._forecast.seconds(job.plan, HERE):
-                self._count_failure(job, "holds memory that the running prompt needs")
+                self._count_failure(job, "holds memory or a plan that the running prompt needs")
                 self._drop(job)
 
     def _choose_starts(self) -> list[tuple[Queued, str]]:
@@ -595,6 +606,7 @@ class Dispatcher:
             return ""
         state = reasons.State(
             is_enabled=self._is_enabled,
+            has_same_weights=self._has_same_weights,
             has_same_models=bool(self._window),
             has_new_samplers=any(item.plan.sampler_digests - self._latest.plan.sampler_digests for item in self._window),
             has_child=self._pool.is_ready,

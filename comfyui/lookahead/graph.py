@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
+import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -27,6 +28,8 @@ CHECKPOINT_HOOKS = {"CreateHookModelAsLora", "CreateHookModelAsLoraModelOnly"}  
 MODEL_TYPES = {"MODEL", "GUIDER"}
 # Nodes whose first output does not depend on their input "clip", which may be None.
 LORA_LOADERS = {"LoraLoader", "LoraLoaderBypass"}
+MERGING_CLASSES = re.compile("lora|merge", re.IGNORECASE)  # matches the nodes that change the weights of a MODEL
+ADDED_MODEL_TYPES = {"CONTROL_NET", "MODEL_PATCH"}  # their weights join a recorded model's deployment
 DEFAULT_STEPS = 20
 LIST_FILE = "distorch-lookahead.txt"  # in ComfyUI's user directory: one allowed node class or pack on each line
 
@@ -47,6 +50,7 @@ class Plan:
     digests: dict[str, str]  # by node id; each covers a node's class, inputs and ancestors, but not their files
     loaders: dict[str, frozenset[str]]  # by sampler: the nodes that load its models on the cluster
     models: frozenset[str]  # the digests of those nodes
+    weights: frozenset[str]  # the digests of the LoRAs, merges and ControlNets of those models
     kind: str  # equal for prompts that take equally long
     steps: int  # estimated, of all samplers
     forwards_per_step: int
@@ -177,6 +181,13 @@ class _Planner:
         is_loader = not objects or "Load" in self.prompt[node]["class_type"]
         return is_loader and bool(made - objects) and not self.classes[node].is_ours
 
+    def changes_weights(self, node: str) -> bool:
+        """Returns whether a node changes the weights of a diffusion model on the cluster, or loads further ones for it."""
+        outputs = set(self.classes[node].outputs)
+        if "MODEL" in outputs:
+            return bool(self.loaders[node] and MERGING_CLASSES.search(self.prompt[node]["class_type"]))
+        return self.classes[node].is_ours and bool(outputs & ADDED_MODEL_TYPES)
+
     def find_results(self) -> list[str]:
         """Returns the samplers that the child runs, and the last nodes after them whose outputs are data."""
         runnable = (self.sampled & self.needed) - set(self.blocked)
@@ -227,6 +238,7 @@ class _Planner:
             digests=self.digests,
             loaders={node: self.loaders[node] for node in samplers},
             models=models,
+            weights=frozenset(self.digests[node] for node in self.order if self.changes_weights(node)),
             kind=_digest([sorted(models), conditions, [_sizes(self.prompt[node]) for node in self.order]]),
             steps=sum(map(self.count_steps, samplers)),
             forwards_per_step=conditions * int(self.find_number(self.order, "batch_size", 1)),

@@ -20,7 +20,7 @@ import torch
 from test_lookahead import CLASSES, FakeChild, node, plan, sampler
 
 from comfyui import lookahead, replicas
-from comfyui.lookahead import channel, machines, pool
+from comfyui.lookahead import channel, graph, machines, pool
 from comfyui.lookahead.forecast import Pace
 
 PACKS = os.path.join(os.sep, "custom_nodes")
@@ -217,6 +217,38 @@ class Dispatching(Case):
     def test_alternating_models_that_evict_each_other(self):
         self.alternate(machines.Machines(spare_count=1))
         self.assertEqual(self.started(), [])
+
+    def start_with_loras(self, target, strengths):
+        """Begins the first of several prompts with these LoRA strengths, whose model is placed on target."""
+        loras = [node("LoraLoader", model=["model", 0], clip=["clip", 0], strength_model=strength) for strength in strengths]
+        first, *queued = (self.prompt(i, lora=lora, sampler=sampler(seed=i, model=["lora", 0])) for i, lora in enumerate(loras))
+        self.queue.queue = [(i, str(i), prompt, {}, ["save"]) for i, prompt in enumerate(queued, 1)]
+        self.dispatcher.begin(first, "0", {}, ["save"])
+        self.dispatcher._workflow.samplers[frozenset(["model"])] = [target]
+        self.dispatcher._plan()
+        self.receive("ready")
+
+    def test_another_lora_of_a_recorded_model_gets_no_job(self):
+        self.start_with_loras(self.module.RecordedTarget(mock.Mock(), "diffusion"), [0.1, 0.2, 0.2, 0.2])
+        self.assertEqual(self.started(), [])
+        self.assertIn("changes a LoRA", self.dispatcher.status()["note"])
+
+    def test_the_same_lora_of_a_recorded_model_gets_a_job(self):
+        self.start_with_loras(self.module.RecordedTarget(mock.Mock(), "diffusion"), [0.1, 0.1, 0.1, 0.2])
+        self.assertEqual(self.started(), ["1"])
+
+    def test_another_lora_of_a_hand_written_graph_gets_a_job(self):
+        self.start_with_loras(mock.Mock(is_blocked=False), [0.1, 0.2, 0.3, 0.4])
+        self.assertEqual(self.started(), ["1"])
+
+    def test_weights_depend_on_the_controlnet_file_but_not_on_its_strength(self):
+        def weights(file, strength):
+            apply = node("ConditioningSetProperties", control_net=["net", 0], strength=strength)
+            return plan(net=node("DistorchLoadControlNet", name=file), text=apply).weights
+
+        self.patch(mock.patch.dict(CLASSES, DistorchLoadControlNet=graph.NodeClass(("CONTROL_NET",), is_ours=True)))
+        self.assertEqual(weights("depth", 1.0), weights("depth", 0.5))
+        self.assertNotIn(weights("depth", 1.0), (weights("canny", 1.0), plan().weights))
 
     def test_returning_pc_gets_a_job_at_once(self):
         self.start([self.prompt(seed) for seed in range(1, 9)])
