@@ -351,6 +351,11 @@ class Target:
         return self._run is not None
 
     @property
+    def is_awaited(self) -> bool:
+        """Whether a thread is in ready(), so that its forward has not been sent yet."""
+        return self._lock.locked()
+
+    @property
     def needed(self) -> dict:
         """The smallest workload that takes all requests of the last run."""
         return grown(*self._needs)

@@ -12,6 +12,7 @@ import sys
 import time
 import urllib.parse
 
+from .cluster import describe_loading
 from .errors import ClusterError, Unreachable
 
 log = logging.getLogger(__name__)
@@ -53,6 +54,8 @@ class Lookout:
             return "no coordinator of the cluster answers"
         except ClusterError as e:
             return str(e)
+        if self.target.is_awaited and d.get("state") == "loading":  # it reports this only after its long poll
+            return describe_loading(d)
         message = str(d.get("message") or "")
         return "" if message == "ready" else message  # one that is loaded may have a node that does not answer
 

@@ -172,7 +172,7 @@ class Outcome:
         if not ratio:
             return _Gain("")
         if list(self._shares) == [best] and ratio < 1 + SAME_SPEED:
-            return _Gain("no gain from other PCs")
+            return _Gain("on the fastest single PC")
         return _compare(ratio, f"{best} alone")
 
 

@@ -82,6 +82,13 @@ class Loading(unittest.TestCase):
         self.assertEqual([r.args for r in logs.records], [("Loading flux",), ("node den lost",)])
         self.assertEqual(show.call_count, 2)
 
+    def test_a_first_step_names_the_model_that_loads(self) -> None:
+        client, target = mock.Mock(), cluster.Target(mock.Mock(), "unet")
+        client.uploading.locked.return_value = False
+        client.get.return_value = {"name": "unet", "state": "loading", "plan": [{"node": "den"}], "message": "stage 0"}
+        with target._lock:
+            self.assertEqual(late.Lookout(client, target, 0).why(), "Loading unet on den")
+
     def test_a_transfer_has_the_units_of_loading(self) -> None:
         with mock.patch.object(meter, "SHOW_SECONDS", 0), mock.patch.object(late, "show") as show:
             meter.Meter("sending", 3_000_000_000).skip(2_000_000)

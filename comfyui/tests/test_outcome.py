@@ -80,7 +80,7 @@ class Line(unittest.TestCase):
             ([answer(BOTH, 0.5)], "den 63 %, attic 37 %; takes 2.0 times as long as den alone (forecast)"),
             ([answer(BOTH, 0)], "den 63 %, attic 37 %; the model does not fit on one PC"),
             ([answer(BOTH, None)], "den 63 %, attic 37 %"),
-            ([answer(DEN, 1)], "den 100 %; no gain from other PCs"),
+            ([answer(DEN, 1)], "den 100 %; on the fastest single PC"),
             ([answer(attic, 0.25)], "attic 100 %; takes 4.0 times as long as den alone (forecast)"),
             (failover, "den 88 %, attic 12 %; the plan changed during the run"),
             ([older], "den, attic"),
