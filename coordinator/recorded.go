@@ -215,6 +215,7 @@ func (ac *acquirer) shrinkRecorded(ctx context.Context, a *acquisition, s *pb.De
 // proposeTable plans a table with headroom, or one for exactly the wanted graphs if that plan is better.
 func (ac *acquirer) proposeTable(ctx context.Context, a *acquisition, headers blocktables.Headers, roomy *recording.Table) (sized, error) {
 	propose := func(t *recording.Table) (sized, error) {
+		ac.tables.Offer(t)
 		spec := blocktables.WithTable(a.want, t)
 		if a.Spec.GetWorkload().GetInFlight() == 0 {
 			blocktables.SetDefaultInFlight(spec, t)

@@ -8,6 +8,7 @@
 package blocktables
 
 import (
+	"bytes"
 	"errors"
 	"maps"
 	"sync"
@@ -33,6 +34,15 @@ type Decoded struct {
 type Cache struct {
 	mu      sync.Mutex
 	decoded map[string]Decoded // by the encoded table
+	built   *recording.Table   // see Offer; may be nil
+}
+
+// Offer saves Get from decoding a table that was just built. Only the latest one is kept. Prune
+// leaves it, because its spec is written only after it has been planned.
+func (c *Cache) Offer(t *recording.Table) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.built = t
 }
 
 // Get returns the decoded table of a recorded model.
@@ -44,7 +54,7 @@ func (c *Cache) Get(r *pb.RecordedModel) Decoded {
 		if c.decoded == nil {
 			c.decoded = map[string]Decoded{}
 		}
-		d = decode(r.GetBlocks())
+		d = c.decode(r.GetBlocks())
 		c.decoded[string(r.GetBlocks())] = d
 	}
 	return d
@@ -61,10 +71,14 @@ func (c *Cache) Prune(st *store.State) {
 	maps.DeleteFunc(c.decoded, func(_ string, d Decoded) bool { return !used[d.Model] })
 }
 
-func decode(blocks []byte) Decoded {
-	t, err := recording.DecodeTable(blocks)
-	if err != nil {
-		return Decoded{Model: &reconcile.Model{Problem: err.Error()}}
+// decode returns the entry for an encoded table. The caller holds mu.
+func (c *Cache) decode(blocks []byte) Decoded {
+	t := c.built
+	if t == nil || !bytes.Equal(t.Encode(), blocks) {
+		var err error
+		if t, err = recording.DecodeTable(blocks); err != nil {
+			return Decoded{Model: &reconcile.Model{Problem: err.Error()}}
+		}
 	}
 	return Decoded{t, &reconcile.Model{
 		Graph: t.Model(), Digest: t.Digest(), Stored: t.Stored(), Products: t.Products(),

@@ -13,7 +13,7 @@ import (
 
 func TestFitBindsAGraphOnce(t *testing.T) {
 	chain := recordedtest.Chain{File: strings.Repeat("a", 64), Rows: 64, Factor: 1}
-	table := decode(chain.Table(t).Encode())
+	table := new(Cache).decode(chain.Table(t).Encode())
 	for rows, want := range map[int]Fit{64: Suitable, 8: Oversized, 4096: Unplaced} {
 		chain.Rows = rows
 		g, err := recording.Parse(chain.JSON(t))

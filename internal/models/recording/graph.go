@@ -59,7 +59,7 @@ type call struct {
 	Args    []json.RawMessage `json:"args"`
 	Results []result          `json:"results"`
 	Writes  []int             `json:"writes"` // indices of tensor arguments
-	raw     json.RawMessage
+	raw     json.RawMessage   // as json.Marshal writes it
 }
 
 type result struct {
@@ -175,10 +175,13 @@ func (g *Graph) addCalls(j *graphJSON) error {
 	g.calls = make([]call, len(j.Calls))
 	for i, raw := range j.Calls {
 		c := &g.calls[i]
-		if err := json.Unmarshal(raw, c); err != nil {
+		err := json.Unmarshal(raw, c)
+		if err == nil {
+			c.raw, err = json.Marshal(raw)
+		}
+		if err != nil {
 			return invalidf("call %d: %.300s", i, err.Error())
 		}
-		c.raw = raw
 		if len(c.Op) > maxNameBytes {
 			return invalidf("call %d (%.60q) has a name of more than %d bytes", i, c.Op, maxNameBytes)
 		}

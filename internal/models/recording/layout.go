@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -45,7 +46,7 @@ type layout struct {
 
 // decodeTuple decodes a JSON array with exactly one element for each field.
 func decodeTuple(data []byte, fields ...any) error {
-	var parts []json.RawMessage
+	parts := slices.Clone(fields) // Unmarshal decodes into the pointers that it finds in a slice
 	if err := json.Unmarshal(data, &parts); err != nil {
 		return err
 	}
@@ -53,7 +54,11 @@ func decodeTuple(data []byte, fields ...any) error {
 		return fmt.Errorf("%.60s has %d elements instead of %d", data, len(parts), len(fields))
 	}
 	for i, part := range parts {
-		if err := json.Unmarshal(part, fields[i]); err != nil {
+		if part != nil {
+			continue
+		}
+		// A null has replaced the pointer, so the field has not checked it yet.
+		if err := json.Unmarshal([]byte("null"), fields[i]); err != nil {
 			return err
 		}
 	}

@@ -4,7 +4,6 @@
 package recording
 
 import (
-	"encoding/json"
 	"fmt"
 	"slices"
 
@@ -62,14 +61,14 @@ func (p *tablePart) encodeRecipe(r *recipe) ([]byte, error) {
 			return nil, fmt.Errorf("part %.200q lacks a weight of its recipe", p.Name)
 		}
 	}
-	return json.Marshal(out)
+	return out.encode()
 }
 
 // boundModel returns the model of one graph. Its blocks have the weights of the table's model.
 func (t *Table) boundModel(c *cutGraph) (*graph.Model, error) {
 	parts := make([]*graph.Recorded, len(c.pieces))
 	for k, p := range c.pieces {
-		text, err := json.Marshal(p)
+		text, err := p.encode()
 		if err != nil {
 			return nil, fmt.Errorf("encode the piece of %s: %w", t.Parts[k].Name, err)
 		}

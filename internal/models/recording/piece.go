@@ -23,6 +23,26 @@ type piece struct {
 	work    work
 }
 
+// encode returns the bytes of json.Marshal, which would scan every call again. The calls are most of
+// the text, and a LoRA repeats them in the piece of each weight.
+func (p *piece) encode() ([]byte, error) {
+	const prefix = `{"calls":[`
+	withoutCalls := *p
+	withoutCalls.Calls = []json.RawMessage{}
+	rest, err := json.Marshal(&withoutCalls)
+	if err != nil {
+		return nil, err
+	}
+	parts := [][]byte{rest[:len(prefix)]}
+	for i, c := range p.Calls {
+		if i > 0 {
+			parts = append(parts, []byte(","))
+		}
+		parts = append(parts, c)
+	}
+	return slices.Concat(append(parts, rest[len(prefix):])...), nil
+}
+
 // slot is the place of a memory in a region of bytes.
 type slot struct {
 	memory int

@@ -6,7 +6,6 @@ package recording
 import (
 	"crypto/sha256"
 	"encoding/hex"
-	"encoding/json"
 	"fmt"
 	"slices"
 )
@@ -70,8 +69,10 @@ func (g *Graph) recipeKey(p piece) (string, error) {
 		_, _ = fmt.Fprintf(h, "%q %s %v\n", g.weights[w].name, g.weights[w].dtype, g.weights[w].shape) // a hash takes every write
 	}
 	p.Weights = nil
-	if err := json.NewEncoder(h).Encode(p); err != nil {
+	text, err := p.encode()
+	if err != nil {
 		return "", fmt.Errorf("encode a value made of weights: %w", err)
 	}
+	_, _ = fmt.Fprintf(h, "%s\n", text)
 	return hex.EncodeToString(h.Sum(nil)[:16]), nil
 }

@@ -116,7 +116,11 @@ func seal(j *tableJSON) (*Table, error) {
 	if packed.Len() > maxEncodedBytes || len(text) > maxDecodedBytes {
 		return nil, invalidf("its block table takes %d bytes, and the limit is %d; use fewer LoRAs at once", packed.Len(), maxEncodedBytes)
 	}
-	return DecodeTable(packed.Bytes())
+	t := &Table{tableJSON: *j, encoded: packed.Bytes()}
+	if err := t.complete(text); err != nil {
+		return nil, fmt.Errorf("build block table: %w", err)
+	}
+	return t, nil
 }
 
 // DecodeTable is the inverse of Encode.
@@ -130,17 +134,23 @@ func DecodeTable(encoded []byte) (*Table, error) {
 		return nil, fmt.Errorf("the block table has version %d, and this build reads version %d; update distorch", t.Version, Version)
 	}
 	if err == nil {
-		err = t.index()
-	}
-	if err == nil {
-		t.model, err = t.tableModel()
+		err = t.complete(text)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("the block table is damaged (%w); undeploy the model and run the workflow again", err)
 	}
+	return t, nil
+}
+
+// complete checks a table, and sets the fields that are not stored. text is its JSON.
+func (t *Table) complete(text []byte) (err error) {
+	if err := t.index(); err != nil {
+		return err
+	}
 	sum := sha256.Sum256(text)
 	t.digest = hex.EncodeToString(sum[:])
-	return t, nil
+	t.model, err = t.tableModel()
+	return err
 }
 
 // index checks the table's references, and builds byName and holders.
