@@ -460,6 +460,24 @@ class Heap(unittest.TestCase):
         self.assertEqual(counts, [0, 0, 0, 0, 1, 1, 1])
 
 
+class Preparation(unittest.TestCase):
+    def test_a_merge_is_in_place_only_if_nothing_else_reads_the_weight(self) -> None:
+        merges: list[tuple[Callable[..., Any], bool]] = [
+            (lambda w: w.clone().mul_(2).add_(1), True),
+            (lambda w: w.clone().mul_(2).add_(w), False),
+            (lambda w: w.clone().mul_(2).add_(w.t()), False),
+            (lambda w: w.clone().mul_(2).sin(), False),
+        ]
+        for merge, is_in_place in merges:
+            case = Case(merge, torch.arange(64.0).view(8, 8))
+            segment: dict[str, Any] = {"compute": "F32", "kernels": "", "roles": [""], "codes": [0], "arena": 0}
+            segment["recorded"] = {"piece": "", "prepare": [[0, json.dumps(case.piece)]], "inputs": [], "output": 0}
+            program = recorded.Program({**segment, "weights": [[8, 8]], "dtypes": ["F32"]}, CPU)
+            program.prepare(memory(case.weight), {0})
+            self.assertTrue(torch.equal(case.weight, case.want))
+            self.assertEqual(not program.prepared[0].piece.outputs, is_in_place)
+
+
 class Markers(unittest.TestCase):
     def test_only_passed_events_are_progress(self) -> None:
         markers, streams = recorded.markers.Markers(), mock.Mock()

@@ -8,6 +8,7 @@ mode, and are dropped after their last use. Views are made from their checked la
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import math
@@ -223,9 +224,10 @@ def lay_out(tensor: Tensor, layout: Layout, must_copy: bool) -> Tensor:
 EXECUTABLES: pieces.Cache[Executable] = pieces.Cache(8 << 20)  # sizes are characters of JSON
 
 
-def contiguous(dtype: torch.dtype, shape: Sequence[int]) -> Layout:
+@functools.lru_cache(1 << 12)
+def contiguous(dtype: torch.dtype, shape: tuple[int, ...]) -> Layout:
     strides = tuple(math.prod(n or 1 for n in shape[d + 1 :]) for d in range(len(shape)))
-    return Layout(dtype, tuple(shape), strides, 0)
+    return Layout(dtype, shape, strides, 0)
 
 
 class Program(program.Block):
@@ -234,7 +236,7 @@ class Program(program.Block):
     def __init__(self, segment: dict[str, Any], device: Any) -> None:
         super().__init__(segment, device)
         recorded = segment["recorded"]
-        self.plain = tuple(contiguous(dtype, shape) for dtype, (shape, _) in zip(self.dtypes, self.weights))
+        self.plain = tuple(contiguous(dtype, tuple(shape)) for dtype, (shape, _) in zip(self.dtypes, self.weights))
         self.input_bytes, self.output_bytes = tuple(recorded["inputs"]), recorded["output"]
         coded = frozenset({*self.layouts, *self.codes})
         self.setup = json.dumps([device.id, segment["kernels"], segment["roles"], segment["codes"]])
@@ -261,7 +263,7 @@ class Program(program.Block):
         piece = executable.piece
         if i in coded or [piece.layouts[value].is_like(layout) for value, _ in piece.outputs] != [True]:
             raise RefusedError(f"the piece that prepares weight {i} must have the one output {layout}")
-        return executable
+        return EXECUTABLES.get((executable, i), len(text), lambda: Executable(pieces.overwrite_in_place(piece, i), self))
 
     def part_bytes(self) -> int:
         """Returns the temporaries of the kernels that work in parts on this device."""
