@@ -144,6 +144,7 @@ type Session interface {
 	HostBuffer(n tensor.Bytes) (Buffer, error)
 	// Pack lays the weights of one block out for the program, expanding stored
 	// dtypes exactly: src holds weights as in the file, dst PackedBytes. Copy queue.
+	// For a recorded segment, src may be dst if the weights have their packed form and offsets.
 	Pack(p Program, dst Buffer, dstOffset tensor.Bytes, src Buffer, weights []Weight, after ...Event) Event
 	// Fetch is Copy on the copy queue.
 	Fetch(dst Buffer, dstOffset tensor.Bytes, src Buffer, srcOffset, n tensor.Bytes, after ...Event) Event

@@ -8,6 +8,8 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/offload"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // overlap is the weights that a launch takes over from one launch of the previous stage.
@@ -69,7 +71,7 @@ func (st *Stage) previousLaunches() (held []*launch) {
 }
 
 // findOverlaps matches the stage's weights with those of the previous stage, and frees the previous
-// launches that hold none of them.
+// launches whose buffers are of no use.
 func (st *Stage) findOverlaps() overlaps {
 	if st.cfg.Previous == nil {
 		return overlaps{}
@@ -91,12 +93,32 @@ func (st *Stage) findOverlaps() overlaps {
 		}
 		l.clearKept()
 	}
+	st.recycleBuffers(x)
 	for i := range st.cfg.Previous.launches {
 		if old := &st.cfg.Previous.launches[i]; x.users[old] == 0 {
 			old.freeWeights()
 		}
 	}
 	return x
+}
+
+// recycleBuffers gives each new recorded block an unused device buffer of its size, as an overlap without
+// weights. ControlNets of one architecture have equal blocks, and overwriting a buffer is much faster
+// than freeing it and faulting in a new one.
+func (st *Stage) recycleBuffers(x overlaps) {
+	unused := map[tensor.Bytes][]*launch{}
+	for _, old := range st.previousLaunches() {
+		if size := old.resident.Bytes(); x.users[old] == 0 && old.rest.Kind == offload.Device {
+			unused[size] = append(unused[size], old)
+		}
+	}
+	for i := range st.launches {
+		l := &st.launches[i]
+		size := st.storedBytes(l, offload.Rest{Kind: offload.Device})
+		if fitting := unused[size]; len(fitting) > 0 && len(x.of[l]) == 0 && l.Segment.Recorded() != nil {
+			x.of[l], x.users[fitting[0]], unused[size] = []overlap{{old: fitting[0]}}, 1, fitting[1:]
+		}
+	}
 }
 
 // candidates returns the previous launches from which l may take weights, the one with the most

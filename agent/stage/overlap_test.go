@@ -23,6 +23,12 @@ import (
 type metered struct {
 	engine.Session
 	uploaded, downloaded tensor.Bytes
+	buffers              int // allocated on the device
+}
+
+func (s *metered) Buffer(n tensor.Bytes) (engine.Buffer, error) {
+	s.buffers++
+	return s.Session.Buffer(n)
 }
 
 func (s *metered) HeldExpansion() tensor.Bytes {
@@ -34,7 +40,7 @@ func (s *metered) HeldExpansion() tensor.Bytes {
 
 func (s *metered) Pack(p engine.Program, dst engine.Buffer, at tensor.Bytes, src engine.Buffer, weights []engine.Weight, after ...engine.Event) engine.Event {
 	for _, w := range weights {
-		if n, _ := w.Shape.Bytes(w.DType); !w.Kept && src.Host() != nil {
+		if n, _ := w.Shape.Bytes(w.DType); !w.Kept && src.Host() != nil && src != dst {
 			s.uploaded += n
 		}
 	}
@@ -64,6 +70,7 @@ func TestEditsMoveOnlyChangedWeightsOnPyTorch(t *testing.T) {
 	var st *stage.Stage
 	var isStored bool
 	var need tensor.Bytes
+	buffers := map[string]int{} // allocated for each edit
 	for _, c := range []struct {
 		name  string
 		edit  func()
@@ -76,6 +83,7 @@ func TestEditsMoveOnlyChangedWeightsOnPyTorch(t *testing.T) {
 		{"a larger size", func() { g.Rows = largerRows }, 0},
 		{"another strength beside the ControlNet", func() { g.Strength = 0.25 }, matrix},
 		{"a LoRA whose id differs only in its last digit", func() { g.LoRA = loraFile[:len(loraFile)-1] + "0" }, matrix + lora},
+		{"another ControlNet", func() { g.Control = control[:len(control)-1] + "0" }, model},
 		{"no ControlNet", func() { g.Control = "" }, 0},
 		{"weights in their stored form", func() { isStored = true }, model + lora},
 		{"another strength of stored weights", func() { g.Strength = 2 }, 0},
@@ -102,7 +110,9 @@ func TestEditsMoveOnlyChangedWeightsOnPyTorch(t *testing.T) {
 		}
 		file.read.Store(0)
 		cfg.Session, gpu.uploaded, need = gpu, 0, fresh.Need().Device
+		gpu.buffers = 0
 		st = load(t, cfg, st)
+		buffers[c.name] = gpu.buffers
 		if read := tensor.Bytes(file.read.Load()); read != c.moves || gpu.uploaded != c.moves {
 			t.Errorf("%s: %d bytes were read and %d uploaded, want %d", c.name, read, gpu.uploaded, c.moves)
 		}
@@ -110,7 +120,36 @@ func TestEditsMoveOnlyChangedWeightsOnPyTorch(t *testing.T) {
 			t.Fatalf("%s: the output differs from that of a fresh load, or %v", c.name, err)
 		}
 	}
+	if got, want := buffers["another ControlNet"], buffers["another strength"]; got != want {
+		t.Errorf("another ControlNet allocated %d buffers, want only the %d of the workspace", got, want)
+	}
 	if st.Close(); used(gpu) != 0 {
 		t.Errorf("%v are in use in the end", used(gpu))
 	}
+	checkEditsAreReadInPlace(t, &metered{Session: opened(t, e.Limited(0), "cpu")}, file, g, control)
+}
+
+// checkEditsAreReadInPlace checks that a CPU reads changed weights without copying them afterwards.
+func checkEditsAreReadInPlace(t *testing.T, cpu *metered, file counted, g recordedtest.Chain, control string) {
+	t.Helper()
+	var st *stage.Stage
+	for _, g.Control = range []string{control, control[:len(control)-1] + "0"} {
+		g.Strength /= 2
+		table := g.Table(t)
+		program, err := graph.Specialise(table.Model(), nil, tensor.F32)
+		if err != nil {
+			t.Fatal(err)
+		}
+		cpu.uploaded = 0
+		st = load(t, stage.Config{
+			Session: cpu, Checkpoint: stage.Checkpoint{File: file}, Program: program, Recorded: table,
+			Blocks: len(table.Model().Runs), Head: true, Tail: true,
+		}, st)
+	}
+	defer st.Close()
+	got, err := runRecorded(t, st, g, g.Inputs(0))
+	if err != nil || cpu.uploaded != 0 {
+		t.Fatalf("%d bytes were copied, error %v", cpu.uploaded, err)
+	}
+	expectNear(t, got, g.Expect(0))
 }

@@ -218,7 +218,7 @@ func (f *filler) merge(ctx context.Context, l *launch, sources []weightSource) e
 			}
 		}
 	}
-	src, err := f.readMissing(ctx, l)
+	src, weights, err := f.readMissing(ctx, l)
 	if err != nil {
 		_ = s.Wait(context.WithoutCancel(ctx), last) // the buffers are freed
 		return err
@@ -233,7 +233,7 @@ func (f *filler) merge(ctx context.Context, l *launch, sources []weightSource) e
 			}
 		}
 	default:
-		last = s.Pack(f.programs[l.Segment], to, 0, src, l.weights, last)
+		last = s.Pack(f.programs[l.Segment], to, 0, src, weights, last)
 	}
 	if to != l.resident {
 		last = s.Fetch(l.resident, 0, to, 0, l.packed, last)
@@ -245,19 +245,49 @@ func (f *filler) merge(ctx context.Context, l *launch, sources []weightSource) e
 }
 
 // readMissing reads the weights that were not taken over, and returns the buffer that holds them
-// at their offsets. It returns nil if none is missing.
-func (f *filler) readMissing(ctx context.Context, l *launch) (engine.Buffer, error) {
+// and their places in it. The buffer is nil if none is missing.
+func (f *filler) readMissing(ctx context.Context, l *launch) (engine.Buffer, []engine.Weight, error) {
+	weights, isDirect := f.placeDirectly(l)
 	var spans []checkpoint.Span
 	for i := range l.weights {
 		if !l.weights[i].Kept {
 			at := l.file.of[i]
-			spans = append(spans, l.file.spans[at[0]:at[1]]...)
+			for _, s := range l.file.spans[at[0]:at[1]] {
+				s.At += int64(weights[i].Offset - l.weights[i].Offset)
+				spans = append(spans, s)
+			}
 		}
 	}
 	if len(spans) == 0 {
-		return nil, nil
+		return nil, weights, nil
 	}
-	return f.read(ctx, l, spans)
+	if isDirect {
+		return l.resident, weights, checkpoint.ReadArena(ctx, f.cfg.Checkpoint.File, l.resident.Host(), spans, f.cfg.ReadWorkers)
+	}
+	src, err := f.read(ctx, l, spans)
+	return src, weights, err
+}
+
+// placeDirectly returns l's weights with the missing ones at their packed offsets, if they can be read
+// straight into l.resident. That needs a recorded block on a device that computes in host memory, and
+// weights that need no conversion. Otherwise it returns l.weights.
+func (f *filler) placeDirectly(l *launch) (weights []engine.Weight, isDirect bool) {
+	at, isPlaced := f.weightOffsets(l)
+	if !isPlaced || f.cfg.Stored || l.quantised() || l.Segment.Recorded() == nil || l.rest.Kind != offload.Device || l.resident.Host() == nil {
+		return l.weights, false
+	}
+	weights = slices.Clone(l.weights)
+	for i := range weights {
+		w := &weights[i]
+		if w.Kept {
+			continue
+		}
+		if w.DType != l.Segment.WeightDType(i) || cmp.Or(w.Scale, 1) != 1 {
+			return l.weights, false
+		}
+		w.Offset, _ = at(i)
+	}
+	return weights, true
 }
 
 // made says whether a weight is this checkpoint's alone.
