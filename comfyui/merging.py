@@ -134,7 +134,11 @@ def _move(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 def _find_parameter(model: torch.nn.Module, key: str) -> tuple[torch.nn.Module, str]:
     path, _, name = key.rpartition(".")
-    return model.get_submodule(path), name
+    module = model
+    for part in path.split(".") if path else ():  # get_submodule alone is slow, and a LoRA has hundreds of keys
+        child = module._modules.get(part)
+        module = module.get_submodule(part) if child is None else child
+    return module, name
 
 
 def _is_patchable(model: torch.nn.Module, key: str) -> bool:

@@ -53,8 +53,10 @@ def redeclare(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     if type(root.source) is not Weight or calls.NAMED[root.type.layout.dtype] != tensor.dtype:
         return tensor.to(dtype)
     file, name, fetch = root.source
-    whole = weight(file, name, root.type.layout.shape, dtype, fetch).to(tensor.device)
-    return whole.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+    whole = weight(file, name, root.type.layout.shape, dtype, fetch)
+    if tensors.type_of(whole).device == tensor.device and tensor._type.layout == root.type.layout:
+        return whole
+    return whole.to(tensor.device).as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
 
 
 def is_remote(tensor: Any) -> bool:

@@ -9,6 +9,7 @@ method's own tensors, later calls record the same operation directly. The graph 
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -39,7 +40,13 @@ def install() -> None:
 def _with_shortcut(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
     def method(*args: Any, **kwargs: Any) -> Any:
         active = thread.recorder
-        if active is None or _count_dispatch_modes() != active.depth or _has_function_mode():
+        if active is not None:
+            depth = active.depth
+        elif thread.is_building_weights and torch.is_inference_mode_enabled():
+            active, depth = recorder.OUTSIDE, 0
+        else:
+            return original(*args, **kwargs)
+        if _count_dispatch_modes() != depth or _has_function_mode():
             return original(*args, **kwargs)  # another mode has to see the operation
         key: list[Any] = [name]
         tensors: list[Any] = []
@@ -77,9 +84,12 @@ def _with_shortcut(name: str, original: Callable[..., Any]) -> Callable[..., Any
 def _learn(active: Recorder, key: tuple[Any, ...], tensors: list[Any], run: Callable[[], Any]) -> Any:
     """Returns the result of a method, and remembers the operation that the dispatcher has made of it."""
     seen: list[tuple[Any, list[Any], Any]] = []  # the call, its tensors and its result
+    learner = threading.get_ident()
 
     def dispatch(op: Any, args: Sequence[Any], kwargs: dict[str, Any] | None) -> Any:
         result = Recorder.dispatch(active, op, args, kwargs)
+        if threading.get_ident() != learner:  # all threads share recorder.OUTSIDE
+            return result
         op_key: list[Any] = [id(op)]
         given: list[Any] = []
         scan(args, op_key, given)
@@ -88,9 +98,8 @@ def _learn(active: Recorder, key: tuple[Any, ...], tensors: list[Any], run: Call
         seen.append((chosen.get(tuple(op_key)), given, result))
         return result
 
-    if "dispatch" in active.__dict__:  # a rewrite calls a method while another one is being learned
+    if active.__dict__.setdefault("dispatch", dispatch) is not dispatch:  # another method is being learned
         return run()
-    active.__dict__["dispatch"] = dispatch
     try:
         out = run()
     finally:

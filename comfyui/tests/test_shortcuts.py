@@ -46,6 +46,21 @@ class Shortcuts(Case):
             self.assert_like_local(use_all_methods)
         self.assertLess(count, dispatched / 2)
 
+    def test_merged_weights_take_the_shortcuts(self):
+        def use_merged(w):
+            with recorder.building_weights(), torch.inference_mode():
+                merged = w.to(torch.float32, copy=True)
+                merged += 0.5 * w.flatten().reshape(8, 8).transpose(0, 1)
+            return noise(2, 8) @ merged
+
+        with mock.patch.object(shortcuts, "_has_function_mode", lambda: True):
+            recording.trace(use_merged, self.w)
+            want, dispatched = self.count_dispatches(use_merged)
+        for _ in range(2):  # the first call learns
+            got, count = self.count_dispatches(use_merged)
+            self.assertEqual(got.text, want.text)
+        self.assertLessEqual(count, dispatched - 4)
+
     def test_numpy_scalar_is_not_taken_for_an_equal_integer(self):
         def multiply(w):
             counts = (w * 100).to(torch.int32)
