@@ -96,35 +96,22 @@ func (st *State) clone() *State {
 // change, all of one transaction at once. It is for a coordinator: agents may
 // not read everything. It ends like Watch.
 func (s *Store) WatchState(ctx context.Context, fn func(*State) error) error {
-	state, records := newState(), &stateRead{}
+	records := newStateRead()
 	return s.follow(ctx, root, func(b batch) error {
-		next := newState()
-		if !b.reset {
-			next = state.clone()
+		next, changed, err := records.advance(b)
+		if err != nil {
+			return err
 		}
-		changed := b.reset
-		for _, key := range b.deleted {
-			known, _ := next.apply(key, nil) // a removal decodes nothing
-			changed = changed || known
-		}
-		for _, kv := range b.put {
-			known, err := next.apply(string(kv.Key), kv)
-			if err != nil {
-				return err
-			}
-			changed = changed || known
-		}
-		next.Revision = b.revision
-		state, records = next, records.advance(b, next)
+		records = next
 		s.lastRead.Store(records)
 		if !changed {
 			return nil
 		}
-		return fn(state)
+		return fn(records.state)
 	})
 }
 
-// ReadState reads the whole state once.
+// ReadState reads the whole state once. Callers share the result and its records, and must not change them.
 func (s *Store) ReadState(ctx context.Context) (*State, error) {
 	if err := s.lost(); err != nil {
 		return nil, err
@@ -135,7 +122,7 @@ func (s *Store) ReadState(ctx context.Context) (*State, error) {
 	if err != nil {
 		return nil, err
 	}
-	return records.state()
+	return records.state, nil
 }
 
 func parts(key string) []string {

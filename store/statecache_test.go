@@ -10,9 +10,9 @@ import (
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-func TestReadStateDecodesAModelOnce(t *testing.T) { simulate(t, testReadStateDecodesAModelOnce) }
+func TestReadStateDecodesARecordOnce(t *testing.T) { simulate(t, testReadStateDecodesARecordOnce) }
 
-func testReadStateDecodesAModelOnce(t *testing.T, b *bench) {
+func testReadStateDecodesARecordOnce(t *testing.T, b *bench) {
 	reader, writer := b.coordinator(t), b.coordinator(t)
 	readAfter := func(_ int64, writeErr error) *State {
 		t.Helper()
@@ -27,13 +27,19 @@ func testReadStateDecodesAModelOnce(t *testing.T, b *bench) {
 	if withSpec.Models["m"].Value != first.Models["m"].Value || len(withSpec.Specs) != 1 || len(first.Specs) != 0 {
 		t.Errorf("another record was written: got %+v after %+v", withSpec, first)
 	}
-	records := reader.lastRead.Load()
-	if again := readAfter(0, nil); reader.lastRead.Load() != records || again.Specs["d"].Value.GetName() != "d" {
+	if again := readAfter(0, nil); again != withSpec || again.Specs["d"].Value.GetName() != "d" {
 		t.Errorf("nothing was written, but the records were transferred again, or are wrong: %+v", again)
 	}
 	renamed := readAfter(Put(t.Context(), writer, ModelKey("m"), &distorchv1.ModelRecord{Name: "new"}))
 	if renamed.Models["m"].Value.GetName() != "new" || first.Models["m"].Value.GetName() != "old" {
 		t.Errorf("the model was renamed: got %+v after %+v", renamed, first)
+	}
+	if renamed.Specs["d"].Value != withSpec.Specs["d"].Value {
+		t.Error("the unchanged spec was decoded again")
+	}
+	_, err := writer.client.Delete(t.Context(), SpecKey("d").name)
+	if deleted := readAfter(0, err); len(deleted.Specs) != 0 || len(renamed.Specs) != 1 {
+		t.Errorf("the spec was deleted: got %+v after %+v", deleted, renamed)
 	}
 }
 
