@@ -188,7 +188,7 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 func workloadFor(r *pb.ModelRecord, request sizing.Words) sizing.Words {
 	words := maps.Clone(request)
 	maps.DeleteFunc(words, func(word string, _ int64) bool { return strings.HasPrefix(word, "without_") })
-	if p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters()); err == nil {
+	if p, err := specs.Params(r); err == nil {
 		return families.Workload(p, words)
 	}
 	return words

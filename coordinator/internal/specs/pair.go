@@ -12,7 +12,6 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/model/arch"
-	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -49,7 +48,7 @@ func PairByFileName(all []naming.Model, record func(id string) *pb.ModelRecord, 
 // Experts returns the roles of the pair that a model belongs to, or nil for a model that
 // works alone.
 func Experts(r *pb.ModelRecord) *arch.Experts {
-	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
+	p, err := Params(r)
 	if err != nil {
 		return nil
 	}

@@ -121,7 +121,7 @@ func Objective(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 	if err == nil && o != (placement.Objective{}) {
 		return o.Word()
 	}
-	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
+	p, err := Params(r)
 	if err != nil || spec.GetRecorded() != nil && spec.Recorded.Part != reconcile.PartDiffusion {
 		return placement.Objective{}.Word() // no known family, or another part of its checkpoint
 	}
@@ -137,7 +137,7 @@ func Objective(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 
 // CompleteWorkload fills in the dimensions that a workload leaves to the model's family.
 func CompleteWorkload(r *pb.ModelRecord, w *pb.Workload) {
-	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
+	p, err := Params(r)
 	if err != nil || w == nil {
 		return // a newer build's record: the workload says all of it, or is refused
 	}
