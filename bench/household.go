@@ -17,7 +17,6 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/netns"
 )
 
@@ -242,16 +241,7 @@ func (b *householdBench) measure(ctx context.Context, p householdPart, baseline,
 					return 0, err
 				}
 			}
-			before := h.readCPU()
-			took, outputs, err := h.comfy.run(ctx, p.prompts(h.writer, len(results.times)))
-			if len(results.times) > 0 {
-				results.cpu.addRound(before, h.readCPU())
-			}
-			results.times, results.outputs = append(results.times, took), append(results.outputs, outputs)
-			if err == nil && baseline == b.alone && h == candidate {
-				err = h.awaitIdleAgent(ctx)
-			}
-			return took, err
+			return b.takeTurn(ctx, h, p.prompts(h.writer, len(results.times)), results)
 		}
 	}
 	base, got = &householdRounds{}, &householdRounds{}
@@ -263,19 +253,6 @@ func (b *householdBench) measure(ctx context.Context, p householdPart, baseline,
 		return nil, nil, errors.New("different prompts gave the same output or none, so equal outputs would prove nothing")
 	}
 	return base, got, nil
-}
-
-// awaitIdleAgent waits until the first agent uses no CPU time. An agent may calibrate again a second
-// after its last run, which would slow the ComfyUI that has the same core.
-func (h *household) awaitIdleAgent(ctx context.Context) error {
-	const idle = 30 * time.Millisecond // of CPU time in one poll
-	last := -2 * idle
-	backoff.Sleep(ctx, 1100*time.Millisecond)
-	return h.comfy.await(ctx, func() (bool, error) {
-		before := last
-		last = treeCPUTime(h.cluster.Process("den"))
-		return last-before <= idle, nil
-	})
 }
 
 // measureInterrupt reports the time from an interrupt in the middle of a step to the end of its prompt.

@@ -27,8 +27,7 @@ func (b *householdBench) compareAfterQueue(ctx context.Context, p householdPart)
 				}
 				backoff.Sleep(ctx, pause)
 			}
-			took, _, err := h.comfy.run(ctx, p.prompts(h.writer, round))
-			return took, err
+			return b.takeTurn(ctx, h, p.prompts(h.writer, round), &householdRounds{})
 		}
 	}
 	times, err := alternate(ctx, b.rounds, single(b.one), single(b.two))
