@@ -452,7 +452,7 @@ class Dispatcher:
         return 0.0 if job.is_done else self._forecast.remaining(self.clock(), job.plan, job.machine, job.pace)
 
     def _schedule(self, needs_inputs: bool) -> schedule.Schedule:
-        now, entries = self.clock(), []
+        now, entries, waiting = self.clock(), [], self._list_waiting()
         free_in = {pc: max(0.0, self._failures.get(pc, (0, now))[1] - now) for pc in self._list_spare()}
         free_in.update((j.machine, self._ready_in(j)) for j in self._jobs.values() if not j.is_done and j.machine in free_in)
         sampled = self._latest.plan.sampler_digests if self._latest else set()
@@ -462,7 +462,7 @@ class Dispatcher:
             if shared == plan.sampler_digests:  # ComfyUI's cache will have them
                 entries.append(schedule.Entry(after, after, {}))
                 continue
-            is_free = not shared and self._is_eligible(item) and (not needs_inputs or self._has_inputs(plan))
+            is_free = not shared and item in waiting and self._is_eligible(item) and (not needs_inputs or self._has_inputs(plan))
             machines = self._find_machines(plan)
             seconds_on = {pc: self._forecast.seconds(plan, pc) for pc in machines.all_seconds if is_free and pc in free_in}
             ready_in = self._ready_in(job) if job else None

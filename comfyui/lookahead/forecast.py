@@ -100,10 +100,10 @@ class Forecast:
     def record_end(self, now: float, plan: Plan, machine: str, pace: Pace) -> None:
         """Learns from a prompt that was computed to its end."""
         if pace.done:
-            kind, place = self._kind(plan), "here" if machine == HERE else "ahead"
+            kind = self._kind(plan)
             kind.steps = pace.done
-            kind.add(f"head {place}", pace.first_step - pace.start - self._step(plan, machine, pace))
-            kind.add(f"tail {place}", now - pace.last_step)
+            kind.add(f"head {machine}", pace.first_step - pace.start - self._step(plan, machine, pace))
+            kind.add(f"tail {machine}", now - pace.last_step)
 
     def record_after(self, plan: Plan, seconds: float) -> None:
         """Learns how long ComfyUI needed for a prompt after it had the results."""
@@ -139,8 +139,8 @@ class Forecast:
 
     def _phase(self, plan: Plan, machine: str, name: str) -> float:
         kind, min_samples = self._kind(plan), 2 if name == "head" else 1  # the first head includes loading the model
-        ahead = None if machine == HERE else kind.get(f"{name} ahead", min_samples)
-        return (kind.get(f"{name} here", min_samples) or 0.0) if ahead is None else ahead
+        own = kind.get(f"{name} {machine}", min_samples)
+        return (kind.get(f"{name} {HERE}", min_samples) or 0.0) if own is None else own
 
     def _step(self, plan: Plan, machine: str, pace: Pace) -> float:
         here = self._kind(plan).step_seconds or plan.forwards_per_step * self._forward(plan, HERE)

@@ -223,6 +223,11 @@ class Forecasts(unittest.TestCase):
         self.forecast.set_machines(1000, {self.plan.models: {HERE: 0.5, "attic": 1.0}})
         self.assertEqual(self.forecast.seconds(self.plan, "attic"), 8.0, "an old measurement expires")
 
+    def test_each_pc_has_its_own_decoding_time(self):
+        for pc, end in ((HERE, 5.0), ("attic", 8.0), ("shed", 4.5)):
+            self.forecast.record_end(end, self.plan, pc, self.sample(pc, 1.0))
+        self.assertEqual([self.forecast.seconds(self.plan, pc) for pc in ("attic", "shed", "new")], [8.0, 4.5, 5.0])
+
     def test_loading_is_not_counted(self):
         self.forecast.record_end(65.0, self.plan, HERE, self.sample(HERE, 1.0, head=60.0))
         self.assertEqual(self.forecast.seconds(self.plan, HERE), 5.0)

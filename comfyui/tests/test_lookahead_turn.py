@@ -283,6 +283,17 @@ class Dispatching(Case):
         replicas.Routing().record(target, 0, {}, answer, 4)  # outside a queue
         self.assertIn("expected=9", replicas._deployment_of(target).query(replicas.Demand(2, 8, True)))
 
+    def test_prompt_that_is_about_to_begin_gets_no_job(self):
+        """ComfyUI's PC would be idle meanwhile, and all rows of a batch would run on the other one."""
+        self.machines = dataclasses.replace(self.machines, seconds={"attic": 0.8})
+        self.start([self.prompt(1)])
+        self.queue.queue = []
+        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.receive("end")
+        self.queue.queue = [(2, "2", self.prompt(2), {}, ["save"])]
+        self.dispatcher._plan()
+        self.assertEqual((self.dispatcher._jobs, self.dispatcher._pool.idle_count), ({}, 1))
+
     def test_only_a_queue_starts_a_child(self):
         self.start([])
         self.dispatcher.record_step(self.dispatcher.running, "sampler", 1, 4, [])
