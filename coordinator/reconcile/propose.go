@@ -179,6 +179,19 @@ func draftPlan(spec *Spec, barred []Barred) Plan {
 // newInputs returns the inputs for placing a deployment. It also sets the model's name, dtype, graph, LoRAs
 // and kernels in the draft out.
 func (w *reconciler) newInputs(out *Plan, spec *Spec, barred []Barred) (*inputs, error) {
+	in, err := w.newInputsWithoutTable(out, spec, barred)
+	if err != nil {
+		return nil, err
+	}
+	if in.table, err = w.tableOf(spec, in.model, in.dtype, w.commonProductKernels(in)); err != nil {
+		return nil, fmt.Errorf("%s: %w", label(spec), err)
+	}
+	in.staysInFP8 = in.isFP8EncoderInF32()
+	return in, nil
+}
+
+// newInputsWithoutTable is newInputs without the cost table, which takes most of its time.
+func (w *reconciler) newInputsWithoutTable(out *Plan, spec *Spec, barred []Barred) (*inputs, error) {
 	out.Kernels = w.fixedKernels(spec)
 	m := w.modelOf(spec)
 	if m == nil {
@@ -204,10 +217,6 @@ func (w *reconciler) newInputs(out *Plan, spec *Spec, barred []Barred) (*inputs,
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
 	in := &inputs{spec: spec, model: m, dtype: dtype, barred: barred, classSuffix: suffix, withheld: newWithheldByForm(), kernelChoice: choice, part: w.partPlacementOf(spec)}
-	if in.table, err = w.tableOf(spec, m, dtype, w.commonProductKernels(in)); err != nil {
-		return nil, fmt.Errorf("%s: %w", label(spec), err)
-	}
-	in.staysInFP8 = in.isFP8EncoderInF32()
 	in.activationSize, in.files = cmp.Or(m.Activation, largestActivation(m.Graph, spec.Workload)), w.filesOf(spec)
 	return in, nil
 }

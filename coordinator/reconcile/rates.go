@@ -58,15 +58,25 @@ func CurrentComputeSeconds(s Snapshot, deployment string) (seconds []float64) {
 		return nil
 	}
 	out := draftPlan(&w.specs[at], nil)
-	in, err := w.newInputs(&out, &w.specs[at], nil)
+	now = now.withReplicas(now.Replicas...)
+	newInputs := w.newInputsWithoutTable // clients ask during every batch and queue
+	if slices.ContainsFunc(now.Stages, func(s Stage) bool { return !w.hasCurrentCalibration(&s) }) {
+		newInputs = w.newInputs
+	}
+	in, err := newInputs(&out, &w.specs[at], nil)
 	if err != nil {
 		return nil
 	}
-	now = now.withReplicas(now.Replicas...)
 	for i := range now.Stages {
 		seconds = append(seconds, w.currentComputeSeconds(in, &now.Stages[i]))
 	}
 	return seconds
+}
+
+// hasCurrentCalibration reports whether a stage is on one device, and was forecast with its latest calibration.
+func (w *reconciler) hasCurrentCalibration(s *Stage) bool {
+	n := w.node[s.Node]
+	return n != nil && n.device(s.Device) != nil && n.device(s.Device).Calibration == s.Forecast.Calibration && len(s.Members)+len(s.Ranks) == 0
 }
 
 func (w *reconciler) currentComputeSeconds(in *inputs, s *Stage) float64 {
@@ -75,7 +85,7 @@ func (w *reconciler) currentComputeSeconds(in *inputs, s *Stage) float64 {
 		return f.Compute
 	}
 	d := n.device(s.Device)
-	if d.Calibration == f.Calibration && len(s.Members)+len(s.Ranks) == 0 {
+	if w.hasCurrentCalibration(s) {
 		return f.Compute * in.correction(d) / cmp.Or(f.Correction, 1)
 	}
 	form := formPacked
