@@ -84,7 +84,7 @@ func TestNoPairOfGPUsLoses(t *testing.T) {
 				r.Errorf("a queue has %.2f of both speeds, although an image takes %.2f s per step", share, perStep)
 			}
 			if *listExceptions {
-				t.Logf("%.2f %s %v %s, ComfyUI alone takes %.1f s and %.1f s, keep %v, %v", share, model, pair, nic, 1/speeds[0], 1/speeds[1], c.Keep, c.Distorch)
+				t.Logf("%.2f %s %v %s, ComfyUI alone takes %.1f s and %.1f s, keep %v. %s", share, model, pair, nic, 1/speeds[0], 1/speeds[1], c.Keep, c.Text)
 			}
 		}
 	})
@@ -118,10 +118,12 @@ func TestShortImagesKeepTheGainOfAQueue(t *testing.T) {
 }
 
 func TestVerdictNamesAQueuesGainThatCostsOneImageTooMuch(t *testing.T) {
-	c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", "mi300x", "rtx5090"))
-	want := regexp.MustCompile(`moving all loaders makes a queue \d+ % faster, but one image \d+ % slower`)
-	if !slices.Equal(c.Keep, workflow.Roles()) || !want.MatchString(c.Text) {
-		t.Errorf("keep %v: %s", c.Keep, c.Text)
+	want := regexp.MustCompile(`moving .*loader.* makes a queue \d+ % faster, but one image \d+ % slower`)
+	for _, pair := range [][]string{{"mi300x", "rtx5090"}, {"rtx2080ti", "rtx2070"}} { // the second gains nothing with all loaders
+		c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", pair...))
+		if t.Log(c.Text); !slices.Equal(c.Keep, workflow.Roles()) || !want.MatchString(c.Text) {
+			t.Errorf("%v: keep %v", pair, c.Keep)
+		}
 	}
 }
 

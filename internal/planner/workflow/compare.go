@@ -58,8 +58,7 @@ func Compare(p Problem, c ComfyUI, noun string) *Comparison {
 		p.Parts[i].Place, roles = cachedWithCallCost(p.Parts[i]), append(roles, p.Parts[i].Role)
 	}
 	p.Replica = cachedReplicas(p.Replica)
-	var best *Comparison
-	var allMoved *Layout
+	var best, bestMoved *Comparison // the latter has the diffusion model on the cluster, however slow one image is
 	alone := c.layout()
 	if alone != nil {
 		best = &Comparison{Keep: roles, QueueDevices: []Device{c.device()}, Distorch: *alone}
@@ -70,8 +69,8 @@ func Compare(p Problem, c ComfyUI, noun string) *Comparison {
 			continue
 		}
 		candidate := p.forecastKeeping(c, kept)
-		if candidate != nil && len(kept) == 0 {
-			allMoved = &candidate.Distorch
+		if candidate != nil && (bestMoved == nil || candidate.cost() < bestMoved.cost()) {
+			bestMoved = candidate
 		}
 		if candidate == nil || alone != nil && alone.ImageSeconds < minImageSpeedup*candidate.Distorch.ImageSeconds {
 			continue
@@ -86,7 +85,7 @@ func Compare(p Problem, c ComfyUI, noun string) *Comparison {
 	if best.Node, best.Alone = c.Node.Label(), alone; alone != nil {
 		best.Speedup, best.QueueSpeedup = alone.ImageSeconds/best.Distorch.ImageSeconds, alone.ImageSeconds/best.Distorch.QueueImageSeconds
 	}
-	best.Text = best.sentence(noun, allMoved)
+	best.Text = best.sentence(noun, bestMoved)
 	return best
 }
 

@@ -36,18 +36,29 @@ func CompareSpeed(speedup float64, object bool) string {
 	return text
 }
 
-// sentence states the comparison. allMoved has all parts on the cluster, and is nil if they do not fit there.
-func (c *Comparison) sentence(noun string, allMoved *Layout) string {
+// sentence states the comparison. moved is the best choice with the diffusion model on the cluster, and may be nil.
+func (c *Comparison) sentence(noun string, moved *Comparison) string {
 	switch {
 	case c.Alone == nil:
 		return fmt.Sprintf("ComfyUI alone cannot make this %s on %s, but it can with distorch.", noun, c.Node)
-	case c.isAllKept() && allMoved != nil && c.Alone.ImageSeconds >= minQueueOnlyGain*allMoved.QueueImageSeconds:
-		return fmt.Sprintf("Against ComfyUI alone on %s, moving all loaders makes a queue %s, but one %s %s.", c.Node,
-			CompareSpeed(c.Alone.ImageSeconds/allMoved.QueueImageSeconds, false), noun, CompareSpeed(c.Alone.ImageSeconds/allMoved.ImageSeconds, false))
+	case c.isAllKept() && moved != nil && c.Alone.ImageSeconds >= minQueueOnlyGain*moved.Distorch.QueueImageSeconds:
+		return fmt.Sprintf("Against ComfyUI alone on %s, moving %s makes a queue %s, but one %s %s.", c.Node, moved.describeMoved(),
+			CompareSpeed(c.Alone.ImageSeconds/moved.Distorch.QueueImageSeconds, false), noun, CompareSpeed(c.Alone.ImageSeconds/moved.Distorch.ImageSeconds, false))
 	case c.isAllKept():
 		return fmt.Sprintf("Against ComfyUI alone on %s, distorch speeds up neither one %s nor a queue.", c.Node, noun)
 	}
 	return fmt.Sprintf("Against ComfyUI alone on %s, one %s is %s, and a queue is %s.", c.Node, noun, CompareSpeed(c.Speedup, false), CompareSpeed(c.QueueSpeedup, false))
+}
+
+// describeMoved names the loaders that move to the cluster. The diffusion model's must be one of them.
+func (c *Comparison) describeMoved() string {
+	switch len(c.Keep) {
+	case 0:
+		return "all loaders"
+	case 1:
+		return "all loaders but the " + c.Keep[0].title() + "'s"
+	}
+	return "only the diffusion model's loader"
 }
 
 func (c *Comparison) isAllKept() bool { return slices.Contains(c.Keep, Diffusion) }
