@@ -261,11 +261,12 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 		devices = append(devices, u.info)
 	}
 	a.kernels = a.newKernelTrials()
+	uploads, _ := cfg.Brought.(rates.UploadFolder)
 	a.rates = rates.New(rates.Config{
 		NodeName: self.Name, EngineName: cfg.EngineName, Version: cfg.Version, Engine: cfg.Engine, Host: cfg.Host,
 		Calibrations: cfg.Calibrations, Measure: cfg.Measure, Progress: cfg.Measuring, Log: a.log,
 		Session: a.session, PauseHashing: a.files.PauseHashing, Publish: a.publishDevice, OnFailure: a.handleFailure,
-		Idle: func() (bool, <-chan struct{}) { return a.serve.Idle() },
+		Idle: func() (bool, <-chan struct{}) { return a.serve.Idle() }, Uploads: uploads, Memory: cfg.Memory,
 	}, devices)
 	return nil
 }

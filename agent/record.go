@@ -61,9 +61,6 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		}
 		r.Devices = append(r.Devices, a.describeDevice(u))
 	}
-	if r.DiskBytesPerSecond == 0 {
-		r.DiskBytesPerSecond = a.measureUploadDisk(ctx, r.Devices)
-	}
 	r.PinnedMemoryBytes = a.pinningBudget()
 	return r
 }

@@ -7,12 +7,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"strings"
 	"time"
 
 	"github.com/distorch/distorch/agent/calibration"
-	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/model/tensor"
@@ -115,28 +113,6 @@ func setRates(d *pb.Device, c *calibration.Calibration) {
 			},
 		})
 	}
-}
-
-// probeBytes is how much of a checkpoint LoadRate reads.
-const probeBytes = 64 << 20
-
-// LoadRate returns the disk's read rate. It uses the host device's calibration if that covers the folder of the
-// largest checkpoint, and otherwise reads the start of that file. It is zero without checkpoints.
-func (m *Meter) LoadRate(ctx context.Context, host string, files *catalog.Listing) measure.Disk {
-	c, largest := m.find(host).calibration, catalog.Largest(files.Entries)
-	if largest == nil {
-		return measure.Disk{}
-	}
-	folder, err := filepath.Abs(filepath.Dir(largest.Path))
-	if err == nil && c != nil && c.Disk.Bytes.PerSecond > 0 && c.Disk.Folder == folder {
-		k := c.Disk
-		return measure.Disk{PerSecond: k.Bytes.PerSecond, Uncertainty: k.Bytes.Uncertainty, Cold: k.Cold}
-	}
-	d, err := measure.File(ctx, largest.Path, probeBytes)
-	if err != nil {
-		m.log.Warn("cannot measure the disk's read rate", "path", largest.Path, "error", err)
-	}
-	return d
 }
 
 // progress reports how far the calibration at startup is. Devices are measured one at a time.

@@ -39,6 +39,8 @@ type Config struct {
 	NodeName, EngineName, Version string
 	Engine                        engine.Engine
 	Host                          *engine.Account // the RAM account; may be nil
+	Memory                        tensor.Bytes    // the RAM that the agent may use
+	Uploads                       UploadFolder    // may be nil
 	Calibrations                  calibration.Dir
 	Log                           *slog.Logger
 	// Measure runs the benchmark for one dtype. Nil selects measure.Briefly.
