@@ -46,7 +46,7 @@ const (
 type Config struct {
 	Dir    string
 	Budget digestdir.Budget
-	Quota  int64 // bytes of one client's reservations
+	Quota  int64 // bytes of one client's reservations, and of its arriving files beyond them
 	// InUse returns a new set of the digests that deployments need.
 	InUse func(context.Context) (map[string]bool, error)
 }
@@ -117,9 +117,6 @@ func (s *Store) Reserve(ctx context.Context, key Key, bytes int64, digests []str
 	defer s.mu.Unlock()
 	delete(s.reservations, key)
 	s.addReservedFiles(kept)
-	if err := s.checkQuota(key.Client, bytes); err != nil {
-		return nil, err
-	}
 	r := &reservation{bytes: bytes, renewed: time.Now()}
 	for _, digest := range digests {
 		if slices.Contains(r.files, digest) {
@@ -129,6 +126,9 @@ func (s *Store) Reserve(ctx context.Context, key Key, bytes int64, digests []str
 			missing = append(missing, digest)
 		}
 		r.files, kept[digest] = append(r.files, digest), true
+	}
+	if err := s.checkQuota(key, r, s.arrivals); err != nil {
+		return nil, err
 	}
 	if needed := s.unusedBytes(r, ""); needed > 0 {
 		for _, other := range s.reservations {
@@ -194,10 +194,13 @@ func (s *Store) beginWrite(key Key, digest string, bytes int64, kept map[string]
 	if r == nil || !slices.Contains(r.files, digest) || bytes > s.unusedBytes(r, digest) {
 		return nil, ErrNotReserved
 	}
+	own := &arrival{key, digest, bytes}
+	if err := s.checkQuota(key, r, append(slices.Clip(s.arrivals), own)); err != nil {
+		return nil, err
+	}
 	if err := s.files.MakeSpace(s.cfg.Budget, bytes, kept); err != nil {
 		return nil, fmt.Errorf("the coordinator has no space for %v of weights: %w", tensor.Bytes(r.bytes), err)
 	}
-	own := &arrival{key, digest, bytes}
 	s.arrivals = append(s.arrivals, own)
 	return func() {
 		s.mu.Lock()
@@ -225,7 +228,7 @@ func (s *Store) addReservedFiles(digests map[string]bool) {
 
 // unusedBytes returns the part of a reservation that is neither stored nor arriving. It marks the
 // stored files as used. The file named except does not count, because its broken request may not have
-// timed out when the client repeats it.
+// timed out when the client repeats it. checkQuota counts every copy.
 func (s *Store) unusedBytes(r *reservation, except string) int64 {
 	bytes := r.bytes
 	for _, digest := range r.files {
@@ -243,19 +246,31 @@ func (s *Store) unusedBytes(r *reservation, except string) int64 {
 	return max(bytes, 0)
 }
 
-func (s *Store) checkQuota(client string, bytes int64) error {
-	count, left := 0, s.cfg.Quota
-	for key, r := range s.reservations {
-		if key.Client == client {
-			count, left = count+1, left-r.bytes
+// checkQuota returns ErrQuota if a client exceeds its quota when r is its reservation under key, and these files are
+// arriving. Each request writes its own copy of a file, so a repeated request counts again.
+func (s *Store) checkQuota(key Key, r *reservation, arrivals []*arrival) error {
+	if r.bytes > s.cfg.Quota {
+		return fmt.Errorf("%w: it has %v, and client %s may upload %v at a time; raise uploads.client_quota on the coordinator, or put the model into a node's model folder",
+			ErrQuota, tensor.Bytes(r.bytes), key.Client, tensor.Bytes(s.cfg.Quota))
+	}
+	used := map[string]int64{} // by ID: the reserved or the arriving bytes, whichever are more
+	for _, a := range arrivals {
+		if a.key.Client == key.Client {
+			used[a.key.ID] += a.bytes
 		}
 	}
-	switch {
-	case bytes > s.cfg.Quota:
-		return fmt.Errorf("%w: it has %v, and client %s may upload %v at a time; raise uploads.client_quota on the coordinator, or put the model into a node's model folder",
-			ErrQuota, tensor.Bytes(bytes), client, tensor.Bytes(s.cfg.Quota))
-	case bytes > left || count >= maxReservations:
-		return fmt.Errorf("%w: client %s has other uploads of %v in progress; try again when they have ended", ErrQuota, client, tensor.Bytes(s.cfg.Quota-left))
+	used[key.ID] = max(used[key.ID], r.bytes)
+	for k, other := range s.reservations {
+		if k.Client == key.Client {
+			used[k.ID] = max(used[k.ID], other.bytes)
+		}
+	}
+	others := -r.bytes
+	for _, bytes := range used {
+		others += bytes
+	}
+	if others > s.cfg.Quota-r.bytes || len(used) > maxReservations {
+		return fmt.Errorf("%w: client %s has other uploads of %v in progress; try again when they have ended", ErrQuota, key.Client, tensor.Bytes(others))
 	}
 	return nil
 }

@@ -148,3 +148,25 @@ func TestFilesOfAReservationArriveAtOnce(t *testing.T) {
 		f.expectStored("ab")
 	})
 }
+
+func TestQuotaCountsEveryArrivingCopyOfAFile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, t.TempDir())
+		f.cfg.Quota = 2 * f.size
+		a, _ := encode('a')
+		stalled, client := io.Pipe()
+		defer client.Close()
+		f.Reserve(t.Context(), first, f.size, []string{a})
+		for range 2 {
+			go f.Put(t.Context(), first, a, f.size, stalled)
+			synctest.Wait()
+		}
+		f.send(first, "a", ErrQuota)
+		f.End(first)
+		f.send(Key{first.Client, "v"}, "b", ErrQuota)
+		f.send(second, "cd", nil)
+		client.Close()
+		synctest.Wait()
+		f.send(first, "ab", nil)
+	})
+}
