@@ -145,16 +145,24 @@ func TestMissingFileNamesAbsentNodes(t *testing.T) {
 	}
 }
 
-func TestIsModelLoaded(t *testing.T) {
-	t.Parallel()
-	for plan, want := range map[*pb.Plan]bool{
+func TestModelWithoutFileIsUsableWhileLoaded(t *testing.T) {
+	simulate(t, testModelWithoutFileIsUsableWhileLoaded)
+}
+
+func testModelWithoutFileIsUsableWhileLoaded(t *testing.T) {
+	c := newCluster(t)
+	put(c, store.ModelKey("m"), modelRecord("m", "tiny.safetensors", tiny, tensor.F32))
+	co, operator := c.new("one:1"), c.as(identity.RoleOperator)
+	for plan, isUsable := range map[*pb.Plan]bool{
 		{Model: "m", Stages: []*pb.Stage{{}}}:                   true,
 		{Model: "m", Eviction: &pb.Eviction{InRam: &pb.Plan{}}}: true,
 		{Model: "m", Eviction: &pb.Eviction{}}:                  false,
 		{Model: "other", Stages: []*pb.Stage{{}}}:               false,
 	} {
-		if got := isModelLoaded(&store.State{Plans: map[string]store.Entry[*pb.Plan]{"d": {Value: plan}}}, "m"); got != want {
-			t.Errorf("%v: got %v", plan, got)
+		put(c, store.PlanKey("d"), plan)
+		check, err := co.CheckModel(operator, "tiny.safetensors", "")
+		if isUsable && check.ID != "m" || !isUsable && !strings.Contains(fmt.Sprint(err), fileGone) {
+			t.Errorf("with the plan %v: got %+v, %v", plan, check, err)
 		}
 	}
 }
