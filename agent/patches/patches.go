@@ -91,6 +91,9 @@ func (c *Cache) File(ctx context.Context, digest string) (path string, release f
 	}
 	began := time.Now()
 	path, release, err = c.fetch(ctx, digest)
+	if errors.Is(err, digestdir.ErrFull) { // neither this file nor the coordinator is at fault
+		return "", nil, err
+	}
 	if err != nil {
 		return "", nil, fmt.Errorf("upload %s from the coordinator: %w", digest, err)
 	}
@@ -113,8 +116,8 @@ func (c *Cache) fetch(ctx context.Context, digest string) (string, func(), error
 		var errs []error
 		for _, a := range addresses {
 			path, release, err := c.from(ctx, a, digest)
-			if err == nil {
-				return path, release, nil
+			if err == nil || errors.Is(err, digestdir.ErrFull) {
+				return path, release, err
 			}
 			again = again || status.Code(err) == codes.Unavailable
 			errs = append(errs, fmt.Errorf("%s: %w", a, err))
@@ -156,7 +159,7 @@ func (c *Cache) from(ctx context.Context, address, digest string) (path string, 
 		return "", nil, fmt.Errorf("it offers a file of %d bytes", total)
 	}
 	if err := c.files.MakeSpace(digestdir.Budget{Limit: int64(c.cfg.Limit), Setting: "uploads.storage"}, int64(total), nil); err != nil {
-		return "", nil, fmt.Errorf("this node has no space for its %v: %w", tensor.Bytes(total), err)
+		return "", nil, fmt.Errorf("this node cannot store %v of uploaded weights: %w", tensor.Bytes(total), err)
 	}
 	path, release, err = c.files.Put(digest, int64(total), func(w io.Writer) error {
 		for {

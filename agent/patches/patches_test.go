@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/base/digestdir"
+	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -101,7 +102,6 @@ func TestFileRefuses(t *testing.T) {
 		"not those of the digest": func(send func(uint64, []byte) error) error { return send(n, bytes.Repeat([]byte("x"), len(file))) },
 		"received more than":      func(send func(uint64, []byte) error) error { return send(n, append(file, 'x')) },
 		"26 of 27 bytes":          func(send func(uint64, []byte) error) error { return send(n, file[1:]) },
-		"cache is full":           func(send func(uint64, []byte) error) error { return send(1001, file) },
 		"a file of 0 bytes":       func(send func(uint64, []byte) error) error { return send(0, nil) },
 		"a file of 18446744":      func(send func(uint64, []byte) error) error { return send(1<<64-1, file) },
 		"sent nothing":            func(func(uint64, []byte) error) error { return nil },
@@ -129,5 +129,15 @@ func TestFileRefuses(t *testing.T) {
 	}
 	if err := digestdir.Check(digest); err != nil {
 		t.Fatal(err)
+	}
+}
+
+func TestFullCacheIsReportedOnceWithItsFix(t *testing.T) {
+	address := serve(t, &coordinator{give: func(send func(uint64, []byte) error) error { return send(2_000_000, nil) }})
+	_, _, err := cache(t, address, address).File(t.Context(), strings.Repeat("0", 64))
+	want := "this node cannot store " + (2 * tensor.MB).String() + " of uploaded weights: the file cache is full; " +
+		"raise uploads.storage (now 0 MiB) by at least 2 MiB, or unload another uploaded model"
+	if !errors.Is(err, digestdir.ErrFull) || err.Error() != want {
+		t.Errorf("got %v, want %s", err, want)
 	}
 }

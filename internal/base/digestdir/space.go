@@ -55,8 +55,8 @@ func (d *Dir) chooseEvictions(b Budget, bytes int64, kept map[string]bool) ([]st
 	case freed >= needed:
 		return names, nil
 	case onDisk < inLimit:
-		return nil, fmt.Errorf("%w: the disk of %s lacks %d MiB; free space on it, or unload another uploaded model", ErrFull, dir, missingMiB)
+		return nil, fmt.Errorf("%w; free %d MiB on the disk that holds %s, or unload another uploaded model", ErrFull, missingMiB, dir)
 	default:
-		return nil, fmt.Errorf("%w: its limit of %d MiB is %d MiB too small; raise %s, or unload another uploaded model", ErrFull, b.Limit>>20, missingMiB, b.Setting)
+		return nil, fmt.Errorf("%w; raise %s (now %d MiB) by at least %d MiB, or unload another uploaded model", ErrFull, b.Setting, b.Limit>>20, missingMiB)
 	}
 }
