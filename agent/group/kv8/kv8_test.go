@@ -8,6 +8,7 @@ import (
 	"encoding/binary"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"testing"
 )
 
@@ -69,38 +70,39 @@ func TestNarrow(t *testing.T) {
 	}
 }
 
-// The kernels have the bits of pure Go.
-func TestKernels(t *testing.T) {
-	if !swift {
-		t.Skip("this CPU lacks the instruction set AVX2")
+// quantiseHead is the reference for one head of bf16. It returns the bytes to send, and their dequantised values.
+func quantiseHead(head []byte) (sent, values []byte) {
+	largest := float32(0)
+	for k := range len(head) / 2 {
+		largest = max(largest, float32(math.Abs(float64(valueAt(head, k, 2)))))
 	}
-	for _, wide := range []int{16, 64, 128} {
-		was := heads(wide, 2)
-		for h := range len(was) / wide / 2 {
-			head := was[2*h*wide:][:2*wide]
-			most := uint32(0)
-			for k := range wide {
-				most = max(most, math.Float32bits(valueAt(head, k, 2))&^(1<<31))
+	scale := uint32(noScale)
+	if largest <= math.MaxFloat32 {
+		scale = (math.Float32bits(largest/127) + 0xffff) >> 16
+	}
+	codes, values := make([]byte, len(head)/2), make([]byte, len(head))
+	if scale != 0 && scale != noScale {
+		for k := range codes {
+			codes[k] = byte(int8(math.RoundToEven(float64(valueAt(head, k, 2) / math.Float32frombits(scale<<16)))))
+		}
+	}
+	expand(values, codes, scale, 2)
+	return append(binary.LittleEndian.AppendUint16(nil, uint16(scale)), codes...), values
+}
+
+// Widths that are multiples of block use this CPU's kernels if it has any. The others use pure Go.
+func TestEveryInstructionSetMatchesTheReference(t *testing.T) {
+	for _, wide := range []int{block, 4 * block, 8 * block, block + 1, 8*block - 1} {
+		for head := range slices.Chunk(heads(wide, 2), 2*wide) {
+			wantSent, want := quantiseHead(head)
+			own, sent, received := bytes.Clone(head), make([]byte, scaleBytes+wide), make([]byte, 2*wide)
+			Narrow(sent, own, wide, 2)
+			Widen(received, sent, wide, 2)
+			if !bytes.Equal(sent, wantSent) {
+				t.Fatalf("head %x is sent as %x, want %x", head, sent, wantSent)
 			}
-			if got := magnitude(head, wide); got != most>>16 {
-				t.Fatalf("head %d: magnitude %#x, want %#x", h, got, most>>16)
-			}
-			scale := (math.Float32bits(math.Float32frombits(most)/127) + 0xffff) >> 16
-			if scale == 0 || most>>16 >= infiniteScale {
-				continue
-			}
-			by := math.Float32frombits(scale << 16)
-			codes, own, want := make([]byte, wide), bytes.Clone(head), make([]byte, 2*wide)
-			narrow(codes, own, by)
-			for k, c := range codes {
-				if want := byte(math.Float32bits(float32(valueAt(head, k, 2)/by) + roundBits)); c != want {
-					t.Fatalf("head %d: %g is %d, want %d", h, valueAt(head, k, 2), int8(c), int8(want))
-				}
-			}
-			got := make([]byte, 2*wide)
-			widen(got, codes, by)
-			if expand(want, codes, scale, 2); !bytes.Equal(own, want) || !bytes.Equal(got, want) {
-				t.Fatalf("head %d: codes are widened to other values", h)
+			if !bytes.Equal(own, want) || !bytes.Equal(received, want) {
+				t.Fatalf("head %x is kept as %x and received as %x, want %x", head, own, received, want)
 			}
 		}
 	}
