@@ -22,7 +22,7 @@ STABLE, ONE = "stable", "one"  # values of the input numerics
 log = logging.getLogger("distorch")
 
 CLUSTER = Cluster()
-GENERATIONS = stale.Generations()
+GENERATIONS = stale.Generations(lambda forms: forms.refused or forms.watch.changes())
 
 
 def choice(*before: str):
@@ -172,7 +172,8 @@ class LoadDiffusionModel:
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels), **replica_spec(numerics, run_on)}
         loaded = self._load(model, options, workload, instead_of)
         loaded[0].forms.records_apart = record_apart
-        GENERATIONS.track(model, loaded[0].forms)
+        if loaded[0].forms.remote is not None:
+            GENERATIONS.track(model, loaded[0].forms)
         return loaded
 
     def _load(self, model, options, workload, instead_of):

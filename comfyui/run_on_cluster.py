@@ -19,7 +19,7 @@ import comfy.model_patcher
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import entries, loaders, nodes, patcher, precision, refuse, speed, uploads
+from . import entries, loaders, nodes, patcher, precision, refuse, speed, stale, uploads
 from .errors import ClusterError, NeedsLocalModel, shown
 from .module_copies import FP8_DTYPES, ChooseDtype, Copies
 from .part_patcher import PartPatcher
@@ -40,6 +40,9 @@ MODULE_STATE = (
     *(*BACKUPS, "cached_hook_patches", "current_hooks"),
     *("pinned", "is_injected", "cached_patcher_init", "non_dynamic_delegate_model"),
 )
+# By kind of input, because IS_CHANGED sees only which inputs are connected. With the node's id as an input, ComfyUI
+# would not reuse the output in another workflow.
+GENERATIONS = stale.Generations(WeightGuard.has_refused)
 
 Inputs = dict[str, Any]
 
@@ -62,7 +65,7 @@ class RunOnCluster:
     @classmethod
     def IS_CHANGED(cls, **inputs: Any) -> int:
         """Has ComfyUI run the node again after a refusal of changed weights."""
-        return WeightGuard.refusals
+        return sum(GENERATIONS.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs)
 
     @shown
     def run(self, model: Any = None, clip: Any = None, vae: Any = None, **inputs: Any) -> tuple[Any, ...]:
@@ -213,6 +216,7 @@ def _deploy(
     guard = WeightGuard(copies.label, [getattr(source, name, ()) for name in BACKUPS])
     with guard.uploading(module, "" if module is source.model else "diffusion_model"):
         digest = copies.upload(module, choose_dtype, send)
+    GENERATIONS.track(copies.label, guard)
     name = f"{digest[:NAME_DIGITS]}-{type(module).__name__}"
     deployment = loaders.create_deployment(part, {"id": "", "name": name}, wanted)
     deployment.surround = functools.partial(_surround_call, weakref.proxy(deployment), copies, guard)

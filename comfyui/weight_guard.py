@@ -42,8 +42,6 @@ class _Slot:
 class WeightGuard:
     """Watches the weights of one local model. It holds the modules weakly."""
 
-    refusals = 0  # of all guards
-
     def __init__(self, label: str, backups: Sequence[Container[str]] = ()):
         """label names the model in errors. backups have the names of the weights that ComfyUI itself has patched."""
         self._label, self._backups = label, backups
@@ -70,13 +68,16 @@ class WeightGuard:
         with _lock, calls.unrecorded():
             if not self._changed:
                 self._changed = self._find_change(is_last)
-                WeightGuard.refusals += bool(self._changed)
         if self._changed:
             raise NeedsLocalModel(
                 f"Run on the cluster (distorch): a node has changed the weight {self._changed} of the {self._label} "
                 "after its upload; queue the prompt again to upload the new values, or bypass this node if the weight "
                 "changes in every prompt"
             )
+
+    def has_refused(self) -> bool:
+        """Returns whether a check has failed. All later checks then fail too."""
+        return bool(self._changed)
 
     def _find_change(self, is_last: bool) -> str:
         suspects = {}

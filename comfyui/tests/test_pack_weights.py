@@ -18,7 +18,7 @@ import torch.nn.functional as F
 from local_backend import LocalBackend
 from test_recorder import foreign_kernel, noise
 
-from comfyui import local_layers, module_copies, recording, remote, weight_guard
+from comfyui import local_layers, module_copies, recording, remote, run_on_cluster, weight_guard
 from comfyui.cluster import Target
 from comfyui.errors import NeedsLocalModel
 from comfyui.recording import blobs, checksums, deployment, pack_weights
@@ -269,6 +269,18 @@ class Guard(Case):
         guard = self.watch(original)
         view[0, 1] += 1
         self.assert_refused(guard, is_last=True)
+
+    def test_a_refusal_runs_the_node_of_its_kind_once_more(self):
+        def read_cache_keys():  # ComfyUI passes None for a connected input
+            return [run_on_cluster.RunOnCluster.IS_CHANGED(**{name: None}) for name in ("model", "vae")]
+
+        run_on_cluster.GENERATIONS.track("MODEL", guard := self.watch(original := layer(1)))
+        model_key, vae_key = read_cache_keys()
+        original.weight.neg_()
+        for _ in range(2):
+            self.assert_refused(guard)
+            self.assertEqual(read_cache_keys(), [model_key + 1, vae_key])
+        self.watch(original).check(is_last=True)
 
     def test_clean_weights_are_not_read_again(self):
         first = self.watch(original := layer(1))

@@ -3,7 +3,9 @@
 
 """The node "Run on the cluster" behind ComfyUI's own loaders, and the weights that such loaders keep in ComfyUI."""
 
+import asyncio
 import json
+from unittest import TestCase, mock
 
 import comfy.hooks
 import comfy.model_management
@@ -11,12 +13,14 @@ import comfy.model_patcher
 import comfy.sd
 import comfy.utils
 import encoder_cases
+import execution
 import harness
 import nodes
 import part_cases
 import safetensors.torch
 import torch
 import vae_cases
+from comfy_execution.graph import DynamicPrompt
 from encoder_cases import WIDTH
 from harness import noise
 from part_cases import FLUX
@@ -187,6 +191,28 @@ class ChangedLater(Flux):
         return model
 
 
+class QueuedAgain(ChangedLater):
+    """After the refusal, ComfyUI runs the MODEL's node once more, which uploads the new values."""
+
+    name, refusal = "any_loader/changed and queued again", Flux.refusal
+
+    def read_cache_key(self, side, connected):
+        prompt = DynamicPrompt({"2": {"class_type": "DistorchRunOnCluster", "inputs": {connected: ["1", 0]}}})
+        with mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, side.pack.NODE_CLASS_MAPPINGS):
+            return asyncio.run(execution.IsChangedCache("", prompt, None).get("2"))[0]
+
+    def load(self, side):
+        refused = super().load(side)
+        if not side.is_remote:
+            return refused
+        model_key, vae_key = self.read_cache_key(side, "model"), self.read_cache_key(side, "vae")
+        TestCase().assertRaisesRegex(Exception, ChangedLater.refusal, self.run, refused, lambda: None)
+        assert self.read_cache_key(side, "model") == model_key + 1, "the refused MODEL stays in ComfyUI's cache"
+        model = move(side, self.original)[0]
+        assert (self.read_cache_key(side, "model"), self.read_cache_key(side, "vae")) == (model_key + 1, vae_key)
+        return model
+
+
 class ChangedInSteps(Flux):
     """A wrapper changes one element of a captured weight for each forward, and then restores it."""
 
@@ -233,5 +259,5 @@ def classes() -> list[str]:
 
 
 def cases() -> list[harness.Case]:
-    models = [Captured(), FP8(False), FP8(True), Dtype(), Subclass(), ChangedLater(), ChangedInSteps()]
+    models = [Captured(), FP8(False), FP8(True), Dtype(), Subclass(), ChangedLater(), QueuedAgain(), ChangedInSteps()]
     return [Pickle(), *models, FP8Encoder(), HookedEncoder(), LocalControlNet()]
