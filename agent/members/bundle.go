@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/model/graph/shares"
@@ -25,6 +26,9 @@ const (
 	// bundleMark in Immediate.MicroBatch marks a bundle. Immediate.Step is then its length.
 	bundleMark = 1
 )
+
+// receiveBuffers hold arriving bundles until they are unpacked.
+var receiveBuffers = sync.Pool{New: func() any { return new([maxBundleBytes]byte) }}
 
 func isBundle(imm transport.Immediate) bool { return imm.MicroBatch == bundleMark }
 
@@ -91,7 +95,9 @@ func (b *inbox) Place(imm transport.Immediate, offset uint64, n int, fill func([
 	if offset != 0 || n != int(imm.Step) || n > maxBundleBytes {
 		return fmt.Errorf("%w: %d bytes at offset %d of a bundle of %d", transport.ErrLength, n, offset, imm.Step)
 	}
-	bundle := make([]byte, n)
+	buffer := receiveBuffers.Get().(*[maxBundleBytes]byte)
+	defer receiveBuffers.Put(buffer)
+	bundle := buffer[:n]
 	if err := fill(bundle); err != nil {
 		return err
 	}

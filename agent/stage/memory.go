@@ -103,8 +103,8 @@ func (st *Stage) launchFootprints(rests []offload.Rest) []footprint.Launch {
 
 // isStreamed reports whether a launch's weights are transferred to the device for each use.
 func (st *Stage) isStreamed(l *launch) bool {
-	x := st.launchFootprint(l, l.rest)
-	return st.footprint().Streamed(&x)
+	// Every launch calls this, and a whole footprint would visit each weight.
+	return (&footprint.Stage{Stored: st.cfg.Stored}).Streamed(&footprint.Launch{Rest: l.rest.Kind, Packed: l.packed})
 }
 
 // storedBytes returns the size of a launch's weights in the given tier.

@@ -56,6 +56,8 @@ func TestOperationsSameBits(t *testing.T) {
 
 func TestQuotients(t *testing.T) { enginetest.Quotients(t, open(t, isa.Generic, 1, 0)) }
 
+func TestRowAllocations(t *testing.T) { enginetest.CheckRowAllocations(t, open(t, isa.Generic, 1, 0)) }
+
 func TestSessions(t *testing.T) {
 	enginetest.Sessions(t, func(t *testing.T, limit tensor.Bytes) engine.Session { return open(t, isa.Generic, 2, limit) })
 }

@@ -112,6 +112,10 @@ func elements[T any](b []byte) []T {
 	return unsafe.Slice((*T)(unsafe.Pointer(unsafe.SliceData(b))), len(b)/int(unsafe.Sizeof(t)))
 }
 
+// operandRows holds an operation's output, and then its inputs. It is passed by value, because a
+// slice would be allocated for each kernel call, which may be once per token.
+type operandRows[T vector.Elem] [4]vector.Rows[T]
+
 // rowStep compiles an operation on rows of the last dimension.
 func rowStep[T vector.Elem](p *program, st *graph.Step, ops *vector.Ops[T]) (func(*frame) error, error) {
 	out := &p.segment.Values[st.Out[0]]
@@ -150,16 +154,16 @@ func rowStep[T vector.Elem](p *program, st *graph.Step, ops *vector.Ops[T]) (fun
 			all[i] = elements[T](data[i](f))
 		}
 		l.each(f, n, func(o, row, rows int) {
-			var r [4]vector.Rows[T]
+			var r operandRows[T]
 			for i := range all {
 				r[i] = vector.Rows[T]{Data: all[i][l.at[i][o]+row*l.step[i]:], Stride: l.step[i]}
 			}
 			if !rowwise {
-				do(f, r[:len(all)], rows, n)
+				do(f, r, rows, n)
 				return
 			}
 			for range rows {
-				do(f, r[:len(all)], 1, n)
+				do(f, r, 1, n)
 				for i := range all {
 					r[i].Data = r[i].Data[min(r[i].Stride, len(r[i].Data)):]
 				}
@@ -171,15 +175,15 @@ func rowStep[T vector.Elem](p *program, st *graph.Step, ops *vector.Ops[T]) (fun
 
 // oneForRow gives do a row whose elements are all the one that the second input
 // has for it.
-func oneForRow[T vector.Elem](do func(f *frame, r []vector.Rows[T], rows, n int)) func(f *frame, r []vector.Rows[T], rows, n int) {
-	return func(f *frame, r []vector.Rows[T], rows, n int) {
+func oneForRow[T vector.Elem](do func(f *frame, r operandRows[T], rows, n int)) func(f *frame, r operandRows[T], rows, n int) {
+	return func(f *frame, r operandRows[T], rows, n int) {
 		same := make([]T, n)
 		for i := range rows {
 			one := r[2].Data[i*r[2].Stride]
 			for j := range same {
 				same[j] = one
 			}
-			do(f, []vector.Rows[T]{{Data: r[0].Data[i*r[0].Stride:]}, {Data: r[1].Data[i*r[1].Stride:]}, {Data: same}}, 1, n)
+			do(f, operandRows[T]{{Data: r[0].Data[i*r[0].Stride:]}, {Data: r[1].Data[i*r[1].Stride:]}, {Data: same}}, 1, n)
 		}
 	}
 }
@@ -203,14 +207,14 @@ func spread(v, out *graph.Tensor) []int64 {
 }
 
 // rowKernel is the kernel call of one operation: r[0] is the output.
-func rowKernel[T vector.Elem](p *program, st *graph.Step, ops *vector.Ops[T]) (func(f *frame, r []vector.Rows[T], rows, n int), error) {
+func rowKernel[T vector.Elem](p *program, st *graph.Step, ops *vector.Ops[T]) (func(f *frame, r operandRows[T], rows, n int), error) {
 	eps := float32(st.Attrs.Eps)
 	weights := make([]func(*frame) []byte, len(st.Weights))
 	for i, id := range st.Weights {
 		weights[i] = p.weight(id)
 	}
 	w := func(f *frame, i int) []T { return elements[T](weights[i](f)) }
-	type rowsOf = []vector.Rows[T]
+	type rowsOf = operandRows[T]
 	switch {
 	case st.Op == graph.OpAdd:
 		return func(_ *frame, r rowsOf, rows, n int) { ops.Add(r[0], r[1], r[2], rows, n) }, nil

@@ -91,8 +91,7 @@ func (l *learner) observe(f serve.Forward) {
 		forecast /= s.GetCorrection()
 	}
 	key := classOf(d, kernels, f.Elements)
-	if s.GetCalibration() != "" && s.GetCalibration() != l.current.ID() {
-		old := l.older[s.GetCalibration()]
+	if old := l.older[s.GetCalibration()]; s.GetCalibration() != "" && old != l.current {
 		if old == nil {
 			return
 		}
