@@ -114,7 +114,8 @@ func (b stepBench) measureFixedCost(ctx context.Context, r *report, devices stri
 	return nil
 }
 
-// measureShortStep compares a short step of the demo model on two members with its forecast.
+// measureShortStep compares a short step of the demo model on two members with its forecast. It
+// then pins the agents and measures again, because the forecast assumes a core for each member.
 func (b stepBench) measureShortStep(ctx context.Context, r *report, devices string) error {
 	inputs := flux.Model{Channels: 16, Context: 64, Vector: 64}
 	one, err := b.deploySteps(ctx, "demo", inputs, shortStepPixels, 1)
@@ -125,14 +126,24 @@ func (b stepBench) measureShortStep(ctx context.Context, r *report, devices stri
 	if err != nil {
 		return err
 	}
-	times, err := alternate(ctx, b.rounds, one.runRound, two.runRound)
+	measure := func(name, cores string) error {
+		times, err := alternate(ctx, b.rounds, one.runRound, two.runRound)
+		if err != nil {
+			return err
+		}
+		alone, took := median(times[0]), median(times[1])
+		r.row(name+", "+devices, fmt.Sprintf("%.2f", took.Seconds()/two.forecast), "",
+			"%s, forecast %.4g s, at %d²; one member %s, forecast %.4g s; %s", seconds(took), two.forecast, shortStepPixels, seconds(alone), one.forecast, cores)
+		return nil
+	}
+	if err := measure("the demo model's step ÷ its forecast, two members", "the agents share all cores"); err != nil {
+		return err
+	}
+	cores, err := pin(b.Cluster, "a", "b")
 	if err != nil {
 		return err
 	}
-	alone, took := median(times[0]), median(times[1])
-	r.row("the demo model's step ÷ its forecast, two members, "+devices, fmt.Sprintf("%.2f", took.Seconds()/two.forecast), "",
-		"%s, forecast %.4g s, at %d²; one member %s, forecast %.4g s", seconds(took), two.forecast, shortStepPixels, seconds(alone), one.forecast)
-	return nil
+	return measure("the same with pinned agents", cores)
 }
 
 // stepRunner runs the steps of one deployment.
