@@ -112,6 +112,8 @@ class Dispatcher:
         with self.lock:
             if self._catalog is None or self._catalog.allowed != allowed:
                 self._set_catalog(Catalog(allowed))
+            if not self._logged_note:  # the note is about an earlier queue
+                self._note = ""
             item = self._find_item((0, prompt_id, prompt, extra_data, execute_outputs))
             running = self.running = Running(item, Pace(self.clock()))
             if not item.plan.is_empty:

@@ -250,6 +250,16 @@ class Dispatching(Case):
         self.assertEqual(weights("depth", 1.0), weights("depth", 0.5))
         self.assertNotIn(weights("depth", 1.0), (weights("canny", 1.0), plan().weights))
 
+    def test_a_failure_is_not_shown_during_the_next_queue(self):
+        self.start([self.prompt(1)])
+        self.receive("end", error="attic is unreachable")
+        self.queue.queue = []
+        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher._plan()
+        self.assertIn("unreachable", self.dispatcher.status()["note"])
+        self.dispatcher.begin(self.prompt(2), "2", {}, ["save"])
+        self.assertEqual(self.dispatcher.status()["note"], "")
+
     def test_returning_pc_gets_a_job_at_once(self):
         self.start([self.prompt(seed) for seed in range(1, 9)])
         for _ in range(2):

@@ -139,11 +139,11 @@ function drawQueue(lookahead) {
   const { prompts = [], note = "" } = lookahead ?? {};
   if (prompts.length === 0 && !note) return [];
   const started = prompts.filter((prompt) => prompt.state !== "waiting");
-  const notes = [started.length < prompts.length ? "Further prompts are waiting for a free PC." : "", note];
+  const reason = note || (started.length < prompts.length ? "Further prompts are waiting for a free PC." : "");
   return [
     element("h3", "", "Queue"),
     ...started.map(drawPrompt),
-    ...notes.filter(Boolean).map((text) => element("p", "distorch-item distorch-soft", isolated(text))),
+    ...(reason ? [element("p", "distorch-item distorch-soft", isolated(reason))] : []),
   ];
 }
 
