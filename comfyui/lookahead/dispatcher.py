@@ -100,6 +100,7 @@ class Dispatcher:
             self.stamper, self._epoch = Stamper(), self._epoch + 1
             self.held.clear()
             self._workflows = {models: found for models, found in self._workflows.items() if found is self._workflow}
+            self._workflow.samplers, self._workflow.machines = {}, Machines(spare_count=self._machines.spare_count)
             for job in list(self._jobs.values()):
                 self._drop(job)
 

@@ -260,6 +260,12 @@ class Dispatching(Case):
         self.dispatcher.begin(self.prompt(2), "2", {}, ["save"])
         self.assertEqual(self.dispatcher.status()["note"], "")
 
+    def test_an_unloaded_model_is_planned_for_the_rest_of_the_queue(self):
+        self.start([self.prompt(1), self.prompt(2)])
+        self.dispatcher.reset()
+        self.dispatcher.begin_sampling()
+        self.assertIsNotNone(self.module.replicas.expect_queue.call_args.args[0])
+
     def test_returning_pc_gets_a_job_at_once(self):
         self.start([self.prompt(seed) for seed in range(1, 9)])
         for _ in range(2):
