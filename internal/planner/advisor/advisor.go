@@ -171,7 +171,11 @@ func (in *inputs) resolve(q Question) (s *scenario, err error) {
 	if s.hardware, err = buildHardware(q, in.base); err != nil {
 		return nil, err
 	}
-	if s.hardware, err = s.hardware.withComfyUI(q.ComfyUI); err != nil {
+	comfyUI := q.ComfyUI
+	if in.base == nil { // the form shows the first machine; a given cluster file stays unchanged
+		comfyUI = cmp.Or(comfyUI, q.Machines[0].Name)
+	}
+	if s.hardware, err = s.hardware.withComfyUI(comfyUI); err != nil {
 		return nil, err
 	}
 	return s, s.resolveRequest()

@@ -30,6 +30,15 @@ func mustAnswer(t *testing.T, a Advisor, q Question) *Answer {
 	return answer
 }
 
+func TestStepOnTheFirstMachineUsesNoNetwork(t *testing.T) {
+	step := func(network string) float64 {
+		return mustAnswer(t, Advisor{}, Question{Machines: pcs("rtx3090", "rtx3060"), Model: "sdxl", Network: network}).Forecast.StepSeconds
+	}
+	if slow, fast := step("wifi6"), step("1gbps"); slow != fast {
+		t.Errorf("a step takes %g s with Wi-Fi and %g s with Ethernet", slow, fast)
+	}
+}
+
 func TestBadQuestions(t *testing.T) {
 	const one = `"machines":[{"name":"a","gpus":[{"device":"rtx3090"}]}]`
 	for text, want := range map[string]string{
