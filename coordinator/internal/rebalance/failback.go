@@ -113,10 +113,12 @@ func (m *Mover) decideReturn(st *store.State, name string) *pendingReturn {
 }
 
 // isDue reports whether a deployment can return and was idle at two checks in a row. One check is
-// not enough, because an image may consist of several runs that follow each other at once.
+// not enough, because an image may consist of several runs that follow each other at once. A return
+// unloads the on-demand replicas, so it also waits for the end of a queue that uses them.
 func (m *Mover) isDue(ctx context.Context, st *store.State, name string, r *pendingReturn) bool {
 	wasIdle := r.idle
-	r.idle = len(r.Effects) > 0 && !m.inUse(ctx, st, name)
+	usesReplicas := slices.ContainsFunc(st.Plans[name].Value.GetStages(), (*pb.Stage).GetOnDemand) && m.yieldsToDemand(st, name)
+	r.idle = len(r.Effects) > 0 && !usesReplicas && !m.inUse(ctx, st, name)
 	return wasIdle && r.idle
 }
 

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
+	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -39,6 +40,28 @@ func TestMoveWaitsBetweenTwoRunsOfAQueue(t *testing.T) {
 		<-time.After(time.Minute) // of the bubble
 		if m.yieldsToDemand(unclaimed, "demo") {
 			t.Error("the demand does not expire")
+		}
+	})
+}
+
+func TestReturnWaitsForAQueueOnReplicas(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache, err := modelcache.New(modelcache.Config{Store: &store.Store{}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		m := New(Config{Cache: cache, Stats: func(context.Context, *pb.Plan) []*pb.StageStats { return nil }})
+		spec := &pb.DeploymentSpec{Name: "demo", Client: "studio"}
+		cache.SetDemand(spec, "studio", &pb.Demand{Ready: 8}, time.Now())
+		for _, hasReplica := range []bool{true, false} {
+			st := &store.State{
+				Specs: map[string]store.Entry[*pb.DeploymentSpec]{"demo": {Value: spec}},
+				Plans: map[string]store.Entry[*pb.Plan]{"demo": {Value: &pb.Plan{Stages: []*pb.Stage{{}, {OnDemand: hasReplica}}}}},
+			}
+			r := &pendingReturn{Return: reconcile.Return{Effects: make([]reconcile.Effect, 1)}, idle: true}
+			if got := m.isDue(t.Context(), st, "demo", r); got == hasReplica {
+				t.Errorf("with a replica: %v; the return is due: %v", hasReplica, got)
+			}
 		}
 	})
 }
