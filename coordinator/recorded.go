@@ -125,6 +125,10 @@ func (ac *acquirer) acquireRecorded(ctx context.Context, st *store.State, req Ac
 		if p := a.st.Plans[s.Name].Value; fit == blocktables.Oversized && !isFullyResident(p) || p.GetInfeasible() != "" && p.GetEviction() == nil {
 			return s.Name, ac.shrinkRecorded(ctx, a, s)
 		}
+		// A switch only gains speed, so it does not wait for other runs.
+		if other := ac.regrouped(ctx, a, s); other != nil && a.Enter([]string{s.Name}, true) == nil {
+			return s.Name, ac.deployer.writeResized(ctx, a.st, sized{spec: other})
+		}
 		return s.Name, a.Enter([]string{s.Name}, false)
 	}
 	return ac.placeRecorded(ctx, a, candidates)
@@ -172,6 +176,9 @@ func (ac *acquirer) placeRecorded(ctx context.Context, a *acquisition, candidate
 	if err = cmp.Or(err, best.refusal(name)); err != nil {
 		return "", err
 	}
+	if best.proposals[0].Plan.IsGrouped() {
+		best.spec = cmp.Or(ac.regrouped(ctx, a, best.spec), best.spec)
+	}
 	if i >= 0 {
 		return name, ac.deployer.writeResized(ctx, a.st, best)
 	}
@@ -181,7 +188,7 @@ func (ac *acquirer) placeRecorded(ctx context.Context, a *acquisition, candidate
 
 // share makes the wanted spec the next generation of a deployment.
 func (a *acquisition) share(s *pb.DeploymentSpec) {
-	a.want.Name, a.want.Client = s.Name, s.Client
+	a.want.Name, a.want.Client, a.want.PrefersReplicas = s.Name, s.Client, s.PrefersReplicas
 	a.want.Workload.InFlight = max(a.want.Workload.InFlight, s.GetWorkload().GetInFlight())
 }
 

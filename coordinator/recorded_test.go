@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/safetensors"
@@ -29,10 +30,12 @@ var chainFile, loraDigest = strings.Repeat("a", 64), strings.Repeat("c", 64)
 // recordedCluster has one node with PyTorch, which holds the file of recordedtest's model.
 type recordedCluster struct {
 	*cluster
-	co      *Coordinator
-	lora    string // path of the upload loraDigest
-	changes int    // that Acquire has announced
-	refusal error  // the error that Enter returns
+	co        *Coordinator
+	lora      string     // path of the upload loraDigest
+	changes   int        // that Acquire has announced
+	refusal   error      // the error that Enter returns
+	demand    *pb.Demand // of each request
+	objective string
 }
 
 func newRecordedCluster(t *testing.T, memory float64) *recordedCluster {
@@ -68,7 +71,7 @@ func (c *recordedCluster) acquire(client, part string, g recordedtest.Chain) (st
 		c.Fatal(err)
 	}
 	return c.co.Acquire(OnBehalf(c.Context(), client), AcquireRequest{
-		Spec: &pb.DeploymentSpec{Name: client + "-" + part, Recorded: &pb.RecordedModel{Part: part}}, Lock: &sync.Mutex{},
+		Spec: &pb.DeploymentSpec{Name: client + "-" + part, Objective: c.objective, Recorded: &pb.RecordedModel{Part: part}}, Lock: &sync.Mutex{}, Demand: c.demand,
 		Recordings: Recordings{Graphs: []*recording.Graph{graph}, Blobs: map[string]string{loraDigest: c.lora}},
 		Enter: func(_ []string, change bool) error {
 			if change {
@@ -145,6 +148,44 @@ func testAcquireRecorded(t *testing.T) {
 	d, err := c.co.Deployment(t.Context(), "one-vae")
 	if err != nil || !d.Ready || d.Recorded.Digest() != before.Plan.Graph || d.Graph != d.Recorded.Model() || len(d.Plan.Recorded.Blocks) == 0 {
 		t.Errorf("the endpoint gets %+v, %v", d, err)
+	}
+}
+
+// Two unequal nodes share each step of a single image with guidance, and hold a replica each for a queue.
+func TestRecordedGroupYieldsToReplicas(t *testing.T) {
+	for name, isFirstRequest := range map[string]bool{"after a single image": false, "at the first request": true} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(t *testing.T) { testRecordedGroupYieldsToReplicas(t, isFirstRequest) })
+		})
+	}
+}
+
+func testRecordedGroupYieldsToReplicas(t *testing.T, isFirstRequest bool) {
+	c := newRecordedCluster(t, 1e9)
+	c.join(chainFile, map[string]float64{"b": 1e9})
+	for name, flops := range map[string]float64{"a": 1e8, "b": 0.7e8} {
+		n := nodeRecord(name, 1e9)
+		n.Pipelines, n.Replicas, n.Devices[0].NumericsClasses = true, true, []string{name + "/1/f32"}
+		n.Devices[0].RecordingVersion, n.Devices[0].Rates[0].LinearFlopsPerSecond = recording.Version, flops
+		put(c.cluster, store.NodeKey("n-"+name), n)
+	}
+	c.objective = "pair"
+	isGrouped := func(rows int) bool {
+		name, err := c.acquire("one", "diffusion", recordedtest.Chain{Rows: rows})
+		if err != nil {
+			t.Fatal(err)
+		}
+		plan := convert.PlanFromProto(name, c.placed(name).Plan)
+		return plan.IsGrouped()
+	}
+	if !isFirstRequest && !isGrouped(512) {
+		t.Fatal("a single image does not use both nodes")
+	}
+	if c.demand = (&pb.Demand{Ready: 8, Expected: 200, AnyClass: true}); isGrouped(512) {
+		t.Error("the nodes share each step of a queue")
+	}
+	if c.demand = nil; isGrouped(1024) {
+		t.Error("a larger size has ended the replicas")
 	}
 }
 

@@ -140,6 +140,8 @@ class RecordedForward(remote.Request):
 
     def _prepare(self) -> str:
         self._check_size()
+        is_first_step = self.target.kind == "diffusion" and not self.of.forwards
+        self.target.demand_query = self.of.routing.query(self.target) if is_first_step else ""
         name = self.target.ready({}, self.call, self.of.id, self.of.wanted)
         self.of.notify(self.target.notices)
         if self.bundle is not None and self.target.takes_bundles is None:

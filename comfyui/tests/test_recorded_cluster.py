@@ -15,7 +15,7 @@ import torch
 from test_recorder import Model, noise, remote_twin
 
 from comfyui import cluster as clusters
-from comfyui import recording, remote, wire
+from comfyui import recording, remote, replicas, wire
 from comfyui.client import Call
 from comfyui.errors import ClusterError
 from comfyui.recording import blobs, deployment
@@ -100,6 +100,14 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertEqual(len(forwards), 3)  # each forward that was sent ahead was used
         self.assertLess(max(forwards), self.context.nbytes)
         self.assertEqual(sum(method == "PUT" and "/blobs/" in path for method, path, _ in sent), 1)  # the context
+
+    def test_a_run_requests_its_deployment_with_its_demand(self):
+        backend, run, client = self.deployment(), remote.Run(), self.cluster.client()
+        self.addCleanup(remote.end, self.cluster, run)
+        run.routing.expect(replicas.Demand(1, 4, False))
+        with backend.running(run), unittest.mock.patch.object(client, "call", wraps=client.call) as call:
+            self.assert_step(backend, 0)
+        self.assertIn("/v1/deployments?ready=1", [c.args[1].partition("&")[0] for c in call.call_args_list])
 
     def test_the_first_step_is_sent_ahead_only_after_an_equal_setup(self):
         backend, client, was_ahead = self.deployment(), self.cluster.client(), []
