@@ -44,7 +44,7 @@ func (e *LacksError) Error() string {
 type NoReplicaError struct{ Node string }
 
 func (e *NoReplicaError) Error() string {
-	return fmt.Sprintf("node %.80q has no working replica of the deployment; send the forward without a binding", e.Node)
+	return fmt.Sprintf("node %.80q has no working replica of the deployment; check that node, or let another one compute", e.Node)
 }
 
 // NoRoomError reports why the deployment cannot run at all.

@@ -146,7 +146,7 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 	case len(missing) == 0:
 		return true, cmp.Or(Outage(st, p), LostMembers(st, p), "ready"), nil
 	case len(loading) < pipelines:
-		return true, fmt.Sprintf("ready by %d of %d pipelines; %s", pipelines-len(loading), pipelines, why), loading
+		return true, fmt.Sprintf("%d of %d replicas are ready; %s", pipelines-len(loading), pipelines, why), loading
 	}
 	return false, why, nil
 }
