@@ -77,6 +77,15 @@ func TestBadQuestions(t *testing.T) {
 	}
 }
 
+func TestHeadlineNamesTheLoadersToKeep(t *testing.T) {
+	for _, stage := range []Stage{StagePlan, StageSplits} {
+		answer := mustAnswer(t, Advisor{}, Question{Machines: pcs("rtx3090", "rtx3060"), Model: "sd1.5", Stage: stage})
+		if !strings.Contains(answer.Headline, "Keep ComfyUI's own loaders") {
+			t.Errorf("%s: %s", stage, answer.Headline)
+		}
+	}
+}
+
 // TestOptionsKeepTheirForecast adopts each option, as the page's buttons do.
 func TestOptionsKeepTheirForecast(t *testing.T) {
 	tooLarge := Question{Machines: pcs("rtx4060"), Model: "wan2.1-14b", Width: 1920, Height: 1088}

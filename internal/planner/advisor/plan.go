@@ -44,7 +44,7 @@ func answerPlan(s *scenario, out *Answer) error {
 	out.Fits, out.Plan, out.Forecast = true, r, f
 	out.Headline = fmt.Sprintf("It fits. One %s of %s takes about %s, without loading, text encoder and VAE.", s.noun(), count(s.q.Steps, "step"), planner.FormatDuration(f.ImageSeconds))
 	if out.Comparison, err = q.CompareWithComfyUI(); out.Comparison != nil {
-		out.Headline = fmt.Sprintf("It fits. One %s of %s takes about %s. %s", s.noun(), count(s.q.Steps, "step"), planner.FormatDuration(out.Comparison.Distorch.ImageSeconds), out.Comparison.Text)
+		out.Headline = fmt.Sprintf("It fits. One %s of %s takes about %s. %s", s.noun(), count(s.q.Steps, "step"), planner.FormatDuration(out.Comparison.Distorch.ImageSeconds), describeComparison(out.Comparison))
 	}
 	return err
 }
@@ -157,6 +157,14 @@ func describeKind(kind planner.Kind, noun string) (title, detail string) {
 	return text[0], text[1]
 }
 
+// describeComparison returns the verdict, and the loaders to keep for it.
+func describeComparison(c *workflow.Comparison) string {
+	if advice := c.Advice(); advice != "" {
+		return c.Text + " Keep " + advice + "."
+	}
+	return c.Text
+}
+
 // compareAtChosenPrecision returns the comparison with ComfyUI alone at the question's precision. The
 // command's comparison has that precision already, unless it is exact.
 func (s *scenario) compareAtChosenPrecision(ofCommand *workflow.Comparison) (*workflow.Comparison, error) {
@@ -185,7 +193,7 @@ func answerSplits(s *scenario, out *Answer) error {
 		return err
 	}
 	if out.Comparison != nil {
-		out.Headline = strings.TrimSpace(out.Comparison.Text + " " + v.Caveat)
+		out.Headline = strings.TrimSpace(describeComparison(out.Comparison) + " " + v.Caveat)
 	}
 	rows := slices.Clone(v.Kinds)
 	if v.Kind == planner.KindMixed {
