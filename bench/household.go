@@ -291,7 +291,7 @@ func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart
 		return err
 	}
 	b.figure(p.name+": one agent ÷ ComfyUI alone", medianRatio(alone.warm(), one.warm()), target{p.target, true},
-		"%s and %s", seconds(median(one.warm())), seconds(median(alone.warm())))
+		"%s and %s%s", seconds(median(one.warm())), seconds(median(alone.warm())), describeSteal(one))
 	return nil
 }
 
@@ -310,7 +310,7 @@ func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure
 	}
 	gain := medianRatio(two.warm(), one.warm())
 	b.figure(p.name+": "+figure, gain/unit, target{want: p.target}, "%s and %s; with loading, %s and %s; identical outputs; %s",
-		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0]), describeCPU(one, two))
+		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0]), describeCPU(one, two)+describeSteal(two))
 	forecast := median(forecaster.gains)
 	b.figure(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), target{0.1, true}, "forecast %.3g, measured %.3g", forecast, gain)
 	return nil

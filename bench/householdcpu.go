@@ -5,6 +5,8 @@ package main
 
 import (
 	"fmt"
+	"os"
+	"strconv"
 	"strings"
 	"time"
 
@@ -15,6 +17,7 @@ import (
 type householdCPU struct {
 	agents               []time.Duration
 	comfyUI, coordinator time.Duration
+	stolen               time.Duration // from all cores, by the host of a virtual machine
 }
 
 // treeCPUTime returns the CPU time that a process and its descendants have used.
@@ -26,9 +29,30 @@ func treeCPUTime(p *cluster.Process) (total time.Duration) {
 	return total
 }
 
+// parseStealTime returns the steal time in the text of /proc/stat, or 0 if it has none.
+func parseStealTime(stat string) time.Duration {
+	const column, tick = 8, 10 * time.Millisecond
+	fields := strings.Fields(stat)
+	if len(fields) <= column {
+		return 0
+	}
+	ticks, _ := strconv.ParseInt(fields[column], 10, 64) // 0 after an error
+	return time.Duration(ticks) * tick
+}
+
+// describeSteal returns a clause for a figure's details if the cores were not idle, and otherwise "".
+func describeSteal(r *householdRounds) string {
+	share := r.cpu.stolen.Seconds() / totalSeconds(r.warm())
+	if share < 0.02 {
+		return ""
+	}
+	return fmt.Sprintf("; the hypervisor took %.0f %% of a core", 100*share)
+}
+
 // readCPU returns the CPU time since the household's start.
 func (h *household) readCPU() householdCPU {
-	used := householdCPU{comfyUI: treeCPUTime(h.comfy.process)}
+	stat, _ := os.ReadFile("/proc/stat") // without it, no steal time is reported
+	used := householdCPU{comfyUI: treeCPUTime(h.comfy.process), stolen: parseStealTime(string(stat))}
 	if h.cluster != nil {
 		used.coordinator = treeCPUTime(h.cluster.Process(cluster.Coordinator))
 	}
@@ -46,6 +70,7 @@ func (c *householdCPU) addRound(before, after householdCPU) {
 	for i := range c.agents {
 		c.agents[i] += after.agents[i] - before.agents[i]
 	}
+	c.stolen += after.stolen - before.stolen
 	c.comfyUI += after.comfyUI - before.comfyUI
 	c.coordinator += after.coordinator - before.coordinator
 }
