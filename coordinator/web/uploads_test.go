@@ -53,7 +53,7 @@ func (r *rig) uploadAnswers(t *testing.T) {
 		expect(v.answer(v.begin("PUT", path, 100, text), "PUT", path), 408, "")
 	}
 	free = 0
-	expect(v.do("all", "PUT", fileRoute, file), 507, "the disk of")
+	expect(v.do("all", "PUT", fileRoute, file), 507, "on the disk that holds")
 	free = total
 	expect(v.do("all", "PUT", fileRoute, file), 200, "")
 	expect(v.do("all", "PUT", route, reserve(total/2)), 200, `["`+digestOf(text)+`"]`)
