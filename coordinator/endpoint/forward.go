@@ -97,6 +97,16 @@ type Answer struct {
 	lost      map[string]string   // why members were lost during the forward, by node id
 	weights   fileversion.Version // weights that computed it; zero if another coordinator checked them
 	attempted time.Time           // when the successful attempt started
+
+	followsNewSpec bool // Attempts is 2 only because the deployment's spec has changed during the run
+}
+
+// countRepeats returns the number of retries that events report.
+func (a *Answer) countRepeats() int {
+	if a.followsNewSpec {
+		return 0
+	}
+	return a.Attempts - 1
 }
 
 const maxForwardTime = 30 * time.Minute
@@ -133,7 +143,7 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (result *Answer, _ error) 
 	}
 	answer.Total = time.Since(began)
 	answer.Numerics = s.recordAnswer(f, answer)
-	done.Epoch, done.Repeats, done.QueuedSeconds = answer.Plan.Epoch, answer.Attempts-1, answer.Queued.Seconds()
+	done.Epoch, done.Repeats, done.QueuedSeconds = answer.Plan.Epoch, answer.countRepeats(), answer.Queued.Seconds()
 	first := slices.IndexFunc(answer.Plan.Stages, func(s *pb.Stage) bool { return int(s.Pipeline) == answer.Pipeline })
 	for i, t := range answer.Stages {
 		done.Parts = append(done.Parts, event.Part{Stage: max(first, 0) + i, On: nodename.Of(t.Node, t.NodeId), ComputeSeconds: t.Compute.AsDuration().Seconds(), WaitingSeconds: t.Waiting.AsDuration().Seconds()})

@@ -438,8 +438,8 @@ func TestNewSpecIsNoRepeat(t *testing.T) {
 			a := must(t, s, f)
 			a.Plan = planOf(2, a.Class, "a", "c")
 			a.Plan.Generation = w.now.Plan.Generation + c.edits
-			if s.recordAnswer(f, a); a.Attempts != 1+c.repeats {
-				t.Errorf("%d attempts, want %d", a.Attempts, 1+c.repeats)
+			if s.recordAnswer(f, a); a.Attempts != 2 || a.countRepeats() != c.repeats {
+				t.Errorf("%d attempts and %d repeats, want 2 and %d", a.Attempts, a.countRepeats(), c.repeats)
 			}
 		})
 	}

@@ -115,9 +115,8 @@ func (s *Server) endAtOwner(r *run, why string) {
 }
 
 // recordAnswer adds an answer to its run's history and returns the description of the run's
-// numerics. The first answer from another plan of the same spec counts as a retry, so that a
-// failover between two forwards is reported too. The first answer without a member
-// reports that in its Delay.
+// numerics. The first answer from another plan counts as a retry, even if the old plan was not
+// tried. The first answer without a member reports that in its Delay.
 func (s *Server) recordAnswer(f *Forward, a *Answer) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -125,7 +124,8 @@ func (s *Server) recordAnswer(f *Forward, a *Answer) string {
 	if r == nil { // ended meanwhile
 		return a.Plan.GetNumerics()
 	}
-	if r.plan != nil && r.plan.GetEpoch() != a.Plan.GetEpoch() && r.plan.GetGeneration() == a.Plan.GetGeneration() {
+	if r.plan != nil && r.plan.GetEpoch() != a.Plan.GetEpoch() {
+		a.followsNewSpec = a.Attempts == 1 && r.plan.GetGeneration() != a.Plan.GetGeneration()
 		a.Attempts = max(a.Attempts, 2)
 	}
 	r.plan = a.Plan
