@@ -7,9 +7,9 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/planner/header"
-	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"
@@ -22,7 +22,7 @@ func PlannerModel(r *pb.ModelRecord) (m *header.Model, err error) {
 	if m.Graph, err = wire.FromProto(r.GetGraph()); err != nil {
 		return nil, fmt.Errorf("model %s: its graph cannot be used here: %w", r.GetName(), err)
 	}
-	if p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters()); err == nil {
+	if p, err := specs.Params(r); err == nil {
 		m.Params = p
 	}
 	if d, err := tensor.ParseDType(strings.ToUpper(r.GetDefaultDtype())); err == nil {

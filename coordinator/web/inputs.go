@@ -8,8 +8,8 @@ import (
 	"fmt"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/model/arch"
-	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -48,7 +48,7 @@ func (s *Server) inputRulesFor(ctx context.Context, d endpoint.Deployment, f *fo
 		if m.Record.Id != rules.model {
 			continue
 		}
-		if p, err := families.Params(m.Record.Architecture, m.Record.HyperParameters); err == nil {
+		if p, err := specs.Params(m.Record); err == nil {
 			rules.traits = p.Traits()
 		}
 		s.mu.Lock()

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
@@ -204,7 +205,7 @@ func (s *Server) model(w http.ResponseWriter, r *http.Request, _ Client) error {
 		}
 	}
 	var stored map[string]tensor.Shape
-	if p, err := families.Params(m.Record.Architecture, m.Record.HyperParameters); err == nil {
+	if p, err := specs.Params(m.Record); err == nil {
 		t := p.Traits()
 		v.Latent, v.Unpadded, v.AnyPooled = &t.Latent, t.Unpadded, t.AnyPooled
 		maps.Copy(v.UNetConfig, t.UNetConfig)

@@ -20,13 +20,13 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/advisor"
 	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/internal/planner/workflow"
-	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
@@ -182,7 +182,7 @@ func (s *Service) Start(ctx context.Context, deployment string) (*Start, error) 
 	out := &Start{Question: advisor.Question{Live: true, Machines: advisor.Machines(*nodes)}, Models: []advisor.ModelChoice{}}
 	for _, m := range models.GetModels() {
 		r := m.GetRecord()
-		if params, err := families.Params(r.GetArchitecture(), r.GetHyperParameters()); err == nil && m.GetBlocks() > 0 {
+		if params, err := specs.Params(r); err == nil && m.GetBlocks() > 0 {
 			out.Models = append(out.Models, advisor.DescribeModel(r.GetId(), header.ShortName(r.GetName()), &header.Model{Path: r.GetName(), Params: params}))
 		}
 	}
