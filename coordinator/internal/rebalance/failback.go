@@ -112,12 +112,17 @@ func (m *Mover) decideReturn(st *store.State, name string) *pendingReturn {
 	return r
 }
 
+// hasReplicas reports whether a deployment has replicas that were added on demand.
+func hasReplicas(st *store.State, name string) bool {
+	return slices.ContainsFunc(st.Plans[name].Value.GetStages(), (*pb.Stage).GetOnDemand)
+}
+
 // isDue reports whether a deployment can return and was idle at two checks in a row. One check is
 // not enough, because an image may consist of several runs that follow each other at once. A return
 // unloads the on-demand replicas, so it also waits for the end of a queue that uses them.
 func (m *Mover) isDue(ctx context.Context, st *store.State, name string, r *pendingReturn) bool {
 	wasIdle := r.idle
-	usesReplicas := slices.ContainsFunc(st.Plans[name].Value.GetStages(), (*pb.Stage).GetOnDemand) && m.yieldsToDemand(st, name)
+	usesReplicas := hasReplicas(st, name) && m.yieldsToDemand(st, name)
 	r.idle = len(r.Effects) > 0 && !usesReplicas && !m.inUse(ctx, st, name)
 	return wasIdle && r.idle
 }
@@ -165,16 +170,20 @@ func DescribeFormer(snapshot SnapshotFunc, st *store.State, name string, explain
 	if p.GetGeneration() != st.Specs[name].Value.GetGeneration() {
 		text = "it is placed again for the nodes " + strings.Join(clusterstate.PlanNodes(p), ", ")
 	}
+	idle := "no image is in progress"
+	if hasReplicas(st, name) {
+		idle = "no image or queue is in progress"
+	}
 	if !explain {
-		return fasterPlan(p, text+" when that is possible and no image is in progress")
+		return fasterPlan(p, text+" when that is possible and "+idle)
 	}
 	switch r := reconcile.PlanReturn(snapshot(st), name); {
 	case r.Forget:
 		return nil
 	case len(r.Effects) > 0 && !r.Exact:
-		text = "it is placed again on the nodes that are back, as soon as no image is in progress"
+		text = "it is placed again on the nodes that are back, as soon as " + idle
 	case len(r.Effects) > 0:
-		text += " as soon as no image is in progress"
+		text += " as soon as " + idle
 	case r.Obstacle != "":
 		text += " later: " + r.Obstacle
 	default:

@@ -5,6 +5,7 @@ package rebalance
 
 import (
 	"context"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -37,7 +38,7 @@ func TestMoveWaitsBetweenTwoRunsOfAQueue(t *testing.T) {
 		if !m.yieldsToDemand(unclaimed, "demo") {
 			t.Error("a move may begin during the queue")
 		}
-		<-time.After(time.Minute) // of the bubble
+		<-time.After(time.Minute) // virtual time
 		if m.yieldsToDemand(unclaimed, "demo") {
 			t.Error("the demand does not expire")
 		}
@@ -56,7 +57,10 @@ func TestReturnWaitsForAQueueOnReplicas(t *testing.T) {
 		for _, hasReplica := range []bool{true, false} {
 			st := &store.State{
 				Specs: map[string]store.Entry[*pb.DeploymentSpec]{"demo": {Value: spec}},
-				Plans: map[string]store.Entry[*pb.Plan]{"demo": {Value: &pb.Plan{Stages: []*pb.Stage{{}, {OnDemand: hasReplica}}}}},
+				Plans: map[string]store.Entry[*pb.Plan]{"demo": {Value: &pb.Plan{Former: &pb.Plan{Stages: []*pb.Stage{{}}}, Stages: []*pb.Stage{{}, {OnDemand: hasReplica}}}}},
+			}
+			if text := DescribeFormer(nil, st, "demo", false).GetText(); strings.Contains(text, "queue") != hasReplica {
+				t.Errorf("with a replica: %v; the status is %q", hasReplica, text)
 			}
 			r := &pendingReturn{Return: reconcile.Return{Effects: make([]reconcile.Effect, 1)}, idle: true}
 			if got := m.isDue(t.Context(), st, "demo", r); got == hasReplica {
