@@ -301,7 +301,7 @@ func fill(b []byte, d tensor.DType) {
 	if d == tensor.BF16 {
 		lane = [4]byte{0x80, 0x3d, 0x80, 0x3d}
 	}
-	// A run that interrupts a measurement waits for this loop, so it doubles the filled part.
+	// A run that interrupts a measurement waits for this loop, so it copies the filled part instead of single bytes.
 	for n := copy(b, lane[:]); n < len(b); {
 		n += copy(b[n:], b[:n])
 	}
