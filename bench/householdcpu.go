@@ -40,7 +40,7 @@ func parseStealTime(stat string) time.Duration {
 	return time.Duration(ticks) * tick
 }
 
-// describeSteal returns a clause for a figure's details if the cores were not idle, and otherwise "".
+// describeSteal returns a clause for a figure's details if a hypervisor took at least 2 % of a core, and otherwise "".
 func describeSteal(r *householdRounds) string {
 	share := r.cpu.stolen.Seconds() / totalSeconds(r.warm())
 	if share < 0.02 {

@@ -24,7 +24,7 @@ def explain(state: State, machines: Machines) -> str:
     """Returns the first reason that applies."""
     reasons = (
         (not state.is_enabled, 'the setting "Sample queued prompts on idle PCs" is off'),
-        (not state.has_same_weights, "the next prompt changes a LoRA, merge or ControlNet of a recorded model on all PCs"),
+        (not state.has_same_weights, "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"),
         (not state.has_same_models, "the next prompt must load another diffusion model. Queue the prompts of one model together"),
         (not state.has_new_samplers, "the queued prompts repeat the running sampler"),
         (not machines.spare_count, "the cluster has no second PC that can run the model"),

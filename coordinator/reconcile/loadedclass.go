@@ -48,7 +48,7 @@ func (w *reconciler) deviceClassOf(in *inputs, p *Plan) string {
 
 // restrictToClass returns the restriction to the devices of a numerics class.
 func (w *reconciler) restrictToClass(in *inputs, class string) *partPlacement {
-	p := &partPlacement{note: "placed in the numerics class of its earlier requests, because its numerics are one"}
+	p := &partPlacement{note: "placed in the numerics class of its earlier requests, because --numerics one is set"}
 	p.rejection = "it lacks the numerics class of the earlier requests"
 	for i := range w.nodes {
 		n := &w.nodes[i]

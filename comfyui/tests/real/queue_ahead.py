@@ -433,7 +433,10 @@ class QueueAhead(Base):
             self.agents.enter_context(patches.torch_agent(self.world.cluster, name))
 
     def add_torch_agent_with_native_rates(self, name):
-        """Its own rates vary tenfold with the machine's load, and a node that seems slow gets no replica."""
+        """Adds a PyTorch agent that reports the native agents' speed.
+
+        Its own rates vary tenfold with the machine's load, and a node that seems slow gets no replica.
+        """
         with patches.torch_agent(self.world.cluster, name):
             pass  # it calibrates
         files = [f for f in (self.world.cluster.folder / name / "calibration").iterdir() if calibrations.FILE_NAME.fullmatch(f.name)]

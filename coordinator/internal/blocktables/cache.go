@@ -37,8 +37,8 @@ type Cache struct {
 	built   *recording.Table   // see Offer; may be nil
 }
 
-// Offer saves Get from decoding a table that was just built. Only the latest one is kept. Prune
-// leaves it, because its spec is written only after it has been planned.
+// Offer stores a table that was just built, so that Get need not decode it. Only the latest one is kept.
+// Prune leaves it, because its spec is written only after it has been planned.
 func (c *Cache) Offer(t *recording.Table) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
