@@ -28,6 +28,7 @@ import (
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
 )
 
 // replicaPC is an agent whose forwards can be held in the middle.
@@ -128,6 +129,21 @@ func startSlowPC(t *testing.T, conn *grpc.ClientConn, name string) {
 		all[0].Linear /= 4
 		return all, err
 	}})
+}
+
+// setLinkRates replaces the measured links of all nodes. A probe's result varies by more than 10 % with the
+// order of goroutines, also in virtual time.
+func setLinkRates(t *testing.T, s *store.Store, bytesPerSecond float64) {
+	t.Helper()
+	st, err := s.ReadState(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for id := range st.Nodes {
+		if _, err := store.Put(t.Context(), s, store.LinkKey(id), &pb.LinkRecord{Node: id, NicBytesPerSecond: bytesPerSecond}); err != nil {
+			t.Fatal(err)
+		}
+	}
 }
 
 // startPC starts an agent with the rates and the engine of a.
@@ -287,9 +303,11 @@ func testReplicaOnSecondGPU(t *testing.T) {
 func TestGroupGivesWayToReplicas(t *testing.T) { simulate(t, testGroupGivesWayToReplicas) }
 
 func testGroupGivesWayToReplicas(t *testing.T) {
-	conn := operator(t, startCoordinator(t, testConfig(t.TempDir())))
+	co := startCoordinator(t, testConfig(t.TempDir()))
+	conn := operator(t, co)
 	startSlowPC(t, conn, "a")
 	startSlowPC(t, conn, "b")
+	setLinkRates(t, storeOf(t, co), 12e6)
 	cond, step := request(t, "large red circle on blue")
 	r := &replicaRig{T: t, conn: conn, client: newWebClient(t, conn, "comfy"), inputs: slices.Concat(cond, step)}
 	const single, batch = "?ready=1&expected=100000", "?ready=4&expected=100000&any_class=true"
