@@ -13,6 +13,7 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/zeebo/blake3"
@@ -46,6 +47,7 @@ type Request struct {
 	LoRAs         []LoRA
 	Second        *Second // of a pair; nil: one model computes every step
 	SameNumerics  bool    // a step waits for those that the picture began with
+	ParallelSteps bool    // computes two steps at once, which changes the output slightly
 	// Planned, if not nil, sees the plan before the first step. Stepped sees
 	// each step when it is done, from 1.
 	Planned func(*pb.Plan)
@@ -182,6 +184,8 @@ func (r Request) Valid() error {
 		return fmt.Errorf("%s takes no input latent; remove latent_tensor from the --input files", r.Model.Variant)
 	case len(r.References) > 0 && methodErr != nil:
 		return methodErr
+	case r.ParallelSteps && r.Check != nil:
+		return errors.New("parallel steps cannot be checked on a second deployment")
 	case r.NeedsNegative() && r.Negative == nil:
 		return fmt.Errorf("cfg other than 1 needs a negative prompt: tensors %s", r.Model.NegativeNames())
 	}
@@ -202,7 +206,7 @@ type Result struct {
 	Latent []float32 // in the model's space, all of Request.Shapes
 	Shape  tensor.Shape
 	Digest string          // BLAKE3 of Latent's bytes, float32 little-endian, row-major
-	Steps  []time.Duration // wall-clock time of each
+	Steps  []time.Duration // wall-clock time of each; two parallel steps have half of their time each
 	Checks []Check
 	After  *After // of a pair's second model; nil: it had no step
 }
@@ -221,6 +225,9 @@ func median(d []time.Duration) time.Duration {
 // Forecast is the plan's time of a step in seconds: of one forward, or of two
 // in flight where the picture takes two.
 func (r Request) Forecast(p *pb.Plan) float64 {
+	if seconds := r.pairsForecast(p); seconds > 0 {
+		return seconds
+	}
 	if r.NeedsNegative() {
 		return p.GetForecast().GetPairSeconds()
 	}
@@ -280,10 +287,27 @@ func Sample(ctx context.Context, endpoint pb.EndpointClient, r Request) (_ *Resu
 	}
 	s.sigmas = sigmas
 	x := sampling.Start(noise, nil, sigmas[0])
-	began := time.Now()
+	if err := s.denoise(ctx, x, predict, result); err != nil {
+		return result, err
+	}
+	sampling.Finish(x, sigmas[len(sigmas)-1])
+	result.Latent, result.Digest = x, Digest(x)
+	result.Part = s.part()
+	return result, nil
+}
+
+// denoise runs all steps on x, in place, and adds their times to the result.
+func (s *session) denoise(ctx context.Context, x []float32, predict sampling.Predict, result *Result) error {
+	r, sigmas := s.request, s.sigmas
+	schedule, began := r.schedule(sigmas), time.Now()
 	var failed error
 	config := sampling.Config{Sigmas: sigmas, CFG: r.CFG, OnStep: func(step int, x, _ []float32) {
 		took := time.Since(began) - s.checking
+		if schedule.StartsPair(step) {
+			took /= 2
+		} else if schedule.StartsPair(step - 1) {
+			took += result.Steps[step-1]
+		}
 		if s.checking = 0; r.State != nil && failed == nil {
 			failed = r.State(step+1, x)
 		}
@@ -293,22 +317,13 @@ func Sample(ctx context.Context, endpoint pb.EndpointClient, r Request) (_ *Resu
 			r.Stepped(step+1, len(sigmas)-1, took)
 		}
 	}}
-	err = sampling.Euler(ctx, x, config, func(ctx context.Context, step int, sigma float32, x []float32) ([]float32, []float32, error) {
+	err := schedule.Euler(ctx, x, config, func(ctx context.Context, step int, sigma float32, x []float32) ([]float32, []float32, error) {
 		if failed != nil {
 			return nil, nil, failed
 		}
 		return predict(ctx, step, sigma, x)
 	})
-	if failed != nil {
-		err = failed
-	}
-	if err != nil {
-		return result, err
-	}
-	sampling.Finish(x, sigmas[len(sigmas)-1])
-	result.Latent, result.Digest = x, Digest(x)
-	result.Part = s.part()
-	return result, nil
+	return cmp.Or(failed, err)
 }
 
 // noise is drawn for one latent after another from one generator.
@@ -338,8 +353,7 @@ func Digest(latents ...[]float32) string {
 	return hex.EncodeToString(h.Sum(nil)[:32])
 }
 
-// session is one run. Its methods are called one after another, the forwards
-// of one step at once.
+// session is one run. Only predict and forward may be called concurrently.
 type session struct {
 	endpoint pb.EndpointClient
 	request  Request
@@ -350,6 +364,7 @@ type session struct {
 	times    tensor.Shape // of the input timestep
 	branches []branch
 
+	mu       sync.Mutex // held by count
 	history  numerics.History
 	numerics string
 	plan     *pb.Plan // of the newest answer
@@ -560,6 +575,8 @@ func values(t *pb.Tensor, want int) ([]float32, error) {
 }
 
 func (s *session) count(step, branch int, a *pb.ForwardResponse) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	s.forwards++
 	at := numerics.Answer{Step: uint32(step), Branch: s.branches[branch].index, Plan: a.Plan, Pipeline: int(a.Pipeline), Stages: a.Stages}
 	before := s.history.Changed()
