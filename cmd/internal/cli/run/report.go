@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/nodename"
+	"github.com/distorch/distorch/internal/models/parallelsteps"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -46,6 +47,8 @@ type Report struct {
 	Check *checkView          `json:"check,omitempty"`
 	After *afterView          `json:"second,omitempty"`
 	Files []string            `json:"files,omitempty"` // of one of several pictures
+
+	ParallelSteps bool `json:"parallel_steps,omitempty"`
 
 	earlier string // who else computed
 }
@@ -129,7 +132,7 @@ func NewReport(r sampler.Request, result *sampler.Result, names map[string]strin
 	v := &Report{
 		Deployment: r.Deployment, Model: r.Model.Name, Width: r.Width, Height: r.Height, Frames: r.Frames, Seed: r.Seed, Scheduler: string(r.Scheduler),
 		CFG: r.CFG, Guidance: r.Guidance, Plan: planview.New(result.Plan, names), Forecast: r.Forecast(result.Plan),
-		Median: cmdutil.Seconds(result.Median()), Numerics: result.Numerics, Digest: result.Digest,
+		Median: cmdutil.Seconds(result.Median()), Numerics: result.Numerics, Digest: result.Digest, ParallelSteps: r.ParallelSteps,
 	}
 	for _, l := range r.LoRAs {
 		v.LoRAs = append(v.LoRAs, planview.Strength{Name: l.Name, ID: l.ID, First: l.First, Last: l.Last})
@@ -188,6 +191,9 @@ func (v *Report) write(w io.Writer) error {
 		p.Line("%s", l)
 	}
 	v.Check.write(p)
+	if _, pairs := parallelsteps.Rounds(len(v.Steps)); v.ParallelSteps && pairs > 0 {
+		p.Line("parallel steps: the output differs slightly from that of sequential steps")
+	}
 	p.Line("numerics: %s", v.Numerics)
 	p.Line("digest %s", v.Digest)
 	return p.Err

@@ -40,6 +40,7 @@ type runFlags struct {
 	out, saveLatent      string
 	saveSteps            string
 	checkEvery           int
+	parallelSteps        bool
 	references, inputs   []string
 	refMethod            string
 	loras                []string
@@ -138,6 +139,7 @@ func (f *runFlags) add(cmd *cobra.Command) {
 	flags.StringVar(&f.conditioning, "conditioning", "", "safetensors `file` with an encoded prompt, instead of --prompt")
 	flags.Uint64Var(&f.seed, "seed", 0, "seed of the noise, as in ComfyUI")
 	flags.IntVar(&f.steps, "steps", 20, "number of sampler steps")
+	flags.BoolVar(&f.parallelSteps, "parallel-steps", false, "compute two steps at once on two replicas, over any network; it changes the output slightly")
 	flags.Float64Var(&f.cfg, "cfg", 1, "classifier-free guidance (CFG) `scale`; 1 ignores the negative prompt")
 	flags.Float64Var(&f.guidance, "guidance", 3.5, "guidance `value` for models that take one; Chroma uses 0 unless it is given")
 	flags.Float64Var(&f.shift, "shift", 0, "shift of the noise levels, for models that were trained with a shift `value` (default: the model's own, such as 1.15)")
@@ -176,6 +178,8 @@ func (f *runFlags) check() error {
 		return fmt.Errorf("--check-every %d: want 1 for every step, or more; 0 for none", f.checkEvery)
 	case f.checkEvery > f.steps:
 		return fmt.Errorf("--check-every %d: with --steps %d, no step would be checked", f.checkEvery, f.steps)
+	case f.checkEvery > 0 && f.parallelSteps:
+		return errors.New("--check-every checks one step at a time; remove --parallel-steps")
 	case f.repeat < 1:
 		return fmt.Errorf("--repeat %d: want 1 or more", f.repeat)
 	case !(f.cfg >= 0 && f.cfg <= maxWeight):
@@ -305,6 +309,9 @@ func (f *runFlags) admittedRequest(cmd *cobra.Command, o *cmdutil.Client, deploy
 	if err := cmp.Or(checkWorkload(d.GetSpec(), r), cmdutil.UsageError(r.Valid())); err != nil {
 		return r, nil, err
 	}
+	if warning := parallelStepsWarning(r, d); warning != "" {
+		fmt.Fprintln(cmd.ErrOrStderr(), "distorch:", warning)
+	}
 	return r, d, admit(cmd.Context(), o, d.GetSpec(), r)
 }
 
@@ -326,7 +333,7 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 	}
 	r := sampler.Request{
 		LoRAs: filterLoRAs(strengths, spec), Second: second,
-		Deployment: spec.GetName(), Model: model, Seed: f.seed, Steps: f.steps, Label: f.prompt,
+		Deployment: spec.GetName(), Model: model, Seed: f.seed, Steps: f.steps, Label: f.prompt, ParallelSteps: f.parallelSteps,
 		SameNumerics: f.failover == failoverSame, CFG: f.cfg, Guidance: f.guidance, Scheduler: sampling.Scheduler(f.scheduler), Shift: f.shift,
 	}
 	dims := spec.GetWorkload().GetDims()
