@@ -215,13 +215,22 @@ func (m *Model) Blocks() int {
 	return int(n)
 }
 
-// Weights returns the shapes of all weights by their resolved names.
+// Weights returns the shapes of all weights by their resolved names. Ranges of rows (see RowsOf) are
+// reported as the weight that they belong to.
 func (m *Model) Weights() map[string]tensor.Shape {
 	out := map[string]tensor.Shape{}
 	add := func(g *Graph, count int64) {
 		for _, w := range g.Weights {
+			whole, first, rows, isPart := RowsOf(w.Name)
 			for i := range count {
-				out[Resolve(w.Name, int(i))] = w.Shape
+				name, shape := Resolve(whole, int(i)), w.Shape
+				if isPart && len(shape) > 0 {
+					if known := out[name]; len(known) > 0 && known[0] > first+rows {
+						continue
+					}
+					shape = append(tensor.Shape{first + rows}, shape[1:]...)
+				}
+				out[name] = shape
 			}
 		}
 	}

@@ -19,7 +19,9 @@ package graph
 //	5  "{i+N}" in the names of weights and taps. More than 16 runs of blocks.
 //	6  LoRAs may patch convolution kernels, tables and the biases of norms. A LoRA
 //	   tensor that does not fit is skipped, and the rest of its layer still applies.
-const OpSet = 6
+//	7  The operations state_encode and state_decode. A graph that has them may use a
+//	   weight in several nodes, and may name a range of a weight's rows (see RowsOf).
+const OpSet = 7
 
 // Op names an operation. Every operation computes in float32, except that the numerics class (the kind of
 // device, dtype and kernels) defines the arithmetic of linear and attention. The result is rounded once,
@@ -105,6 +107,14 @@ const (
 	OpTake Op = "take"
 	// OpTranspose permutes dimensions: Out dimension i is In dimension Perm[i].
 	OpTranspose Op = "transpose"
+	// OpStateEncode quantises x - copy to Bits per element: x [B,S,D] of any kind, copy [B,S,D] f32 →
+	// codes [B, ceil(S/StateTileRows), StateTileWords(D, Bits)]. Each tile depends only on its own rows.
+	// The codes have the kind F32, but are opaque words that must not be converted or checked for NaN.
+	// Package internal/kernels/statecodec defines the format and its rounding.
+	OpStateEncode Op = "state_encode"
+	// OpStateDecode adds the decoded difference to the copy: codes, copy [B,S,D] f32 → [B,S,D] f32. Bits
+	// must equal the encoder's.
+	OpStateDecode Op = "state_decode"
 	// OpAllReduce is reserved for summing In[0] over the devices of a tensor-parallel group. Validate
 	// rejects it, and no engine runs it.
 	OpAllReduce Op = "all_reduce"
@@ -124,8 +134,9 @@ type Attrs struct {
 	First  int64    `json:"first,omitempty"`
 	Plus1  bool     `json:"plus1,omitempty"`
 	Halves bool     `json:"halves,omitempty"`
+	Bits   int      `json:"bits,omitempty"`
 	// Saturate replaces infinities in the result by the largest finite values, and NaN by 0. Any
-	// operation that computes may have it. It is set only for f16, when a model is loaded, and is not
-	// part of a stored graph.
+	// operation that computes may have it, except state_encode and state_decode. It is set only for f16,
+	// when a model is loaded, and is not part of a stored graph.
 	Saturate bool `json:"saturate,omitempty"`
 }

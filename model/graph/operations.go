@@ -63,6 +63,8 @@ var operations = map[Op]operation{
 	OpReshape:           {arity: oneOutput(1), check: checkReshape},
 	OpTake:              {arity: arity{1, 2, 1, 1, 0, 1}, check: checkTake, rowwise: true, contiguous: true, cost: (*Segment).countTake, since: 4},
 	OpTranspose:         {arity: oneOutput(1), check: checkTranspose, attrs: consumePerm, contiguous: true},
+	OpStateEncode:       {arity: oneOutput(2), check: checkStateEncode, attrs: consumeBits, contiguous: true, since: StateOpSet},
+	OpStateDecode:       {arity: oneOutput(2), check: checkStateDecode, attrs: consumeBits, overwrites: []int{1}, contiguous: true, since: StateOpSet},
 	OpAllReduce:         {arity: oneOutput(1), check: checkUniform},
 }
 
@@ -120,7 +122,7 @@ func (o operation) checkAttrs(op Op, a Attrs) error {
 			return err
 		}
 	}
-	if a.Eps != 0 || a.Factor != 0 || a.Scale != 0 || a.Axis != 0 || a.Patch != [2]int64{} || a.Fused || a.Plus1 || a.Halves || a.First != 0 || len(a.Perm) > 0 || len(a.Ranks) > 0 {
+	if a.Eps != 0 || a.Factor != 0 || a.Scale != 0 || a.Axis != 0 || a.Patch != [2]int64{} || a.Fused || a.Plus1 || a.Halves || a.First != 0 || a.Bits != 0 || len(a.Perm) > 0 || len(a.Ranks) > 0 {
 		return fmt.Errorf("%s has a parameter that it does not use", op)
 	}
 	return nil

@@ -37,14 +37,14 @@ func (m *Model) LeastOpSet() uint32 {
 	dims, err := m.Resolve(m.samplePoints()[largestPoint])
 	for _, g := range graphs {
 		if err == nil && g.needsOpSet4(dims) {
-			opSet = 4
+			opSet = max(opSet, 4)
 		}
 		for i := range g.Nodes {
 			opSet = max(opSet, g.minOpSet(&g.Nodes[i]))
 		}
 	}
 	if len(m.Runs) > maxRunsBeforeOpSet5 || slices.ContainsFunc(graphs, (*Graph).hasBlockOffset) {
-		opSet = 5
+		opSet = max(opSet, 5)
 	}
 	return opSet
 }

@@ -49,9 +49,11 @@ type Tensor struct {
 //   - In[0] of scale, activations, norms, modulate, rope and low_rank_add
 //   - either input of add and mul, if it has the output's shape
 //   - In[0] or In[2] of gated_add
+//   - In[1] of state_decode
 //
 // Otherwise no output overlaps an input. Values may be strided in any dimension but the last. The outputs
-// of patchify, unpatchify, timestep_embedding, take and transpose are contiguous.
+// of patchify, unpatchify, timestep_embedding, take, transpose, state_encode and state_decode are
+// contiguous.
 type Step struct {
 	Node
 	View    bool

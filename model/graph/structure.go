@@ -32,9 +32,9 @@ func (g *Graph) validate(reads, outputs []Value, constants []Constant) error {
 		return err
 	}
 	bound := slices.Clone(defined)
-	used := make([]bool, len(g.Weights))
+	usedBy := make([]Op, len(g.Weights))
 	for i := range g.Nodes {
-		if err := g.validateNode(&g.Nodes[i], defined, used); err != nil {
+		if err := g.validateNode(&g.Nodes[i], defined, usedBy); err != nil {
 			return fmt.Errorf("node %d (%s): %w", i, quote(string(g.Nodes[i].Op)), err)
 		}
 	}
@@ -43,8 +43,8 @@ func (g *Graph) validate(reads, outputs []Value, constants []Constant) error {
 			return fmt.Errorf("value %q is never computed", g.Values[i].Name)
 		}
 	}
-	for i, ok := range used {
-		if !ok {
+	for i, op := range usedBy {
+		if op == "" {
 			return fmt.Errorf("weight %q is never used", g.Weights[i].Name)
 		}
 	}
@@ -127,7 +127,9 @@ func (g *Graph) define(id ValueID, defined []bool) (*Value, error) {
 	return &g.Values[id], nil
 }
 
-func (g *Graph) validateNode(n *Node, defined, used []bool) error {
+// validateNode checks a node, and records its outputs in defined and its weights in usedBy. Only nodes of
+// one operation may share a weight, because engines pack a weight for its operation.
+func (g *Graph) validateNode(n *Node, defined []bool, usedBy []Op) error {
 	a, ok := operations[n.Op]
 	if !ok {
 		return fmt.Errorf("unknown operation: op set %d does not have it", OpSet)
@@ -160,10 +162,10 @@ func (g *Graph) validateNode(n *Node, defined, used []bool) error {
 		if id < 0 || int(id) >= len(g.Weights) {
 			return fmt.Errorf("weight %d does not exist", id)
 		}
-		if used[id] {
+		if usedBy[id] != "" && (usedBy[id] != n.Op || g.stateBits() == 0) {
 			return fmt.Errorf("weight %q is used twice", g.Weights[id].Name)
 		}
-		used[id] = true
+		usedBy[id] = n.Op
 	}
 	for _, id := range n.Out {
 		if _, err := g.define(id, defined); err != nil {

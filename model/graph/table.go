@@ -107,7 +107,7 @@ func (p *Part) include(e Part) {
 func (p *Program) describePart(s *Segment, i int, stored map[string]tensor.DType) (Part, error) {
 	out := Part{Params: s.Cost.WeightElements, Tensors: len(s.Weights), Cost: s.Cost, Arena: s.Arena}
 	for _, w := range s.Weights {
-		name := Resolve(w.Name, i)
+		name := WholeWeight(Resolve(w.Name, i))
 		d, ok := stored[name]
 		if !ok {
 			return Part{}, fmt.Errorf("%s: no weight %q", s.Name, name)

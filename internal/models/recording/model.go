@@ -89,6 +89,9 @@ func (t *Table) loadedPart(k int) *graph.Recorded {
 	return t.model.Runs[k-1].Block.Nodes[0].Recorded
 }
 
+// opSet is the op set of the first release that computes recorded graphs. They use no later operation.
+const opSet = 6
+
 // assemble chains the parts. leaving is the size of each part's output.
 func (t *Table) assemble(step, kept tensor.Bytes, leaving []tensor.Bytes, parts []*graph.Recorded) *graph.Model {
 	leaving = slices.Clone(leaving)
@@ -96,7 +99,7 @@ func (t *Table) assemble(step, kept tensor.Bytes, leaving []tensor.Bytes, parts 
 	leaving[1] = leaving[0]
 	last := len(parts) - 1
 	m := &graph.Model{
-		Arch: graph.RecordedArch, OpSet: graph.OpSet,
+		Arch: graph.RecordedArch, OpSet: opSet,
 		Inputs: []graph.Value{opaque(StepInput, max(step, graph.Align)), opaque(KeptInput, kept)},
 		Output: opaque("out", max(leaving[last], graph.Align)),
 	}

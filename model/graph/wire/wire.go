@@ -198,7 +198,7 @@ func graphTo(g *graph.Graph) *pb.Graph {
 func nodeTo(n graph.Node) *pb.GraphNode {
 	a := n.Attrs
 	attrs := &pb.GraphAttrs{Eps: a.Eps, Factor: a.Factor, Scale: a.Scale, Axis: int32(a.Axis), Fused: a.Fused, Perm: mapSlice(a.Perm, convertInt[int, int32]),
-		Ranks: mapSlice(a.Ranks, convertInt[int, int32]), First: a.First, Plus1: a.Plus1, Halves: a.Halves}
+		Ranks: mapSlice(a.Ranks, convertInt[int, int32]), First: a.First, Plus1: a.Plus1, Halves: a.Halves, Bits: int32(a.Bits)}
 	if a.Patch != [2]int64{} {
 		attrs.Patch = a.Patch[:]
 	}
@@ -366,6 +366,7 @@ func (r *reader) node(p *pb.GraphNode) graph.Node {
 			Eps: a.GetEps(), Factor: a.GetFactor(), Scale: a.GetScale(), Axis: int(a.GetAxis()),
 			Fused: a.GetFused(), Perm: readList(r, a.GetPerm(), convertInt[int32, int]),
 			Ranks: readList(r, a.GetRanks(), convertInt[int32, int]), First: a.GetFirst(), Plus1: a.GetPlus1(), Halves: a.GetHalves(),
+			Bits: int(a.GetBits()),
 		},
 	}
 	switch patch := a.GetPatch(); len(patch) {
