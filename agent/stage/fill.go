@@ -10,6 +10,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/model/checkpoint"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -102,7 +103,7 @@ func (f *filler) prefetch() {
 		f.overlaps.markKept(l)
 		for k := range l.weights {
 			if !l.weights[k].Kept {
-				names = append(names, l.weights[k].Name)
+				names = append(names, graph.WholeWeight(l.weights[k].Name))
 			}
 		}
 		l.clearKept()

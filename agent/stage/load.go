@@ -39,12 +39,27 @@ func (st *Stage) findWeights() error {
 	return nil
 }
 
-// source is where a weight of the graph comes from.
-func (c *Checkpoint) source(name string) arch.Source {
-	if c.Source == nil {
-		return arch.Source{Slices: []arch.Slice{{Tensor: name}}}
+// source returns the slices of the file that make up a weight, or a range of its rows (see graph.RowsOf).
+func (c *Checkpoint) source(weight string) arch.Source {
+	name, first, n, isPart := graph.RowsOf(weight)
+	whole := arch.Source{Slices: []arch.Slice{{Tensor: name}}}
+	if c.Source != nil {
+		whole = c.Source(name)
 	}
-	return c.Source(name)
+	if !isPart {
+		return whole
+	}
+	out := arch.Source{Product: whole.Product}
+	for _, s := range whole.Slices {
+		if t, ok := c.File.Lookup(s.Tensor); s.Rows == 0 && ok && len(t.Shape) > 0 {
+			s.Rows = t.Shape[0] - s.First
+		}
+		from, to := min(first, s.Rows), min(first+n, s.Rows)
+		if first, n = first-from, n-(to-from); to > from {
+			out.Slices = append(out.Slices, arch.Slice{Tensor: s.Tensor, First: s.First + from, Rows: to - from})
+		}
+	}
+	return out
 }
 
 // pieces are a weight's bytes in the file, in the order of its rows.

@@ -291,4 +291,6 @@ func (f *filler) placeDirectly(l *launch) (weights []engine.Weight, isDirect boo
 }
 
 // made says whether a weight is this checkpoint's alone.
-func (c *Checkpoint) made(name string) bool { return c.Made != nil && c.Made(name) }
+func (c *Checkpoint) made(name string) bool {
+	return c.Made != nil && c.Made(graph.WholeWeight(name))
+}

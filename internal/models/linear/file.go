@@ -20,8 +20,11 @@ type File struct {
 	PrefersInt8Attention bool // as in kernels.Model
 }
 
-// Weight returns the description of a weight.
-func (f File) Weight(name string) Weight { return Weight{f.Stored[name], f.Products[name]} }
+// Weight returns the description of a weight, or of a range of its rows.
+func (f File) Weight(name string) Weight {
+	name = graph.WholeWeight(name)
+	return Weight{f.Stored[name], f.Products[name]}
+}
 
 // matrices returns the weights of a graph that a kernel for linear layers could multiply.
 func matrices(g *graph.Graph) (out []graph.Weight) {
