@@ -110,8 +110,8 @@ func likeComfyUI(role Role, m Model, d Device, trials Trials) string {
 		if d.hasNativeKernels() {
 			k = Kernel{Norm, "kitchen"}
 		}
-	case Dequantise:
-		k = Kernel{Dequantise, "triton"}
+	case Dequantise, State: // bit-identical to the reference
+		k = Kernel{role, "triton"}
 	case Attention:
 		if m.PrefersInt8Attention { // otherwise it needs a switch or a node
 			k = Kernel{Attention, "int8"}

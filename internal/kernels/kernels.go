@@ -26,6 +26,7 @@ const (
 	Attention  Role = "attention"
 	Norm       Role = "norm" // norms, modulation and the rotary embedding
 	Dequantise Role = "dequantise"
+	State      Role = "state" // the codec of the coded state exchange
 )
 
 // Kernel is one implementation of a role.
@@ -47,6 +48,7 @@ func Candidates() []Kernel {
 		{Attention, "int8"},
 		{Norm, "kitchen"},
 		{Dequantise, "triton"},
+		{State, "triton"},
 	}
 }
 

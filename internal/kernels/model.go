@@ -19,6 +19,8 @@ type Model struct {
 	Quantised bool
 	// PrefersInt8Attention is set if the file asks ComfyUI for 8-bit attention in most blocks.
 	PrefersInt8Attention bool
+	// CodedState is set if the graph encodes and decodes its hidden state.
+	CodedState bool
 }
 
 // ModelOf describes a model by the dtypes in which its weights are stored. They have the names of
@@ -57,6 +59,8 @@ func (m Model) Uses(role Role) bool {
 		return true
 	case Dequantise:
 		return m.Quantised
+	case State:
+		return m.CodedState
 	case Int8, FP8, MXFP8, NVFP4:
 	}
 	return slices.Contains(m.Products, role)

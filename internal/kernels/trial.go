@@ -21,7 +21,8 @@ type Trial struct {
 	// Speedup is the time of the reference arithmetic divided by the kernel's.
 	Speedup float64
 	// Rate is in FLOP/s for products and attention. For Norm it is in moved bytes per second, as
-	// graph.Cost counts them, and for Dequantise in weights per second.
+	// graph.Cost counts them, and for Dequantise in weights per second. For State it is in elements
+	// that are encoded and decoded per second.
 	Rate float64
 	// RowAlignment is the multiple of rows at which a token share must begin for bit-identical
 	// output. It is 1 for a kernel whose rows are independent.
