@@ -282,6 +282,23 @@
 // because the four head groups are pipelined. On CPUs all of it is also added to own, and the exchange buffers are
 // 5/8 larger.
 //
+// # Coded state
+//
+// The groups of a model with a [CodedState] all-gather Coded.Codes instead of K and V. Such a model has no
+// tensor-parallel groups. With p the time of Coded.Linear and Coded.Elementwise, and k = min(MaxChunks, s*Tiles):
+//
+//	own   = s*(c-p)                    on GPUs, s grows by 3/16 of a tile for each chunk after the first
+//	busy  = max(own + p, k*m, k*0.5 ms)           on CPUs, own + p grows by 0.5 ms
+//	late  = own - s*p/2
+//	delay = max(late/k + out/r, late + out/r/k) + s*p/k + wait + 0.5 ms
+//	time  = max(every busy, every in/r and out/r, the mean of the two largest delays)
+//
+// The first block takes the largest busy. The shares minimise the largest of s*(c-p) + p, in/r and out/r. They are
+// rounded down to tiles, and each remaining tile goes to the member that is fastest with it.
+//
+// A stage without the head adds (n-1)*(Boundary+Vec)/r, and one without the tail (1-s)*Coded.State/r, with the leader's
+// s and r and the largest run's sizes.
+//
 // # Several GPUs in one node
 //
 // Each GPU of a node may be a member or a pipeline by itself. The search therefore runs a second time with all

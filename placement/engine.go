@@ -158,7 +158,7 @@ func (c stageCost) total() float64 { return c.compute + c.expansion + c.stall }
 // does not fit; the cost then says what it would need all resident with one slot.
 func (e *engine) price(x, y int, r role) (stageCost, bool) {
 	if e.seqGroup != nil {
-		return e.seqGroup.price(func(s *engine) (stageCost, bool) { return s.price(x, y, r) })
+		return e.seqGroup.price(r, func(s *engine) (stageCost, bool) { return s.price(x, y, r) })
 	}
 	if e.fold != nil {
 		return e.priceFolded(e.fold.stages[r][x*e.fold.width+y], r)

@@ -219,6 +219,8 @@ func foldRuns(runs []Run, dearest bool) Run {
 		a.Elementwise, a.Scratch, a.Collective = bytes(a.Elementwise, b.Elementwise), bytes(a.Scratch, b.Scratch), bytes(a.Collective, b.Collective)
 		a.Spare, a.Repeated = a.Weights-kept, bytes(a.Repeated, b.Repeated)
 		a.Query, a.KeyValue = bytes(a.Query, b.Query), bytes(a.KeyValue, b.KeyValue)
+		a.Coded.Codes, a.Coded.Linear = bytes(a.Coded.Codes, b.Coded.Codes), flops(a.Coded.Linear, b.Coded.Linear)
+		a.Coded.Elementwise = bytes(a.Coded.Elementwise, b.Coded.Elementwise)
 		touched = bytes(touched, read(b))
 	}
 	// What a product reads is Staging, or Weights where nothing is staged: keep that on the right side too.
@@ -290,7 +292,7 @@ func (e *engine) priceFolded(all mix, r role) (stageCost, bool) {
 // priceMix is [engine.price] for so many blocks of each kind.
 func (e *engine) priceMix(count []int, r role) (stageCost, bool) {
 	if e.seqGroup != nil {
-		return e.seqGroup.price(func(s *engine) (stageCost, bool) { return s.priceMix(count, r) })
+		return e.seqGroup.price(r, func(s *engine) (stageCost, bool) { return s.priceMix(count, r) })
 	}
 	var s seconds
 	var weights, slot, scratch Bytes

@@ -235,7 +235,7 @@ func roleAt(i, n int) role {
 func (f *searchSpace) compose(pipes []*priced, v objectiveValue) *Plan {
 	plan := &Plan{
 		Label: f.problem.label(), Objective: f.problem.Objective.String(), Weights: f.problem.Model.Weights(),
-		StepSeconds: v.seconds, Parts: v.parts, Band: v.band,
+		StepSeconds: v.seconds, Parts: v.parts, Band: v.band, StateBits: f.problem.Model.Coded.Bits,
 	}
 	known := true
 	for i, p := range pipes {

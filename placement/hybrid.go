@@ -77,7 +77,7 @@ func (f *searchSpace) idealGroupSeconds(c groupCandidates) []float64 {
 	out := slices.Repeat([]float64{math.Inf(1)}, len(runs))
 	for n := leastTeam; n <= maxGroupSize; n++ {
 		best := port{0, math.Inf(1)}
-		loads := slices.Repeat([]load{{math.Inf(1), math.Inf(1), math.Inf(1)}}, len(runs)) // compute without attention here
+		loads := slices.Repeat([]load{{math.Inf(1), math.Inf(1), math.Inf(1), 0}}, len(runs)) // compute without attention here
 		ends := 1.0
 		for _, kind := range c.kinds {
 			i := &f.nodes[kind[0]]
@@ -92,7 +92,7 @@ func (f *searchSpace) idealGroupSeconds(c groupCandidates) []float64 {
 			ends = max(ends, tailChunks(d.NumericsClass(f.model.ComputeDType, 1)))
 			for r, run := range runs {
 				at := loadOf(run.Block, d, rate)
-				loads[r] = load{min(loads[r].compute, at.compute-at.attention), min(loads[r].attention, at.attention), min(loads[r].read, at.read)}
+				loads[r] = load{min(loads[r].compute, at.compute-at.attention), min(loads[r].attention, at.attention), min(loads[r].read, at.read), 0}
 			}
 		}
 		for r, run := range runs {
@@ -106,6 +106,9 @@ func (f *searchSpace) idealGroupSeconds(c groupCandidates) []float64 {
 
 // identicalGroupSeconds returns the time of a block on n identical devices with the best exchange.
 func (f *searchSpace) identicalGroupSeconds(n int, l load, of traffic, p port, chunks float64) float64 {
+	if f.model.isCoded() { // a lower bound suffices
+		return max(l.compute/float64(n), l.read)
+	}
 	loads := slices.Repeat([]load{l}, n)
 	time := func(t *seqGroup) float64 {
 		t.nodes, t.ports = make([]int, n), slices.Repeat([]port{p}, n)

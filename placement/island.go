@@ -47,7 +47,7 @@ func (f *searchSpace) agentIslandConfigs(group Group, members []int) (out []node
 		speed := f.fastestFirst(fast)
 		roomy := slices.Clone(fast)
 		slices.SortStableFunc(roomy, func(a, b *Device) int { return cmp.Compare(b.available(c), a.available(c)) })
-		for _, g := range degrees(min(len(fast), mostRanks, cmp.Or(c.MaxDegree, mostRanks), cmp.Or(f.model.Heads, mostRanks))) {
+		for _, g := range degrees(min(len(fast), mostRanks, f.maxDegree(), cmp.Or(f.model.Heads, mostRanks))) {
 			var before []string
 			for _, devices := range [][]*Device{fast[:g], roomy[:g]} {
 				e := f.islandRanks(group, devices, owner, speed)

@@ -47,7 +47,7 @@ func (f *searchSpace) minTraffic(of traffic) traffic {
 // them cross the network.
 func (t *seqGroup) chooseKVFormat(f *searchSpace) {
 	c := f.problem.Constraints
-	if c.KV == "" || c.SameRows || c.Numerics == NumericsOne || !t.spansMachines ||
+	if c.KV == "" || t.exchange == ExchangeState || c.SameRows || c.Numerics == NumericsOne || !t.spansMachines ||
 		slices.ContainsFunc(t.nodes, func(i int) bool { return f.nodes[i].Wide }) {
 		return
 	}

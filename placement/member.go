@@ -26,14 +26,15 @@ const (
 	SplitAuto   Split = "auto"   // whatever is faster
 )
 
-// Exchange is the collective that a sequence-parallel group runs in every block: an all-gather of K and V, or a
-// Ulysses-style all-to-all by heads.
+// Exchange is the collective that a sequence-parallel group runs in every block: an all-gather of K and V, a
+// Ulysses-style all-to-all by heads, or an all-gather of the coded state.
 type Exchange string
 
-// The exchanges. Both leave the results as they are on one device.
+// The exchanges. All leave the results as they are on one device.
 const (
 	ExchangeRows  Exchange = "rows"  // K and V of its tokens to all others: each attends its own tokens
 	ExchangeHeads Exchange = "heads" // Q, K and V by heads: each attends some heads of all tokens
+	ExchangeState Exchange = "state" // codes of the hidden state: the only exchange of a model with a [CodedState]
 )
 
 // Member is one device of a sequence-parallel group. It holds the weights of all of the stage's blocks.
@@ -129,6 +130,12 @@ func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 		each(func(run Run, blocks float64) {
 			of, l := t.blockTraffic(trafficOf(run.Block)), loadOf(run.Block, t.devices[i], t.rates[i])
 			m.Compute += blocks * t.busy(i, l, of)
+			if t.exchange == ExchangeState {
+				c := t.codedMember(i, l, of)
+				all.bytes += blocks * c.bytes
+				all.open += blocks * (c.late/c.chunks + c.arrival)
+				return
+			}
 			add := func(to *exchangeLoad, in, out, open line) {
 				to.bytes += blocks * max(in.at(m.Share), out.at(m.Share))
 				to.open += blocks * (open.at(m.Share) + t.ports[i].latency)
@@ -170,6 +177,9 @@ func (p exchangeLoad) requiredRate(seconds float64) float64 {
 
 // busy is what member i takes for its share of a block, without waiting.
 func (t *seqGroup) busy(i int, l load, of traffic) float64 {
+	if t.exchange == ExchangeState {
+		return t.codedMember(i, l, of).busy
+	}
 	return max(t.computeSeconds(i, l).at(t.shares[i])+of.work, l.read)
 }
 
@@ -224,6 +234,9 @@ func (p *Plan) SharedText() string {
 		over := s.over()
 		if s.KV != "" {
 			over += ", K and V in 8 bits"
+		}
+		if p.StateBits > 0 {
+			over += fmt.Sprintf(", state in %d bits", p.StateBits)
 		}
 		text := fmt.Sprintf("tokens over %s: %s", over, PerStep(p.StepSeconds))
 		if p.Single.Fits {

@@ -33,6 +33,7 @@ type Model struct {
 	Heads        int     // attention heads: tensor parallel degrees divide it; 0 when the model cannot be split so
 	Lesser       float64 // part of the tokens, such as the text's, that one member of a group can have all of
 	MinStep      float64 // seconds in which the client prepares a forward while the cluster computes it
+	Coded        CodedState
 }
 
 // Run is a number of identical blocks.
@@ -58,6 +59,7 @@ type Cost struct {
 	KeyValue    Bytes   // K and V of these tokens, which a group that shares them exchanges; 0 where they cannot be shared out
 	Spare       Bytes   // of Weights, what only Model.Lesser takes: members without these tokens do without it
 	Issue       float64 // seconds in which the host issues the operations; a GPU computes meanwhile, and a CPU does not
+	Coded       CodedCost
 }
 
 // Blocks is the number of blocks of all runs.
@@ -91,6 +93,7 @@ func (m Model) BlockName(i int) string {
 
 const (
 	maxBlocks = 1000
+	maxTiles  = 1 << 24
 	maxCells  = 16384
 	maxBytes  = Bytes(1) << 50
 	maxFLOPs  = 1e24
@@ -121,6 +124,9 @@ func (m Model) Validate() error {
 	}
 	if !(m.MinStep >= 0 && m.MinStep <= maxOverheadSeconds) {
 		return bad("minimum step", "%g s is out of range", m.MinStep)
+	}
+	if c := m.Coded; c != (CodedState{}) && (min(c.Bits, c.Tiles, c.MaxChunks) < 1 || c.Tiles > maxTiles) {
+		return bad("coded state", "%d bits, %d tiles and %d chunks: each must be 1 or more, with at most %d tiles", c.Bits, c.Tiles, c.MaxChunks, maxTiles)
 	}
 	if len(m.Runs) < 1 || len(m.Runs) > maxRuns {
 		return bad("runs", "%d runs of blocks: must be 1 to %d", len(m.Runs), maxRuns)
@@ -166,6 +172,7 @@ func (c Cost) invalid() string {
 	}{
 		{"weights", c.Weights}, {"staging", c.Staging}, {"expansion", c.Expansion},
 		{"elementwise", c.Elementwise}, {"scratch", c.Scratch}, {"Q", c.Query}, {"K and V", c.KeyValue}, {"spare weights", c.Spare}, {"repeated traffic", c.Repeated},
+		{"codes", c.Coded.Codes}, {"exact state", c.Coded.State}, {"decoding traffic", c.Coded.Elementwise},
 	} {
 		if b.size < 0 || b.size > maxBytes {
 			return fmt.Sprintf("%s of %d bytes is out of range", b.name, int64(b.size))
@@ -179,6 +186,9 @@ func (c Cost) invalid() string {
 	}
 	if !(c.Linear >= 0 && c.Linear <= maxFLOPs) {
 		return fmt.Sprintf("%g linear FLOPs is out of range", c.Linear)
+	}
+	if !(c.Coded.Linear >= 0 && c.Coded.Linear <= maxFLOPs) {
+		return fmt.Sprintf("%g repeated FLOPs is out of range", c.Coded.Linear)
 	}
 	if !(c.Attention >= 0 && c.Attention <= maxFLOPs) {
 		return fmt.Sprintf("%g attention FLOPs is out of range", c.Attention)

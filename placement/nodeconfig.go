@@ -4,6 +4,7 @@
 package placement
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -211,8 +212,15 @@ func (f *searchSpace) tensorGroup(i int, k identicalDevices, g int) *engine {
 
 // allowsDegree reports whether g devices can split the model's attention heads within the constraints.
 func (f *searchSpace) allowsDegree(g int) bool {
-	c := f.problem.Constraints
-	return f.model.Heads > 0 && f.model.Heads%g == 0 && (c.MaxDegree == 0 || g <= c.MaxDegree)
+	return f.model.Heads > 0 && f.model.Heads%g == 0 && g <= f.maxDegree()
+}
+
+// maxDegree returns the largest allowed size of a tensor-parallel group. Ranks cannot compute a coded state.
+func (f *searchSpace) maxDegree() int {
+	if f.model.isCoded() {
+		return 1
+	}
+	return cmp.Or(f.problem.Constraints.MaxDegree, math.MaxInt)
 }
 
 // pipelineDevice returns the engine of one device in a pipeline of g devices inside node i.

@@ -30,6 +30,8 @@ type Plan struct {
 	Forced      bool        `json:"forced,omitempty"`  // by pins or an allocation
 	ByHand      bool        `json:"by_hand,omitempty"` // forced by an allocation
 	Narrowed    bool        `json:"-"`                 // constraints ruled out some ways to split the model
+
+	StateBits int `json:"state_bits,omitempty"` // of a model with a [CodedState]
 }
 
 // Pipeline is a whole copy of the model cut into stages: the only one of a plan, a replica, or one branch of a pair.

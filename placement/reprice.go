@@ -74,6 +74,10 @@ func (d digester) model(m Model) {
 		d.add("min step")
 		d.floats(m.MinStep)
 	}
+	if m.isCoded() {
+		d.add("coded state")
+		d.ints(int64(m.Coded.Bits), int64(m.Coded.Tiles), int64(m.Coded.MaxChunks))
+	}
 	d.floats(m.Tokens)
 	d.cost(m.Head)
 	d.cost(m.Tail)
@@ -131,6 +135,11 @@ func (d digester) cost(c Cost) {
 	d.floats(c.Linear, c.Attention)
 	if c.KeyValue > 0 {
 		d.ints(int64(c.Query), int64(c.KeyValue))
+	}
+	if c.Coded != (CodedCost{}) {
+		d.add("coded")
+		d.ints(int64(c.Coded.Codes), int64(c.Coded.State), int64(c.Coded.Elementwise))
+		d.floats(c.Coded.Linear)
 	}
 	if c.Issue > 0 {
 		d.add("issue")

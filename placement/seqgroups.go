@@ -136,6 +136,9 @@ func (c *groupCandidates) nodes(of []int, taken []int) []int {
 
 // fastestGroup returns the group of these nodes with the faster exchange, or nil if they cannot form a group.
 func (f *searchSpace) fastestGroup(nodes []int) *seqGroup {
+	if f.model.isCoded() {
+		return f.newSeqGroup(nodes, ExchangeState)
+	}
 	var best *seqGroup
 	for _, by := range []Exchange{ExchangeRows, ExchangeHeads} {
 		if only := f.problem.Constraints.Exchange; only != "" && only != by {

@@ -4,6 +4,7 @@
 package placement
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -54,7 +55,8 @@ type line struct{ base, slope float64 }
 func (l line) at(share float64) float64 { return l.base + l.slope*share }
 
 // load is what a block takes of one member: seconds for all tokens, and for nothing but reading its weights.
-type load struct{ compute, attention, read float64 }
+// With a coded state, repeated is the part of compute that every member spends whatever its share.
+type load struct{ compute, attention, read, repeated float64 }
 
 // traffic is the bytes of a block's Q, and of its K and V, for all tokens. It also has the seconds by which
 // int8 quantisation delays them, and the compute time that the exchange costs.
@@ -195,6 +197,8 @@ type seqGroup struct {
 	seconds         float64   // of all blocks
 	waits           bool      // one of them waits in the mean block, for rows or for its weights
 	spansMachines   bool
+	coded           CodedState
+	scatter, gather float64 // seconds at the beginning and at the end of a stage that borders on another
 	table           *table
 	marginalCosts   []float64 // see [searchSpace.marginalCosts]
 	members         []*engine // each member's device, as if blocks took it as long as they take the group
@@ -266,6 +270,9 @@ func (t *seqGroup) lines(lines []line, i int, l load, of traffic, chunks float64
 
 // block is the time of the last member with its share of a block: the mean of the first one and of all others.
 func (t *seqGroup) block(c Cost) float64 {
+	if t.exchange == ExchangeState {
+		return t.codedBlock(c)
+	}
 	var room [mostLines]line
 	first, other, of := 0.0, 0.0, t.blockTraffic(trafficOf(c))
 	for i, share := range t.shares {
@@ -289,7 +296,7 @@ func (t *seqGroup) withRedundantKeys(l load, share float64) float64 {
 }
 
 // price is [engine.price] of a group: the longest that any of its members takes, and the leader's memory.
-func (t *seqGroup) price(of func(*engine) (stageCost, bool)) (stageCost, bool) {
+func (t *seqGroup) price(r role, of func(*engine) (stageCost, bool)) (stageCost, bool) {
 	out, ok := of(t.distinctMembers[0])
 	if !ok {
 		return out, false
@@ -303,13 +310,19 @@ func (t *seqGroup) price(of func(*engine) (stageCost, bool)) (stageCost, bool) {
 			out.compute, out.expansion, out.stream, out.stall = c.compute, c.expansion, c.stream, c.stall
 		}
 	}
+	if r&first == 0 {
+		out.compute += t.scatter
+	}
+	if r&last == 0 {
+		out.compute += t.gather
+	}
 	return out, true
 }
 
 // newSeqGroup returns the group of these nodes with the given exchange, or nil if they cannot form one.
 func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 	n, m := len(nodes), f.model
-	t := &seqGroup{exchange: by, nodes: f.chooseLeader(nodes)}
+	t := &seqGroup{exchange: by, coded: m.Coded, nodes: f.chooseLeader(nodes)}
 	t.spansMachines = f.countOnMachine(nodes[0], nodes) < n
 	var loads []load
 	for _, i := range t.nodes {
@@ -331,6 +344,12 @@ func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 	t.count, t.chunks = float64(m.Blocks()), tailChunks(t.class)
 	whole := m.meanTraffic()
 	of := t.blockTraffic(whole)
+	if by == ExchangeState {
+		t.partitionTiles(loads, of)
+		t.priceBoundaries(m)
+		t.time(m)
+		return t
+	}
 	if by != ExchangeHeads {
 		t.partitionTokens(loads, of)
 		t.time(m)
@@ -572,7 +591,11 @@ func (f *searchSpace) memberDevice(i, n int) (*Device, Rate) {
 
 // loadOf is what a block takes of a device.
 func loadOf(c Cost, d *Device, r Rate) load {
-	return load{partSeconds(c, d, r).compute, c.Attention / r.Attention, readSeconds(c, d)}
+	l := load{compute: partSeconds(c, d, r).compute, attention: c.Attention / r.Attention, read: readSeconds(c, d)}
+	if c.Coded.Codes > 0 {
+		l.repeated = min(l.compute, c.Coded.Linear/r.Linear+float64(c.Coded.Elementwise)/d.Memory)
+	}
+	return l
 }
 
 // mean is what the mean of all blocks takes of a device.
@@ -582,19 +605,23 @@ func (f *searchSpace) mean(d *Device, r Rate) load {
 	for _, run := range f.model.realRuns() {
 		l, k := loadOf(run.Block, d, r), float64(run.Count)
 		out.compute, out.attention, out.read, n = out.compute+k*l.compute, out.attention+k*l.attention, out.read+k*l.read, n+k
+		out.repeated += k * l.repeated
 	}
-	return load{out.compute / n, out.attention / n, out.read / n}
+	return load{out.compute / n, out.attention / n, out.read / n, out.repeated / n}
 }
 
-func trafficOf(c Cost) traffic { return traffic{q: float64(c.Query), kv: float64(c.KeyValue)} }
+// trafficOf returns a block's traffic. The codes of a coded state take the place of K and V.
+func trafficOf(c Cost) traffic {
+	return traffic{q: float64(c.Query), kv: float64(cmp.Or(c.Coded.Codes, c.KeyValue))}
+}
 
 // meanTraffic is that of the mean of all blocks.
 func (m Model) meanTraffic() traffic {
 	var out traffic
 	n := 0.0
 	for _, r := range m.realRuns() {
-		k := float64(r.Count)
-		out.q, out.kv, n = out.q+k*float64(r.Block.Query), out.kv+k*float64(r.Block.KeyValue), n+k
+		of, k := trafficOf(r.Block), float64(r.Count)
+		out.q, out.kv, n = out.q+k*of.q, out.kv+k*of.kv, n+k
 	}
 	return traffic{q: out.q / n, kv: out.kv / n}
 }

@@ -46,7 +46,7 @@ func (c Constraints) allowsClass(class string) bool {
 // agentTensorGroups returns the tensor-parallel groups of heterogeneous devices of node i: the fastest devices
 // of each numerics class.
 func (f *searchSpace) agentTensorGroups(i int, devices []*Device) (out []nodeConfig) {
-	n, c := &f.nodes[i], f.problem.Constraints
+	n := &f.nodes[i]
 	classes := map[string][]*Device{}
 	var names []string
 	for _, d := range devices {
@@ -63,7 +63,7 @@ func (f *searchSpace) agentTensorGroups(i int, devices []*Device) (out []nodeCon
 		all := classes[class]
 		speed := f.fastestFirst(all)
 		for _, g := range degrees(len(all)) {
-			if c.MaxDegree == 0 || g <= c.MaxDegree {
+			if g <= f.maxDegree() {
 				out = append(out, nodeConfig{engines: []*engine{f.rankGroup(i, n, all[:g], speed)}})
 			}
 		}

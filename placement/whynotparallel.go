@@ -124,6 +124,9 @@ func (f *searchSpace) lacksTensorGroup(i int) bool {
 
 // whyNoTensorParallel explains why no tensor-parallel group can run the model.
 func (f *searchSpace) whyNoTensorParallel(nodes []int) string {
+	if f.model.isCoded() {
+		return "tensor parallelism cannot be combined with state bits"
+	}
 	for g, list := range f.islandMembers() {
 		if len(f.islandConfigs(f.problem.Groups[g], list)) > 0 {
 			return "no devices that could share weights hold all of them together"

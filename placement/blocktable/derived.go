@@ -39,8 +39,7 @@ func (w Workload) words() map[string]int64 {
 // derived is the block table of a model's graph. Requests in one forward beyond
 // the first add what the second one does, so that a batch may be larger than the
 // graph takes.
-func (k Known) derived(w Workload, s shape) (placement.Model, error) {
-	g := k.model.Build(arch.Options{})
+func (k Known) derived(g *graph.Model, w Workload, s shape) (placement.Model, *graph.Program, error) {
 	compute := tensor.BF16 // F16 has the same sizes.
 	if w.Compute == "f32" {
 		compute = tensor.F32
@@ -56,12 +55,12 @@ func (k Known) derived(w Workload, s shape) (placement.Model, error) {
 	}
 	one, err := at(1)
 	if err != nil {
-		return placement.Model{}, err
+		return placement.Model{}, nil, err
 	}
 	two := one
 	if s.batch > 1 {
 		if two, err = at(2); err != nil {
-			return placement.Model{}, err
+			return placement.Model{}, nil, err
 		}
 	}
 	d := derivation{workload: w, batch: s.batch, element: s.element, one: one, two: two}
@@ -74,7 +73,7 @@ func (k Known) derived(w Workload, s shape) (placement.Model, error) {
 	var lean shares.Lean
 	if cut, err := shares.New(one, 1); err == nil {
 		if lean, err = cut.Lean(one); err != nil {
-			return placement.Model{}, err
+			return placement.Model{}, nil, err
 		}
 	}
 	m.Lesser = lean.Part
@@ -95,7 +94,7 @@ func (k Known) derived(w Workload, s shape) (placement.Model, error) {
 		}
 		m.Runs = append(m.Runs, run)
 	}
-	return m, nil
+	return m, one, nil
 }
 
 // Reduces is how often a tensor-parallel group adds up partial sums of all tokens

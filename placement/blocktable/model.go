@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/base/edits"
+	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -103,10 +105,19 @@ func (k Known) references(w Workload) error {
 // block's own peak and the stream six times: arriving, leaving, and the
 // position tables.
 func (k Known) Model(w Workload) (placement.Model, error) {
+	m, _, err := k.ModelOf(k.Graph(), w)
+	return m, err
+}
+
+// Graph returns the model's graph.
+func (k Known) Graph() *graph.Model { return k.model.Build(arch.Options{}) }
+
+// ModelOf is [Known.Model] for a rewrite of the model's graph. It also returns the program for one request.
+func (k Known) ModelOf(g *graph.Model, w Workload) (placement.Model, *graph.Program, error) {
 	w = k.with(w)
 	s, err := k.shape(w)
 	if err != nil {
-		return placement.Model{}, err
+		return placement.Model{}, nil, err
 	}
 	if _, ok := stored(w.Stored, 0, 0, 0); !ok {
 		names := StoredNames()
@@ -114,9 +125,9 @@ func (k Known) Model(w Workload) (placement.Model, error) {
 		if near := edits.Nearest(string(w.Stored), names); near != "" {
 			problem += fmt.Sprintf("; did you mean %q?", near)
 		}
-		return placement.Model{}, &WorkloadError{k.Name, "stored dtype", problem}
+		return placement.Model{}, nil, &WorkloadError{k.Name, "stored dtype", problem}
 	}
-	return k.derived(w, s)
+	return k.derived(g, w, s)
 }
 
 // Around the blocks: what arrives and leaves, both in two regions, and the

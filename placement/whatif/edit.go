@@ -62,6 +62,8 @@ type Tables struct {
 	Sizes    []int           // of [placement.Problem.Batches]
 	// Precision is the rule for choosing kernels that a change has set. It is empty if none has.
 	Precision string
+	// StateBits selects the coded state exchange. 0 is the exact model.
+	StateBits int
 }
 
 // Scenario is a problem and what its tables were made at.
