@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-storage bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-storage bench-quality bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -377,6 +377,9 @@ bench-recovery: $(BIN)/distorch ## what a lost machine costs, and what watching 
 
 bench-storage: $(BIN)/distorch $(WEED) ## the farm's inputs, a result of 2 GB, and 100,000 results in a real S3 server (Linux)
 	$(GO) run ./test/s3 -weed '$(WEED)' $(GO) run ./bench storage -page $(BENCHFLAGS)
+
+bench-quality: $(BIN)/distorch ## errors of the coded state and the step-parallel sampler (downloads models; uses the Python of test-comfyui)
+	$(GO) run ./bench quality -page -python $(CACHE)/comfyui-venv/bin/python $(BENCHFLAGS)
 
 bench-venv: $(CACHE)/venv/.done ## PyTorch from PyPI for tests and `make bench` (5.4 GB)
 

@@ -41,6 +41,7 @@ type options struct {
 	dir      string // for large files
 	device   string // of bench gpu
 	comfyui  string // the folder of the ComfyUI that bench gpu and bench recorded compare with
+	images   string // a glob pattern, for bench quality
 	ring     int
 	parts    *regexp.Regexp
 	small    bool
@@ -124,8 +125,9 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+names())
 	flags.StringVar(&o.device, "device", "", "gpu: `device`, the first GPU otherwise")
-	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, kernel-ROLE; of recorded recording, sdxl, step, upload; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated")
+	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, codec, kernel-ROLE; of recorded recording, sdxl, step, upload; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated")
 	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded, household: `folder` of the ComfyUI to compare with; -python must be its Python")
+	flags.StringVar(&o.images, "images", "", "quality: glob `pattern` of the images for the published transformers, instead of four from the repository")
 	flags.IntVar(&o.ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figuresPage)
 	flags.BoolVar(&o.small, "small", false, "gpu, queue, storage: a small model, queue or store, to try the program itself")
@@ -146,6 +148,8 @@ func run(ctx context.Context, args []string) error {
 		all, args, o.group = recoverySections(), args[1:], "bench-recovery"
 	} else if len(args) > 0 && args[0] == "storage" {
 		all, args, o.group = storageSections(), args[1:], "bench-storage"
+	} else if len(args) > 0 && args[0] == "quality" {
+		all, args, o.group = qualitySections(), args[1:], "bench-quality"
 	}
 	if err := flags.Parse(args); err != nil {
 		if errors.Is(err, flag.ErrHelp) {
@@ -154,7 +158,7 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	if flags.NArg() > 0 {
-		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, household, start, page, recovery and storage, and without a name all others", flags.Arg(0))
+		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, household, start, page, recovery, storage and quality, and without a name all others", flags.Arg(0))
 	}
 	var err error
 	if o.only, err = regexp.Compile(*only); err != nil {
