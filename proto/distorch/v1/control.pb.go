@@ -3149,7 +3149,8 @@ type DeploymentSpec struct {
 	Recorded  *RecordedModel `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"`   // absent: the deployment runs the graph of the model's record
 	// The plan stays on one node, so that other devices are free for replicas. The coordinator sets
 	// and clears it between the runs of a cache entry.
-	PrefersReplicas bool `protobuf:"varint,730,opt,name=prefers_replicas,json=prefersReplicas,proto3" json:"prefers_replicas,omitempty"`
+	PrefersReplicas bool   `protobuf:"varint,730,opt,name=prefers_replicas,json=prefersReplicas,proto3" json:"prefers_replicas,omitempty"`
+	StateBits       uint32 `protobuf:"varint,800,opt,name=state_bits,json=stateBits,proto3" json:"state_bits,omitempty"` // 2, 3 or 4: K and V come from a hidden state that is coded in so many bits; 0: off
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -3399,6 +3400,13 @@ func (x *DeploymentSpec) GetPrefersReplicas() bool {
 		return x.PrefersReplicas
 	}
 	return false
+}
+
+func (x *DeploymentSpec) GetStateBits() uint32 {
+	if x != nil {
+		return x.StateBits
+	}
+	return 0
 }
 
 type StageForecast struct {
@@ -3718,7 +3726,7 @@ type Stage struct {
 	// with the endpoint and with other stages, and leads the others. Empty: it is alone.
 	Members  []*Member `protobuf:"bytes,160,rep,name=members,proto3" json:"members,omitempty"`
 	Split    string    `protobuf:"bytes,161,opt,name=split,proto3" json:"split,omitempty"`       // what the members share: tokens, or tensor for the weights, where each is a rank and none can be done without
-	Exchange string    `protobuf:"bytes,162,opt,name=exchange,proto3" json:"exchange,omitempty"` // of a split by tokens, what they give each other: rows (K and V of all), heads
+	Exchange string    `protobuf:"bytes,162,opt,name=exchange,proto3" json:"exchange,omitempty"` // of a split by tokens, what they give each other: rows (K and V of all), heads, state
 	// Of an exchange by heads: the number of equal groups that they are dealt out in.
 	HeadGroups uint32 `protobuf:"varint,220,opt,name=head_groups,json=headGroups,proto3" json:"head_groups,omitempty"`
 	// Of a plan with several copies of the model, each cut into stages: which one this is
@@ -4808,7 +4816,9 @@ type Plan struct {
 	Spent           uint64 `protobuf:"varint,153,opt,name=spent,proto3" json:"spent,omitempty"`                                            // epoch of the last next plan that was given up: no other gets it
 	Objective       string `protobuf:"bytes,180,opt,name=objective,proto3" json:"objective,omitempty"`                                     // as the deployment has it; empty: latency
 	Kv              string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                                                   // as the deployment has it; a coordinator that does not know it leaves it out
-	Shared          string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`                                           // why tokens are shared, for people; empty where they are not
+	// As the deployment has it. Every stage runs the graph rewritten for it. An older coordinator omits it.
+	StateBits uint32 `protobuf:"varint,800,opt,name=state_bits,json=stateBits,proto3" json:"state_bits,omitempty"`
+	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"` // why tokens are shared, for people; empty where they are not
 	// The plan that the deployment had before a failure or a drain moved it. The deployment returns
 	// to it when its nodes are back. It has no former plan of its own.
 	Former       *Plan         `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
@@ -5080,6 +5090,13 @@ func (x *Plan) GetKv() string {
 		return x.Kv
 	}
 	return ""
+}
+
+func (x *Plan) GetStateBits() uint32 {
+	if x != nil {
+		return x.StateBits
+	}
+	return 0
 }
 
 func (x *Plan) GetShared() string {
@@ -10650,7 +10667,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
 	"\abrought\x18\x03 \x01(\bR\abrought\x12\x18\n" +
-	"\acontent\x18\x04 \x01(\tR\acontent\"\xa0\a\n" +
+	"\acontent\x18\x04 \x01(\tR\acontent\"\xc0\a\n" +
 	"\x0eDeploymentSpec\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -10688,7 +10705,9 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\tprecision\x18\xfe\x03 \x01(\tR\tprecision\x12\x19\n" +
 	"\akernels\x18\xff\x03 \x01(\tR\akernels\x127\n" +
 	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\x12*\n" +
-	"\x10prefers_replicas\x18\xda\x05 \x01(\bR\x0fprefersReplicas\"\xcc\x04\n" +
+	"\x10prefers_replicas\x18\xda\x05 \x01(\bR\x0fprefersReplicas\x12\x1e\n" +
+	"\n" +
+	"state_bits\x18\xa0\x06 \x01(\rR\tstateBits\"\xcc\x04\n" +
 	"\rStageForecast\x12'\n" +
 	"\x0fcompute_seconds\x18\x01 \x01(\x01R\x0ecomputeSeconds\x12%\n" +
 	"\x0eexpand_seconds\x18\x02 \x01(\x01R\rexpandSeconds\x12\x1f\n" +
@@ -10842,7 +10861,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xc6\r\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xe6\r\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10883,7 +10902,9 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\tamendment\x18\xda\x05 \x01(\x04R\tamendment\x12\x15\n" +
 	"\x05spent\x18\x99\x01 \x01(\x04R\x05spent\x12\x1d\n" +
 	"\tobjective\x18\xb4\x01 \x01(\tR\tobjective\x12\x0f\n" +
-	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x17\n" +
+	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x1e\n" +
+	"\n" +
+	"state_bits\x18\xa0\x06 \x01(\rR\tstateBits\x12\x17\n" +
 	"\x06shared\x18\x86\x03 \x01(\tR\x06shared\x12*\n" +
 	"\x06former\x18\xae\x03 \x01(\v2\x11.distorch.v1.PlanR\x06former\x12/\n" +
 	"\aspeedup\x18\xf4\x03 \x01(\v2\x14.distorch.v1.SpeedupR\aspeedup\x12?\n" +

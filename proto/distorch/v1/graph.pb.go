@@ -422,6 +422,7 @@ type GraphAttrs struct {
 	First         int64                  `protobuf:"varint,9,opt,name=first,proto3" json:"first,omitempty"`
 	Plus1         bool                   `protobuf:"varint,10,opt,name=plus1,proto3" json:"plus1,omitempty"`
 	Halves        bool                   `protobuf:"varint,11,opt,name=halves,proto3" json:"halves,omitempty"`
+	Bits          int32                  `protobuf:"varint,12,opt,name=bits,proto3" json:"bits,omitempty"` // bits per element of state_encode and state_decode
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -531,6 +532,13 @@ func (x *GraphAttrs) GetHalves() bool {
 		return x.Halves
 	}
 	return false
+}
+
+func (x *GraphAttrs) GetBits() int32 {
+	if x != nil {
+		return x.Bits
+	}
+	return 0
 }
 
 // GraphNode refers to values and weights by their index in the graph.
@@ -1506,7 +1514,7 @@ const file_distorch_v1_graph_proto_rawDesc = "" +
 	"\bper_step\x18\x04 \x01(\bR\aperStep\"7\n" +
 	"\vGraphWeight\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05shape\x18\x02 \x03(\x03R\x05shape\"\xfa\x01\n" +
+	"\x05shape\x18\x02 \x03(\x03R\x05shape\"\x8e\x02\n" +
 	"\n" +
 	"GraphAttrs\x12\x10\n" +
 	"\x03eps\x18\x01 \x01(\x01R\x03eps\x12\x16\n" +
@@ -1520,7 +1528,8 @@ const file_distorch_v1_graph_proto_rawDesc = "" +
 	"\x05first\x18\t \x01(\x03R\x05first\x12\x14\n" +
 	"\x05plus1\x18\n" +
 	" \x01(\bR\x05plus1\x12\x16\n" +
-	"\x06halves\x18\v \x01(\bR\x06halves\"\x96\x01\n" +
+	"\x06halves\x18\v \x01(\bR\x06halves\x12\x12\n" +
+	"\x04bits\x18\f \x01(\x05R\x04bits\"\x96\x01\n" +
 	"\tGraphNode\x12\x0e\n" +
 	"\x02op\x18\x01 \x01(\tR\x02op\x12\x16\n" +
 	"\x06inputs\x18\x02 \x03(\x05R\x06inputs\x12\x18\n" +
