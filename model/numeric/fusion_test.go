@@ -19,7 +19,7 @@ import (
 func TestCompilerFusesNothing(t *testing.T) {
 	fused := regexp.MustCompile(`\(([^()]*\.go):(\d+)\)\s+FN?M(?:ADD|SUB)[SD]\b`)
 	wanted := 0
-	for _, dir := range []string{".", "../sampling"} {
+	for _, dir := range []string{".", "../sampling", "../../internal/kernels/statecodec"} {
 		cmd := exec.CommandContext(t.Context(), "go", "build", "-gcflags=-S", ".")
 		cmd.Dir = dir
 		cmd.Env = append(os.Environ(), "GOOS=linux", "GOARCH=arm64", "CGO_ENABLED=0", "GOFLAGS=")
@@ -27,7 +27,7 @@ func TestCompilerFusesNothing(t *testing.T) {
 		if err != nil {
 			t.Fatalf("go build: %v\n%s", err, listing)
 		}
-		if !strings.Contains(string(listing), "FMULD") {
+		if !strings.Contains(string(listing), "FMUL") {
 			t.Fatalf("%s: the listing holds no arithmetic", dir)
 		}
 		sources := map[string][]string{}

@@ -96,6 +96,8 @@
 //
 // Fused kernels (norm with modulation, norm with RoPE) give the same bits as the separate operations.
 //
+// The state codec has its own order of sums, which internal/kernels/statecodec defines.
+//
 // # Functions
 //
 // math.Exp and libm give different results on different CPUs. distorch therefore uses fixed sequences of

@@ -43,16 +43,24 @@ func TestOperationsAgainstReference(t *testing.T) {
 	enginetest.Operations(t, s, map[tensor.DType]float64{tensor.F32: 2e-6, tensor.BF16: 1.2e-2})
 }
 
-// Every instruction set and number of threads gives the same bytes.
-func TestOperationsSameBits(t *testing.T) {
+// openVariants starts a session for every instruction set, on one to three threads.
+func openVariants(t *testing.T) map[string]engine.Session {
+	t.Helper()
 	sessions := map[string]engine.Session{}
 	for _, set := range isa.Supported() {
 		for threads := 1; threads <= 3; threads++ {
 			sessions[fmt.Sprintf("%s on %d threads", set, threads)] = open(t, set, threads, 0)
 		}
 	}
-	enginetest.SameBits(t, open(t, isa.Generic, 1, 0), sessions)
+	return sessions
 }
+
+// Every instruction set and number of threads gives the same bytes.
+func TestOperationsSameBits(t *testing.T) {
+	enginetest.SameBits(t, open(t, isa.Generic, 1, 0), openVariants(t))
+}
+
+func TestStateCodec(t *testing.T) { enginetest.StateCodec(t, openVariants(t)) }
 
 func TestQuotients(t *testing.T) { enginetest.Quotients(t, open(t, isa.Generic, 1, 0)) }
 

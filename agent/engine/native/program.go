@@ -241,6 +241,8 @@ func (p *program) compileStep(st *graph.Step) (func(*frame) error, error) {
 		return p.timestepEmbedding(st)
 	case graph.OpPatchify, graph.OpUnpatchify:
 		return p.patch(st)
+	case graph.OpStateEncode, graph.OpStateDecode:
+		return p.codeState(st)
 	case graph.OpTake:
 		return p.take(st)
 	case graph.OpConcat, graph.OpSplit, graph.OpReshape, graph.OpTranspose:

@@ -53,6 +53,10 @@ func open(t *testing.T, e engine.Engine, id engine.DeviceID) engine.Session {
 	return s
 }
 
+func TestStateCodec(t *testing.T) {
+	enginetest.StateCodec(t, map[string]engine.Session{"sim:1": open(t, machine(t, engine.NewAccount(0, "")), "sim:1")})
+}
+
 func TestDevicesAreLabelled(t *testing.T) {
 	e := machine(t, engine.NewAccount(0, ""))
 	all, err := e.Devices(t.Context())

@@ -43,7 +43,9 @@
 //     row first on a tie. outlier[k] = bf16(d[index[k]]). The other rows below n are ordinary.
 //     w = 1 / max(n − 4, 1).
 //  4. mean = bf16((Σ d) · w) over the 256 rows, with +0 for a row that is not ordinary.
-//  5. c = d − mean in ordinary rows, and +0 in the others. s = bf16(√((Σ c·c) · w)) over the 256 rows.
+//  5. c = d − mean in ordinary rows, and +0 in the others. s = bf16(√(((Σ c·c) · w) · fill)) over the 256
+//     rows. fill is the fraction of the channel's group of 64 that is not padding. It gives a partial
+//     group the energy of a full one, without which its error could grow from block to block.
 //     Where s < 2^−40, scale and inverse are +0. Elsewhere scale = s · sign and inverse = 1 / scale.
 //  6. y = c · inverse. For each row, e = Σ y·y and f = (1 / √(e · (1/P))) · 128, or f = 0 if e < 2^−40.
 //  7. z = H(round(y · f)), which has a root mean square of about 1024. The code of z is the number of

@@ -14,3 +14,22 @@ var positiveLevels = [maxBits + 1][]float32{
 }
 
 const maxBits = 6
+
+// Table holds the levels or the thresholds of a quantiser.
+type Table = [1 << maxBits]float32
+
+// buildTables returns the levels in ascending order, and the thresholds as a binary search tree. The
+// root is entry 1, and the children of entry i are 2i and 2i+1.
+func buildTables(bits int) (levels, thresholds Table) {
+	half := 1 << (bits - 1)
+	for i, level := range positiveLevels[bits] {
+		levels[half+i], levels[half-1-i] = level, -level
+	}
+	for depth := range bits {
+		for i := range 1 << depth {
+			above := (2*i + 1) * (half >> depth)
+			thresholds[1<<depth+i] = levels[above-1] + levels[above]
+		}
+	}
+	return levels, thresholds
+}

@@ -185,14 +185,15 @@ func Layout(l graph.TapLayout, s tensor.Shape, vs [][]float32) []float32 {
 func encode(v []float32, d tensor.DType) []byte {
 	out := make([]byte, len(v)*d.Size())
 	for i, x := range v {
-		put(out, tensor.Bytes(i*d.Size()), d, float64(x))
+		put(out, tensor.Bytes(i*d.Size()), d, x)
 	}
 	return out
 }
 
-func put(dst []byte, at tensor.Bytes, d tensor.DType, x float64) {
+// put stores x as d. A float32 that is stored as f32 keeps its bits, because it may be a word of a coded state.
+func put[T float32 | float64](dst []byte, at tensor.Bytes, d tensor.DType, x T) {
 	if d == tensor.BF16 {
-		binary.LittleEndian.PutUint16(dst[at:], tensor.BF16FromF64(x))
+		binary.LittleEndian.PutUint16(dst[at:], tensor.BF16FromF64(float64(x)))
 		return
 	}
 	binary.LittleEndian.PutUint32(dst[at:], math.Float32bits(float32(x)))
@@ -250,7 +251,9 @@ func (r *run) load(id graph.ValueID) []float32 {
 	return out
 }
 
-func (r *run) store(id graph.ValueID, v []float64) {
+func (r *run) store(id graph.ValueID, v []float64) { storeValues(r, id, v) }
+
+func storeValues[T float32 | float64](r *run, id graph.ValueID, v []T) {
 	t := r.seg.Values[id]
 	mem := r.memory(t.Place)
 	i := 0
@@ -341,6 +344,8 @@ func (r *run) step(st *graph.Step) error {
 		r.store(out, rope(st.Attrs.Halves, shapes(out), in))
 	case graph.OpAttention:
 		r.store(out, attention(st.Attrs.Scale, shapes(out), shapes(st.In[1])[1], in))
+	case graph.OpStateEncode, graph.OpStateDecode:
+		storeValues(r, out, codeState(st, shapes(st.In[1]), in[0], in[1]))
 	case graph.OpTake:
 		r.store(out, take(in[0], append(in[1:], w...)[0], shapes(out)))
 	case graph.OpTranspose:
@@ -424,7 +429,7 @@ func (r *run) concat(st *graph.Step, in [][]float32) {
 		}
 		mem, j := r.memory(whole.Place), 0
 		each(dst, func(at tensor.Bytes) {
-			put(mem, at, t.DType, float64(in[i][j]))
+			put(mem, at, t.DType, in[i][j])
 			j++
 		})
 	}
@@ -443,13 +448,11 @@ func (r *run) split(st *graph.Step, x []float32) {
 	row, from := s[st.Attrs.Axis]*inner, int64(0)
 	for _, id := range st.Out {
 		width := r.seg.Values[id].Shape[st.Attrs.Axis] * inner
-		var v []float64
+		var v []float32
 		for o := range outer {
-			for _, e := range x[o*row+from : o*row+from+width] {
-				v = append(v, float64(e))
-			}
+			v = append(v, x[o*row+from:o*row+from+width]...)
 		}
-		r.store(id, v)
+		storeValues(r, id, v)
 		from += width
 	}
 }
