@@ -5,6 +5,8 @@
 // stage and compute their own tokens of every block. For attention they either all-gather the keys
 // and values, or use a Ulysses-style all-to-all that gives each member some heads for all tokens.
 // The output is bit-identical to a single device's, unless int8 keys and values are enabled.
+// If the graph encodes its state, members all-gather the codes instead, and each computes all keys
+// and values from them. That output is bit-identical to a single device's with the same graph.
 //
 // agent/members connects the members over the network, and verify runs them in one process with
 // Local. This package uses agent/stage for the weights and model/graph/shares for the partitioned

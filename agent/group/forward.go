@@ -54,6 +54,8 @@ type forward struct {
 	before    int                        // blocks of the items before this one
 	item      int
 	res       *Result
+
+	holdsWeights bool // launches keep their prefetched weights; see holdWeights
 }
 
 // computedKeys is a span of tokens and the launch that computes their keys and values.
@@ -67,6 +69,9 @@ type computedKeys struct {
 func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	began := time.Now()
 	if err := f.check(r.sized.Tokens, r.member.cfg.Heads); err != nil {
+		return res, err
+	}
+	if err := r.checkTiles(f.Shares); err != nil {
 		return res, err
 	}
 	if f.SharedTail && r.tail == nil {
@@ -93,10 +98,13 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 		}
 	}()
 	var redundant shares.Span
-	if f.RedundantKeys {
+	cachedTokens := own
+	if r.isCoded() { // the head runs for all tokens, so its cached values serve any share
+		redundant, cachedTokens = r.allTokens(), r.allTokens()
+	} else if f.RedundantKeys {
 		redundant = r.redundantTokens()
 	}
-	k := r.cacheFor(&f, own)
+	k := r.cacheFor(&f, cachedTokens)
 	for i := range r.items {
 		if err := st.Begin(); err != nil {
 			return res, err
@@ -124,6 +132,18 @@ func (x *forward) do(ctx context.Context) error {
 	if err := x.begin(ctx); err != nil {
 		return err
 	}
+	runBlocks := x.runBlocks
+	if x.isCoded() {
+		runBlocks = x.runCodedBlocks
+	}
+	if err := runBlocks(ctx); err != nil {
+		return err
+	}
+	return x.end(ctx)
+}
+
+// runBlocks computes all blocks of the stage, with an exchange of keys and values.
+func (x *forward) runBlocks(ctx context.Context) error {
 	for _, chunk := range x.firstChunks() {
 		if err := x.enter(ctx, 0, chunk); err != nil {
 			return err
@@ -135,7 +155,7 @@ func (x *forward) do(ctx context.Context) error {
 		}
 		x.res.Blocks++
 	}
-	return x.end(ctx)
+	return nil
 }
 
 // step issues a step of block i for some rows.
@@ -180,7 +200,11 @@ func (x *forward) issue(ctx context.Context, launch int, p *program, i, from, to
 // launch queues a program after the forward's last work.
 func (x *forward) launch(ctx context.Context, launch int, prog engine.Program, bound []engine.Binding) (err error) {
 	var done stage.Issued
-	x.submit(func() { done, err = x.member.stage.Issue(ctx, launch, prog, bound, x.last.Event()) })
+	issue := (*stage.Stage).Issue
+	if x.holdsWeights {
+		issue = (*stage.Stage).IssueAndHold
+	}
+	x.submit(func() { done, err = issue(x.member.stage, ctx, launch, prog, bound, x.last.Event()) })
 	if err == nil {
 		x.last = done
 	}
@@ -229,19 +253,26 @@ func (x *forward) bind(a shares.Argument, i, from, to int) (engine.Binding, erro
 	return b, nil
 }
 
+// runEntry runs the entry before block i for a chunk, if there is one.
+func (x *forward) runEntry(ctx context.Context, i int, chunk shares.Span) error {
+	b := &x.blocks[i]
+	if !b.entered {
+		return nil
+	}
+	launch := x.member.launch[launchKey{block: b.number, part: entry}]
+	p, err := x.piece(ctx, programKey{run: b.run, part: entry, own: chunk}, launch, func() (*shares.Piece, error) { return x.sized.Entry(b.run, chunk) })
+	if err != nil {
+		return err
+	}
+	return x.issue(ctx, launch, p, i, b.given, b.first)
+}
+
 // enter starts block i for a chunk. It runs the entry segment and computes the values that other
 // members need.
 func (x *forward) enter(ctx context.Context, i int, chunk shares.Span) error {
 	b := &x.blocks[i]
-	if b.entered {
-		launch := x.member.launch[launchKey{block: b.number, part: entry}]
-		p, err := x.piece(ctx, programKey{run: b.run, part: entry, own: chunk}, launch, func() (*shares.Piece, error) { return x.sized.Entry(b.run, chunk) })
-		if err != nil {
-			return err
-		}
-		if err := x.issue(ctx, launch, p, i, b.given, b.first); err != nil {
-			return err
-		}
+	if err := x.runEntry(ctx, i, chunk); err != nil {
+		return err
 	}
 	for _, at := range b.steps {
 		if at.Exchange > 0 || at.Kind > shares.Keys || at.Kind == shares.Once && len(x.keys) > 0 {

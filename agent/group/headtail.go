@@ -196,6 +196,27 @@ func (x *forward) end(ctx context.Context) error {
 		}
 		left = x.tail.Left
 	}
+	gather := x.gather
+	if x.isCoded() {
+		gather = x.gatherChecked
+	}
+	if err := gather(ctx, at, left); err != nil || x.f.Rank != Leader {
+		return err
+	}
+	if err := x.output(ctx, at); err != nil || x.item+1 == x.items {
+		return err
+	}
+	for k, s := range x.f.Shares { // the next item may begin
+		if k != Leader && s.Len() > 0 {
+			x.f.Exchange.Send(k, Message{Item: x.itemNumber(len(x.blocks)+1, 0) - 1, Stretch: shares.Stretch{At: m.memory.block - graph.Align, Bytes: graph.Align}})
+		}
+	}
+	return nil
+}
+
+// gather sends a follower's last rows to the leader, or waits for them on the leader. left returns
+// their ranges, from offset at of the window.
+func (x *forward) gather(ctx context.Context, at tensor.Bytes, left func(shares.Span) []shares.Stretch) error {
 	item := x.itemNumber(len(x.blocks), 0)
 	if x.f.Rank != Leader {
 		parts, ended := x.chunks, x.ended
@@ -211,21 +232,10 @@ func (x *forward) end(ctx context.Context) error {
 		}
 		return nil
 	}
-	if err := m.stage.Wait(ctx, x.last); err != nil {
+	if err := x.member.stage.Wait(ctx, x.last); err != nil {
 		return err
 	}
-	if err := x.await(ctx, item, at, func(member int) []shares.Stretch { return left(x.f.Shares[member]) }); err != nil {
-		return err
-	}
-	if err := x.output(ctx, at); err != nil || x.item+1 == x.items {
-		return err
-	}
-	for k, s := range x.f.Shares { // the next item may begin
-		if k != Leader && s.Len() > 0 {
-			x.f.Exchange.Send(k, Message{Item: x.itemNumber(len(x.blocks)+1, 0) - 1, Stretch: shares.Stretch{At: m.memory.block - graph.Align, Bytes: graph.Align}})
-		}
-	}
-	return nil
+	return x.await(ctx, item, at, func(member int) []shares.Stretch { return left(x.f.Shares[member]) })
 }
 
 // output runs the tail, or passes on the last state.

@@ -11,9 +11,10 @@ type inlineRunner interface {
 }
 
 // chooseInline returns the session if the forward computes inline. It returns nil if the forward's
-// goroutine must prefetch weights, quantise or send chunks while the device computes.
+// goroutine must prefetch weights, quantise or send chunks while the device computes. Coded chunks are
+// sent between two launches.
 func (x *forward) chooseInline() inlineRunner {
-	if x.copier != nil || len(x.chunks) > 1 || x.f.RedundantKeys || x.member.cfg.Narrow || x.member.stage.Streams() {
+	if x.copier != nil || len(x.chunks) > 1 && !x.isCoded() || x.f.RedundantKeys || x.member.cfg.Narrow || x.member.stage.Streams() {
 		return nil
 	}
 	session, _ := x.member.session.(inlineRunner)

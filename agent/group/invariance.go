@@ -98,8 +98,12 @@ func (m *Member) checkInvariance(ctx context.Context, at *shares.Sized, parts []
 	}
 	c := &m.cfg.Stage
 	of := rowtest.Members{Sized: at, Head: c.Head, Heads: m.cfg.Heads}
+	split := splitChunks
+	if tiles := at.Tiles(); tiles != nil {
+		split = tiles.Chunks
+	}
 	for _, own := range parts {
-		of.Parts = append(append(of.Parts, own), splitChunks(own, m.cfg.Chunks)...)
+		of.Parts = append(append(of.Parts, own), split(own, m.cfg.Chunks)...)
 	}
 	if err := m.checkAlignment(at, of.Parts); err != nil {
 		return err
@@ -158,6 +162,9 @@ const (
 
 // split partitions tokens and moves the boundaries to where bit-identical output is most likely.
 func (m *Member) split(at *shares.Sized, most shares.Span, weights []float64) []shares.Span {
+	if tiles := at.Tiles(); tiles != nil {
+		return tiles.Split(weights...)
+	}
 	out := layOutTokens(at.Tokens, most, weights)
 	if m.invariance == nil {
 		return out

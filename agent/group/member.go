@@ -12,7 +12,6 @@ import (
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
@@ -21,8 +20,7 @@ import (
 // Config of a Member. All members of a group have the same Stage.Program, blocks, Groups
 // and Chunks.
 type Config struct {
-	// Stage describes the stage as one device would run it. Load derives Launches and the checkpoint's
-	// Source from it.
+	// Stage describes the stage as one device would run it. Load derives Launches from it.
 	Stage stage.Config
 	// Groups is the number of head groups that are exchanged and attended in turn, so that attention
 	// overlaps the transfer. Zero means 4. A model with few heads may use fewer.
@@ -74,10 +72,11 @@ type launchKey struct {
 }
 
 const (
-	entry    = "entry"
-	head     = "head"
-	tail     = "tail"
-	tailRest = "tail.rest" // the leader's part of a shared tail
+	entry       = "entry"
+	entryCopies = "entry.copies" // the part of an entry that passes on the copies of a coded state
+	head        = "head"
+	tail        = "tail"
+	tailRest    = "tail.rest" // the leader's part of a shared tail
 )
 
 // memory holds the buffers that pass values between pieces. Consecutive blocks rotate through the
@@ -100,6 +99,9 @@ type memory struct {
 func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	if cfg.Groups == 0 {
 		cfg.Groups = 4
+	}
+	if cfg.Narrow && cfg.Stage.Program.Model.StateBits() > 0 {
+		return nil, errCodedInt8
 	}
 	cfg.Chunks = max(cfg.Chunks, 1)
 	m := &Member{cfg: cfg, session: cfg.Stage.Session, launch: map[launchKey]int{}}
@@ -127,7 +129,6 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	if c.Launches, err = m.launches(); err != nil {
 		return nil, err
 	}
-	c.Checkpoint.Source = rowsOf(c.Checkpoint)
 	c.Beside = m.extraNeed()
 	if m.stage, err = stage.Load(ctx, c); err != nil {
 		return nil, err
@@ -207,6 +208,11 @@ func (m *Member) launches() ([]graph.Launch, error) {
 				return nil, err
 			}
 			add(launchKey{block: b, part: entry}, graph.Launch{Segment: s, Run: run, Block: -1})
+			if copies, err := m.whole.EntryCopies(run); err != nil {
+				return nil, err
+			} else if copies != nil {
+				add(launchKey{block: b, part: entryCopies}, graph.Launch{Segment: copies.Segment, Run: run, Block: -1})
+			}
 		}
 		steps, _ := m.whole.Steps(run)
 		for _, step := range steps {
@@ -231,34 +237,6 @@ func (m *Member) launches() ([]graph.Launch, error) {
 		}
 	}
 	return out, nil
-}
-
-// rowsOf finds weights that are rows of others.
-func rowsOf(c stage.Checkpoint) func(string) arch.Source {
-	source := c.Source
-	if source == nil {
-		source = func(name string) arch.Source { return arch.Source{Slices: []arch.Slice{{Tensor: name}}} }
-	}
-	return func(weight string) arch.Source {
-		of, first, n, part := shares.RowsOf(weight)
-		whole := source(of)
-		if !part {
-			return whole
-		}
-		out := arch.Source{Product: whole.Product}
-		for _, s := range whole.Slices {
-			if s.Rows == 0 {
-				if t, ok := c.File.Lookup(s.Tensor); ok && len(t.Shape) > 0 {
-					s.Rows = t.Shape[0] - s.First
-				}
-			}
-			from, to := min(first, s.Rows), min(first+n, s.Rows)
-			if first, n = first-from, n-(to-from); to > from {
-				out.Slices = append(out.Slices, arch.Slice{Tensor: s.Tensor, First: s.First + from, Rows: to - from})
-			}
-		}
-		return out
-	}
 }
 
 // allocate allocates the buffers between pieces. They fit all tokens, because a member may take

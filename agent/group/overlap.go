@@ -102,10 +102,16 @@ var errAlignedAttention = errors.New("the attention kernel computes neighbouring
 // CheckOverlap is the batch-invariance check for forwards with this partition, this number of
 // chunks and RedundantKeys. It returns nil if their output is bit-identical to a single device's.
 func (r *Run) CheckOverlap(ctx context.Context, parts []shares.Span, chunks int) error {
+	var spans []shares.Span
+	if r.isCoded() {
+		for _, own := range parts {
+			spans = append(spans, r.Tiles().Chunks(own, chunks)...)
+		}
+		return r.Alike(ctx, spans)
+	}
 	if set, err := kernels.Parse(r.member.cfg.Stage.Kernels); err != nil || set[kernels.Attention] != "" {
 		return cmp.Or(err, errAlignedAttention)
 	}
-	var spans []shares.Span
 	for _, own := range parts {
 		if own.Len() > 0 {
 			all := hull(own, r.redundantTokens())

@@ -178,7 +178,8 @@ type Forward struct {
 	Rank   int // of this member in Shares
 	// Heads holds each member's relative share of the attention in the all-to-all.
 	Heads []float64
-	// Chunks of this member's rows, in place of those of its configuration; 0: as there.
+	// Chunks of this member's rows, in place of those of its configuration; 0: as there. With a coded
+	// state it must be equal on all members.
 	Chunks int
 	// RedundantKeys makes each member compute the first block's K and V for other members' tokens,
 	// instead of waiting for them. It must be equal on all members.

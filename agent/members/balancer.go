@@ -55,6 +55,10 @@ type work struct {
 	attention float64 // attention's fraction of the computation
 	own       int64   // tokens of streams that the first member alone has the weights for
 	behind    bool    // these are the last ones
+
+	// These are set only for a coded state. tiles is a pointer, so that work is comparable.
+	tiles    *shares.Tiles
+	repeated float64 // the fraction of the computation that every member does for all tokens
 }
 
 // partition assigns the tokens and heads of a forward to the members.
@@ -86,6 +90,9 @@ func (d *partition) participants() []bool {
 // load returns a member's work, in token equivalents.
 func (d *partition) load(member int) float64 {
 	own := float64(d.parts[member].Len())
+	if own > 0 {
+		own += (float64(d.tokens) - own) * d.repeated
+	}
 	if d.heads == nil {
 		return own
 	}
@@ -143,10 +150,31 @@ func (p *balancer) even(w work, here []bool) (heads, tokens []float64) {
 	for i := range speeds {
 		speeds[i] /= all
 	}
+	if w.repeated > 0 && slices.Contains(p.measured, true) { // the plan's shares already allow for it
+		return nil, w.balanceRepeated(speeds)
+	}
 	if p.heads == nil {
 		return nil, speeds
 	}
 	return p.balanceHeads(w, speeds)
+}
+
+// balanceRepeated returns the fractions of tokens with which members finish together, although each
+// does the repeated work in full. speeds add up to 1, and are 0 for absent members.
+func (w work) balanceRepeated(speeds []float64) []float64 {
+	total := 1 - w.repeated
+	for _, v := range speeds {
+		if v > 0 {
+			total += w.repeated
+		}
+	}
+	tokens := make([]float64, len(speeds))
+	for i, v := range speeds {
+		if v > 0 {
+			tokens[i] = max((v*total-w.repeated)/(1-w.repeated), minTokenShare)
+		}
+	}
+	return tokens
 }
 
 // balanceHeads returns balanced fractions of attention and tokens for the all-to-all. It keeps the
@@ -174,6 +202,9 @@ func (p *balancer) balanceHeads(w work, speeds []float64) (heads, tokens []float
 // layOut converts fractions into consecutive token spans. The leader's span includes the tokens
 // that only it can compute.
 func (w work) layOut(tokens []float64) []shares.Span {
+	if w.tiles != nil {
+		return w.tiles.Split(tokens...)
+	}
 	out := make([]shares.Span, len(tokens))
 	first := max(w.own, int64(float64(w.tokens)*tokens[0]+0.5), 1) // it ends the forward
 	left, at, done := w.tokens-first, first, 0.0

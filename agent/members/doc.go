@@ -54,6 +54,14 @@
 // earlier work could hide that transfer. On PyTorch, these measures and the shared tail must pass
 // the test of batch invariance. Chunks are not used with offloaded weights or 8-bit attention.
 //
+// # Coded state
+//
+// If the graph encodes its state, shares consist of whole tiles. Each available member gets at least
+// one while tiles last. The balancer allows for the K and V projections, which every member repeats.
+// Members compute the whole head, and share every tail. They finish each block in up to eight chunks
+// from the first forward, also with offloaded weights and 8-bit attention. On PyTorch, the leader
+// halves the number of chunks until they pass the test of batch invariance.
+//
 // # Lost and slow members
 //
 // A member is lost when its stream ends, when it is unresponsive for 2 s, or when another member

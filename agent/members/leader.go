@@ -364,7 +364,11 @@ func (t *attempt) recordTiming(member int, x timing, sending time.Duration) {
 	}
 	// While the followers pause, the leader's speed lacks the link's cost and cannot be compared with theirs.
 	if t.parts[0].Len() < t.tokens || len(g.quarantined) == 0 && !g.balancer.needsTimeAlone() {
-		g.balancer.learn(member, &t.partition, x.cost(sending).Seconds())
+		cost := x.cost(sending)
+		if t.tiles != nil {
+			cost = x.overlappedCost(sending)
+		}
+		g.balancer.learn(member, &t.partition, cost.Seconds())
 	}
 }
 
@@ -461,6 +465,9 @@ func (t *attempt) execute(ctx context.Context, here []bool, msg *pb.MemberForwar
 	close(watched)
 	if u, ok := errors.AsType[*UnreachedError](err); ok {
 		err = t.unreached(u)
+	} else if d, ok := errors.AsType[*group.DamagedError](err); ok {
+		g.change(func() { g.quarantineFailed(d.Member, d) })
+		err = g.lost(d.Member, d)
 	} else if errors.Is(err, errSlowLink) {
 		err = t.tooSlow(others)
 	}

@@ -7,6 +7,8 @@ import (
 	"context"
 	"errors"
 	"slices"
+
+	"github.com/distorch/distorch/model/graph/shares"
 )
 
 // overlap holds the means by which a forward avoids waiting for the link. group.Forward describes
@@ -31,6 +33,9 @@ func (r *groupRun) chooseOverlap(ctx context.Context, d *partition) overlap {
 	if d.parts[0].Len() == d.tokens { // the leader computes alone
 		return overlap{chunks: 1}
 	}
+	if d.tiles != nil {
+		return r.chooseCodedOverlap(ctx, d, identical && !g.batchInvariant)
+	}
 	o.sharedTail = identical && supported && r.CheckSharedTail(ctx, d.parts) == nil
 	o.redundantKeys = o.chunks > 1 && supported
 	if o.chunks == 1 || g.batchInvariant {
@@ -48,4 +53,19 @@ func (r *groupRun) chooseOverlap(ctx context.Context, d *partition) overlap {
 	defer g.mu.Unlock()
 	g.chunking.giveUp()
 	return overlap{chunks: 1, sharedTail: o.sharedTail}
+}
+
+// chooseCodedOverlap chooses the overlap for a coded state. That is meant for slow links and few steps,
+// so it uses chunks from the first forward. With needsCheck, their number is halved until they pass
+// the batch-invariance check.
+func (r *groupRun) chooseCodedOverlap(ctx context.Context, d *partition, needsCheck bool) overlap {
+	o := overlap{chunks: shares.StateChunks, sharedTail: r.CheckSharedTail(ctx, d.parts) == nil}
+	for ; needsCheck && o.chunks > 1; o.chunks /= 2 {
+		err := r.CheckOverlap(ctx, d.parts, o.chunks)
+		if err == nil {
+			break
+		}
+		r.group.server.log.Debug("ending blocks in fewer chunks", "deployment", r.group.plan.Deployment, "chunks", o.chunks/2, "reason", err)
+	}
+	return o
 }

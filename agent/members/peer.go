@@ -68,6 +68,12 @@ func (t timing) cost(sending time.Duration) time.Duration {
 	return t.compute + min(t.waiting, 2*sending)
 }
 
+// overlappedCost is cost for a coded state. A member then sends during most of its computing, so
+// only the sending beyond that explains a wait. Any other wait is for a slower member.
+func (t timing) overlappedCost(sending time.Duration) time.Duration {
+	return t.compute + min(t.waiting, max(sending-t.compute, 0))
+}
+
 var errNotConnected = errors.New("it is not connected yet")
 
 // keepConnected connects to the follower and reconnects after each failure, until ctx ends.

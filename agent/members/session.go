@@ -318,6 +318,7 @@ func (s *session) forward(m *pb.MemberForward) {
 		s.end(err)
 		return
 	}
+	_, isDamaged := errors.AsType[*group.DamagedError](err) // which is not the device's fault
 	f := &pb.MemberFault{Attempt: m.Attempt, Message: err.Error()}
 	if u, ok := errors.AsType[*UnreachedError](err); ok {
 		f.Culprit = u.Node
@@ -327,7 +328,7 @@ func (s *session) forward(m *pb.MemberForward) {
 		} else if _, ok := s.seat.shard.(weightShard); ok { // the first one names both
 			f.Message = u.reason()
 		}
-	} else if failed := s.seat.server.cfg.Failed; failed != nil && s.ctx.Err() == nil {
+	} else if failed := s.seat.server.cfg.Failed; failed != nil && !isDamaged && s.ctx.Err() == nil {
 		defer failed(s.seat.plan.Stages[s.seat.key.stage].Members[s.seat.key.member].Device, err)
 	}
 	s.seat.server.log.Warn("part of a forward failed", "deployment", s.seat.plan.Deployment, "error", err)

@@ -16,6 +16,11 @@ const ExchangeHeads = "heads"
 // workOf describes the work of a run's forwards.
 func workOf(s *pb.Stage, r *group.Run) (w work, err error) {
 	w.tokens = r.Tokens()
+	if tiles := r.Tiles(); tiles != nil {
+		w.tiles = &tiles
+		w.repeated, err = r.RepeatedFraction()
+		return w, err
+	}
 	if s.Exchange == ExchangeHeads {
 		w.attention = attentionFraction(r.Program())
 	}
@@ -37,7 +42,7 @@ func workOf(s *pb.Stage, r *group.Run) (w work, err error) {
 // ofPlanned returns a member's work as a fraction of its planned work.
 func (d *partition) ofPlanned(s *pb.Stage, member int) float64 {
 	m := s.Members[member]
-	planned := float64(d.tokens) * (m.Share*(1-d.attention) + m.Heads*d.attention)
+	planned := float64(d.tokens) * (m.Share*(1-d.attention) + m.Heads*d.attention + (1-m.Share)*d.repeated)
 	if planned == 0 {
 		return 0
 	}

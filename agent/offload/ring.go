@@ -76,6 +76,7 @@ type item struct {
 	err    error
 	passed time.Time // when the copy had ended; zero before
 	unused bool      // no forward waits for it any more
+	held   bool      // Hold has recorded its use
 	early  bool      // its read began before the forward that needs it
 }
 
@@ -147,6 +148,18 @@ func (r *Ring) Next(ctx context.Context) (Staged, error) {
 	}
 }
 
+// Hold records a Run that uses the block from Next and is not its last, with the event after which
+// it could start. Next returns the same block until Used.
+func (r *Ring) Hold(before engine.Event) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if it := r.items[r.tail]; !it.held {
+		it.held = true
+		r.uses = append(r.uses, use{it, before})
+		r.cond.Broadcast()
+	}
+}
+
 // Used records the Run that uses the block from Next, and the event after which it could start.
 // The slot is free when the Run has finished.
 func (r *Ring) Used(run, before engine.Event) {
@@ -156,7 +169,9 @@ func (r *Ring) Used(run, before engine.Event) {
 	delete(r.items, r.tail)
 	r.slots[r.tail%r.depth].used = run
 	r.tail++
-	r.uses = append(r.uses, use{it, before})
+	if !it.held {
+		r.uses = append(r.uses, use{it, before})
+	}
 	r.advance()
 	r.cond.Broadcast()
 }

@@ -14,6 +14,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -104,6 +105,8 @@ type product struct {
 	of    int64 // heads of the keys
 	mask  int64 // rows of its mask; 0: it has none
 	scale float64
+	// result names the output of an attention. It is empty in a pair.
+	result string
 }
 
 // pair is a product of one device, and a member's part of it.
@@ -159,6 +162,7 @@ func products(s *graph.Segment) (out []product) {
 		}
 		k := s.Values[st.In[1]].Shape
 		p.rows, p.out, p.keys, p.of, p.scale = x[1], x[2], k[1], k[2], st.Attrs.Scale
+		p.result = s.Values[st.Out[0]].Name
 		if len(st.In) > 3 {
 			if m := s.Values[st.In[3]].Shape; len(m) == 3 && m[0] > 0 {
 				p.mask = m[1]
@@ -235,14 +239,20 @@ func (m *Members) pairs() (out []pair, err error) {
 // the same.
 func match(all []product, part product) (pair, bool) {
 	if part.name == "" {
+		if i := slices.IndexFunc(all, func(w product) bool { return w.result == part.result }); i >= 0 {
+			all = all[i : i+1] // the queries of several streams may attend to the same keys
+		}
 		for _, w := range all {
-			if w.name == "" && w.keys == part.keys && w.in == part.in && w.scale == part.scale && w.rows >= part.rows && w.out >= part.out {
+			if w.result, part.result = "", ""; w.name == "" && w.keys == part.keys && w.in == part.in && w.scale == part.scale && w.rows >= part.rows && w.out >= part.out {
 				return pair{whole: w, part: part}, w != part
 			}
 		}
 		return pair{}, false
 	}
 	of, first, _, _ := shares.RowsOf(part.name)
+	if slices.ContainsFunc(all, func(w product) bool { return w.name == part.name }) {
+		of, first = part.name, 0 // with a coded state, one device also multiplies by these rows alone
+	}
 	for _, w := range all {
 		if w.name == of && w.op == part.op && w.rows >= part.rows {
 			same := w.rows == part.rows && w.out == part.out

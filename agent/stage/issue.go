@@ -29,6 +29,17 @@ func (st *Stage) Begin() error {
 // Issue queues launch i of Config.Launches after an event, as program p, which must take the same
 // weights. A nil program skips the launch and its prefetched weights.
 func (st *Stage) Issue(ctx context.Context, i int, p engine.Program, bindings []engine.Binding, before engine.Event) (Issued, error) {
+	return st.issueLaunch(ctx, i, p, bindings, before, false)
+}
+
+// IssueAndHold is like Issue, but keeps the launch's prefetched weights in their staging buffer until
+// Issue is called for it. Meanwhile only IssueAndHold may be called, for this launch or for launches
+// without weights.
+func (st *Stage) IssueAndHold(ctx context.Context, i int, p engine.Program, bindings []engine.Binding, before engine.Event) (Issued, error) {
+	return st.issueLaunch(ctx, i, p, bindings, before, true)
+}
+
+func (st *Stage) issueLaunch(ctx context.Context, i int, p engine.Program, bindings []engine.Binding, before engine.Event, hold bool) (Issued, error) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	weights, staged, err := st.weightsOf(ctx, i)
@@ -43,6 +54,12 @@ func (st *Stage) Issue(ctx context.Context, i int, p engine.Program, bindings []
 	if p != nil {
 		out.event = st.session.Run(p, weights, 0, st.work.scratch, bindings, after...)
 		st.issued.Store(uint64(out.event))
+	}
+	if hold {
+		if staged != nil {
+			st.staging.ring.Hold(before)
+		}
+		return out, nil
 	}
 	if staged != nil {
 		st.staging.ring.Used(out.event, before)

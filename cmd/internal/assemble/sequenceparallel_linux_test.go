@@ -4,6 +4,7 @@
 package assemble
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os/exec"
@@ -274,6 +275,14 @@ func TestLostLeader(t *testing.T) {
 func sequenceParallelRig(t testing.TB, exchange string, agents int, shares []float64, wrap func(int, engine.Engine) engine.Engine) *rig {
 	t.Helper()
 	r, ctx := emptyRig(t, "bf16")
+	r.shareStage(ctx, exchange, agents, shares, wrap)
+	return r
+}
+
+// shareStage adds the stage of sequenceParallelRig to an empty rig, whose graph may have a coded state.
+func (r *rig) shareStage(ctx context.Context, exchange string, agents int, shares []float64, wrap func(int, engine.Engine) engine.Engine) {
+	t := r.t
+	t.Helper()
 	s := &pb.Stage{Blocks: 6, Head: true, Tail: true, Split: "tokens", Exchange: exchange}
 	sets := isa.Supported()
 	var sessions []engine.Session
@@ -299,7 +308,7 @@ func sequenceParallelRig(t testing.TB, exchange string, agents int, shares []flo
 		}
 		n := r.agents[i%agents].node
 		s.Members = append(s.Members, &pb.Member{Node: n.ID(), NodeName: fmt.Sprintf("n%d", i%agents), Device: fmt.Sprintf("cpu%d", i/agents), Address: n.Address(), Incarnation: n.Incarnation(), Share: share, Heads: share, DeviceClass: classes[i]})
-		if i > 0 {
+		if i > 0 && r.graph.StateBits() == 0 {
 			s.Members[i].Without = []string{"txt"}
 		}
 	}
@@ -346,7 +355,6 @@ func sequenceParallelRig(t testing.TB, exchange string, agents int, shares []flo
 	t.Cleanup(r.close)
 	r.node, r.server = r.newEndpoint(ctx)
 	r.ctx = ctx
-	return r
 }
 
 // A member that is lost in the middle of a forward leaves a gap between the others' tokens,

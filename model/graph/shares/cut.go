@@ -36,7 +36,7 @@ type dividedGraph struct {
 
 // New divides the blocks of a program for members that all-gather K and V. It splits the attention heads
 // into at most the given number of groups. It returns an *Uncut if the model cannot be partitioned by
-// tokens.
+// tokens. If the model has a coded state, members all-gather the codes instead, and heads form one group.
 func New(p *graph.Program, groups int) (*Cut, error) { return newCut(p, groups, false) }
 
 // MostHeads exceeds the number of heads of any model. Pass it as groups to put each head in its own group.
@@ -50,6 +50,9 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 	p, err := Single(p)
 	if err != nil {
 		return nil, err
+	}
+	if isCoded(p) {
+		return newCodedCut(p, heads)
 	}
 	c := &Cut{runs: make([]cutRun, len(p.Model.Runs)), byHeads: heads}
 	if c.head, err = newHead(p); err != nil {
@@ -66,10 +69,7 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 		if err != nil {
 			return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: err.Error()}
 		}
-		steady := maps.Clone(travels)
-		for _, v := range p.Model.Runs[run].State { // state may be invariant before one block but not the next
-			delete(steady, v.Name)
-		}
+		steady := withoutState(travels, p.Model.Runs[run].State)
 		d := b.assignSteps(steady)
 		g = unfuse(g, func(x, y graph.ValueID) bool { return d.stepOf[b.producer[x]] == d.stepOf[b.producer[y]] })
 		if b, err = traceRows(g, p.Dims, heads, streams); err != nil {
@@ -93,6 +93,15 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 	return c, nil
 }
 
+// withoutState returns steady without the state, which may be invariant before one block but not the next.
+func withoutState(steady graph.Steady, state []graph.Value) graph.Steady {
+	steady = maps.Clone(steady)
+	for _, v := range state {
+		delete(steady, v.Name)
+	}
+	return steady
+}
+
 // Without returns the cut for a member that never has tokens of the given streams, which are named as in
 // the first run's state. The member needs no weights that only these streams use. p must be the program
 // that c was created for.
@@ -100,6 +109,9 @@ func (c *Cut) Without(p *graph.Program, streams ...string) (*Cut, error) {
 	p, err := Single(p)
 	if err != nil {
 		return nil, err
+	}
+	if isCoded(p) {
+		return nil, errCodedWithout
 	}
 	out := &Cut{runs: slices.Clone(c.runs), byHeads: c.byHeads, omitted: streams}
 	omitted, err := tokensOf(p, streams)
@@ -203,10 +215,10 @@ func newHead(p *graph.Program) (*dividedGraph, error) {
 }
 
 // traceHead traces the head. If cut is set, its state outputs are partitioned by tokens. Otherwise all
-// values are replicated.
+// values are replicated. They always are with a coded state, whose first copy needs all rows.
 func (h *dividedGraph) traceHead(p *graph.Program, cut bool) (*block, error) {
 	streams := map[string]rows{}
-	if cut {
+	if cut && !isCoded(p) {
 		var err error
 		if streams, err = streamsOf(p); err != nil {
 			return nil, err
@@ -295,7 +307,7 @@ func streamsOf(p *graph.Program) (map[string]rows, error) {
 	times := make([]int64, len(state))
 	for i := range state {
 		of[i] = -1
-		if s := state[i].Shape; len(s) != 3 || s[0].Kind != graph.ExprDim || s[0].Name != p.Model.Dims[0].Name {
+		if s := state[i].Shape; len(s) != 3 || s[0].Kind != graph.ExprDim || s[0].Name != p.Model.Dims[0].Name || graph.IsStateCopy(state[i].Name) {
 			continue // not a stream of tokens
 		}
 		of[i], times[i] = i, 1
@@ -346,11 +358,35 @@ func streamsOf(p *graph.Program) (map[string]rows, error) {
 		first[s] = at
 		at += p.Runs[0].State[s].Shape[1]
 	}
-	return number(func(s int) int64 { return first[s] }), nil
+	streams := number(func(s int) int64 { return first[s] })
+	if isCoded(p) {
+		err = addCopies(p, streams)
+	}
+	return streams, err
 }
 
 // widestJoin returns the rows of the value that concatenates the most streams without repeating one.
 func widestJoin(p *graph.Program, streams map[string]rows) (widest rows, err error) {
+	err = traceRuns(p, streams, func(b *block) {
+		for k := range b.values {
+			v := b.values[k].rows
+			if len(v) <= len(widest) || b.isCodes(graph.ValueID(k)) {
+				continue
+			}
+			again := false // a control stream repeats the tokens of another stream
+			for i := range v {
+				again = again || slices.ContainsFunc(v[:i], func(s Span) bool { return s.First == v[i].First })
+			}
+			if !again {
+				widest = v
+			}
+		}
+	})
+	return widest, err
+}
+
+// traceRuns traces each entry and block of the model in order, from the first run's streams.
+func traceRuns(p *graph.Program, streams map[string]rows, visit func(*block)) error {
 	for i := range p.Model.Runs {
 		r := &p.Model.Runs[i]
 		for _, g := range []*graph.Graph{r.Entry, &r.Block} {
@@ -359,22 +395,13 @@ func widestJoin(p *graph.Program, streams map[string]rows) (widest rows, err err
 			}
 			b, err := traceRows(g, p.Dims, false, streams)
 			if err != nil {
-				return nil, &Uncut{Arch: p.Model.Arch, Part: r.Name, Why: err.Error()}
+				return &Uncut{Arch: p.Model.Arch, Part: r.Name, Why: err.Error()}
 			}
-			for k := range b.values {
-				v := b.values[k].rows
-				again := false // a control stream repeats the tokens of another stream
-				for i := range v {
-					again = again || slices.ContainsFunc(v[:i], func(s Span) bool { return s.First == v[i].First })
-				}
-				if len(v) > len(widest) && !again {
-					widest = v
-				}
-			}
+			visit(b)
 			streams = b.outputStreams(r.State)
 		}
 	}
-	return widest, nil
+	return nil
 }
 
 // Sized is a Cut at the dimensions of one request, for one item of its batch.
@@ -389,7 +416,9 @@ type Sized struct {
 	omitted rows        // tokens that this member never has
 	runs    []sizedRun
 	// streams holds the tokens of each distinct stream that an entry or block receives.
-	streams []rows
+	streams   []rows
+	tiles     Tiles        // nil without a coded state
+	checksums tensor.Bytes // their offset in the window, with a coded state
 }
 
 type sizedRun struct{ entry, block *sizedBlock }
@@ -445,7 +474,12 @@ func (c *Cut) At(all *graph.Program) (*Sized, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.layOutWindow()
+	if isCoded(p) {
+		s.tiles = s.findTiles()
+		s.layOutCodedWindow()
+	} else {
+		s.layOutWindow()
+	}
 	s.sizeTail()
 	return s, nil
 }
@@ -576,13 +610,17 @@ func (p place) stretches(r rows, group int, own Span) (out []Stretch) {
 	return out
 }
 
-// Left returns the byte ranges that hold the rows of own in the output of a run's last block.
-func (s *Sized) Left(run int, own Span) []Stretch { return s.runs[run].block.outputRows(own) }
+// Left returns the byte ranges that hold the rows of own in the output of a run's last block. It
+// omits the copies of a coded state, which every member has.
+func (s *Sized) Left(run int, own Span) []Stretch {
+	b := s.runs[run].block
+	return b.outputRows(own, b.copyOutputs(s.Program.Model.Runs[run].State)...)
+}
 
 // outputRows returns the byte ranges that hold the rows of own in the outputs.
-func (s *sizedBlock) outputRows(own Span) (out []Stretch) {
+func (s *sizedBlock) outputRows(own Span, except ...graph.ValueID) (out []Stretch) {
 	for _, id := range s.Outputs {
-		if r := s.values[id].rows; r != nil {
+		if r := s.values[id].rows; r != nil && !slices.Contains(except, id) {
 			out = append(out, s.places[id].stretches(r, 0, own)...)
 		}
 	}

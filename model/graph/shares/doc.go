@@ -26,4 +26,12 @@
 // for a range of rows. Values that pass between pieces are stored where they would be if one member
 // computed all rows, so the shares may change between forwards. Members exchange rows through the window,
 // a buffer with the same layout on every member.
+//
+// # Coded state
+//
+// A model that encodes its state (graph.OpStateEncode) exchanges the codes instead of K and V. Its shares
+// consist of whole [Tiles]. Keys encodes a member's own rows. Project follows Rest: it decodes any range
+// of rows into the copies and computes their K and V, and a member runs it until it has covered all rows.
+// Heads attends and also does all remaining work up to the next encode. The head, Once, Still and Aside
+// run for all rows.
 package shares

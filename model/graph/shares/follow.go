@@ -17,6 +17,7 @@ type block struct {
 	producer     []int    // by value: the node that computes it, or -1 for inputs and constants
 	isExchanged  []bool   // by value: an attention needs the rows of all members
 	byHeads      bool     // attention is partitioned by heads, so queries are exchanged too
+	isCoded      bool     // codes are exchanged, and each member computes the isExchanged values from them
 	isScheduled  bool     // isExchanged was copied from the workload's schedule
 	travelNames  []string // by output: its name as a travelling value, or ""
 	outputTokens []rows   // by output: the rows that its reader expects, or nil if unspecified
@@ -27,6 +28,7 @@ type block struct {
 // attention is partitioned by heads.
 func traceRows(g *graph.Graph, dims graph.Dims, heads bool, streams map[string]rows, given ...rows) (*block, error) {
 	b := &block{Graph: g, outputTokens: given, byHeads: heads, values: make([]value, len(g.Values)), producer: make([]int, len(g.Values)), isExchanged: make([]bool, len(g.Values))}
+	b.isCoded = slices.ContainsFunc(g.Nodes, isEncode)
 	for i, v := range g.Values {
 		b.producer[i] = -1
 		b.values[i] = value{name: v.Name, kind: v.Kind}
@@ -67,6 +69,11 @@ func (b *block) propagateRows(n *graph.Node) error {
 		return nil
 	}
 	switch n.Op {
+	case graph.OpStateEncode:
+		b.propagateEncode(n)
+		return nil
+	case graph.OpStateDecode:
+		from = 1
 	case graph.OpConcat:
 		return b.propagateConcat(n, from)
 	case graph.OpSplit:
@@ -168,6 +175,9 @@ func (b *block) propagateSplit(n *graph.Node) error {
 // exchangeSource returns the value to send when all members need id. It looks back through reshapes,
 // splits and repetitions of heads, because the receiver can redo them cheaply.
 func (b *block) exchangeSource(id graph.ValueID) graph.ValueID {
+	if b.isCoded { // K and V are not sent, and each chunk would redo that work
+		return id
+	}
 	if b.isScheduled {
 		for !b.isExchanged[id] {
 			id = b.Nodes[b.producer[id]].In[0]

@@ -21,6 +21,9 @@ type Lean struct {
 // Lean finds the streams that the first member can have alone. p must be the program that c was created
 // for.
 func (c *Cut) Lean(p *graph.Program) (out Lean, err error) {
+	if isCoded(p) { // every member computes K and V of all streams
+		return out, nil
+	}
 	s, err := c.At(p)
 	if err != nil {
 		return out, err

@@ -212,7 +212,7 @@ func (m *pieceBuilder) allRows(id graph.ValueID) graph.ValueID {
 	}
 	shape := m.groupShape(v, v.shape, m.groups)
 	if m.isExchanged[id] {
-		m.gathered[id] = m.bind(v, shape, Argument{Area: Window, At: m.places[id].groupOffset(m.group)})
+		m.gathered[id] = m.bind(v, shape, Argument{Area: m.places[id].area, At: m.places[id].groupOffset(m.group)})
 		return m.gathered[id]
 	}
 	n := &m.Nodes[m.producer[id]]
@@ -238,6 +238,9 @@ func (m *pieceBuilder) allRows(id graph.ValueID) graph.ValueID {
 // operand returns the value of the piece that a node reads as input k.
 func (m *pieceBuilder) operand(n *graph.Node, k int) graph.ValueID {
 	id := n.In[k]
+	if m.needsExchange(n) && (k == 1 || k == 2) {
+		return m.allRows(id)
+	}
 	if m.values[n.Out[0]].rows == nil || m.values[id].rows != nil {
 		return m.local(id)
 	}
@@ -249,7 +252,7 @@ func (m *pieceBuilder) operand(n *graph.Node, k int) graph.ValueID {
 
 // copyNode adds a node of the block to the piece, restricted to this member's rows.
 func (m *pieceBuilder) copyNode(n *graph.Node) {
-	if m.needsExchange(n) {
+	if m.needsExchange(n) && !m.isCoded {
 		m.addAttention(n)
 		return
 	}

@@ -14,16 +14,17 @@ type Kind uint8
 
 // The kinds, in the order in which a member runs them.
 const (
-	Once  Kind = iota // replicated values that Keys needs
-	Keys              // values that other members need
-	Still             // expensive step-invariant values
-	Aside             // all other replicated values
-	Rest              // work that does not wait for other members, including all work after the last exchange
-	Heads             // attention over the rows of all members
+	Once    Kind = iota // replicated values that Keys needs
+	Keys                // values that other members need
+	Still               // expensive step-invariant values
+	Aside               // all other replicated values
+	Rest                // work that does not wait for other members, including all work after the last exchange
+	Project             // with a coded state: decoding, and K and V, which each member computes for all rows
+	Heads               // attention over the rows of all members
 	kinds
 )
 
-var kindNames = [kinds]string{"once", "keys", "still", "aside", "rest", "heads"}
+var kindNames = [kinds]string{"once", "keys", "still", "aside", "rest", "project", "heads"}
 
 // String returns the kind's name in lower case, such as "keys".
 func (k Kind) String() string { return kindNames[k] }
@@ -112,9 +113,14 @@ func (b *block) markProducers(ids []graph.ValueID, seen []bool, enter func(node 
 	}
 }
 
+// newSchedule returns a schedule with all nodes in the first step.
+func (b *block) newSchedule() schedule {
+	return schedule{stepOf: make([]Step, len(b.Nodes)), live: b.neededNodes(func(rows) bool { return false }), sent: b.isExchanged}
+}
+
 // assignSteps assigns each node to a step.
 func (b *block) assignSteps(steady graph.Steady) schedule {
-	d := schedule{stepOf: make([]Step, len(b.Nodes)), live: b.neededNodes(func(rows) bool { return false }), sent: b.isExchanged}
+	d := b.newSchedule()
 	level := make([]int, len(b.values))
 	for i := range b.Nodes {
 		n := &b.Nodes[i]

@@ -60,7 +60,7 @@ type sizedBlock struct {
 }
 
 // Item is one head group of a value that members exchange: keys, values, or with NewByHeads also queries
-// and attention results.
+// and attention results. With a coded state it is the codes of one encode, and each of its rows is a tile.
 type Item struct {
 	Made        int // the exchange whose Keys step computes it
 	Needed      int // the first exchange whose Heads step reads it
@@ -176,7 +176,10 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 			v := &b.values[id]
 			switch _, out := s.places[id]; {
 			case out || !d.live[i]:
-			case d.sent[id]:
+			case b.isCodes(id):
+				s.put(id, Window, 1)
+				s.items = append(s.items, Item{Made: d.stepOf[i].Exchange, Needed: d.stepOf[i].Exchange, tokens: v.rows, place: s.places[id]})
+			case d.sent[id] && !b.isCoded:
 				s.put(id, Window, groups)
 				for g := range groups {
 					s.items = append(s.items, Item{Made: d.stepOf[i].Exchange, Needed: needed[id], Group: g, tokens: v.rows, queryTokens: queryTokens[id], Wide: wide[id], Element: v.kind.DType(compute).Size(), place: s.places[id]})

@@ -26,7 +26,7 @@ var errTailNotShared = errors.New("the model's tail cannot be divided by tokens"
 // sizeTail places the first part of the tail, unless that mixes tokens.
 func (s *Sized) sizeTail() {
 	p, last := s.Program, len(s.runs)-1
-	first, rest := splitAfterWeights(&p.Model.Tail)
+	first, rest := splitAfterWeights(tailOf(p))
 	b, err := traceRows(first, p.Dims, false, s.runs[last].block.outputStreams(p.Model.Runs[last].State))
 	if err != nil || len(rest.Nodes) == 0 || slices.Contains(b.isExchanged, true) {
 		return
@@ -43,7 +43,7 @@ func (s *Sized) Tail() (_ *Tail, err error) {
 		return nil, errTailNotShared
 	}
 	p := s.Program
-	_, rest := splitAfterWeights(&p.Model.Tail)
+	_, rest := splitAfterWeights(tailOf(p))
 	t := &Tail{Rest: &Piece{}, rows: s.tail, weights: p.Tail.Weights}
 	for _, id := range slices.Concat(rest.Inputs, rest.Constants) {
 		a := Argument{Name: rest.Values[id].Name, Area: Model, Of: rest.Values[id].Name}
@@ -72,6 +72,31 @@ func (t *Tail) Piece(own Span) (*Piece, error) {
 
 // Left returns the byte ranges that hold the rows of own in the result of the first part.
 func (t *Tail) Left(own Span) []Stretch { return t.rows.outputRows(own) }
+
+// tailOf returns the model's tail. With a coded state, nodes that lead to no weights come last, so
+// that a tail with several streams can be divided too. Other groups may have members of an older
+// release, which divide only the original order.
+func tailOf(p *graph.Program) *graph.Graph {
+	g := p.Model.Tail
+	if !isCoded(p) {
+		return &g
+	}
+	var first, last []graph.Node
+	needed := make([]bool, len(g.Values))
+	for _, n := range slices.Backward(g.Nodes) {
+		if len(n.Weights) == 0 && !slices.ContainsFunc(n.Out, func(id graph.ValueID) bool { return needed[id] }) {
+			last = append(last, n)
+			continue
+		}
+		first = append(first, n)
+		for _, id := range n.In {
+			needed[id] = true
+		}
+	}
+	g.Nodes = slices.Concat(last, first)
+	slices.Reverse(g.Nodes)
+	return &g
+}
 
 // splitAfterWeights splits a graph after its last node with weights. Both parts keep the graph's
 // value numbers.

@@ -6,8 +6,6 @@ package shares
 import (
 	"fmt"
 	"slices"
-	"strconv"
-	"strings"
 
 	"github.com/distorch/distorch/model/graph"
 )
@@ -15,17 +13,7 @@ import (
 // RowsOf parses a weight name of the form "NAME[FIRST+N]", which stands for n rows of another weight,
 // starting at row first. For any other name it returns the name itself, and part is false.
 func RowsOf(name string) (of string, first, n int64, part bool) {
-	of, rest, found := strings.Cut(name, "[")
-	if !found || !strings.HasSuffix(rest, "]") {
-		return name, 0, 0, false
-	}
-	a, b, _ := strings.Cut(strings.TrimSuffix(rest, "]"), "+")
-	first, errA := strconv.ParseInt(a, 10, 64)
-	n, errB := strconv.ParseInt(b, 10, 64)
-	if errA != nil || errB != nil {
-		return name, 0, 0, false
-	}
-	return of, first, n, true
+	return graph.RowsOf(name)
 }
 
 // unfuse splits each linear whose result is only split by features, such as a fused QKV projection, into
