@@ -50,7 +50,11 @@ func findStreams(m *graph.Model, bits int) (streams, []*part) {
 		}
 		var rows []graph.Expr
 		var parts []*part
-		for _, id := range findConcatenated(head, head.Outputs[k]) {
+		pieces := findConcatenated(head, head.Outputs[k])
+		if slices.ContainsFunc(pieces, func(id graph.ValueID) bool { return findProducer(head, id).Op == graph.OpSplit }) {
+			pieces = head.Outputs[k : k+1] // a split's output may grow in a smaller request, which a copy must not
+		}
+		for _, id := range pieces {
 			n, isText := head.Values[id].Shape[tokenAxis], fromPrompt[id] && !fromLatent[id]
 			if last := len(parts) - 1; last >= 0 && parts[last].isText == isText {
 				rows[last] = graph.Sum(rows[last], n)

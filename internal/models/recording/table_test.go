@@ -32,6 +32,9 @@ func TestBlocksFollowWeightNames(t *testing.T) {
 		t.Fatalf("blocks are %s", got)
 	}
 	p := must(graph.Specialise(table.Model(), nil, tensor.F32))(t)
+	if p.Model.OpSet != 6 {
+		t.Errorf("op set %d, want 6, which released agents have", p.Model.OpSet)
+	}
 	if file, name := table.Source(p.Head.Weights[0].Name); file != modelFile || name != "embed.weight" || len(p.Tail.Weights) != 1 {
 		t.Errorf("the head has %s of %s, and the tail %v", name, file, p.Tail.Weights)
 	}
