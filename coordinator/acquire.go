@@ -28,6 +28,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/sizing"
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/model/families"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -169,6 +170,9 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 	if a.model.Graph, err = deployedGraph(ac.graphs, st, nil, id); err != nil || a.model.Graph == nil {
 		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelfiles.Names(st)[id])
 	}
+	if a.model.Graph, err = codedstate.Rewrite(a.model.Graph, int(want.StateBits)); err != nil {
+		return nil, invalid("model %s: %w", modelfiles.Names(st)[id], err)
+	}
 	var covered sizing.Words
 	for _, request := range append([]sizing.Words{want.Workload.Dims}, req.Also...) {
 		words := workloadFor(record, request)
@@ -221,7 +225,7 @@ func (a *acquisition) settings(s *pb.DeploymentSpec) *pb.DeploymentSpec {
 		With: s.With, Dtype: cmp.Or(s.Dtype, record.GetDefaultDtype()), Objective: specs.Objective(record, s),
 		Pins: s.Pins, Excludes: s.Excludes, Allocation: s.Allocation, Compat: s.Compat, VirtualVramBytes: s.VirtualVramBytes,
 		Fit: s.Fit, ReserveBytes: s.ReserveBytes, Storage: s.Storage, Compute: s.Compute, Rebalance: s.Rebalance,
-		Split: s.Split, Numerics: s.Numerics, Kv: s.Kv, Precision: s.Precision, Kernels: s.Kernels,
+		Split: s.Split, Numerics: s.Numerics, Kv: s.Kv, StateBits: s.StateBits, Precision: s.Precision, Kernels: s.Kernels,
 	}
 	for _, l := range s.Loras {
 		if !l.Brought {

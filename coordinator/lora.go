@@ -74,13 +74,13 @@ func deployedGraph(graphs *convert.ModelCache, st *store.State, p *pb.Plan, mode
 		return nil
 	}
 	m := find(model)
-	if m == nil || m.Graph == nil || len(p.GetLoras()) == 0 {
-		if m == nil {
-			return nil, nil
-		}
-		return m.Graph, nil
+	if m == nil || m.Graph == nil {
+		return nil, nil
 	}
 	with, _, _, err := reconcile.WithLoRAs(m, find, convert.LoRAsFromProto(p.GetLoras()), p.GetDtype())
+	if err == nil {
+		with, err = reconcile.WithCodedState(with, int(p.GetStateBits()))
+	}
 	if err != nil {
 		return nil, fmt.Errorf("deployment %s: %w", p.GetDeployment(), err)
 	}

@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"sync"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
@@ -103,6 +105,9 @@ func (pr *proposer) propose(st *store.State, in *pb.DeploymentSpec, beside ...pl
 	}
 	if err := checkSpec(spec); err != nil {
 		return nil, nil, err
+	}
+	if spec.StateBits > 0 && !allCoordinators(pr.snapshots.coordinators, (*pb.CoordinatorRecord).GetCodedState) {
+		return nil, nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for state bits; install this version of distorch on all that `distorch coordinators` lists")
 	}
 	complete := completeHandWritten
 	if spec.Recorded != nil {

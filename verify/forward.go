@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
@@ -234,7 +235,15 @@ func (v *verifier) pass(c *goldenCase, cp modelFile, m *graph.Model, at graph.Di
 		return err
 	}
 	rec.Error = relative(got, want)
-	if v.layout.Narrow {
+	if v.layout.StateBits > 0 {
+		alone, err := v.onOneDevice().once(graph.Specialise, cp, m, at, in, p.compute, nil)
+		if err != nil {
+			return err
+		}
+		if err := v.judgeCoded(&rec, out, alone, kept); err != nil {
+			return err
+		}
+	} else if v.layout.Narrow {
 		if want, err = floats(kept); err != nil {
 			return err
 		}
@@ -266,6 +275,11 @@ const narrowTolerance = 0.05
 type specialise func(*graph.Model, graph.Dims, tensor.DType) (*graph.Program, error)
 
 func (v *verifier) once(s specialise, cp modelFile, m *graph.Model, at graph.Dims, in Tensors, compute tensor.DType, tap Tap) (out []byte, err error) {
+	if tap == nil { // the inner values of a case are those of the uncoded graph
+		if m, err = codedstate.Rewrite(m, v.layout.StateBits); err != nil {
+			return nil, err
+		}
+	}
 	p, err := s(m, at, compute)
 	if err != nil {
 		return nil, err

@@ -116,7 +116,7 @@ func (v *verifier) loraless(c *goldenCase, cp modelFile, m *graph.Model, given [
 func (v *verifier) compare(c *goldenCase, cp stage.Checkpoint, m *graph.Model, at graph.Dims, in Tensors, p pass) (Record, error) {
 	r := Record{Output: p.output, DType: dtypeName(p.compute)}
 	r.Tolerance, _ = c.tolerance(p.output)
-	if r.Tolerance = max(r.Tolerance, v.layout.kernelTolerance(m, linear.File{})); v.layout.Narrow {
+	if r.Tolerance = max(r.Tolerance, v.layout.kernelTolerance(m, linear.File{}), v.layout.codedTolerance()); v.layout.Narrow {
 		r.Tolerance = max(r.Tolerance, narrowTolerance)
 	}
 	raw, err := v.once(graph.Specialise, modelFile{Checkpoint: cp}, m, at, in, p.compute, nil)

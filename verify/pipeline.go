@@ -30,6 +30,7 @@ type Layout struct {
 	Groups, Chunks int  // of group.Config
 	Heads          bool // members share heads out too
 	Narrow         bool // members give each other K and V in 8 bits
+	StateBits      int  // Run codes the hidden state of single forwards in so many bits; 0: off
 	// Tensor are the shares of the weights that ranks of each stage have; none: a stage is
 	// one device. Rank k of stage i runs on Engines[(i+k) mod len].
 	Tensor []float64

@@ -345,7 +345,7 @@ func fakeModels() *pb.ListModelsResponse {
 
 func (f *fakeServer) plan(s *pb.DeploymentSpec) *pb.Plan {
 	p := &pb.Plan{
-		Deployment: s.Name, DeploymentId: s.Id, Epoch: 1, Generation: s.Generation, Model: demoID, ModelName: "demo.safetensors", Dtype: "bf16", Workload: s.Workload,
+		Deployment: s.Name, DeploymentId: s.Id, Epoch: 1, Generation: s.Generation, Model: demoID, ModelName: "demo.safetensors", Dtype: "bf16", Workload: s.Workload, StateBits: s.StateBits,
 		Stages: []*pb.Stage{
 			{Node: "n-a", NodeName: "a", Device: "cpu", Blocks: 3, Head: true, NumericsClass: "native/1/bf16", Forecast: &pb.StageForecast{ComputeSeconds: 0.5, HopSeconds: 0.01, PeakBytes: 10e6}},
 			{Node: "n-b", NodeName: "b", Device: "cpu", FirstBlock: 3, Blocks: 3, Tail: true, Stored: true, Slots: 2, NumericsClass: "native/1/bf16", Forecast: &pb.StageForecast{ComputeSeconds: 0.4, HopSeconds: 0.02, PeakBytes: 9e6}},

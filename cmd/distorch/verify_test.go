@@ -56,6 +56,10 @@ func TestVerify(t *testing.T) {
 	if code != cmdutil.ExitOK || !strings.Contains(ranks, digest[:16]) {
 		t.Errorf("exit %d, digest %s of one device is not in that of two ranks\n%s", code, digest, ranks)
 	}
+	coded, _, code := verifyRun(t, filepath.Join(flux, "dev-bf16"), "--state-bits", "3", "--stages", "2", "--shares", "2")
+	if code != cmdutil.ExitOK || strings.Contains(coded, digest[:16]) || !strings.Contains(coded, "3 state bits") {
+		t.Errorf("exit %d, want a digest other than the uncoded %s in\n%s", code, digest, coded)
+	}
 	many, _, code := verifyRun(t, filepath.Join(flux, "dev-bf16"), "--stages", "99")
 	if code != cmdutil.ExitOK || !strings.Contains(many, "stages, as there are no more blocks)") {
 		t.Errorf("exit %d, more stages than blocks are not told of in\n%s", code, many)
@@ -69,6 +73,8 @@ func TestVerify(t *testing.T) {
 		`--shares "0.5"`:               {flux, "--shares", "0.5"},
 		"add --shares 2":               {flux, "--kv", "int8"},
 		`--kv "fp8": want int8`:        {flux, "--kv", "fp8", "--shares", "2"},
+		`--state-bits "5"`:             {flux, "--state-bits", "5"},
+		"with --kv or --tensor":        {flux, "--state-bits", "3", "--tensor", "2"},
 		`--tensor "0"`:                 {flux, "--tensor", "0"},
 		`--tensor "60,"`:               {flux, "--tensor", "60,"},
 		"goes with --tensor":           {flux, "--sums"},

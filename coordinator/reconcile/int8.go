@@ -25,7 +25,7 @@ func int8FractionOf(p *graph.Program, stored map[string]tensor.DType, as weightF
 	}
 	launches = graph.Int8(launches, func(i int, w graph.WeightID) tensor.DType {
 		l := launches[i]
-		return stored[graph.Resolve(l.Segment.Weights[w].Name, l.Index)]
+		return stored[graph.WholeWeight(graph.Resolve(l.Segment.Weights[w].Name, l.Index))]
 	})
 	codes, all := 0.0, 0.0
 	for _, l := range launches {

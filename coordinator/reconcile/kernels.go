@@ -121,6 +121,7 @@ func (m *Model) file() linear.File {
 func kernelModelOf(spec *Spec, m *Model) kernels.Model {
 	out := m.file().Model(m.Graph)
 	out.Quantised = out.Quantised || spec.Storage != ""
+	out.CodedState = spec.StateBits > 0
 	if spec.Compute == ComputeInt8 { // its int8 layers use the same arithmetic as the native engine
 		out.Products = slices.DeleteFunc(out.Products, func(r kernels.Role) bool { return r == kernels.Int8 })
 	}

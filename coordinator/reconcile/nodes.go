@@ -172,7 +172,7 @@ type inputs struct {
 	table          *costTable
 	barred         []Barred
 	files          []file // each with its required content
-	classSuffix    string // of the numerics class, for LoRAs or a recorded graph
+	classSuffix    string // of the numerics class, for LoRAs, a coded state or a recorded graph
 	// skippedNodes has the ids of the nodes that the search must not use.
 	skippedNodes []string
 	before       *Plan             // the plan whose stages may still be loaded; nil: none
@@ -307,6 +307,9 @@ func (w *reconciler) rejectionReason(n *Node, as placement.Node, in *inputs) pla
 	dtype, opSet := in.dtype, in.opSet()
 	if n.Protocol.Max < w.protocol.Min || n.Protocol.Min > w.protocol.Max {
 		return placement.Reason{Kind: placement.ReasonProtocol, Detail: fmt.Sprintf("it speaks protocol %s, the cluster %s; install the same distorch on both", n.Protocol, w.protocol)}
+	}
+	if in.spec.StateBits > 0 && n.OpSet < graph.StateOpSet {
+		return placement.Reason{Kind: placement.ReasonOps, Detail: "its agent is too old for state bits; install a newer distorch on it"}
 	}
 	if n.OpSet < opSet {
 		return placement.Reason{Kind: placement.ReasonOps, Detail: fmt.Sprintf("it has operation set %d, the model takes %d; install a newer distorch on it", n.OpSet, opSet)}

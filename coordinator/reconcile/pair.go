@@ -45,6 +45,9 @@ func (w *reconciler) preferAlternating(out *Plan, in *inputs, best *placement.Pl
 	if other == nil || len(other.Stages) == 0 || in.keep != nil || err != nil && !Infeasible(err) {
 		return best, problem, err
 	}
+	if in.spec.StateBits > 0 && other.IsGrouped() { // members never release their devices
+		return best, problem, err
+	}
 	p, by := *out, *in
 	by.withheld, by.alternates = newWithheldByForm(), true
 	plan, shared, turnsErr := w.fitAroundPartitions(&p, &by)

@@ -128,7 +128,8 @@ type Plan struct {
 	Content                  string   // hash of the model's file; empty: unknown when it was placed
 	Objective                string   // as placement.ParseObjective reads it
 	KV                       string   // copied from the spec
-	Graph                    string   // digest of the model's graph, without LoRAs
+	StateBits                int      // copied from the spec
+	Graph                    string   // digest of the model's graph, without LoRAs and coded state
 	Pair                     string   // copied from the spec
 	ByTurns                  bool     // it takes turns with the other model of its pair in the same device memory
 	Cause                    string   // why it replaced the previous plan; empty: at a user's request
@@ -163,6 +164,7 @@ type Plan struct {
 }
 
 // isForSpec reports whether the plan was made for this deployment and this generation of its spec.
+// An older leader's plan that ignores the state bits was not.
 func (p *Plan) isForSpec(s *Spec) bool {
-	return p.DeploymentID == s.ID && p.Generation == s.Generation
+	return p.DeploymentID == s.ID && p.Generation == s.Generation && p.StateBits == s.StateBits
 }

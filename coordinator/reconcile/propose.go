@@ -167,7 +167,7 @@ func draftPlan(spec *Spec, barred []Barred) Plan {
 	p := Plan{
 		Deployment: spec.Name, DeploymentID: spec.ID, Generation: spec.Generation,
 		Model: spec.Model, Workload: spec.Workload, DType: spec.DType, Barred: barred, Fit: spec.Fit, Pair: spec.Pair, Objective: spec.Objective.Word(), KV: spec.KV,
-		Precision: spec.planPrecision(), Recorded: spec.Recorded, PrefersReplicas: spec.PrefersReplicas,
+		Precision: spec.planPrecision(), Recorded: spec.Recorded, PrefersReplicas: spec.PrefersReplicas, StateBits: spec.StateBits,
 	}
 	if spec.isManual() {
 		p.Fit = string(placement.FitStrict)
@@ -216,6 +216,10 @@ func (w *reconciler) newInputsWithoutTable(out *Plan, spec *Spec, barred []Barre
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
+	if m, err = WithCodedState(m, spec.StateBits); err != nil {
+		return nil, fmt.Errorf("%s: %w", label(spec), err)
+	}
+	suffix += placement.StateClass(spec.StateBits)
 	in := &inputs{spec: spec, model: m, dtype: dtype, barred: barred, classSuffix: suffix, withheld: newWithheldByForm(), kernelChoice: choice, part: w.partPlacementOf(spec)}
 	in.activationSize, in.files = cmp.Or(m.Activation, largestActivation(m.Graph, spec.Workload)), w.filesOf(spec)
 	return in, nil
@@ -242,7 +246,7 @@ func computeDType(spec *Spec, m *Model) string {
 // tableOf is buildCostTable with a cache. The search for evictions places one deployment several times, and
 // building its table takes longer than a placement.
 func (w *reconciler) tableOf(spec *Spec, m *Model, dtype string, set kernels.Set) (t *costTable, err error) {
-	key := fmt.Sprintf("%#v", []any{spec.Model, m.Digest, spec.LoRAs, spec.Workload, spec.Storage, spec.Compute, dtype, set})
+	key := fmt.Sprintf("%#v", []any{spec.Model, m.Digest, spec.LoRAs, spec.Workload, spec.Storage, spec.Compute, spec.StateBits, dtype, set})
 	if w.tables[key] == nil {
 		w.tables[key], err = buildCostTable(spec, m, dtype, set)
 	}
@@ -317,7 +321,7 @@ func (w *reconciler) placementProblem(in *inputs, form int) placement.Problem {
 	if in.spec.PrefersReplicas && !in.maySpanNodes && in.partition == nil {
 		c.MaxNodes = 1
 	}
-	if in.layersOnly {
+	if in.layersOnly || in.alternates && in.spec.StateBits > 0 { // members cannot take turns
 		c.Split = placement.SplitLayers
 	}
 	nodes, m := w.placementNodes(in, form, slack), in.table.model(form, onlyDiscrete)

@@ -253,6 +253,7 @@ type Spec struct {
 	Split       string // layers, tokens, tensor, sums, or empty: the fastest
 	Numerics    string // any, one, or empty: stable
 	KV          string // int8: sequence-parallel members exchange K and V in 8 bits; empty: unquantised
+	StateBits   int    // bits of the coded state exchange; 0: off
 	Rebalance   string // RebalanceNever, RebalanceIdle, RebalanceLive, or empty
 
 	Precision kernels.Precision // empty: exact

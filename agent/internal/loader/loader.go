@@ -370,7 +370,7 @@ func (f *Reconciler) freeDraining(driven bool) {
 // this node. Two recorded plans may have different block tables, because a load compares their
 // weights one by one. A recorded and a hand-written plan share no weights.
 func (f *Reconciler) isSuccessor(p, held *pb.Plan) bool {
-	if p == nil || (p.Recorded == nil) != (held.Recorded == nil) || p.Recorded == nil && p.Graph != held.Graph {
+	if p == nil || (p.Recorded == nil) != (held.Recorded == nil) || p.Recorded == nil && p.Graph != held.Graph || p.StateBits != held.StateBits {
 		return false
 	}
 	return p.DeploymentId == held.DeploymentId && p.Model == held.Model && p.Dtype == held.Dtype && len(OwnSeats(p, f.NodeID, f.Incarnation)) > 0

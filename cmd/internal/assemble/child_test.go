@@ -38,7 +38,8 @@ type childSpec struct {
 	// Tmpfs mounts a file system of so many bytes on the data directory, in a
 	// mount namespace of the process's own.
 	Tmpfs int
-	// Python selects the PyTorch engine. Models then replaces the folders of models.
+	// Python selects the PyTorch engine. Models then replaces the folders of models, and
+	// otherwise adds to them.
 	Python string
 	Models []string
 }
@@ -91,6 +92,7 @@ func (s childSpec) config() *config.Config {
 	if s.EtcdListen != "" {
 		c.Coordinator.Etcd.ClientListen = s.EtcdListen
 	}
+	c.Models.Dirs = append(c.Models.Dirs, s.Models...)
 	if s.Python != "" {
 		c.Agent.Engine, c.Agent.Torch.Python, c.Models.Dirs = "torch", s.Python, s.Models
 	}

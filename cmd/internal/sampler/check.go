@@ -5,6 +5,7 @@ package sampler
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -19,6 +20,7 @@ import (
 type Checking struct {
 	Every      int    // interval in steps
 	Deployment string // that computes them as well: the same model placed otherwise
+	Uncoded    string // a further deployment, without state bits; empty: none
 }
 
 // Check is the result of computing a step twice: A are the predictions of
@@ -26,7 +28,8 @@ type Checking struct {
 type Check struct {
 	Step int // from 1
 	compare.Result
-	Took time.Duration // of the second computation
+	Took    time.Duration   // of the second computation
+	Uncoded *compare.Result // with Checking.Uncoded as B; nil without it
 }
 
 // withCheck wraps predict so that the other deployment also computes the selected
@@ -36,20 +39,13 @@ func (s *session) withCheck(ctx context.Context, result *Result) (predict sampli
 	if c == nil {
 		return s.predict, func() error { return nil }, nil
 	}
-	r := s.request
-	r.Deployment = c.Deployment
-	other, err := begin(ctx, s.endpoint, r, s.levels)
+	var other, uncoded *session
+	endBoth := func() error { return errors.Join(other.endCheck(ctx), uncoded.endCheck(ctx)) }
+	if other, err = s.beginCheck(ctx, c.Deployment); err == nil && c.Uncoded != "" {
+		uncoded, err = s.beginCheck(ctx, c.Uncoded)
+	}
 	if err != nil {
-		return nil, nil, fmt.Errorf("check: %w", err)
-	}
-	end = func() error {
-		if _, err := other.end(ctx); err != nil {
-			return fmt.Errorf("check: %w", err)
-		}
-		return nil
-	}
-	if err := other.condition(ctx); err != nil {
-		_ = end() // the first error says more
+		_ = endBoth() // the first error says more
 		return nil, nil, fmt.Errorf("check: %w", err)
 	}
 	return func(ctx context.Context, step int, sigma float32, x []float32) ([]float32, []float32, error) {
@@ -59,6 +55,11 @@ func (s *session) withCheck(ctx context.Context, result *Result) (predict sampli
 		}
 		began := time.Now()
 		check, err := other.compare(ctx, step, sigma, x, cond, uncond)
+		if err == nil && uncoded != nil {
+			var plain Check
+			plain, err = uncoded.compare(ctx, step, sigma, x, cond, uncond)
+			check.Uncoded = &plain.Result
+		}
 		if err != nil {
 			return nil, nil, fmt.Errorf("check of step %d: %w", step+1, err)
 		}
@@ -66,7 +67,29 @@ func (s *session) withCheck(ctx context.Context, result *Result) (predict sampli
 		result.Checks = append(result.Checks, check)
 		s.checking = time.Since(began)
 		return cond, uncond, nil
-	}, end, nil
+	}, endBoth, nil
+}
+
+// beginCheck begins the same run on another deployment. The caller must call endCheck, also after an error.
+func (s *session) beginCheck(ctx context.Context, deployment string) (*session, error) {
+	r := s.request
+	r.Deployment = deployment
+	other, err := begin(ctx, s.endpoint, r, s.levels)
+	if err != nil {
+		return nil, err
+	}
+	return other, other.condition(ctx)
+}
+
+// endCheck ends a run of beginCheck. s may be nil.
+func (s *session) endCheck(ctx context.Context) error {
+	if s == nil {
+		return nil
+	}
+	if _, err := s.end(ctx); err != nil {
+		return fmt.Errorf("check: %w", err)
+	}
+	return nil
 }
 
 // compare computes a step and compares it with the given predictions.

@@ -329,7 +329,7 @@ func (m *Mover) shouldMove(ctx context.Context, st *store.State, name string, b 
 // asksForSequenceParallelism reports whether a spec asks for nodes that each hold all weights and
 // share the tokens.
 func asksForSequenceParallelism(s *pb.DeploymentSpec) bool {
-	return s.GetSplit() == string(placement.SplitTokens) || s.GetKv() != ""
+	return s.GetSplit() == string(placement.SplitTokens) || s.GetKv() != "" || s.GetStateBits() > 0
 }
 
 // startMove has a better plan loaded, beside the serving plan or in its place.

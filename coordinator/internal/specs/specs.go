@@ -77,7 +77,7 @@ func CheckModes(s *pb.DeploymentSpec) error {
 	case len(s.GetPins()) > 0 && (s.GetAllocation() != "" || s.GetVirtualVramBytes() > 0):
 		return fmt.Errorf("pins cannot be combined with an allocation or virtual VRAM: use one of them")
 	}
-	return nil
+	return checkStateBits(s)
 }
 
 // IsSame reports whether a completed spec asks for the same as the stored one. Settings that the

@@ -59,6 +59,8 @@ func Choices(flag string) []string {
 		return []string{string(placement.SplitAuto), string(placement.SplitLayers), string(placement.SplitTokens), string(placement.SplitTensor), string(placement.SplitSums)}
 	case "kv":
 		return []string{placement.KVInt8}
+	case "state-bits":
+		return []string{"0", "2", "3", "4"}
 	case "precision":
 		return []string{string(kernels.ComfyUI), string(kernels.Exact), string(kernels.Fastest)}
 	case "compute":

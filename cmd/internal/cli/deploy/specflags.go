@@ -44,6 +44,9 @@ func FlagsOf(spec *pb.DeploymentSpec) (flags [][2]string) {
 	add("kernels", spec.GetKernels())
 	add("split", spec.GetSplit())
 	add("kv", spec.GetKv())
+	if bits := spec.GetStateBits(); bits > 0 {
+		add("state-bits", fmt.Sprint(bits))
+	}
 	add("objective", spec.GetObjective())
 	add("numerics", spec.GetNumerics())
 	return flags

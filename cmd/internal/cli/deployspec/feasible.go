@@ -43,8 +43,8 @@ func CheckFeasible(p *pb.PlanResponse, spec *pb.DeploymentSpec) error {
 	return nil
 }
 
-// checkOptionsApplied returns an error if the coordinator ignored --compute, --kv, --precision or
-// --kernels, as earlier releases do.
+// checkOptionsApplied returns an error if the coordinator ignored --compute, --kv, --state-bits,
+// --precision or --kernels, as earlier releases do.
 func checkOptionsApplied(p *pb.Plan, spec *pb.DeploymentSpec) error {
 	for _, s := range p.GetStages() {
 		if s.GetCompute() != spec.GetCompute() {
@@ -54,7 +54,7 @@ func checkOptionsApplied(p *pb.Plan, spec *pb.DeploymentSpec) error {
 	if len(p.GetStages()) > 0 && p.GetKv() != spec.GetKv() {
 		return cmdutil.InfeasibleError(fmt.Errorf("the coordinator does not know --kv %s; install a newer distorch on it", spec.GetKv()))
 	}
-	return CheckPrecisionApplied(p, spec)
+	return cmp.Or(CheckStateBitsApplied(p, spec), CheckPrecisionApplied(p, spec))
 }
 
 // checkFits returns an error for an infeasible plan.

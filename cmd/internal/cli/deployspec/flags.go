@@ -65,7 +65,7 @@ type Flags struct {
 	loras                                                  []string
 	loraMode                                               string
 	allocation, compat, virtualVRAM, fit, reserve, storage string
-	compute, split, kv, precision, kernels                 string
+	compute, split, kv, stateBits, precision, kernels      string
 }
 
 // Add defines the flags on cmd.
@@ -88,9 +88,10 @@ func (f *Flags) Add(cmd *cobra.Command) {
 	flags.StringVar(&f.compute, "compute", "", "with int8, multiply the int8 layers of a quantised model in that `type`, which is faster and changes the result (default: dequantise them)")
 	flags.StringVar(&f.split, "split", string(placement.SplitAuto), "`kind` of parallelism: layers gives each device its own blocks; tokens is sequence parallelism, which needs fast links and the weights on every node; tensor is tensor parallelism, which divides each block's weights; sums is tensor with partial sums, which changes the result; auto takes the fastest that --numerics allows")
 	flags.StringVar(&f.kv, "kv", "", "with int8, sequence-parallel nodes exchange attention keys and values in that `type`, which halves the traffic and changes the result")
+	flags.StringVar(&f.stateBits, "state-bits", "", StateBitsHelp)
 	flags.StringVar(&f.precision, "precision", string(kernels.Exact), PrecisionHelp)
 	flags.StringVar(&f.kernels, "kernels", "", "force `kernels` whatever the precision, such as attention=int8,norm=reference; the value reference turns a role's kernel off, and fastest uses it where it passed the trial")
-	help.Advanced(flags, "kernels", "dtype", "pin", "lora-mode", "allocation", "compat", "virtual-vram", "fit", "reserve", "storage", "compute", "split", "kv")
+	help.Advanced(flags, "kernels", "dtype", "pin", "lora-mode", "allocation", "compat", "virtual-vram", "fit", "reserve", "storage", "compute", "split", "kv", "state-bits")
 }
 
 // Spec returns the spec that the flags describe. The model reference is not resolved yet.
@@ -123,7 +124,7 @@ func (f *Flags) Spec(name string) (*pb.DeploymentSpec, error) {
 	if err := f.checkPlacementFlags(); err != nil {
 		return nil, err
 	}
-	if err := f.setPrecision(spec); err != nil {
+	if err := errors.Join(f.setPrecision(spec), f.setStateBits(spec)); err != nil {
 		return nil, cmdutil.UsageError(err)
 	}
 	off, err := f.parseVirtualVRAM()

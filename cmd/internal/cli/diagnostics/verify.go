@@ -22,6 +22,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/kernels"
@@ -32,21 +33,22 @@ import (
 var errVerify = errors.New("verification failed")
 
 type verifyFlags struct {
-	engine  string
-	stages  int
-	isa     string
-	threads int
-	python  string
-	device  string
-	stored  bool
-	shares  string
-	tensor  string
-	sums    bool
-	kv      string
-	compute string
-	dtype   string
-	kernels string
-	output  output.Format
+	engine    string
+	stages    int
+	isa       string
+	threads   int
+	python    string
+	device    string
+	stored    bool
+	shares    string
+	tensor    string
+	sums      bool
+	kv        string
+	stateBits string
+	compute   string
+	dtype     string
+	kernels   string
+	output    output.Format
 }
 
 func newVerify(env *cmdutil.Env) *cobra.Command {
@@ -83,12 +85,13 @@ distorch verify model/arch/testdata/golden/flux/dev --stages 3`,
 	flags.BoolVar(&f.stored, "stored", false, "keep the weights in the file's format and dequantise them for every block")
 	flags.StringVar(&f.shares, "shares", "", "use sequence parallelism over a number of devices, or with `shares` such as 50,30,20")
 	flags.StringVar(&f.kv, "kv", "", "with --shares: exchange K and V in this `format` (int8), which changes the results")
+	flags.StringVar(&f.stateBits, "state-bits", "", "code the hidden state in `N` bits (2, 3 or 4), and compare each forward with the uncoded one")
 	flags.StringVar(&f.tensor, "tensor", "", "use tensor parallelism over a number of devices, or with `shares` such as 60,40")
 	flags.BoolVar(&f.sums, "sums", false, "with --tensor: exchange partial sums, which transfers fewer bytes but changes the results")
 	flags.StringVar(&f.compute, "compute", "", "multiply int8 layers in this `format` (int8), and compare with ComfyUI's int8 results (default: dequantise them)")
 	flags.StringVar(&f.kernels, "kernels", "", "with --engine torch: use this `set` of fused kernels, such as int8=kitchen,norm=kitchen, and widen the tolerances for their rounding")
 	flags.StringVar(&f.dtype, "dtype", "", "with --engine torch: also compute each forward in this `type` (f16), and compare it with the f32 reference")
-	help.Advanced(flags, "dtype", "isa", "threads", "stored", "kv", "sums", "compute", "kernels")
+	help.Advanced(flags, "dtype", "isa", "threads", "stored", "kv", "state-bits", "sums", "compute", "kernels")
 	f.output = output.Table
 	flags.VarP(&f.output, "output", "o", "output format")
 	return cmd
@@ -113,13 +116,20 @@ func parseWeights(text string) (out []float64) {
 	return out
 }
 
-// arithmetic checks --compute and --kernels, and sets them in a layout.
+// arithmetic checks --compute, --state-bits and --kernels, and sets them in a layout.
 func (f verifyFlags) arithmetic(l *verify.Layout) error {
 	if f.compute != "" {
 		if err := cmdutil.CheckChoice("compute", f.compute); err != nil {
 			return err
 		}
 		l.Int8 = true
+	}
+	bits, err := deployspec.StateBits(f.stateBits)
+	if err != nil {
+		return err
+	}
+	if l.StateBits = int(bits); bits > 0 && (f.kv != "" || f.tensor != "") {
+		return errors.New("--state-bits cannot be combined with --kv or --tensor: use one of them")
 	}
 	set, err := kernels.Parse(f.kernels)
 	if err != nil {

@@ -46,19 +46,51 @@ type checkedStepView struct {
 	Step int     `json:"step"`
 	Took float64 `json:"one_device_seconds"`
 	compare.Result
+	// Uncoded compares the deployment with one device without state bits. It is nil if that was not computed.
+	Uncoded *compare.Result `json:"uncoded,omitempty"`
 }
 
 // referenceDeployment is the deployment of a model on one device, for checks.
 type referenceDeployment struct {
-	spec *pb.DeploymentSpec
-	plan *pb.Plan
-	end  func() error
+	spec    *pb.DeploymentSpec
+	plan    *pb.Plan
+	end     func() error
+	uncoded string // name of a second reference without state bits, which end also removes; empty: none
 }
 
-// deployReference deploys the model again on a single device, for this request's size.
+// checking returns the sampler's settings for checks against the reference.
+func (r *referenceDeployment) checking(every int) *sampler.Checking {
+	return &sampler.Checking{Every: every, Deployment: r.spec.Name, Uncoded: r.uncoded}
+}
+
+// deployReference deploys the reference for --check-every. A deployment with state bits gets a second one
+// without them, if that fits too. The caller must call end.
+func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r sampler.Request, progress *output.Progress) (*referenceDeployment, error) {
+	one, err := deployOnOneDevice(ctx, o, d, r, progress)
+	if err != nil || d.GetSpec().GetStateBits() == 0 {
+		return one, err
+	}
+	plain := proto.CloneOf(d)
+	plain.Spec.StateBits = 0
+	for _, s := range plain.GetPlan().GetStages() { // The reference should differ only in the coding.
+		s.NumericsClass = strings.TrimSuffix(s.NumericsClass, placement.StateClass(int(d.Spec.StateBits)))
+	}
+	uncoded, err := deployOnOneDevice(ctx, o, plain, r, progress)
+	if cmdutil.ExitCode(err) == cmdutil.ExitInfeasible {
+		progress.Line("check: a second reference without state bits does not fit, so their effect is not measured; `distorch compare` shows it")
+		return one, nil
+	}
+	if err != nil {
+		return nil, errors.Join(err, one.end())
+	}
+	end := func() error { return errors.Join(one.end(), uncoded.end()) }
+	return &referenceDeployment{spec: one.spec, plan: one.plan, end: end, uncoded: uncoded.spec.Name}, nil
+}
+
+// deployOnOneDevice deploys the model again on a single device, for this request's size.
 // It prefers a device of the same numerics class, then a node outside the deployment, then the
 // fastest. The caller must call end. If no device fits, the error has each node's reason.
-func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r sampler.Request, progress *output.Progress) (_ *referenceDeployment, err error) {
+func deployOnOneDevice(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r sampler.Request, progress *output.Progress) (_ *referenceDeployment, err error) {
 	spec, plan, err := placeReference(ctx, o, d, r)
 	if err != nil {
 		return nil, err
@@ -85,7 +117,7 @@ func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentSta
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("check: %w", err), end())
 	}
-	return &referenceDeployment{spec, ready.Plan, end}, nil
+	return &referenceDeployment{spec: spec, plan: ready.Plan, end: end}, nil
 }
 
 // placeReference asks for a plan on each node and takes the best.
@@ -184,7 +216,7 @@ func newCheckView(every int, one *referenceDeployment, result *sampler.Result) *
 	v.Promised = v.Class != "" && sampler.SingleClass(result.Plan) == v.Class
 	for _, c := range result.Checks {
 		v.EqualBits = v.EqualBits && c.EqualBits
-		v.Steps = append(v.Steps, checkedStepView{c.Step, cmdutil.Seconds(c.Took), c.Result})
+		v.Steps = append(v.Steps, checkedStepView{c.Step, cmdutil.Seconds(c.Took), c.Result, c.Uncoded})
 	}
 	return v
 }
@@ -215,6 +247,11 @@ func (v *checkView) write(p *cmdutil.Printer) {
 		p.Table([]string{"CHECKED STEP", "VALUES", "DIFFERING", "MAX ERROR", "RELATIVE L2", "BITS", "ONE DEVICE TOOK"}, rows)
 	}
 	p.Line("%s", v.line())
+	for _, s := range v.Steps {
+		if u := s.Uncoded; u != nil {
+			p.Line("check: step %d against one device without state bits: max error %s, relative L2 %s", s.Step, cmdutil.FormatDeviation(u.MaxError), cmdutil.FormatDeviation(u.Relative))
+		}
+	}
 }
 
 // line sums up all steps.

@@ -49,10 +49,11 @@ func (f *runFlags) findOrDeploy(cmd *cobra.Command, o *cmdutil.Client, name stri
 		if answer.Deployments[0].GetSpec().GetRecorded() != nil {
 			return nil, cmdutil.UsageError(fmt.Errorf("deployment %s is a recorded model, which only ComfyUI can run; use a distorch loader node in a workflow", name))
 		}
-		if err := f.checkPrecision(answer.Deployments[0].GetSpec()); err != nil {
+		d := answer.Deployments[0]
+		if err := cmp.Or(f.checkPrecision(d.GetSpec()), f.checkStateBits(d.GetSpec())); err != nil {
 			return nil, err
 		}
-		return loadCached(cmd, o, answer.Deployments[0])
+		return loadCached(cmd, o, d)
 	}
 	d, missing := status(name)
 	if cmdutil.ExitCode(missing) != cmdutil.ExitNotFound {
@@ -100,7 +101,10 @@ func (f *runFlags) specForModel(cmd *cobra.Command, o *cmdutil.Client, ref strin
 	if spec.Precision, err = deployspec.Precision(f.precision); err != nil {
 		return nil, nil, err
 	}
-	if f.cfg != 1 { // it compares the text with another, whatever the model is
+	if spec.StateBits, err = deployspec.StateBits(f.stateBits); err != nil {
+		return nil, nil, cmdutil.UsageError(err)
+	}
+	if f.cfg != 1 || f.parallelSteps { // two forwards are in flight, whatever the model is
 		spec.Objective = string(placement.ObjectivePair)
 	}
 	if f.frames > 0 {
@@ -128,6 +132,18 @@ func (f *runFlags) checkPrecision(spec *pb.DeploymentSpec) error {
 	changed.Precision = want
 	return cmdutil.UsageError(fmt.Errorf("--precision %s: deployment %s has precision %s; to change it, run: %s",
 		f.precision, spec.GetName(), cmp.Or(spec.GetPrecision(), string(kernels.Exact)), deployCommand(changed, "")))
+}
+
+// checkStateBits is checkPrecision for --state-bits.
+func (f *runFlags) checkStateBits(spec *pb.DeploymentSpec) error {
+	want, err := deployspec.StateBits(f.stateBits)
+	if err != nil || f.stateBits == "" || want == spec.GetStateBits() {
+		return cmdutil.UsageError(err)
+	}
+	changed := proto.CloneOf(spec)
+	changed.StateBits = want
+	return cmdutil.UsageError(fmt.Errorf("--state-bits %d: deployment %s has %d state bits; to change it, run: %s",
+		want, spec.GetName(), spec.GetStateBits(), deployCommand(changed, "")))
 }
 
 // sizeForRequest makes the spec large enough for this request.

@@ -46,6 +46,7 @@ type runFlags struct {
 	loras                []string
 	failover             string // value of --failover-numerics
 	precision            string // value of --precision; empty: not given
+	stateBits            string // value of --state-bits; empty: not given
 	comfy                comfyFlags
 	encoded              string // file of the text that --comfy encoded
 }
@@ -90,6 +91,7 @@ The files are in safetensors format, with these tensors:
                 and latent_tensor, which ComfyUI's LoadLatent reads.
 
 With --check-every, the whole model is also loaded on one device until the run ends.
+With state bits, it is loaded once more without them, to show their effect.
 The exit code is 1 if results differ that must be identical, and 4 if the model fits
 on no single device.`
 
@@ -157,9 +159,10 @@ func (f *runFlags) add(cmd *cobra.Command) {
 	flags.StringArrayVar(&f.loras, "lora", nil, "set one of the deployment's LoRAs for this run, as `name:strength`; name:first:last changes it from the first step to the last; repeatable")
 	flags.StringVar(&f.failover, "failover-numerics", failoverAny, "`rule` when a node is lost: any continues and reports from which step the result may differ; same waits for a plan that gives an identical result")
 	flags.StringVar(&f.precision, "precision", "", deployspec.PrecisionHelp+" (default: the deployment's, or exact for a model that is not deployed yet)")
+	flags.StringVar(&f.stateBits, "state-bits", "", deployspec.StateBitsHelp+" (default: the deployment's, or 0 for a model that is not deployed yet)")
 	flags.IntVar(&f.count, "count", 1, "number of images, with consecutive seeds from --seed")
 	flags.IntVar(&f.repeat, "repeat", 1, "generate the same image this many times, and fail if the results differ")
-	help.Advanced(flags, "clip", "vae", "conditioning", "shift", "scheduler", "save-latent", "save-steps", "check-every", "reference", "reference-method", "input", "failover-numerics", "repeat")
+	help.Advanced(flags, "clip", "vae", "conditioning", "shift", "scheduler", "save-latent", "save-steps", "check-every", "reference", "reference-method", "input", "failover-numerics", "state-bits", "repeat")
 }
 
 // maxWeight bounds cfg and guidance. Far smaller values already give only noise.
@@ -201,6 +204,9 @@ func (f *runFlags) check() error {
 		return err
 	}
 	if _, err := deployspec.Precision(f.precision); err != nil {
+		return err
+	}
+	if _, err := deployspec.StateBits(f.stateBits); err != nil {
 		return err
 	}
 	if err := cmdutil.CheckChoice("failover-numerics", f.failover); err != nil {
@@ -247,7 +253,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 			return err
 		}
 		defer func() { err = errors.Join(err, one.end()) }()
-		request.Check = &sampler.Checking{Every: f.checkEvery, Deployment: one.spec.Name}
+		request.Check = one.checking(f.checkEvery)
 	}
 	var printing error
 	planned := format != output.Table
