@@ -16,7 +16,7 @@ import threading
 import time
 import urllib.parse
 
-from . import connection, machine, precision, released
+from . import coded_state, connection, machine, precision, released
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 
@@ -275,10 +275,11 @@ class Cluster:
     def pair(self, info: dict, entry: dict, wanted: dict) -> tuple[dict, dict | None]:
         """Of two models of which one is used at a time, such as WAN 2.2's for high and low
         noise levels, the first and what Target takes; the model itself and None without a
-        second one, or where somebody places it by hand.
+        second one, or where somebody places it by hand. With state_bits they are deployed separately too:
+        PCs that share tokens cannot take turns between two models, but the model cache can evict one.
         """
         found = info.get("pair")
-        if not found or wanted.get("virtual_vram") or wanted.get("allocation"):
+        if not found or wanted.get("virtual_vram") or wanted.get("allocation") or wanted.get(coded_state.FIELD):
             return entry, None
         second = found["second"] == info["id"]
         other = self.model(found["first"] if second else found["second"])
@@ -456,6 +457,8 @@ class Target:
         try:
             found, knows_precision = precision.send(request, self._spec({**need, **in_flight}, wanted))
         except ClusterError as e:
+            if coded_state.FIELD in wanted and (lacks_route(e) or released.rejects_field(e, coded_state.FIELD)):
+                raise ClusterError(coded_state.OLD_COORDINATOR, "unsupported") from None
             if not lacks_route(e):
                 raise
             found = self._deploy(grown(in_flight, self.workload, need), call, precision.without_fields(wanted))

@@ -13,7 +13,7 @@ import comfy.model_detection
 import comfy.model_management
 import torch
 
-from . import inside, patcher, precision
+from . import coded_state, inside, patcher, precision
 from .client import Call
 from .cluster import MODEL_FOLDERS, Cluster, Target
 from .errors import ClusterError, Unreachable
@@ -53,6 +53,8 @@ def load_file(cluster: Cluster, folder: str, name: str, options: Spec) -> patche
 
 def load_unknown(cluster: Cluster, file: loading.File, options: Spec) -> patcher.RemotePatcher:
     """Returns the MODEL of a file that has no hand-written graph."""
+    if obstacle := coded_state.describe_obstacle(options):
+        raise ClusterError(f"{file.header['name']} has no hand-written graph, so {obstacle}", "unsupported")
     model = _run_loader(cluster, file, DTYPES[options.get("dtype", "default")], options)
     return patcher.build(model, None, _deployment(cluster, file, options))
 
@@ -69,7 +71,7 @@ def load_known(cluster: Cluster, entry: Spec, options: Spec, workload: Spec | No
 
 def load_deployment(cluster: Cluster, name: str, spec: Spec, info: Spec) -> patcher.RemotePatcher:
     """Returns the MODEL of an operator's deployment. A recorded sampling deploys the same file for this client."""
-    options = {key: spec[key] for key in ("dtype", *precision.FIELDS) if spec.get(key)}
+    options = {key: spec[key] for key in ("dtype", coded_state.FIELD, *precision.FIELDS) if spec.get(key)}
     obstacle = f"choose the model's file, because a recorded graph would lack the LoRAs of deployment {name}"
     return _build_known(Target(cluster, name), info, options, obstacle if spec.get("loras") else "")
 
@@ -101,6 +103,7 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
         {key: tuple(t.shape) for key, t in own.items()},
         (getattr(latent, "spacial_downscale_ratio", 8), getattr(latent, "temporal_downscale_ratio", 4)),
     )
+    obstacle = obstacle or coded_state.describe_obstacle(options, "" if target.owned else target.name)
     return patcher.build(model, remote, deployment, obstacle)
 
 

@@ -41,7 +41,7 @@ class Forms:
     """The state that all clones of a MODEL share. It holds the BaseModel weakly."""
 
     def __init__(self, model: Any, remote: RemoteModel | None, deployment: Deployment | None, obstacle: str = ""):
-        """remote is None for a model of no known family. If deployment is None, obstacle says why."""
+        """remote is None for a model of no known family. obstacle says why no sampling can be recorded."""
         own = model.diffusion_model
         self.remote, self.deployment, self.obstacle = remote, deployment, obstacle
         self.merger = Merger(deployment) if deployment else None
@@ -67,6 +67,10 @@ class Forms:
     @property
     def is_recording(self) -> bool:
         return self.form == RECORDED or self.remote is None
+
+    @property
+    def can_record_sampling(self) -> bool:
+        return self.deployment is not None and not self.obstacle
 
     @contextlib.contextmanager
     def using(self, form: str) -> Iterator[None]:

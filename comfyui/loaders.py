@@ -13,7 +13,7 @@ import comfy.utils
 import folder_paths
 import nodes as comfy_nodes
 
-from . import diffusion, mmproj, nodes, parts, precision, revisions, same
+from . import coded_state, diffusion, mmproj, nodes, parts, precision, revisions, same
 from .cluster import NOTHING, Target, deployment_name
 from .errors import ClusterError, NeedsLocalModel, shown
 from .recording import encoder_dtypes, headers, loading
@@ -285,6 +285,7 @@ class LoadCheckpoint(Loader):
             tooltip = f"Places the {label} by hand, as allocation does for the diffusion model."
             inputs["optional"][f"{output}_allocation"] = ("STRING", {"default": "", "tooltip": tooltip})
         inputs["optional"].update(nodes.replica_inputs())
+        inputs["optional"].update(coded_state.inputs())
         return inputs
 
     @shown
@@ -295,6 +296,7 @@ class LoadCheckpoint(Loader):
             **placement(inputs),
             **precision.spec_of(inputs.get("precision", precision.EXACT), inputs.get("kernels", "")),
             **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", "")),
+            **coded_state.spec_of(inputs.get(coded_state.FIELD, coded_state.OFF)),
         }
         model = diffusion.load_file(nodes.CLUSTER, self.FOLDER, inputs[self.INPUT], options)
         model.forms.records_apart = inputs.get("record_apart", False)

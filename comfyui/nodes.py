@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import urllib.parse
 
-from . import diffusion, gantt, outcome, revisions, same, stale
+from . import coded_state, diffusion, gantt, outcome, revisions, same, stale
 from . import precision as precisions
 from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, Cluster, memory_size, seconds, size
 from .errors import ClusterError, shown
@@ -86,7 +86,7 @@ def wanted(dtype: str, virtual_vram_gb: float, allocation: str) -> dict:
 
 
 def replica_inputs() -> dict:
-    """Returns the last optional inputs of the loaders of diffusion models.
+    """Returns the inputs of the loaders of diffusion models that control replicas.
 
     The default of record_apart applies to nodes that are added in the page. It is off in a prompt without the input,
     and in a saved workflow: see web/distorch.js.
@@ -137,6 +137,7 @@ class LoadDiffusionModel:
                 "workload": (WORKLOAD, {"tooltip": "The largest image or video to reserve memory for. Without it, the size at the first step is used."}),
                 **precisions.inputs(),
                 **replica_inputs(),
+                **coded_state.inputs(),
             },
             "hidden": {"instead_of": ("STRING", {})},  # a file of this ComfyUI, as the coordinator's API gives it
         }
@@ -168,8 +169,10 @@ class LoadDiffusionModel:
         record_apart=False,
         numerics=STABLE,
         run_on="",
+        state_bits=coded_state.OFF,
     ):
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels), **replica_spec(numerics, run_on)}
+        options.update(coded_state.spec_of(state_bits))
         loaded = self._load(model, options, workload, instead_of)
         loaded[0].forms.records_apart = record_apart
         if loaded[0].forms.remote is not None:
@@ -241,7 +244,7 @@ def load_deployment(name: str, options: dict, workload):
     asked = options.pop("precision", precisions.EXACT)  # a new loader has one before its user chooses the deployment
     if options or workload:
         raise ClusterError(
-            f"deployment {name} is already loaded, so dtype, virtual VRAM, allocation, kernels, numerics, run_on and workload do not apply to it: reset these inputs, or choose the model file instead",
+            f"deployment {name} is already loaded, so dtype, virtual VRAM, allocation, kernels, numerics, run_on, state_bits and workload do not apply to it: reset these inputs, or choose the model file instead",
             "bad_request",
         )
     found = CLUSTER.deployment(name)

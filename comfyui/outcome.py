@@ -19,7 +19,7 @@ import threading
 import time
 from typing import Any
 
-from . import machine
+from . import coded_state, machine
 
 SAME_SPEED = 0.05  # a gain or loss below this fraction counts as none
 
@@ -100,23 +100,28 @@ class Outcome:
     def describe(self) -> str:
         """Returns the line, which is empty if no answer named a node."""
         with self._lock:
-            return "; ".join(part for part in (self._describe_shares(), self._gain().text) if part)
+            return "; ".join(part for part in (self._describe_shares(), self._summarise()) if part)
 
     def to_image(self, deployment: str, workload: dict[str, int]) -> Image | None:
         """Returns the record of a finished sampling, or None if the cluster computed nothing."""
         with self._lock:
             if self._end <= self._start:
                 return None
-            gain = self._gain()
+            gain, summary = self._gain(), self._summarise()
             return Image(
                 deployment=deployment,
                 workload=dict(workload),
                 seconds=self._end - self._start,
                 shares=self._describe_shares(),
-                summary=gain.text[:1].upper() + gain.text[1:],
+                summary=summary[:1].upper() + summary[1:],
                 baseline=gain.baseline,
                 speedup=gain.speedup,
             )
+
+    def _summarise(self) -> str:
+        """Returns the gain, and names a coded state. The caller holds the lock."""
+        parts = self._gain().text, coded_state.describe_class(self._last.get("class", ""))
+        return "; ".join(part for part in parts if part)
 
     def _describe_shares(self) -> str:
         """Returns each PC's share of the work. The caller holds the lock."""

@@ -232,7 +232,7 @@ def sampling(executor, *args, **kwargs):
             if not isinstance(cause, (refuse.Refusal, recording.Refused)):
                 raise
             reasons, guider.conds = cause.found if isinstance(cause, refuse.Refusal) else [cause.what], conds
-    if state.deployment is None:
+    if not state.can_record_sampling:
         state.refused = True
         raise refuse.Refusal(reasons, state.obstacle)
 
@@ -249,7 +249,7 @@ def find_reasons(guider) -> list[str]:
     found = refuse.in_conditions(guider.conds) + refuse.in_options(options.get("transformer_options") or {})
     found += refuse.in_patcher(patcher) + inside.named(patcher.forms.watch.changes())
     found += patcher.forms.find_replaced_code(patcher)
-    return found + (refuse.in_guidance(options) if patcher.forms.deployment is not None else [])
+    return found + (refuse.in_guidance(options) if patcher.forms.can_record_sampling else [])
 
 
 def sample_hand_written(guider, sample, headers: dict):
