@@ -77,7 +77,7 @@ func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentSta
 	}
 	uncoded, err := deployOnOneDevice(ctx, o, plain, r, progress)
 	if cmdutil.ExitCode(err) == cmdutil.ExitInfeasible {
-		progress.Line("check: a second reference without state bits does not fit, so their effect is not measured; `distorch compare` shows it")
+		progress.Line("check: a second reference without state bits does not fit, so their effect is not measured; `distorch run --compare` shows it")
 		return one, nil
 	}
 	if err != nil {
