@@ -41,7 +41,7 @@ func TestPlanThatIgnoresStateBitsIsReplaced(t *testing.T) {
 // Members never release their devices, so the models of a pair share tokens only with memory for both.
 func TestPairWithStateBitsNeverAlternatesInGroups(t *testing.T) {
 	t.Parallel()
-	for _, memory := range []float64{96e9, 32e9} {
+	for _, memory := range []uint64{96e9, 32e9} {
 		c := newCluster()
 		for _, name := range []string{"a", "b"} {
 			n := c.node(name, memory)
@@ -55,7 +55,7 @@ func TestPairWithStateBitsNeverAlternatesInGroups(t *testing.T) {
 		c.room(t)
 		high, low := c.plan("d"), c.plan("d.low")
 		if !high.IsGrouped() || high.ByTurns || low.ByTurns || low.IsGrouped() != (memory > 32e9) {
-			t.Errorf("with %g bytes: groups %t and %t, by turns %t and %t; %s", memory, high.IsGrouped(), low.IsGrouped(), high.ByTurns, low.ByTurns, low.Infeasible)
+			t.Errorf("with %d bytes: groups %t and %t, by turns %t and %t; %s", memory, high.IsGrouped(), low.IsGrouped(), high.ByTurns, low.ByTurns, low.Infeasible)
 		}
 	}
 }
