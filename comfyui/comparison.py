@@ -17,7 +17,19 @@ from .cluster import USUAL, Cluster
 
 TIMEOUT_SECONDS = 20
 # The settings of a deployment that affect its speed.
-SETTINGS = ("model", "with", "dtype", "storage", "compute", "precision", "kernels", "objective", "excludes", "workload")
+SETTINGS = (
+    "model",
+    "with",
+    "dtype",
+    "storage",
+    "compute",
+    "precision",
+    "kernels",
+    "objective",
+    "excludes",
+    "workload",
+    "state_bits",
+)
 
 
 def for_model(cluster: Cluster, model: str) -> dict[str, Any]:

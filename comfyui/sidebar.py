@@ -89,7 +89,11 @@ def _describe_comparison(client: Client, image: outcome.Image, machines: list[di
         row("Each image of a queue", found["distorch"]["queue_image_seconds"]),
         row("ComfyUI alone", found["comfyui_alone"]["image_seconds"]),
     ]
-    return {"text": found["text"], "rows": rows}
+    options = [
+        {"text": method["text"], "detail": f"{method['enable']} {method['compare']}".replace("`", "")}
+        for method in found.get("approximations") or []
+    ]
+    return {"text": found["text"], "rows": rows, "options": options}
 
 
 @functools.lru_cache(maxsize=1)

@@ -57,6 +57,7 @@ class Sidebar(case.Connected):
     def answer_plans(self, node):
         layouts = {"distorch": {"image_seconds": 9, "queue_image_seconds": 5}, "comfyui_alone": {"image_seconds": 10}}
         found = {"text": "A queue gains.", "comfyui_node": node, "keep_in_comfyui": ["vae"], **layouts}
+        found["approximations"] = [{"text": "It changes the output.", "enable": "Pass `--x`.", "compare": "Look."}]
         self.server.plan = {"feasible": True, "report": {"verdict": {"comparison": found}}}
 
     def test_the_verdict_is_requested_once(self):
@@ -67,6 +68,7 @@ class Sidebar(case.Connected):
             shown = self.describe()["comparison"]
         self.assertEqual([call.args[2] for call in send.call_args_list], ["/v1/plan?verdict=true&deployment=there"])
         self.assertEqual((shown["text"], [row["time"] for row in shown["rows"]]), ("A queue gains.", [9, 5, 10]))
+        self.assertEqual(shown["options"], [{"text": "It changes the output.", "detail": "Pass --x. Look."}])
 
     def test_move_loaders_uses_only_a_verdict_about_this_machine(self):
         self.assertEqual(page.compare("tiny"), {"keep_in_comfyui": []})  # an older coordinator

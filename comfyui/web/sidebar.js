@@ -13,7 +13,7 @@ import { app } from "../../scripts/app.js";
  * @typedef {{ name: string, title: string, state_text: string, text: string, cached: boolean }} Model
  * @typedef {{ label: string, time: number, text?: string }} Row
  * @typedef {{ headline: string, detail: string, rows: Row[] }} LastImage
- * @typedef {{ text?: string, rows?: Row[] }} Comparison
+ * @typedef {{ text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ number: number, label: string, machine: string, state: string, step: number, steps: number }} Prompt
  * @typedef {{ note: string, prompts: Prompt[] }} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
@@ -109,12 +109,16 @@ function drawImage(image) {
 }
 
 /** @param {Comparison} comparison */
-function drawComparison({ text = "", rows = [] }) {
+function drawComparison({ text = "", rows = [], options = [] }) {
   if (rows.length === 0) return [];
   return [
     element("h3", "", "Forecast for this model"),
     ...drawTimes(rows),
     element("p", "distorch-soft", isolated(text)),
+    ...options.flatMap((option) => [
+      element("p", "", isolated(option.text)),
+      element("p", "distorch-soft", isolated(option.detail)),
+    ]),
   ];
 }
 

@@ -241,7 +241,7 @@ func dominantStoredDType(p *graph.Program, stored map[string]tensor.DType) place
 	bytes := map[tensor.DType]tensor.Bytes{}
 	for _, r := range p.Runs {
 		for _, w := range r.Block.Weights {
-			if d, ok := stored[graph.Resolve(w.Name, 0)]; ok {
+			if d, ok := stored[graph.WholeWeight(graph.Resolve(w.Name, 0))]; ok {
 				if n, err := w.Shape.Bytes(d); err == nil {
 					bytes[d] += n * tensor.Bytes(r.Count)
 				}

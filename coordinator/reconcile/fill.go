@@ -211,6 +211,9 @@ func (w *reconciler) fillPlan(out *Plan, in *inputs, best *placement.Plan, isSto
 	if why := w.singlePipelineNote(in.spec.Objective); why != "" {
 		out.Notes = append(out.Notes, why)
 	}
+	if note := best.UnusedStateNote(); note != "" {
+		out.Notes = append(out.Notes, note)
+	}
 	if why := best.NotNarrow(); in.spec.KV != "" && why != "" {
 		out.Notes = append(out.Notes, why)
 	}

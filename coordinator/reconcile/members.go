@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/planner/statecost"
 	"github.com/distorch/distorch/model/arch/ltx2"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
@@ -93,7 +94,7 @@ func (w *reconciler) lostMember(p *Plan) cause {
 }
 
 // split returns the kind of parallelism that the search may use. Unless the spec names one, a manual
-// allocation, pins, a pair of models or a preference for replicas allow only a split by layers.
+// allocation, pins, a pair of models without state bits or a preference for replicas allow only a split by layers.
 func (s *Spec) split() placement.Split {
 	switch {
 	case s.Recorded != nil:
@@ -102,7 +103,7 @@ func (s *Spec) split() placement.Split {
 		return placement.SplitTensor
 	case s.Split != "":
 		return placement.Split(s.Split)
-	case s.isManual() || len(s.Pins) > 0 || s.Pair != "" || s.PrefersReplicas:
+	case s.isManual() || len(s.Pins) > 0 || s.Pair != "" && s.StateBits == 0 || s.PrefersReplicas:
 		return placement.SplitLayers
 	}
 	return placement.SplitAuto
@@ -206,8 +207,15 @@ func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFo
 	if t.program.Model.IsRecorded() {
 		return nil
 	}
-	t.setCollectiveCosts()
-	for _, by := range []placement.Exchange{placement.ExchangeHeads, placement.ExchangeRows} {
+	exchanges := []placement.Exchange{placement.ExchangeHeads, placement.ExchangeRows}
+	if t.program.Model.StateBits() > 0 {
+		exchanges = []placement.Exchange{placement.ExchangeState}
+		statecost.Apply(&t.packed, t.program, 1)
+		statecost.Apply(&t.stored, t.program, 1)
+	} else {
+		t.setCollectiveCosts()
+	}
+	for _, by := range exchanges {
 		newPartition, maxGroups := shares.New, maxHeadGroups
 		if by == placement.ExchangeHeads {
 			newPartition, maxGroups = shares.NewByHeads, shares.MostHeads
@@ -222,7 +230,7 @@ func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFo
 		}
 		m := sized.Memory()
 		t.group.memory[string(by)] = exchangeMemory{m.Sum(), m.Window, m.Eight}
-		if by == placement.ExchangeRows {
+		if by != placement.ExchangeHeads {
 			if t.group.lean, err = c.Lean(t.program); err != nil {
 				return err
 			}

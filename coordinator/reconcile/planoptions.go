@@ -81,8 +81,28 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 	out.Baseline = p.state.comfyUIBaseline(p.in)
 	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.isManual() {
 		out.Forms, out.TensorGroups = p.forms()
+		out.CodedForms = p.codedForms
 	}
 	return out, nil
+}
+
+// codedForms implements [planner.Placed.CodedForms].
+func (p *Proposal) codedForms(bits int) (problems []placement.Problem, err error) {
+	coded := *p
+	if coded.in, err = p.state.withStateBits(p.in, bits); err == nil {
+		problems, _ = coded.forms()
+	}
+	return problems, err
+}
+
+// withStateBits returns the inputs of the same deployment with other state bits.
+func (w *reconciler) withStateBits(in *inputs, bits int) (*inputs, error) {
+	if bits == in.spec.StateBits {
+		return in, nil
+	}
+	spec := *in.spec
+	spec.StateBits = bits
+	return w.newInputs(&Plan{}, &spec, in.barred)
 }
 
 // propose places the first proposal's spec for another request.

@@ -118,6 +118,9 @@ func (w *reconciler) compareWithComfyUI(out *Plan, in *inputs) {
 
 // comfyUIBaseline returns the cost model of ComfyUI alone for a deployment.
 func (w *reconciler) comfyUIBaseline(in *inputs) arithmetic.Baseline {
+	if exact, err := w.withStateBits(in, 0); err == nil { // ComfyUI has no coded state
+		in = exact
+	}
 	b := arithmetic.Baseline{
 		Setup: in.setup(), Stored: in.table.discrete[formStored], MayDequantise: slices.Contains(in.forms(), formPacked),
 		Correction: func(node placement.NodeID, device string, set kernels.Set) float64 {

@@ -2642,6 +2642,18 @@ components:
         keep_in_comfyui: {type: array, items: {enum: [text_encoder, diffusion, vae]}, description: the parts that are faster inside ComfyUI}
         distorch: {$ref: "#/components/schemas/PlannerImageTimes"}
         comfyui_alone: {$ref: "#/components/schemas/PlannerImageTimes"}
+        approximations: {type: array, items: {$ref: "#/components/schemas/PlannerApproximation"}, description: only in the stage splits}
+    PlannerApproximation:
+      type: object
+      description: A method that changes the output and makes one whole image faster.
+      required: [method, title, image_seconds, speedup, enable, compare]
+      properties:
+        method: {enum: [coded_state, parallel_steps]}
+        title: {type: string}
+        image_seconds: {type: number}
+        speedup: {type: number, description: "over ComfyUI alone; 0 if that cannot run it"}
+        enable: {type: string, description: how to turn the method on}
+        compare: {type: string, description: how to see the difference}
     PlannerImageTimes:
       type: object
       required: [image_seconds, queue_image_seconds]

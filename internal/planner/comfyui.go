@@ -5,6 +5,7 @@ package planner
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
@@ -14,7 +15,8 @@ import (
 	"github.com/distorch/distorch/placement/whatif"
 )
 
-// CompareWithComfyUI returns the verdict's comparison with ComfyUI alone, without the verdict's other searches.
+// CompareWithComfyUI returns the verdict's comparison with ComfyUI alone, without the verdict's other searches. It
+// lists the approximations only if the question asks for a verdict.
 func (q *Question) CompareWithComfyUI() (*workflow.Comparison, error) {
 	placed, err := q.Source.Place(q.usualTables(), q.stepObjective(), q.Limits, Brief)
 	if err != nil || placed.Plan == nil {
@@ -66,7 +68,7 @@ func (q *Question) compareAfter(placed *Placed, t whatif.Tables, changes []strin
 	if len(changes) > 0 && q.applyTo(&changed, changes) != nil {
 		return nil
 	}
-	return q.comparePlaced(changed, r)
+	return q.comparePlaced(changed, r, q.Verdict && len(changes) == 0)
 }
 
 // applyTo changes the cluster of a result, and places the model again.
@@ -107,7 +109,7 @@ func (q *Question) loaderPrecision(placed *Placed) kernels.Precision {
 }
 
 // comparePlaced is compareWithComfyUI for a plan at the loader's precision.
-func (q *Question) comparePlaced(placed Placed, r Request) *workflow.Comparison {
+func (q *Question) comparePlaced(placed Placed, r Request, withApproximations bool) *workflow.Comparison {
 	node, isAssumed, found := q.comfyUINode(&placed)
 	if !found || placed.Plan == nil {
 		return nil
@@ -116,9 +118,18 @@ func (q *Question) comparePlaced(placed Placed, r Request) *workflow.Comparison 
 		placed.setClient(node.ID)
 	}
 	alone, _ := placed.Baseline.OnNode(node.ID).Compare(q.stepObjective(), placed.Plan.StepSeconds)
-	c := workflow.NewComparison(placed.workflowCluster(), q.workflowRequest(&placed, r), node.Label(), alone)
-	if c != nil {
-		c.IsNodeAssumed, c.Precision = isAssumed || q.ComfyUINodeAssumed, string(cmp.Or(placed.Setup.Precision, kernels.Exact))
+	compare := func(cluster workflow.Cluster) *workflow.Comparison {
+		return workflow.NewComparison(cluster, q.workflowRequest(&placed, r), node.Label(), alone)
+	}
+	c := compare(placed.workflowCluster())
+	if c == nil {
+		return nil
+	}
+	c.IsNodeAssumed, c.Precision = isAssumed || q.ComfyUINodeAssumed, string(cmp.Or(placed.Setup.Precision, kernels.Exact))
+	if bits := placed.Plan.StateBits; bits > 0 {
+		c.Text += fmt.Sprintf(" The state is coded in %d bits, which changes the output.", bits)
+	} else if withApproximations {
+		c.Approximations = q.approximations(&placed, r, c, compare)
 	}
 	return c
 }
@@ -167,6 +178,9 @@ func (p *Placed) workflowCluster() workflow.Cluster {
 	c := workflow.Cluster{Problem: p.Problem, Plan: p.Plan, Stored: p.Problem.Model, Machines: p.Machines}
 	if len(p.Forms) > 0 {
 		c.Stored = p.Forms[len(p.Forms)-1].Model
+	}
+	if c.Stored.Coded.Bits > 0 { // ComfyUI alone has no coded state
+		c.Stored = p.Baseline.Stored
 	}
 	c.Replan = func(edit func(*placement.Problem)) (*placement.Plan, error) { return placeForms(p.Forms, edit) }
 	return c

@@ -39,6 +39,17 @@ func household(t *testing.T, nic string, gpus ...string) cluster.Cluster {
 func compare(t *testing.T, model string, c cluster.Cluster) *workflow.Comparison {
 	t.Helper()
 	q := question(t, model, c)
+	q.Verdict = false
+	return compareQuestion(t, q)
+}
+
+func compareWithApproximations(t *testing.T, model string, c cluster.Cluster) *workflow.Comparison {
+	t.Helper()
+	return compareQuestion(t, question(t, model, c))
+}
+
+func compareQuestion(t *testing.T, q planner.Question) *workflow.Comparison {
+	t.Helper()
 	offline(q).Arithmetic.Precision = kernels.ComfyUI
 	comparison, err := q.CompareWithComfyUI()
 	if err != nil {

@@ -63,22 +63,31 @@ func gainsTable(t *testing.T) string {
 	for _, m := range models {
 		fmt.Fprintf(&b, " %s |", m[0])
 	}
-	b.WriteString("\n|---|" + strings.Repeat("---|", len(models)) + "\n")
+	b.WriteString(" one image with an [option that changes the output](docs/guides/slow-networks.md) |\n|---|" + strings.Repeat("---|", len(models)+1) + "\n")
 	for _, h := range []struct {
 		title   string
 		cluster cluster.Cluster
 	}{
 		{"2 x RTX 3060, 1 GbE", household(t, "1gbps", "rtx3060-12gb", "rtx3060-12gb")},
+		{"2 x RTX 3090, 2.5 GbE", household(t, "2.5gbps", "rtx3090", "rtx3090")},
 		{"RTX 5070 Ti + 3080, 2.5 GbE", household(t, "2.5gbps", "rtx5070ti", "rtx3080")},
 		{"RTX 4090 + 3060, 1 GbE", household(t, "1gbps", "rtx4090", "rtx3060-12gb")},
 		{"RTX 4070 + M4 Max, 1 GbE", household(t, "1gbps", "rtx4070", "m4-max")},
 		{"RTX 3090 + 3060 in one PC", household(t, "1gbps", "rtx3090}, {device: rtx3060-12gb")},
 	} {
 		fmt.Fprintf(&b, "| %s |", h.title)
+		var options []string
 		for _, m := range models {
-			fmt.Fprintf(&b, " %s |", gainCell(compare(t, m[1], h.cluster)))
+			c := compareWithApproximations(t, m[1], h.cluster)
+			fmt.Fprintf(&b, " %s |", gainCell(c))
+			if len(c.Approximations) > 0 {
+				options = append(options, strings.Fields(m[0])[0]+" "+approximationCell(c.Approximations[0]))
+			}
 		}
-		b.WriteString("\n")
+		if options == nil {
+			options = []string{"no gain"}
+		}
+		fmt.Fprintf(&b, " %s |\n", strings.Join(options, ", "))
 	}
 	b.WriteString("\nSpeeds are relative to ComfyUI alone on the first GPU, with text encoder and VAE. The queue has 200 prompts from one ComfyUI. " +
 		"Parts that are faster in ComfyUI stay there. The first PC has 64 GB of RAM, and the second 32 GB. " +
@@ -98,6 +107,14 @@ func gainCell(c *workflow.Comparison) string {
 		return fmt.Sprintf("%.2fx", speedup)
 	}
 	return show(c.Speedup) + " / " + show(c.QueueSpeedup)
+}
+
+// approximationCell shows the speed-up and the setting of a method.
+func approximationCell(a workflow.Approximation) string {
+	if a.Method == workflow.ParallelSteps {
+		return fmt.Sprintf("%.2fx (parallel steps)", a.Speedup)
+	}
+	return fmt.Sprintf("%.2fx (%d bits)", a.Speedup, a.StateBits)
 }
 
 // modelsTable has a row for each group of published models with equal figures.

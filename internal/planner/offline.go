@@ -63,6 +63,14 @@ func (s *Offline) Place(t whatif.Tables, o placement.Objective, limits Limits, d
 	if out.Setup, out.Machines = baseline.Setup, s.Cluster.Nodes; plan == nil {
 		return out, nil
 	}
+	out.CodedForms = func(bits int) ([]placement.Problem, error) {
+		coded := t
+		coded.StateBits = bits
+		return s.problems(coded, o, baseline.Setup)
+	}
+	for i := range plan.Stages {
+		plan.Stages[i].Class += placement.StateClass(t.StateBits)
+	}
 	ImproveLosses(plan, forms, form)
 	if s.NoteNumerics {
 		_, out.Caveat = numericsCondition(plan, p.Constraints)
@@ -81,24 +89,38 @@ func (s *Offline) Place(t whatif.Tables, o placement.Objective, limits Limits, d
 func (s *Offline) forms(t whatif.Tables, o placement.Objective) (forms []placement.Problem, b arithmetic.Baseline, err error) {
 	b.Settings, b.Nodes = s.Arithmetic, s.Cluster.Nodes
 	b.Precision = cmp.Or(kernels.Precision(t.Precision), b.Precision)
-	if b.Work, err = s.Model.Work(t); err != nil {
+	exact := t // ComfyUI alone has no coded state
+	exact.StateBits = 0
+	if b.Work, err = s.Model.Work(exact); err != nil {
 		return nil, b, err
 	}
 	b.InCodes = b.NeedsNoDequantising(b.Nodes)
-	stored, err := s.problem(t, o, b.Setup)
-	if b.Stored = stored.Model; err != nil {
+	if forms, err = s.problems(exact, o, b.Setup); err != nil {
 		return nil, b, err
 	}
+	b.Stored, b.MayDequantise = forms[len(forms)-1].Model, len(forms) > 1
 	if b.Int8 && !b.Work.Model.Uses(kernels.Int8) {
 		return nil, b, fmt.Errorf("compute int8: model %s is stored as %s, not as int8; leave compute out, or plan an int8 file of the model", b.Stored.Name, b.Stored.StoredDType)
 	}
-	if !b.Int8 && !b.InCodes && !s.KeepStored && !s.Manual.isSet() && stored.Model.StoredDType != stored.Model.ComputeDType && s.Model.MayDequantise(t) {
+	if t.StateBits > 0 {
+		forms, err = s.problems(t, o, b.Setup)
+	}
+	return forms, b, err
+}
+
+// problems returns a problem for each weight form, the largest first.
+func (s *Offline) problems(t whatif.Tables, o placement.Objective, setup arithmetic.Setup) (forms []placement.Problem, err error) {
+	stored, err := s.problem(t, o, setup)
+	if err != nil {
+		return nil, err
+	}
+	if !setup.Int8 && !setup.InCodes && !s.KeepStored && !s.Manual.isSet() && stored.Model.StoredDType != stored.Model.ComputeDType && s.Model.MayDequantise(t) {
 		t.Stored = t.DType
-		if wide, err := s.problem(t, o, b.Setup); err == nil && wide.Model.Weights() > stored.Model.Weights() {
-			b.MayDequantise, forms = true, append(forms, wide)
+		if wide, err := s.problem(t, o, setup); err == nil && wide.Model.Weights() > stored.Model.Weights() {
+			forms = append(forms, wide)
 		}
 	}
-	return append(forms, stored), b, nil
+	return append(forms, stored), nil
 }
 
 func (s *Offline) problem(t whatif.Tables, o placement.Objective, setup arithmetic.Setup) (p placement.Problem, err error) {
@@ -124,6 +146,9 @@ func (s *Offline) problem(t whatif.Tables, o placement.Objective, setup arithmet
 func (s *Offline) notes(p placement.Problem, plan *placement.Plan) (notes []string) {
 	if why := plan.NotNarrow(); p.Constraints.KV != "" && why != "" {
 		notes = append(notes, why)
+	}
+	if note := plan.UnusedStateNote(); note != "" {
+		notes = append(notes, note)
 	}
 	if how, _ := numericsCondition(plan, p.Constraints); how != "" && s.NoteNumerics {
 		notes = append(notes, "a deployment gets this plan "+how+"; --numerics stable shows what it gets otherwise")

@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"maps"
 
+	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/internal/planner/statecost"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
@@ -95,6 +97,14 @@ func (p *Published) Table(t whatif.Tables, size int) (placement.Model, int, erro
 		delete(w.More, width)
 		delete(w.More, height)
 	}
-	m, err := p.Known.Model(w)
-	return m, max(1, int(inFlight)), err
+	g, err := codedstate.Rewrite(p.Known.Graph(), t.StateBits)
+	if err != nil {
+		return placement.Model{}, 0, fmt.Errorf("model %s: %w", p.Known.Name, err)
+	}
+	m, program, err := p.Known.ModelOf(g, w)
+	if err != nil {
+		return m, 0, err
+	}
+	statecost.Apply(&m, program, w.Batch)
+	return m, max(1, int(inFlight)), nil
 }

@@ -47,6 +47,8 @@ type Placed struct {
 	Forms []placement.Problem
 	// TensorGroups replace the groups of the forms when tensor parallelism is forced. Nil keeps the groups.
 	TensorGroups []placement.Group
+	// CodedForms returns Forms with a coded state. It fails for a model that has none. It may be nil.
+	CodedForms func(bits int) ([]placement.Problem, error)
 
 	Model, DType, Stored string
 	Numerics             string // empty: as the plan states it

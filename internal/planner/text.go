@@ -149,6 +149,15 @@ func (v *Verdict) Lines() []string {
 	return append(lines, v.ForecastLines()...)
 }
 
+// OptionLines describes the methods that are faster than the exact plan. The verdict must have a comparison.
+func (v *Verdict) OptionLines() (lines []string) {
+	const indent = "          "
+	for _, a := range v.Comparison.Approximations {
+		lines = append(lines, "Option:   "+a.Text, indent+a.Enable, indent+a.Compare)
+	}
+	return lines
+}
+
 // ForecastLines returns the forecast for the steps alone, with the diffusion model on the cluster.
 func (v *Verdict) ForecastLines() []string {
 	step := placement.PerStep(v.StepSeconds)

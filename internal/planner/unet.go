@@ -118,6 +118,9 @@ func (u *UNet) Work(t whatif.Tables) (arithmetic.Work, error) {
 
 // Table implements [Model]. A forward computes one condition, as a new loader records them.
 func (u *UNet) Table(t whatif.Tables, size int) (placement.Model, int, error) {
+	if t.StateBits > 0 {
+		return placement.Model{}, 0, fmt.Errorf("model %s runs as a recorded model, which has no coded state; remove --state-bits", u.Name)
+	}
 	words, inFlight, err := ParseWorkload(t.Workload)
 	if err != nil {
 		return placement.Model{}, 0, err

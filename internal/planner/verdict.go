@@ -39,6 +39,14 @@ type Request struct {
 	Steps      int    `json:"steps"`
 }
 
+// forwards returns the number of forwards in one step.
+func (r Request) forwards() int {
+	if r.Guidance {
+		return 2
+	}
+	return 1
+}
+
 // Times are a plan's forecast for a request. A speed-up is 0 if there is nothing to compare with.
 type Times struct {
 	StepSeconds      float64 `json:"step_seconds,omitempty"`  // one sampler step, as ComfyUI shows it
@@ -113,10 +121,7 @@ func (q *Question) verdict(placed *Placed) *Verdict {
 		v.Outcome, v.Text = OutcomeDoesNotFit, "The model's usual request does not fit: "+placed.Err.Error()
 		return v
 	}
-	c := &comparison{base: placed, limits: q.Limits, objective: cmp.Or(q.stepObjective().Kind, placement.ObjectiveLatency), forwards: 1, canceled: q.Canceled}
-	if v.Request.Guidance {
-		c.forwards = 2
-	}
+	c := &comparison{base: placed, limits: q.Limits, objective: cmp.Or(q.stepObjective().Kind, placement.ObjectiveLatency), forwards: float64(v.Request.forwards()), canceled: q.Canceled}
 	c.machines = c.placeMachines()
 	plan := placed.Plan
 	v.Kind, v.Band, v.Nodes, v.Kinds = KindOf(plan), plan.Band, Nodes(plan), c.kinds()

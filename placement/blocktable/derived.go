@@ -130,6 +130,9 @@ func Reduces(r graph.ProgramRun) int64 {
 // tokens is the length of a block's state.
 func tokens(state []graph.Tensor) (n float64) {
 	for _, t := range state {
+		if graph.IsStateCopy(t.Name) {
+			continue
+		}
 		rows := 1.0
 		for _, d := range t.Shape[:len(t.Shape)-1] {
 			rows *= float64(d)

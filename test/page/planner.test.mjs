@@ -44,6 +44,13 @@ test("it starts from a deployment of this cluster, and tries another machine", a
   await field(page, "GPU 1 of pc-3").waitFor({ state: "detached" });
 });
 
+test("a slow network is offered a coded state, marked as changing the output", async () => {
+  await show(page, twoPCs);
+  const text = await page.locator(".planner-approximations").textContent();
+  assert.match(text, /Coded state in \d bits Changes the output.*state_bits.*--compare/);
+  assert.deepEqual(await audit(page, "planner-approximations"), []);
+});
+
 test("the saved cluster file and the shown command give the page's answer", async () => {
   await show(page, twoPCs);
   const [step] = await figures(page);

@@ -303,9 +303,10 @@ type cachedModel struct {
 type tableKey struct {
 	workload      string
 	dtype, stored placement.DType
+	stateBits     int
 }
 
-func keyOf(t whatif.Tables) tableKey { return tableKey{t.Workload, t.DType, t.Stored} }
+func keyOf(t whatif.Tables) tableKey { return tableKey{t.Workload, t.DType, t.Stored, t.StateBits} }
 
 type cachedTable struct {
 	model    placement.Model

@@ -172,6 +172,7 @@ func (s *scenario) compareAtChosenPrecision(ofCommand *workflow.Comparison) (*wo
 	if q.LoaderPrecision != kernels.Exact {
 		return ofCommand, nil
 	}
+	q.Verdict = true
 	return q.CompareWithComfyUI()
 }
 

@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
@@ -125,6 +126,9 @@ func (m *Model) program(t whatif.Tables, size int) (*graph.Program, map[string]t
 	if w.Stored, _, err = arithmetic.ConvertStored(m.Graph, m.Stored, t.Stored); err == nil && m.ApplyLoRAs != nil {
 		w, err = m.ApplyLoRAs(w, t.DType)
 	}
+	if err == nil {
+		w.Graph, err = codedstate.Rewrite(w.Graph, t.StateBits)
+	}
 	if err != nil {
 		return nil, nil, 0, fmt.Errorf("%s: %w", m.Path, err)
 	}
@@ -185,6 +189,9 @@ func (m *Model) addParallelism(table *placement.Model, p *graph.Program) {
 		r.Block.Query, r.Block.KeyValue = placement.Bytes(query), placement.Bytes(keyValue)
 	}
 	for _, s := range p.Runs[0].State {
+		if graph.IsStateCopy(s.Name) {
+			continue
+		}
 		n := 1.0
 		for _, d := range s.Shape[:max(0, len(s.Shape)-1)] {
 			n *= float64(d)

@@ -46,6 +46,9 @@ type Comparison struct {
 	// The assumed sizes. They are nil if they are not known, and the layouts then have only the steps.
 	TextEncoder *Size `json:"text_encoder,omitempty"`
 	VAE         *Size `json:"vae,omitempty"`
+
+	// Approximations are the methods that would make one image faster than Distorch, the fastest first.
+	Approximations []Approximation `json:"approximations,omitempty"`
 }
 
 // Compare decides which parts of a workflow stay inside ComfyUI, places the others with [Place], and compares the

@@ -143,6 +143,7 @@ func (f *planFlags) question(cmd *cobra.Command, spec *pb.DeploymentSpec, m plan
 
 // tables returns the workload and the dtypes of a spec, with the model's defaults.
 func (f *planFlags) tables(cmd *cobra.Command, spec *pb.DeploymentSpec, m planner.Model) (t whatif.Tables, err error) {
+	t.StateBits = int(spec.GetStateBits())
 	if t.DType = placement.DType(spec.GetDtype()); t.DType == "f16" {
 		noteF16(cmd.ErrOrStderr(), m)
 	}

@@ -67,6 +67,9 @@ func writeVerdict(p *cmdutil.Printer, v *planner.Verdict) {
 	if v.Comparison != nil {
 		p.Table(v.ComparisonTable())
 		writeParagraph(v.Comparison.Lines())
+		if options := v.OptionLines(); len(options) > 0 {
+			writeParagraph(options)
+		}
 		p.Line("The rest is about the steps alone, and compares distorch with distorch on one machine.")
 		writeParagraph(v.ForecastLines())
 	}

@@ -236,6 +236,9 @@ func describeSequenceParallel(number int, s *view.Stage) string {
 			weights = fmt.Sprintf("only the first holds the weights for %s", strings.Join(m.Without, ", "))
 		}
 	}
+	if s.Exchange == string(placement.ExchangeState) {
+		weights += "; they exchange a coded state, which changes the output"
+	}
 	if s.KV != "" {
 		weights += "; they exchange attention keys and values in 8 bits"
 	}

@@ -5,6 +5,7 @@ import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import type { PlannerCheckpoint, PlannerQuestion, Trouble } from "../../api.gen";
 import { readAddress } from "../../router";
 import { Command, Failure, PageHead, Troubles, visible } from "../../ui";
+import { Approximations } from "./Approximations";
 import { decode, encode, type State } from "./address";
 import { type Part, useAnswers } from "./answers";
 import type { Backend } from "./backend";
@@ -196,6 +197,7 @@ function Answers({ parts: { plan, splits, networks, upgrades }, onNetwork, onTry
     <>
       <Troubles troubles={answer?.troubles ?? []} />
       <Result plan={plan} splits={splits} onTry={onTry} />
+      {answer?.fits && <Approximations part={splits} />}
       {answer?.fits !== false && (
         <div class="planner-pair">
           <Networks part={networks} onTry={onNetwork} />
