@@ -6,6 +6,7 @@
 from . import heap, input_copies, interrupt, loaders, lookahead, page, run_on_cluster
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
+from .parallel_steps import ParallelSteps, StepParallelSampler
 from .text import SaveConditioning
 from .transfer import Receive, Send
 
@@ -22,6 +23,8 @@ NODE_CLASS_MAPPINGS = {
     "DistorchSend": Send,
     "DistorchReceive": Receive,
     "DistorchRunOnCluster": run_on_cluster.RunOnCluster,
+    "DistorchParallelSteps": ParallelSteps,
+    "DistorchStepParallelSampler": StepParallelSampler,
     **{name: node for name, (node, _) in loaders.NODES.items()},
 }
 
@@ -36,6 +39,8 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     "DistorchSend": "Send (distorch)",
     "DistorchReceive": "Receive (distorch)",
     "DistorchRunOnCluster": run_on_cluster.TITLE,
+    "DistorchParallelSteps": "Parallel Steps (distorch)",
+    "DistorchStepParallelSampler": "Step-Parallel Sampler (distorch)",
     **{name: title for name, (_, title) in loaders.NODES.items()},
 }
 

@@ -77,7 +77,7 @@ def _announce(run: Any, forwards: int, batch: int, options: Options) -> None:
 
     With patches or context windows, the rows may be parts of one image. They then stay in one numerics class.
     """
-    images = 1 if "context_handler" in options or _has_patches(options) else batch
+    images = 1 if "context_handler" in options or has_patches(options) else batch
     steps = int(run.headers.get("Distorch-Steps", USUAL_STEPS)) - run.step - 1
     run.routing.expect(replicas.Demand(forwards, forwards * max(steps, 1), images > 1), images)
 
@@ -154,7 +154,7 @@ def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in:
     state between them. So their conditions stay together.
     """
     given = [c for c in conds if c]
-    if not given or state.is_modified or _has_patches(options):
+    if not given or state.is_modified or has_patches(options):
         return []
     if any(hook_conditions.has_other_hooks(c) or c.get("gligen") is not None for listed in given for c in listed):
         return []
@@ -166,7 +166,8 @@ def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in:
     return _split(conds) if len(given) > 1 and (state.records_apart or is_large or not _is_one_batch(given)) else []
 
 
-def _has_patches(options: Options) -> bool:
+def has_patches(options: Options) -> bool:
+    """Returns whether the options add code inside or around the model."""
     inner = options.get("transformer_options") or {}
     wrappers = inner.get("wrappers") or {}
     is_wrapped = any(any((wrappers.get(k) or {}).values()) for k in (WrappersMP.APPLY_MODEL, WrappersMP.DIFFUSION_MODEL))

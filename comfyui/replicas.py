@@ -286,6 +286,7 @@ class Routing:
 
     def __init__(self) -> None:
         self.node = ""  # binds the whole run
+        self.steps_at_once = 1  # multiplies the ready forwards of each later demand
         self._lock = threading.Lock()
         self._is_sampling = False
         self._demand: Demand | None = None
@@ -302,6 +303,7 @@ class Routing:
 
     def expect(self, wanted: Demand, rows: int = 1) -> None:
         """Sets the run's demand, unless it has a larger one. rows is the size of a batch of independent images."""
+        wanted = wanted._replace(ready=wanted.ready * self.steps_at_once)
         with self._lock:
             self._rows = rows
             if self._demand is None or wanted.ready >= self._demand.ready:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Keeps several tiles, images or context windows in flight, although ComfyUI asks for one at a time.
+"""Keeps several tiles, images, context windows or parallel steps in flight, although ComfyUI asks for one at a time.
 
 The pack does not copy ComfyUI's tiling or blending. It runs ComfyUI's own loop twice:
 

@@ -146,7 +146,7 @@ class Dispatcher:
         with self.lock:
             plan = running.item.plan
             self._workflow.samplers[plan.loaders[sampler]] = targets
-            running.pace.record_step(self.clock(), sampler, value, total)
+            running.pace.record_step(self.clock(), sampler, value, total, plan.steps_at_once)
             self._forecast.record_pace(plan, HERE, running.pace)
             if self._window or running.pace.done <= 1:
                 self.wake()

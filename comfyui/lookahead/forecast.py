@@ -44,8 +44,10 @@ class Pace:
         reported = int(sum(total for _, total in self._progress.values()))
         return reported if len(self._progress) >= max(1, len(plan.loaders)) else max(reported, plan.steps)
 
-    def record_step(self, now: float, sampler: str, value: float, total: float) -> None:
+    def record_step(self, now: float, sampler: str, value: float, total: float, steps_at_once: int = 1) -> None:
         previous = self._progress.get(sampler)
+        if steps_at_once > 1 and previous is not None and previous[0] < value < min(previous[0] + steps_at_once, total):
+            return  # parallel steps finish together, so they are timed together
         if not self._progress:
             self.first_step = now
         if previous is not None and value > previous[0]:
@@ -126,7 +128,7 @@ class Forecast:
 
     def is_stalled(self, now: float, plan: Plan, machine: str, pace: Pace) -> bool:
         """Returns whether the next report of a prompt is overdue."""
-        gap = max(self._gap(plan, machine, pace), self._step(plan, machine, pace))
+        gap = max(self._gap(plan, machine, pace), plan.steps_at_once * self._step(plan, machine, pace))
         return now - pace.last_report > 2 * gap + GRACE_SECONDS
 
     def _gap(self, plan: Plan, machine: str, pace: Pace) -> float:

@@ -21,6 +21,7 @@ Prompt = dict[str, dict[str, Any]]  # by node id, in the format of ComfyUI's API
 
 MODEL_LOADER = "DistorchLoadDiffusionModel"
 INPUT_NODE = "DistorchLookaheadInput"  # replaces a node whose outputs ComfyUI sends to the child
+PARALLEL_STEPS = {"DistorchParallelSteps", "DistorchStepParallelSampler"}
 # Types whose values can be sent between processes, and types of small objects that each process builds itself.
 DATA_TYPES = {"LATENT", "IMAGE", "MASK", "CONDITIONING", "SIGMAS", "AUDIO", "INT", "FLOAT", "STRING", "BOOLEAN"}
 LIGHT_TYPES = {"NOISE", "SAMPLER", "VIDEO", "COMBO", "DISTORCH_WORKLOAD", "HOOKS", "HOOK_KEYFRAMES", "TIMESTEPS_RANGE"}
@@ -54,6 +55,7 @@ class Plan:
     kind: str  # equal for prompts that take equally long
     steps: int  # estimated, of all samplers
     forwards_per_step: int
+    steps_at_once: int  # 2 if a sampler may finish its steps in pairs
     has_one_class: bool  # a loader forbids other numerics classes
     results: tuple[str, ...]  # nodes whose outputs the child sends to ComfyUI
     inputs: tuple[str, ...]  # nodes whose outputs ComfyUI sends to the child
@@ -146,7 +148,7 @@ class _Planner:
         self.digests[node] = _digest([self.prompt[node]["class_type"], {**self.prompt[node]["inputs"], **linked}])
         carriers = [sources[name][0] for name, kind in types.items() if kind in MODEL_TYPES or _is_wildcard(kind)]
         self.loaders[node] = frozenset().union(*(self.loaders[source] for source in carriers))
-        if self.classes[node].is_ours and "MODEL" in outputs:
+        if self.classes[node].is_ours and "MODEL" in outputs and self.prompt[node]["class_type"] not in PARALLEL_STEPS:
             self.loaders[node] = frozenset([node])
         is_sampler = self.loaders[node] and outputs & {"LATENT", "IMAGE"} and not outputs & MODEL_TYPES
         if is_sampler:
@@ -242,6 +244,7 @@ class _Planner:
             kind=_digest([sorted(models), conditions, [_sizes(self.prompt[node]) for node in self.order]]),
             steps=sum(map(self.count_steps, samplers)),
             forwards_per_step=conditions * int(self.find_number(self.order, "batch_size", 1)),
+            steps_at_once=2 if any(_enables_parallel_steps(self.prompt[node]) for node in self.order) else 1,
             has_one_class=any(inputs.get("numerics") == "one" for inputs in settings),
             results=tuple(results),
             inputs=tuple(node for node, value in child_prompt.items() if value["class_type"] == INPUT_NODE),
@@ -249,6 +252,10 @@ class _Planner:
             key=_digest([[node, self.digests[node]] for node in child_prompt]),
             obstacle=obstacle,
         )
+
+
+def _enables_parallel_steps(node: dict[str, Any]) -> bool:
+    return node["class_type"] in PARALLEL_STEPS and bool(node["inputs"].get("enabled", True))
 
 
 def _is_wildcard(kind: str) -> bool:

@@ -51,7 +51,7 @@ class Job:
         kind = message["type"]
         self.pace.last_report = now
         if kind == "progress" and message["node"] in self.plan.loaders:
-            self.pace.record_step(now, message["node"], message["value"], message["total"])
+            self.pace.record_step(now, message["node"], message["value"], message["total"], self.plan.steps_at_once)
         if kind in EVENTS and len(self.events) < MAX_EVENTS:
             self.events.append(message)
         if "preview" in message:

@@ -18,7 +18,7 @@ from local_forwards import LocalForwards
 from test_recorder import noise
 
 from comfyui import batching, diffusion, remote, replicas
-from comfyui.deferred import windows
+from comfyui.deferred import batches
 from comfyui.recording import headers
 
 WINDOWS, STEPS = 6, 2
@@ -33,11 +33,13 @@ def sample(model, cfg=1.0, negative_tokens=6, handler=None):
 
 
 def sample_in_sequence(*args, **kwargs):
-    with mock.patch.object(windows, "_begin_step", return_value=None):
+    with mock.patch.object(batches, "begin", return_value=None):
         return sample(*args, **kwargs)
 
 
-class HandWritten(case.Connected):
+class HandWrittenCase(case.Connected):
+    """Logs the forwards of a hand-written model, and how many were in flight after each start."""
+
     def setUp(self):
         super().setUp()
         self.model, self.in_flight, self.forwards = self.load(), [], []
@@ -60,6 +62,8 @@ class HandWritten(case.Connected):
         self.enterContext(mock.patch.object(remote, "gather", log_gather))
         self.enterContext(mock.patch.object(replicas, "count_ready", return_value=2))
 
+
+class HandWritten(HandWrittenCase):
     def test_four_forwards_are_in_flight(self):
         for cfg, tokens, forwards in ((1.0, 6, 1), (2.0, 6, 2), (2.0, 9, 2)):
             with self.subTest(cfg=cfg, tokens=tokens):
@@ -105,7 +109,7 @@ class HandWritten(case.Connected):
         self.assertIsNone(self.model.remote.intercept)
 
 
-class Recorded(case.Connected):
+class RecordedCase(case.Connected):
     run_loader = test_recorded.Recorded.run_loader
 
     def setUp(self):
@@ -120,6 +124,13 @@ class Recorded(case.Connected):
             self.model = self.load("tiny", "f32")
         self.model.model_options["transformer_options"]["rope_options"] = {"scale_x": 2.0}  # so that it is recorded
 
+    def patched(self, patch):
+        model = self.model.clone()
+        model.set_model_patch(patch, "double_block")
+        return model
+
+
+class Recorded(RecordedCase):
     def assert_like_sequence(self, make_model, cfg=1.0):
         """Returns the largest number of forwards in flight."""
         with mock.patch("comfyui.recording.ahead.Predictor.predict", return_value=None):
@@ -127,11 +138,6 @@ class Recorded(case.Connected):
         self.forwards.in_flight.clear()
         self.assertTrue(torch.equal(sample(make_model(), cfg), want))
         return max(self.forwards.in_flight)
-
-    def patched(self, patch):
-        model = self.model.clone()
-        model.set_model_patch(patch, "double_block")
-        return model
 
     def test_four_forwards_are_in_flight(self):
         self.assertEqual(self.assert_like_sequence(lambda: self.model, 2.0), 4)

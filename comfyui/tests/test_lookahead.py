@@ -27,6 +27,7 @@ CLASSES = {
     "DistorchLoadDiffusionModel": NodeClass(("MODEL",), is_ours=True),
     "DistorchLoadCLIP": NodeClass(("CLIP",), is_ours=True),
     "DistorchLoadVAE": NodeClass(("VAE",), is_ours=True),
+    "DistorchParallelSteps": NodeClass(("MODEL",), is_ours=True),
     "UNETLoader": NodeClass(("MODEL",)),
     "CLIPLoader": NodeClass(("CLIP",)),
     "VAELoader": NodeClass(("VAE",)),
@@ -74,6 +75,14 @@ class Plans(unittest.TestCase):
         found = plan()
         self.assertEqual((found.results, found.inputs, found.obstacle), (("sampler", "decode"), (), ""))
         self.assertEqual(set(found.child_prompt), {"model", "clip", "vae", "text", "sampler", "decode"})
+
+    def test_parallel_steps_load_no_model_and_are_timed_in_pairs(self):
+        found = plan(pairs=node("DistorchParallelSteps", model=["model", 0]), sampler=sampler(model=["pairs", 0]))
+        self.assertEqual((found.results, found.loaders), (plan().results, plan().loaders))
+        job = pool.Job(found, "attic", {}, Pace(0.0))
+        for step, now in enumerate((10.0, 30.0, 30.0, 50.0, 50.0), 1):
+            job.record(now, {"type": "progress", "node": "sampler", "value": step, "total": 8}, b"")
+        self.assertEqual((job.pace.done, job.pace.step_seconds), (5, 10.0))
 
     def test_local_models_stay_in_comfyui(self):
         found = plan(clip=node("CLIPLoader"), vae=node("VAELoader"))

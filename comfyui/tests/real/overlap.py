@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The check of tiles, batches, lists and context windows on two replicas. It has a process and a cluster of its own."""
+"""The check of tiles, batches, lists, windows and parallel steps on two replicas, with its own process and cluster."""
 
 import os
 import pathlib
@@ -23,5 +23,5 @@ class Overlap(unittest.TestCase):
         world = self.world
         command = [sys.executable, "-B", CASES, world.checkout, world.cluster.distorch, world.folder / "overlap"]
         is_equal = subprocess.run(command, env={**os.environ, **LIKE_WORKERS}, check=False).returncode == 0
-        row("tiles, lists and context windows on two replicas", "equal" if is_equal else "-", "bit-identical", is_equal)
+        row("tiles, lists, windows and parallel steps on two replicas", "equal" if is_equal else "-", "bit-identical", is_equal)
         self.assertTrue(is_equal)

@@ -92,6 +92,26 @@ def windows(is_recorded: bool, cfg: float, fuse_method: str):
     return WAN.shrink, prepare
 
 
+def parallel_steps(is_recorded: bool, cfg: float, samplers: tuple[str, ...], steps: int):
+    """KSampler with a soft mask that changes in each step, and with APG, which keeps a momentum."""
+
+    def prepare(side):
+        def sample(model):
+            model = small.run_node("DifferentialDiffusion", model=model)
+            model = small.run_node("APG", model=model, eta=1.0, norm_threshold=5.0, momentum=0.5)
+            model = side.node("", "DistorchParallelSteps", model=model)[0]
+            start = {**latent(1, 16, 3, 32, 32), "noise_mask": noise(1, 32, 32).sigmoid()}
+            conds = WAN._condition(1), WAN._condition(2)
+            return [nodes.KSampler().sample(model, 1, steps, cfg, name, "simple", *conds, start) for name in samplers]
+
+        model = WAN.load(side) if is_recorded else WAN.load_unpatched(side)
+        if is_recorded:
+            harness.assert_identical(sample(model), harness.flatten(sample(WAN.load(harness.Side()))), "beside a local MODEL")
+        return lambda: sample(model)
+
+    return WAN.shrink, prepare
+
+
 IMAGE, VIDEO = "image.safetensors", "video.safetensors"
 CASES = {
     "decode-tiled": with_vae(IMAGE, lambda vae: tiled("VAEDecodeTiled", 64, vae=vae, samples=[latent(1, 4, 8, 20)])),
@@ -108,6 +128,10 @@ CASES = {
     "windows": windows(False, 1.0, "pyramid"),
     "windows-guided": windows(False, 2.0, "relative"),
     "windows-recorded": windows(True, 1.0, "pyramid"),
+    "steps": parallel_steps(False, 1.0, ("euler",), 8),
+    "steps-guided": parallel_steps(False, 2.0, ("euler",), 4),
+    "steps-samplers": parallel_steps(False, 1.0, ("ddim", "heun", "heunpp2", "dpm_2", "exp_heun_2_x0"), 3),
+    "steps-recorded": parallel_steps(True, 2.0, ("euler",), 6),
 }
 
 
@@ -147,11 +171,12 @@ class Household:
         """Returns the tensors of a run, and keeps the metadata of its answers."""
         take, self.answers = self.pack.remote.Run.take, []
 
-        def keep(of, metadata, *args):
-            self.answers.append(metadata)
+        def keep(of, metadata, seconds):
+            now = time.monotonic()
+            self.answers.append({**metadata, "sent": now - seconds, "received": now})
             if self.on_answer is not None:
                 self.on_answer()
-            return take(of, metadata, *args)
+            return take(of, metadata, seconds)
 
         with mock.patch.object(self.pack.remote.Run, "take", keep):
             return harness.flatten(run())
@@ -160,12 +185,21 @@ class Household:
         """Returns the agents that computed each forward of the last run."""
         return {tuple(share["node_name"] for share in json.loads(a["shares"])) for a in self.answers}
 
+    def measure_overlap(self) -> float:
+        """Returns the largest computing time of two forwards divided by their wall time. Above 1, they ran at once."""
+
+        def measure(*pair):
+            computing = sum(stage["compute_seconds"] for a in pair for stage in json.loads(a["timing"])["stages"])
+            return computing / (max(a["received"] for a in pair) - min(a["sent"] for a in pair))
+
+        return max(map(measure, self.answers, self.answers[1:]))
+
     def kill_once(self):
         self.on_answer = None
         if (agent := self.cluster.agents.pop(self.second, None)) is not None:  # several threads may get here
             agent.kill()
 
-    def check(self, prepare, has_sizes: bool) -> str:
+    def check(self, prepare, has_sizes: bool, min_overlap: float) -> str:
         """has_sizes is set for a list of images of different sizes, which may need a new plan."""
         self.cluster.undeploy_all()
         self.cluster.stop_agent(self.second)  # a failed case may have left it running
@@ -180,15 +214,16 @@ class Household:
         for _ in range(ATTEMPTS):
             harness.assert_identical(self.observe(run), want, "on two agents")
             assert len(self.answers) == calls, f"{len(self.answers)} forwards instead of {calls}"
-            if self.list_replicas() == {(self.first,), (self.second,)}:
+            overlap = self.measure_overlap()
+            if self.list_replicas() == {(self.first,), (self.second,)} and overlap > min_overlap:
                 break
         else:
-            raise AssertionError(f"the forwards ran on {self.list_replicas()}, not on two replicas")
+            raise AssertionError(f"the forwards ran on {self.list_replicas()} with an overlap of {overlap:.2f}")
         assert len({a["class"] for a in self.answers}) == 1, "the forwards have several numerics classes"
         self.on_answer = self.kill_once
         harness.assert_identical(self.observe(run), want, "after an agent was killed")
         assert self.second not in self.cluster.agents, "no agent was killed"
-        return f"{calls} forwards"
+        return f"{calls} forwards, overlap {overlap:.2f}"
 
 
 def main() -> int:
@@ -196,7 +231,8 @@ def main() -> int:
     logging.disable(logging.WARNING)
     comfy.utils.PROGRESS_BAR_ENABLED = False
     small.load_extra_nodes()
-    asyncio.run(nodes.load_custom_node(str(COMFYUI / "comfy_extras" / "nodes_context_windows.py")))
+    for name in ("context_windows", "differential_diffusion", "apg"):
+        asyncio.run(nodes.load_custom_node(str(COMFYUI / "comfy_extras" / f"nodes_{name}.py")))
     write_models()
     cluster, failed = Cluster(DISTORCH, FOLDER / "cluster", [MODELS]), 0
     try:
@@ -205,7 +241,8 @@ def main() -> int:
             (shrink, prepare), began = CASES[name], time.monotonic()
             try:
                 with shrink(), torch.inference_mode():
-                    outcome = f"equal, {household.check(prepare, has_sizes=name.endswith('-list'))}"
+                    min_overlap = 1.0 if name.startswith("steps") else 0.0
+                    outcome = f"equal, {household.check(prepare, name.endswith('-list'), min_overlap)}"
             except Exception:
                 outcome, failed = f"FAILED\n{traceback.format_exc()}", failed + 1
             print(f"{name:20} {time.monotonic() - began:5.1f} s  {outcome}", flush=True)

@@ -9,6 +9,7 @@ import types
 class Keyframes:
     def __init__(self, strengths):
         self.strengths, self.index, self.sigma = strengths, -1, None
+        self.keyframes = strengths
 
     def prepare_current_keyframe(self, sigma):
         if sigma != self.sigma:

@@ -4,11 +4,14 @@
 """Double: Euler with CFG, calling wrappers and the model in ComfyUI's order."""
 
 import copy
+import types
 import uuid
 
 import torch
 
 from .patcher_extension import WrappersMP, wrapped
+
+SAMPLER_NAMES = ["euler", "euler_ancestral", "heun"]
 
 
 class Held:
@@ -21,13 +24,51 @@ class Held:
         return torch.is_tensor(self.cond) and self.cond.shape == other.cond.shape
 
 
+def sample_euler(model, x, sigmas, extra_args=None, callback=None, disable=None, is_corrected=False):
+    for i, (sigma, following) in enumerate(zip(sigmas, sigmas[1:])):
+        denoised = model(x, sigma.repeat(x.shape[0]), **(extra_args or {}))
+        callback({"i": i, "denoised": denoised})
+        slope = (x - denoised) / sigma
+        if is_corrected and following > 0:
+            end = x + slope * (following - sigma)
+            slope = (slope + (end - model(end, following.repeat(x.shape[0]), **(extra_args or {}))) / following) / 2
+        x = x + slope * (following - sigma)
+    return x
+
+
+def sample_heun(*args, **kwargs):
+    return sample_euler(*args, **kwargs, is_corrected=True)
+
+
+def sample_euler_ancestral(*args, **kwargs):
+    raise NotImplementedError
+
+
+def sampler_object(name):
+    return types.SimpleNamespace(sampler_function=globals()[f"sample_{name}"], extra_options={})
+
+
+class Masked:
+    """The model that a sampler function calls. Outside the mask, the latent is zero."""
+
+    def __init__(self, guider):
+        self.inner_model = guider
+
+    def __call__(self, x, sigma, denoise_mask, model_options):
+        guider, mask = self.inner_model, 1 if denoise_mask is None else denoise_mask
+        denoised = guider.denoised(guider.inner_model, x * mask, sigma, model_options)
+        for function in model_options.get("sampler_post_cfg_function", ()):
+            denoised = function({"denoised": denoised, "sigma": sigma, "model_options": model_options})
+        return denoised * mask
+
+
 class Guider:
     def __init__(self, patcher, positive, negative, cfg):
         self.model_patcher, self.cfg = patcher, cfg
         self.model_options = patcher.model_options
         self.given = {"positive": positive, "negative": negative}
 
-    def sample(self, noise, sigmas, latent=None, seed=None, callback=None):
+    def sample(self, noise, sigmas, latent=None, seed=None, callback=None, sampler=None, mask=None):
         self.conds = {k: [{**v[1], "cross_attn": v[0], "uuid": uuid.uuid4()} for v in c] for k, c in self.given.items()}
         self.model_options = copy.deepcopy(self.model_options)
         self.model_options["transformer_options"]["wrappers"] = {
@@ -39,7 +80,7 @@ class Guider:
                     self.model_patcher.register_all_hook_patches(cond["hooks"], {}, self.model_options, None)
         with torch.inference_mode():
             return wrapped(self.outer_sample, WrappersMP.OUTER_SAMPLE, self.model_options, self)(
-                noise, latent, None, sigmas, None, callback, False, seed
+                noise, latent, sampler or sampler_object("euler"), sigmas, mask, callback, False, seed
             )
 
     def outer_sample(self, noise, latent, sampler, sigmas, denoise_mask, callback, disable_pbar, seed):
@@ -47,12 +88,12 @@ class Guider:
         self.model_patcher.pre_run()
         try:
             with self.model_patcher.writable_models(self.conds, noise.shape, self.model_options):
-                return self.inner_sample(noise, latent, sigmas, callback)
+                return self.inner_sample(noise, latent, sampler, sigmas, denoise_mask, callback)
         finally:
             self.model_patcher.cleanup()
 
-    def inner_sample(self, noise, latent, sigmas, callback):
-        model = self.model_patcher.model
+    def inner_sample(self, noise, latent, sampler, sigmas, denoise_mask, callback):
+        model = self.inner_model = self.model_patcher.model
         for c in self.conds.values():
             for cond in c:
                 cond["model_conds"] = {k: Held(v) for k, v in model.extra_conds(**cond).items()}
@@ -61,11 +102,13 @@ class Guider:
             "transformer_options": {**self.model_options["transformer_options"], "sample_sigmas": sigmas},
         }
         x = noise * sigmas[0] + (0 if latent is None else model.latent_format.process_in(latent) * (1 - sigmas[0]))
-        for i in range(len(sigmas) - 1):
-            denoised = self.denoised(model, x, sigmas[i].repeat(x.shape[0]), options)
-            x = x + (x - denoised) / sigmas[i] * (sigmas[i + 1] - sigmas[i])
+        extra_args = {"model_options": options, "denoise_mask": denoise_mask}
+
+        def report(step):
             if callback is not None:
-                callback(i, denoised)
+                callback(step["i"], step["denoised"])
+
+        x = sampler.sampler_function(Masked(self), x, sigmas, extra_args=extra_args, callback=report, disable=True)
         return model.latent_format.process_out(x)
 
     def denoised(self, model, x, sigma, options):
