@@ -59,9 +59,9 @@ type linkModel struct {
 }
 
 // writeLinkModel writes a model into a folder; words are those beside size and text.
-func writeLinkModel(dir, name string, m *graph.Model, words map[string]int64) (linkModel, error) {
-	l := linkModel{name: name, file: strings.ToLower(name) + ".safetensors", workload: fmt.Sprintf("%dx%[1]d,tokens=%d", linksPixels, linksText)}
-	all := map[string]int64{"batch": 1, "text_tokens": linksText, "width": linksPixels, "height": linksPixels}
+func writeLinkModel(dir, name string, m *graph.Model, pixels int64, words map[string]int64) (linkModel, error) {
+	l := linkModel{name: name, file: strings.ToLower(name) + ".safetensors", workload: fmt.Sprintf("%dx%[1]d,tokens=%d", pixels, linksText)}
+	all := map[string]int64{"batch": 1, "text_tokens": linksText, "width": pixels, "height": pixels}
 	for word, n := range words {
 		all[word] = n
 		l.workload += fmt.Sprintf(",%s=%d", word, n)
@@ -83,7 +83,7 @@ func writeLinkModel(dir, name string, m *graph.Model, words map[string]int64) (l
 }
 
 func writeLinkFlux(dir string, hidden, heads int64) (linkModel, error) {
-	return writeLinkModel(dir, "FLUX", fluxOf(hidden, heads, linksDouble, linksSingle).Build(arch.Options{}), nil)
+	return writeLinkModel(dir, "FLUX", fluxOf(hidden, heads, linksDouble, linksSingle).Build(arch.Options{}), linksPixels, nil)
 }
 
 // writeNamedLinkModel writes the model of a [linkPart]. Fixed costs weigh most in FLUX-1024, which
@@ -93,7 +93,11 @@ func writeNamedLinkModel(dir, name string) (linkModel, error) {
 	case "FLUX":
 		return writeLinkFlux(dir, blockHidden, blockHeads)
 	case "FLUX-1024":
-		return writeLinkModel(dir, name, fluxOf(smallHidden, smallHeads, linksDouble, linksSingle).Build(arch.Options{}), nil)
+		return writeLinkModel(dir, name, fluxOf(smallHidden, smallHeads, linksDouble, linksSingle).Build(arch.Options{}), linksPixels, nil)
+	case codedFlux:
+		return writeLinkModel(dir, name, codedFluxGraph(), codedPixels, nil)
+	case codedWAN:
+		return writeLinkModel(dir, name, codedWANGraph(), codedPixels, map[string]int64{"frames": 1})
 	}
 	return writeLinkWAN(dir)
 }
@@ -104,7 +108,7 @@ func writeLinkWAN(dir string) (linkModel, error) {
 		return linkModel{}, err
 	}
 	m.Runs[0].Count = linksWAN
-	return writeLinkModel(dir, "WAN", m, map[string]int64{"frames": 1})
+	return writeLinkModel(dir, "WAN", m, linksPixels, map[string]int64{"frames": 1})
 }
 
 // linkFigures compares agents that share tokens over a link with one of them.
@@ -175,7 +179,13 @@ func (b *linkBench) allParts() []linkPart {
 		{"slow link, WAN", "WAN", b.shaped},
 		{"narrow", "WAN", b.narrow},
 		{"falling link", "WAN", b.falling},
-		{"unequal cores", "WAN", b.unlike}, // last: the slow one is believed to be so afterwards
+		{"state codec", codedFlux, func(ctx context.Context) error { return stateCodecFigure(ctx, b.options, b.report) }},
+		{"coded state, FLUX", codedFlux, b.codedSpeed(1, 0.85)},
+		{"coded state, bytes", codedWAN, b.codedBytes},
+		{"coded state, WAN", codedWAN, b.codedSpeed(1, 0.85)},
+		// These parts come last, because the cluster remembers that the agent was slow.
+		{"coded state, half speed", codedWAN, b.codedSpeed(0.5, 0.8)},
+		{"unequal cores", "WAN", b.unlike},
 	}
 }
 
@@ -268,8 +278,8 @@ func (b *linkBench) together(ctx context.Context, names []string, out *[]byte) (
 	}, nil
 }
 
-// against times the shared deployment beside others, after a few forwards that its shares
-// are learnt from. A name such as "a+b" stands for independent forwards at the same time.
+// against times the shared deployment beside others, whose outputs must equal its own. A name such
+// as "a+b" stands for independent forwards at the same time.
 func (b *linkBench) against(ctx context.Context, names ...string) ([][]time.Duration, error) {
 	var out []byte
 	var sides []side
@@ -280,6 +290,12 @@ func (b *linkBench) against(ctx context.Context, names ...string) ([][]time.Dura
 		}
 		sides = append(sides, s)
 	}
+	return b.alternateShared(ctx, sides...)
+}
+
+// alternateShared times the sides in turns. The first is the shared deployment, which learns its
+// shares from a few forwards beforehand.
+func (b *linkBench) alternateShared(ctx context.Context, sides ...side) ([][]time.Duration, error) {
 	for range 3 {
 		if _, err := sides[0](ctx); err != nil {
 			return nil, err
@@ -348,14 +364,20 @@ func (b *linkBench) free(ctx context.Context) error {
 	return nil
 }
 
+// keyValueBytes returns the size of K and V in all blocks of a forward.
+func (b *linkBench) keyValueBytes() tensor.Bytes {
+	p, sum := b.model.program, tensor.Bytes(0)
+	for i := range p.Runs {
+		_, kv := p.Runs[i].Attended()
+		sum += kv * tensor.Bytes(p.Runs[i].Count)
+	}
+	return sum
+}
+
 // rate is that of a link where K and V take so much of the time in which an agent
 // computes half of a forward.
 func (b *linkBench) rate(ctx context.Context) (bitsPerSecond uint64, err error) {
-	p, half := b.model.program, tensor.Bytes(0)
-	for i := range p.Runs {
-		_, kv := p.Runs[i].Attended()
-		half += kv * tensor.Bytes(p.Runs[i].Count) / 2
-	}
+	half := b.keyValueBytes() / 2
 	var out []byte
 	one, err := b.forwards(ctx, "a", &out)
 	if err != nil {
