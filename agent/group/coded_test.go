@@ -4,6 +4,7 @@
 package group_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -92,8 +93,13 @@ func newCodedWorld(t *testing.T, cfg stage.Config, members int, change ...func(i
 // that values left by the previous forward are wrong.
 func (w *world) checkShares(words sizes, all ...[]float64) {
 	w.t.Helper()
+	var previous []byte
 	for seed, weights := range all {
 		want, runs := w.requestOf(words, uint64(seed))
+		if bytes.Equal(want, previous) {
+			w.t.Fatal("the output does not depend on the inputs")
+		}
+		previous = want
 		got, err := w.forward(runs, nil, group.NewLocal(w.members...), weights...)
 		w.same(fmt.Sprint("shares ", runs[0].Split(weights...)), want, got, err)
 	}
@@ -136,6 +142,8 @@ func (h hookedExchange) Await(ctx context.Context, item uint64, n int64) error {
 func TestCodedStateEqualsOneDevice(t *testing.T) {
 	for _, c := range slices.Concat(codedFamilies, []codedCase{
 		{"flux/dev", sizes{"batch": 2, "attention_mask": 1, "height": 192}},
+		{"mochi/t2v", sizes{"frames": 1}},
+		{"ltxv/i2v_per_token", sizes{"frames": 25}},
 		{"wan/vace_two", sizes{"height": 64, "frames": 9, "controls": 2}},
 		{"ltx2/v23_i2v", sizes{"frames": 9, "sound_steps": 1, "skipped_attention": 1}},
 	}) {
