@@ -60,4 +60,6 @@
 //  3. The new copy is copy + d, without the padding. A NaN is stored as 0x7FC00000.
 //
 // Any words can be decoded. The format has no checksum, because the transport has one.
+//
+// The native engine and model/graph/refexec import this package. It must not import the graph.
 package statecodec
