@@ -18,11 +18,11 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// withTriton is a session whose programs dequantise with Triton.
+// withTriton is a session whose programs use all of Triton's kernels.
 type withTriton struct{ engine.Session }
 
 func (s withTriton) Compile(ctx context.Context, segment *graph.Segment) (engine.Program, error) {
-	segment.Kernels = "dequantise=triton"
+	segment.Kernels = "dequantise=triton,state=triton"
 	return s.Session.Compile(ctx, segment)
 }
 

@@ -42,6 +42,10 @@ func TestOperationsAgainstReference(t *testing.T) {
 	enginetest.Operations(t, s, map[tensor.DType]float64{tensor.F32: 2e-6, tensor.BF16: 1.2e-2})
 }
 
+func TestStateCodecEqualsGo(t *testing.T) {
+	enginetest.StateCodec(t, map[string]engine.Session{"PyTorch": open(t, torchtest.Engine(t, torch.Config{Threads: 2}))})
+}
+
 func TestQuotients(t *testing.T) {
 	enginetest.Quotients(t, open(t, torchtest.Engine(t, torch.Config{Threads: 1})))
 }

@@ -30,8 +30,8 @@ var sources embed.FS
 
 func embedded() ([]Module, error) {
 	var out []Module
-	// These files travel as text. The first imports Triton, so it is not executed until a kernel is loaded.
-	for _, file := range []string{"dequantise_triton.py", "operations.txt"} {
+	// These files travel as text. Those that import Triton are not executed until a kernel is loaded.
+	for _, file := range []string{"dequantise_triton.py", "state_triton.py", "operations.txt"} {
 		text, err := sources.ReadFile("worker/" + file)
 		if err != nil {
 			return nil, err
@@ -50,7 +50,10 @@ func embedded() ([]Module, error) {
 		"attention",
 		"norms",
 		"linear",
+		"triton_loader",
 		"dequantise",
+		"state_codec",
+		"state_fused",
 		"program",
 		"calls",
 		"pieces",

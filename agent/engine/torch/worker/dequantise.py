@@ -6,19 +6,14 @@ Its values are bit-identical to those of stored.expand. Triton compiles one vari
 first use, and caches it on disk.
 """
 
-import importlib
-import linecache
 import math
-import os
-import sys
-import types
 from dataclasses import dataclass, field
 from typing import Any
 
-import dequantise_triton_source
 import kernels
 import stored
 import torch
+import triton_loader
 
 TILE = 2048  # elements for each instance of the kernel
 CHECKED_ELEMENTS = 2 * TILE  # in the check of a variant
@@ -99,28 +94,7 @@ class Dequantiser(kernels.Kernel):
             )
 
 
-def load_source() -> Any:
-    """Executes dequantise_triton.py. Triton reads a kernel's source through linecache, where it is registered."""
-    name, text = "dequantise_triton", dequantise_triton_source.TEXT
-    module = types.ModuleType(name)
-    module.__file__ = f"<distorch {name}.py>"
-    linecache.cache[module.__file__] = (len(text), None, text.splitlines(keepends=True), module.__file__)
-    sys.modules[name] = module
-    exec(compile(text, module.__file__, "exec"), vars(module))
-    return module
-
-
 @kernels.register("dequantise", "triton")
 def load(device: torch.device) -> kernels.Kernel:
-    interpreted = os.environ.get("TRITON_INTERPRET") == "1"
-    if device.type not in ("cuda", "xpu") and not interpreted:
-        raise kernels.UnavailableError("Triton needs an NVIDIA, AMD or Intel GPU, and a PyTorch that is built for it")
-    try:
-        triton = importlib.import_module("triton")
-    except ImportError as err:
-        package = "triton-windows" if sys.platform == "win32" else "triton"
-        raise kernels.UnavailableError(
-            f"cannot import Triton ({err}); add {package} to ~/distorch-python, in the version for its PyTorch"
-        ) from err
-    library = f"triton-{triton.__version__}" + ("-interpreter" if interpreted else "")
-    return Dequantiser(library, 1, load_source().dequantise)
+    library = triton_loader.import_triton(device)
+    return Dequantiser(library, 1, triton_loader.load_module("dequantise_triton").dequantise)

@@ -20,6 +20,8 @@ import int8
 import kernels
 import linear
 import norms
+import state_codec
+import state_fused
 import stored
 
 DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
@@ -143,6 +145,7 @@ class Program(Block):
         self.keep = bool(seg["kept"])
         self.pre, self.run, self.names, self.memo = [], [], 0, {}
         self.live, self.peak = {}, 0  # temporaries by id: bytes
+        self.codecs = {}  # of the steps that code a state, by their names in the source
         self.use = {}  # the last step that names a value
         for i, st in enumerate(self.steps):
             for v in st["in"] + st["out"]:
@@ -155,7 +158,7 @@ class Program(Block):
             self.step(i, st)
         self.temp = up(self.peak, 512)
         self.source = self.text()
-        scope = dict(TOOLS)
+        scope = dict(TOOLS, **self.codecs)
         scope.update({f"linear{i}": self.kernels[layout.role] for i, layout in self.layouts.items()})
         if "attention" in self.kernels:
             scope["int8_attention"] = self.kernels["attention"].attend
@@ -556,6 +559,27 @@ class Program(Block):
         self.emit(f"a = {self.name(x)}.reshape({b}, {rows}, {cols}, {c}, {p}, {q}).permute(0, 3, 1, 4, 2, 5)")
         self.emit(f"v{out}.copy_(a.reshape({b}, {c}, {rows * p}, {cols * q})[:, :, :{h}, :{w}]); del a")
         self.spend(i, up(2 * self.values[x].bytes, 512))
+
+    def codec(self, i, a, state, codes):
+        """Returns the name of the codec for step i, and accounts its memory."""
+        v, bits = self.values[state], int(a.get("bits", 0))
+        batch, rows, width = v.shape
+        if kernel := self.kernels.get("state"):
+            dtype = v.dtype if self.steps[i]["op"] == "state_encode" else self.compute
+            codec = state_fused.FusedCodec(width, bits, self.device.torch, kernel, dtype)
+        else:
+            codec = state_codec.Codec(width, bits, self.device.torch)
+        if self.values[codes].shape != (shape := [batch, state_codec.count_tiles(rows), codec.words]):
+            raise ValueError(f"the codes of a state {v.shape} in {bits} bits have the shape {shape}, not {self.values[codes].shape}")
+        self.spend(i, up(codec.temporary_bytes(rows), 512))
+        self.codecs[f"codec{i}"] = codec
+        return f"codec{i}"
+
+    def op_state_encode(self, i, st, a, x, copy, out):
+        self.emit(f"{self.codec(i, a, x, out)}.encode({self.name(x)}, {self.name(copy)}, v{out})")
+
+    def op_state_decode(self, i, st, a, codes, copy, out):
+        self.emit(f"{self.codec(i, a, out, codes)}.decode({self.name(codes)}, {self.name(copy)}, v{out})")
 
     def op_cast(self, i, st, a, x, out):
         self.emit(f"v{out}.copy_({self.name(x)})")
