@@ -53,6 +53,8 @@ func TestChoose(t *testing.T) {
 		{kernels.ComfyUI, "", unscaled, "cuda", passed, "dequantise=triton,norm=kitchen"},
 		{kernels.ComfyUI, "fp8=fastest,norm=reference", unscaled, "cuda", passed, "dequantise=triton,fp8=torch"},
 		{kernels.Fastest, "", unscaled, "cuda", passed, "attention=int8,dequantise=triton,fp8=torch,norm=kitchen"},
+		{kernels.ComfyUI, "", kernels.Model{CodedState: true}, "cuda", passed, "norm=kitchen,state=triton"},
+		{kernels.ComfyUI, "", kernels.Model{CodedState: true}, "cuda", wrong, ""},
 		{kernels.Fastest, "", int8, "cuda", slower, ""},
 		{kernels.Fastest, "", int8, "cpu", passed, "attention=int8,int8=kitchen"},
 		{kernels.ComfyUI, "", plain, "cpu", passed, ""},

@@ -212,6 +212,17 @@ func (b *bench) time(ctx context.Context, v *variant) (time.Duration, error) {
 	return v.took, nil
 }
 
+// timeRounds returns the device times of minRounds executions.
+func (b *bench) timeRounds(ctx context.Context, v *variant) (times []time.Duration, err error) {
+	times = make([]time.Duration, minRounds)
+	for i := range times {
+		if times[i], err = b.time(ctx, v); err != nil {
+			return nil, err
+		}
+	}
+	return times, nil
+}
+
 // sampleRows is the number of rows that are compared at the start, the middle and the end of an
 // output. At the smallest size, that is all rows.
 const sampleRows = 128
@@ -223,7 +234,7 @@ func (b *bench) sample(ctx context.Context, variants ...*variant) ([]byte, error
 		output, rows = variants[0].packed, int64(len(b.weights))*b.probe.size.Hidden
 	}
 	// A kernel that writes nothing must not find an earlier result there.
-	if err := b.fill(ctx, output, b.probe.dtype, 0); err != nil {
+	if err := b.fill(ctx, output, b.probe.outputDType(), 0); err != nil {
 		return nil, err
 	}
 	for _, v := range variants {

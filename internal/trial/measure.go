@@ -92,7 +92,7 @@ func (c comparison) checkError(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	difference, err := relativeError(got, want, c.probe.dtype)
+	difference, err := relativeError(got, want, c.probe.outputDType())
 	if err != nil {
 		return "", err
 	}
@@ -118,12 +118,16 @@ func relativeError(got, want []byte, d tensor.DType) (float64, error) {
 			return 0, err
 		}
 	}
+	return relativeErrorOf(values[0], values[1]), nil
+}
+
+func relativeErrorOf(got, want []float32) float64 {
 	var difference, norm float64
-	for i, w := range values[1] {
-		e := float64(values[0][i]) - float64(w)
+	for i, w := range want {
+		e := float64(got[i]) - float64(w)
 		difference, norm = difference+e*e, norm+float64(w)*float64(w)
 	}
-	return math.Sqrt(difference / norm), nil
+	return math.Sqrt(difference / norm)
 }
 
 // checkRows computes the tokens in two shares, which must give the bits of a single execution.
@@ -135,7 +139,7 @@ func (c comparison) checkRows(ctx context.Context) (string, error) {
 		return "", nil
 	}
 	// An odd multiple of the alignment is not aligned to any larger power of two.
-	alignment := int64(max(1, c.result.RowAlignment))
+	alignment := int64(max(c.probe.rowAlignment(), c.result.RowAlignment))
 	split := (c.probe.size.Tokens/2/alignment | 1) * alignment
 	if split >= c.probe.size.Tokens {
 		return "", fmt.Errorf("its row alignment of %d exceeds the %d tokens of the trial", alignment, c.probe.size.Tokens)
@@ -203,11 +207,9 @@ func timeProduct(ctx context.Context, s torch.KernelSession, d tensor.DType, siz
 	if err != nil {
 		return 0, err
 	}
-	times := make([]time.Duration, minRounds)
-	for i := range times {
-		if times[i], err = b.time(ctx, v); err != nil {
-			return 0, err
-		}
+	times, err := b.timeRounds(ctx, v)
+	if err != nil {
+		return 0, err
 	}
 	return slices.Min(times), nil
 }

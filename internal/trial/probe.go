@@ -40,7 +40,7 @@ func newProbe(role kernels.Role, d tensor.DType, size Size) *probe {
 		p.tolerance = 0.1
 	case kernels.Norm:
 		p.tolerance, p.quantises = 0.02, false
-	case kernels.Dequantise:
+	case kernels.Dequantise, kernels.State:
 		p.quantises = false
 	}
 	return p
@@ -49,11 +49,27 @@ func newProbe(role kernels.Role, d tensor.DType, size Size) *probe {
 const (
 	headSize   = 128
 	outputName = "y"
+	copyName   = "copy" // of the state
 )
+
+func (p *probe) outputDType() tensor.DType {
+	if p.role == kernels.State {
+		return tensor.F32
+	}
+	return p.dtype
+}
+
+// rowAlignment returns the multiple of rows at which the probe's operations can be split, with any kernel.
+func (p *probe) rowAlignment() int {
+	if p.role == kernels.State {
+		return graph.StateTileRows
+	}
+	return 1
+}
 
 // hasTokenRows reports whether a token share gets only its own rows of a value.
 func hasTokenRows(name string) bool {
-	return name == outputName || name == "x" || name == "cos" || name == "sin"
+	return name == outputName || name == "x" || name == copyName || name == "cos" || name == "sin"
 }
 
 // dequantisedFormats returns one stored dtype for each way of decoding: by element, by block with
@@ -96,6 +112,12 @@ func (p *probe) graph(tokens int64) *graph.Graph {
 		for range dequantisedFormats() {
 			y = g.node(graph.Node{Op: graph.OpLinear, In: ids(y), Weights: g.weights(tensor.Shape{hidden, hidden})}, 1, tokens, hidden)
 		}
+	case kernels.State:
+		x, base := g.input("x", graph.Compute, 1, tokens, hidden), g.input(copyName, graph.F32, 1, tokens, hidden)
+		bits, tiles := graph.Attrs{Bits: CodecBits}, (tokens+graph.StateTileRows-1)/graph.StateTileRows
+		codes := g.node(graph.Node{Op: graph.OpStateEncode, Attrs: bits, In: ids(x, base)}, 1, tiles, graph.StateTileWords(hidden, CodecBits))
+		y = g.node(graph.Node{Op: graph.OpStateDecode, Attrs: bits, In: ids(codes, base)}, 1, tokens, hidden)
+		g.Values[codes].Kind, g.Values[y].Kind = graph.F32, graph.F32
 	default: // a projection to three times the width, as for queries, keys and values
 		x := g.input("x", graph.Compute, 1, tokens, hidden)
 		y = g.node(graph.Node{Op: graph.OpLinear, In: ids(x), Weights: g.weights(tensor.Shape{3 * hidden, hidden}, tensor.Shape{3 * hidden})}, 1, tokens, 3*hidden)
@@ -114,6 +136,8 @@ func (p *probe) work(reference *graph.Segment) float64 {
 		return float64(cost.MovedBytes)
 	case kernels.Dequantise:
 		return float64(cost.WeightElements)
+	case kernels.State:
+		return float64(p.size.Tokens * p.size.Hidden)
 	default:
 		return float64(cost.LinearFLOPs)
 	}

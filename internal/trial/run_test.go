@@ -92,7 +92,7 @@ func TestTrialsOnPyTorch(t *testing.T) {
 	})
 	t.Run("candidates", func(t *testing.T) {
 		// The stand-in computes on the CPU, so this is also the outcome with a CPU-only PyTorch.
-		missing := map[kernels.Role]string{kernels.Attention: "RTX 20", kernels.Dequantise: "Triton needs", kernels.MXFP8: "mxfp8", kernels.NVFP4: "nvfp4"}
+		missing := map[kernels.Role]string{kernels.Attention: "RTX 20", kernels.Dequantise: "Triton needs", kernels.State: "Triton needs", kernels.MXFP8: "mxfp8", kernels.NVFP4: "nvfp4"}
 		for _, got := range run(t, Options{Size: smallest}) {
 			t.Logf("%v: error %.2g, %s", got.Kernel, got.RelativeError, got.Summary())
 			if reason := missing[got.Role]; !strings.Contains(got.Reason, reason) || reason == "" && (got.Speedup == 0 || got.Library == "") {

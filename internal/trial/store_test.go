@@ -83,12 +83,12 @@ func TestResultsAreStoredPerVersion(t *testing.T) {
 func TestOnlyIncompleteTrialsAreRepeated(t *testing.T) {
 	c, f := newCache(t)
 	f.outcome = func(r *Result) error {
-		if r.Transient = r.Role == kernels.FP8; r.Role == kernels.Dequantise {
+		if r.Transient = r.Role == kernels.FP8; r.Role == kernels.State {
 			return errors.New("the device is needed")
 		}
 		return nil
 	}
-	last, _ := find(c.Results(t.Context(), f, false).Results, kernels.Kernel{Role: kernels.Dequantise, Name: "triton"}, tensor.BF16)
+	last, _ := find(c.Results(t.Context(), f, false).Results, kernels.Kernel{Role: kernels.State, Name: "triton"}, tensor.BF16)
 	if !last.Pending || !last.Transient || !strings.Contains(last.Reason, "not tried yet (the device is needed)") {
 		t.Errorf("the interrupted trial is %#v", last)
 	}
