@@ -15,20 +15,24 @@ import (
 )
 
 // The models of the coded state exchange have 16 tiles of image tokens. They are narrow, so that a
-// forward takes a few seconds on one core.
+// forward takes a few seconds on one core. Their latent has one channel. With 16 it would be a
+// quarter of the traffic, against about 1 % in the published models.
 const (
 	codedWAN, codedFlux     = "WAN-512", "FLUX-512"
 	codedHidden, codedHeads = 512, 4
 	codedPixels             = 1024
+	codedChannels           = 1
 	codedBits               = 3
 )
 
 func codedWANGraph() *graph.Model {
-	return wan.Model{Channels: 16, Hidden: codedHidden, Heads: codedHeads, MLP: 4 * codedHidden, Context: 4096, Blocks: 8}.Build(arch.Options{})
+	return wan.Model{Channels: codedChannels, Hidden: codedHidden, Heads: codedHeads, MLP: 4 * codedHidden, Context: 4096, Blocks: 8}.Build(arch.Options{})
 }
 
 func codedFluxGraph() *graph.Model {
-	return fluxOf(codedHidden, codedHeads, 3, 5).Build(arch.Options{})
+	m := fluxOf(codedHidden, codedHeads, 3, 5)
+	m.Channels = codedChannels
+	return m.Build(arch.Options{})
 }
 
 // deployCoded deploys the model on both agents with the coded state exchange. It returns the
