@@ -27,10 +27,11 @@ func (r Request) schedule(sigmas []float32) parallelsteps.Schedule {
 // usableStages returns the number of pipelines that can take the request's forwards, and of their
 // stages. A prompt's forwards stay in one numerics class.
 func (r Request) usableStages(p *pb.Plan) (pipelines, stages int) {
-	_, pinned := numerics.Class(p, 0, nil)
+	first, pinned := numerics.Class(p, 0, nil)
 	usable := map[int]bool{}
 	for _, s := range p.GetStages() {
-		if n := int(s.GetPipeline()); !numerics.IsOtherClass(p, n) && (pinned == 0 || n < r.forwardsPerStep()) {
+		n := int(s.GetPipeline())
+		if class, _ := numerics.Class(p, n, nil); class == first && (pinned == 0 || n < r.forwardsPerStep()) {
 			usable[n] = true
 			stages++
 		}

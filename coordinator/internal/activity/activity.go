@@ -92,6 +92,9 @@ func (r *run) describe(now time.Time) Activity {
 			a.Headline = headlineIfSlow(a.StepSeconds, a.ForecastSeconds)
 		}
 		if left := a.Steps - a.Step; a.Running && left > 0 {
+			if s.isPair {
+				left = (left + 1) / 2
+			}
 			a.SecondsLeft = timeline.Round(float64(left) * (median(r.recent) + median(r.pauses)))
 			a.EndsAt = s.ended.Add(time.Duration(a.SecondsLeft * float64(time.Second))).UTC().Round(time.Millisecond)
 		}

@@ -95,7 +95,9 @@ type step struct {
 	branches     map[uint32]uint32 // the client's step number, by branch
 	inFlight     int
 	answers      []Answer
-	shared       bool // another run of the deployment had a forward in flight
+	first        uint32 // the client's step number of its first forward
+	isPair       bool   // it stands for two parallel steps, and has the number of the second
+	shared       bool   // another run of the deployment had a forward in flight
 }
 
 // Forward is a forward in flight.
@@ -111,7 +113,10 @@ func (t *Tracker) Begin(req Request) Forward {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r := t.runFor(req)
-	if r.current == nil || r.startsStep(req) {
+	if s := r.current; s != nil && s.overlaps(req) {
+		earlier, isKnown := s.branches[req.Branch]
+		s.number, s.isPair = max(s.number, int(req.Step)), s.isPair || isKnown && earlier != req.Step
+	} else if s == nil || r.startsStep(req) {
 		t.startStep(r, req)
 	}
 	if r.steps = int(min(req.Steps, maxSteps)); r.current.number >= r.steps {
@@ -206,6 +211,12 @@ func shorten(text string, limit int) string {
 	return strings.ToValidUTF8(plaintext.Truncate(text, limit, "…"), "")
 }
 
+// overlaps reports whether a forward of this step or an adjacent one arrives before the first answer.
+// The forwards of two parallel steps do so, in any order.
+func (s *step) overlaps(req Request) bool {
+	return s.inFlight > 0 && len(s.answers) == 0 && max(req.Step, s.first)-min(req.Step, s.first) <= 1
+}
+
 // startsStep reports whether a forward belongs to the step after the current one. The node pack
 // counts steps by branch, so a prompt that starts late has a lower number than the run.
 func (r *run) startsStep(req Request) bool {
@@ -225,13 +236,20 @@ func (t *Tracker) startStep(r *run, req Request) {
 			r.pauses = appendBounded(r.pauses, max(0, req.Began.Sub(s.ended).Seconds()), recentSteps)
 		}
 	}
-	r.current = &step{number: number, began: req.Began, branches: map[uint32]uint32{}}
+	r.current = &step{number: number, first: req.Step, began: req.Began, branches: map[uint32]uint32{}}
 }
 
 // isComplete reports whether the current step has as many answers as the step before it. The
 // first step ends when the next one starts, because its number of forwards is unknown.
 func (r *run) isComplete() bool {
-	return r.current.inFlight == 0 && r.finished != nil && len(r.current.answers) >= len(r.finished.answers)
+	if r.current.inFlight > 0 || r.finished == nil {
+		return false
+	}
+	expected := len(r.finished.answers)
+	if r.finished.isPair && !r.current.isPair {
+		expected /= 2
+	}
+	return len(r.current.answers) >= expected
 }
 
 // finishStep records the current step's time. A second call for one step only updates its time.

@@ -7,7 +7,8 @@
 // extrapolated with the latest known derivative. Both derivatives are then applied in order. The
 // pairs are fixed, so the output depends neither on the number of devices nor on their timing.
 //
-// The node pack has the same algorithm in comfyui/step_pairs.py.
+// The sampler of the commands, the planner and the benchmarks import it. The node pack has the same
+// algorithm in comfyui/step_pairs.py.
 package parallelsteps
 
 import (
