@@ -333,9 +333,11 @@ func TestCodedStateOnPyTorch(t *testing.T) {
 	standIn, err := os.ReadFile(filepath.Join("..", "internal", "gputest", "testdata", "int8_attention.py"))
 	must(t, err)
 	e := torchtest.Engine(t, torch.Config{Threads: 1, More: []torch.Module{{Name: "int8_attention", Text: string(standIn)}}})
-	for _, kernels := range []string{"", "attention=int8,norm=kitchen"} {
+	fused := slices.Clone(codedFamilies)
+	fused[0].words = sizes{"text_tokens": 128} // FLUX.1's blocks of queries begin with the text
+	for kernels, cases := range map[string][]codedCase{"": {codedFlux, codedWAN}, "attention=int8,norm=kitchen": fused} {
 		passed := 0
-		for _, c := range codedFamilies {
+		for _, c := range cases {
 			if checkCodedOn(t, e, c, kernels) {
 				passed++
 			}

@@ -72,7 +72,9 @@ func (s *invariance) extents(ids []ValueID, axis int) []Expr {
 func (s *invariance) propagate(n *Node) {
 	in := s.mergeRegions(n)
 	invariant := !slices.ContainsFunc(n.In, func(id ValueID) bool { return !s.invariant[id] })
-	pure := !slices.ContainsFunc(n.In, func(id ValueID) bool { return !s.pure[id] })
+	// Values behind an encode are not cached. The cache would separate the text's norm from its modulation,
+	// which a kernel fuses on the members of a group.
+	pure := n.Op != OpStateEncode && !slices.ContainsFunc(n.In, func(id ValueID) bool { return !s.pure[id] })
 	for _, id := range n.Out {
 		s.invariant[id], s.pure[id] = invariant, pure
 	}
