@@ -44,6 +44,7 @@ func (p *Prober) Probes() map[string]Probe {
 		CheckTorch:    p.findGPUs,
 		CheckGolden:   p.onGPU(runGoldenCases),
 		CheckRecorded: p.onGPU(runRecordedModels),
+		CheckCodec:    p.onGPU(checkCodec),
 		CheckBlock:    p.onGPU(p.timeFluxBlock),
 		CheckTransfer: p.onAllGPUs(checkTransfers),
 		CheckPinning:  p.onAllGPUs(p.checkPinning),

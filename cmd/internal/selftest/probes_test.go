@@ -87,6 +87,19 @@ func TestJudgeRecorded(t *testing.T) {
 	}
 }
 
+func TestJudgeCodec(t *testing.T) {
+	for want, r := range map[string]trial.CodecResult{
+		"ok the unfused state codec is bit-identical":                  {SharesAreEqual: true},
+		"ok the unfused state codec differs from the CPU's by 1.0e-03": {SharesAreEqual: true, RelativeError: 1e-3},
+		"broken the state codec is faulty: its output differs":         {SharesAreEqual: true, RelativeError: math.NaN()},
+		"broken the state codec is faulty: its output depends":         {},
+		"broken the state codec is faulty: it leaks":                   {SharesAreEqual: true, MemoryFault: "it leaks"},
+	} {
+		f, _ := judgeCodec(r)
+		requireLines(t, fmt.Sprintf("%s %s", f.Severity, f.Text), want)
+	}
+}
+
 // fullEngine is an engine whose sessions have no memory, and report that in unusual words.
 type fullEngine struct{ engine.Engine }
 
@@ -240,6 +253,7 @@ func TestProbesOnPyTorch(t *testing.T) {
 	r.machine.GPUs[0].SharedWith = "" // it has found the worker of the first call
 	run(CheckGolden, "ok golden cuda:0: 5 cases ran twice", " in f32, ", " in bf16")
 	run(CheckRecorded, "ok recorded cuda:0: a convolutional model ran twice", "ok recorded cuda:0: a VAE decoder ran twice", " in f16")
+	run(CheckCodec, "ok codec cuda:0: the unfused state codec is bit-identical to the CPU's")
 	run(CheckTransfer, "checksums match")
 	run(CheckPinning, "warning pinning cuda:0: the driver refused to pin more than ")
 	run(CheckLending, "ok lending cuda:0: the demo model lent ")

@@ -62,6 +62,7 @@ func laterSteps(n int) (steps []step) {
 	}
 	eachGPU(CheckLending, hangTime)
 	eachGPU(CheckRecovery, hangTime)
+	eachGPU(CheckCodec, hangTime)
 	once(CheckLink)
 	once(CheckDemo)
 	eachGPU(CheckKernel, longHangTime)
@@ -101,7 +102,7 @@ func Run(ctx context.Context, o Options) (Report, error) {
 	defer r.stopChild()
 	err := r.runSteps(ctx, firstSteps())
 	if err == nil && len(r.report.Machine.GPUs) == 0 {
-		r.add(step{probe: "gpu", gpu: wholeMachine}, Skipped, "no GPU can be tested, so the checks golden, recorded, block, transfer, pinning, lending, recovery and kernel did not run", "")
+		r.add(step{probe: "gpu", gpu: wholeMachine}, Skipped, "no GPU can be tested, so the checks golden, recorded, block, transfer, pinning, lending, recovery, codec and kernel did not run", "")
 	}
 	if err == nil {
 		err = r.runSteps(ctx, laterSteps(len(r.report.Machine.GPUs)))

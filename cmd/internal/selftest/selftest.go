@@ -35,6 +35,7 @@ const (
 	CheckService  = "service"
 	CheckGolden   = "golden"
 	CheckRecorded = "recorded"
+	CheckCodec    = "codec"
 	CheckBlock    = "block"
 	CheckTransfer = "transfer"
 	CheckPinning  = "pinning"
