@@ -17,6 +17,7 @@ import (
 func qualitySections() []section {
 	return []section{
 		{"published-transformers", "the coded state against quantised weights, on published transformers", publishedTransformerFigures},
+		{"parallel-steps", "the step-parallel sampler on google/ddpm-cifar10-32; needs a ComfyUI checkout in COMFYUI_DIR", parallelStepsQuality},
 	}
 }
 

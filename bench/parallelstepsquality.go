@@ -1,0 +1,34 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"context"
+	"fmt"
+)
+
+// parallelStepsQuality compares the node pack's step-parallel sampler with the methods that need
+// only one GPU, on google/ddpm-cifar10-32 in a real ComfyUI.
+func parallelStepsQuality(ctx context.Context, o *options, r *report) error {
+	var results []struct {
+		Steps, Images int
+		Methods       []struct {
+			Name                 string
+			Speedup, Mean, Worst float64
+		}
+	}
+	if err := runQualityScript(ctx, o, "comfyui/tests/real/parallel_steps_quality.py", &results); err != nil {
+		return err
+	}
+	for _, result := range results {
+		means := map[string]float64{}
+		for _, m := range result.Methods {
+			means[m.Name] = m.Mean
+			r.row(fmt.Sprintf("%s, %d steps", m.Name, result.Steps), fmt.Sprintf("%.1f dB", m.Mean), "",
+				"mean PSNR of %d images, the lowest %.1f dB; ideal speed-up %.2f", result.Images, m.Worst, m.Speedup)
+		}
+		r.figure(fmt.Sprintf("parallel steps minus fewer steps, %d steps", result.Steps), means["parallel steps"]-means["fewer steps"], target{3, false}, "dB")
+	}
+	return nil
+}
