@@ -94,6 +94,8 @@ func writeNamedLinkModel(dir, name string) (linkModel, error) {
 		return writeLinkFlux(dir, blockHidden, blockHeads)
 	case "FLUX-1024":
 		return writeLinkModel(dir, name, fluxOf(smallHidden, smallHeads, linksDouble, linksSingle).Build(arch.Options{}), linksPixels, nil)
+	case deepFlux:
+		return writeDeepFlux(dir)
 	case codedFlux:
 		return writeLinkModel(dir, name, codedFluxGraph(), codedPixels, nil)
 	case codedWAN:
@@ -183,6 +185,7 @@ func (b *linkBench) allParts() []linkPart {
 		{"coded state, FLUX", codedFlux, b.codedSpeed(1, 0.85)},
 		{"coded state, bytes", codedWAN, b.codedBytes},
 		{"coded state, WAN", codedWAN, b.codedSpeed(1, 0.85)},
+		{"parallel steps", deepFlux, b.parallelSteps},
 		// These parts come last, because the cluster remembers that the agent was slow.
 		{"coded state, half speed", codedWAN, b.codedSpeed(0.5, 0.8)},
 		{"unequal cores", "WAN", b.unlike},
