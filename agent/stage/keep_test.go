@@ -216,6 +216,9 @@ func TestKeeping(t *testing.T) {
 	cases := goldenModels(t)
 	cases["wan with a LoRA"] = withLoRA(t, cases["wan/flf2v"], "text_embedding.0", "blocks.0.cross_attn.k", "blocks.0.cross_attn.v", "blocks.1.ffn.0")
 	cases["qwen_image21 with a LoRA"] = withLoRA(t, cases["qwen_image21/edit_slots"], apartLayers...)
+	for _, name := range []string{"wan/vace_two", "z_image/t2i", "krea2/edit_index", "flux2/t2i", "ltx2/v23_i2v"} {
+		cases[name+" with a coded state"] = withStateBits(t, cases[name], 3)
+	}
 	for name, cfg := range cases {
 		t.Run(name, func(t *testing.T) {
 			cfg.Session = session(t, 0)
