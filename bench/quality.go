@@ -16,6 +16,7 @@ import (
 // published models.
 func qualitySections() []section {
 	return []section{
+		{"demo-quality", "the coded state and the step-parallel sampler against cheaper methods, on the demo model", demoQualityFigures},
 		{"published-transformers", "the coded state against quantised weights, on published transformers", publishedTransformerFigures},
 		{"parallel-steps", "the step-parallel sampler on google/ddpm-cifar10-32; needs a ComfyUI checkout in COMFYUI_DIR", parallelStepsQuality},
 	}
