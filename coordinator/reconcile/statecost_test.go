@@ -26,8 +26,8 @@ func TestOfferedStateBitsGiveMembers(t *testing.T) {
 	spec, opt := fluxSpec(Spec{}), planner.Options{Steps: 6}
 	exact := askPlanner(t, c, spec, opt, "")
 	offered := exact.Answer.Verdict.Comparison.Approximations
-	if len(exact.Plan.Stages[0].Members) > 0 || len(offered) != 1 {
-		t.Fatalf("members %+v, approximations %+v", exact.Plan.Stages[0].Members, offered)
+	if len(offered) != 1 {
+		t.Fatalf("approximations %+v", offered)
 	}
 	spec.StateBits = offered[0].StateBits
 	coded := askPlanner(t, c, spec, opt, "")

@@ -77,6 +77,7 @@ func (p *Placed) withCodedState(devices []workflow.Device, limits Limits, maxSte
 			n.HasClient = client >= 0 && n.ID == p.Problem.Nodes[client].ID
 		}
 		forms[i] = workflow.OnDevices(limits.Apply(forms[i]), devices)
+		requireOneClassPerGroup(&forms[i])
 	}
 	var best *Placed
 	for bits := minStateBits; bits <= maxStateBits; bits++ {
@@ -92,6 +93,20 @@ func (p *Placed) withCodedState(devices []workflow.Device, limits Limits, maxSte
 		best, maxStep = &coded, min(maxStep, maxHiddenDelay*coded.Plan.StepSeconds)
 	}
 	return best
+}
+
+// requireOneClassPerGroup changes a problem that allows any numerics to those of a loader, which has no such setting.
+// Devices are assumed to pass the test of batch invariance, as on a live cluster.
+func requireOneClassPerGroup(p *placement.Problem) {
+	if cmp.Or(p.Constraints.Numerics, placement.NumericsAny) != placement.NumericsAny {
+		return
+	}
+	p.Constraints.Numerics = placement.NumericsStable
+	for _, n := range p.Nodes {
+		for i := range n.Devices {
+			n.Devices[i].AnyRows = true
+		}
+	}
 }
 
 // withParallelSteps places the model on some devices for two steps at once, or returns nil. The plan has the time of the
@@ -147,17 +162,9 @@ func describeApproximation(plan *placement.Plan, c, exact *workflow.Comparison, 
 	}
 	a.Text = fmt.Sprintf("%s: one %s is %s (%s). This changes the output.", a.Title, noun, gain, FormatDuration(a.ImageSeconds))
 	a.Enable = fmt.Sprintf("To turn it on, %s, or pass `%s`.", action, flag)
-	if slices.ContainsFunc(plan.Stages, hasMixedMembers) {
-		a.Enable += " These GPUs differ, so it also needs `--numerics any`."
-	}
 	if advice := c.Advice(); advice != "" && advice != exact.Advice() {
 		a.Enable += " Keep " + advice + "."
 	}
 	a.Compare = fmt.Sprintf("To see the difference, use \"Compare with the exact image\" in ComfyUI, or `distorch run --compare %s`.", flag)
 	return a
-}
-
-// hasMixedMembers reports whether a stage's members have different numerics classes.
-func hasMixedMembers(s placement.Stage) bool {
-	return slices.ContainsFunc(s.Members, func(m placement.Member) bool { return m.Class != s.Members[0].Class })
 }

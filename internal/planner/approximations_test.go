@@ -24,6 +24,7 @@ func TestOnlyApproximationsThatPayAreOffered(t *testing.T) {
 		{"guidance uses both PCs", "wan2.2-14b-fp8", "1gbps", "rtx3090 rtx3090", ""},
 		{"a recorded model with guidance", "sdxl", "1gbps", "rtx3060 rtx3060 rtx3060 rtx3060", "Parallel steps"},
 		{"two numerics classes", "flux1-dev-fp8", "1gbps", "rtx4090 rtx5090", ""},
+		{"a loader cannot group different GPUs", "z-image-turbo", "2.5gbps", "rtx5070ti rtx3080", ""},
 		{"one PC", "flux1-dev-fp8", "1gbps", "rtx3090", ""},
 	} {
 		var titles []string
@@ -54,6 +55,17 @@ func TestStateBitsGiveTheOfferedForecast(t *testing.T) {
 	}
 	checkJSON(t, exact)
 	checkJSON(t, coded)
+}
+
+func TestCodedPairIsLoadedForEveryVideo(t *testing.T) {
+	beyondSteps := func(model string) float64 {
+		a := compareWithApproximations(t, model, household(t, "1gbps", "rtx3090", "rtx3090")).Approximations[0]
+		return a.ImageSeconds - a.StepsSeconds
+	}
+	const want = 2 * 14.5e9 / 3e9 // both files from an NVMe disk
+	if got := beyondSteps(wanLightning) - beyondSteps("wan2.1-14b-lightning-fp8"); math.Abs(got/want-1) > 0.05 {
+		t.Errorf("a pair takes %g s longer than one model, want %g s", got, want)
+	}
 }
 
 func TestCodedTablesConvertBetweenBits(t *testing.T) {

@@ -119,6 +119,7 @@ func (q *Question) comparePlaced(placed Placed, r Request, withApproximations bo
 	}
 	alone, _ := placed.Baseline.OnNode(node.ID).Compare(q.stepObjective(), placed.Plan.StepSeconds)
 	compare := func(cluster workflow.Cluster) *workflow.Comparison {
+		cluster.IsPair = q.Usual.IsPair
 		return workflow.NewComparison(cluster, q.workflowRequest(&placed, r), node.Label(), alone)
 	}
 	c := compare(placed.workflowCluster())

@@ -264,7 +264,7 @@ func TestUsualRequests(t *testing.T) {
 		"qwen-image":                  {Published: "qwen-image", Workload: "1328x1328", Steps: 30, Guidance: true},
 		"qwen-image-edit":             {Published: "qwen-image", Workload: "1024x1024", Steps: 40, Guidance: true, Reference: true},
 		"Qwen-Image-Lightning-8steps": {Published: "qwen-image", Workload: "1328x1328", Steps: 8},
-		"wan2.2-14b-lightx2v":         {Published: "wan2.2-14b", Workload: "832x480,frames=81", Steps: 4},
+		"wan2.2-14b-lightx2v":         {Published: "wan2.2-14b", Workload: "832x480,frames=81", Steps: 4, IsPair: true},
 		"ltx-2.3":                     {Published: "ltx-2.3", Workload: "1280x704,frames=121", Steps: 20, Guidance: true},
 		"ltx-2.3-22b-distilled-fp8":   {Published: "ltx-2.3", Workload: "1280x704,frames=121", Steps: 8},
 	} {

@@ -25,6 +25,7 @@ type Usual struct {
 	Guidance   bool   // a step runs two forwards, for the positive and the negative prompt
 	Steps      int
 	IsRecorded bool // the model runs as a recorded model
+	IsPair     bool // two such models make an image, one after the other
 }
 
 // defaultSteps is the default of ComfyUI's KSampler.
@@ -57,6 +58,9 @@ func UsualRequest(p arch.Params, name string, loras ...string) Usual {
 	}
 	words := strings.FieldsFunc(strings.ToLower(name), func(r rune) bool { return r < 'a' || r > 'z' })
 	u.Reference = p.Traits().References.Most > 0 && (slices.Contains(words, "edit") || slices.Contains(words, "kontext"))
+	if experts := p.Traits().Experts; experts != nil { // WAN 2.1 has the same shapes, so the name decides
+		u.IsPair = strings.HasPrefix(published.Name, "wan2.2") || experts.Which(name) >= 0
+	}
 	switch {
 	case u.Reference && published.Name == "qwen-image":
 		u.Workload, u.Steps = strings.Replace(u.Workload, "1328x1328", "1024x1024", 1), 40 // edits are made at one megapixel

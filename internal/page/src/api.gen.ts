@@ -827,6 +827,32 @@ export type PlanAlternative = {
   what: string;
 };
 
+export type PlanApproximation = {
+  /** how to see the difference */
+  compare: string;
+  /** that compute the steps */
+  devices: Array<{
+    device: string;
+    node_name: string;
+  }>;
+  /** how to turn the method on */
+  enable: string;
+  /** of one whole image */
+  image_seconds: number;
+  /** the parts that are faster inside ComfyUI */
+  keep_in_comfyui: Array<"text_encoder" | "diffusion" | "vae">;
+  method: "coded_state" | "parallel_steps";
+  /** over ComfyUI alone; 0 if that cannot run the workflow */
+  speedup: number;
+  /** bits of the coded state exchange; missing without it */
+  state_bits?: 2 | 3 | 4;
+  /** of all steps */
+  steps_seconds: number;
+  /** the gain and its price */
+  text: string;
+  title: string;
+};
+
 export type PlanBand = {
   high_seconds: number;
   low_seconds: number;
@@ -858,6 +884,8 @@ export type PlanComfyuiAlone = {
 
 /** one ComfyUI with the cluster against the same ComfyUI alone */
 export type PlanComparison = {
+  /** the methods that change the output and make one image faster, the fastest first; missing if none pays */
+  approximations?: Array<PlanApproximation>;
   /** absent if ComfyUI alone cannot run the workflow */
   comfyui_alone?: PlanWorkflowLayout;
   comfyui_node: string;
@@ -1084,6 +1112,8 @@ export type PlanReport = {
   single_host: PlanSingle;
   /** of all pipelines, one after the other */
   stages: Array<PlanStage>;
+  /** bits of the coded state exchange; missing without it */
+  state_bits?: 2 | 3 | 4;
   /** what the objective makes small */
   step_seconds: number;
   /** dtype of the weights */
@@ -1131,8 +1161,8 @@ export type PlanStage = {
   device: string;
   /** one, or a tensor-parallel group; of other nodes as node/device */
   devices: Array<string>;
-  /** what they give each other in every block: K and V of their tokens, or Q, K and V by heads */
-  exchange?: "rows" | "heads";
+  /** what they exchange in every block: K and V of their tokens, Q, K and V by heads, or the coded state */
+  exchange?: "rows" | "heads" | "state";
   /** the same as streaming_seconds, as every answer has it */
   expand_seconds: number;
   first_block: number;
@@ -1414,6 +1444,19 @@ export type PlannerAnswer = {
   troubles: Array<Trouble>;
 };
 
+/** A method that changes the output and makes one whole image faster. */
+export type PlannerApproximation = {
+  /** how to see the difference */
+  compare: string;
+  /** how to turn the method on */
+  enable: string;
+  image_seconds: number;
+  method: "coded_state" | "parallel_steps";
+  /** over ComfyUI alone; 0 if that cannot run it */
+  speedup: number;
+  title: string;
+};
+
 export type PlannerCatalogue = {
   /** The first one is the default question. */
   examples: Array<{
@@ -1479,6 +1522,8 @@ export type PlannerCluster = {
 
 /** One ComfyUI with the cluster against ComfyUI alone. It is the verdict's comparison, whose further fields docs/schema/plan.schema.json describes. */
 export type PlannerComparison = {
+  /** only in the stage splits */
+  approximations?: Array<PlannerApproximation>;
   comfyui_alone?: PlannerImageTimes;
   comfyui_node: string;
   distorch: PlannerImageTimes;
@@ -1893,6 +1938,8 @@ export type Spec = {
   reserve?: number;
   /** How the model is split. layers: pipeline parallelism, in which each device has its own blocks. tokens: sequence parallelism. tensor: tensor parallelism, on one node or several. sums: tensor parallelism with partial sums, which changes the output slightly. Empty: the fastest split with identical output. */
   split?: "" | "layers" | "tokens" | "tensor" | "sums";
+  /** 2, 3 or 4: sequence-parallel nodes exchange the hidden state in so many bits instead of K and V, which changes the output. 0: off. It is refused with kv, tensor parallelism and recorded models. */
+  state_bits?: number;
   storage?: "" | "fp8";
   /** bytes of blocks to offload from the compute devices */
   virtual_vram?: number;

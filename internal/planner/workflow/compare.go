@@ -135,6 +135,8 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 			out.Distorch.QueueImageSeconds, out.QueueDevices = seconds, devices
 		}
 	}
+	out.Distorch.LoadSeconds += q.first.Reload // a queue has replicas instead, which take turns
+	out.Distorch.ImageSeconds += q.first.Reload
 	return out
 }
 

@@ -22,6 +22,7 @@ type Cluster struct {
 	Replan func(edit func(*placement.Problem)) (*placement.Plan, error)
 	// Machines are the same nodes with all their memory, and with the plain rates of every dtype.
 	Machines []placement.Node
+	IsPair   bool // a second model with the same plan computes half of the steps
 }
 
 // problem returns the workflow of the parts that have a table.
@@ -50,6 +51,9 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 		}
 		o, fits := c.option(plan, err)
 		o.IsRemote = fits && IsRemote(plan, c.Problem.Nodes)
+		if fits && c.IsPair {
+			o.Reload = pairReloadSeconds(plan)
+		}
 		return o, fits
 	}}
 	if p.Parts, p.Replica = []Part{diffusion}, c.replica; len(tables) > 1 {

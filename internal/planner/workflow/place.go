@@ -104,6 +104,7 @@ type Option struct {
 	FromRAM  float64 // to return after all its weights were evicted to RAM; 0: it cannot be evicted to RAM
 	FromDisk float64 // to return after it was unloaded
 	Move     float64 // once, to get there from its present place
+	Reload   float64 // in every image, to load both models of a pair; only [Compare] counts it
 
 	Class        string // the numerics class of its first stage
 	IsReplicated bool   // each of its pipelines can run a prompt of its own
