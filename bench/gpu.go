@@ -49,7 +49,7 @@ type gpuPart struct {
 // gpuFigures measures FLUX.1-dev's shapes with random bf16 weights on the first
 // GPU: resident against eager PyTorch, streamed under a cap against the larger
 // of compute and transfer and against other programs, as two members and two
-// ranks, and that bits are equal. It then compares each fused kernel with ComfyUI.
+// ranks, and that bits are equal. It then times the state codec, and compares each fused kernel with ComfyUI.
 func gpuFigures(ctx context.Context, o *options, r *report) (err error) {
 	g := &gpuBench{o: o, r: r, began: time.Now(), z: size{3072, 24, 19, 38, 512, 1024, 1024}}
 	if o.small {
@@ -66,7 +66,7 @@ func gpuFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	var failed []error
-	parts := []gpuPart{{"resident", g.residentFigures}, {"streamed", g.streamedFigures}, {"rivals", g.rivalFigures}, {"shared", g.sharedFigures}}
+	parts := []gpuPart{{"resident", g.residentFigures}, {"streamed", g.streamedFigures}, {"rivals", g.rivalFigures}, {"shared", g.sharedFigures}, {"codec", g.codecFigures}}
 	for _, part := range append(parts, g.kernelParts()...) {
 		if !g.o.parts.MatchString(part.name) {
 			continue

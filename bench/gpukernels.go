@@ -29,6 +29,9 @@ const comfyForwardScript = "comfyui/tests/bench_forward.py"
 // kernelParts returns a part of `bench gpu` for each kernel, named like kernel-int8.
 func (g *gpuBench) kernelParts() (parts []gpuPart) {
 	for _, k := range kernels.Candidates() {
+		if k.Role == kernels.State { // ComfyUI has no counterpart. The part "codec" measures it.
+			continue
+		}
 		parts = append(parts, gpuPart{"kernel-" + string(k.Role), func(ctx context.Context) error { return g.kernelFigure(ctx, k) }})
 	}
 	return parts
