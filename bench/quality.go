@@ -51,7 +51,8 @@ func publishedTransformerFigures(ctx context.Context, o *options, r *report) err
 	}
 	var models []struct {
 		Name     string          `json:"name"`
-		Peak     float64         `json:"peak"` // the largest activation, divided by the median
+		Images   int             `json:"images"` // including rotated ones
+		Peak     float64         `json:"peak"`   // the largest activation, divided by the median
 		FP8      float64         `json:"fp8"`
 		FourBits float64         `json:"four_bits"`
 		Coded    map[int]float64 `json:"coded"` // by bits
@@ -61,7 +62,7 @@ func publishedTransformerFigures(ctx context.Context, o *options, r *report) err
 	}
 	const detail = "relative errors %.3f and %.3f"
 	for _, m := range models {
-		r.note("%s on %d images: the largest activation is %.0f times the median", m.Name, len(images), m.Peak)
+		r.note("%s on %d images: the largest activation is %.0f times the median", m.Name, m.Images, m.Peak)
 		r.figure(m.Name+": error of 4 bits ÷ fp8 weights", m.Coded[4]/m.FP8, target{1, true}, detail, m.Coded[4], m.FP8)
 		r.figure(m.Name+": error of 3 bits ÷ 4-bit weights", m.Coded[3]/m.FourBits, target{0.6, true}, detail, m.Coded[3], m.FourBits)
 		r.row(m.Name+": error of 2 bits ÷ 4-bit weights", fmt.Sprintf("%.3f", m.Coded[2]/m.FourBits), "", detail, m.Coded[2], m.FourBits)

@@ -21,13 +21,16 @@ import transformers
 from PIL import Image
 from torch import nn
 
-IMAGE_SIZES = {"facebook/dinov2-small": 308, "google/vit-base-patch16-224": 224}  # 485 and 197 tokens
+# Each model's image size, which gives 485 and 197 tokens, and the number of rotations of each image. DINOv2 needs more
+# samples: on four images, its error varies by over 10 % between equivalent quantisers.
+MODELS = {"facebook/dinov2-small": (308, 4), "google/vit-base-patch16-224": (224, 1)}
 STATE_CODEC = runpy.run_path(str(Path(__file__).resolve().parents[2] / "agent/engine/torch/worker/state_codec.py"))
 
 
-def load_pixels(paths: list[str], size: int) -> torch.Tensor:
+def load_pixels(paths: list[str], size: int, rotations: int) -> torch.Tensor:
     images = numpy.stack([numpy.asarray(Image.open(path).convert("RGB").resize((size, size))) for path in paths])
-    return (torch.from_numpy(images).permute(0, 3, 1, 2) / 255 - 0.45) / 0.25
+    pixels = (torch.from_numpy(images).permute(0, 3, 1, 2) / 255 - 0.45) / 0.25
+    return torch.cat([pixels.rot90(turns, (2, 3)) for turns in range(rotations)])
 
 
 def round_to_fp8(weight: torch.Tensor) -> torch.Tensor:
@@ -100,6 +103,7 @@ def measure_model(name: str, pixels: torch.Tensor) -> dict[str, Any]:
 
     return {
         "name": name,
+        "images": len(pixels),
         "peak": max(float(state.abs().max() / state.abs().median()) for state in exact.hidden_states),
         "fp8": measure_error(with_rounded_weights(model, round_to_fp8)),
         "four_bits": measure_error(with_rounded_weights(model, round_to_four_bits)),
@@ -110,4 +114,4 @@ def measure_model(name: str, pixels: torch.Tensor) -> dict[str, Any]:
 if __name__ == "__main__":
     transformers.logging.set_verbosity_error()  # ViT's file has no weights for the unused pooler.
     transformers.logging.disable_progress_bar()
-    print(json.dumps([measure_model(name, load_pixels(sys.argv[1:], size)) for name, size in IMAGE_SIZES.items()]))
+    print(json.dumps([measure_model(name, load_pixels(sys.argv[1:], *views)) for name, views in MODELS.items()]))
