@@ -51,7 +51,7 @@ func (c *Coordinator) Staying(ctx context.Context, node string) ([]*pb.Staying, 
 func (c *Coordinator) History() *history.Log { return c.eventLog.history }
 
 // QualityReports returns the stored quality reports.
-func (c *Coordinator) QualityReports() qualitystore.Reader {
+func (c *Coordinator) QualityReports() qualitystore.Reports {
 	return &qualitystore.Server{Store: c.cfg.Store}
 }
 

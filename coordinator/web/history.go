@@ -18,6 +18,7 @@ func (s *Server) historyRoutes() []route {
 	return []route{
 		{method: "GET", pattern: "/v1/history", scope: coordinator.ScopeWatch, serve: s.fromRecorder(listHistory)},
 		{method: "GET", pattern: "/v1/quality", scope: coordinator.ScopeWatch, serve: s.fromRecorder(listQuality)},
+		{method: "POST", pattern: "/v1/quality", scope: coordinator.ScopeRun, serve: s.addRendering},
 		{method: "GET", pattern: "/v1/quality/{id}", scope: coordinator.ScopeWatch, serve: s.fromRecorder(getQuality)},
 	}
 }
@@ -25,7 +26,7 @@ func (s *Server) historyRoutes() []route {
 // recorder is the optional part of a Control that has the history and the quality reports.
 type recorder interface {
 	History() *history.Log
-	QualityReports() qualitystore.Reader
+	QualityReports() qualitystore.Reports
 }
 
 // historySources returns the sources of the kinds history and quality.

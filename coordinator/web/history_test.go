@@ -4,6 +4,7 @@
 package web
 
 import (
+	"bytes"
 	"context"
 	"strings"
 	"time"
@@ -16,6 +17,8 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/qualitystore"
 	"github.com/distorch/distorch/internal/models/quality"
 	"github.com/distorch/distorch/model/compare"
+	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -30,7 +33,7 @@ func (c *cluster) History() *history.Log {
 	return log
 }
 
-func (c *cluster) QualityReports() qualitystore.Reader { return fakeReports{c} }
+func (c *cluster) QualityReports() qualitystore.Reports { return fakeReports{c} }
 
 // fakeReports has the one report q1. It fails while the cluster's notReady is etcdIsDown.
 type fakeReports struct{ c *cluster }
@@ -47,6 +50,50 @@ func (f fakeReports) Get(_ context.Context, id string) (quality.Report, error) {
 	m := quality.Measurement{Source: quality.SourceRun, Subject: "d", Reference: "a/cpu alone", Guaranteed: true}
 	m.Add("step 1", new(1), compare.Result{Values: 4, Differing: 1, Relative: 1e-3})
 	return quality.Judge(id, time.Unix(1, 0), m), nil
+}
+
+func (f fakeReports) Add(ctx context.Context, measurement []byte) (quality.Report, error) {
+	m, err := quality.Decode(measurement)
+	if err == nil {
+		_, err = f.Get(ctx, "q1")
+	}
+	if err != nil {
+		return quality.Report{}, err
+	}
+	return quality.Judge("q2", time.Unix(1, 0), m), nil
+}
+
+func (r *rig) renderingAnswers() {
+	const valid = `{"state_bits":3,"exact_seconds":2,"method_seconds":1,"frames":9}`
+	body := func(rendering, numbers string, width int64) []byte {
+		var file bytes.Buffer
+		safetensors.Encode(&file, []safetensors.Data{
+			{Entry: safetensors.Entry{Name: "exact", DType: tensor.U8, Shape: tensor.Shape{2, 3, 1, 1}}, Bytes: []byte{0, 0, 0, 9, 9, 9}},
+			{Entry: safetensors.Entry{Name: "method", DType: tensor.U8, Shape: tensor.Shape{2, 3, 1, width}}, Bytes: make([]byte, 6*width)},
+		}, map[string]string{"model": "wan", "rendering": rendering, "numbers": numbers})
+		return file.Bytes()
+	}
+	check := func(body []byte, want int, text string) {
+		if a := r.do("all", "POST", "/v1/quality", body); a.status != want || !strings.Contains(string(a.body), text) {
+			r.Errorf("POST /v1/quality: %d %.400s, want %d with %q", a.status, a.body, want, text)
+		}
+	}
+	good := body(valid, "[1,7]", 1)
+	check(good, 200, "clearly visible (frame 7: PSNR 29.0 dB). Sampling was 2.00 times as fast.")
+	check(good[:len(good)-1], 400, "not a valid safetensors file")
+	check(body(valid, "[1,7]", 2), 400, "of one shape")
+	check(body(valid, "[]", 1), 400, "a number for each")
+	check(body("", "[1,7]", 1), 400, "metadata")
+	check(body(`{"state_bits":3}`, "[1,7]", 1), 400, "times and frames")
+	r.answer(r.begin("POST", "/v1/quality", 1<<30, nil), "POST", "/v1/quality") // too large
+	release, _ := r.server.memory.take("one", DefaultMemoryBytes/2)
+	releaseOther, _ := r.server.memory.take("other", DefaultMemoryBytes/2-100)
+	check(good, 429, "exceeds the limit")
+	release()
+	releaseOther()
+	r.change(func() { r.notReady = etcdIsDown })
+	check(good, 503, etcdIsDown)
+	r.change(func() { r.notReady = "" })
 }
 
 func (f fakeReports) List(ctx context.Context) ([]quality.Summary, error) {

@@ -169,7 +169,7 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
   /v1/quality:
     get:
-      summary: The newest 50 reports of `distorch run --check-every` and `distorch compare`. Scope watch.
+      summary: The newest 50 quality reports. Scope watch.
       responses:
         "200":
           description: Newest first.
@@ -183,6 +183,26 @@ paths:
                   reports: {type: array, items: {$ref: "#/components/schemas/QualitySummary"}}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    post:
+      summary: Measure a prompt that was rendered exactly and with a faster method, and store the report. Scope run.
+      requestBody:
+        required: true
+        description: >-
+          A safetensors file of at most forward_bytes. The tensors `exact` and `method` are U8 [frames,3,height,width],
+          with 1 to 16 frames. The metadata has the name of the `model`, a QualityRendering as JSON in `rendering`,
+          and a JSON list of the frames' `numbers`, from 1.
+        content: {application/octet-stream: {}}
+      responses:
+        "200":
+          description: The report.
+          content: {application/json: {schema: {$ref: "#/components/schemas/QualityReport"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/Busy"}
         "503": {$ref: "#/components/responses/Unavailable"}
   /v1/quality/{id}:
     parameters:
@@ -1548,6 +1568,29 @@ components:
     QualityVerdict:
       description: "`within` and `beyond` refer to the tolerance. `differs` means that no tolerance applies."
       enum: [identical, within, differs, beyond, not_finite]
+    QualityVisibility:
+      description: Whether the difference between images is visible. A report has that of its worst image.
+      enum: [not_visible, slightly_visible, clearly_visible]
+    QualityRendering:
+      description: One prompt, sampled exactly and with a method. The times exclude loading, text encoding and decoding.
+      type: object
+      required: [state_bits, parallel_steps, exact_seconds, method_seconds, frames]
+      additionalProperties: false
+      properties:
+        state_bits: {type: integer}
+        parallel_steps: {type: boolean}
+        exact_seconds: {type: number}
+        method_seconds: {type: number}
+        frames: {type: integer, description: "of the video or batch, including unmeasured ones"}
+    QualityPreviews:
+      description: JPEG files of a rendering's worst frame, in base64.
+      type: object
+      required: [exact, method, difference]
+      additionalProperties: false
+      properties:
+        exact: {type: string}
+        method: {type: string}
+        difference: {type: string}
     QualitySummary:
       type: object
       required: [id, time, source, subject, reference, verdict, headline]
@@ -1562,6 +1605,8 @@ components:
         headline: {type: string}
         fix: {type: string}
         command: {type: string}
+        visibility: {$ref: "#/components/schemas/QualityVisibility"}
+        method: {type: string, description: "of a rendering, such as 3 state bits"}
     QualityReport:
       type: object
       required: [id, time, source, subject, reference, verdict, headline, axis, limit, compared, differing, worst, points]
@@ -1583,6 +1628,12 @@ components:
         differing: {type: integer}
         worst: {type: integer, description: the index of the worst point}
         points: {type: array, items: {$ref: "#/components/schemas/QualityPoint"}}
+        visibility: {$ref: "#/components/schemas/QualityVisibility"}
+        method: {type: string, description: "of a rendering, such as 3 state bits"}
+        thresholds: {type: string, description: of the visibility; present if all points are images}
+        rendering: {$ref: "#/components/schemas/QualityRendering"}
+        previews: {$ref: "#/components/schemas/QualityPreviews"}
+        difference_gain: {type: integer, description: the factor by which the image of the difference is amplified}
     QualityPoint:
       description: A number that is not finite is absent.
       type: object
@@ -1600,6 +1651,9 @@ components:
         ssim: {type: number}
         not_finite: {type: integer, description: NaN or infinite values on the side that has more}
         not_finite_on_one_side: {type: integer}
+        image: {type: boolean}
+        worst_region_psnr_db: {type: number}
+        visibility: {$ref: "#/components/schemas/QualityVisibility"}
         verdict: {$ref: "#/components/schemas/QualityVerdict"}
     Timeline:
       description: One step, measured or forecast. A device's many short waits within a forward are summed, and follow its computing.

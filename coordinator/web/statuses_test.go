@@ -99,6 +99,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 			}
 		}
 	}
+	r.renderingAnswers() // first, because it needs the whole memory budget
 	blob := pack(t, nil, usualInputs()[2:]...)
 	blobPath := "/v1/blobs/" + digestOf(blob)
 	large := bytes.Repeat([]byte(" "), maxJSONBody+1)
@@ -233,7 +234,7 @@ func (r *rig) slowAnswers(t *testing.T) {
 	stalled := map[[2]string]net.Conn{}
 	for _, c := range [][2]string{
 		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath}, {"POST", recordedPath},
-		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"}, {"PUT", "/v1/client/machine"},
+		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"}, {"PUT", "/v1/client/machine"}, {"POST", "/v1/quality"},
 	} {
 		stalled[c] = slow.begin(c[0], c[1], 100, []byte("some"))
 	}

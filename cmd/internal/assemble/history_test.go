@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/models/quality"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -78,11 +79,14 @@ func TestHistoryAndQuality(t *testing.T) {
 	if _, err := reports.Submit(t.Context(), &pb.QualityReport{Measurement: []byte("{}")}); status.Code(err) != codes.InvalidArgument {
 		t.Errorf("an empty report: %v", err)
 	}
+	pixel := quality.Frame{Width: 1, Height: 1, Pixels: make([]byte, 3)}
+	m, _, _ := quality.MeasureRendering("a", quality.Rendering{StateBits: 3, ExactSeconds: 2, MethodSeconds: 1, Frames: 1}, 1, func(int) (quality.FramePair, error) {
+		return quality.FramePair{Exact: pixel, Method: pixel}, nil
+	})
+	measurement, _ := m.Encode()
 	var ids []string
 	for range 51 {
-		res, err := reports.Submit(t.Context(), &pb.QualityReport{
-			Measurement: []byte(`{"source":"compare","subject":"a","reference":"b","compared":1,"points":[{"identical":true}]}`),
-		})
+		res, err := reports.Submit(t.Context(), &pb.QualityReport{Measurement: measurement})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -100,6 +104,9 @@ func TestHistoryAndQuality(t *testing.T) {
 	awaitHistory(t, other, "A token for client first was created")
 	if listed, _ := other.json("GET", "/v1/quality", nil)["reports"].([]any); len(listed) != 50 {
 		t.Errorf("%d reports, want 50", len(listed))
+	}
+	if other.json("GET", "/v1/quality/"+ids[50], nil)["previews"] == nil {
+		t.Error("the newest report has no previews")
 	}
 	for id, want := range map[string]int{ids[0]: 404, ids[50]: 200, "a%2Fb": 404} {
 		if code, body := other.do("GET", "/v1/quality/"+id, nil); code != want {

@@ -1,8 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package quality describes the differences that `distorch run --check-every` and `distorch compare`
-// measure, and judges them.
+// Package quality describes the differences that `distorch run`, `distorch compare` and the node pack
+// measure, and judges them. It alone decides whether a difference between images is visible.
 //
 // The commands and the coordinator import it. It does no I/O.
 package quality
@@ -24,7 +24,7 @@ const (
 	maxPoints    = 200
 	maxNameBytes = 200
 	// maxBytes bounds the JSON of a measurement. JSON escapes can make a name six times as long.
-	maxBytes = 384 << 10
+	maxBytes = 384<<10 + 4*maxPreviewBytes
 )
 
 // Source is the command that measured.
@@ -48,6 +48,9 @@ type Measurement struct {
 	Compared   int      `json:"compared"`            // may exceed len(Points)
 	Differing  int      `json:"differing"`           // of the compared ones
 	Points     []Point  `json:"points"`
+
+	Rendering *Rendering `json:"rendering,omitempty"` // nil unless one prompt was rendered twice
+	Previews  *Previews  `json:"previews,omitempty"`  // stored in a record of their own
 }
 
 // Point is the difference in one step or tensor. A nil number is not finite or was not measured.
@@ -63,6 +66,9 @@ type Point struct {
 	SSIM      *float64 `json:"ssim,omitempty"`
 	NotFinite int64    `json:"not_finite"`             // NaN or infinite values, on the side that has more
 	OneSided  int64    `json:"not_finite_on_one_side"` // values that are NaN or infinite on only one side
+
+	Image      bool     `json:"image,omitempty"`
+	RegionPSNR *float64 `json:"worst_region_psnr_db,omitempty"`
 }
 
 // Add appends the result of a step or tensor. step may be nil.
@@ -93,8 +99,12 @@ func (p Point) relative() float64 {
 	return *p.Relative
 }
 
-// compareSeverity orders points from the smallest difference to the largest.
-func compareSeverity(a, b Point) int {
+// compareSeverity orders points from the smallest difference to the largest. A tolerance applies to
+// the relative L2, so images are ordered by visibility only without one.
+func (m *Measurement) compareSeverity(a, b Point) int {
+	if order := compareVisibility(a, b); order != 0 && a.Image && b.Image && m.Tolerance == nil {
+		return order
+	}
 	return cmp.Or(cmp.Compare(a.OneSided, b.OneSided), cmp.Compare(a.relative(), b.relative()), cmp.Compare(a.Differing, b.Differing), cmp.Compare(a.NotFinite, b.NotFinite))
 }
 
@@ -107,7 +117,7 @@ func (m *Measurement) Encode() ([]byte, error) {
 	out := *m
 	out.Subject, out.Reference, out.Points = shorten(m.Subject), shorten(m.Reference), nil
 	for group := range slices.Chunk(m.Points, max(1, (len(m.Points)+maxPoints-1)/maxPoints)) {
-		worst := slices.MaxFunc(group, compareSeverity)
+		worst := slices.MaxFunc(group, m.compareSeverity)
 		worst.Label = shorten(worst.Label)
 		out.Points = append(out.Points, worst)
 	}
@@ -151,5 +161,16 @@ func (m *Measurement) validate() error {
 			return fmt.Errorf("point %d: differing does not agree with values and identical", i+1)
 		}
 	}
-	return nil
+	if m.Previews != nil {
+		if err := m.Previews.validate(); err != nil {
+			return err
+		}
+	}
+	switch {
+	case m.Rendering == nil:
+		return nil
+	case !m.hasOnlyImages():
+		return errors.New("rendering: want only points of images")
+	}
+	return m.Rendering.validate()
 }

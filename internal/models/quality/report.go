@@ -35,6 +35,9 @@ type Summary struct {
 	Headline  string    `json:"headline"`
 	Fix       string    `json:"fix,omitempty"`
 	Command   string    `json:"command,omitempty"`
+
+	Visibility Visibility `json:"visibility,omitempty"` // of the worst image
+	Method     string     `json:"method,omitempty"`     // of a rendering
 }
 
 // Report is a measurement with its verdicts.
@@ -47,12 +50,18 @@ type Report struct {
 	Differing int           `json:"differing"`
 	Worst     int           `json:"worst"` // index of a point
 	Points    []JudgedPoint `json:"points"`
+
+	Thresholds     string     `json:"thresholds,omitempty"` // of the visibility, in words
+	Rendering      *Rendering `json:"rendering,omitempty"`
+	Previews       *Previews  `json:"previews,omitempty"`
+	DifferenceGain int        `json:"difference_gain,omitempty"`
 }
 
 // JudgedPoint is a point with its verdict.
 type JudgedPoint struct {
 	Point
-	Verdict Verdict `json:"verdict"`
+	Verdict    Verdict    `json:"verdict"`
+	Visibility Visibility `json:"visibility,omitempty"`
 }
 
 // Judge returns the report of a measurement that Decode has accepted.
@@ -67,19 +76,47 @@ func Judge(id string, received time.Time, m Measurement) Report {
 	bySeverity := []Verdict{Identical, Within, Differs, Beyond, NotFinite}
 	for i, p := range m.Points {
 		verdict := judgePoint(p, r.Tolerance)
-		r.Points = append(r.Points, JudgedPoint{p, verdict})
+		r.Points = append(r.Points, JudgedPoint{p, verdict, p.visibility()})
 		if p.Step == nil || i > 0 && r.Axis == "step" && *p.Step <= *m.Points[i-1].Step {
 			r.Axis = "tensor"
 		}
 		worse := slices.Index(bySeverity, verdict) - slices.Index(bySeverity, r.Points[r.Worst].Verdict)
-		if worse > 0 || worse == 0 && compareSeverity(p, m.Points[r.Worst]) > 0 {
+		if worse > 0 || worse == 0 && m.compareSeverity(p, m.Points[r.Worst]) > 0 {
 			r.Worst = i
 		}
 	}
 	r.Verdict = r.Points[r.Worst].Verdict
 	r.conclude(m)
+	if m.hasOnlyImages() {
+		r.concludeImages(m)
+	}
 	return r
 }
+
+// concludeImages adds the visibility, and puts it into the headline.
+func (r *Report) concludeImages(m Measurement) {
+	visibility, text := m.Visibility()
+	r.Thresholds = describeThresholds()
+	if visibility == "" {
+		return
+	}
+	r.Visibility = visibility
+	switch {
+	case m.Rendering != nil:
+		r.Method, r.Rendering, r.Previews, r.DifferenceGain = m.Rendering.Method(), m.Rendering, m.Previews, DifferenceGain
+		r.Headline = m.DescribeRendering()
+	case r.Verdict == Identical:
+		r.Headline = fmt.Sprintf("“%s” and “%s” have identical pixels.", m.Subject, m.Reference)
+	default:
+		tolerance := map[Verdict]string{Within: " It is within the tolerance.", Beyond: " It exceeds the tolerance."}[r.Verdict]
+		r.Headline = fmt.Sprintf("The difference between “%s” and “%s” is %s.%s", m.Subject, m.Reference, text, tolerance)
+		if r.Verdict == Beyond {
+			r.Fix = checkSettings
+		}
+	}
+}
+
+const checkSettings = "Check that both sides used the same model file, seed, sampler and precision."
 
 func judgePoint(p Point, tolerance *float64) Verdict {
 	switch {
@@ -151,7 +188,7 @@ func (r *Report) conclude(m Measurement) {
 		r.Fix, r.Command = "Compare the copies of the model's file with `distorch models verify`. If they are equal, check each machine's kernels.", "distorch verify"
 	default:
 		r.Headline = fmt.Sprintf("%s by more than the tolerance: %s has %s.", differs, where, size)
-		r.Fix = "Check that both sides used the same model file, seed, sampler and precision. The first " + r.Axis + " that differs shows where they diverge."
+		r.Fix = checkSettings + " The first " + r.Axis + " that differs shows where they diverge."
 	}
 }
 

@@ -21,7 +21,11 @@ const qualityTimeout = time.Second
 // SubmitQuality sends a measurement to the coordinator for the dashboard. A failure is only a debug
 // message, because the command has its result and the coordinator may be older.
 func (o *Client) SubmitQuality(ctx context.Context, m *quality.Measurement) {
-	ctx, cancel := context.WithTimeout(ctx, qualityTimeout)
+	timeout := qualityTimeout
+	if m.Previews != nil { // up to 800 kB, which may cross a slow link
+		timeout = max(timeout, o.Timeout)
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	data, err := m.Encode()
 	if err == nil {

@@ -4,6 +4,7 @@
 package diagnostics
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -41,6 +42,9 @@ as "distorch run --save-steps" writes them. It prints the largest error, relativ
 PSNR and SSIM, and whether the data is bit-identical. B is the reference: the relative
 L2 is the norm of A-B divided by the norm of B. It needs no cluster. If this
 machine operates one, the measurements also appear in its dashboard.
+
+For images, it also estimates whether the difference is visible. To render a prompt
+exactly and with a faster method, and compare the two, use "distorch run --compare".
 
 Tensors and files are paired by name. For two latents, it compares the tensor "latent"
 if both have it, and otherwise "latent_tensor". Different data types are reported and
@@ -181,7 +185,15 @@ func (v *compareView) addFiles(ctx context.Context, name, pathA, pathB string, f
 		if err != nil {
 			return fmt.Errorf("compare A %s with B %s: %w", pathA, pathB, err)
 		}
-		v.Tensors = append(v.Tensors, newComparedView(name, p, r))
+		view := newComparedView(name, p, r)
+		if a.Picture != nil {
+			region, err := quality.WorstRegionPSNR(p)
+			if err != nil {
+				return err
+			}
+			view.RegionPSNR = &region
+		}
+		v.Tensors = append(v.Tensors, view)
 	}
 	return nil
 }
@@ -255,6 +267,9 @@ type compareView struct {
 	Notes              []string `json:"notes"`
 	Tolerance          *float64 `json:"tolerance,omitempty"`
 	Within             *bool    `json:"within,omitempty"`
+
+	Visibility     quality.Visibility `json:"visibility,omitempty"` // of the worst image
+	visibilityText string
 }
 
 type comparedView struct {
@@ -264,10 +279,11 @@ type comparedView struct {
 	DTypeA string  `json:"dtype_a"`
 	DTypeB string  `json:"dtype_b"`
 	compare.Result
+	RegionPSNR *compare.Float `json:"worst_region_psnr_db,omitempty"` // nil unless the sides are images
 }
 
 func newComparedView(file string, p compare.Pair, r compare.Result) comparedView {
-	return comparedView{file, p.A.Name, append([]int64{}, p.A.Shape...), p.A.DType.String(), p.B.DType.String(), r}
+	return comparedView{file, p.A.Name, append([]int64{}, p.A.Shape...), p.A.DType.String(), p.B.DType.String(), r, nil}
 }
 
 // label returns the file name, or else the tensor name.
@@ -292,7 +308,11 @@ func (v *compareView) measurement() *quality.Measurement {
 		if n, ok := compare.Step(t.label()); ok {
 			step = &n
 		}
-		m.Add(t.label(), step, t.Result)
+		if t.RegionPSNR != nil {
+			m.AddImage(cmp.Or(t.File, m.Subject), step, t.Result, *t.RegionPSNR)
+		} else {
+			m.Add(t.label(), step, t.Result)
+		}
 	}
 	return m
 }
@@ -301,6 +321,7 @@ func (v *compareView) measurement() *quality.Measurement {
 func (v *compareView) conclude() {
 	v.EqualBits = len(v.OnlyA)+len(v.OnlyB) == 0
 	within := v.EqualBits
+	v.Visibility, v.visibilityText = v.measurement().Visibility()
 	for _, t := range v.Tensors {
 		v.EqualBits = v.EqualBits && t.EqualBits
 		within = within && (v.Tolerance == nil || t.Result.Within(*v.Tolerance))
@@ -344,6 +365,9 @@ func (v *compareView) print(w io.Writer, f output.Format) error {
 	writeNames(p, "only in A", v.OnlyA)
 	writeNames(p, "only in B", v.OnlyB)
 	p.Line("%s", v.verdict())
+	if v.Visibility != "" && !v.EqualBits {
+		p.Line("the difference is %s", v.visibilityText)
+	}
 	if v.Within != nil && *v.Within {
 		p.Line("within the tolerance of %g", *v.Tolerance)
 	}
