@@ -419,7 +419,7 @@ func (f *fakeServer) Plan(ctx context.Context, r *pb.PlanRequest) (*pb.PlanRespo
 			return nil, status.Errorf(codes.NotFound, "exclude: no node %q here", node)
 		}
 	}
-	if strings.HasPrefix(r.Spec.Name, "check-") && (strings.HasPrefix(r.Spec.Name, "check-large-") || r.Spec.Pins[0].Node == "n-a") {
+	if strings.HasPrefix(r.Spec.Name, "check-") && len(r.Spec.Pins) > 0 && (strings.HasPrefix(r.Spec.Name, "check-large-") || r.Spec.Pins[0].Node == "n-a") {
 		return &pb.PlanResponse{Plan: &pb.Plan{Infeasible: fmt.Sprintf("deployment %s: pin %q: 9.1 GB short", r.Spec.Name, r.Spec.Pins[0].Node)}}, nil
 	}
 	if r.Spec.Name == "moved" && r.Spec.Id != "" { // deployed when b was away

@@ -189,8 +189,9 @@ func (f *runFlags) checkDecodable(ctx context.Context, r sampler.Request) error 
 	return f.comfy.checkDecoder(ctx, r.Model)
 }
 
-// decode has the ComfyUI make a picture or video of a file of a latent.
-func (c *comfyFlags) decode(ctx context.Context, m sampler.Model, latent []byte) ([]byte, error) {
+// decode has the ComfyUI decode the file of a latent. It returns one image or video, or with asFrames a
+// PNG file for each frame.
+func (c *comfyFlags) decode(ctx context.Context, m sampler.Model, latent []byte, asFrames bool) ([][]byte, error) {
 	at, err := comfyui.New(c.address)
 	if err != nil {
 		return nil, cmdutil.UsageError(err)
@@ -213,7 +214,9 @@ func (c *comfyFlags) decode(ctx context.Context, m sampler.Model, latent []byte)
 		}
 		nodes[nodeVAE] = comfyui.Node{Class: "VAELoader", Inputs: map[string]any{"vae_name": file}}
 	}
-	if m.Companions.Rate > 0 {
+	if asFrames {
+		nodes[nodeSave] = comfyui.Node{Class: "PreviewImage", Inputs: map[string]any{"images": comfyui.From(nodePicture, 0)}}
+	} else if m.Companions.Rate > 0 {
 		nodes[nodeVideo] = comfyui.Node{Class: "CreateVideo", Inputs: map[string]any{"images": comfyui.From(nodePicture, 0), "fps": m.Companions.Rate}}
 		nodes[nodeSave] = comfyui.Node{Class: "SaveVideo", Inputs: map[string]any{"video": comfyui.From(nodeVideo, 0), "filename_prefix": "distorch/video", "format": "mp4", "codec": "h264"}}
 	}
@@ -221,8 +224,16 @@ func (c *comfyFlags) decode(ctx context.Context, m sampler.Model, latent []byte)
 	if err != nil {
 		return nil, comfyError(err)
 	}
-	content, err := at.Fetch(ctx, files[0])
-	return content, comfyError(err)
+	if !asFrames {
+		files = files[:1]
+	}
+	contents := make([][]byte, len(files))
+	for i, file := range files {
+		if contents[i], err = at.Fetch(ctx, file); err != nil {
+			return nil, comfyError(err)
+		}
+	}
+	return contents, nil
 }
 
 // comfyError gives an error its exit code.
@@ -245,12 +256,12 @@ func asJPEG(content []byte) ([]byte, error) {
 // writeDecoded writes what the ComfyUI makes of the latent. Where it makes nothing, the latent
 // is kept.
 func (f *runFlags) writeDecoded(ctx context.Context, r sampler.Request, to *cmdutil.OutFile, latent []byte) error {
-	content, err := f.comfy.decode(ctx, r.Model, latent)
+	files, err := f.comfy.decode(ctx, r.Model, latent, false)
 	if err == nil && isJPEGName(to.Path) {
-		content, err = asJPEG(content)
+		files[0], err = asJPEG(files[0])
 	}
 	if err == nil {
-		return to.Commit(content)
+		return to.Commit(files[0])
 	}
 	to.Abort()
 	name := unusedName(strings.TrimSuffix(to.Path, filepath.Ext(to.Path)), ".latent")

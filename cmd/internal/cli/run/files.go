@@ -65,7 +65,7 @@ func (f *runFiles) commit(ctx context.Context, flags *runFlags, r sampler.Reques
 	var latent []byte
 	var err error
 	if f.latent != nil || flags.comfy.address != "" {
-		latent, err = encodeLatent(r, result.Latent, map[string]string{"digest": result.Digest, "numerics": result.Numerics})
+		latent, err = encodeResult(r, result)
 	}
 	if err == nil && f.latent != nil {
 		err = f.latent.Commit(latent)
@@ -107,6 +107,11 @@ func EncodeImage(r *sampler.Result, name string) ([]byte, error) {
 	}
 	err = demo.EncodePNG(&b, large)
 	return b.Bytes(), err
+}
+
+// encodeResult returns the file of a final latent.
+func encodeResult(r sampler.Request, result *sampler.Result) ([]byte, error) {
+	return encodeLatent(r, result.Latent, map[string]string{"digest": result.Digest, "numerics": result.Numerics})
 }
 
 // encodeLatent is the file of a latent of the model's space, with its facts

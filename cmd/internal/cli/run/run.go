@@ -40,6 +40,7 @@ type runFlags struct {
 	out, saveLatent      string
 	saveSteps            string
 	checkEvery           int
+	compare              bool
 	parallelSteps        bool
 	references, inputs   []string
 	refMethod            string
@@ -99,7 +100,7 @@ func newRun(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "run DEPLOYMENT",
 		Short: "Generate an image or video",
-		Long:  runHelp,
+		Long:  runHelp + compareHelp,
 		Example: `# Try the built-in demo model, which needs no ComfyUI.
 distorch run distorch_demo --prompt "large red circle on blue" --out red.png
 
@@ -129,6 +130,9 @@ distorch run flux --comfy http://127.0.0.1:8188 \
 				_ = os.Remove(f.encoded) //nolint:errcheck // it is in the folder for such files
 			}
 		}()
+		if f.compare {
+			return compareWithExact(env, cmd, o, args[0], &f, *format)
+		}
 		return sample(env, cmd, o, args[0], &f, *format)
 	}
 	return cmd
@@ -142,6 +146,7 @@ func (f *runFlags) add(cmd *cobra.Command) {
 	flags.Uint64Var(&f.seed, "seed", 0, "seed of the noise, as in ComfyUI")
 	flags.IntVar(&f.steps, "steps", 20, "number of sampler steps")
 	flags.BoolVar(&f.parallelSteps, "parallel-steps", false, "compute two steps at once on two replicas, over any network; it changes the output slightly")
+	flags.BoolVar(&f.compare, "compare", false, "render exactly and with --state-bits or --parallel-steps, and compare the images and the times")
 	flags.Float64Var(&f.cfg, "cfg", 1, "classifier-free guidance (CFG) `scale`; 1 ignores the negative prompt")
 	flags.Float64Var(&f.guidance, "guidance", 3.5, "guidance `value` for models that take one; Chroma uses 0 unless it is given")
 	flags.Float64Var(&f.shift, "shift", 0, "shift of the noise levels, for models that were trained with a shift `value` (default: the model's own, such as 1.15)")
@@ -200,7 +205,7 @@ func (f *runFlags) check() error {
 	if f.refMethod != "" && !slices.Contains(families.ReferenceMethods(), f.refMethod) {
 		return fmt.Errorf("--reference-method %q: want one of %s", f.refMethod, strings.Join(families.ReferenceMethods(), ", "))
 	}
-	if err := errors.Join(f.comfy.check(f.prompt), f.checkCount()); err != nil {
+	if err := errors.Join(f.comfy.check(f.prompt), f.checkCount(), f.checkCompare()); err != nil {
 		return err
 	}
 	if _, err := deployspec.Precision(f.precision); err != nil {
