@@ -3,7 +3,7 @@
 
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
-from . import heap, input_copies, interrupt, loaders, lookahead, page, run_on_cluster
+from . import heap, input_copies, interrupt, loaders, lookahead, page, quality_prompt, quality_report, quality_timer, run_on_cluster
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .parallel_steps import ParallelSteps, StepParallelSampler
@@ -18,6 +18,8 @@ NODE_CLASS_MAPPINGS = {
     "DistorchClusterStatus": ClusterStatus,
     "DistorchPlan": Plan,
     "DistorchSaveConditioning": SaveConditioning,
+    quality_prompt.TIMER: quality_timer.TimeSampling,
+    quality_prompt.REPORT: quality_report.CompareRenderings,
     "DistorchDemoText": DemoText,
     "DistorchDemoPicture": DemoPicture,
     "DistorchSend": Send,
@@ -34,6 +36,8 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     "DistorchClusterStatus": "Cluster Status (distorch)",
     "DistorchPlan": "Plan (distorch)",
     "DistorchSaveConditioning": "Save Conditioning (distorch)",
+    quality_prompt.TIMER: "Time Sampling (distorch)",
+    quality_prompt.REPORT: "Compare Renderings (distorch)",
     "DistorchDemoText": "Demo Text (distorch)",
     "DistorchDemoPicture": "Demo Picture (distorch)",
     "DistorchSend": "Send (distorch)",

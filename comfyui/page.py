@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import uuid
 
-from . import comparison, connection, discovery, nodes, sidebar, unload
+import nodes as comfy_nodes
+
+from . import comparison, connection, discovery, nodes, quality_prompt, sidebar, unload
 from .client import Client
 from .errors import ClusterError
 
@@ -46,6 +49,12 @@ def compare(model: str) -> dict:
     return {"keep_in_comfyui": found.get("keep_in_comfyui") or []}
 
 
+def rewrite_for_quality(request: dict) -> dict:
+    """Returns the prompt that renders a request's prompt with its method and exactly."""
+    method = quality_prompt.Method(int(request.get("state_bits", 0)), bool(request.get("parallel_steps")))
+    return quality_prompt.rewrite(request["prompt"], comfy_nodes.NODE_CLASS_MAPPINGS, method, f"compare-{uuid.uuid4().hex[:12]}")
+
+
 def serve():
     """Adds the routes to ComfyUI's server; without one, as in scripts, nobody asks."""
     server = getattr(sys.modules.get("server"), "PromptServer", None)
@@ -67,6 +76,15 @@ def serve():
     @routes.get("/distorch/comparison")
     async def _comparison(request):
         return web.json_response(await asyncio.to_thread(compare, request.query.get("model", "")))
+
+    @routes.post("/distorch/quality")
+    async def _quality(request):
+        try:
+            return web.json_response(rewrite_for_quality(await request.json()))
+        except ClusterError as e:
+            return web.Response(status=400, text=str(e))
+        except (AttributeError, KeyError, TypeError, ValueError) as e:
+            return web.Response(status=400, text=f"cannot compare: the request has no prompt in ComfyUI's API format ({e!r})")
 
     @routes.post("/distorch/unload")
     async def _unload(request):

@@ -24,6 +24,7 @@ import like_comfyui
 import lora_files
 import overlap
 import patches
+import quality_dialog
 import queue_ahead
 import report
 import sidebar_tab
@@ -489,6 +490,22 @@ class Text(Check):
         self.assertLessEqual(d, F32_LIMIT)
         self.assertEqual(picture.size, (128, 64))
 
+    def test_compared_video(self):
+        names, cluster = ("wan_high_noise", "wan_low_noise"), self.world.cluster
+        for name in names:
+            self.write(name)
+        cluster.command("deploy", "video", "--model", names[0], "--with", names[1], "--workload", Families.VIDEO, "--wait")
+        self.addCleanup(cluster.command, "undeploy", "video")
+        for method in ("--parallel-steps", "--state-bits=3"):
+            found = json.loads(cluster.command(
+                "run", "video", "--comfy", f"http://127.0.0.1:{self.comfy.port}", "--prompt", "a red fox", "--steps", "8", "-o", "json",
+                "--vae", "random_qwen_image.safetensors",
+                "--compare", method, "--out", self.world.folder / "fox.mp4"))
+            self.assertGreater(len(found["points"]), 1)
+            self.assertNotEqual(found["exact_digest"], found["method_digest"])
+            self.assertEqual([pathlib.Path(f).read_bytes()[4:8] for f in found["files"][:2]], [b"ftyp"] * 2)
+        self.assertEqual([d["name"] for d in cluster.deployments() if d["name"].startswith("check-")], [])
+
     write = Families.write
 
 
@@ -625,6 +642,7 @@ class EveryClass(Check):
 # The classes of checks in order, each with its approximate seconds on one core.
 ORDER = {
     sidebar_tab.SidebarTab: 40,
+    quality_dialog.QualityDialog: 40,
     Equality: 120,
     HalfPrecision: 50,
     like_comfyui.LikeComfyUI: 100,
@@ -687,6 +705,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
+        quality_dialog.QualityDialog.world = world
         sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = simulated_gpu.SimulatedGPU.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:

@@ -12,13 +12,15 @@ import nodes
 import torch
 
 PREFIX = "random_"
-ENCODERS = [PREFIX + "qwen_2.5_vl.safetensors"]
+ENCODERS = {PREFIX + "qwen_2.5_vl.safetensors": 40, PREFIX + "umt5.safetensors": 64}  # with the small models' text widths
 VAES = [PREFIX + "qwen_image.safetensors"]
-WIDTH = 40  # of the text of the small models
 
 
 class Encoder:
     """Each word is a random row of its own."""
+
+    def __init__(self, name):
+        self.width = ENCODERS[name]
 
     def tokenize(self, text, **_):
         return text.split() or [""]
@@ -27,7 +29,7 @@ class Encoder:
         rows = []
         for word in tokens:
             seed = int.from_bytes(hashlib.sha256(word.encode()).digest()[:6], "little")
-            rows.append(torch.randn(WIDTH, generator=torch.Generator().manual_seed(seed)))
+            rows.append(torch.randn(self.width, generator=torch.Generator().manual_seed(seed)))
         return [[torch.stack(rows)[None], {}]]
 
 
@@ -35,8 +37,7 @@ class VAE:
     """Three random colours of the latent's channels, 8 pixels a cell."""
 
     def decode(self, latent):
-        flat = latent.flatten(2, -3) if latent.ndim == 5 else latent
-        flat = flat.reshape(flat.shape[0], latent.shape[1], *latent.shape[-2:])
+        flat = latent.movedim(2, 1).flatten(0, 1) if latent.ndim == 5 else latent
         colours = torch.randn(3, latent.shape[1], generator=torch.Generator().manual_seed(1)) / latent.shape[1] ** 0.5
         x = torch.einsum("kc,bchw->bkhw", colours, flat.float().cpu()).sigmoid()
         return x.repeat_interleave(8, -1).repeat_interleave(8, -2).movedim(1, -1)
@@ -55,7 +56,7 @@ def also(loader: type, key: str, names: list, method: str, made) -> type:
             return inputs
 
         def made(self, **inputs):
-            return (made(),) if inputs[key].startswith(PREFIX) else load(self, **inputs)
+            return (made(inputs[key]),) if inputs[key].startswith(PREFIX) else load(self, **inputs)
 
     Loader.FUNCTION = "made"
     return Loader
@@ -64,4 +65,4 @@ def also(loader: type, key: str, names: list, method: str, made) -> type:
 def install():
     classes = nodes.NODE_CLASS_MAPPINGS
     classes["CLIPLoader"] = also(classes["CLIPLoader"], "clip_name", ENCODERS, "load_clip", Encoder)
-    classes["VAELoader"] = also(classes["VAELoader"], "vae_name", VAES, "load_vae", VAE)
+    classes["VAELoader"] = also(classes["VAELoader"], "vae_name", VAES, "load_vae", lambda _: VAE())

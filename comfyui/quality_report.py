@@ -1,0 +1,105 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Ends a comparison: the coordinator judges both renderings, and their frames are saved for ComfyUI's page."""
+
+from __future__ import annotations
+
+import json
+import os
+import uuid
+from collections.abc import Iterable
+from typing import Any
+
+import comfy.model_management
+import folder_paths
+import torch
+from PIL import Image
+
+from . import nodes, wire
+from .cluster import lacks_route, seconds
+from .errors import ClusterError, shown
+from .quality_prompt import EXACT, METHOD, timer_key
+from .quality_timer import take_seconds
+
+MAX_FRAMES = 8  # that the coordinator measures
+MAX_BYTES = 64 << 20  # of these frames, unless a single one is larger
+TIMEOUT_SECONDS = 120
+OLD_COORDINATOR = "the coordinator is too old to compare images; install this version of distorch on its machine"
+
+Frames = list[torch.Tensor]  # each uint8 [height, width, 3]
+
+
+class CompareRenderings:
+    DESCRIPTION = 'Compares two renderings of a prompt. The command "Compare with the exact image" adds it.'
+    CATEGORY, FUNCTION, RETURN_TYPES = nodes.CATEGORY, "compare", ()
+    OUTPUT_NODE = DEV_ONLY = INPUT_IS_LIST = True
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        kinds = {EXACT: "IMAGE", METHOD: "IMAGE", "key": "STRING", "name": "STRING"}
+        kinds.update(state_bits="INT", parallel_steps="BOOLEAN")
+        return {"required": {name: (kind, {}) for name, kind in kinds.items()}}
+
+    @shown
+    def compare(self, key: list[str], name: list[str], **inputs: list[Any]) -> dict[str, Any]:
+        times = {side: take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)}
+        if not all(times.values()):
+            raise ClusterError("cannot compare: no sampling was timed; use one of ComfyUI's sampler nodes")
+        exact, method = (_to_frames(inputs[side], side) for side in (EXACT, METHOD))
+        if len(exact) != len(method) or len({frame.shape for frame in exact + method}) != 1:
+            raise ClusterError("cannot compare: the images differ in size or number; make the workflow give one size")
+        rendering = {setting: inputs[setting][0] for setting in ("state_bits", "parallel_steps")}
+        rendering.update(exact_seconds=times[EXACT], method_seconds=times[METHOD], frames=len(exact))
+        chosen = choose_frames(exact, method)
+        report = _request_report(name[0], rendering, chosen, {EXACT: exact, METHOD: method})
+        gain, worst = report["difference_gain"], chosen[report["worst"]]
+        differences = (((a.int() - b).abs() * gain).clamp(max=255).byte() for a, b in zip(exact, method))
+        files = {
+            f"Exact: {seconds(times[EXACT])}": _save(exact),
+            f"With {report['method']}: {seconds(times[METHOD])}": _save(method),
+            f"Difference × {gain}": _save(differences),
+        }
+        result = {field: report[field] for field in ("headline", "visibility", "thresholds")}
+        result.update(worst=worst, sides=[{"caption": caption, "frames": frames} for caption, frames in files.items()])
+        return {"ui": {"images": [frames[worst] for frames in files.values()], "distorch_comparison": [result]}}
+
+
+def _to_frames(batches: list[torch.Tensor], side: str) -> Frames:
+    """Returns the pixels that Save Image would write."""
+    frames = [frame for batch in batches for frame in batch]
+    if not all(frame.isfinite().all() for frame in frames):
+        which = "the exact image" if side == EXACT else "the image with the method"
+        raise ClusterError(f"cannot compare: {which} has NaN or infinite values; try the loader's dtype bf16")
+    return [(frame[..., :3].cpu().float() * 255).clamp(0, 255).byte().expand(-1, -1, 3) for frame in frames]
+
+
+def choose_frames(exact: Frames, method: Frames) -> list[int]:
+    """Returns the index of the frame with the largest squared error in each of a few equal parts of a video."""
+    errors = torch.stack([(a.float() - b).square().sum() for a, b in zip(exact, method)])
+    parts = max(1, min(MAX_FRAMES, len(exact), MAX_BYTES // (2 * exact[0].numel())))
+    return [int(part[errors[part].argmax()]) for part in torch.arange(len(exact)).tensor_split(parts)]
+
+
+def _request_report(model: str, rendering: dict[str, Any], chosen: list[int], sides: dict[str, Frames]) -> Any:
+    tensors = {side: torch.stack([frames[i].permute(2, 0, 1) for i in chosen]) for side, frames in sides.items()}
+    metadata = {"model": model, "rendering": json.dumps(rendering), "numbers": json.dumps([i + 1 for i in chosen])}
+    body, headers = wire.pack(tensors, metadata), {"Content-Type": "application/octet-stream"}
+    try:
+        return json.loads(nodes.CLUSTER.client().call("POST", "/v1/quality", body, headers, TIMEOUT_SECONDS))
+    except ClusterError as e:
+        if lacks_route(e):
+            raise ClusterError(OLD_COORDINATOR, "unsupported") from None
+        raise
+
+
+def _save(frames: Iterable[torch.Tensor]) -> list[dict[str, str]]:
+    """Writes PNG files to ComfyUI's temporary folder, and returns their parameters for its route /view."""
+    folder, prefix, saved = folder_paths.get_temp_directory(), f"distorch_{uuid.uuid4().hex[:12]}", []
+    os.makedirs(folder, exist_ok=True)
+    for number, frame in enumerate(frames, 1):
+        comfy.model_management.throw_exception_if_processing_interrupted()
+        name = f"{prefix}_{number:05}.png"
+        Image.fromarray(frame.contiguous().numpy()).save(os.path.join(folder, name), compress_level=1)
+        saved.append({"filename": name, "subfolder": "", "type": "temp"})
+    return saved
