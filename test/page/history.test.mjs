@@ -49,6 +49,19 @@ slowTest("Quality shows a comparison as a chart and, by keyboard, as a table", a
   await text(/demo is bit-identical/).waitFor();
 });
 
+test("Quality shows both renderings, and whether a difference between images is visible", async () => {
+  const { files } = await cluster.run("demo", "--steps", "4", "--compare", "--parallel-steps", "--out", "red.png");
+  await show(page, "#/quality");
+  await text(/With parallel steps, the difference is \w+ visible .* Sampling was/).waitFor();
+  await page.getByRole("img", { name: "Difference × 8" }).evaluate((image) => image.decode());
+  assert.deepEqual(await audit(page, "quality-rendering"), []);
+  await cluster.command("compare", files[0], files[2]);
+  await text(/The difference between .* is clearly visible \(PSNR/).waitFor();
+  await page.locator(".quality-previews").waitFor({ state: "detached" });
+  await text("Worst region").waitFor();
+  assert.equal(await page.locator(".quality-chart").count(), 0);
+});
+
 test("History follows a failover, and keeps its filter in the address", async () => {
   await cluster.deploy("moving", "--split", "layers");
   const [, victim] = JSON.stringify(await cluster.run("moving", "--steps", "1")).match(/"(studio|den)"/);

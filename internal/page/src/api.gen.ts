@@ -1680,6 +1680,7 @@ export type PlannerStage = "plan" | "splits" | "networks" | "upgrades";
 export type QualityPoint = {
   differing: number;
   identical: boolean;
+  image?: boolean;
   label: string;
   max_error?: number;
   /** NaN or infinite values on the side that has more */
@@ -1691,6 +1692,25 @@ export type QualityPoint = {
   step?: number;
   values: number;
   verdict: QualityVerdict;
+  visibility?: QualityVisibility;
+  worst_region_psnr_db?: number;
+};
+
+/** JPEG files of a rendering's worst frame, in base64. */
+export type QualityPreviews = {
+  difference: string;
+  exact: string;
+  method: string;
+};
+
+/** One prompt, sampled exactly and with a method. The times exclude loading, text encoding and decoding. */
+export type QualityRendering = {
+  exact_seconds: number;
+  /** of the video or batch, including unmeasured ones */
+  frames: number;
+  method_seconds: number;
+  parallel_steps: boolean;
+  state_bits: number;
 };
 
 export type QualityReport = {
@@ -1699,22 +1719,31 @@ export type QualityReport = {
   command?: string;
   /** steps or tensors; above 200, each point is the worst of its neighbours */
   compared: number;
+  /** the factor by which the image of the difference is amplified */
+  difference_gain?: number;
   differing: number;
   fix?: string;
   headline: string;
   id: string;
   /** the tolerance in one sentence */
   limit: string;
+  /** of a rendering, such as 3 state bits */
+  method?: string;
   points: Array<QualityPoint>;
+  previews?: QualityPreviews;
   /** a device, file or folder */
   reference: string;
+  rendering?: QualityRendering;
   source: "run" | "compare";
   /** a deployment, file or folder */
   subject: string;
+  /** of the visibility; present if all points are images */
+  thresholds?: string;
   time: string;
   /** of the relative L2; 0 if no value may differ */
   tolerance?: number;
   verdict: QualityVerdict;
+  visibility?: QualityVisibility;
   /** the index of the worst point */
   worst: number;
 };
@@ -1724,6 +1753,8 @@ export type QualitySummary = {
   fix?: string;
   headline: string;
   id: string;
+  /** of a rendering, such as 3 state bits */
+  method?: string;
   /** a device, file or folder */
   reference: string;
   source: "run" | "compare";
@@ -1731,10 +1762,14 @@ export type QualitySummary = {
   subject: string;
   time: string;
   verdict: QualityVerdict;
+  visibility?: QualityVisibility;
 };
 
 /** `within` and `beyond` refer to the tolerance. `differs` means that no tolerance applies. */
 export type QualityVerdict = "identical" | "within" | "differs" | "beyond" | "not_finite";
+
+/** Whether the difference between images is visible. A report has that of its worst image. */
+export type QualityVisibility = "not_visible" | "slightly_visible" | "clearly_visible";
 
 export type Queue = {
   /** the first 50 waiting prompts */

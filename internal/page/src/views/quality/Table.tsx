@@ -3,7 +3,7 @@
 
 import type { QualityReport } from "../../api.gen";
 import { Name, Status } from "../../ui";
-import { deviation, pointName, verdicts } from "./labels";
+import { deviation, pointName, resultOf } from "./labels";
 
 /** Lists the values that the chart draws, and the other measures. */
 export function Table({ report: { points, axis } }: { report: QualityReport }) {
@@ -13,7 +13,7 @@ export function Table({ report: { points, axis } }: { report: QualityReport }) {
       <table class="table">
         <thead>
           <tr>
-            <th scope="col">{axis === "step" ? "Step" : "Tensor"}</th>
+            <th scope="col">{axis === "step" ? "Step" : points[0]?.image ? "Image" : "Tensor"}</th>
             <th scope="col">Result</th>
             {["Relative L2", "Largest error", "Differing values", "PSNR", "SSIM"].map((name) => (
               <th key={name} scope="col" class="end">
@@ -29,7 +29,7 @@ export function Table({ report: { points, axis } }: { report: QualityReport }) {
                 <Name name={pointName(point, axis)} />
               </th>
               <td>
-                <Status tone={verdicts[point.verdict].tone}>{verdicts[point.verdict].name}</Status>
+                <Status tone={resultOf(point).tone}>{resultOf(point).name}</Status>
                 {point.not_finite > 0 && <span class="soft"> ({point.not_finite.toLocaleString("en")})</span>}
               </td>
               <td class="end">{point.not_finite_on_one_side > 0 ? "–" : deviation(point.relative_l2)}</td>

@@ -8,7 +8,8 @@ import { isLoaded, objects } from "../../state/live";
 import { Card, Command, Failure, Loading, Name, PageHead, Segmented, Sentence, Stat, Status, Troubles } from "../../ui";
 import { useFetched } from "../history/useFetched";
 import { Chart } from "./Chart";
-import { deviation, pointName, verdicts } from "./labels";
+import { Images } from "./Images";
+import { deviation, pointName, resultOf } from "./labels";
 import { Table } from "./Table";
 import "./quality.css";
 
@@ -48,6 +49,15 @@ function HowToMeasure() {
         </p>
         <Command command="distorch compare new-steps old-steps --tolerance 0.01" label="compare command" />
       </Card>
+      <Card title="What does a faster method change?" class="quality-how">
+        <p class="soft">
+          This renders a prompt exactly and with the method. In ComfyUI, choose <i>Compare with the exact image</i>.
+        </p>
+        <Command
+          command={`distorch run ${deployment} --prompt "a red fox" --comfy http://127.0.0.1:8188 --compare --state-bits 3`}
+          label="rendering command"
+        />
+      </Card>
     </div>
   );
 }
@@ -55,7 +65,7 @@ function HowToMeasure() {
 function Selected({ id, summaries, showsTable }: { id: string; summaries: QualitySummary[]; showsTable: boolean }) {
   const { data, error, isLoading, retry } = useFetched<QualityReport>(`/v1/quality/${encodeURIComponent(id)}`);
   const summary = objects.quality.value.get(id);
-  const verdict = summary && verdicts[summary.verdict];
+  const verdict = summary && resultOf(summary);
   const report = isLoading ? undefined : data;
   return (
     <>
@@ -73,7 +83,8 @@ function Selected({ id, summaries, showsTable }: { id: string; summaries: Qualit
         <div class="stack">
           {isLoading && <Loading />}
           {error !== undefined && !report && <Failure error={error} retry={retry} />}
-          {report && <Differences report={report} showsTable={showsTable} />}
+          {report &&
+            (report.thresholds ? <Images report={report} /> : <Differences report={report} showsTable={showsTable} />)}
         </div>
         {summaries.length > 0 && <Reports summaries={summaries} selected={id} />}
       </div>
@@ -130,15 +141,15 @@ function Reports({ summaries, selected }: { summaries: QualitySummary[]; selecte
   return (
     <Card title="Reports" aside="Newest first">
       <ul class="quality-reports">
-        {summaries.map(({ id, subject, reference, verdict, source, time }) => (
+        {summaries.map(({ id, subject, reference, source, method, time, ...result }) => (
           <li key={id}>
             <a href={href(["quality", id])} aria-current={id === selected}>
               <span>
                 <Name name={subject} /> <span class="soft">against</span> <Name name={reference} />
               </span>
               <small>
-                <Status tone={verdicts[verdict].tone}>{verdicts[verdict].name}</Status> · {commands[source]} ·{" "}
-                {clock(time)}
+                <Status tone={resultOf(result).tone}>{resultOf(result).name}</Status> ·{" "}
+                {method ? "two renderings" : commands[source]} · {clock(time)}
               </small>
             </a>
           </li>
