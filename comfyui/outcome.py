@@ -67,6 +67,7 @@ class Outcome:
     """Collects what the answers of one run report. Its methods may be called from any thread."""
 
     def __init__(self) -> None:
+        self.has_parallel_steps = False  # set before the first step
         self._lock = threading.Lock()
         self._shares: dict[str, float] = collections.defaultdict(float)  # summed over forwards, by node name
         self._classes: dict[str, dict[str, None]] = collections.defaultdict(dict)  # node names, by numerics class
@@ -119,8 +120,9 @@ class Outcome:
             )
 
     def _summarise(self) -> str:
-        """Returns the gain, and names a coded state. The caller holds the lock."""
-        parts = self._gain().text, coded_state.describe_class(self._last.get("class", ""))
+        """Returns the gain, and names the methods that change the output. The caller holds the lock."""
+        steps = "parallel steps, which change the output" if self.has_parallel_steps else ""
+        parts = self._gain().text, coded_state.describe_class(self._last.get("class", "")), steps
         return "; ".join(part for part in parts if part)
 
     def _describe_shares(self) -> str:

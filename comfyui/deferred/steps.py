@@ -42,16 +42,20 @@ class Evaluator:
         """denoiser is the model that ComfyUI gives a sampler function. calls is the number of its coming calls."""
         self._denoiser, self._calls_left = denoiser, calls
         self._model = denoiser.inner_model.inner_model
-        self._state: Any = forms.of(self._model)
-        self._run = self._state and batches.find_run(self._state)
-        self._obstacle = _find_obstacle(self._state, denoiser, options) if self._run else "a local MODEL"
+        state = forms.of(self._model)
+        run = batches.find_run(state) if state else None
+        self._state: Any = state
+        self._run: Any = run
+        self._obstacle = _find_obstacle(state, denoiser, options) if state and run else "a local MODEL"
         notice = f"parallel steps run in sequence because of {self._obstacle}: they change the image and save no time"
-        if not self._run:
+        if run is None:
             log.warning("distorch: %s", notice)
-        elif self._obstacle:
-            self._run.notify([notice])
+            return
+        run.outcome.has_parallel_steps = True
+        if self._obstacle:
+            run.notify([notice])
         else:
-            self._run.routing.steps_at_once = PAIR
+            run.routing.steps_at_once = PAIR
 
     @shown
     def evaluate(self, points: list[Point], extra_args: dict[str, Any]) -> list[torch.Tensor]:

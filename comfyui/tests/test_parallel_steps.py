@@ -88,6 +88,8 @@ class HandWritten(windows.HandWrittenCase):
         for steps in (1, 2, 3):
             exact = sample(self.model, steps=steps, enabled=False)
             self.assertEqual(torch.equal(sample(self.model, steps=steps), exact), steps < 3)
+            line = self.forwards[-1].of.outcome.describe()
+            self.assertEqual("parallel steps, which change the output" in line, steps == 3)
 
     def test_either_node_or_both_give_one_image(self):
         sampler, want = parallel_steps.StepParallelSampler().select("euler")[0], sample(self.model)

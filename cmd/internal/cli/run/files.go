@@ -129,6 +129,9 @@ func encodeLatent(r sampler.Request, latent []float32, facts map[string]string) 
 		"model": r.Model.Name, "seed": fmt.Sprint(r.Seed), "steps": fmt.Sprint(r.Steps), "cfg": fmt.Sprint(r.CFG),
 		"guidance": fmt.Sprint(r.Guidance), "scheduler": string(r.Scheduler),
 	}
+	if r.ParallelSteps {
+		metadata["parallel_steps"] = "true"
+	}
 	maps.Copy(metadata, facts)
 	data := []safetensors.Data{
 		safetensors.FromFloat32s("latent", x.Shape, x.Values),
