@@ -91,7 +91,7 @@ func gainsTable(t *testing.T) string {
 	}
 	b.WriteString("\nSpeeds are relative to ComfyUI alone on the first GPU, with text encoder and VAE. The queue has 200 prompts from one ComfyUI. " +
 		"Parts that are faster in ComfyUI stay there. The first PC has 64 GB of RAM, and the second 32 GB. " +
-		"The models have their [usual sizes](docs/reference/models.md), and are fp8 files except Z-Image. Only Qwen-Image-Edit uses guidance.\n")
+		"The models have their [usual sizes](docs/reference/models.md), and are fp8 files except Z-Image. Only Qwen-Image-Edit uses guidance. Parallel steps assume the Euler sampler.\n")
 	return b.String()
 }
 
