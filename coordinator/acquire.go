@@ -28,6 +28,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/sizing"
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/model/families"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -310,7 +311,7 @@ func (pr *proposer) proposeWorkload(ctx context.Context, st *store.State, spec *
 	asked := operatorSpec(st, spec)
 	asked.Workload = w
 	if second := st.Specs[spec.GetSecond()].Value; second != nil {
-		asked.Loras = append(specs.AssignLoRAs(asked.Loras, "@high"), specs.AssignLoRAs(second.GetLoras(), "@low")...)
+		asked.Loras = view.LoRAsOfPair(asked, second)
 	}
 	var p, q *reconcile.Proposal
 	if out.spec, p, err = pr.proposeWithScan(ctx, st, asked); err != nil {

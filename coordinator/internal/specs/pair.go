@@ -89,18 +89,6 @@ func LoRAsOfModel(all []*pb.LoRA, e *arch.Experts, model int) (out []*pb.LoRA) {
 	return out
 }
 
-// AssignLoRAs returns copies of an operator's stored LoRAs with the suffix that
-// makes LoRAsOfModel give them to the same model again.
-func AssignLoRAs(stored []*pb.LoRA, suffix string) (out []*pb.LoRA) {
-	for _, l := range stored {
-		if !l.GetBrought() {
-			l = proto.CloneOf(l)
-			l.Name, out = l.GetName()+suffix, append(out, l)
-		}
-	}
-	return out
-}
-
 // HasSameLoRAs reports whether a stored spec has the operator's LoRAs of a new one,
 // with their modes and strengths. A nil spec has none.
 func HasSameLoRAs(stored, spec *pb.DeploymentSpec) bool {
