@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
+	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/models/quality"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -28,14 +29,17 @@ const compareHelp = `
 With --compare, the prompt is rendered with --state-bits or --parallel-steps, and
 then exactly. The command writes both results and their difference, and prints both
 sampling times and whether the difference is visible. The dashboard shows them under
-Quality. If a second copy of the model does not fit, the deployment is changed for
-one of the images, and then restored.`
+Quality. If a second copy of the model does not fit, --in-place changes the deployment
+for one of the images, and then restores it.`
 
 // longWarmUpSteps reaches the second replica of parallel steps, and the second model of a pair.
 const longWarmUpSteps = 3
 
 // checkCompare rejects flags that cannot be combined with --compare.
 func (f *runFlags) checkCompare() error {
+	if f.inPlace && !f.compare {
+		return errors.New("--in-place needs --compare")
+	}
 	if f.compare && (f.count > 1 || f.repeat > 1 || f.checkEvery > 0 || f.saveSteps != "" || f.saveLatent != "") {
 		return errors.New("--compare writes only two images and their difference; remove --count, --repeat, --check-every, --save-steps and --save-latent")
 	}
@@ -67,7 +71,7 @@ func compareWithExact(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d
 	if err := files.reserve(ctx, method); err != nil {
 		return err
 	}
-	v := &variants{client: o, progress: output.NewProgress(env.Stderr), original: withPairLoRAs(status), isCached: status.GetCache() != nil}
+	v := &variants{client: o, progress: output.NewProgress(env.Stderr), original: view.WholeSpec(status), isCached: status.GetCache() != nil, mayChangeOutput: f.inPlace}
 	defer v.progress.Done()
 	changed, err := render(ctx, v, request, method)
 	if err != nil {
@@ -83,12 +87,12 @@ func compareWithExact(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d
 		return err
 	}
 	o.SubmitQuality(ctx, m)
-	view := comparisonView{
+	result := comparisonView{
 		Deployment: request.Deployment, Rendering: *m.Rendering, Headline: m.DescribeRendering(),
 		ExactDigest: exact.Digest, MethodDigest: changed.Digest, Files: files.paths(), Points: m.Points,
 	}
-	view.Visibility, _ = m.Visibility()
-	return cmdutil.Result{Value: view, Table: view.write}.Write(env.Stdout, format)
+	result.Visibility, _ = m.Visibility()
+	return cmdutil.Result{Value: result, Table: result.write}.Write(env.Stdout, format)
 }
 
 // comparedRequest returns the exact request, its deployment, and the method. It clears the method's

@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/base/home"
+	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -84,6 +85,9 @@ func listLoRAs(all []*pb.LoRA) string {
 func deployCommand(spec *pb.DeploymentSpec, ref string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "distorch deploy %s --model %s", spec.GetName(), spec.GetModelName())
+	if spec.GetWith() != "" {
+		fmt.Fprintf(&b, " --with %s", spec.GetWith())
+	}
 	for _, f := range deploy.FlagsOf(spec) {
 		if strings.ContainsAny(f[1], " ;*#()&|<>$") {
 			f[1] = "'" + f[1] + "'"
@@ -92,7 +96,8 @@ func deployCommand(spec *pb.DeploymentSpec, ref string) string {
 	}
 	mode := ""
 	for _, l := range spec.GetLoras() {
-		fmt.Fprintf(&b, " --lora %s:%g", l.GetName(), l.GetStrength())
+		name, expert := arch.CutExpert(l.GetName())
+		fmt.Fprintf(&b, " --lora %s:%g%s", name, l.GetStrength(), expert)
 		mode = l.GetMode()
 	}
 	if ref != "" {

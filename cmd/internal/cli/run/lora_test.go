@@ -70,3 +70,10 @@ func TestPlacedFor(t *testing.T) {
 		t.Errorf("got  %v\nwant %s", err, want)
 	}
 }
+
+func TestDeployCommandKeepsAPair(t *testing.T) {
+	got := deployCommand(&pb.DeploymentSpec{Name: "wan", ModelName: "high", With: "low", Loras: []*pb.LoRA{{Name: "style@low", Strength: 0.5}}}, "")
+	if !strings.Contains(got, " --with low ") || !strings.HasSuffix(got, " --lora style:0.5@low") {
+		t.Errorf("%q lacks the second model or its LoRA", got)
+	}
+}

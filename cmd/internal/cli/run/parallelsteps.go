@@ -4,9 +4,8 @@
 package run
 
 import (
-	"google.golang.org/protobuf/proto"
-
 	"github.com/distorch/distorch/cmd/internal/sampler"
+	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/models/parallelsteps"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -23,7 +22,7 @@ func parallelStepsWarning(r sampler.Request, d *pb.DeploymentStatus) string {
 	if len(d.GetPlan().GetStages()) == 0 || r.CanOverlapSteps(d.GetPlan()) {
 		return ""
 	}
-	spec, replicas := proto.CloneOf(d.GetSpec()), "two"
+	spec, replicas := view.WholeSpec(d), "two"
 	spec.Objective = string(placement.ObjectivePair)
 	if r.NeedsNegative() {
 		spec.Objective, replicas = string(placement.ObjectiveThroughput), "four"

@@ -40,7 +40,7 @@ type runFlags struct {
 	out, saveLatent      string
 	saveSteps            string
 	checkEvery           int
-	compare              bool
+	compare, inPlace     bool
 	parallelSteps        bool
 	references, inputs   []string
 	refMethod            string
@@ -147,6 +147,7 @@ func (f *runFlags) add(cmd *cobra.Command) {
 	flags.IntVar(&f.steps, "steps", 20, "number of sampler steps")
 	flags.BoolVar(&f.parallelSteps, "parallel-steps", false, "compute two steps at once on two replicas, over any network; it changes the output slightly")
 	flags.BoolVar(&f.compare, "compare", false, "render exactly and with --state-bits or --parallel-steps, and compare the images and the times")
+	flags.BoolVar(&f.inPlace, "in-place", false, "with --compare: allow changing the deployment's output for all its clients meanwhile")
 	flags.Float64Var(&f.cfg, "cfg", 1, "classifier-free guidance (CFG) `scale`; 1 ignores the negative prompt")
 	flags.Float64Var(&f.guidance, "guidance", 3.5, "guidance `value` for models that take one; Chroma uses 0 unless it is given")
 	flags.Float64Var(&f.shift, "shift", 0, "shift of the noise levels, for models that were trained with a shift `value` (default: the model's own, such as 1.15)")

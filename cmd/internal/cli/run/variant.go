@@ -27,15 +27,20 @@ type variants struct {
 	progress *output.Progress
 	original *pb.DeploymentSpec // with the LoRAs of both models of a pair
 	isCached bool               // the coordinator evicts the original when a copy needs its memory
+
+	mayChangeOutput bool // of the original, which other clients may use
 }
 
 // use loads a changed copy of the original spec, calls work with it, and undoes the change, also after
-// an error or an interrupt. The variant replaces the original only if it would be slower beside it.
+// an error or an interrupt.
 func (v *variants) use(ctx context.Context, variant *pb.DeploymentSpec, work func(*pb.DeploymentSpec) error) (err error) {
 	spec := v.original
 	if !proto.Equal(variant, v.original) {
 		undo := v.restore
-		if beside := asCopy(variant); v.isCached || v.isAsFast(ctx, beside, variant) {
+		beside := asCopy(variant)
+		if useCopy, choiceErr := v.chooseCopy(ctx, beside, variant); choiceErr != nil {
+			return choiceErr
+		} else if useCopy {
 			variant, undo = beside, func(ctx context.Context) error { return v.remove(ctx, beside.Name) }
 		}
 		// An interrupt must not leave it unknown whether the coordinator has stored the spec.
@@ -67,8 +72,12 @@ func asCopy(spec *pb.DeploymentSpec) *pb.DeploymentSpec {
 	return spec
 }
 
-// isAsFast reports whether a spec fits beside the original, and is forecast to be as fast as in its place.
-func (v *variants) isAsFast(ctx context.Context, beside, instead *pb.DeploymentSpec) bool {
+// chooseCopy reports whether to deploy a variant beside the original. It replaces the original only if
+// that is faster, and changes the output of other clients only with permission.
+func (v *variants) chooseCopy(ctx context.Context, beside, instead *pb.DeploymentSpec) (bool, error) {
+	if v.isCached {
+		return true, nil
+	}
 	forecast := func(spec *pb.DeploymentSpec) (seconds float64, fits bool) {
 		p, err := cmdutil.Call(ctx, v.client, "", v.client.Control.Plan, &pb.PlanRequest{Spec: spec})
 		for _, f := range []*pb.Forecast{p.GetPlan().GetForecast(), p.GetSecond().GetPlan().GetForecast()} {
@@ -78,7 +87,16 @@ func (v *variants) isAsFast(ctx context.Context, beside, instead *pb.DeploymentS
 	}
 	besideSeconds, fitsBeside := forecast(beside)
 	insteadSeconds, fitsInstead := forecast(instead)
-	return fitsBeside && (!fitsInstead || besideSeconds <= maxCopySlowdown*insteadSeconds)
+	switch {
+	case !fitsInstead, fitsBeside && besideSeconds <= maxCopySlowdown*insteadSeconds:
+		return true, nil // if neither fits, the copy's refusal gives the reason
+	case v.mayChangeOutput, instead.StateBits == v.original.StateBits && instead.Kv == v.original.Kv:
+		return false, nil
+	case fitsBeside:
+		v.progress.Line("compare: this rendering is slower beside deployment %s; add --in-place for fair times", v.original.Name)
+		return true, nil
+	}
+	return false, cmdutil.InfeasibleError(fmt.Errorf("--compare: a second copy of deployment %s does not fit; add --in-place, which changes the output of all its clients for one image", v.original.Name))
 }
 
 func (v *variants) remove(ctx context.Context, name string) error {
@@ -91,9 +109,6 @@ func (v *variants) remove(ctx context.Context, name string) error {
 // restoreCommand returns the command line that does what restore does.
 func (v *variants) restoreCommand() string {
 	command := deployCommand(v.original, "")
-	if v.original.With != "" {
-		command += " --with " + v.original.With
-	}
 	if v.original.Rebalance != "" {
 		command += " --rebalance " + v.original.Rebalance
 	}

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"strings"
 	"testing"
 	"time"
 
@@ -64,13 +65,14 @@ func TestVariantIsUndoneAfterAnInterrupt(t *testing.T) {
 	}{
 		"two copies fit":     {beside: planOfSeconds(1)},
 		"the copy is slower": {beside: planOfSeconds(1.5), replaces: true},
+		"without --in-place": {beside: planOfSeconds(1.5)},
 		"one copy fits":      {beside: &pb.Plan{Infeasible: "9 GB short"}, replaces: true},
 		"a cache entry":      {beside: planOfSeconds(1.5), isCached: true},
 	} {
 		original := &pb.DeploymentSpec{Name: "d", Kv: "int8"}
 		c := &crowdedCluster{beside: tc.beside, specs: map[string]*pb.DeploymentSpec{"d": original}}
 		o := &cmdutil.Client{Conn: &client.Conn{Control: c}, Timeout: time.Minute}
-		v := &variants{client: o, progress: output.NewProgress(io.Discard), original: proto.CloneOf(original), isCached: tc.isCached}
+		v := &variants{client: o, progress: output.NewProgress(io.Discard), original: proto.CloneOf(original), isCached: tc.isCached, mayChangeOutput: tc.replaces}
 		ctx, interrupt := context.WithCancel(t.Context())
 		err := v.use(ctx, specFor(original, quality.Rendering{StateBits: 3}, sampler.Request{}), func(spec *pb.DeploymentSpec) error {
 			if got := c.specs[spec.Name]; got.StateBits != 3 || got.Kv != "" || (spec.Name == "d") != tc.replaces {
@@ -82,5 +84,16 @@ func TestVariantIsUndoneAfterAnInterrupt(t *testing.T) {
 		if !errors.Is(err, context.Canceled) || len(c.specs) != 1 || !proto.Equal(c.specs["d"], original) {
 			t.Errorf("%s: %v leaves %v", name, err, c.specs)
 		}
+	}
+}
+
+func TestVariantNeedsPermissionToChangeTheOutput(t *testing.T) {
+	original := &pb.DeploymentSpec{Name: "d"}
+	c := &crowdedCluster{beside: &pb.Plan{Infeasible: "9 GB short"}, specs: map[string]*pb.DeploymentSpec{}}
+	o := &cmdutil.Client{Conn: &client.Conn{Control: c}, Timeout: time.Minute}
+	v := &variants{client: o, progress: output.NewProgress(io.Discard), original: original}
+	err := v.use(t.Context(), specFor(original, quality.Rendering{StateBits: 3}, sampler.Request{}), func(*pb.DeploymentSpec) error { return nil })
+	if err == nil || !strings.Contains(err.Error(), "--in-place") || len(c.specs) != 0 {
+		t.Errorf("got the error %v and the specs %v", err, c.specs)
 	}
 }
