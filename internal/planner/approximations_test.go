@@ -106,3 +106,13 @@ func TestParallelStepsSeconds(t *testing.T) {
 		}
 	}
 }
+
+func TestVerdictSaysWhenStateBitsGainNothing(t *testing.T) {
+	for link, want := range map[string]bool{"1gbps": false, "100mbps": true} {
+		q := question(t, wanLightning, pcs(t, link, "rtx3090", "rtx3090"))
+		q.Tables.StateBits = 3
+		if text := answer(t, q).Verdict.Comparison.Text; strings.Contains(text, "gains nothing") != want {
+			t.Errorf("with %s: %s", link, text)
+		}
+	}
+}

@@ -129,6 +129,9 @@ func (q *Question) comparePlaced(placed Placed, r Request, withApproximations bo
 	c.IsNodeAssumed, c.Precision = isAssumed || q.ComfyUINodeAssumed, string(cmp.Or(placed.Setup.Precision, kernels.Exact))
 	if bits := placed.Plan.StateBits; bits > 0 {
 		c.Text += fmt.Sprintf(" The state is coded in %d bits, which changes the output.", bits)
+		if !slices.ContainsFunc(placed.Plan.Stages, func(s placement.Stage) bool { return s.Exchange == placement.ExchangeState }) {
+			c.Text += " It gains nothing here, because no GPUs share tokens."
+		}
 	} else if withApproximations {
 		c.Approximations = q.approximations(&placed, r, c, compare)
 	}
