@@ -265,6 +265,14 @@ class Picture(unittest.TestCase):
         self.noise = torch.randn(1, 16, 16, 16, generator=torch.Generator().manual_seed(11))
         mm.interrupted.clear()
 
+    def test_state_bits_change_the_image_only_while_they_are_on(self):
+        exact = sample(load(), self.noise, steps=2)
+        (model,) = nodes.LoadDiffusionModel().load("demo", "f32", 0.0, "", state_bits="3")
+        with self.assertLogs("distorch", "INFO") as logs:
+            self.assertFalse(torch.equal(sample(model, self.noise, steps=2), exact))
+        self.assertIn("3 state bits, which change the output", str(logs.output))
+        self.assertTrue(torch.equal(sample(load(), self.noise, steps=2), exact))
+
     def test_batches_and_cuts_keep_the_bits(self):
         patcher = load()
         noise = torch.randn(3, 16, 16, 16, generator=torch.Generator().manual_seed(12))

@@ -53,6 +53,10 @@ func (f *runFlags) findOrDeploy(cmd *cobra.Command, o *cmdutil.Client, name stri
 		if err := cmp.Or(f.checkPrecision(d.GetSpec()), f.checkStateBits(d.GetSpec())); err != nil {
 			return nil, err
 		}
+		if spec := d.GetSpec(); f.stateBits == "" && spec.GetStateBits() > 0 {
+			fmt.Fprintf(cmd.ErrOrStderr(), "distorch: deployment %s has %d state bits, so the output differs from the exact one; to turn them off, run: %s\n",
+				spec.GetName(), spec.GetStateBits(), deployCommandWithBits(spec, 0))
+		}
 		return loadCached(cmd, o, d)
 	}
 	d, missing := status(name)
@@ -140,10 +144,15 @@ func (f *runFlags) checkStateBits(spec *pb.DeploymentSpec) error {
 	if err != nil || f.stateBits == "" || want == spec.GetStateBits() {
 		return cmdutil.UsageError(err)
 	}
-	changed := proto.CloneOf(spec)
-	changed.StateBits = want
 	return cmdutil.UsageError(fmt.Errorf("--state-bits %d: deployment %s has %d state bits; to change it, run: %s",
-		want, spec.GetName(), spec.GetStateBits(), deployCommand(changed, "")))
+		want, spec.GetName(), spec.GetStateBits(), deployCommandWithBits(spec, want)))
+}
+
+// deployCommandWithBits returns the command that changes a deployment's state bits.
+func deployCommandWithBits(spec *pb.DeploymentSpec, bits uint32) string {
+	changed := proto.CloneOf(spec)
+	changed.StateBits = bits
+	return deployCommand(changed, "")
 }
 
 // sizeForRequest makes the spec large enough for this request.
