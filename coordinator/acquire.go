@@ -29,7 +29,6 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
-	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/model/families"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -168,11 +167,11 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 	for node := range st.Nodes {
 		a.model.ByCost = a.model.ByCost && clusterstate.AdmitsByCost(st, node)
 	}
-	if a.model.Graph, err = deployedGraph(ac.graphs, st, nil, id); err != nil || a.model.Graph == nil {
-		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelfiles.Names(st)[id])
+	if a.model.Graph, err = deployedGraph(ac.graphs, st, &pb.Plan{StateBits: want.StateBits}, id); err != nil {
+		return nil, invalid("%w", err)
 	}
-	if a.model.Graph, err = codedstate.Rewrite(a.model.Graph, int(want.StateBits)); err != nil {
-		return nil, invalid("model %s: %w", modelfiles.Names(st)[id], err)
+	if a.model.Graph == nil {
+		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelfiles.Names(st)[id])
 	}
 	var covered sizing.Words
 	for _, request := range append([]sizing.Words{want.Workload.Dims}, req.Also...) {

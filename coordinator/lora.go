@@ -78,13 +78,10 @@ func deployedGraph(graphs *convert.ModelCache, st *store.State, p *pb.Plan, mode
 		return nil, nil
 	}
 	with, _, _, err := reconcile.WithLoRAs(m, find, convert.LoRAsFromProto(p.GetLoras()), p.GetDtype())
-	if err == nil {
-		with, err = reconcile.WithCodedState(with, int(p.GetStateBits()))
-	}
 	if err != nil {
 		return nil, fmt.Errorf("deployment %s: %w", p.GetDeployment(), err)
 	}
-	return with.Graph, nil
+	return graphs.CodedGraph(with, p)
 }
 
 // clientLoRAs adds the LoRAs that clients upload to deployments, and removes them.

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/distorch/distorch/coordinator/internal/lru"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
@@ -83,6 +84,8 @@ func loraFromProto(m reconcile.Model, r *pb.ModelRecord) reconcile.Model {
 type ModelCache struct {
 	mu   sync.Mutex
 	byID map[string]cachedModel // by id
+
+	coded *lru.Cache[string, *graph.Model] // results of CodedGraph; nil before the first
 }
 
 type cachedModel struct {
