@@ -18,7 +18,7 @@ import (
 func TestStateBitsGiveOneDigest(t *testing.T) {
 	conn, loras := operator(t, startCoordinator(t, testConfig(t.TempDir()))), demoLoRA(t)
 	agents := map[string]*child{}
-	for _, name := range []string{"a", "b", "c"} {
+	for _, name := range []string{"a", "b", "c", "d"} {
 		agents[name] = spawn(t, childSpec{Agent: name, Token: token(t, conn), DataDir: t.TempDir(), Models: []string{loras}}, (*exec.Cmd).Start)
 	}
 	for _, a := range agents {
@@ -42,7 +42,7 @@ func TestStateBitsGiveOneDigest(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := sampler.Request{Deployment: "demo", Width: width, Height: height, Steps: 2, CFG: 1, Guidance: 3.5, Scheduler: sampling.Simple, SameNumerics: true}
+	r := sampler.Request{Deployment: "demo", Width: width, Height: height, Steps: 1, CFG: 1, Guidance: 3.5, Scheduler: sampling.Simple, SameNumerics: true}
 	if r.Model, err = sampler.NewModel(record); err != nil {
 		t.Fatal(err)
 	}
@@ -58,35 +58,36 @@ func TestStateBitsGiveOneDigest(t *testing.T) {
 		return result
 	}
 
-	whole := []*pb.Pin{{Node: "a", Blocks: 6}}
-	place(&pb.DeploymentSpec{Pins: whole}, 1, 0)
-	uncoded := sample("uncoded").Digest
-	place(&pb.DeploymentSpec{StateBits: 3, Pins: whole}, 1, 0)
-	want := sample("one agent").Digest
-	if want == uncoded {
-		t.Fatal("state bits do not change the digest")
-	}
-	check := func(what string) *sampler.Result {
-		t.Helper()
-		got := sample(what)
-		if class := sampler.SingleClass(got.Plan); got.Digest != want || class != "native/1/bf16+lora+state3" {
-			t.Errorf("%s: digest %s in class %q, want %s", what, got.Digest, class, want)
-		}
-		return got
-	}
-
-	place(&pb.DeploymentSpec{StateBits: 3, Pins: []*pb.Pin{{Node: "a", Blocks: 3}, {Node: "b", FirstBlock: 3, Blocks: 3}}}, 2, 0)
-	check("two stages")
-
-	member := place(&pb.DeploymentSpec{StateBits: 3, Split: "tokens", Excludes: []string{"c"}}, 1, 2).Stages[0].Members[1].NodeName
-	if m := check("two members").Stages[0].GetMembers(); len(m) != 2 || m[1].GetShare() == 0 {
+	// Each group gets agents that have not computed yet. Measured times could make the planner drop a member.
+	first := place(&pb.DeploymentSpec{StateBits: 3, Split: "tokens", Excludes: []string{"c", "d"}}, 1, 2).Stages[0].Members
+	want := sample("two members")
+	if m := want.Stages[0].GetMembers(); len(m) != 2 || m[1].GetShare() == 0 {
 		t.Errorf("the second member computed nothing: %v", m)
 	}
-	agents[member].kill()
+	check := func(what string) {
+		t.Helper()
+		got := sample(what)
+		if class := sampler.SingleClass(got.Plan); got.Digest != want.Digest || class != "native/1/bf16+lora+state3" {
+			t.Errorf("%s: digest %s in class %q, want %s", what, got.Digest, class, want.Digest)
+		}
+	}
+	agents[first[1].NodeName].kill()
 	check("after a killed member")
 
-	leader := place(&pb.DeploymentSpec{StateBits: 3, Split: "tokens", Excludes: []string{member}}, 1, 2).Stages[0].NodeName
+	second := place(&pb.DeploymentSpec{StateBits: 3, Split: "tokens", Excludes: []string{"a", "b"}}, 1, 2).Stages[0].Members
 	check("two other members")
-	agents[leader].kill()
+	agents[second[0].NodeName].kill()
 	check("after a killed leader")
+
+	halves := []*pb.Pin{{Node: first[0].NodeName, Blocks: 3}, {Node: second[1].NodeName, FirstBlock: 3, Blocks: 3}}
+	place(&pb.DeploymentSpec{StateBits: 3, Pins: halves}, 2, 0)
+	check("two stages")
+
+	whole := []*pb.Pin{{Node: first[0].NodeName, Blocks: 6}}
+	place(&pb.DeploymentSpec{StateBits: 3, Pins: whole}, 1, 0)
+	check("one agent")
+	place(&pb.DeploymentSpec{Pins: whole}, 1, 0)
+	if sample("uncoded").Digest == want.Digest {
+		t.Error("state bits do not change the digest")
+	}
 }
