@@ -311,10 +311,8 @@ func (r *run) step(st *graph.Step) error {
 	switch st.Op {
 	case graph.OpConcat:
 		r.concat(st, in)
-		return nil
 	case graph.OpSplit:
 		r.split(st, in[0])
-		return nil
 	case graph.OpPatchify:
 		r.store(out, patchify(st.Attrs.Patch, shapes(st.In[0]), in[0]))
 	case graph.OpUnpatchify:
