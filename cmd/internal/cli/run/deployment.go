@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
+	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -50,10 +51,11 @@ func (f *runFlags) findOrDeploy(cmd *cobra.Command, o *cmdutil.Client, name stri
 			return nil, cmdutil.UsageError(fmt.Errorf("deployment %s is a recorded model, which only ComfyUI can run; use a distorch loader node in a workflow", name))
 		}
 		d := answer.Deployments[0]
-		if err := cmp.Or(f.checkPrecision(d.GetSpec()), f.checkStateBits(d.GetSpec())); err != nil {
+		spec := view.WholeSpec(d)
+		if err := cmp.Or(f.checkPrecision(spec), f.checkStateBits(spec)); err != nil {
 			return nil, err
 		}
-		if spec := d.GetSpec(); f.stateBits == "" && spec.GetStateBits() > 0 {
+		if f.stateBits == "" && spec.GetStateBits() > 0 {
 			fmt.Fprintf(cmd.ErrOrStderr(), "distorch: deployment %s has %d state bits, so the output differs from the exact one; to turn them off, run: %s\n",
 				spec.GetName(), spec.GetStateBits(), deployCommandWithBits(spec, 0))
 		}
