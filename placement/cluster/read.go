@@ -15,7 +15,6 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v4"
-	"golang.org/x/text/unicode/norm"
 
 	"github.com/distorch/distorch/internal/base/edits"
 	"github.com/distorch/distorch/internal/base/plaintext"
@@ -117,7 +116,7 @@ func (r *reader) load(data []byte) *yaml.Node {
 		r.bad(spot{wrong.Line, wrong.Column}, "%s", wrong.Problem)
 		return nil
 	}
-	text = norm.NFC.String(text) // a name typed on macOS is the same elsewhere
+	text = toNFC(text) // a name typed on macOS is the same elsewhere
 	loader, err := yaml.NewLoader(strings.NewReader(text), yaml.WithUniqueKeys(false))
 	if err != nil {
 		r.bad(spot{}, "%v", err)
