@@ -140,9 +140,11 @@ func (t *seqGroup) partitionTiles(loads []load, of traffic) {
 	}
 }
 
-// priceBoundaries sets the time that a coded group spends at a boundary between stages. The leader sends a stage's
-// input, with the copy, to every other member. It gathers their exact state for the next stage.
+// priceBoundaries sets the time that a coded group spends at the ends of its stage. The leader sends the latent, or the
+// state with its copy, to every other member. It gathers their part of the prediction, or of the exact state.
 func (t *seqGroup) priceBoundaries(m Model) {
+	t.input = float64(len(t.nodes)-1) * float64(m.Input) / t.ports[0].rate
+	t.output = (1 - t.shares[0]) * float64(m.Output) / t.ports[0].rate
 	for _, r := range m.realRuns() {
 		t.scatter = max(t.scatter, float64(len(t.nodes)-1)*float64(r.Boundary+m.Vec)/t.ports[0].rate)
 		t.gather = max(t.gather, (1-t.shares[0])*float64(r.Block.Coded.State)/t.ports[0].rate)

@@ -32,6 +32,8 @@ func TestCodedStateCosts(t *testing.T) {
 	for i := range twoStages.Nodes {
 		twoStages.Nodes[i].Devices[0].Allocatable = 55e8
 	}
+	largeLatent := codedProblem(16, 1e7, 1, 1)
+	largeLatent.Model.Input, largeLatent.Model.Output = 4e6, 4e6
 	for _, c := range []struct {
 		name    string
 		problem Problem
@@ -44,6 +46,7 @@ func TestCodedStateCosts(t *testing.T) {
 		{"a saturated link", codedProblem(16, 8e5, 1, 1), 2, 0.55 + 9*(0.625+0.425/8+0.05/8)},
 		{"a link at a tenth of that", codedProblem(16, 8e4, 1, 1), 0, 10},
 		{"one tile", codedProblem(1, 1e9, 1, 1), 0, 10},
+		{"the latent passes through the leader", largeLatent, 2, 5.5 + 0.8 + 0.4 + 0.2},
 		{"gather, hop and scatter", twoStages, 2, 5.5 + 0.25 + 1.5 + 1.5},
 	} {
 		plan, err := Place(c.problem, Options{SkipLosses: true})

@@ -297,7 +297,7 @@
 // rounded down to tiles, and each remaining tile goes to the member that is fastest with it.
 //
 // A stage without the head adds (n-1)*(Boundary+Vec)/r, and one without the tail (1-s)*Coded.State/r, with the leader's
-// s and r and the largest run's sizes.
+// s and r and the largest run's sizes. A stage with the head adds (n-1)*Input/r, and one with the tail (1-s)*Output/r.
 //
 // # Several GPUs in one node
 //

@@ -199,6 +199,7 @@ type seqGroup struct {
 	spansMachines   bool
 	coded           CodedState
 	scatter, gather float64 // seconds at the beginning and at the end of a stage that borders on another
+	input, output   float64 // the same for a stage with the head, and with the tail
 	table           *table
 	marginalCosts   []float64 // see [searchSpace.marginalCosts]
 	members         []*engine // each member's device, as if blocks took it as long as they take the group
@@ -312,9 +313,13 @@ func (t *seqGroup) price(r role, of func(*engine) (stageCost, bool)) (stageCost,
 	}
 	if r&first == 0 {
 		out.compute += t.scatter
+	} else {
+		out.compute += t.input
 	}
 	if r&last == 0 {
 		out.compute += t.gather
+	} else {
+		out.compute += t.output
 	}
 	return out, true
 }
