@@ -126,6 +126,12 @@ func (b *linkBench) codedSpeed(speed, goal float64) func(context.Context) error 
 		}
 		b.figure("two agents ÷ two independent uncoded forwards, "+name, medianRatio(times[0], times[1])/2, target{goal, false},
 			"%s, %s; %.3g Mbit/s; bit-identical output", seconds(median(times[0])), seconds(median(times[1])), rate/1e6)
+		if speed < 1 { // The agent was slowed after its calibration, so only its forwards reveal its speed.
+			b.note("forecast before the slow agent's first forward: %.4g s", forecast)
+			if _, forecast, err = b.deployCoded(ctx, &out); err != nil {
+				return err
+			}
+		}
 		b.forecast(name, forecast, times[0])
 		return nil
 	}
