@@ -34,26 +34,28 @@ const (
 	ErrorCause_NEXT_STAGE_UNREACHABLE ErrorCause_Code = 2 // the agent cannot attach to the next stage; see node and detail
 	ErrorCause_DRIVEN_BY_OTHER        ErrorCause_Code = 3 // another coordinator drives the stage; see node
 	ErrorCause_OUT_OF_MEMORY          ErrorCause_Code = 4
-	ErrorCause_FREED                  ErrorCause_Code = 5 // a group member was unloaded on purpose
-	ErrorCause_STOPPING               ErrorCause_Code = 6 // the endpoint is shutting down
-	ErrorCause_DRIVER_GONE            ErrorCause_Code = 7 // the coordinator that drove the stages is unreachable
-	ErrorCause_UNPLACED               ErrorCause_Code = 8 // a recorded graph needs other weights or more memory than its deployment has
-	ErrorCause_NOT_READY              ErrorCause_Code = 9 // the deployment is not running; see detail
+	ErrorCause_FREED                  ErrorCause_Code = 5  // a group member was unloaded on purpose
+	ErrorCause_STOPPING               ErrorCause_Code = 6  // the endpoint is shutting down
+	ErrorCause_DRIVER_GONE            ErrorCause_Code = 7  // the coordinator that drove the stages is unreachable
+	ErrorCause_UNPLACED               ErrorCause_Code = 8  // a recorded graph needs other weights or more memory than its deployment has
+	ErrorCause_NOT_READY              ErrorCause_Code = 9  // the deployment is not running; see detail
+	ErrorCause_MISSING_STATE          ErrorCause_Code = 10 // a stage lacks the cached state that a forward of a causal model names
 )
 
 // Enum value maps for ErrorCause_Code.
 var (
 	ErrorCause_Code_name = map[int32]string{
-		0: "CODE_UNSPECIFIED",
-		1: "RESTARTED",
-		2: "NEXT_STAGE_UNREACHABLE",
-		3: "DRIVEN_BY_OTHER",
-		4: "OUT_OF_MEMORY",
-		5: "FREED",
-		6: "STOPPING",
-		7: "DRIVER_GONE",
-		8: "UNPLACED",
-		9: "NOT_READY",
+		0:  "CODE_UNSPECIFIED",
+		1:  "RESTARTED",
+		2:  "NEXT_STAGE_UNREACHABLE",
+		3:  "DRIVEN_BY_OTHER",
+		4:  "OUT_OF_MEMORY",
+		5:  "FREED",
+		6:  "STOPPING",
+		7:  "DRIVER_GONE",
+		8:  "UNPLACED",
+		9:  "NOT_READY",
+		10: "MISSING_STATE",
 	}
 	ErrorCause_Code_value = map[string]int32{
 		"CODE_UNSPECIFIED":       0,
@@ -66,6 +68,7 @@ var (
 		"DRIVER_GONE":            7,
 		"UNPLACED":               8,
 		"NOT_READY":              9,
+		"MISSING_STATE":          10,
 	}
 )
 
@@ -162,12 +165,12 @@ var File_distorch_v1_cause_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_cause_proto_rawDesc = "" +
 	"\n" +
-	"\x17distorch/v1/cause.proto\x12\vdistorch.v1\"\xa3\x02\n" +
+	"\x17distorch/v1/cause.proto\x12\vdistorch.v1\"\xb6\x02\n" +
 	"\n" +
 	"ErrorCause\x120\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x1c.distorch.v1.ErrorCause.CodeR\x04code\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x16\n" +
-	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xb6\x01\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xc9\x01\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tRESTARTED\x10\x01\x12\x1a\n" +
@@ -178,7 +181,9 @@ const file_distorch_v1_cause_proto_rawDesc = "" +
 	"\bSTOPPING\x10\x06\x12\x0f\n" +
 	"\vDRIVER_GONE\x10\a\x12\f\n" +
 	"\bUNPLACED\x10\b\x12\r\n" +
-	"\tNOT_READY\x10\tB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
+	"\tNOT_READY\x10\t\x12\x11\n" +
+	"\rMISSING_STATE\x10\n" +
+	"B;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
 var (
 	file_distorch_v1_cause_proto_rawDescOnce sync.Once
