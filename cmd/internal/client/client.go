@@ -63,6 +63,7 @@ type Conn struct {
 	Quality      pb.QualityClient
 	Page         pb.PageClient
 	Dispatcher   pb.DispatcherClient
+	Streams      pb.StreamsClient
 	// Addresses are those of all known coordinators, Address first.
 	Addresses []string
 	// WebTLS connects to a coordinator's HTTPS endpoint. It presents no certificate.
@@ -297,7 +298,7 @@ func dial(cfg Config, creds *identity.Credentials, addresses []string) (*Conn, e
 	return &Conn{
 		Page: pb.NewPageClient(conn), Addresses: addresses, WebTLS: webTLS,
 		Address: addresses[0], conn: conn,
-		Control: pb.NewControlClient(conn), Endpoint: pb.NewEndpointClient(conn), Coordinators: pb.NewCoordinatorsClient(conn),
+		Control: pb.NewControlClient(conn), Endpoint: pb.NewEndpointClient(conn), Streams: pb.NewStreamsClient(conn), Coordinators: pb.NewCoordinatorsClient(conn),
 		Support: pb.NewSupportClient(conn), Quality: pb.NewQualityClient(conn), Dispatcher: pb.NewDispatcherClient(conn),
 	}, nil
 }
