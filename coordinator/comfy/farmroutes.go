@@ -15,6 +15,7 @@ func (s *Server) FarmHandler() http.Handler {
 	mux := http.NewServeMux()
 	s.addPromptRoutes(mux)
 	s.addBatchRoutes(mux)
+	mux.HandleFunc("POST /v1/encoded-text", s.serveEncodedText)
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		farmError(w, http.StatusNotFound, "not_found", "the dispatcher has no route %s %.200s; update distorch on all coordinators", r.Method, r.URL.Path)
 	})

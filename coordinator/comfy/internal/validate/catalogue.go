@@ -260,3 +260,19 @@ func (c *Catalogue) All() []byte {
 	}
 	return c.all
 }
+
+// Choices returns the texts that an input's menu offers. It is empty for an unknown class or input.
+func (c *Catalogue) Choices(className, inputName string) (choices []string) {
+	k, err := c.class(className)
+	if err != nil || k == nil {
+		return nil
+	}
+	for _, in := range k.inputs {
+		for _, option := range in.options {
+			if choice, ok := option.(string); ok && in.name == inputName {
+				choices = append(choices, choice)
+			}
+		}
+	}
+	return choices
+}
