@@ -6,6 +6,7 @@ package native
 import (
 	"fmt"
 	"slices"
+	"unsafe"
 
 	"github.com/distorch/distorch/model/graph"
 )
@@ -39,13 +40,21 @@ func (p *program) move(st *graph.Step) (func(*frame) error, error) {
 	}
 }
 
-// copyView copies a tensor of one shape between two views.
+// copyView copies a tensor of one shape between two views. It does nothing if both are the same memory,
+// as the past of a cache and the start of its output are.
 func (p *program) copyView(shape, dstStrides, srcStrides []int64, size int, dst, src func(*frame) []byte) func(*frame) {
 	lead, n := shape[:len(shape)-1], int(shape[len(shape)-1])
 	l := walk(lead, [][]int64{dstStrides[:len(lead)], srcStrides[:len(lead)]})
 	mv := moverOf(size)
+	hasSameLayout := true
+	for d, extent := range shape {
+		hasSameLayout = hasSameLayout && (extent == 1 || dstStrides[d] == srcStrides[d])
+	}
 	return func(f *frame) {
 		d, s := dst(f), src(f)
+		if hasSameLayout && unsafe.SliceData(d) == unsafe.SliceData(s) {
+			return
+		}
 		l.each(f, n, func(o, row, rows int) {
 			for r := row; r < row+rows; r++ {
 				mv(d, l.at[0][o]+r*l.step[0], s, l.at[1][o]+r*l.step[1], n)

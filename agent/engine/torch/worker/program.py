@@ -26,6 +26,7 @@ import stored
 
 DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
 ALIGN = 256  # of weights; products may choose their algorithm by it
+INPUT, OUTPUT = 1, 3  # values of graph.Space
 FEW, TILE = 4, 32  # fewer rows at the end of a tile of queries are another kernel's on the CPU
 
 
@@ -604,7 +605,11 @@ class Program(Block):
             n = self.values[x].shape[axis]
             if not inside and self.values[x].elements:
                 part = self.fixed(f"v{outs[0]}.narrow({axis}, {at}, {n})")
-                self.emit(f"{part}.copy_({self.name(x)})")
+                copy = f"{part}.copy_({self.name(x)})"
+                if at == 0 and not self.values[x].temporary and (self.values[x].space, self.values[outs[0]].space) == (INPUT, OUTPUT):
+                    # The past of a cache is bound to the start of its output, and needs no copy.
+                    copy = f"if {self.fixed(f'{part}.data_ptr() != v{x}.data_ptr()')}: {copy}"
+                self.emit(copy)
             at += n
 
     def op_split(self, i, st, a, ins, outs):

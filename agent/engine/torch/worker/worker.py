@@ -668,8 +668,8 @@ class Worker:
 
     def free(self, b):
         buf = self.buffers.pop(b, None)
-        for p, key in list(buf.users) if buf else ():
-            p.bound.pop(key, None)
+        if buf:
+            self.unbind(buf)
         if buf and buf.session.m and not buf.session.closed:
             buf.session.submit({"free": buf})
 
@@ -782,7 +782,6 @@ class Worker:
 
     def bind(self, s, p, cmd, key):
         empty = torch.empty(0, dtype=torch.uint8, device=s.device.torch)
-        used = [b for b in (cmd["w"][0], cmd["t"], *(b for b, _ in cmd["b"])) if b]
         weights = self.buffers[cmd["w"][0]].part(cmd["w"][1], p.packed) if p.packed else empty
         arena = empty
         if p.arena:
@@ -796,14 +795,20 @@ class Worker:
         if len(p.bound) >= KEPT:
             p.bound.clear()
         p.bound[key] = f = p.bind(weights, arena, bound)
-        for b in used:
-            self.buffers[b].users.add((p, key))
+        for buffer in self.bound_buffers(key):
+            buffer.users.add((p, key))
         return f
 
+    def bound_buffers(self, key):
+        """Returns the live buffers that a binding's key names: the weights, and then scratch and values if it has them."""
+        return [buffer for b in (key[0], *key[2:3], *(b for b, _ in key[3:])) if (buffer := self.buffers.get(b))]
+
     def unbind(self, buffer):
-        """Drops the programs' views of a buffer."""
+        """Drops the programs' views of a buffer. The other buffers forget these bindings too, or each prompt would leak some."""
         for p, key in list(buffer.users):
             p.bound.pop(key, None)
+            for other in self.bound_buffers(key):
+                other.users.discard((p, key))
         buffer.users.clear()
 
     def shrink(self, s, scratch, p):
