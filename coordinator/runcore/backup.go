@@ -38,7 +38,7 @@ func (c *Core) startBackups() {
 // needsBackup reports whether an idle pipeline should repeat a forward.
 func (c *Core) needsBackup(f *forward, idle *plan) bool {
 	p := f.plan
-	if p == nil || !p.OnDemand || f.hadBackup || f.binding.Node != "" {
+	if p == nil || !p.OnDemand || f.hadBackup || f.binding.Node != "" || f.cache != "" {
 		return false
 	}
 	if p.Epoch != idle.Epoch || p.Class != idle.Class || !c.canTake(idle, f) {

@@ -40,6 +40,7 @@ type plan struct {
 	abandoned      []bool     // by slot: the last attempt was cancelled, and stages may still read its inputs
 	degradedClass  string     // numerics class of the last answer if an absent member changed it, else empty
 	retryPlannedAt int        // tick from which a degraded pipeline is tried for its planned class again
+	caches         []cacheUse // whose latest forward came here, least recently used first
 }
 
 // freeSlot returns a free slot, or -1. It prefers a slot whose last attempt was not abandoned.

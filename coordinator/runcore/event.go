@@ -41,6 +41,9 @@ type (
 		Forward Forward
 		Needs   Needs
 		Binding Binding
+		// Cache identifies the cache of a causal model that the forward uses, or is empty. Unbound forwards
+		// of one cache stay on one pipeline.
+		Cache string
 		// Class is the numerics class of the run's first answer, if the client knows it.
 		Class string
 		// Epoch is the newest epoch that the caller has seen. The forward is not refused for something that

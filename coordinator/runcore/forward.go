@@ -39,6 +39,7 @@ type forward struct {
 	run          *run
 	needs        Needs
 	binding      Binding
+	cache        string // see Ask
 	queuedAt     int    // tick at which it was first asked for
 	epoch        uint64 // newest epoch that any of its callers has seen
 	calls        []call
@@ -77,7 +78,7 @@ func (c *Core) enqueue(e Ask) {
 		c.emit(Refuse{e.Call, ErrBusy})
 		return
 	}
-	f := &forward{Forward: e.Forward, run: c.touchRun(e.Forward.Run), needs: e.Needs, binding: e.Binding, queuedAt: c.now, epoch: e.Epoch, calls: []call{k}}
+	f := &forward{Forward: e.Forward, run: c.touchRun(e.Forward.Run), needs: e.Needs, binding: e.Binding, cache: e.Cache, queuedAt: c.now, epoch: e.Epoch, calls: []call{k}}
 	if f.run.class == "" { // the run is new, or began at another coordinator
 		f.run.class = e.Class
 	}
@@ -113,6 +114,7 @@ func (c *Core) startAttempt(f *forward, p *plan, slot int) {
 	if !p.hasInFlight() {
 		p.busySince = c.now
 	}
+	c.recordCacheUse(f, p)
 	p.seq[slot]++
 	p.inFlight[slot], p.abandoned[slot] = f, false
 	f.plan, f.attempt, f.lastProgress, f.missingParts, f.unfinished, f.class = p, Attempt{p.Epoch, p.Pipeline, slot, p.seq[slot]}, c.now, nil, slices.Clone(p.links), ""

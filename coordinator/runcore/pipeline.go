@@ -13,7 +13,9 @@ import (
 func (c *Core) choosePipeline(f *forward) (best *plan, slot int) {
 	best, shouldWait := c.boundPipeline(f)
 	if best == nil && !shouldWait && !f.binding.Only {
-		best = c.bestPipeline(f)
+		if best = c.cachePipeline(f); best == nil {
+			best = c.bestPipeline(f)
+		}
 	}
 	if best == nil {
 		return nil, -1
@@ -62,13 +64,14 @@ func (p *plan) readySlot() int {
 }
 
 // comparePipelines returns a negative number if p suits the forward better than q. It prefers, in
-// this order, a pipeline on which the forward did not last fail, one that is not avoided, an earlier
-// finish, a free slot, and the branch's last pipeline, which has its conditioning.
+// this order, a pipeline on which the forward did not last fail, one that is not avoided, fewer caches
+// of other runs, an earlier finish, a free slot, and the branch's last pipeline, which has its conditioning.
 func (c *Core) comparePipelines(f *forward, p, q *plan) int {
 	at := f.run.lastPipeline[f.Branch%trackedBranches] - 1
 	return cmp.Or(
 		trueFirst(f.lastFailedOn == q, f.lastFailedOn == p),
 		trueFirst(c.isAvoided(q), c.isAvoided(p)),
+		cmp.Compare(c.countCompetingCaches(f, p), c.countCompetingCaches(f, q)),
 		cmp.Compare(c.finishTime(p), c.finishTime(q)),
 		trueFirst(p.readySlot() >= 0, q.readySlot() >= 0),
 		trueFirst(at == p.Pipeline, at == q.Pipeline),
