@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/internal/models/causal"
 )
 
 // Code names what went wrong, for programs.
@@ -28,6 +29,7 @@ const (
 	CodeTimeout         Code = "timeout" // the request did not arrive in time
 	CodeConflict        Code = "conflict"
 	CodeMissingBlobs    Code = "missing_blobs"
+	CodeMissingState    Code = "missing_state" // a stage lacks the cached state that a forward of a causal model names
 	CodeUnplaced        Code = "unplaced"      // a recorded graph needs other weights or more memory than its deployment has
 	CodeOutOfMemory     Code = "out_of_memory" // a device ran out of memory while it computed a recorded graph
 	CodeTooLarge        Code = "too_large"
@@ -56,7 +58,7 @@ func (c Code) Status() int {
 		return http.StatusNotFound
 	case CodeTimeout:
 		return http.StatusRequestTimeout
-	case CodeConflict, CodeMissingBlobs, CodeUnplaced, CodeOutOfMemory:
+	case CodeConflict, CodeMissingBlobs, CodeMissingState, CodeUnplaced, CodeOutOfMemory:
 		return http.StatusConflict
 	case CodeTooLarge:
 		return http.StatusRequestEntityTooLarge
@@ -107,6 +109,8 @@ func codeOf(err error) Code {
 	switch {
 	case errors.Is(err, errCanceled):
 		return CodeCanceled
+	case errors.Is(err, causal.ErrMissingState):
+		return CodeMissingState
 	case endpoint.IsUnplaced(err):
 		return CodeUnplaced
 	case errors.As(err, &fault):
