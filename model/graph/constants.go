@@ -16,6 +16,9 @@ const (
 	maxAxes     = 8
 	maxHeadSize = 1 << 12
 	maxStep     = 1 << 12
+	// maxWideStep bounds a positive Positions.Step from CacheOpSet on. It is the weight of the highest byte of
+	// a frame number.
+	maxWideStep = 1 << 24
 )
 
 // validate checks the properties that do not depend on dimensions.
@@ -91,8 +94,8 @@ func (c *Constant) validatePositions(axes int) error {
 		if len(p.Minus) != 0 && len(p.Minus) != axes {
 			return fmt.Errorf("positions have %d offsets to subtract, must be none or one for each of %d axes", len(p.Minus), axes)
 		}
-		if p.Step < -maxStep || p.Step > maxStep || p.Per < 0 || p.Per > maxStep {
-			return fmt.Errorf("positions in steps of %d/%d, both numbers must be at most %d in magnitude and the divisor must not be negative", p.Step, p.Per, maxStep)
+		if p.Step < -maxStep || p.Step > maxWideStep || p.Per < 0 || p.Per > maxStep {
+			return fmt.Errorf("positions in steps of %d/%d, the step must be %d to %d and the divisor 0 to %d", p.Step, p.Per, -maxStep, maxWideStep, maxStep)
 		}
 		for _, a := range p.Axes {
 			if a < -1 || a >= len(p.Grid) {

@@ -95,12 +95,13 @@ func (m *Model) Request(words map[string]int64) (Dims, error) {
 		if d.Derived != nil {
 			continue
 		}
-		if d.Request == "" {
+		if d.Request != "" {
+			known[d.Request] = true
+		} else if !d.isPast() {
 			return nil, fmt.Errorf("%s: dimension %s cannot be requested", m.Arch, d.Name)
 		}
-		known[d.Request] = true
 		v, ok := words[d.Request]
-		if !ok && d.Usual != nil {
+		if d.isPast() || !ok && d.Usual != nil {
 			n, err := d.Usual.Eval(dims)
 			if err != nil {
 				return nil, fmt.Errorf("%s: %s: %w", m.Arch, d.Request, err)

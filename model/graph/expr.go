@@ -61,6 +61,9 @@ func IfGreater(a, b, then, otherwise Expr) Expr {
 // Max returns the greater of a and b.
 func Max(a, b Expr) Expr { return IfGreater(a, b, a, b) }
 
+// Min returns the smaller of a and b.
+func Min(a, b Expr) Expr { return IfGreater(a, b, b, a) }
+
 // Dims maps the names of dimensions to their values.
 type Dims map[string]int64
 

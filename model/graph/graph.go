@@ -186,6 +186,8 @@ type Run struct {
 	Entry *Graph
 	Block Graph
 	State []Value
+	// Caches are kept by each block between forwards. Their outputs follow the state's, in this order.
+	Caches []Cache
 }
 
 // Model is an architecture with its hyper-parameters, as data.

@@ -352,6 +352,9 @@ func (p *memoryPlanner) adoptOffsets(bound *Segment) error {
 			continue
 		}
 		o := bound.Values[st.owner]
+		if st.bytes == 0 && o.Place.Space != SpaceArena {
+			continue // a part of an empty cache
+		}
 		if o.Place.Space != SpaceArena || o.Bytes < st.bytes || o.Place.Offset%Align != 0 {
 			return fmt.Errorf("value %q has a different memory layout than in the workload's program", o.Name)
 		}

@@ -238,7 +238,7 @@ func (s *Segment) Work() (sum float64) {
 }
 
 // splitInvariant splits the segment for the step cache, or returns nil if that is not worthwhile. wanted
-// has a '1' for each output that is read in every sampling step.
+// has a '1' for each output that is read in every sampling step. It omits the outputs of caches.
 func (s *Segment) splitInvariant(invariant []bool, wanted string) *Parted {
 	p := &splitter{Segment: s, invariant: invariant, producer: make([]int, len(s.Values)), work: make([]float64, len(s.Steps))}
 	for i := range p.producer {
@@ -252,7 +252,7 @@ func (s *Segment) splitInvariant(invariant []bool, wanted string) *Parted {
 		p.work[i] = s.stepWork(st)
 	}
 	for k, id := range s.Outputs {
-		if wanted[k] == '0' && invariant[id] {
+		if k < len(wanted) && wanted[k] == '0' && invariant[id] {
 			p.passed = append(p.passed, id)
 		} else {
 			p.wanted = append(p.wanted, id)

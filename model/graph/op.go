@@ -21,7 +21,8 @@ package graph
 //	   tensor that does not fit is skipped, and the rest of its layer still applies.
 //	7  The operations state_encode and state_decode. A graph that has them may use a
 //	   weight in several nodes, and may name a range of a weight's rows (see RowsOf).
-const OpSet = 7
+//	8  Caches, which blocks keep between forwards (Run.Caches). A Positions.Step above 4096.
+const OpSet = 8
 
 // Op names an operation. Every operation computes in float32, except that the numerics class (the kind of
 // device, dtype and kernels) defines the arithmetic of linear and attention. The result is rounded once,

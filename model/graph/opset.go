@@ -46,7 +46,14 @@ func (m *Model) LeastOpSet() uint32 {
 	if len(m.Runs) > maxRunsBeforeOpSet5 || slices.ContainsFunc(graphs, (*Graph).hasBlockOffset) {
 		opSet = max(opSet, 5)
 	}
+	if m.HasCaches() || slices.ContainsFunc(m.Constants, Constant.hasWideStep) {
+		opSet = max(opSet, CacheOpSet)
+	}
 	return opSet
+}
+
+func (c Constant) hasWideStep() bool {
+	return slices.ContainsFunc(c.Positions, func(p Positions) bool { return p.Step > maxStep })
 }
 
 // maxRunsBeforeOpSet5 is the number of runs of blocks that op sets 1 to 4 allow.

@@ -76,7 +76,7 @@ type Step struct {
 //
 // Outputs never overlap inputs, constants or the arena, so the caller must bind separate buffers. The
 // arena is reused on the assumption that the steps run in order. An engine that reorders them must respect
-// that reuse.
+// that reuse. As an exception, the input and the output of a Cache may begin at the same address.
 type Segment struct {
 	Name      string // "head", "double_blocks", "single_blocks.entry", "tail"
 	Compute   tensor.DType
@@ -94,6 +94,7 @@ type Segment struct {
 	// "attention=int8,int8=kitchen". Empty selects the reference arithmetic.
 	Kernels string
 	graph   *Graph // the source of the steps
+	caches  []Cache
 }
 
 // Cost counts the work of one execution. A multiply-add is 2 FLOPs.
@@ -121,9 +122,10 @@ type Program struct {
 
 // ProgramRun is a Run at concrete dimensions. Entry is nil if the run has none.
 type ProgramRun struct {
-	Name  string
-	Count int
-	State []Tensor
-	Entry *Segment
-	Block *Segment
+	Name   string
+	Count  int
+	State  []Tensor
+	Entry  *Segment
+	Block  *Segment
+	Caches []ProgramCache
 }

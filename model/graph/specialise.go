@@ -69,6 +69,9 @@ func specialise(m *Model, free Dims, compute tensor.DType, bound *Program, keep 
 			return nil, fmt.Errorf("state of %s: %w", r.Name, err)
 		}
 		p.Runs[i] = ProgramRun{Name: r.Name, Count: int(r.Count), State: state}
+		if p.Runs[i].Caches, err = r.cachesAt(dims, compute); err != nil {
+			return nil, err
+		}
 	}
 	steady := m.invariantInputs() // before the current part; in a run, before every block
 	err = m.eachGraph(func(g modelPart) error {
@@ -80,14 +83,16 @@ func specialise(m *Model, free Dims, compute tensor.DType, bound *Program, keep 
 			steady[g.outputs[k].Name] = invariant[id]
 		}
 		s, err := newSegment(g.name, separated, dims, compute)
-		if err == nil && !keep {
+		if err != nil {
+			return fmt.Errorf("specialise %s: %w", g.name, err)
+		}
+		s.caches = g.caches
+		if !keep {
 			s.markDeadSteps(false)
 		}
-		switch {
-		case err != nil:
-		case m != whole && g.name == "head": // an omitted input changes the lifetimes
+		if m != whole && g.name == "head" { // an omitted input changes the lifetimes
 			err = s.planMemoryWithin(bound.segment(g.name), keep)
-		default:
+		} else {
 			err = s.planMemory(bound.segment(g.name), keep)
 		}
 		if err != nil {
@@ -318,7 +323,7 @@ func (s *Segment) countTake(st *Step, c *Cost) error {
 // countConcat counts one read and one write of each input that is not already in place.
 func (s *Segment) countConcat(st *Step, c *Cost) error {
 	for i, id := range st.In {
-		if st.View || i < len(st.InPlace) && st.InPlace[i] {
+		if st.View || i < len(st.InPlace) && st.InPlace[i] || s.isRetained(st, id) {
 			continue
 		}
 		if err := addTo(&c.MovedBytes, 2*int64(s.Values[id].Bytes)); err != nil {

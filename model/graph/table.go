@@ -184,6 +184,8 @@ type Launch struct {
 	// State names the segment's outputs, in order. They are the next state. The head adds the travelling
 	// values, and the tail has only the model's output.
 	State []Tensor
+	// Caches are a block's caches. Their outputs follow those that State names.
+	Caches []ProgramCache
 }
 
 // Stage returns the launches of a stage with count blocks from block first, in order. head and tail add
@@ -206,7 +208,7 @@ func (p *Program) Stage(first, count int, head, tail bool) ([]Launch, error) {
 		if i == 0 && r.Entry != nil {
 			out = append(out, Launch{Segment: r.Entry, Run: run, Block: -1, State: r.State})
 		}
-		out = append(out, Launch{Segment: r.Block, Run: run, Index: i, Block: b, State: r.State})
+		out = append(out, Launch{Segment: r.Block, Run: run, Index: i, Block: b, State: r.State, Caches: r.Caches})
 	}
 	if tail {
 		out = append(out, Launch{Segment: p.Tail, Run: -1, Block: -1, State: []Tensor{p.Output}})

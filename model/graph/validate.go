@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // Bounds of a valid Model.
@@ -32,6 +33,7 @@ const (
 //   - operations are known, and have the right arity, attributes, kinds and shapes
 //   - only the outputs of a split are empty at the largest dimensions, or have a shape that depends on a Choice
 //   - every value is defined once, before its use
+//   - the input and the output of each cache can share a buffer
 //   - consecutive runs fit together, names are unique, and sizes are bounded
 //
 // Shapes are checked at four samples of the free dimensions: the smallest, the largest and two mixed ones.
@@ -54,6 +56,9 @@ func Validate(m *Model) error {
 		return err
 	}
 	if err := m.validateChoices(); err != nil {
+		return err
+	}
+	if err := m.validateCaches(); err != nil {
 		return err
 	}
 	for i, dims := range m.samplePoints() {
@@ -270,6 +275,7 @@ type modelPart struct {
 	reads   []Value
 	outputs []Value
 	blocks  int64 // the run's number of blocks; 0 for the head, entries and tail
+	caches  []Cache
 }
 
 // eachGraph visits head, entries, blocks and tail in order.
@@ -293,7 +299,10 @@ func (m *Model) eachGraph(visit func(modelPart) error) error {
 		} else if i > 0 && !sameValues(state, r.State) {
 			return fmt.Errorf("run %s has a different state than the previous run, but no entry to convert it", r.Name)
 		}
-		p := modelPart{name: r.Name, graph: &r.Block, reads: slices.Concat(r.State, m.Travel), outputs: r.State, blocks: r.Count}
+		p, err := r.blockPart(m.Travel)
+		if err != nil {
+			return err
+		}
 		if err := visit(p); err != nil {
 			return err
 		}
@@ -387,6 +396,11 @@ func (m *Model) validateAt(free Dims, full bool) error {
 	for _, c := range m.Constants {
 		if err := c.validateAt(dims); err != nil {
 			return fmt.Errorf("constant %q at %v: %w", c.Name, free, err)
+		}
+	}
+	for i := range m.Runs {
+		if _, err := m.Runs[i].cachesAt(dims, tensor.F32); err != nil {
+			return fmt.Errorf("at %v: %w", free, err)
 		}
 	}
 	return m.eachGraph(func(p modelPart) error {

@@ -118,11 +118,15 @@ func ToProto(m *graph.Model) *pb.Model {
 }
 
 func runTo(r graph.Run) *pb.BlockRun {
-	out := &pb.BlockRun{Name: r.Name, Count: r.Count, Block: graphTo(&r.Block), State: mapSlice(r.State, valueTo)}
+	out := &pb.BlockRun{Name: r.Name, Count: r.Count, Block: graphTo(&r.Block), State: mapSlice(r.State, valueTo), Caches: mapSlice(r.Caches, cacheTo)}
 	if r.Entry != nil {
 		out.Entry = graphTo(r.Entry)
 	}
 	return out
+}
+
+func cacheTo(c graph.Cache) *pb.BlockCache {
+	return &pb.BlockCache{Name: c.Name, First: exprTo(c.First), Last: exprTo(c.Last), Chunk: exprTo(c.Chunk), Zeroed: c.Zeroed}
 }
 
 func dimTo(d graph.Dim) *pb.ModelDim {
@@ -327,12 +331,16 @@ func (r *reader) constant(p *pb.ModelConstant) graph.Constant {
 }
 
 func (r *reader) run(p *pb.BlockRun) graph.Run {
-	out := graph.Run{Name: p.GetName(), Count: p.GetCount(), Block: r.graph(p.GetBlock()), State: r.values(p.GetState())}
+	out := graph.Run{Name: p.GetName(), Count: p.GetCount(), Block: r.graph(p.GetBlock()), State: r.values(p.GetState()), Caches: readList(r, p.GetCaches(), r.cache)}
 	if p.GetEntry() != nil {
 		e := r.graph(p.GetEntry())
 		out.Entry = &e
 	}
 	return out
+}
+
+func (r *reader) cache(p *pb.BlockCache) graph.Cache {
+	return graph.Cache{Name: p.GetName(), First: r.expr(p.GetFirst(), 0), Last: r.expr(p.GetLast(), 0), Chunk: r.expr(p.GetChunk(), 0), Zeroed: p.GetZeroed()}
 }
 
 func (r *reader) graph(p *pb.Graph) graph.Graph {
