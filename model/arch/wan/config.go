@@ -14,9 +14,6 @@ func refuseOtherClass(config arch.TransformerConfig) error {
 		"animate2": "WAN Animate 2", "flow_rvs": "FlowRVS", "animate": "WAN Animate", "s2v": "WAN S2V",
 		"humo": "HuMo", "scail": "SCAIL", "scail2": "SCAIL-2", "wandancer": "WanDancer",
 	}[modelType]
-	if config["causal_ar"] == true {
-		name = "a causal autoregressive WAN (causal_ar)"
-	}
 	if name == "" {
 		return nil
 	}

@@ -15,13 +15,17 @@
 //   - 2.2 5B: head.head produces 48 channels.
 //   - Fun control: two latents besides the noise, which makes 48 channels, or 52 in 2.2.
 //   - Fun camera has control_adapter, a model with a reference has ref_conv, and VACE has vace_blocks.
+//
+// A causal model has the tensors of text to video, and causal_ar in its metadata.
 package wan
 
 import (
 	"errors"
+	"maps"
 	"slices"
 
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -88,6 +92,13 @@ func (Family) Published() []arch.Published {
 		p.Workload[word] = 1
 		return p
 	}
+	causal := func(name, title, source string, m Model) arch.Published {
+		m.Causal = true
+		p := of(name, title, source, m, 832, 480, frames)
+		maps.Copy(p.Workload, m.usual())
+		p.Branches = 1 // distilled to run without guidance
+		return p
+	}
 	const first, second = "Wan-Video/Wan2.1 wan/configs", "Wan-Video/Wan2.2 wan/configs"
 	const control, alibaba = "ali-vilab/VACE vace/models/wan/configs", "aigc-apps/VideoX-Fun config/wan2.2"
 	return []arch.Published{
@@ -102,6 +113,8 @@ func (Family) Published() []arch.Published {
 		of("wan2.2-5b", "WAN 2.2 5B", second, five, 1280, 704, 121),
 		with(of("wan2.2-fun-control-14b", "WAN 2.2 Fun control 14B", alibaba, fun, 832, 480, 81), "reference_latent"),
 		with(of("wan2.2-fun-camera-14b", "WAN 2.2 Fun camera 14B", alibaba, filmed, 832, 480, 81), "camera_conditions"),
+		causal("wan2.1-causal-1.3b", "WAN 2.1 causal 1.3B", first, small),
+		causal("wan2.1-causal-14b", "WAN 2.1 causal 14B", first, large),
 	}
 }
 
@@ -157,8 +170,12 @@ func (f Model) beside() (latents int64, ok bool) {
 	return latents, rest == 0 || rest == maskChannels && latents > 0
 }
 
-// usual is a video of the length that the model was made for, with one control video.
+// usual returns the default workload: a video of the trained length, with one control video. A causal model
+// has chunks of one latent frame and a cache of 12.
 func (f Model) usual() map[string]int64 {
+	if f.Causal {
+		return map[string]int64{"frames": frames, sinkDim: 3, windowDim: 9, graph.CachesDim: 1}
+	}
 	usual := map[string]int64{"frames": 81}
 	if f.Channels == channels5B {
 		usual["frames"] = 121

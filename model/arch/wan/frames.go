@@ -13,7 +13,7 @@ const maxBehind = 16
 
 // appended says whether a request may bring frames that stand behind the video's.
 func (f Model) appended() bool {
-	return f.Concat == 0 && f.Camera == 0 && f.Control == 0 && !f.framewise()
+	return f.Concat == 0 && f.Camera == 0 && f.Control == 0 && !f.framewise() && !f.Causal
 }
 
 // whole says whether latents must be of whole patches, since what goes with them is
@@ -74,6 +74,10 @@ func (f Model) dims() []graph.Dim {
 	}
 	if f.Control > 0 {
 		dims = append(dims, graph.Dim{Name: "N", Min: 1, Max: maxControls, Request: "controls", Unit: 1})
+	}
+	if f.Causal {
+		dims[0].Max = 1 // a cache belongs to one video
+		dims = append(dims, causalDims()...)
 	}
 	return append(dims, layers.Derived("S", graph.Product(f.frames(), graph.D("H2"), graph.D("W2"))))
 }

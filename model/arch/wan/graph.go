@@ -39,6 +39,9 @@ type Model struct {
 	Camera    int64 `json:"camera_channels"`    // of a camera's path, 0 likewise
 	Control   int64 `json:"control_channels"`   // of a control video, 0 likewise
 	Controls  int64 `json:"control_blocks"`     // that control videos go through, evenly spread over Blocks
+	// Causal is set if x is one chunk of a video, which also attends to the cached keys and values of earlier
+	// chunks (ComfyUI comfy/ldm/wan/ar_model.py). Every forward then has a state header, and the batch is 1.
+	Causal bool `json:"causal,omitempty"`
 }
 
 const (
@@ -148,6 +151,9 @@ func (f Model) Build(o arch.Options) *graph.Model {
 	if f.Control > 0 {
 		m.Inputs, m.Travel = append(m.Inputs, p.video, p.much), append(m.Travel, p.strength)
 	}
+	if f.Causal {
+		p.addOffsets(m)
+	}
 	return layers.Finish(m)
 }
 
@@ -255,6 +261,9 @@ func (p parts) runs() []graph.Run {
 	if p.Control > 0 {
 		return p.controlled()
 	}
+	if p.Causal {
+		return []graph.Run{p.causalRun()}
+	}
 	b := &layers.Builder{}
 	x := b.Input(p.stream)
 	b.Output(p.block(b, 0, x, p.view(b)))
@@ -306,7 +315,7 @@ func (p parts) layer(b *layers.Builder, weights string, x layers.Val, v view) la
 	self, of := weights+"self_attn.", b.Graph.Values[x].Shape
 	y := p.modulated(b, "mod1", x, m[1], m[0])
 	q, k, w := p.heads(b, "self.q", self+"q", self+"norm_q", y), p.heads(b, "self.k", self+"k", self+"norm_k", y), p.heads(b, "self.v", self+"v", "", y)
-	found := b.Reshape("attn.all", of, b.Attend(p.apart(b, "q", q), p.apart(b, "k", k), p.apart(b, "v", w), v.cos, v.sin))
+	found := b.Reshape("attn.all", of, p.attendSelf(b, q, k, w, v))
 	x = p.gated(b, "attended", x, m[2], b.Linear("self.o", self+"o", p.Hidden, p.Hidden, found))
 
 	cross := weights + "cross_attn."
@@ -319,6 +328,14 @@ func (p parts) layer(b *layers.Builder, weights string, x layers.Val, v view) la
 
 	h := p.between(b, graph.OpGELUTanh, "ffn", weights+"ffn.0", weights+"ffn.2", p.Hidden, p.MLP, p.Hidden, p.modulated(b, "mod2", x, m[4], m[3]))
 	return p.gated(b, "out", x, m[5], h)
+}
+
+// attendSelf returns the self-attention of q, k and v, which are not rotated yet.
+func (p parts) attendSelf(b *layers.Builder, q, k, v layers.Val, in view) layers.Val {
+	if p.Causal {
+		return p.attendCached(b, q, k, v, in.cos, in.sin)
+	}
+	return b.Attend(p.apart(b, "q", q), p.apart(b, "k", k), p.apart(b, "v", v), in.cos, in.sin)
 }
 
 // heads is a linear of x, normalised as a whole unless norm is empty, in heads.

@@ -71,6 +71,8 @@ func (f Model) variant() string {
 		version = " 2.1"
 	}
 	switch latents, _ := f.beside(); {
+	case f.Causal:
+		return title + " causal"
 	case f.Control > 0:
 		return title + " VACE"
 	case f.Camera > 0:
@@ -135,6 +137,7 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	if err := family.guided(file, &f); err != nil {
 		return f, err
 	}
+	f.Causal = file.TransformerConfig()["causal_ar"] == true
 	return f, f.refuse()
 }
 
@@ -176,7 +179,7 @@ func (f Model) refuse() error {
 	case f.Control > 0 && (f.Controls > maxControlBlocks || f.Blocks%f.Controls != 0):
 		return arch.Unsupported("variant", "%d blocks for control videos do not spread evenly over %d blocks, or are more than %d", f.Controls, f.Blocks, maxControlBlocks)
 	}
-	return nil
+	return f.refuseCausal()
 }
 
 // imageRows are the features that CLIP has of a picture.
