@@ -43,6 +43,7 @@ type goldenCase struct {
 	Guides       words           `json:"guides"`
 	Runs         words           `json:"runs"`
 	RefSlots     json.RawMessage `json:"image_slots"`
+	Chunks       *chunkCase      `json:"chunks"`
 
 	tolerances map[string]float64 // nil where RawTolerance is a text
 	traits     arch.Traits        // of its model, once that is open
@@ -150,6 +151,8 @@ func (v *verifier) dispatch(c *goldenCase) error {
 		return v.schedules(c)
 	case c.Model == "":
 		return errors.New("case.json names no model")
+	case c.Chunks != nil:
+		return v.chunks(c)
 	}
 	if _, ok := c.tolerances["dequantised"]; ok {
 		return v.stored(c)

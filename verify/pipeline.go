@@ -237,11 +237,11 @@ func (pl *Pipeline) step(ctx context.Context, runs []run, conditioning engine.Bu
 }
 
 // other is inputs of another step: those that come with every step differ, but for
-// the strengths of LoRAs.
+// the strengths of LoRAs and the state header.
 func other(in Tensors) Tensors {
 	out := maps.Clone(in)
 	for name, values := range in {
-		if name == graph.LoRAStrength {
+		if name == graph.LoRAStrength || name == graph.HeaderInput {
 			continue
 		}
 		out[name] = make([]float32, len(values))

@@ -124,8 +124,9 @@ func TestGoldenCases(t *testing.T) {
 		"ltx2/v23_i2v":                   11,
 		"chroma/t2i":                     11,
 		"qwen_image21/edit_slots":        12,
-		"mochi/t2v":                      10,
-		"wan/vace_two":                   10,
+		"wan_causal/framewise":           2, "wan_causal/remainder": 2, "wan_causal/image_to_video": 2, "wan_causal/rolled": 2, "wan_causal/distant": 2,
+		"mochi/t2v":    10,
+		"wan/vace_two": 10,
 	}
 	if !maps.Equal(outputs, want) {
 		t.Errorf("outputs by case\n got %v\nwant %v", outputs, want)

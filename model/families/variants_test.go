@@ -47,7 +47,9 @@ func TestMetadataThatSelectsAnotherModel(t *testing.T) {
 	for _, c := range []struct{ model, config, want string }{
 		{i2v, `"model_type": "animate2"`, "this is WAN Animate 2"},
 		{t2v, `"model_type": "flow_rvs"`, "this is FlowRVS"},
-		{t2v, `"model_type": "t2v", "causal_ar": true`, "causal autoregressive"},
+		{t2v, `"model_type": "t2v", "causal_ar": true`, ""},
+		{i2v, `"causal_ar": true`, "image to video cannot run as a causal model"},
+		{"wan2.2-5b", `"causal_ar": true`, "5B cannot run as a causal model"},
 		{t2v, `"model_type": "next_year"`, `sets model_type to "next_year"`},
 		{t2v, `"model_type": "vace"`, `sets model_type to "vace"`},
 		{t2v, `"model_type": ["t2v"]`, "sets model_type"},

@@ -38,6 +38,8 @@ func Rewrite(m *graph.Model, bits int) (*graph.Model, error) {
 	switch {
 	case bits == 0:
 		return m, nil
+	case m.HasCaches():
+		return nil, fmt.Errorf("%w for causal models, which have caches: set them to 0", ErrUnsupported)
 	case m.IsRecorded():
 		return nil, fmt.Errorf("%w for recorded models: set them to 0, or use the step-parallel sampler", ErrUnsupported)
 	case m.StateBits() != 0:

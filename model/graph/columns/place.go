@@ -26,6 +26,9 @@ type Cut struct {
 // transfers fewer bytes, but changes the order of additions, so the output is not bit-identical to that of
 // one device.
 func New(p *graph.Program, weights []float64, sums bool) (*Cut, error) {
+	if p.Model.HasCaches() {
+		return nil, fmt.Errorf("tensor parallelism does not support the caches of this %s model: split it by layers", p.Model.Arch)
+	}
 	c := &Cut{ranks: len(weights)}
 	for _, w := range weights {
 		if !(w > 0) {

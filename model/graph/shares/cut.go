@@ -47,6 +47,9 @@ const MostHeads = 256
 func NewByHeads(p *graph.Program, groups int) (*Cut, error) { return newCut(p, groups, true) }
 
 func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
+	if p.Model.HasCaches() {
+		return nil, fmt.Errorf("sequence parallelism does not support the caches of this %s model: split it by layers", p.Model.Arch)
+	}
 	p, err := Single(p)
 	if err != nil {
 		return nil, err
