@@ -116,6 +116,14 @@ const (
 	// OpStateDecode adds the decoded difference to the copy: codes, copy [B,S,D] f32 → [B,S,D] f32. Bits
 	// must equal the encoder's.
 	OpStateDecode Op = "state_decode"
+	// OpConv3x3 is a channels-last convolution with one pixel of zero padding, in the arithmetic of linear:
+	// x [F,h,w,C], Weights W [N,C,3,3] and optionally b [N] → [F,h,w,N]. If Out[0] is [F,2h,2w,N], x is
+	// first upsampled to the nearest neighbour. The output is contiguous.
+	OpConv3x3 Op = "conv3x3"
+	// OpPackRGB converts colours to 24-bit pixels: x [F,h,w,3·p·p] → contiguous f32 [F,p·h,p·w], for p from
+	// 1 to 4. Feature (c·p + py)·p + px is colour c of a patch's pixel. It is clamped to 0..1, multiplied by
+	// 255 in f32 and rounded to nearest even. NaN becomes 0. The result is r·65536 + g·256 + b.
+	OpPackRGB Op = "pack_rgb"
 	// OpAllReduce is reserved for summing In[0] over the devices of a tensor-parallel group. Validate
 	// rejects it, and no engine runs it.
 	OpAllReduce Op = "all_reduce"

@@ -65,6 +65,8 @@ var operations = map[Op]operation{
 	OpTranspose:         {arity: oneOutput(1), check: checkTranspose, attrs: consumePerm, contiguous: true},
 	OpStateEncode:       {arity: oneOutput(2), check: checkStateEncode, attrs: consumeBits, contiguous: true, since: StateOpSet},
 	OpStateDecode:       {arity: oneOutput(2), check: checkStateDecode, attrs: consumeBits, overwrites: []int{1}, contiguous: true, since: StateOpSet},
+	OpConv3x3:           {arity: oneOutput(1).weights(1, 2), check: checkConv3x3, contiguous: true, cost: (*Segment).countConv3x3, since: 8},
+	OpPackRGB:           {arity: oneOutput(1), check: checkPackRGB, contiguous: true, since: 8},
 	OpAllReduce:         {arity: oneOutput(1), check: checkUniform},
 }
 

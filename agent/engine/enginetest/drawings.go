@@ -139,6 +139,7 @@ func drawings() []drawing {
 			s.node(graph.OpGatedAdd, graph.Attrs{Fused: true}, out, a, v, b)
 		}),
 		linear(1, true), linear(33, true), linear(48, false), linear(50, true), partOfNone(),
+		conv3x3(3, 3, 1, 41, true), conv3x3(1, 17, 2, 17, false), conv3x3(18, 33, 1, 2, true),
 		lowRank(0, 48, 48, false, false), lowRank(3, 70, 33, true, false), lowRank(40, 64, 24, false, true), lowRank(0, 33, 1, true, true),
 	}
 	return append(all, headDrawings()...)

@@ -181,7 +181,9 @@ func (s *session) packOne(p *program, index int, to []byte, src engine.Buffer, i
 			}
 			rows = b
 		}
-		if err := s.engine.matmul.Pack(p.dtype, dst, rows, w.n, w.k, first, last); err != nil {
+		if w.isConvKernel() {
+			matmul.PackConv(p.dtype, dst, rows, int(w.Shape[1]), i)
+		} else if err := s.engine.matmul.Pack(p.dtype, dst, rows, w.n, w.k, first, last); err != nil {
 			errs[worker] = err
 		}
 	})

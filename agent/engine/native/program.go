@@ -107,7 +107,7 @@ func (p *program) layOut() error {
 	matrix := make([]bool, len(seg.Weights))
 	for i := range seg.Steps {
 		switch st := &seg.Steps[i]; st.Op {
-		case graph.OpLinear, graph.OpLowRank, graph.OpLowRankAdd:
+		case graph.OpLinear, graph.OpLowRank, graph.OpLowRankAdd, graph.OpConv3x3:
 			matrix[st.Weights[0]] = true
 		}
 	}
@@ -117,6 +117,10 @@ func (p *program) layOut() error {
 		if pw.panels {
 			pw.n, pw.k = int(w.Shape[0]), int(w.Shape[1])
 			pw.bytes = tensor.Bytes(matmul.PackedLen(p.dtype, pw.n, pw.k))
+			if pw.isConvKernel() {
+				pw.bytes = tensor.Bytes(matmul.PackedConvLen(p.dtype, pw.n, pw.k))
+				pw.k *= 3 * 3
+			}
 			if pw.int8 > 0 {
 				pw.bytes = tensor.Bytes(int8mul.PackedLen(pw.n, pw.k))
 			}
@@ -243,6 +247,10 @@ func (p *program) compileStep(st *graph.Step) (func(*frame) error, error) {
 		return p.patch(st)
 	case graph.OpStateEncode, graph.OpStateDecode:
 		return p.codeState(st)
+	case graph.OpConv3x3:
+		return p.conv3x3(st), nil
+	case graph.OpPackRGB:
+		return p.packRGB(st), nil
 	case graph.OpTake:
 		return p.take(st)
 	case graph.OpConcat, graph.OpSplit, graph.OpReshape, graph.OpTranspose:

@@ -344,6 +344,10 @@ func (r *run) step(st *graph.Step) error {
 		r.store(out, attention(st.Attrs.Scale, shapes(out), shapes(st.In[1])[1], in))
 	case graph.OpStateEncode, graph.OpStateDecode:
 		storeValues(r, out, codeState(st, shapes(st.In[1]), in[0], in[1]))
+	case graph.OpConv3x3:
+		r.store(out, conv3x3(shapes(st.In[0]), shapes(out), in[0], w))
+	case graph.OpPackRGB:
+		r.store(out, packRGB(shapes(st.In[0]), shapes(out), in[0]))
 	case graph.OpTake:
 		r.store(out, take(in[0], append(in[1:], w...)[0], shapes(out)))
 	case graph.OpTranspose:

@@ -20,6 +20,7 @@ import int8
 import kernels
 import linear
 import norms
+import pixels
 import state_codec
 import state_fused
 import stored
@@ -41,7 +42,7 @@ def product(x, w, emulated=False):
 
 WIDE = tuple(int(n) for n in torch.__version__.split(".")[:2]) >= ((2, 10) if torch.version.hip else (2, 9))  # mm has out_dtype
 TOOLS = {
-    "product": product, "int8_linear": int8.linear,
+    "product": product, "int8_linear": int8.linear, "conv3x3": pixels.conv3x3, "pack_rgb": pixels.pack_rgb,
     "emulated_linear": emulation.linear, "attend_in_parts": attention.attend_in_parts, "rotation_table": norms.rotation_table,
     "torch": torch, "addmm": torch.addmm, "mm": torch.mm, "layer_norm": F.layer_norm,
     "rms_norm": F.rms_norm, "sdpa": F.scaled_dot_product_attention, "mul": torch.mul, "add": torch.add,
@@ -560,6 +561,16 @@ class Program(Block):
         self.emit(f"a = {self.name(x)}.reshape({b}, {rows}, {cols}, {c}, {p}, {q}).permute(0, 3, 1, 4, 2, 5)")
         self.emit(f"v{out}.copy_(a.reshape({b}, {c}, {rows * p}, {cols * q})[:, :, :{h}, :{w}]); del a")
         self.spend(i, up(2 * self.values[x].bytes, 512))
+
+    def op_conv3x3(self, i, st, a, x, out):
+        w, rules = [f"w{n}" for n in st["w"]] + ["None"], self.device.rules
+        strips = pixels.plan_strips(self.values[x].shape, self.values[out].shape, self.compute, self.device.torch, rules)
+        self.emit(f"conv3x3({self.name(x)}, {w[0]}, {w[1]}, v{out}, {strips.rows}, {strips.via}, {rules.uses_library})")
+        self.spend(i, strips.temporary_bytes)
+
+    def op_pack_rgb(self, i, st, a, x, out):
+        self.emit(f"pack_rgb({self.name(x)}, v{out})")
+        self.spend(i, up(4 * math.prod(self.values[x].shape[1:]), 512))
 
     def codec(self, i, a, state, codes):
         """Returns the name of the codec for step i, and accounts its memory."""
