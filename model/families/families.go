@@ -64,12 +64,12 @@ func known() arch.Known {
 // shapes do not tell comes from the file's metadata. The error is an
 // *arch.Refusal.
 func Recognise(tensors map[string]arch.Tensor, metadata map[string]string) (*arch.Recognised, error) {
-	return known().Recognise(tensors, metadata)
+	return withDecoder().Recognise(tensors, metadata)
 }
 
 // Params reads a model's hyper-parameters as arch.HyperParameters writes them.
 func Params(family string, values map[string]string) (arch.Params, error) {
-	f, err := known().ByName(family)
+	f, err := withDecoder().ByName(family)
 	if err != nil {
 		return nil, err
 	}
@@ -78,7 +78,7 @@ func Params(family string, values map[string]string) (arch.Params, error) {
 
 // Stepwise is what models of a family take with every step, those that take most.
 func Stepwise(family string) arch.Stepwise {
-	f, err := known().ByName(family)
+	f, err := withDecoder().ByName(family)
 	if err != nil {
 		return arch.Stepwise{}
 	}
