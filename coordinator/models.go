@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/models/streamdemo"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -132,11 +133,11 @@ func cloneModelRecord(r *pb.ModelRecord, withGraph bool) *pb.ModelRecord {
 	return proto.CloneOf(shallow)
 }
 
-// compareModels orders models by name, with the built-in demo last. Clients take the first
+// compareModels orders models by name, with the built-in demos last. Clients take the first
 // model as their default, which must be one of the user's own.
 func compareModels(a, b *pb.ModelStatus) int {
 	rank := func(m *pb.ModelStatus) int {
-		if m.Record.Name == naming.BuiltInDemo {
+		if name := m.Record.Name; name == naming.BuiltInDemo || name == streamdemo.ModelFile || name == streamdemo.DecoderFile {
 			return 1
 		}
 		return 0

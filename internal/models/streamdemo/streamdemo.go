@@ -4,12 +4,12 @@
 // Package streamdemo embeds a toy causal WAN and its decoder, which show a moving disc. It also encodes
 // their prompts. demo/README.md describes them, and tools/streamdemo trains them.
 //
-// The coordinator and the commands import it. The planner must not, because the weights would become
+// Coordinators, agents and commands import it. The planner must not, because the weights would become
 // part of its WebAssembly.
 package streamdemo
 
 import (
-	"embed"
+	_ "embed"
 	"fmt"
 	"os"
 	"path"
@@ -41,8 +41,14 @@ const (
 // Prompt is the default prompt.
 const Prompt = "red right"
 
-//go:embed *.safetensors
-var files embed.FS
+//go:embed stream-demo.safetensors
+var model string
+
+//go:embed stream-demo-decoder.safetensors
+var decoder string
+
+// Files returns the content of the two files by name.
+func Files() map[string]string { return map[string]string{ModelFile: model, DecoderFile: decoder} }
 
 // Sigmas returns the noise levels that the model was trained for.
 func Sigmas() []float32 { return []float32{1, 0.6, 0.4, 0.2, 0} }
@@ -79,12 +85,8 @@ func WriteFiles(dir string) error {
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
 	}
-	for _, name := range []string{ModelFile, DecoderFile} {
-		content, err := files.ReadFile(name)
-		if err != nil {
-			return err
-		}
-		if err := os.WriteFile(filepath.Join(dir, name), content, 0o666); err != nil {
+	for name, content := range Files() {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o666); err != nil {
 			return err
 		}
 	}
