@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-storage bench-quality bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots stream-gif bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-storage bench-quality bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -336,6 +336,9 @@ test-page: $(BIN)/distorch site chromium ## the dashboard and the hardware guide
 
 screenshots: $(BIN)/distorch chromium ## the dashboard's images in docs/img, from a real cluster with simulated GPUs
 	node test/page/screenshots.mjs
+
+stream-gif: $(BIN)/distorch ## the animation docs/img/stream.gif, from the streaming demo on two agents
+	./$(BIN)/distorch quickstart --stream --out docs/img </dev/null
 
 bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and the hardware guide
 	$(GO) run ./bench page -page $(BENCHFLAGS)

@@ -35,7 +35,8 @@ var notRun = regexp.MustCompile(strings.Join([]string{
 	`^distorch (quickstart|bench)\b|^distorch calibrate($| --[^c])`,       // compute for a long time
 	`^distorch (kubernetes|comfy wait)\b| --(comfy|coordinator) `,         // need another server
 	`^distorch comfy (submit|batches|queue)\b`,                            // need a ComfyUI worker
-	`^distorch doctor($| -[^-]| --[^c])`,                                  // probes this machine's ports
+	`^distorch stream\b`,                 // TestStreamScripts runs these on a real cluster
+	`^distorch doctor($| -[^-]| --[^c])`, // probes this machine's ports
 }, "|"))
 
 // standIns maps the names in examples to those that the fake coordinator knows.

@@ -103,6 +103,8 @@ func completeArguments(env *cmdutil.Env, cmd *cobra.Command) {
 		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, func(ctx context.Context, o *cmdutil.Client) []string {
 			return append(deploymentsOf(ctx, o), nodesOf(ctx, o)...)
 		}))
+	case strings.HasPrefix(word, "STREAM"):
+		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, streamsOf))
 	case cmd.Name() == "revoke":
 		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, tokensOf))
 	case cmd.Name() == "inspect":
@@ -143,7 +145,7 @@ func flagCompletion(env *cmdutil.Env, f *pflag.Flag) cobra.CompletionFunc {
 		return listed(cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp))
 	}
 	switch f.Value.Type() {
-	case "int", "uint64", "float64", "duration", "bytes":
+	case "int", "uint32", "uint64", "float32", "float32Slice", "float64", "duration", "bytes":
 		return cobra.NoFileCompletions
 	}
 	return nil
@@ -245,6 +247,11 @@ func modelsOf(ctx context.Context, o *cmdutil.Client) []string {
 func deploymentsOf(ctx context.Context, o *cmdutil.Client) []string {
 	all, _ := o.Control.Status(ctx, &pb.StatusRequest{})
 	return cmdutil.Map(all.GetDeployments(), func(s *pb.DeploymentStatus) string { return s.GetSpec().GetName() })
+}
+
+func streamsOf(ctx context.Context, o *cmdutil.Client) []string {
+	all, _ := o.Streams.List(ctx, &pb.ListStreamsRequest{})
+	return cmdutil.Map(all.GetStreams(), func(s *pb.StreamStatus) string { return s.GetSpec().GetName() })
 }
 
 func coordinatorsOf(ctx context.Context, o *cmdutil.Client) []string {

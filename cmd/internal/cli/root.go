@@ -24,6 +24,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/plan"
 	"github.com/distorch/distorch/cmd/internal/cli/quickstart"
 	"github.com/distorch/distorch/cmd/internal/cli/run"
+	"github.com/distorch/distorch/cmd/internal/cli/stream"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/base/home"
@@ -90,6 +91,7 @@ func commands(env *cmdutil.Env) []*cobra.Command {
 		plan.Commands(env),
 		deploy.Commands(env),
 		run.Commands(env),
+		stream.Commands(env),
 		diagnostics.Commands(env),
 		doctor.Commands(env),
 		comfy.Commands(env),
@@ -104,9 +106,11 @@ func describeType(flagType string) string {
 	switch flagType {
 	case "int":
 		return "a whole number"
-	case "uint64":
+	case "uint32", "uint64":
 		return "a whole number, 0 or more"
-	case "float64":
+	case "float32Slice":
+		return "numbers separated by commas"
+	case "float32", "float64":
 		return "a number"
 	case "bool":
 		return "true or false"

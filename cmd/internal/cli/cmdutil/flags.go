@@ -57,6 +57,8 @@ func Choices(flag string) []string {
 		return []string{reconcile.RebalanceNever, reconcile.RebalanceIdle, reconcile.RebalanceLive}
 	case "split":
 		return []string{string(placement.SplitAuto), string(placement.SplitLayers), string(placement.SplitTokens), string(placement.SplitTensor), string(placement.SplitSums)}
+	case "replay":
+		return []string{"exact", "quick"}
 	case "kv":
 		return []string{placement.KVInt8}
 	case "state-bits":

@@ -112,7 +112,7 @@ func (f *Flags) Spec(name string) (*pb.DeploymentSpec, error) {
 	if err != nil {
 		return nil, err
 	}
-	loras, err := parseLoRAs(f.loras, f.loraMode)
+	loras, err := ParseLoRAs(f.loras, f.loraMode)
 	if err != nil {
 		return nil, err
 	}

@@ -42,8 +42,8 @@ func CutStrengths(text string) (ref string, strengths []float64, err error) {
 	return ref, strengths, nil
 }
 
-// parseLoRAs reads the flags of deploy and plan.
-func parseLoRAs(texts []string, mode string) (out []*pb.LoRA, err error) {
+// ParseLoRAs parses the values of --lora and --lora-mode.
+func ParseLoRAs(texts []string, mode string) (out []*pb.LoRA, err error) {
 	m, err := lora.ParseMode(mode)
 	if err != nil {
 		return nil, cmdutil.UsageError(fmt.Errorf("--lora-mode: %w", err))

@@ -34,13 +34,13 @@ func TestCutStrengths(t *testing.T) {
 			t.Errorf("%q was taken", text)
 		}
 	}
-	if _, err := parseLoRAs([]string{"style:1:0"}, "add"); err == nil {
+	if _, err := ParseLoRAs([]string{"style:1:0"}, "add"); err == nil {
 		t.Error("a deployment took two strengths of one LoRA")
 	}
-	if _, err := parseLoRAs(nil, "merge"); err == nil || cmdutil.ExitCode(err) != cmdutil.ExitUsage {
+	if _, err := ParseLoRAs(nil, "merge"); err == nil || cmdutil.ExitCode(err) != cmdutil.ExitUsage {
 		t.Errorf("a mode without a LoRA: %v", err)
 	}
-	if _, err := parseLoRAs(nil, "mix"); err == nil || !strings.Contains(err.Error(), "--lora-mode") {
+	if _, err := ParseLoRAs(nil, "mix"); err == nil || !strings.Contains(err.Error(), "--lora-mode") {
 		t.Errorf("mode mix: %v", err)
 	}
 }

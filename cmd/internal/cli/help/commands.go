@@ -14,7 +14,7 @@ import (
 // under "Other commands".
 var groups = []struct{ title, commands string }{
 	{"Start here", "quickstart plan up open token agent run status doctor"},
-	{"Deployments", "deploy undeploy deployments apply models"},
+	{"Deployments", "deploy undeploy deployments apply models stream"},
 	{"ComfyUI", "comfy"},
 	{"Cluster", "nodes events cordon uncordon drain lend coordinator coordinators"},
 	{"This machine", "service config backup restore leave"},

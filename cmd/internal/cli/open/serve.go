@@ -25,6 +25,7 @@ type Options struct {
 	Print  bool // print the link and start no browser
 	Port   int  // on 127.0.0.1; 0: a free one
 	Scopes []string
+	View   string        // that the link opens, such as /streams/demo; empty: the first
 	Format output.Format // of the links on standard output; empty: text
 }
 
@@ -69,6 +70,7 @@ func Serve(ctx context.Context, env *cmdutil.Env, cluster *Cluster, options Opti
 			return linkView{}, err
 		}
 		link := newLink("http://"+ln.Addr().String(), code)
+		link.Link += options.View
 		return link, link.print(env, options.Format)
 	}
 	link, err := printLink()
@@ -85,7 +87,7 @@ func Serve(ctx context.Context, env *cmdutil.Env, cluster *Cluster, options Opti
 		}
 	}
 	fmt.Fprintf(env.Stderr, "%s It works once, for two minutes.\nKeep this command running. Press Enter for a new link, or Ctrl-C to stop.\n", advice)
-	for enter := readLines(ctx, env.Stdin); ; {
+	for enter := ReadLines(ctx, env.Stdin); ; {
 		select {
 		case <-ctx.Done():
 			return nil
@@ -99,17 +101,17 @@ func Serve(ctx context.Context, env *cmdutil.Env, cluster *Cluster, options Opti
 	}
 }
 
-// readLines returns a channel that receives once for each line. The end of the input does not close
+// ReadLines returns a channel that receives each line. The end of the input does not close
 // it, so the command keeps running without a terminal.
-func readLines(ctx context.Context, in io.Reader) <-chan struct{} {
-	lines := make(chan struct{})
+func ReadLines(ctx context.Context, in io.Reader) <-chan string {
+	lines := make(chan string)
 	if in == nil || isBackgroundJob(in) {
 		return lines
 	}
 	go func() {
 		for scanner := bufio.NewScanner(in); scanner.Scan(); {
 			select {
-			case lines <- struct{}{}:
+			case lines <- scanner.Text():
 			case <-ctx.Done():
 				return
 			}

@@ -45,6 +45,7 @@ const (
 type quickstartFlags struct {
 	netns  bool
 	open   bool
+	stream bool
 	keep   string
 	agents int
 	models string
@@ -64,12 +65,19 @@ It then generates the same images on a single agent and checks that they are
 bit-identical. At the end it stops every process that it started.
 
 With --open, the cluster keeps running and the dashboard opens in your browser.
-Ctrl-C then stops the cluster.`,
+Ctrl-C then stops the cluster.
+
+With --stream, two agents generate a live video with a toy model instead. It plays in
+the terminal, where you can type prompts, and its first five seconds are saved as
+stream.gif. With --open too, it plays in the dashboard.`,
 		Example: `# Run the demo. The images are written to the folder "out".
 distorch quickstart
 
 # Keep the cluster running, and look at it in the dashboard.
 distorch quickstart --open
+
+# Watch a video while it is generated, and steer it.
+distorch quickstart --stream
 
 # Use two agents, and keep the logs and the demo model.
 distorch quickstart --agents 2 --keep demo`,
@@ -79,12 +87,16 @@ distorch quickstart --agents 2 --keep demo`,
 	flags := cmd.Flags()
 	flags.BoolVar(&f.netns, "netns", false, "run each process in its own network namespace (Linux, as root)")
 	flags.BoolVar(&f.open, "open", false, "keep the cluster running and show it in the dashboard, until Ctrl-C")
+	flags.BoolVar(&f.stream, "stream", false, "play a live video of a toy model, on two agents unless --agents is given")
 	flags.StringVar(&f.keep, "keep", "", "keep the state, the logs and models/demo.safetensors in this `folder` (default: a temporary one)")
 	flags.IntVar(&f.agents, "agents", 3, fmt.Sprintf("`number` of agents that share the model, 1 to %d", demoBlocks))
 	flags.StringVar(&f.models, "models", "", "`folder` with another "+demoFile+" (default: the built-in one)")
 	flags.StringVar(&f.out, "out", "out", "`folder` for the images")
 	help.Advanced(flags, "netns", "models")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if f.stream && !cmd.Flags().Changed("agents") {
+			f.agents = streamAgents
+		}
 		if f.agents < 1 || f.agents > demoBlocks {
 			return cmdutil.UsageError(fmt.Errorf("--agents %d: want 1 to %d, as the demo model has %d blocks", f.agents, demoBlocks, demoBlocks))
 		}
@@ -117,13 +129,6 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	if err := os.MkdirAll(f.out, 0o777); err != nil {
 		return err
 	}
-	files := make([]*cmdutil.OutFile, 2)
-	for i, name := range []string{"out.png", "sheet.png"} {
-		if files[i], err = cmdutil.ReserveFile(ctx, filepath.Join(f.out, name), 4<<20, 0o666); err != nil {
-			return err
-		}
-		defer files[i].Abort()
-	}
 	// Ctrl-C ends the reader of a pipe too; a write to it must not end this
 	// process before what it has started.
 	broken := make(chan os.Signal, 1)
@@ -144,6 +149,21 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	if err := s.startCoordinator(ctx); err != nil {
 		return err
 	}
+	if f.stream {
+		return s.playStream(ctx, f)
+	}
+	return s.compareImages(ctx, f)
+}
+
+// compareImages generates the images on several agents and on one, and checks that they are identical.
+func (s *localCluster) compareImages(ctx context.Context, f quickstartFlags) (err error) {
+	files := make([]*cmdutil.OutFile, 2)
+	for i, name := range []string{"out.png", "sheet.png"} {
+		if files[i], err = cmdutil.ReserveFile(ctx, filepath.Join(f.out, name), 4<<20, 0o666); err != nil {
+			return err
+		}
+		defer files[i].Abort()
+	}
 	shared, err := s.sampleOn(ctx, pipelineAgents(f.agents))
 	if err != nil {
 		return err
@@ -155,7 +175,7 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	if err != nil {
 		return err
 	}
-	p := &cmdutil.Printer{W: env.Stdout}
+	p := &cmdutil.Printer{W: s.env.Stdout}
 	p.Line("")
 	p.Line("images: %s, %s", files[0].Path, files[1].Path)
 	p.Line("digest agents=%d %s", f.agents, digestOf(shared))
