@@ -11,6 +11,7 @@ import (
 	"maps"
 
 	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -144,9 +145,30 @@ func (v *verifier) chunks(c *goldenCase) error {
 			return err
 		}
 		rec.Error, rec.Digest = relative(got, forwards.want), digest(out)
+		if m.Arch == taehv.Name {
+			if rec.Error, err = compareColours(got, forwards.want); err != nil {
+				return err
+			}
+		}
 		v.emit(rec)
 	}
 	return nil
+}
+
+// compareColours returns the relative error of the colours of packed pixels. In the packed numbers, red
+// would hide errors of green and blue.
+func compareColours(got, want []float32) (float64, error) {
+	var colours [2][]float32
+	for i, pixels := range [][]float32{got, want} {
+		rgb, err := taehv.UnpackRGB(pixels)
+		if err != nil {
+			return 0, err
+		}
+		for _, c := range rgb {
+			colours[i] = append(colours[i], float32(c))
+		}
+	}
+	return relative(colours[0], colours[1]), nil
 }
 
 func (v *verifier) runVideo(cp modelFile, m *graph.Model, forwards *video, compute tensor.DType) (_ []byte, err error) {

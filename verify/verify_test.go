@@ -125,6 +125,7 @@ func TestGoldenCases(t *testing.T) {
 		"chroma/t2i":                     11,
 		"qwen_image21/edit_slots":        12,
 		"wan_causal/framewise":           2, "wan_causal/remainder": 2, "wan_causal/image_to_video": 2, "wan_causal/rolled": 2, "wan_causal/distant": 2,
+		"taehv/taew2_1": 2, "taehv/lighttaew2_2": 2,
 		"mochi/t2v":    10,
 		"wan/vace_two": 10,
 	}
@@ -142,7 +143,7 @@ func TestSameBits(t *testing.T) {
 	}
 	dirs = append(dirs, filepath.Join(goldenRoot, "gguf", "flux-k"), filepath.Join(goldenRoot, "quantised", "flux-int8-convrot-exact"), filepath.Join(goldenRoot, "qwen_image", "edit_clean"), filepath.Join(goldenRoot, "z_image", "t2i"), filepath.Join(goldenRoot, "lumina2", "t2i_bf16"), filepath.Join(goldenRoot, "krea2", "edit_index"))
 	if !torchtest.Chosen() { // which takes minutes for them
-		for _, name := range []string{"chroma", "flux2", "flux3", "hunyuan_video", "ltx2", "ltxv", "mochi", "qwen_image21", "sd35", "wan"} {
+		for _, name := range []string{"chroma", "flux2", "flux3", "hunyuan_video", "ltx2", "ltxv", "mochi", "qwen_image21", "sd35", "taehv", "wan"} {
 			dirs = append(dirs, filepath.Join(goldenRoot, name))
 		}
 	}

@@ -62,6 +62,8 @@ func TestOperationsSameBits(t *testing.T) {
 
 func TestStateCodec(t *testing.T) { enginetest.StateCodec(t, openVariants(t)) }
 
+func TestPackRGB(t *testing.T) { enginetest.PackRGB(t, open(t, isa.Generic, 2, 0)) }
+
 func TestQuotients(t *testing.T) { enginetest.Quotients(t, open(t, isa.Generic, 1, 0)) }
 
 func TestRowAllocations(t *testing.T) { enginetest.CheckRowAllocations(t, open(t, isa.Generic, 1, 0)) }

@@ -46,6 +46,10 @@ func TestStateCodecEqualsGo(t *testing.T) {
 	enginetest.StateCodec(t, map[string]engine.Session{"PyTorch": open(t, torchtest.Engine(t, torch.Config{Threads: 2}))})
 }
 
+func TestPackRGBOnPyTorch(t *testing.T) {
+	enginetest.PackRGB(t, open(t, torchtest.Engine(t, torch.Config{Threads: 1})))
+}
+
 func TestQuotients(t *testing.T) {
 	enginetest.Quotients(t, open(t, torchtest.Engine(t, torch.Config{Threads: 1})))
 }
