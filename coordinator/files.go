@@ -15,6 +15,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/internal/base/comfyfolders"
+	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -49,7 +50,11 @@ func (c *modelCatalog) files(folder string) ([]File, error) {
 	index, resolver := c.indexer.Index(st), modelfiles.NewResolver(st)
 	for _, kind := range kinds {
 		// Outside ComfyUI's folders, a LoRA is recognised by its content and is offered only as a LoRA.
+		// A decoder is never offered as a diffusion model.
 		out = append(out, slices.DeleteFunc(describeFiles(st, resolver, index.InFolder(kind), kind), func(f File) bool {
+			if f.Architecture == taehv.Name {
+				return slices.Contains(foldersOf(kindModel), kind)
+			}
 			return f.Architecture == lora.Architecture && kind != comfyfolders.LoRAs && len(index.Folders(f.ID)) == 0
 		})...)
 	}

@@ -101,7 +101,7 @@ func (f Folders) named() ([]Folder, error) {
 		}
 		read(comfyKey, filepath.Join(root, extraPaths))
 		for _, kind := range comfyfolders.Names() {
-			own = append(own, Folder{filepath.Join(root, "models", kind), comfyKey, true, comfyfolders.KindOf(kind), comfyfolders.SearchOrder(kind)})
+			own = append(own, Folder{filepath.Join(root, "models", kind), comfyKey, true, kindOfFolder(kind), comfyfolders.SearchOrder(kind)})
 		}
 	}
 	for _, file := range f.PathFiles {
@@ -111,6 +111,15 @@ func (f Folders) named() ([]Folder, error) {
 		read(pathFilesKey, file)
 	}
 	return append(out, own...), errors.Join(errs...)
+}
+
+// kindOfFolder returns the Kind of one of ComfyUI's folders. vae_approx needs a kind of its own, because
+// files without a kind are offered to every loader.
+func kindOfFolder(name string) string {
+	if name == comfyfolders.VAEApprox {
+		return name
+	}
+	return comfyfolders.KindOf(name)
 }
 
 // comfyRoot is the folder with ComfyUI's models: the one that is named, or the
@@ -187,7 +196,7 @@ func parseExtra(raw []byte, file string) ([]Folder, error) {
 		for _, kind := range comfyfolders.Names() {
 			for i, line := range lines(section.last(kind)) {
 				rank := int32(section.last(kind).Line + i)
-				found = append(found, Folder{place(line, cmp.Or(base, filepath.Dir(file))), file, true, comfyfolders.KindOf(kind), rank})
+				found = append(found, Folder{place(line, cmp.Or(base, filepath.Dir(file))), file, true, kindOfFolder(kind), rank})
 			}
 		}
 		if v := section.last("is_default"); v != nil && slices.Contains([]string{"true", "yes", "on", "1"}, strings.ToLower(v.Value)) {

@@ -86,7 +86,11 @@ func nameBySubfolder(below string) Name {
 
 // distinctNames sorts names and removes duplicates. Where named folders overlap, the names in
 // ComfyUI's folders replace those in models.dirs, and names with a kind replace those without one.
+// A name in vae_approx replaces none, because that would remove the file from the loaders' menus.
 func distinctNames(all []Name) []Name {
+	if offered := slices.DeleteFunc(slices.Clone(all), func(n Name) bool { return n.Kind == comfyfolders.VAEApprox }); len(offered) > 0 {
+		all = offered
+	}
 	names := slices.DeleteFunc(slices.Clone(all), func(n Name) bool {
 		return slices.ContainsFunc(all, func(other Name) bool {
 			return n.Kind == "" && other.Kind != "" || n.Kind == other.Kind && n.Rank >= rankOfSubfolder && other.Rank < rankOfSubfolder

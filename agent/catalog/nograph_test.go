@@ -59,6 +59,8 @@ func TestKindsOfFiles(t *testing.T) {
 		"comfy/models/checkpoints/vae/a.sft":      "checkpoints",
 		"comfy/models/diffusers/flux/unet/a.sft":  "diffusion_models",
 		"comfy/models/model_patches/linked/a.sft": "model_patches upscale_models",
+		"comfy/models/vae_approx/a.sft":           "vae_approx",
+		"vae/vae_approx/a.sft":                    "", // Both ComfyUI and models.dirs have this folder.
 		"shared/a.sft":                            "clip_vision text_encoders",
 		"vae/a.sft":                               "", // The name of a plain folder itself does not count.
 		"vae/sd/ControlNet/x/a.sft":               "controlnet",
@@ -69,7 +71,7 @@ func TestKindsOfFiles(t *testing.T) {
 	put(t, filepath.Join(dir, "comfy/models/embeddings/a.sft"), raw)
 	symlink(t, filepath.Join(dir, "elsewhere"), filepath.Join(dir, "comfy/models/model_patches/linked"))
 	symlink(t, filepath.Join(dir, "elsewhere"), filepath.Join(dir, "comfy/models/upscale_models"))
-	put(t, filepath.Join(dir, "comfy", extraPaths), []byte("a:\n  clip: ../shared\n  clip_vision: ../shared\n"))
+	put(t, filepath.Join(dir, "comfy", extraPaths), []byte("a:\n  clip: ../shared\n  clip_vision: ../shared\n  vae_approx: ../vae/vae_approx\n"))
 	l, err := Scan(Folders{Dirs: []string{filepath.Join(dir, "vae")}, ComfyUI: filepath.Join(dir, "comfy")})
 	if err != nil {
 		t.Fatal(err)

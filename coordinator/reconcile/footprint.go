@@ -163,10 +163,12 @@ func weightSizesOf(p *graph.Program, s *graph.Segment, index int, stored map[str
 		out.temporaries = linear.Temporaries(s)
 	}
 	roles := linear.Roles(s)
-	matrix := map[graph.WeightID]bool{}
+	matrix, kernel := map[graph.WeightID]bool{}, map[graph.WeightID]bool{}
 	for i := range s.Steps {
 		if x := &s.Steps[i]; x.Op == graph.OpLinear {
 			matrix[x.Weights[0]] = true
+		} else if x.Op == graph.OpConv3x3 {
+			kernel[x.Weights[0]] = true
 		}
 	}
 	for i, w := range s.Weights {
@@ -179,8 +181,8 @@ func weightSizesOf(p *graph.Program, s *graph.Segment, index int, stored map[str
 			return weightSizes{}, fmt.Errorf("%s: the checkpoint has no weight %q", s.Name, name)
 		}
 		rests, packed := d, w.Shape
-		if matrix[graph.WeightID(i)] && as.panels {
-			packed = footprint.InPanels(w.Shape, p.Compute)
+		if (matrix[graph.WeightID(i)] || kernel[graph.WeightID(i)]) && as.panels {
+			packed = append(footprint.InPanels(w.Shape, p.Compute), w.Shape[2:]...)
 		}
 		if matrix[graph.WeightID(i)] && as.storage == StorageFP8 {
 			rests = tensor.StorageF8(w.Shape, d)

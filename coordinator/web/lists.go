@@ -17,6 +17,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/specs"
+	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
@@ -111,7 +112,9 @@ func (s *Server) models(w http.ResponseWriter, r *http.Request, _ Client) error 
 	}
 	views := []modelView{}
 	for _, m := range all.Models {
-		views = append(views, newModelView(m))
+		if m.Record.Architecture != taehv.Name { // node packs offer this list as diffusion models
+			views = append(views, newModelView(m))
+		}
 	}
 	writeJSON(w, http.StatusOK, map[string]any{"models": views})
 	return nil

@@ -14,7 +14,7 @@ import (
 // CheckF16 returns an error unless ComfyUI runs a family in f16. The activations of the other
 // families are not known to stay within the range of f16.
 func CheckF16(family string) error {
-	if slices.Contains([]string{"flux", "chroma", "flux2", "wan", "sd35", "krea2", "z_image"}, family) {
+	if slices.Contains([]string{"flux", "chroma", "flux2", "wan", "sd35", "krea2", "z_image", TAEHV}, family) {
 		return nil
 	}
 	return fmt.Errorf("models of the family %s may overflow in f16: use the dtype bf16, which also runs on RTX 20 GPUs", family)

@@ -33,6 +33,9 @@ func ModelOf(p arch.Params) Model {
 // NewModel reads a model's record. Architectures that this build does not know
 // are an error.
 func NewModel(r *pb.ModelRecord) (Model, error) {
+	if r.GetArchitecture() == families.TAEHV {
+		return Model{}, fmt.Errorf("%s is a TAEHV decoder, not a diffusion model: pass it to distorch stream as --decoder", r.GetName())
+	}
 	h := r.GetHyperParameters()
 	p, err := families.Params(r.GetArchitecture(), h)
 	if err != nil {

@@ -23,6 +23,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/advisor"
 	"github.com/distorch/distorch/internal/planner/header"
@@ -147,7 +148,7 @@ func (s *Service) findModel(ctx context.Context, id string) (*header.Model, erro
 		return nil, err
 	}
 	for _, m := range all.GetModels() {
-		if m.GetRecord().GetId() == id && m.GetBlocks() > 0 {
+		if m.GetRecord().GetId() == id && m.GetBlocks() > 0 && params.Arch() != taehv.Name {
 			model, err := coordinator.PlannerModel(m.GetRecord())
 			if err != nil {
 				return nil, status.Error(codes.InvalidArgument, err.Error())

@@ -15,6 +15,10 @@ const (
 	LoRAs           = "loras"
 )
 
+// VAEApprox is ComfyUI's folder of tiny autoencoders. Agents scan it for the decoders of streams. It is not
+// one of Kinds, because no loader node offers its files.
+const VAEApprox = "vae_approx"
+
 // SearchOrder returns the position of a folder name among those of its kind, from 0 to 2. ComfyUI
 // takes a file from the first folder that has it.
 func SearchOrder(name string) int32 {
@@ -33,11 +37,11 @@ func Kinds() []string {
 }
 
 // Names returns all folder names that agents scan in a ComfyUI installation: the kinds, their legacy
-// names, the names that ComfyUI-GGUF adds, and diffusers.
+// names, the names that ComfyUI-GGUF adds, diffusers and VAEApprox.
 func Names() []string {
 	return []string{
 		"diffusion_models", "unet", "unet_gguf", "checkpoints", "diffusers", LoRAs,
-		"text_encoders", "clip", "clip_gguf", "vae", "clip_vision", "controlnet", "t2i_adapter", "model_patches", "upscale_models",
+		"text_encoders", "clip", "clip_gguf", "vae", "clip_vision", "controlnet", "t2i_adapter", "model_patches", "upscale_models", VAEApprox,
 	}
 }
 

@@ -24,6 +24,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/support"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/lora"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/address"
@@ -225,7 +226,7 @@ func (s *clusterSummary) query(ctx context.Context, o *cmdutil.Client) error {
 		return err
 	}
 	for _, m := range models.Models {
-		if m.GetRecord().GetArchitecture() != lora.Architecture && m.Problem == "" && len(m.Holders) > 0 {
+		if family := m.GetRecord().GetArchitecture(); family != lora.Architecture && family != taehv.Name && m.Problem == "" && len(m.Holders) > 0 {
 			name := m.GetRecord().GetName()
 			s.models = append(s.models, strings.TrimSuffix(name, path.Ext(name)))
 		}
