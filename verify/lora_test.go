@@ -55,6 +55,7 @@ type patchedModel struct {
 	base    lora.Base
 	in      Tensors
 	at      graph.Dims
+	video   *video // replaces in and at for a model with caches
 	random  *rand.Rand
 	shapes  map[string]tensor.Shape // of the weights, as the file stores them
 	values  map[string][]float32    // of the weights, merged so far
@@ -74,7 +75,12 @@ func newPatchedModel(t *testing.T, name string) *patchedModel {
 	t.Cleanup(func() { check(t, cp.File.Close()) })
 	p := &patchedModel{t: t, model: cp, random: rand.New(rand.NewPCG(24, 6)), shapes: map[string]tensor.Shape{}, values: map[string][]float32{}}
 	given = slices.DeleteFunc(given, func(n string) bool { return c.unread(m, c.traits, n) })
-	p.in, p.at, err = c.inputs(m, given)
+	if m.HasCaches() {
+		p.in = Tensors{}
+		p.video, err = c.readVideo(m)
+	} else {
+		p.in, p.at, err = c.inputs(m, given)
+	}
 	check(t, err)
 	p.base = lora.Base{Graph: m, Params: cp.params, Options: arch.Options{OmitGuidance: !guided}, Stored: map[string]tensor.DType{}}
 	for weight, shape := range m.Weights() {
@@ -225,6 +231,14 @@ func (p *patchedModel) open(path string) checkpoint.File {
 func (p *patchedModel) forward(l Layout, cp stage.Checkpoint, m *graph.Model, in Tensors, compute tensor.DType) []byte {
 	p.t.Helper()
 	v := &verifier{ctx: p.t.Context(), layout: l}
+	if p.video != nil {
+		for _, inputs := range p.video.inputs {
+			maps.Copy(inputs, in)
+		}
+		out, err := v.runVideo(modelFile{Checkpoint: cp}, m, p.video, compute)
+		check(p.t, err)
+		return out
+	}
 	out, err := v.once(graph.Specialise, modelFile{Checkpoint: cp}, m, p.at, in, compute, nil)
 	check(p.t, err)
 	return out

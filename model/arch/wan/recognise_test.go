@@ -47,13 +47,18 @@ func TestRecognisesPublishedFiles(t *testing.T) {
 		"wan2.1-flf2v-14b": "WAN 2.1 first and last frame to video", "wan2.2-14b": "WAN text to video",
 		"wan2.2-i2v-14b": "WAN 2.2 image to video", "wan2.2-5b": "WAN 2.2 5B", "wan2.1-vace-14b": "WAN VACE", "wan2.1-vace-1.3b": "WAN VACE",
 		"wan2.2-fun-control-14b": "WAN 2.2 Fun control", "wan2.2-fun-camera-14b": "WAN 2.2 Fun camera",
+		"wan2.1-causal-1.3b": "WAN causal", "wan2.1-causal-14b": "WAN causal",
 	}
 	for _, p := range (wan.Family{}).Published() {
 		for names, tensors := range map[string]map[string]arch.Tensor{"ComfyUI's": own(p.Params), "diffusers": diffusers(p.Params)} {
 			if len(tensors) == 0 {
 				continue // diffusers has no such model
 			}
-			r, err := families.Recognise(tensors, nil)
+			metadata := map[string]string{}
+			if p.Params.(wan.Model).Causal {
+				metadata["config"] = `{"transformer": {"causal_ar": true}}`
+			}
+			r, err := families.Recognise(tensors, metadata)
 			if err != nil {
 				t.Errorf("%s, %s names: %v", p.Name, names, err)
 				continue
