@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
+	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/agent/engine/sim"
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
@@ -24,6 +25,7 @@ import (
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/refexec"
 	"github.com/distorch/distorch/model/lora"
+	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -43,7 +45,8 @@ func openCausalCase(t *testing.T, name string) (*goldenCase, modelFile, *graph.M
 }
 
 func nativeLayout(t *testing.T, threads int) Layout {
-	e, err := native.New(native.Config{Threads: threads})
+	sets := isa.Supported()
+	e, err := native.New(native.Config{ISA: sets[len(sets)-1], Threads: threads})
 	check(t, err)
 	return Layout{Engines: []engine.Engine{e}}
 }
@@ -139,8 +142,11 @@ func TestZeroHeaderEqualsPlainWAN(t *testing.T) {
 // The reference interpreter gives each value its own buffer, and this test keeps the frames in order. So the
 // graph is checked without the stage's ring and shared buffers.
 func TestCausalGraphIsPure(t *testing.T) {
+	weights, err := safetensors.Open(filepath.Join(causalRoot, "framewise", "model.safetensors"))
+	check(t, err)
+	defer weights.Close()
 	for _, name := range []string{"framewise", "rolled", "distant"} {
-		_, cp, m, forwards := openCausalCase(t, name)
+		_, _, m, forwards := openCausalCase(t, name)
 		retained, got := refexec.Values{}, []float32(nil)
 		for i, in := range forwards.inputs {
 			header, err := causal.DecodeHeader(in[causal.Input])
@@ -150,7 +156,7 @@ func TestCausalGraphIsPure(t *testing.T) {
 			p, err = p.WithPast(int64(header.Past))
 			check(t, err)
 			machine := refexec.Machine{Program: p, Caches: maps.Clone(retained), Weight: func(name string) ([]float32, error) {
-				values, _, err := cp.File.Float32s(name)
+				values, _, err := weights.Float32s(name)
 				return values, err
 			}}
 			out, err := machine.Forward(refexec.Values(in))

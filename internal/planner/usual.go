@@ -36,6 +36,7 @@ const defaultSteps = 20
 func usualSteps() map[string]int {
 	return map[string]int{
 		"flux1-schnell": 4, "chroma": 26, "flux2-klein-9b": 4, "flux2-klein-4b": 4, "flux3-klein": 16, "flux3-klein-base": 50,
+		"wan2.1-causal-1.3b": 4, "wan2.1-causal-14b": 4,
 		"wan2.1-14b": 30, "wan2.1-1.3b": 30, "qwen-image": 30, "qwen-image-2.1": 25, "z-image-turbo": 8, "z-image": 30, "lumina2": 25,
 		"sd3.5-large-turbo": 4, "mochi": 30, "ltxv-13b": 30, "ltxv-2b": 30, "krea2-turbo": 8, "krea2-raw": 28,
 	}

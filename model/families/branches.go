@@ -17,7 +17,7 @@ import (
 // LoRA for one, that does without guidance has a name that tells.
 func Branches(p arch.Params, files ...string) int {
 	own, err := arch.HyperParameters(p)
-	if err != nil || distilled(files) {
+	if err != nil || distilled(files) || own["causal"] == "true" { // causal models are distilled too
 		return 1
 	}
 	alike, most := 0, 1

@@ -64,6 +64,12 @@ func TestPublishedModels(t *testing.T) {
 	for _, p := range families.Published() {
 		t.Run(p.Name, func(t *testing.T) {
 			m := p.Params.Build(arch.Options{})
+			if m.HasCaches() {
+				if _, err := codedstate.Rewrite(m, 3); !errors.Is(err, codedstate.ErrUnsupported) {
+					t.Errorf("got %v, want a refusal of the caches", err)
+				}
+				return
+			}
 			coded := rewrite(t, m)
 			if !reflect.DeepEqual(m, p.Params.Build(arch.Options{})) {
 				t.Error("the original was modified")

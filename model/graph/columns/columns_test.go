@@ -36,6 +36,9 @@ func program(t *testing.T, p arch.Published) *graph.Program {
 // its share of the weights and of the work.
 func TestPublishedModels(t *testing.T) {
 	for _, p := range families.Published() {
+		if p.Params.Build(arch.Options{}).HasCaches() {
+			continue // see TestParallelismRefusesCaches
+		}
 		t.Run(p.Name, func(t *testing.T) {
 			prog := program(t, p)
 			for _, weights := range [][]float64{{1, 1}, {3, 1, 2}} {

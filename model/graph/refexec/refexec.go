@@ -30,6 +30,8 @@ type Machine struct {
 	Weight func(name string) ([]float32, error)
 	// Tap, if not nil, receives every tap of every launch, with its name resolved and its layout applied.
 	Tap func(name string, v []float32)
+	// Caches holds the retained frames of each block's caches, oldest first. Forward commits its chunk to them.
+	Caches Values
 
 	constants Values
 }
@@ -43,13 +45,15 @@ func (m *Machine) Forward(in Values) ([]float32, error) {
 	have := Values{}
 	maps.Copy(have, in)
 	for _, l := range launches {
+		m.readCaches(l, have)
 		out, err := m.Run(l, have)
 		if err != nil {
 			return nil, fmt.Errorf("%s %d: %w", l.Segment.Name, l.Index, err)
 		}
-		for i, v := range out {
-			have[l.State[i].Name] = v
+		for i, v := range l.State {
+			have[v.Name] = out[i]
 		}
+		m.commitCaches(l, out[len(l.State):])
 	}
 	return have[m.Program.Output.Name], nil
 }

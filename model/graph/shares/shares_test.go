@@ -38,6 +38,9 @@ func program(t *testing.T, p arch.Published) *graph.Program {
 // Every published model can be partitioned, and exactly one member computes each exchanged row.
 func TestPublishedModels(t *testing.T) {
 	for _, p := range families.Published() {
+		if p.Params.Build(arch.Options{}).HasCaches() {
+			continue // see TestParallelismRefusesCaches
+		}
 		t.Run(p.Name, func(t *testing.T) {
 			c, err := shares.New(program(t, p), 4)
 			if err != nil {

@@ -21,6 +21,9 @@ func TestSharedTailSendsLess(t *testing.T) {
 	}
 	for _, published := range families.Published() {
 		p := program(t, published)
+		if p.Model.HasCaches() {
+			continue // see TestParallelismRefusesCaches
+		}
 		if p.Model.Arch == "ltx2" { // It rearranges the video before the last audio layer.
 			continue
 		}
