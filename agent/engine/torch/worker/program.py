@@ -617,8 +617,8 @@ class Program(Block):
             if not inside and self.values[x].elements:
                 part = self.fixed(f"v{outs[0]}.narrow({axis}, {at}, {n})")
                 copy = f"{part}.copy_({self.name(x)})"
-                if at == 0 and not self.values[x].temporary and (self.values[x].space, self.values[outs[0]].space) == (INPUT, OUTPUT):
-                    # The past of a cache is bound to the start of its output, and needs no copy.
+                if not self.values[x].temporary and (self.values[x].space, self.values[outs[0]].space) == (INPUT, OUTPUT):
+                    # The past of a cache is bound to the buffer of its output, and needs no copy.
                     copy = f"if {self.fixed(f'{part}.data_ptr() != v{x}.data_ptr()')}: {copy}"
                 self.emit(copy)
             at += n
