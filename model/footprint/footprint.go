@@ -50,6 +50,7 @@ type Footprint struct {
 	Expansion    tensor.Bytes // the largest
 	State        tensor.Bytes // two buffers between segments
 	Travel       tensor.Bytes
+	Caches       tensor.Bytes // of a causal model; they are on the device even if its weights are offloaded
 	Regions      tensor.Bytes // input and output of each forward in flight, in RAM
 	Near         tensor.Bytes // the device's copies of one forward's input, output and conditioning
 	Constants    tensor.Bytes // of one run
@@ -59,7 +60,7 @@ type Footprint struct {
 
 // device is what is in use of the device while forwards run, beside weights.
 func (f *Footprint) device() tensor.Bytes {
-	return f.Staging + f.Expansion + f.Scratch + f.State + f.Travel + f.Near + f.Constants
+	return f.Staging + f.Expansion + f.Scratch + f.State + f.Travel + f.Caches + f.Near + f.Constants
 }
 
 // Peak is the most that is in use of the device at one time; of one that computes
@@ -106,7 +107,7 @@ func (s *Stage) Kept() (n tensor.Bytes, err error) {
 			n += p.Bytes()
 		}
 	}
-	return n * tensor.Bytes(Keeps(s.InFlight)), nil
+	return n * tensor.Bytes(max(Keeps(s.InFlight), CacheCount(s.Program))), nil
 }
 
 // Idle is what a stage keeps of the device while another one has it by turns.
@@ -137,6 +138,7 @@ func (f *Footprint) HostIdle(aside bool) tensor.Bytes {
 // program does not have.
 func (s *Stage) Of(launches []Launch) (Footprint, error) {
 	f := Footprint{stored: s.Stored, own: s.Own, State: 2 * State(s.Program), Travel: Sum(s.Program.Travel)}
+	f.Caches = s.cacheBytes()
 	constants := map[string]bool{}
 	quantised := tensor.Bytes(0)
 	for i := range launches {
