@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/stagecore"
+	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -302,6 +303,9 @@ func (d *driver) command(c *pb.StageCommand) {
 func commandCause(err error) *pb.ErrorCause {
 	if errors.Is(err, engine.ErrNoMemory) {
 		return &pb.ErrorCause{Code: pb.ErrorCause_OUT_OF_MEMORY}
+	}
+	if errors.Is(err, causal.ErrMissingState) {
+		return &pb.ErrorCause{Code: pb.ErrorCause_MISSING_STATE}
 	}
 	return &pb.ErrorCause{}
 }

@@ -4,6 +4,7 @@
 package serve
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,8 +13,10 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/statetable"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/stagecore"
+	"github.com/distorch/distorch/internal/models/causal"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )
@@ -349,7 +352,7 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	switch {
 	case errors.Is(err, stage.ErrStopped) || err == nil && j.stale():
 		return false
-	case errors.Is(err, engine.ErrRefused):
+	case errors.Is(err, engine.ErrRefused), errors.Is(err, causal.ErrMissingState), errors.Is(err, statetable.ErrInvalid):
 		d.fault(j, pb.StageFault_REFUSED, "", err)
 		return false
 	case err != nil:
@@ -369,7 +372,7 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	h.forwards.Add(1)
 	h.compute.Add(int64(res.Compute))
 	if alone {
-		h.server.report(&Part{h.plan, int(h.key.stage), 0, j.run.run.Program(), h.stage.Program(), res.Compute, res.Share}, h.activation())
+		h.server.report(&Part{h.plan, int(h.key.stage), 0, cmp.Or(res.Program, j.run.run.Program()), h.stage.Program(), res.Compute, res.Share}, h.activation())
 	}
 	out := h.stage.Outputs[j.Slot].Host()[:j.run.run.OutputBytes()]
 	h.wg.Go(func() {

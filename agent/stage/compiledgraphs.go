@@ -58,6 +58,7 @@ type idleGraphs struct {
 	mu       sync.Mutex
 	graphs   []compiledGraph // the most recently used last
 	isClosed bool
+	extra    int // capacity beyond maxIdleGraphs
 }
 
 // take removes a graph from the cache and returns it.
@@ -77,7 +78,7 @@ func (c *idleGraphs) take(key graphKey) (g compiledGraph, found bool) {
 func (c *idleGraphs) put(g compiledGraph) {
 	c.mu.Lock()
 	var evicted compiledGraph
-	if c.graphs = append(c.graphs, g); c.isClosed || len(c.graphs) > maxIdleGraphs {
+	if c.graphs = append(c.graphs, g); c.isClosed || len(c.graphs) > maxIdleGraphs+c.extra {
 		evicted = c.graphs[0]
 		c.graphs = slices.Delete(c.graphs, 0, 1)
 	}

@@ -16,6 +16,12 @@
 // specialises the stage for one request's dimensions. The caller must not overlap the forwards of
 // one stage, because the device has one compute queue.
 //
+// # Causal models
+//
+// The caches of a causal model are part of the workspace, and agent/internal/statetable names their
+// content. They outlive runs and sessions, and stay while memory is lent. Yield, an eviction and a new
+// plan drop them, so a state is never read with other weights than those that computed it.
+//
 // # Memory accounts
 //
 // The compute device's account has the resident weights, the staging buffers, and one block's

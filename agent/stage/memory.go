@@ -52,6 +52,7 @@ func (st *Stage) allocateWork() error {
 		w.state[i] = take(footprint.State(s.Program))
 	}
 	w.travel = take(footprint.Sum(s.Program.Travel))
+	w.states = st.newStates(take)
 	if st.session.Device().Unified {
 		return w.memory.Err
 	}

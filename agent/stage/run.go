@@ -24,7 +24,10 @@ var ErrStopped = errors.New("the forward was cancelled")
 // Run is a stage at the dimensions of one request.
 type Run struct {
 	stage     *Stage
-	program   *graph.Program
+	dims      graph.Dims // the request's free dimensions; nil for a recorded graph
+	request   *graph.Program
+	program   *graph.Program // request, or its variant for the latest forward's past
+	isClosed  atomic.Bool
 	input     graph.Layout
 	output    graph.Layout
 	launches  []graph.Launch
@@ -43,6 +46,9 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (*Run, error) {
 	if st.cfg.Recorded != nil {
 		return nil, errNeedsRecording
 	}
+	if p := st.cfg.Program; p.Model.HasCaches() { // the number of caches is the stage's, whatever the request says
+		dims = withDim(dims, graph.CachesDim, p.Dims[graph.CachesDim])
+	}
 	key := newDimsKey(dims)
 	compiled, isCached := st.idleGraphs.take(key)
 	if !isCached {
@@ -56,7 +62,7 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (*Run, error) {
 	if err != nil {
 		return nil, err
 	}
-	r.graphKey = &key
+	r.dims, r.graphKey = dims, &key
 	return r, nil
 }
 
@@ -64,7 +70,7 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (*Run, error) {
 // unless g has them.
 func (st *Stage) newRun(ctx context.Context, g compiledGraph) (_ *Run, err error) {
 	p := g.program
-	r := &Run{stage: st, program: p, launches: g.launches, programs: g.programs, splits: g.splits, constants: stepcache.Constants{}, share: 1}
+	r := &Run{stage: st, request: p, program: p, launches: g.launches, programs: g.programs, splits: g.splits, constants: stepcache.Constants{}, share: 1}
 	defer func() {
 		if err != nil {
 			r.Close()
@@ -75,10 +81,10 @@ func (st *Stage) newRun(ctx context.Context, g compiledGraph) (_ *Run, err error
 			return nil, err
 		}
 	}
-	for i, l := range r.launches {
-		if c := r.programs[i]; c.Scratch() > st.work.scratchBytes {
-			return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", l.Segment.Name, c.Scratch(), st.work.scratchBytes)
-		}
+	if err := r.checkScratch(); err != nil {
+		return nil, err
+	}
+	for _, l := range r.launches {
 		for _, id := range l.Segment.Constants {
 			if _, err := r.constants.Get(p, l.Segment.Values[id].Name, st); err != nil {
 				return nil, err
@@ -92,6 +98,16 @@ func (st *Stage) newRun(ctx context.Context, g compiledGraph) (_ *Run, err error
 		return nil, err
 	}
 	return r, nil
+}
+
+// checkScratch returns an error if a program needs more scratch memory than the stage has.
+func (r *Run) checkScratch() error {
+	for i, l := range r.launches {
+		if need, has := r.programs[i].Scratch(), r.stage.work.scratchBytes; need > has {
+			return fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", l.Segment.Name, need, has)
+		}
+	}
+	return nil
 }
 
 // compile fills r.launches and r.programs. After an error the latter holds those that Close must release.
@@ -146,6 +162,12 @@ func (r *Run) Close() {
 	r.stage.drain(&r.issued)
 	r.cache.Free()
 	r.constants.Free()
+	r.releaseGraph()
+	r.isClosed.Store(true)
+}
+
+// releaseGraph leaves the compiled graph to later runs, or frees it if it has no key.
+func (r *Run) releaseGraph() {
 	g := compiledGraph{program: r.program, launches: r.launches, programs: r.programs, splits: r.splits}
 	if r.graphKey != nil {
 		g.key = *r.graphKey
@@ -157,7 +179,7 @@ func (r *Run) Close() {
 }
 
 // Program is the specialisation.
-func (r *Run) Program() *graph.Program { return r.program }
+func (r *Run) Program() *graph.Program { return r.request }
 
 // InputBytes returns the size of the stage's input.
 func (r *Run) InputBytes() tensor.Bytes { return r.input.Bytes }
@@ -185,6 +207,8 @@ type Forward struct {
 	Tap func(l graph.Launch, value Value) error
 }
 
+func (f *Forward) isStopped() bool { return f.Stop != nil && f.Stop() }
+
 // Value is the memory of a segment's value from its first element on, laid out
 // with its Place's strides; nil where the host cannot see it.
 type Value func(id graph.ValueID) []byte
@@ -198,6 +222,8 @@ type Result struct {
 	Without []int   // members that had no tokens
 	// Devices are the parts of the members or ranks. It is empty for a stage on one device.
 	Devices []DeviceTime
+	// Program is the run's program with the past that the forward read. It is nil for a model without caches.
+	Program *graph.Program
 }
 
 // DeviceTime is one device's part of a forward.
@@ -236,10 +262,21 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 		return res, errIdle
 	}
 	began := time.Now()
-	if res, err = r.forward(ctx, f, r.cacheFor(ctx, f)); errors.Is(err, errCacheEvicted) {
-		res, err = r.forward(ctx, f, nil)
+	if st.work.states != nil {
+		res, err = r.forwardWithState(ctx, f)
+	} else {
+		res, err = r.forwardWithStepCache(ctx, f)
 	}
 	res.Compute = time.Since(began)
+	return res, err
+}
+
+// forwardWithStepCache runs a forward, and repeats it without the step cache if that is evicted midway.
+func (r *Run) forwardWithStepCache(ctx context.Context, f Forward) (Result, error) {
+	res, err := r.forward(ctx, f, r.cacheFor(ctx, f))
+	if errors.Is(err, errCacheEvicted) {
+		return r.forward(ctx, f, nil)
+	}
 	return res, err
 }
 
@@ -262,7 +299,7 @@ func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result
 	env := r.bindInputs(f)
 	var queue []pending
 	for i := range r.launches {
-		if f.Stop != nil && f.Stop() {
+		if f.isStopped() {
 			return res, ErrStopped
 		}
 		if ctx.Err() != nil {
@@ -407,6 +444,9 @@ func (st *Stage) download(ctx context.Context, from engine.Buffer, at, n tensor.
 // issue queues launch i, records where its outputs are, and returns its bindings.
 func (r *Run) issue(ctx context.Context, i int, env stepcache.Bindings, k *cacheEntry, before engine.Event) (p pending, bindings []engine.Binding, err error) {
 	seg := r.launches[i].Segment
+	for n, c := range r.launches[i].Caches {
+		env[seg.Values[c.Past].Name] = r.cacheBinding(i, n, c.Past)
+	}
 	for _, ids := range [][]graph.ValueID{seg.Inputs, seg.Constants} {
 		for _, id := range ids {
 			b, ok := env[seg.Values[id].Name]
@@ -417,6 +457,9 @@ func (r *Run) issue(ctx context.Context, i int, env stepcache.Bindings, k *cache
 		}
 	}
 	made := r.outputs(i, env)
+	for n, c := range r.launches[i].Caches {
+		made = append(made, r.cacheBinding(i, n, c.All))
+	}
 	for n, id := range seg.Outputs {
 		bindings = append(bindings, engine.Binding{Name: seg.Values[id].Name, Buffer: made[n].Buffer, Offset: made[n].Offset})
 	}

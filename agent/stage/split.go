@@ -21,6 +21,7 @@ type cacheEntry = stepcache.Entry[cacheLayout]
 
 // cacheLayout says which launches use a cache entry, and where their values lie.
 type cacheLayout struct {
+	plan  *splitPlan     // that split belongs to
 	split []*splitLaunch // by launch; nil for a launch that runs whole
 	at    []tensor.Bytes // by launch: the offset of its values
 	share float64        // of the stage's work that remains once the entry is filled
@@ -134,7 +135,10 @@ func (r *Run) cacheFor(ctx context.Context, f Forward) (k *cacheEntry) {
 	}
 	key := stepcache.Key{Digest: st.Digest(r.program, r.input, r.splits.steady, &f)}
 	if k = r.cache.Find(key); k != nil {
-		return k
+		if r.adaptEntry(ctx, k) {
+			return k
+		}
+		r.cache.Free()
 	}
 	st.cfg.Keeper.withSpareMemory(st, func(later tensor.Bytes) { k = r.addEntry(ctx, key, later) })
 	return k
@@ -145,20 +149,30 @@ func (r *Run) cacheFor(ctx context.Context, f Forward) (k *cacheEntry) {
 func (r *Run) addEntry(ctx context.Context, key stepcache.Key, later tensor.Bytes) *cacheEntry {
 	st := r.stage
 	st.cache.Trim()
-	l := cacheLayout{split: r.chooseSplits(ctx, st.spareBytes(later)), at: make([]tensor.Bytes, len(r.launches))}
-	all, work, saved := tensor.Bytes(0), 0., 0.
+	l := cacheLayout{plan: r.splits, split: r.chooseSplits(ctx, st.spareBytes(later)), at: make([]tensor.Bytes, len(r.launches))}
+	all := tensor.Bytes(0)
 	for i, p := range l.split {
-		work += r.launches[i].Segment.Work()
 		if l.at[i] = all; p != nil {
 			all += p.Bytes()
-			saved += p.Work
 		}
 	}
 	if all == 0 {
 		return nil
 	}
-	l.share = 1 - saved/work
+	l.share = r.remainingShare(l.split)
 	return r.cache.Add(key, l, st.cache.Allocate(all))
+}
+
+// remainingShare returns the fraction of the stage's work that the step cache does not save.
+func (r *Run) remainingShare(split []*splitLaunch) float64 {
+	work, saved := 0., 0.
+	for i, p := range split {
+		work += r.launches[i].Segment.Work()
+		if p != nil {
+			saved += p.Work
+		}
+	}
+	return 1 - saved/work
 }
 
 // chooseSplits selects the launches whose cached values fit in free bytes, greedily by work saved

@@ -160,6 +160,7 @@ type workspace struct {
 	scratch engine.Buffer
 	state   [2]engine.Buffer
 	travel  engine.Buffer
+	states  *states // nil for a model without caches
 	// deviceIO is nil on a device that computes in host memory.
 	deviceIO     *ioBuffers
 	memory       buffers.Set  // owns the buffers above
@@ -192,7 +193,7 @@ type launch struct {
 // allocated.
 func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	cfg.Slots, cfg.InFlight = max(cfg.Slots, 1), max(cfg.InFlight, 1)
-	cfg.Keeps = cmp.Or(cfg.Keeps, footprint.Keeps(cfg.InFlight))
+	cfg.Keeps = cmp.Or(cfg.Keeps, max(footprint.Keeps(cfg.InFlight), footprint.CacheCount(cfg.Program)))
 	if cfg.ReadWorkers == 0 {
 		cfg.ReadWorkers = 2
 	}
@@ -217,6 +218,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 		old.strip()
 	}
 	st := &Stage{cfg: cfg, session: cfg.Session, programs: map[*graph.Segment]engine.Program{}}
+	st.idleGraphs.extra = int(min(cfg.Program.Dims[graph.PastDim], maxIdlePasts))
 	st.cache = stepcache.Pool{Session: st.session, Limit: cfg.Keeps, Mu: &st.mu, Issued: &st.issued}
 	defer func() {
 		if err != nil {
