@@ -35,7 +35,7 @@ func (o *owner) enqueue(c *call) {
 		needs[loraNeed(id)] = 1
 	}
 	ask := runcore.Ask{Call: c.id, Ticks: int(2 * maxForwardTime / o.server.tick), Forward: c.key, Needs: needs, Class: f.Class, Binding: f.Binding}
-	ask.Epoch = o.epoch()
+	ask.Epoch, ask.Cache = o.epoch(), c.inputs.cache
 	o.step(ask)
 	if o.changed == nil {
 		o.refresh()

@@ -6,6 +6,7 @@ package endpoint
 import (
 	"errors"
 
+	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/models/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -21,6 +22,8 @@ func localCause(err error) *pb.ErrorCause {
 		return &pb.ErrorCause{Code: pb.ErrorCause_UNPLACED}
 	case errors.Is(err, ErrDriverGone):
 		return &pb.ErrorCause{Code: pb.ErrorCause_DRIVER_GONE}
+	case errors.Is(err, causal.ErrMissingState):
+		return &pb.ErrorCause{Code: pb.ErrorCause_MISSING_STATE}
 	case isNotReady:
 		return &pb.ErrorCause{Code: pb.ErrorCause_NOT_READY, Detail: notReady.Why}
 	case isFault && fault.cause.GetCode() == pb.ErrorCause_OUT_OF_MEMORY:

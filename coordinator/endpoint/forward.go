@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/models/causal"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -210,7 +211,7 @@ func outcomeOf(err error) event.Outcome {
 		return event.OutcomeDone
 	case errors.Is(err, context.Canceled), errors.Is(err, errEnded):
 		return event.OutcomeCancelled
-	case errors.As(err, &input), errors.As(err, &missing):
+	case errors.As(err, &input), errors.As(err, &missing), errors.Is(err, causal.ErrMissingState):
 		return event.OutcomeRefused
 	}
 	return event.OutcomeFailed
@@ -291,7 +292,10 @@ func (s *Server) encodeInputs(d Deployment, f *Forward) (encodedInputs, error) {
 		return m, &runcore.LacksError{Epoch: d.Plan.Epoch, Need: loraNeed(id)}
 	}
 	var err error
-	if m.layouts, err = s.layoutsOf(d, f); err == nil {
+	if m.layouts, err = s.layoutsOf(d, f); err == nil && d.Graph.HasCaches() {
+		f, m.cache, err = withStateHeader(f)
+	}
+	if err == nil {
 		m.data, err = m.layouts.encode(f, d.Plan)
 	}
 	if err != nil {

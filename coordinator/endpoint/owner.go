@@ -77,6 +77,7 @@ type encodedInputs struct {
 	epoch   uint64
 	layouts *layouts
 	data    [][]byte
+	cache   string // see runcore.Ask
 }
 
 // outcome is the result of a call.
@@ -495,7 +496,8 @@ func (o *owner) handleOutput(out *output, sequence uint64) {
 }
 
 // handleFault handles a stage's error for an attempt. An unreachable peer is reported as a suspect
-// and makes the core attach again. A refused graph ends the forward. Any other error is retried.
+// and makes the core attach again. A refused graph or a missing state ends the forward.
+// Any other error is retried.
 func (o *owner) handleFault(s *session, e *pb.StageFault) {
 	p := s.pipeline
 	f := p.findAttempt(e.Forward.GetSlot(), e.Forward.GetSequence())
@@ -507,6 +509,10 @@ func (o *owner) handleFault(s *session, e *pb.StageFault) {
 	if at >= 0 {
 		fault := p.newFault(at, e.Kind, e.Message)
 		fault.cause, why = faultCause(e), fault
+	}
+	if e.GetCause().GetCode() == pb.ErrorCause_MISSING_STATE {
+		o.failCalls(func(c *call) bool { return c.key == f.forward }, missingStateError(why.Error()))
+		return
 	}
 	if e.Kind == pb.StageFault_REFUSED {
 		o.failRefused(f, why)

@@ -221,7 +221,7 @@ func (s *Server) trimRelayedGraphs(r *run, id string) {
 // so nothing is retried and no node is reported. After the refusal of an on-demand replica, whose device
 // or PyTorch may differ, another pipeline gets the forward.
 func (o *owner) failRefused(f *attempt, why error) {
-	if p := o.plans[pipelineID{f.Epoch, f.Pipeline}]; p.isOnDemand() && p.sessions[0] != nil {
+	if p := o.plans[pipelineID{f.Epoch, f.Pipeline}]; p.isOnDemand() && p.sessions[0] != nil && f.call.inputs.cache == "" {
 		o.passOnRefused(p, f, why)
 		return
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport"
 )
 
 const (
@@ -68,6 +69,9 @@ func (s *Server) relay(ctx context.Context, coordinator string, f *Forward, cond
 	out, err := s.cfg.Driven(ctx, coordinator, f, conditioning)
 	if err == nil { // only durations cross the two clocks
 		out.attempted = time.Now().Add(out.Queued - out.Total)
+	}
+	if transport.CauseOf(err).GetCode() == pb.ErrorCause_MISSING_STATE {
+		err = missingStateError(transport.Reason(err))
 	}
 	if !errors.Is(err, ErrDriverGone) {
 		s.drivers.record(f.Deployment, coordinator, time.Now().Add(drivenFor))

@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/runcore"
+	"github.com/distorch/distorch/internal/models/causal"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )
@@ -59,7 +60,7 @@ func Code(err error) codes.Code {
 		return codes.FailedPrecondition
 	case errors.As(err, &full), errors.Is(err, runcore.ErrBusy):
 		return codes.ResourceExhausted
-	case errors.Is(err, errEnded), errors.As(err, &noReplica):
+	case errors.Is(err, errEnded), errors.As(err, &noReplica), errors.Is(err, causal.ErrMissingState):
 		return codes.Aborted
 	case errors.Is(err, context.Canceled):
 		return codes.Canceled
