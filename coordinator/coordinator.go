@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/history"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
+	"github.com/distorch/distorch/coordinator/internal/streamhost"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -120,6 +121,8 @@ type Coordinator struct {
 	comfy     *comfyRegistry
 	eventLog  *eventService
 	leader    *leaderLoop
+
+	streamHosts *streamhost.Pool
 }
 
 var (

@@ -13,6 +13,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
+	"github.com/distorch/distorch/coordinator/internal/streamhost"
 	"github.com/distorch/distorch/coordinator/reconcile"
 )
 
@@ -51,6 +52,7 @@ func newCoordinator(cfg Config, state *clusterstate.Follower, cache *modelcache.
 		agents: c.agents, graphs: graphs, tables: c.tables, indexer: indexer, headers: c.headers,
 		cache: c.cache, coordinators: cfg.Coordinators, log: cfg.Log,
 	}
+	c.streamHosts = &streamhost.Pool{Store: cfg.Store, State: c.state, Cache: c.cache, Snapshot: c.snapshots.snapshot, Log: cfg.Log}
 	c.cordons = &cordonService{reader: c.reader, snapshots: c.snapshots, stats: stats, store: cfg.Store, events: cfg.Events}
 	kubernetes := &kubernetesCordons{store: cfg.Store, state: c.state, outOfService: cfg.OutOfService, events: cfg.Events, log: cfg.Log}
 	c.nodes = &nodeService{reader: c.reader, store: cfg.Store, agents: c.agents, monitor: c.monitor, events: cfg.Events}

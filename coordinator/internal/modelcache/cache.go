@@ -23,6 +23,9 @@ import (
 const (
 	// MaxUnloaded bounds the unloaded cache entries that stay stored.
 	MaxUnloaded = 100
+	// StreamClient is the client of a stream's private entries, which are unloaded and removed as soon as
+	// they are idle. It is not a valid name of a real client.
+	StreamClient = "(stream)"
 	// freeTimeout bounds how long Free waits for agents to release memory.
 	freeTimeout = 30 * time.Second
 )
@@ -63,6 +66,9 @@ func (cl *Cache) Use(st *store.State, spec *pb.DeploymentSpec) *reconcile.CacheU
 	}
 	if r := st.Frees[entry].Value; r != nil && r.GetDeploymentId() == st.Specs[entry].Value.GetId() {
 		use.Free, use.Unload = true, r.GetUnload()
+	}
+	if spec.GetClient() == StreamClient {
+		use.Free, use.Unload = true, true
 	}
 	return use
 }
@@ -174,8 +180,8 @@ func (cl *Cache) freeProgress(st *store.State, entries []string, unload bool) (r
 	return result, pending
 }
 
-// Prune deletes the free requests that are fulfilled, and the least recently used unloaded
-// entries beyond MaxUnloaded.
+// Prune deletes the free requests that are fulfilled, the unloaded entries of streams, and the least
+// recently used unloaded entries beyond MaxUnloaded.
 func (cl *Cache) Prune(ctx context.Context, l *store.Leadership, st *store.State) error {
 	var errs []error
 	for entry, e := range st.Frees {
@@ -188,7 +194,15 @@ func (cl *Cache) Prune(ctx context.Context, l *store.Leadership, st *store.State
 		return since != 0 || LocationOf(st, entry) != view.Unloaded
 	})
 	slices.SortStableFunc(unloaded, func(a, b string) int { return cmp.Compare(cl.lastUsed(st, a), cl.lastUsed(st, b)) })
-	for _, entry := range unloaded[:max(0, len(unloaded)-MaxUnloaded)] {
+	for i, entry := range unloaded {
+		// A stream's entry without a plan is about to be claimed.
+		if e := st.Specs[entry]; e.Value.GetClient() == StreamClient && st.Plans[entry].Value != nil {
+			errs = append(errs, store.FencedDelete(ctx, l, store.SpecKey(entry), store.Unchanged(store.SpecKey(entry), e.Revision)))
+			continue
+		}
+		if i >= len(unloaded)-MaxUnloaded {
+			continue
+		}
 		var writes []store.Write[*pb.DeploymentSpec]
 		for _, name := range namesOf(st, entry) {
 			writes = append(writes, store.Write[*pb.DeploymentSpec]{Key: store.SpecKey(name), Revision: st.Specs[name].Revision})
