@@ -8,7 +8,7 @@ from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .parallel_steps import ParallelSteps, StepParallelSampler
 from .text import SaveConditioning
-from .transfer import Receive, Send
+from .transfer import ExportText, Receive, Send
 
 WEB_DIRECTORY = "./web"
 
@@ -24,6 +24,7 @@ NODE_CLASS_MAPPINGS = {
     "DistorchDemoPicture": DemoPicture,
     "DistorchSend": Send,
     "DistorchReceive": Receive,
+    "DistorchExportText": ExportText,
     "DistorchRunOnCluster": run_on_cluster.RunOnCluster,
     "DistorchParallelSteps": ParallelSteps,
     "DistorchStepParallelSampler": StepParallelSampler,
@@ -42,6 +43,7 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     "DistorchDemoPicture": "Demo Picture (distorch)",
     "DistorchSend": "Send (distorch)",
     "DistorchReceive": "Receive (distorch)",
+    "DistorchExportText": "Export Text (distorch)",
     "DistorchRunOnCluster": run_on_cluster.TITLE,
     "DistorchParallelSteps": "Parallel Steps (distorch)",
     "DistorchStepParallelSampler": "Step-Parallel Sampler (distorch)",

@@ -67,6 +67,8 @@ def compute(executor: Any, model: Any, conds: list[Any], x_in: Any, timestep: An
         if state.is_first_step and state.deployment is not None:
             state.deployment.begin_steps(_describe_setup(model, conds, x_in, parts))
         return _compute_recorded(state, run, conds, x_in, timestep, model_options, parts)
+    if state.is_causal:  # a forward must run where its cache is, so it gains nothing from a replica or a thread
+        return run(conds, model_options)
     if state.remote is not None and state.remote.run is not None:
         _announce(state.remote.run, x_in.shape[0] * sum(map(bool, conds)), x_in.shape[0], model_options)
     return _compute_hand_written(state.remote, run, conds, x_in, model_options)

@@ -16,7 +16,7 @@ import threading
 import time
 import urllib.parse
 
-from . import coded_state, connection, machine, precision, released
+from . import causal_loading, coded_state, connection, machine, precision, released
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 
@@ -279,7 +279,7 @@ class Cluster:
         PCs that share tokens cannot take turns between two models, but the model cache can evict one.
         """
         found = info.get("pair")
-        if not found or wanted.get("virtual_vram") or wanted.get("allocation") or wanted.get(coded_state.FIELD):
+        if not found or any(map(wanted.get, ("virtual_vram", "allocation", coded_state.FIELD, causal_loading.FIELD))):
             return entry, None
         second = found["second"] == info["id"]
         other = self.model(found["first"] if second else found["second"])
@@ -459,6 +459,8 @@ class Target:
         except ClusterError as e:
             if coded_state.FIELD in wanted and (lacks_route(e) or released.rejects_field(e, coded_state.FIELD)):
                 raise ClusterError(coded_state.OLD_COORDINATOR, "unsupported") from None
+            if released.rejects_field(e, causal_loading.FIELD):
+                raise ClusterError(causal_loading.OLD_COORDINATOR, "unsupported") from None
             if not lacks_route(e):
                 raise
             found = self._deploy(grown(in_flight, self.workload, need), call, precision.without_fields(wanted))

@@ -13,7 +13,8 @@ import comfy.model_detection
 import comfy.model_management
 import torch
 
-from . import coded_state, inside, patcher, precision
+from . import causal_loading, coded_state, inside, patcher, precision
+from .causal import CausalModel
 from .client import Call
 from .cluster import MODEL_FOLDERS, Cluster, Target
 from .errors import ClusterError, Unreachable
@@ -55,13 +56,20 @@ def load_unknown(cluster: Cluster, file: loading.File, options: Spec) -> patcher
     """Returns the MODEL of a file that has no hand-written graph."""
     if obstacle := coded_state.describe_obstacle(options):
         raise ClusterError(f"{file.header['name']} has no hand-written graph, so {obstacle}", "unsupported")
+    if is_marked := options.get(causal_loading.FIELD):
+        file.header["metadata"] = causal_loading.mark(file.header.get("metadata"))
     model = _run_loader(cluster, file, DTYPES[options.get("dtype", "default")], options)
+    if is_marked and not hasattr(model.diffusion_model, "init_kv_caches"):
+        raise causal_loading.refusal(file.header["name"])
     return patcher.build(model, None, _deployment(cluster, file, options))
 
 
 def load_known(cluster: Cluster, entry: Spec, options: Spec, workload: Spec | None = None) -> patcher.RemotePatcher:
     """Returns the MODEL for an entry of the cluster's list of models. With a workload, it is deployed at once."""
     info = cluster.model(entry["id"])
+    if workload and causal_loading.is_causal(info, options):
+        log.info("distorch: %s is causal and placed for its sampler's chunks, so the workload does not apply", info["name"])
+        workload = None
     first, pair = cluster.pair(info, entry, options)
     target = Target(cluster, cluster.own_name(_client_name(cluster), first), first, options, workload, pair)
     if workload:
@@ -71,7 +79,7 @@ def load_known(cluster: Cluster, entry: Spec, options: Spec, workload: Spec | No
 
 def load_deployment(cluster: Cluster, name: str, spec: Spec, info: Spec) -> patcher.RemotePatcher:
     """Returns the MODEL of an operator's deployment. A recorded sampling deploys the same file for this client."""
-    options = {key: spec[key] for key in ("dtype", coded_state.FIELD, *precision.FIELDS) if spec.get(key)}
+    options = {key: spec[key] for key in ("dtype", coded_state.FIELD, causal_loading.FIELD, *precision.FIELDS) if spec.get(key)}
     obstacle = f"choose the model's file, because a recorded graph would lack the LoRAs of deployment {name}"
     return _build_known(Target(cluster, name), info, options, obstacle if spec.get("loras") else "")
 
@@ -80,10 +88,13 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
     """Builds a MODEL with both forms. If it cannot be recorded, the hand-written form still works."""
     cluster, model, deployment = target.cluster, None, None
     dtype = DTYPES.get(options.get("dtype", "")) or DTYPES.get(info.get("dtype", "")) or torch.bfloat16
+    is_causal = causal_loading.is_causal(info, options)
     if not obstacle:
         try:
             file = loading.File(info["name"])
             file.header = headers.get(cluster, "/header", id=info["id"])
+            if is_causal:
+                file.header["metadata"] = causal_loading.mark(file.header.get("metadata"))
             model, deployment = _run_loader(cluster, file, dtype), _deployment(cluster, file, options)
         except Unreachable:
             raise
@@ -92,11 +103,13 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
             log.debug("distorch: %s runs only without patches: %s", info.get("name"), obstacle)
     given = {t["name"]: torch.empty(t["shape"], dtype=dtype, device="meta") for t in info.get("tensors") or []}
     if model is None:
-        model = _build_without_weights(info, given, dtype)
+        model = _build_without_weights(info, given, dtype, is_causal)
+    if is_causal and not hasattr(model.diffusion_model, "init_kv_caches"):
+        raise causal_loading.refusal(info["name"])
     latent = _adapt_latent_format(model.latent_format, info.get("latent") or {}, given)
     own = model.model_config.process_unet_state_dict(dict(given))
     names = {id(t): name for name, t in given.items()}
-    remote = RemoteModel(target, info, dtype, model.diffusion_model)
+    remote = (CausalModel if is_causal else RemoteModel)(target, info, dtype, model.diffusion_model)
     remote.describe(
         model,
         {key: names[id(t)] for key, t in own.items() if id(t) in names},
@@ -130,10 +143,11 @@ def _run_loader(cluster: Cluster, file: loading.File, dtype: torch.dtype | None,
         ) from None
 
 
-def _build_without_weights(info: Spec, given: dict[str, torch.Tensor], dtype: torch.dtype) -> Any:
+def _build_without_weights(info: Spec, given: dict[str, torch.Tensor], dtype: torch.dtype, is_causal: bool = False) -> Any:
     """Returns a BaseModel on the device meta, from the names and shapes in the cluster's description of a model."""
+    marked = {"metadata": causal_loading.mark(None)} if is_causal else {}
     try:
-        config = comfy.model_detection.model_config_from_unet(dict(given), "")
+        config = comfy.model_detection.model_config_from_unet(dict(given), "", **marked)
     except Exception as e:
         raise ClusterError(
             f"this ComfyUI cannot read the dimensions of {info.get('name')} ({type(e).__name__}: {e}); update ComfyUI",
@@ -145,6 +159,8 @@ def _build_without_weights(info: Spec, given: dict[str, torch.Tensor], dtype: to
             "update ComfyUI",
             "unsupported",
         )
+    if "causal_ar" in config.unet_config:  # ComfyUI's causal class would have removed it
+        raise causal_loading.refusal(info["name"])
     config.unet_config.update(info.get("unet_config") or {})  # older detections take widths for granted
     config.set_inference_dtype(dtype, None)
     model = config.get_model(dict(given), "", device=torch.device("meta"))
@@ -172,6 +188,7 @@ def _client_name(cluster: Cluster) -> str:
 
 def _deployment(cluster: Cluster, file: loading.File, options: Spec) -> Deployment:
     model = {"id": file.id, "name": file.header["name"]}
+    options = {key: value for key, value in options.items() if key != causal_loading.FIELD}  # the graph shows it
     return Deployment(Target(cluster, cluster.own_name(_client_name(cluster), model), model, options), PART)
 
 

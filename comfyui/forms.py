@@ -11,6 +11,7 @@ and the cluster computes the recorded operations.
 from __future__ import annotations
 
 import contextlib
+import inspect
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -18,9 +19,10 @@ from typing import Any
 import torch
 
 from . import entries, inputs, inside, provenance, recording, refuse, speed
-from .errors import ClusterError, shown
+from .errors import ClusterError, NeedsLocalModel, shown
 from .merging import Merger
 from .recording.deployment import Deployment, NoRoom
+from .recording.tensors import map_tensors
 from .remote import RemoteModel, Run, find_patcher, is_patched, not_compiled
 
 HAND_WRITTEN, RECORDED = "hand-written", "recorded"
@@ -67,6 +69,11 @@ class Forms:
     @property
     def is_recording(self) -> bool:
         return self.form == RECORDED or self.remote is None
+
+    @property
+    def is_causal(self) -> bool:
+        """Whether the hand-written form is the causal graph, which only the sampler ar_video can use."""
+        return self.remote is not None and self.remote.is_causal
 
     @property
     def can_record_sampling(self) -> bool:
@@ -121,16 +128,35 @@ class Forms:
         def run(method: Any, /, *args: Any, **kwargs: Any) -> Any:
             if recording.is_recording():
                 return method(*args, **kwargs)
-            if self.deployment is None or self.form == HAND_WRITTEN or (name == "forward" and not self.is_recording):
+            is_direct = name == "forward" and not self.is_recording and not self.is_causal
+            if self.deployment is None or self.form == HAND_WRITTEN or is_direct:
                 if hand_written is None:
                     raise refuse.refusal([f"a direct call of the model's method {name}"])
                 if method.__self__ is not self._own:
                     raise refuse.refusal(["a copy of the diffusion model"])
                 return hand_written(*args, **kwargs)
+            if name == "init_kv_caches":
+                self._check_cache_size(self.deployment, method, *args, **kwargs)
             with self._merging_loaded_patches():
                 return self.record(method, *args, **kwargs)
 
         return not_compiled(shown(run))
+
+    def _check_cache_size(self, deployment: Deployment, create: Method, /, *args: Any, **kwargs: Any) -> None:
+        """Refuses a recorded causal model whose K/V cache exceeds the size of a request, before it is allocated."""
+        given = inspect.signature(create).bind(*args, **kwargs).arguments
+        if "device" not in given:  # another pack's method, whose forwards are checked when they are sent
+            return
+        sizes: list[int] = []
+        map_tensors(lambda t: sizes.append(t.nbytes), create(**{**given, "device": "meta"}))
+        limit = (deployment.target.cluster.client().get("/v1").get("limits") or {}).get("forward_bytes")
+        if limit and sum(sizes) > limit:
+            reason = f"of {', '.join(self.reasons)}" if self.reasons else "the cluster has no hand-written one for it"
+            raise NeedsLocalModel(
+                f"distorch: this causal model runs as a recorded graph, because {reason}. Its K/V cache of "
+                f"{sum(sizes) >> 20} MiB would then travel in every forward, and the coordinator accepts {limit >> 20} MiB; "
+                f"{'remove that cause, ' if self.reasons else ''}make the video shorter or smaller, or use a local MODEL"
+            )
 
     @contextlib.contextmanager
     def _merging_loaded_patches(self) -> Iterator[None]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import urllib.parse
 
-from . import coded_state, diffusion, gantt, outcome, revisions, same, stale
+from . import causal_loading, coded_state, diffusion, gantt, outcome, revisions, same, stale
 from . import precision as precisions
 from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, Cluster, memory_size, seconds, size
 from .errors import ClusterError, shown
@@ -138,6 +138,7 @@ class LoadDiffusionModel:
                 **precisions.inputs(),
                 **replica_inputs(),
                 **coded_state.inputs(),
+                **causal_loading.inputs(),
             },
             "hidden": {"instead_of": ("STRING", {})},  # a file of this ComfyUI, as the coordinator's API gives it
         }
@@ -170,9 +171,12 @@ class LoadDiffusionModel:
         numerics=STABLE,
         run_on="",
         state_bits=coded_state.OFF,
+        causal=False,
     ):
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels), **replica_spec(numerics, run_on)}
         options.update(coded_state.spec_of(state_bits))
+        if causal:
+            options[causal_loading.FIELD] = True
         loaded = self._load(model, options, workload, instead_of)
         loaded[0].forms.records_apart = record_apart
         if loaded[0].forms.remote is not None:
@@ -242,6 +246,7 @@ def model_of(deployment: dict) -> dict:
 
 def load_deployment(name: str, options: dict, workload):
     asked = options.pop("precision", precisions.EXACT)  # a new loader has one before its user chooses the deployment
+    is_causal = options.pop(causal_loading.FIELD, False)
     if options or workload:
         raise ClusterError(
             f"deployment {name} is already loaded, so dtype, virtual VRAM, allocation, kernels, numerics, run_on, state_bits and workload do not apply to it: reset these inputs, or choose the model file instead",
@@ -249,6 +254,8 @@ def load_deployment(name: str, options: dict, workload):
         )
     found = CLUSTER.deployment(name)
     spec, info = found.get("spec") or {}, model_of(found)
+    if is_causal and not causal_loading.is_causal(info, spec):
+        raise ClusterError(f"deployment {name} is not causal: deploy it with --causal, or choose the model file instead", "bad_request")
     if (own := spec.get("precision") or precisions.EXACT) != asked:
         log.info("distorch: deployment %s has precision %s, so the loader's %s does not apply", name, own, asked)
     return diffusion.load_deployment(CLUSTER, name, spec, info)

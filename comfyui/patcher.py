@@ -13,7 +13,7 @@ import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
 from . import batching, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
-from . import hook_conditions, local_layers, progress, speed, versions
+from . import causal, hook_conditions, local_layers, progress, speed, versions
 from .base_patcher import ClusterPatcher
 from .deferred import windows
 from .errors import ClusterError, shown
@@ -223,10 +223,15 @@ def sampling(executor, *args, **kwargs):
     restore_keyframes = hook_conditions.save_keyframes(guider.conds.values())
     headers = progress.describe(args, kwargs)
     reasons = find_reasons(guider) if state.remote is not None else []
+    given = progress.name_arguments(args, kwargs)
+    if video := causal.prepare(guider, given):
+        headers["Distorch-Steps"] = str(video.count_calls(len(given["sigmas"]) - 1))
+    elif state.is_causal:
+        reasons.append(causal.OTHER_SAMPLER)
     if state.remote is not None and not reasons:
         conds = {name: [c.copy() for c in listed] for name, listed in guider.conds.items()}  # ComfyUI changes them
         try:
-            return sample_hand_written(guider, lambda: executor(*args, **kwargs), headers)
+            return sample_hand_written(guider, lambda: executor(*args, **kwargs), headers, video)
         except (RuntimeError, ClusterError) as e:
             cause = refuse.cause(e)
             if not isinstance(cause, (refuse.Refusal, recording.Refused)):
@@ -252,11 +257,11 @@ def find_reasons(guider) -> list[str]:
     return found + (refuse.in_guidance(options) if patcher.forms.can_record_sampling else [])
 
 
-def sample_hand_written(guider, sample, headers: dict):
+def sample_hand_written(guider, sample, headers: dict, video: causal.Video | None):
     patcher = guider.model_patcher
     remote = patcher.remote
     run, outer = Run(least(guider.conds), headers), remote.run
-    remote.run = run
+    remote.run, run.video = run, video
     try:
         with patcher.forms.using(forms.HAND_WRITTEN), reading.forbidding_downloads():
             return sample_and_report(sample, run, remote.target, patcher.load_device, "hand-written graph")

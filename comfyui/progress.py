@@ -32,9 +32,14 @@ TEXTS = ("text", "prompt", "t5xxl", "text_g", "clip_l", "value")
 MAX_DEPTH = 32
 
 
+def name_arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Returns the first arguments of ComfyUI's outer_sample by name."""
+    return {**dict(zip(("noise", "latent_image", "sampler", "sigmas"), args)), **kwargs}
+
+
 def describe(args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, str]:
     """Returns the HTTP headers of a sampling's forwards, from the arguments of ComfyUI's outer_sample."""
-    given = {**dict(zip(("noise", "latent_image", "sampler", "sigmas"), args)), **kwargs}
+    given = name_arguments(args, kwargs)
     headers = {}
     if steps := count_steps(given.get("sampler"), given.get("sigmas")):
         headers["Distorch-Steps"] = str(steps)

@@ -17,6 +17,7 @@ import threading
 import time
 import uuid
 import weakref
+from typing import Any
 
 import torch
 
@@ -64,6 +65,7 @@ class Run:
         self._heard, self._news = set(), []
         self.notices: list[str] = []  # all news of the run
         self.raw_texts: list[torch.Tensor] = []  # that ComfyUI takes for prepared ones
+        self.video: Any = None  # the causal.Video of a sampling with ar_video
         self.outcome = outcome.Outcome()
         self.routing = replicas.Routing()
         self._rows: dict[int, int] = {}  # the batch row of each branch
@@ -170,6 +172,8 @@ class RemoteModel:
     own is ComfyUI's module tree of the model. forms.py diverts its calls here.
     """
 
+    is_causal = False
+
     def __init__(self, target, info: dict, dtype: torch.dtype, own: torch.nn.Module):
         self.target, self.info, self.dtype, self.own = target, info, dtype, own
         self.watch = inside.Watch(own)
@@ -223,6 +227,10 @@ class RemoteModel:
         found += inside.shorten(self.code.find_replaced())
         found += self._find_edited_text(conditions.get("txt_states", context))
         refuse.check(found + inside.named(self.watch.changes()) + (["ControlNet"] if control is not None else []))
+        return self._call(x, timestep, context, options, conditions)
+
+    def _call(self, x, timestep, context, options, conditions):
+        """Computes a checked call inside EasyCache's wrappers."""
         wrappers = easycache.wrappers(options) if easycache.runs_wrappers(self.own) else []
         executor = WrapperExecutor.new_class_executor(self._send, self.own, wrappers)
         return executor.execute(x, timestep, context, options, **conditions)

@@ -1,10 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The two nodes that the coordinator puts at the ends of a link between two workers.
+"""The nodes through which the coordinator takes values from workers, and gives values to them.
 
 Send writes a value into the temp folder. The coordinator downloads the file and uploads it
-to the other worker's input folder, where Receive reads it. Neither node contacts a cluster.
+to the other worker's input folder, where Receive reads it. No node contacts a cluster.
 """
 
 from __future__ import annotations
@@ -80,6 +80,25 @@ class Send:
             with contextlib.suppress(OSError):
                 os.remove(partial)
         return {"ui": {"distorch_values": [{"filename": name, "subfolder": SENT_FOLDER, "type": "temp"}]}}
+
+
+class ExportText:
+    DESCRIPTION = "Writes an encoded text for a stream. The coordinator uses this node when a stream's prompt is text."
+    CATEGORY, FUNCTION = CATEGORY, "export"
+    OUTPUT_NODE = DEV_ONLY = True
+    RETURN_TYPES = ()
+    IS_CHANGED = Send.IS_CHANGED
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        return {"required": {"conditioning": ("CONDITIONING", {"tooltip": "One encoded text."})}}
+
+    def export(self, conditioning: list[Any]) -> dict[str, Any]:
+        """Unlike Save Conditioning, it needs no MODEL, and its file is deleted later."""
+        if len(conditioning) != 1:
+            raise ValueError(f"the conditioning has {len(conditioning)} prompts. Export one at a time")
+        sent = Send().send([conditioning[0][0].float().contiguous()], [uuid.uuid4().hex])
+        return {"ui": {"conditioning": sent["ui"]["distorch_values"]}}
 
 
 class Receive:

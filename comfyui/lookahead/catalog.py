@@ -27,7 +27,8 @@ EXCLUDED_MODULES = {
     "nodes_train.py",
     "nodes_webcam.py",
 }
-EXCLUDED_CLASSES = {"DistorchReceive"}
+# Two causal samplings on one deployment would evict each other's caches.
+EXCLUDED_CLASSES = {"DistorchReceive", "SamplerARVideo"}
 EXCLUDING_FLAGS = ("OUTPUT_NODE", "API_NODE", "HAS_INTERMEDIATE_OUTPUT", "NOT_IDEMPOTENT")
 
 

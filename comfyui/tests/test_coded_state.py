@@ -25,7 +25,7 @@ class StateBits(test_recorded.WithBothForms):
 
     def test_it_is_off_in_saved_workflows_and_new_nodes(self) -> None:
         optional = nodes.LoadDiffusionModel.INPUT_TYPES()["optional"]
-        self.assertEqual((list(optional)[-2:], optional["state_bits"][1]["default"]), (["run_on", "state_bits"], "off"))
+        self.assertEqual((list(optional)[-3:-1], optional["state_bits"][1]["default"]), (["run_on", "state_bits"], "off"))
         self.assertEqual(self.loaded().remote.target.wanted, {})
         self.assertEqual(self.loaded(state_bits="3").remote.target.wanted, {"state_bits": 3})
         with self.refused("state_bits '5' is unknown"):

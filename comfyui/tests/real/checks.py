@@ -16,6 +16,7 @@ import unittest
 
 import asked
 import calibrations
+import causal_video
 import day
 import differential
 import farm
@@ -653,6 +654,7 @@ ORDER = {
     patches.Patches: 120,
     overlap.Overlap: 120,
     Families: 40,
+    causal_video.CausalVideo: 60,
     input_rules.InputRules: 20,
     lora_files.LoRAFiles: 30,
     Text: 10,
@@ -705,7 +707,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
-        quality_dialog.QualityDialog.world = world
+        quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world
         sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = simulated_gpu.SimulatedGPU.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:

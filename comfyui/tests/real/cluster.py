@@ -16,14 +16,14 @@ START_SECONDS = 60
 
 
 class Cluster:
-    def __init__(self, distorch: pathlib.Path, folder: pathlib.Path, models: list):
+    def __init__(self, distorch: pathlib.Path, folder: pathlib.Path, models: list, *flags: str):
         self.distorch, self.folder, self.models = distorch, folder, ",".join(str(m) for m in models)
         self.agents: dict[str, Process] = {}
         # What the user has set for a distorch of theirs is of no concern here.
         self.env = {k: v for k, v in os.environ.items() if not k.startswith("DISTORCH_")}
         folder.mkdir()
         self.coordinator, self.address = self._start("coordinator", [
-            "up", "--no-agent", "--listen", "127.0.0.1:0", "--etcd-listen", "127.0.0.1:0"])
+            "up", "--no-agent", "--listen", "127.0.0.1:0", "--etcd-listen", "127.0.0.1:0", *flags])
 
     def _start(self, name: str, args: list):
         ready = self.folder / f"{name}.ready"

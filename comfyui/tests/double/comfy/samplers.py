@@ -108,7 +108,7 @@ class Guider:
             if callback is not None:
                 callback(step["i"], step["denoised"])
 
-        x = sampler.sampler_function(Masked(self), x, sigmas, extra_args=extra_args, callback=report, disable=True)
+        x = sampler.sampler_function(Masked(self), x, sigmas, extra_args=extra_args, callback=report, disable=True, **sampler.extra_options)
         return model.latent_format.process_out(x)
 
     def denoised(self, model, x, sigma, options):

@@ -19,7 +19,7 @@ import comfy.supported_models
 import comfy.utils
 import torch
 
-from . import changes, families, loans, outputs, paced, random_files
+from . import causal, changes, families, loans, outputs, paced, random_files
 
 DEMO = os.environ["DISTORCH_TEST_DEMO"]
 CHECKPOINT = os.path.join(DEMO, "demo.safetensors")
@@ -178,6 +178,6 @@ class Hold:
 NODE_CLASS_MAPPINGS = {
     "DistorchTestLocal": Local, "DistorchTestWords": Words, "DistorchTestClip": Clip, "DistorchTestControlNet": ControlNet,
     "DistorchTestHold": Hold, "DistorchTestThing": Thing, "DistorchTestShow": Show, "DistorchTestMethods": Methods, **families.NODES,
-    **changes.NODES, **loans.NODES, **outputs.NODES, **paced.NODES,
+    **causal.NODES, **changes.NODES, **loans.NODES, **outputs.NODES, **paced.NODES,
 }
 random_files.install()

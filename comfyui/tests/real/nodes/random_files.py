@@ -36,6 +36,10 @@ class Encoder:
 class VAE:
     """Three random colours of the latent's channels, 8 pixels a cell."""
 
+    def encode(self, image):
+        cells = image[:, ::8, ::8] @ torch.randn(3, 16, generator=torch.Generator().manual_seed(1))
+        return cells.movedim(-1, 0)[None]
+
     def decode(self, latent):
         flat = latent.movedim(2, 1).flatten(0, 1) if latent.ndim == 5 else latent
         colours = torch.randn(3, latent.shape[1], generator=torch.Generator().manual_seed(1)) / latent.shape[1] ** 0.5
