@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/models/streamdemo"
+	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -49,7 +50,7 @@ func (c *modelCatalog) modelFiles() []ModelFile {
 	var out []ModelFile
 	originals := c.indexer.Index(st).Originals
 	for id, e := range st.Models {
-		if checkKind(e.Value, kindModel) != nil || originals.Successor(id, e.Value.GetName()) != "" {
+		if checkKind(e.Value, kindModel) != nil || e.Value.GetArchitecture() == taehv.Name || originals.Successor(id, e.Value.GetName()) != "" {
 			continue
 		}
 		m := ModelFile{File: e.Value.GetName(), ID: id, Bytes: int64(e.Value.GetFileBytes())}
