@@ -167,7 +167,7 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 	for node := range st.Nodes {
 		a.model.ByCost = a.model.ByCost && clusterstate.AdmitsByCost(st, node)
 	}
-	if a.model.Graph, err = deployedGraph(ac.graphs, st, &pb.Plan{StateBits: want.StateBits}, id); err != nil {
+	if a.model.Graph, err = deployedGraph(ac.graphs, st, &pb.Plan{StateBits: want.StateBits, Causal: want.Causal}, id); err != nil {
 		return nil, invalid("%w", err)
 	}
 	if a.model.Graph == nil {
@@ -175,7 +175,7 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 	}
 	var covered sizing.Words
 	for _, request := range append([]sizing.Words{want.Workload.Dims}, req.Also...) {
-		words := workloadFor(record, request)
+		words := workloadFor(record, want.Causal, request)
 		if _, err := a.model.Graph.Request(words); err != nil {
 			return nil, invalid("workload: %w", err)
 		}
@@ -189,10 +189,10 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 }
 
 // workloadFor returns a request as a complete workload, without the words that only runs have.
-func workloadFor(r *pb.ModelRecord, request sizing.Words) sizing.Words {
+func workloadFor(r *pb.ModelRecord, isCausal bool, request sizing.Words) sizing.Words {
 	words := maps.Clone(request)
 	maps.DeleteFunc(words, func(word string, _ int64) bool { return strings.HasPrefix(word, "without_") })
-	if p, err := specs.Params(r); err == nil {
+	if p, err := specs.ParamsFor(r, isCausal); err == nil {
 		return families.Workload(p, words)
 	}
 	return words
@@ -226,6 +226,7 @@ func (a *acquisition) settings(s *pb.DeploymentSpec) *pb.DeploymentSpec {
 		Pins: s.Pins, Excludes: s.Excludes, Allocation: s.Allocation, Compat: s.Compat, VirtualVramBytes: s.VirtualVramBytes,
 		Fit: s.Fit, ReserveBytes: s.ReserveBytes, Storage: s.Storage, Compute: s.Compute, Rebalance: s.Rebalance,
 		Split: s.Split, Numerics: s.Numerics, Kv: s.Kv, StateBits: s.StateBits, Precision: s.Precision, Kernels: s.Kernels,
+		Causal: s.Causal,
 	}
 	for _, l := range s.Loras {
 		if !l.Brought {

@@ -77,6 +77,11 @@ func deployedGraph(graphs *convert.ModelCache, st *store.State, p *pb.Plan, mode
 	if m == nil || m.Graph == nil {
 		return nil, nil
 	}
+	if p.GetCausal() {
+		if m = m.AsCausal(); m.Graph == nil {
+			return nil, fmt.Errorf("model %s cannot be used: %s", m.Name, m.Problem)
+		}
+	}
 	with, _, _, err := reconcile.WithLoRAs(m, find, convert.LoRAsFromProto(p.GetLoras()), p.GetDtype())
 	if err != nil {
 		return nil, fmt.Errorf("deployment %s: %w", p.GetDeployment(), err)

@@ -109,6 +109,9 @@ func (pr *proposer) propose(st *store.State, in *pb.DeploymentSpec, beside ...pl
 	if spec.StateBits > 0 && !allCoordinators(pr.snapshots.coordinators, (*pb.CoordinatorRecord).GetCodedState) {
 		return nil, nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for state bits; install this version of distorch on all that `distorch coordinators` lists")
 	}
+	if spec.Causal && !allCoordinators(pr.snapshots.coordinators, (*pb.CoordinatorRecord).GetCausal) {
+		return nil, nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for causal models; install this version of distorch on all that `distorch coordinators` lists")
+	}
 	complete := completeHandWritten
 	if spec.Recorded != nil {
 		complete = pr.completeRecorded
@@ -152,7 +155,7 @@ func completeHandWritten(st *store.State, spec *pb.DeploymentSpec) error {
 	}
 	spec.Model, spec.ModelName = id, modelfiles.Names(st)[id]
 	spec.Objective = specs.Objective(st.Models[id].Value, spec)
-	specs.CompleteWorkload(st.Models[id].Value, spec.GetWorkload())
+	specs.CompleteWorkload(st.Models[id].Value, spec)
 	return completePair(st, spec)
 }
 

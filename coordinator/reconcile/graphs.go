@@ -20,5 +20,8 @@ func (w *reconciler) correctGraphs() (out []Effect) {
 // hasOutdatedGraph reports whether a plan was made for another graph than its model has.
 func (w *reconciler) hasOutdatedGraph(p *Plan) bool {
 	m := w.model[p.Model]
+	if m != nil && p.Causal {
+		m = m.AsCausal()
+	}
 	return p.Recorded == nil && m != nil && m.Graph != nil && p.Graph != m.Digest
 }

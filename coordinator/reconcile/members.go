@@ -204,7 +204,7 @@ type exchangeMemory struct {
 // support.
 func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFormats) error {
 	t.group = groupCost{memory: map[string]exchangeMemory{}}
-	if t.program.Model.IsRecorded() {
+	if t.program.Model.IsRecorded() || t.program.Model.HasCaches() {
 		return nil
 	}
 	exchanges := []placement.Exchange{placement.ExchangeHeads, placement.ExchangeRows}

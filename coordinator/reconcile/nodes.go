@@ -311,6 +311,9 @@ func (w *reconciler) rejectionReason(n *Node, as placement.Node, in *inputs) pla
 	if in.spec.StateBits > 0 && n.OpSet < graph.StateOpSet {
 		return placement.Reason{Kind: placement.ReasonOps, Detail: "its agent is too old for state bits; install a newer distorch on it"}
 	}
+	if n.OpSet < graph.CacheOpSet && in.model.Graph.HasCaches() {
+		return placement.Reason{Kind: placement.ReasonOps, Detail: "its agent is too old for causal models; install a newer distorch on it"}
+	}
 	if n.OpSet < opSet {
 		return placement.Reason{Kind: placement.ReasonOps, Detail: fmt.Sprintf("it has operation set %d, the model takes %d; install a newer distorch on it", n.OpSet, opSet)}
 	}

@@ -129,6 +129,7 @@ type Plan struct {
 	Objective                string   // as placement.ParseObjective reads it
 	KV                       string   // copied from the spec
 	StateBits                int      // copied from the spec
+	Causal                   bool     // copied from the spec
 	Graph                    string   // digest of the model's graph, without LoRAs and coded state
 	Pair                     string   // copied from the spec
 	ByTurns                  bool     // it takes turns with the other model of its pair in the same device memory
@@ -166,5 +167,5 @@ type Plan struct {
 // isForSpec reports whether the plan was made for this deployment and this generation of its spec.
 // An older leader's plan that ignores the state bits was not.
 func (p *Plan) isForSpec(s *Spec) bool {
-	return p.DeploymentID == s.ID && p.Generation == s.Generation && p.StateBits == s.StateBits
+	return p.DeploymentID == s.ID && p.Generation == s.Generation && p.StateBits == s.StateBits && p.Causal == s.Causal
 }

@@ -168,6 +168,7 @@ func draftPlan(spec *Spec, barred []Barred) Plan {
 		Deployment: spec.Name, DeploymentID: spec.ID, Generation: spec.Generation,
 		Model: spec.Model, Workload: spec.Workload, DType: spec.DType, Barred: barred, Fit: spec.Fit, Pair: spec.Pair, Objective: spec.Objective.Word(), KV: spec.KV,
 		Precision: spec.planPrecision(), Recorded: spec.Recorded, PrefersReplicas: spec.PrefersReplicas, StateBits: spec.StateBits,
+		Causal: spec.Causal,
 	}
 	if spec.isManual() {
 		p.Fit = string(placement.FitStrict)
@@ -201,6 +202,9 @@ func (w *reconciler) newInputsWithoutTable(out *Plan, spec *Spec, barred []Barre
 	if m.Graph == nil {
 		return nil, fmt.Errorf("%s: model %s cannot be used: %s", label(spec), m.Name, m.Problem)
 	}
+	if err := checkCacheSettings(spec, m); err != nil {
+		return nil, fmt.Errorf("%s: %w", label(spec), err)
+	}
 	dtype := computeDType(spec, m)
 	out.DType, out.Graph = dtype, m.Digest
 	var suffix string
@@ -221,6 +225,7 @@ func (w *reconciler) newInputsWithoutTable(out *Plan, spec *Spec, barred []Barre
 	}
 	suffix += placement.StateClass(spec.StateBits)
 	in := &inputs{spec: spec, model: m, dtype: dtype, barred: barred, classSuffix: suffix, withheld: newWithheldByForm(), kernelChoice: choice, part: w.partPlacementOf(spec)}
+	in.layersOnly = m.Graph.HasCaches()
 	in.activationSize, in.files = cmp.Or(m.Activation, largestActivation(m.Graph, spec.Workload)), w.filesOf(spec)
 	return in, nil
 }

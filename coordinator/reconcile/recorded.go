@@ -40,6 +40,9 @@ type RecordedFile struct {
 // modelOf returns the model that a deployment runs, without LoRAs, or nil if its file is unknown.
 func (w *reconciler) modelOf(spec *Spec) *Model {
 	file := w.model[spec.Model]
+	if file != nil && spec.Causal {
+		return file.AsCausal()
+	}
 	if spec.Recorded == nil {
 		return file
 	}

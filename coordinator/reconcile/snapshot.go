@@ -192,6 +192,7 @@ type Model struct {
 	Arch         string
 	Params       map[string]string // hyper-parameters, JSON by name
 	LoRA         *lora.File        // of a LoRA file; nil otherwise
+	Causal       Variant           // the variant that Spec.Causal selects
 
 	PrefersInt8Attention bool // the file asks for 8-bit attention in most blocks
 
@@ -254,6 +255,7 @@ type Spec struct {
 	Numerics    string // any, one, or empty: stable
 	KV          string // int8: sequence-parallel members exchange K and V in 8 bits; empty: unquantised
 	StateBits   int    // bits of the coded state exchange; 0: off
+	Causal      bool   // it runs the model's causal variant, although the file lacks the metadata
 	Rebalance   string // RebalanceNever, RebalanceIdle, RebalanceLive, or empty
 
 	Precision kernels.Precision // empty: exact

@@ -36,6 +36,7 @@ type specBody struct {
 	Numerics    string           `json:"numerics,omitempty"`
 	KV          string           `json:"kv,omitempty"`
 	StateBits   uint32           `json:"state_bits,omitempty"`
+	Causal      bool             `json:"causal,omitempty"`
 	Precision   string           `json:"precision,omitempty"`
 	Kernels     string           `json:"kernels,omitempty"`
 	Objective   string           `json:"objective,omitempty"`
@@ -74,7 +75,7 @@ func (b specBody) proto(name string) (*pb.DeploymentSpec, error) {
 	spec := &pb.DeploymentSpec{
 		Name: name, Model: b.Model, Workload: w, Dtype: b.DType, Allocation: b.Allocation, Compat: b.Compat, VirtualVramBytes: b.VirtualVRAM,
 		Fit: b.Fit, Storage: b.Storage, Compute: b.Compute, Rebalance: b.Rebalance, Split: b.Split, Numerics: b.Numerics, Kv: b.KV, Objective: b.Objective, ReserveBytes: b.Reserve, Excludes: b.Excludes,
-		With: b.With, Precision: b.Precision, Kernels: b.Kernels, StateBits: b.StateBits,
+		With: b.With, Precision: b.Precision, Kernels: b.Kernels, StateBits: b.StateBits, Causal: b.Causal,
 	}
 	if b.Recorded != nil {
 		spec.Recorded = &pb.RecordedModel{Part: b.Recorded.Part}
@@ -89,7 +90,7 @@ func newSpecBody(s *pb.DeploymentSpec) specBody {
 	b := specBody{
 		Model: cmp.Or(s.GetModelName(), s.GetModel()), Workload: maps.Clone(s.GetWorkload().GetDims()), DType: s.GetDtype(), VirtualVRAM: s.GetVirtualVramBytes(),
 		Allocation: s.GetAllocation(), Compat: s.GetCompat(), Fit: s.GetFit(), Storage: s.GetStorage(), Compute: s.GetCompute(), Rebalance: s.GetRebalance(), Split: s.GetSplit(), Numerics: s.GetNumerics(), KV: s.GetKv(), Objective: s.GetObjective(), Reserve: s.GetReserveBytes(), Excludes: s.GetExcludes(),
-		With: s.GetWith(), Precision: s.GetPrecision(), Kernels: s.GetKernels(), StateBits: s.GetStateBits(),
+		With: s.GetWith(), Precision: s.GetPrecision(), Kernels: s.GetKernels(), StateBits: s.GetStateBits(), Causal: s.GetCausal(),
 	}
 	if r := s.GetRecorded(); r != nil {
 		b.Recorded = &recordedBody{Part: r.Part}

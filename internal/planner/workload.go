@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/model/families"
 )
 
@@ -49,6 +50,9 @@ func ParseWorkload(text string) (words map[string]int64, inFlight uint32, err er
 			continue
 		}
 		n, err := parseExtent(value)
+		if value == "0" && (key == causal.Sink || key == causal.Window || key == causal.Caches) {
+			err = nil
+		}
 		if err != nil || seen[key] {
 			return nil, 0, bad(p)
 		}

@@ -179,6 +179,9 @@ func (m *Manager) announceModels(ctx context.Context, models map[string][]catalo
 	if err := store.CreateModels(ctx, m.cfg.Store, records); err != nil {
 		return 0, fmt.Errorf("announce %d files: %w", len(holders), err)
 	}
+	if err := upgradeRecords(ctx, m.cfg.Store, records); err != nil {
+		return 0, err
+	}
 	if err := store.PutHolders(ctx, m.folders.lease, holders); err != nil {
 		return came, fmt.Errorf("announce %d files: %w", len(holders), err)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/internal/models/codedstate"
+	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/wire"
@@ -32,6 +33,11 @@ func (o *Opener) openHandWritten(ctx context.Context, p *pb.Plan, compute tensor
 	known, err := catalog.Recognise(s.File)
 	if err != nil {
 		return fmt.Errorf("%s: %w", s.File.Path(), err)
+	}
+	if p.Causal {
+		if known.Params, err = families.Causal(known.Params); err != nil {
+			return fmt.Errorf("%s: %w", s.File.Path(), err)
+		}
 	}
 	model, weights, done, err := o.applyLoRAs(ctx, p, model, s.File, known)
 	if err != nil {
@@ -86,6 +92,9 @@ func (o *Opener) loadGraph(ctx context.Context, p *pb.Plan) (*graph.Model, error
 		return nil, fmt.Errorf("graph of %s: %w", p.ModelName, err)
 	}
 	m, err := wire.FromProto(e.Value.Graph)
+	if err == nil && p.Causal && !m.HasCaches() {
+		m, err = buildCausalGraph(e.Value)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("graph of %s: %w", p.ModelName, err)
 	}
@@ -97,6 +106,18 @@ func (o *Opener) loadGraph(ctx context.Context, p *pb.Plan) (*graph.Model, error
 	}
 	o.graph.Store(&cachedGraph{p.Graph, m})
 	return m, nil
+}
+
+// buildCausalGraph returns the graph of a model's causal variant, which its record does not contain.
+func buildCausalGraph(r *pb.ModelRecord) (*graph.Model, error) {
+	params, err := families.Params(r.Architecture, r.HyperParameters)
+	if err == nil {
+		params, err = families.Causal(params)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return params.Build(arch.Options{}), nil
 }
 
 // checkGraph rejects a graph that differs from the plan's. Its stages would not match those of

@@ -499,6 +499,6 @@ func (c Coordinator) name(n *node.Node) string {
 func (c Coordinator) record(n *node.Node, own identity.Cluster) *pb.CoordinatorRecord {
 	return &pb.CoordinatorRecord{
 		Id: n.ID(), Name: c.name(n), Addresses: own.Coordinators, Etcd: own.Etcd,
-		Version: c.Version, Pipelines: true, Islands: true, ModelCache: true, Recorded: true, Replicas: true, CodedState: true,
+		Version: c.Version, Pipelines: true, Islands: true, ModelCache: true, Recorded: true, Replicas: true, CodedState: true, Causal: true,
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/internal/lru"
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
@@ -172,5 +173,22 @@ func ModelFromProto(id string, r *pb.ModelRecord) reconcile.Model {
 		return m
 	}
 	m.Graph = g
+	if m.Causal, err = causalVariant(r); err != nil {
+		m.Causal = reconcile.Variant{Problem: err.Error()}
+	}
 	return m
+}
+
+// causalVariant builds the graph that the option causal selects for a record.
+func causalVariant(r *pb.ModelRecord) (v reconcile.Variant, err error) {
+	params, err := specs.ParamsFor(r, true)
+	if err != nil {
+		return v, err
+	}
+	if v.Params, err = arch.HyperParameters(params); err != nil {
+		return v, err
+	}
+	v.Graph = params.Build(arch.Options{})
+	v.Digest, err = wire.Digest(v.Graph)
+	return v, err
 }

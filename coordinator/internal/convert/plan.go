@@ -26,7 +26,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		Numerics: p.Numerics, InputDigest: p.InputDigest, Infeasible: p.Infeasible,
 		Loras: lorasToProto(p.LoRAs),
 		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: clusterstate.Truncate(p.Cause, clusterstate.MaxMessage),
-		Objective: p.Objective, Kv: p.KV, StateBits: uint32(p.StateBits), Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels, AwaitsTrials: p.AwaitsTrials,
+		Objective: p.Objective, Kv: p.KV, StateBits: uint32(p.StateBits), Causal: p.Causal, Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels, AwaitsTrials: p.AwaitsTrials,
 		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes, PrefersReplicas: p.PrefersReplicas, Recorded: recordedToProto(p),
 	}
 	if len(p.Stages) > 0 {
@@ -147,7 +147,7 @@ func PlanFromProto(name string, p *pb.Plan) reconcile.Plan {
 		Numerics:    p.GetNumerics(), InputDigest: p.GetInputDigest(), Infeasible: p.GetInfeasible(),
 		LoRAs: LoRAsFromProto(p.GetLoras()),
 		Fit:   p.GetFit(), Notes: p.GetNotes(), Content: p.GetContent(), Graph: p.GetGraph(),
-		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), StateBits: int(p.GetStateBits()), Shared: p.GetShared(),
+		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), Causal: p.GetCausal(), StateBits: int(p.GetStateBits()), Shared: p.GetShared(),
 		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(), PrefersReplicas: p.GetPrefersReplicas(), Recorded: recordedFromProto(p.GetRecorded()),
 		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(), AwaitsTrials: p.GetAwaitsTrials(),
 	}
@@ -308,7 +308,7 @@ func SpecFromProto(name string, p *pb.DeploymentSpec) reconcile.Spec {
 		LoRAs:      LoRAsFromProto(p.GetLoras()),
 		Allocation: p.GetAllocation(), Compat: p.GetCompat(), VirtualVRAM: p.GetVirtualVramBytes(), Fit: p.GetFit(),
 		Reserve: p.GetReserveBytes(), Storage: p.GetStorage(), Compute: p.GetCompute(),
-		Pair: p.GetSecond(), Split: p.GetSplit(), Numerics: p.GetNumerics(), KV: p.GetKv(), StateBits: int(p.GetStateBits()), Rebalance: p.GetRebalance(), PrefersReplicas: p.GetPrefersReplicas(),
+		Pair: p.GetSecond(), Split: p.GetSplit(), Numerics: p.GetNumerics(), KV: p.GetKv(), Causal: p.GetCausal(), StateBits: int(p.GetStateBits()), Rebalance: p.GetRebalance(), PrefersReplicas: p.GetPrefersReplicas(),
 		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(), Recorded: recordedFromProto(p.GetRecorded()),
 	}
 	if s.Recorded != nil {

@@ -117,6 +117,8 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 		return false, fmt.Sprintf("the leader has not placed generation %d yet", d.Spec.GetGeneration()), nil
 	case p.GetStateBits() != d.Spec.GetStateBits():
 		return false, "a coordinator that is too old for state bits placed it; install this version of distorch on all coordinators", nil
+	case p.GetCausal() != d.Spec.GetCausal():
+		return false, "a coordinator that is too old for causal models placed it; install this version of distorch on all coordinators", nil
 	case len(p.GetStages()) == 0:
 		return false, p.GetInfeasible(), nil
 	case Refusal(st, p) != "":

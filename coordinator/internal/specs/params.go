@@ -28,3 +28,12 @@ func Params(r *pb.ModelRecord) (arch.Params, error) {
 	}
 	return p, err
 }
+
+// ParamsFor is Params for a deployment. If isCausal is set, it returns those of the causal variant.
+func ParamsFor(r *pb.ModelRecord, isCausal bool) (arch.Params, error) {
+	p, err := Params(r)
+	if err != nil || !isCausal {
+		return p, err
+	}
+	return families.Causal(p)
+}

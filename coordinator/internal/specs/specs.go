@@ -77,6 +77,9 @@ func CheckModes(s *pb.DeploymentSpec) error {
 	case len(s.GetPins()) > 0 && (s.GetAllocation() != "" || s.GetVirtualVramBytes() > 0):
 		return fmt.Errorf("pins cannot be combined with an allocation or virtual VRAM: use one of them")
 	}
+	if s.GetCausal() && s.GetRecorded() != nil {
+		return fmt.Errorf("the option causal selects a hand-written graph, which a recorded model does not use: omit one of them")
+	}
 	return checkStateBits(s)
 }
 
@@ -121,7 +124,7 @@ func Objective(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 	if err == nil && o != (placement.Objective{}) {
 		return o.Word()
 	}
-	p, err := Params(r)
+	p, err := ParamsFor(r, spec.GetCausal())
 	if err != nil || spec.GetRecorded() != nil && spec.Recorded.Part != reconcile.PartDiffusion {
 		return placement.Objective{}.Word() // no known family, or another part of its checkpoint
 	}
@@ -135,9 +138,10 @@ func Objective(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 	return placement.Objective{}.Word()
 }
 
-// CompleteWorkload fills in the dimensions that a workload leaves to the model's family.
-func CompleteWorkload(r *pb.ModelRecord, w *pb.Workload) {
-	p, err := Params(r)
+// CompleteWorkload fills in the dimensions that a spec's workload leaves to the model's family.
+func CompleteWorkload(r *pb.ModelRecord, spec *pb.DeploymentSpec) {
+	w := spec.GetWorkload()
+	p, err := ParamsFor(r, spec.GetCausal())
 	if err != nil || w == nil {
 		return // a newer build's record: the workload says all of it, or is refused
 	}

@@ -48,6 +48,7 @@ type specView struct {
 	Numerics    string `json:"numerics,omitempty"`
 	KV          string `json:"kv,omitempty"`
 	StateBits   uint32 `json:"state_bits,omitempty"`
+	Causal      bool   `json:"causal,omitempty"`
 	Precision   string `json:"precision,omitempty"` // empty: exact
 	Kernels     string `json:"kernels,omitempty"`   // forced
 
@@ -124,7 +125,7 @@ func newSpecView(s *pb.DeploymentSpec) specView {
 		LoRAs: planview.NewLoRAs(s.GetLoras()), Allocation: s.GetAllocation(), Compat: s.GetCompat(), VirtualVRAM: s.GetVirtualVramBytes(),
 		Fit: s.GetFit(), Reserve: s.GetReserveBytes(), Storage: s.GetStorage(), Compute: s.GetCompute(), Rebalance: s.GetRebalance(), Split: s.GetSplit(), Numerics: s.GetNumerics(), KV: s.GetKv(),
 		Precision: s.GetPrecision(), Kernels: s.GetKernels(), Second: s.GetSecond(), First: s.GetFirst(), Owner: s.GetOwner(),
-		Recorded: view.NewRecorded(s.GetRecorded()), StateBits: s.GetStateBits(),
+		Recorded: view.NewRecorded(s.GetRecorded()), StateBits: s.GetStateBits(), Causal: s.GetCausal(),
 	}
 	if v.Workload == nil && v.Recorded != nil {
 		v.Workload = map[string]int64{}

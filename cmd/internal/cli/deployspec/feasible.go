@@ -44,7 +44,7 @@ func CheckFeasible(p *pb.PlanResponse, spec *pb.DeploymentSpec) error {
 }
 
 // checkOptionsApplied returns an error if the coordinator ignored --compute, --kv, --state-bits,
-// --precision or --kernels, as earlier releases do.
+// --causal, --precision or --kernels, as earlier releases do.
 func checkOptionsApplied(p *pb.Plan, spec *pb.DeploymentSpec) error {
 	for _, s := range p.GetStages() {
 		if s.GetCompute() != spec.GetCompute() {
@@ -53,6 +53,9 @@ func checkOptionsApplied(p *pb.Plan, spec *pb.DeploymentSpec) error {
 	}
 	if len(p.GetStages()) > 0 && p.GetKv() != spec.GetKv() {
 		return cmdutil.InfeasibleError(fmt.Errorf("the coordinator does not know --kv %s; install a newer distorch on it", spec.GetKv()))
+	}
+	if len(p.GetStages()) > 0 && p.GetCausal() != spec.GetCausal() {
+		return cmdutil.InfeasibleError(errors.New("the coordinator does not know --causal; install a newer distorch on it"))
 	}
 	return cmp.Or(CheckStateBitsApplied(p, spec), CheckPrecisionApplied(p, spec))
 }
