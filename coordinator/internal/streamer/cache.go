@@ -83,13 +83,21 @@ func (c *cache) forward(ctx context.Context, in Input, commits bool) ([]float32,
 			return nil, err
 		default:
 			if c.class != "" && c.class != res.Class {
-				c.report.markChanged(in.Frame, fmt.Sprintf("the numerics class of %s changed from %s to %s", c.name, c.class, res.Class))
+				c.report.markChanged(firstAffected(in), fmt.Sprintf("the numerics class of %s changed from %s to %s", c.name, c.class, res.Class))
 			}
 			c.class = res.Class
 			return res.Out, nil
 		}
 	}
 	return nil, fmt.Errorf("the cache of %s was lost %d times in a row on deployment %s; if other clients use it, deploy it with more caches", c.name, maxLosses, c.last)
+}
+
+// firstAffected returns the first latent frame that depends on a forward. A clean chunk's commit affects only later ones.
+func firstAffected(in Input) int {
+	if in.Prompt != nil && in.Timestep == 0 {
+		return in.Frame + in.Frames
+	}
+	return in.Frame
 }
 
 // forwardOn brings a copy up to date and runs a forward on it.
@@ -101,7 +109,7 @@ func (c *cache) forwardOn(ctx context.Context, r *replica, in Input, commits boo
 	}
 	if r.at.isInexact {
 		r.at.isInexact = false // report it once
-		c.report.markChanged(in.Frame, "a quick replay rebuilt the cache of "+c.name)
+		c.report.markChanged(firstAffected(in), "a quick replay rebuilt the cache of "+c.name)
 	}
 	res, err := c.call(ctx, r, in, commits)
 	if err == nil && commits {

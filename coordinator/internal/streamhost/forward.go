@@ -91,7 +91,7 @@ func (h *Host) ask(ctx context.Context, s site, c streamer.Call) (res streamer.R
 	defer cancel()
 	defer context.AfterFunc(s.alive, cancel)()
 	f := &endpoint.Forward{
-		Client: modelcache.StreamClient, Deployment: s.spec.Name, Run: h.runOn(s.spec), Step: h.forwards.Add(1) - 1, Apart: true,
+		Client: modelcache.StreamClient, Deployment: s.spec.Name, Run: h.runOn(s.spec), Step: s.forwards.Add(1) - 1, Apart: true,
 		Label: "stream " + h.Config.Spec.Name, Dims: h.Config.Words(c.Input), Conditioning: h.keepConditioning(c.Prompt),
 		Tensors: []*pb.Tensor{newTensor("x", c.X, h.Config.Shape(c.Frames)...), newTensor(causal.Input, c.Header.Encode(), causal.HeaderLength)},
 	}

@@ -50,7 +50,8 @@ type Pool struct {
 	Snapshot func(*store.State) reconcile.Snapshot
 	Log      *slog.Logger
 
-	mu       sync.Mutex     // held while a stream is placed, so that two do not count on the same memory
+	mu       sync.Mutex
+	placing  chan struct{}  // holds a token while a stream is placed, so that two do not count on the same memory
 	borrowed map[string]int // caches that streams use of an existing deployment, by its id
 }
 
@@ -64,10 +65,10 @@ type Request struct {
 // Host implements streamer.Backend.
 type Host struct {
 	Request
-	pool     *Pool
-	run      string        // unique name of the stream's run, and prefix of its deployments' names
-	forwards atomic.Uint32 // numbers the forwards, so that the endpoint takes no replay for a duplicate
-	close    func()
+	pool   *Pool
+	run    string // unique name of the stream's run, and prefix of its deployments' names
+	stop   func() // undoes startPlaced or startBorrowed, except for the sites
+	closed sync.Once
 
 	// Only the goroutine that places the stream uses these.
 	sites          []*site
@@ -87,14 +88,20 @@ type Host struct {
 
 // site is one deployment of a stream.
 type site struct {
-	spec    *pb.DeploymentSpec
-	part    streamplan.Part
-	alive   context.Context // ends when the stream gives the deployment up
-	release func()
+	spec     *pb.DeploymentSpec
+	part     streamplan.Part
+	alive    context.Context // ends when the stream gives the deployment up
+	release  func()
+	forwards *atomic.Uint32 // numbers its forwards, so that the endpoint takes no replay for a duplicate
 }
 
 // Open places a stream and reserves its memory. It does not wait for loading.
 func (p *Pool) Open(ctx context.Context, req Request) (*Host, error) {
+	p.mu.Lock()
+	if p.placing == nil {
+		p.placing, p.borrowed = make(chan struct{}, 1), map[string]int{}
+	}
+	p.mu.Unlock()
 	h := &Host{
 		Request: req, pool: p, run: fmt.Sprintf("%.32s-%.6s", req.Config.Spec.Name, strings.ToLower(rand.Text())),
 		replaced: make(chan struct{}), contents: map[string]string{}, busy: map[string]meter{},
@@ -104,49 +111,53 @@ func (p *Pool) Open(ctx context.Context, req Request) (*Host, error) {
 	if req.Config.Spec.Deployment != "" {
 		start = h.startBorrowed
 	}
-	stop, err := start(ctx)
-	if err != nil {
-		h.removeAll()
+	h.stop = func() {}
+	if err := start(ctx); err != nil {
+		h.Close()
 		return nil, err
 	}
-	h.close = sync.OnceFunc(func() { stop(); h.removeAll() })
 	return h, nil
 }
 
 // Close implements streamer.Backend.
-func (h *Host) Close() { h.close() }
+func (h *Host) Close() {
+	h.closed.Do(func() {
+		for h.stop(); len(h.sites) > 0; {
+			h.remove(h.sites[0])
+		}
+	})
+}
 
 // startBorrowed uses caches of an existing deployment. The leader alone places it and the decoder.
-func (h *Host) startBorrowed(ctx context.Context) (stop func(), err error) {
-	p, need := h.pool, h.Config.Caches()
+func (h *Host) startBorrowed(ctx context.Context) error {
+	need := h.Config.Caches()
+	h.stop = func() { h.pool.addBorrowed(h.Model.Id, -need) }
+	if have, all := int(h.Model.Workload.GetDims()[causal.Caches]), h.pool.addBorrowed(h.Model.Id, need); all > have {
+		return status.Errorf(codes.ResourceExhausted, "deployment %s has caches=%d, other streams use %d, and this one needs %d; stop a stream, or deploy it with more caches", h.Model.Name, have, all-need, need)
+	}
 	ctx, cancel := context.WithTimeout(ctx, placeTimeout)
 	defer cancel()
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if have, used := int(h.Model.Workload.GetDims()[causal.Caches]), p.borrowed[h.Model.Id]; used+need > have {
-		return nil, status.Errorf(codes.ResourceExhausted, "deployment %s has caches=%d, other streams use %d, and this one needs %d; stop a stream, or deploy it with more caches", h.Model.Name, have, used, need)
-	}
 	model, err := h.claim(ctx, h.Model)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	model.part = streamplan.Part{Role: "sampling", Caches: need}
+	model.part = streamplan.Part{Role: "sampling"}
 	decoder, err := h.deploy(ctx, h.Decoder, streamplan.Part{Role: "decoding", Caches: 1}, nil)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	h.publish(streamer.Layout{Samplers: slices.Repeat([]string{h.Model.Name}, need), Decoder: decoder.spec.Name})
-	if p.borrowed == nil {
-		p.borrowed = map[string]int{}
+	return nil
+}
+
+// addBorrowed changes the number of a deployment's caches that streams use, and returns it.
+func (p *Pool) addBorrowed(id string, n int) int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.borrowed[id] += n; p.borrowed[id] == 0 {
+		delete(p.borrowed, id)
 	}
-	p.borrowed[h.Model.Id] += need
-	return func() {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		if p.borrowed[h.Model.Id] -= need; p.borrowed[h.Model.Id] == 0 {
-			delete(p.borrowed, h.Model.Id)
-		}
-	}, nil
+	return p.borrowed[id]
 }
 
 // deploy writes the spec of a part and waits for its plan. If s is not nil, its deployment gets a new
@@ -192,7 +203,7 @@ func (h *Host) claim(ctx context.Context, spec *pb.DeploymentSpec) (*site, error
 		return nil, err
 	}
 	alive, cancel := context.WithCancel(context.Background())
-	s := &site{spec: spec, alive: alive, release: func() {
+	s := &site{spec: spec, alive: alive, forwards: new(atomic.Uint32), release: func() {
 		cancel()
 		h.Endpoint.End(modelcache.StreamClient, run)
 		h.pool.Cache.EndRun(modelcache.StreamClient, run)
@@ -220,12 +231,6 @@ func (h *Host) remove(s *site) {
 	defer cancel()
 	if err := store.Delete(ctx, h.pool.Store, store.SpecKey(s.spec.Name), 0); err != nil {
 		h.pool.Log.Debug("cannot remove a stream's deployment; the leader removes it later", "deployment", s.spec.Name, "error", err)
-	}
-}
-
-func (h *Host) removeAll() {
-	for len(h.sites) > 0 {
-		h.remove(h.sites[0])
 	}
 }
 

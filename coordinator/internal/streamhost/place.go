@@ -30,16 +30,17 @@ const (
 	retryInterval = time.Second
 )
 
-// startPlaced places the stream, and places it again whenever the usable nodes change, until stop.
-func (h *Host) startPlaced(ctx context.Context) (stop func(), err error) {
+// startPlaced places the stream, and places it again whenever the usable nodes change.
+func (h *Host) startPlaced(ctx context.Context) error {
 	seen := h.describeNodes(h.pool.State.Latest())
 	if err := h.place(ctx); err != nil {
-		return nil, err
+		return err
 	}
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	done := make(chan struct{})
 	go func() { defer close(done); h.follow(ctx, seen) }()
-	return func() { cancel(); <-done }, nil
+	h.stop = func() { cancel(); <-done }
+	return nil
 }
 
 func (h *Host) follow(ctx context.Context, seen string) {
@@ -126,8 +127,12 @@ func (h *Host) intactSite(st *store.State, name string) *site {
 
 // place plans the stream on the present nodes. A working layout stays unless the plan is clearly better.
 func (h *Host) place(ctx context.Context) error {
-	h.pool.mu.Lock()
-	defer h.pool.mu.Unlock()
+	select {
+	case h.pool.placing <- struct{}{}:
+		defer func() { <-h.pool.placing }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 	ctx, cancel := context.WithTimeout(ctx, placeTimeout)
 	defer cancel()
 	st, err := h.pool.Store.ReadState(ctx)
