@@ -22,7 +22,7 @@ func (s seconds) plus(o seconds) seconds {
 
 // share is the cost of one piece of a model on one device of a group.
 type share struct {
-	weights, staging, scratch Bytes
+	weights, staging, scratch, cache Bytes
 	seconds
 }
 
@@ -116,7 +116,7 @@ func newEngine(m Model, d *Device, g int, f fabric, available Bytes, c Constrain
 		if d.InCodes { // its staging buffers hold the codes
 			p.Staging = min(p.Staging, p.Weights)
 		}
-		return share{p.Weights, p.Staging, p.Scratch, partSeconds(p, d, rate)}
+		return share{p.Weights, p.Staging, p.Scratch, p.Cache, partSeconds(p, d, rate)}
 	}
 	e.head, e.tail = whole(m.Head), whole(m.Tail)
 	for i, r := range m.Runs {
@@ -181,7 +181,7 @@ func (e *engine) price(x, y int, r role) (stageCost, bool) {
 		s, weights = s.plus(e.tail.seconds), weights+e.tail.weights
 		slot, scratch = max(slot, e.tail.staging), max(scratch, e.tail.scratch)
 	}
-	peak := weights + slot + scratch*e.inFlight
+	peak := weights + slot + scratch*e.inFlight + Bytes(x)*a.cache + Bytes(y)*b.cache
 	c := stageCost{compute: s.compute, expansion: s.expansion, peak: peak, weights: weights}
 	if slot > 0 {
 		c.slots = 1

@@ -269,7 +269,7 @@ func (m Model) residentBytes(inFlight int) Bytes {
 	for _, r := range m.Runs {
 		slot, scratch = max(slot, r.Block.Staging), max(scratch, r.Block.Scratch)
 	}
-	return m.Weights() + slot + scratch*Bytes(inFlight)
+	return m.Weights() + m.cacheBytes() + slot + scratch*Bytes(inFlight)
 }
 
 func (f *searchSpace) capacities(nodes []int) []capacity {

@@ -218,6 +218,7 @@ func foldRuns(runs []Run, dearest bool) Run {
 		a.Linear, a.Attention, a.Issue = flops(a.Linear, b.Linear), flops(a.Attention, b.Attention), flops(a.Issue, b.Issue)
 		a.Elementwise, a.Scratch, a.Collective = bytes(a.Elementwise, b.Elementwise), bytes(a.Scratch, b.Scratch), bytes(a.Collective, b.Collective)
 		a.Spare, a.Repeated = a.Weights-kept, bytes(a.Repeated, b.Repeated)
+		a.Cache = bytes(a.Cache, b.Cache)
 		a.Query, a.KeyValue = bytes(a.Query, b.Query), bytes(a.KeyValue, b.KeyValue)
 		a.Coded.Codes, a.Coded.Linear = bytes(a.Coded.Codes, b.Coded.Codes), flops(a.Coded.Linear, b.Coded.Linear)
 		a.Coded.Elementwise = bytes(a.Coded.Elementwise, b.Coded.Elementwise)
@@ -295,9 +296,10 @@ func (e *engine) priceMix(count []int, r role) (stageCost, bool) {
 		return e.seqGroup.price(r, func(s *engine) (stageCost, bool) { return s.priceMix(count, r) })
 	}
 	var s seconds
-	var weights, slot, scratch Bytes
+	var weights, caches, slot, scratch Bytes
 	add := func(p share, n int) {
 		s, weights = s.plus(p.times(n)), weights+Bytes(n)*p.weights
+		caches += Bytes(n) * p.cache
 		slot, scratch = max(slot, p.staging), max(scratch, p.scratch)
 	}
 	for k, n := range count {
@@ -311,7 +313,7 @@ func (e *engine) priceMix(count []int, r role) (stageCost, bool) {
 	if r&last != 0 {
 		add(e.tail, 1)
 	}
-	c := stageCost{compute: s.compute, expansion: s.expansion, peak: weights + slot + scratch*e.inFlight, weights: weights}
+	c := stageCost{compute: s.compute, expansion: s.expansion, peak: weights + caches + slot + scratch*e.inFlight, weights: weights}
 	if slot > 0 {
 		c.slots = 1
 	}

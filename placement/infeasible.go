@@ -165,6 +165,9 @@ func (f *searchSpace) infeasible() *InfeasibleError {
 	} else if p.Constraints.Numerics == NumericsOne && f.fits(hosts, limit) {
 		e.Why = "no numerics class has room for all blocks"
 		e.Advice = append(e.Advice, "allow unlike classes (numerics any)")
+	} else if e.Why == "" && p.Model.cacheBytes() > 0 {
+		e.Why = fmt.Sprintf("its caches for %s need another %s on the devices that compute", p.Model.Caches.Size, p.Model.cacheBytes())
+		e.Advice = append(e.Advice, p.Model.Caches.Advice)
 	} else if e.Why == "" && e.Total >= e.Needs {
 		e.Why = fmt.Sprintf("no cut into whole blocks of up to %s fits", f.largestBlock())
 	} else if e.Why == "" && e.Total == 0 {
@@ -223,7 +226,7 @@ func (f *searchSpace) advise(e *InfeasibleError, hosts []capacity) {
 		}
 	}
 	switch {
-	case len(e.Offers) > 0 && e.Total == 0: // a donor keeps weights, not what a device works with
+	case len(e.Offers) > 0 && (e.Total == 0 || p.Model.cacheBytes() > 0): // a donor keeps weights, not what a device works with
 		e.Advice = append(e.Advice, "add a device with more memory")
 	case len(e.Offers) > 0 || len(e.Barred) == 0:
 		e.Advice = append(e.Advice, "add a donor")

@@ -34,6 +34,7 @@ type Model struct {
 	Lesser       float64 // part of the tokens, such as the text's, that one member of a group can have all of
 	MinStep      float64 // seconds in which the client prepares a forward while the cluster computes it
 	Coded        CodedState
+	Caches       Caches
 }
 
 // Run is a number of identical blocks.
@@ -53,6 +54,7 @@ type Cost struct {
 	Attention   float64 // FLOPs in attention
 	Elementwise Bytes   // memory traffic of everything else (norms, modulation, activation functions)
 	Scratch     Bytes   // liveness peak of one forward, boundary tensors in and out included
+	Cache       Bytes   // of a causal model's block; it stays on the compute device even if the block is offloaded
 	Collective  Bytes   // partial sums that a tensor-parallel group adds up in one block (both of its all-reduces)
 	Repeated    Bytes   // memory traffic of devices that share the weights: each of g has 1/g of Elementwise, and of this all but 1/g
 	Query       Bytes   // Q of all tokens that attend each other in one block
@@ -172,7 +174,7 @@ func (c Cost) invalid() string {
 	}{
 		{"weights", c.Weights}, {"staging", c.Staging}, {"expansion", c.Expansion},
 		{"elementwise", c.Elementwise}, {"scratch", c.Scratch}, {"Q", c.Query}, {"K and V", c.KeyValue}, {"spare weights", c.Spare}, {"repeated traffic", c.Repeated},
-		{"codes", c.Coded.Codes}, {"exact state", c.Coded.State}, {"decoding traffic", c.Coded.Elementwise},
+		{"cache", c.Cache}, {"codes", c.Coded.Codes}, {"exact state", c.Coded.State}, {"decoding traffic", c.Coded.Elementwise},
 	} {
 		if b.size < 0 || b.size > maxBytes {
 			return fmt.Sprintf("%s of %d bytes is out of range", b.name, int64(b.size))

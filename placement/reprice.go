@@ -149,6 +149,10 @@ func (d digester) cost(c Cost) {
 		d.add("repeated")
 		d.ints(int64(c.Repeated))
 	}
+	if c.Cache > 0 {
+		d.add("cache")
+		d.ints(int64(c.Cache))
+	}
 	if c.Spare > 0 {
 		d.add("spare")
 		d.ints(int64(c.Spare))

@@ -20,6 +20,9 @@ func Unshared(p Problem) string {
 
 func unshared(p Problem) (why string, advice []string) {
 	c := p.Constraints
+	if p.Model.cacheBytes() > 0 {
+		return "a causal model can only be split by layers", nil
+	}
 	f, teams := groupCandidatesOf(p)
 	if c.requiresTensorParallel() {
 		if c.SameRows && slices.ContainsFunc(f.candidateNodes(), f.ranksDiffer) {

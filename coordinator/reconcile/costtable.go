@@ -15,6 +15,7 @@ import (
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/blocktable"
 )
 
 // costTable describes a model at one workload for package placement, in both weight forms: packed for the
@@ -133,6 +134,9 @@ func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType,
 		t.stored.Runs = append(t.stored.Runs, run)
 	}
 	if err := t.setExchangeCosts(stored, as); err != nil {
+		return nil, err
+	}
+	if err := cmp.Or(blocktable.ApplyCaches(&t.packed, p), blocktable.ApplyCaches(&t.stored, p)); err != nil {
 		return nil, err
 	}
 	for i := range t.slack { // every stage has a block

@@ -94,7 +94,8 @@ func (k Known) derived(g *graph.Model, w Workload, s shape) (placement.Model, *g
 		}
 		m.Runs = append(m.Runs, run)
 	}
-	return m, one, nil
+	err = ApplyCaches(&m, one)
+	return m, one, err
 }
 
 // Reduces is how often a tensor-parallel group adds up partial sums of all tokens

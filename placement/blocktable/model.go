@@ -65,6 +65,7 @@ func (k Known) shape(w Workload) (shape, error) {
 	switch {
 	case each <= 1 && w.Frames != 1:
 		return shape{}, bad("frames", "%d: it makes pictures; leave frames out", w.Frames)
+	case k.Default.More[graph.CachesDim] > 0: // the frames are those of one chunk
 	case each > 1 && (w.Frames-1)%each != 0:
 		near := (w.Frames-1)/each*each + 1
 		return shape{}, bad("frames", "%d: must be 1 more than a multiple of %d, such as %d", w.Frames, each, near)
