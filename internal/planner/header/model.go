@@ -73,8 +73,14 @@ func FromFile(f checkpoint.File, tables Tables) (*Model, error) {
 
 // FromPublished returns the header that the bf16 file of a published model would have.
 func FromPublished(p *planner.Published, tables Tables) *Model {
-	params := p.Params()
-	m := &Model{Path: p.Spelling, Weights: Weights{params.Build(arch.Options{}), map[string]tensor.DType{}}, Params: params, Published: p, Tables: tables}
+	m := FromParams(p.Spelling, p.Params(), tables)
+	m.Published = p
+	return m
+}
+
+// FromParams returns the header that a bf16 file with these hyper-parameters would have.
+func FromParams(name string, params arch.Params, tables Tables) *Model {
+	m := &Model{Path: name, Weights: Weights{params.Build(arch.Options{}), map[string]tensor.DType{}}, Params: params, Compute: tensor.BF16, Tables: tables}
 	for name := range m.Graph.Weights() {
 		m.Stored[name] = tensor.BF16
 	}
@@ -88,6 +94,9 @@ func (m *Model) Usual() planner.Usual {
 
 // Defaults implements [planner.Model].
 func (m *Model) Defaults(t whatif.Tables) whatif.Tables {
+	if m.Params != nil && m.Graph.HasCaches() {
+		t.Workload = planner.WithDefaults(cmp.Or(t.Workload, CausalSize), m.Params.Traits().Workload)
+	}
 	if m.Published != nil {
 		t = m.Published.Defaults(t)
 		t.Workload = planner.WithDefaults(t.Workload, map[string]int64{"text_tokens": int64(m.Published.Known.Default.Text)})
@@ -168,12 +177,15 @@ func (m *Model) Table(t whatif.Tables, size int) (placement.Model, int, error) {
 		table = file
 	}
 	table.Name = ShortName(m.Path)
-	m.addParallelism(&table, p)
+	if !p.Model.HasCaches() {
+		m.addParallelism(&table, p)
+	}
+	table.Tokens = countTokens(p)
 	return table, 1, nil // the table's scratch counts the forwards in flight already
 }
 
-// addParallelism adds the figures that tensor parallelism and curves of rates need: the tokens of a forward, the
-// heads, and the partial sums of a block (Megatron-LM's partition).
+// addParallelism adds the figures that tensor parallelism needs: the heads, and the
+// partial sums of a block (Megatron-LM's partition).
 func (m *Model) addParallelism(table *placement.Model, p *graph.Program) {
 	if len(p.Runs) == 0 {
 		return
@@ -188,6 +200,13 @@ func (m *Model) addParallelism(table *placement.Model, p *graph.Program) {
 		query, keyValue := p.Runs[i].Attended()
 		r.Block.Query, r.Block.KeyValue = placement.Bytes(query), placement.Bytes(keyValue)
 	}
+}
+
+// countTokens returns the tokens of a forward, by which rates are looked up.
+func countTokens(p *graph.Program) (tokens float64) {
+	if len(p.Runs) == 0 {
+		return 0
+	}
 	for _, s := range p.Runs[0].State {
 		if graph.IsStateCopy(s.Name) {
 			continue
@@ -196,8 +215,9 @@ func (m *Model) addParallelism(table *placement.Model, p *graph.Program) {
 		for _, d := range s.Shape[:max(0, len(s.Shape)-1)] {
 			n *= float64(d)
 		}
-		table.Tokens += n
+		tokens += n
 	}
+	return tokens
 }
 
 // ShortName returns the name of a checkpoint without its folder and extension.

@@ -1,0 +1,96 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package streamplan
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/internal/planner/header"
+	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/cluster"
+	"github.com/distorch/distorch/placement/whatif"
+)
+
+// PublishedDecoder returns the published TAEHV for a model's latents.
+func PublishedDecoder(model arch.Params, tables header.Tables) *header.Model {
+	return header.FromParams("the published TAEHV", taehv.ForChannels(model.Traits().Latent.Channels), tables)
+}
+
+// CheckDecoder returns an error unless the named decoder, which may be nil, is a TAEHV for the model's latents.
+func CheckDecoder(name string, decoder, model arch.Params) error {
+	if channels := model.Traits().Latent.Channels; decoder == nil || decoder.Arch() != taehv.Name || decoder.Traits().Latent.Channels != channels {
+		return fmt.Errorf("decoder %s is not a TAEHV for latents of %d channels; use the model's own, such as taew2_1 for WAN 2.1", name, channels)
+	}
+	return nil
+}
+
+// NotCausalError returns the error for a model that has a causal variant, but is not marked as causal.
+func NotCausalError(name string) error {
+	return fmt.Errorf("model %s is not causal, so it cannot stream; if it is a causal model whose file lacks the metadata, add --causal", name)
+}
+
+// DecoderWorkload returns the workload that decodes the chunks of a model's workload.
+func DecoderWorkload(model map[string]int64) map[string]int64 {
+	return map[string]int64{"width": model["width"], "height": model["height"], "frames": model["frames"]}
+}
+
+// Offline is a stream on machines that a cluster file describes.
+type Offline struct {
+	Model, Decoder planner.Model
+	Tables         whatif.Tables // of the model, with its defaults
+	Cluster        cluster.Cluster
+	Excludes       []string
+}
+
+// Compare is the function [Compare] for these machines.
+func (s Offline) Compare(steps int, hasStandby bool) (*Report, error) {
+	words, _, err := planner.ParseWorkload(s.Tables.Workload)
+	if err != nil {
+		return nil, err
+	}
+	delete(words, causal.Caches)
+	return Compare(s.placer(words), planner.FormatWorkload(words), Options{Steps: steps, Frames: words["frames"], Standby: hasStandby})
+}
+
+func (s Offline) placer(workload map[string]int64) Placer {
+	return func(r Request) (*Placed, error) {
+		source := planner.Offline{Model: s.Model, Cluster: s.Cluster}
+		source.Constraints = placement.Constraints{Exclude: slices.Concat(s.Excludes, r.Excludes), Numerics: placement.NumericsStable}
+		tables, words := s.Tables, maps.Clone(workload)
+		if r.IsDecoder {
+			source.Model, tables.Stored, words = s.Decoder, "", DecoderWorkload(workload)
+		}
+		words[causal.Caches], words["in_flight"] = int64(r.Caches), int64(r.InFlight())
+		tables.Workload = planner.FormatWorkload(words)
+		placed, err := source.Place(tables, placement.Objective{}, planner.Limits{}, planner.Brief)
+		if err != nil {
+			return nil, err
+		}
+		if placed.Plan == nil {
+			return nil, placed.Err
+		}
+		rest := s
+		rest.Cluster.Nodes = subtractMemory(s.Cluster.Nodes, placed.Plan)
+		return &Placed{Problem: placed.Problem, Plan: placed.Plan, Beside: rest.placer(workload)}, nil
+	}
+}
+
+// subtractMemory returns a copy of the nodes without the memory that a plan uses on its compute devices.
+func subtractMemory(nodes []placement.Node, plan *placement.Plan) []placement.Node {
+	nodes = slices.Clone(nodes)
+	for i := range nodes {
+		nodes[i].Devices = slices.Clone(nodes[i].Devices)
+	}
+	for _, s := range plan.Stages {
+		d := findDevice(nodes, s.Node, s.Device)
+		d.Allocatable = max(0, d.Allocatable-s.Peak)
+	}
+	return nodes
+}
