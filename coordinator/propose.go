@@ -58,6 +58,9 @@ func (pr *proposer) plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanResp
 	if err != nil {
 		return nil, toStatus(err)
 	}
+	if req.GetStream() != nil {
+		return pr.forecastStream(ctx, spec, req.Stream)
+	}
 	if p, err = pr.askPlanner(ctx, req, p, true); err != nil {
 		return nil, toStatus(err)
 	}

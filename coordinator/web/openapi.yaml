@@ -2577,7 +2577,50 @@ components:
         text_tokens: {type: integer, minimum: 0, description: "the length of the prompt; by default the usual one of the model"}
         steps: {type: integer, minimum: 0}
         guidance: {type: boolean, description: a step runs the negative prompt as well (CFG above 1)}
+        stream: {type: boolean, description: "Forecast a stream of the model's causal variant. frames are then those of one chunk, and precision and stage have no effect."}
+        sink: {type: integer, minimum: 0, description: "of a stream: the first latent frames, which the cache never evicts; default: 3"}
+        window: {type: integer, minimum: 0, description: "of a stream: the latest latent frames in the cache; default: 9"}
     PlannerStage: {enum: [plan, splits, networks, upgrades], description: "The part of the answer to compute. The default is plan, which is the fastest."}
+    StreamForecast:
+      type: object
+      description: The forecast of a stream, as `distorch plan --stream -o json` prints it.
+      required: [model, decoder, dtype, workload, steps, playback_fps, ordinary]
+      additionalProperties: false
+      properties:
+        model: {type: string}
+        decoder: {type: string}
+        dtype: {type: string}
+        workload: {type: string}
+        steps: {type: integer}
+        playback_fps: {type: number, description: the rate of real time}
+        ordinary: {$ref: "#/components/schemas/StreamPlan"}
+        step_pipeline: {$ref: "#/components/schemas/StreamPlan"}
+        no_step_pipeline: {type: string, description: why the step pipeline does not fit}
+    StreamPlan:
+      type: object
+      required: [samplers, decoder, fps, first_frame_seconds, real_time, changes_output]
+      additionalProperties: false
+      properties:
+        samplers: {type: array, items: {$ref: "#/components/schemas/StreamPart"}}
+        standby: {$ref: "#/components/schemas/StreamPart"}
+        decoder: {$ref: "#/components/schemas/StreamPart"}
+        fps: {type: number, description: "with full caches, including decoding and transfers"}
+        first_frame_seconds: {type: number, description: from the end of loading}
+        real_time: {type: boolean}
+        changes_output: {type: boolean}
+        notes: {type: array, items: {type: string}}
+    StreamPart:
+      type: object
+      required: [role, nodes, first_step, steps, caches, forward_seconds, peak_bytes]
+      additionalProperties: false
+      properties:
+        role: {type: string}
+        nodes: {type: array, items: {type: string}}
+        first_step: {type: integer, description: counted from 0}
+        steps: {type: integer}
+        caches: {type: integer}
+        forward_seconds: {type: number, description: including transfers}
+        peak_bytes: {type: integer, description: of all its compute devices}
     PlannerMachine:
       type: object
       required: [name, gpus]
@@ -2638,6 +2681,7 @@ components:
         headline: {type: string, description: the answer of this stage in a sentence or two}
         troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}}
         forecast: {$ref: "#/components/schemas/PlannerForecast"}
+        stream: {$ref: "#/components/schemas/StreamForecast"}
         comparison: {$ref: "#/components/schemas/PlannerComparison"}
         shortfall:
           type: object
@@ -2763,6 +2807,7 @@ components:
         id: {type: string}
         label: {type: string}
         video: {type: boolean}
+        causal: {type: boolean, description: the model is made for streams}
         width: {type: integer}
         height: {type: integer}
         frames: {type: integer, description: 0 for a model of images}

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/internal/planner/header"
@@ -66,6 +67,12 @@ func (a Advisor) Answer(q Question) (*Answer, error) {
 	if in.base, err = a.findBase(q); err != nil {
 		return nil, err
 	}
+	if q.Stream {
+		if err := a.prepareStream(&q, in); err != nil {
+			return nil, err
+		}
+		compute = answerStream
+	}
 	s, err := in.resolve(q)
 	if err != nil {
 		return nil, err
@@ -81,7 +88,8 @@ func (a Advisor) Answer(q Question) (*Answer, error) {
 
 // inputs are the parts of a question that its options share.
 type inputs struct {
-	model     planner.Model
+	model     *cachedModel
+	decoder   planner.Model // nil unless the question is about a stream
 	title     string
 	modelFlag string    // the value of --model
 	base      *hardware // nil unless the question starts from a cluster
@@ -209,6 +217,12 @@ func (s *scenario) resolveRequest() error {
 		words["text_tokens"] = q.TextTokens
 	}
 	words["width"], words["height"] = q.Width, q.Height
+	if q.Stream {
+		q.Sink, q.Window = cmp.Or(q.Sink, new(words[causal.Sink])), cmp.Or(q.Window, words[causal.Window])
+		if words[causal.Sink], words[causal.Window] = *q.Sink, q.Window; min(*q.Sink, q.Window) < 0 {
+			return fmt.Errorf("sink is %d and window is %d; neither may be negative", *q.Sink, q.Window)
+		}
+	}
 	s.tables.Workload = planner.FormatWorkload(words)
 	if usual.Reference {
 		s.tables.Workload += fmt.Sprintf(",ref=%dx%d", q.Width, q.Height)
@@ -257,6 +271,10 @@ func (s *scenario) command() string {
 	stored := ""
 	if s.q.Format != "" {
 		stored = " --stored " + s.q.Format
+	}
+	if s.q.Stream {
+		return fmt.Sprintf("distorch plan --stream --cluster %s --model %s --causal%s --workload %s --steps %d",
+			clusterFileName, quoteArgument(s.modelFlag), stored, s.tables.Workload, s.q.Steps)
 	}
 	return fmt.Sprintf("distorch plan --cluster %s --model %s%s --precision %s --workload %s --steps %d --objective %s",
 		clusterFileName, quoteArgument(s.modelFlag), stored, s.q.Precision, s.tables.Workload, s.q.Steps, s.objective.Word())

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/validation"
 	"github.com/distorch/distorch/placement"
@@ -57,6 +58,7 @@ type ModelChoice struct {
 	Frames   int64  `json:"frames"` // 0 for a model of images
 	Steps    int    `json:"steps"`
 	Guidance bool   `json:"guidance"`
+	Causal   bool   `json:"causal,omitempty"`
 }
 
 // Example is a question to start from.
@@ -205,6 +207,7 @@ func DescribeModel(id, label string, m planner.Model) ModelChoice {
 	usual := m.Usual()
 	words, _, _ := planner.ParseWorkload(m.Defaults(whatif.Tables{Workload: usual.Workload}).Workload) // the model's own is valid
 	c := ModelChoice{ID: id, Label: label, Video: words["frames"] > 1, Width: words["width"], Height: words["height"], Steps: usual.Steps, Guidance: usual.Guidance}
+	c.Causal = words[causal.Window] > 0
 	if c.Video {
 		c.Frames = words["frames"]
 	}

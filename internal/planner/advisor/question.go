@@ -21,6 +21,7 @@ import (
 
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/header"
+	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/internal/planner/workflow"
 )
 
@@ -62,6 +63,11 @@ type Question struct {
 	Guidance *bool `json:"guidance,omitempty"`
 
 	TextTokens int64 `json:"text_tokens,omitempty"` // the prompt's length; 0 means the model's usual length
+
+	// Stream asks for a stream of the model's causal variant. Frames are then those of one chunk.
+	Stream bool   `json:"stream,omitempty"`
+	Sink   *int64 `json:"sink,omitempty"`
+	Window int64  `json:"window,omitempty"`
 }
 
 // Machine is a computer of a question.
@@ -95,6 +101,7 @@ type Answer struct {
 
 	Forecast   *Forecast            `json:"forecast,omitempty"`
 	Comparison *workflow.Comparison `json:"comparison,omitempty"` // with ComfyUI alone, in the stages plan and splits
+	Stream     *streamplan.Report   `json:"stream,omitempty"`
 	Shortfall  *Shortfall           `json:"shortfall,omitempty"`
 	Plan       *planner.Report      `json:"plan,omitempty"`
 	Splits     []Split              `json:"splits"`

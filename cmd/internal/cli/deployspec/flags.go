@@ -66,6 +66,7 @@ type Flags struct {
 	loraMode                                               string
 	allocation, compat, virtualVRAM, fit, reserve, storage string
 	compute, split, kv, stateBits, precision, kernels      string
+	causal                                                 bool
 }
 
 // Add defines the flags on cmd.
@@ -89,9 +90,10 @@ func (f *Flags) Add(cmd *cobra.Command) {
 	flags.StringVar(&f.split, "split", string(placement.SplitAuto), "`kind` of parallelism: layers gives each device its own blocks; tokens is sequence parallelism, which needs fast links and the weights on every node; tensor is tensor parallelism, which divides each block's weights; sums is tensor with partial sums, which changes the result; auto takes the fastest that --numerics allows")
 	flags.StringVar(&f.kv, "kv", "", "with int8, sequence-parallel nodes exchange attention keys and values in that `type`, which halves the traffic and changes the result")
 	flags.StringVar(&f.stateBits, "state-bits", "", StateBitsHelp)
+	flags.BoolVar(&f.causal, "causal", false, "treat a WAN as a causal model although its file lacks the metadata; --workload then also takes sink=N (3), window=N (9) and caches=N (1)")
 	flags.StringVar(&f.precision, "precision", string(kernels.Exact), PrecisionHelp)
 	flags.StringVar(&f.kernels, "kernels", "", "force `kernels` whatever the precision, such as attention=int8,norm=reference; the value reference turns a role's kernel off, and fastest uses it where it passed the trial")
-	help.Advanced(flags, "kernels", "dtype", "pin", "lora-mode", "allocation", "compat", "virtual-vram", "fit", "reserve", "storage", "compute", "split", "kv", "state-bits")
+	help.Advanced(flags, "kernels", "dtype", "pin", "lora-mode", "allocation", "compat", "virtual-vram", "fit", "reserve", "storage", "compute", "split", "kv", "state-bits", "causal")
 }
 
 // Spec returns the spec that the flags describe. The model reference is not resolved yet.
@@ -119,7 +121,7 @@ func (f *Flags) Spec(name string) (*pb.DeploymentSpec, error) {
 	spec := &pb.DeploymentSpec{
 		Name: name, Model: f.Model, Workload: load, Dtype: strings.ToLower(f.DType), Pins: pins, Excludes: f.excludes,
 		Loras: loras, Allocation: f.allocation, Compat: f.compat, Fit: f.fit, Storage: f.storage, Compute: strings.ToLower(f.compute),
-		With: f.with, Split: splitOf(f.split), Kv: strings.ToLower(f.kv),
+		With: f.with, Split: splitOf(f.split), Kv: strings.ToLower(f.kv), Causal: f.causal,
 	}
 	if err := f.checkPlacementFlags(); err != nil {
 		return nil, err

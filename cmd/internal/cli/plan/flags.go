@@ -29,7 +29,8 @@ const svgFormat output.Format = "svg"
 type planFlags struct {
 	cluster, objective, stored, numerics string
 	changes                              []string
-	explain                              bool
+	decoder                              string
+	explain, stream, standby             bool
 	steps                                int
 	limits                               planner.Limits
 	format                               output.Format
@@ -47,8 +48,11 @@ func (f *planFlags) add(cmd *cobra.Command) {
 	flags.IntVar(&f.limits.MaxDegree, "max-degree", 0, "maximum number of devices for tensor parallelism; 1 forbids it (default: no limit)")
 	flags.BoolVar(&f.explain, "explain", false, "also show why nodes are unused, the runner-up plans, what other programs would do, what happens when a node is lost, and what would help most")
 	flags.StringArrayVar(&f.changes, "what-if", nil, "compare the plan with this `change`, such as 'nic den=10gbps'; repeatable")
+	flags.BoolVar(&f.stream, "stream", false, "forecast the frames per second of a causal model's stream")
+	flags.StringVar(&f.decoder, "decoder", "", "with --stream, the TAEHV `model` that decodes (default: the published one)")
+	flags.BoolVar(&f.standby, "standby", false, "with --stream, let a second node apply every commit")
 	cmdutil.AddOutputFlagWith(cmd, &f.format, svgFormat, "output format; svg is a timeline of one step")
-	help.Advanced(flags, "objective", "numerics", "max-nodes", "max-pipelines", "max-degree")
+	help.Advanced(flags, "objective", "numerics", "max-nodes", "max-pipelines", "max-degree", "decoder", "standby")
 }
 
 func (f *planFlags) isTable() bool { return f.format == output.Table }

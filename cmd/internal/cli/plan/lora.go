@@ -31,6 +31,12 @@ func completeModels(cmd *cobra.Command, first planner.Model, spec *pb.Deployment
 	if first.Usual().IsRecorded && (spec.GetWith() != "" || len(spec.GetLoras()) > 0) {
 		return nil, cmdutil.UsageError(fmt.Errorf("model %s is planned as a recorded model, without a pair or LoRAs: remove --with and --lora", spec.GetModel()))
 	}
+	if spec.GetCausal() {
+		var err error
+		if first, _, err = header.AsCausal(first, reconcile.Tables); err != nil {
+			return nil, cmdutil.UsageError(err)
+		}
+	}
 	if spec.GetWith() == "" {
 		m, err := addLoRAs(first, spec.GetLoras())
 		return []planner.Model{m}, err

@@ -157,7 +157,7 @@ func (f *planFlags) tables(cmd *cobra.Command, spec *pb.DeploymentSpec, m planne
 	}
 	asked, _, unstated := deployspec.ParseWorkload(t.Workload)
 	t = m.Defaults(t)
-	if taken, _, err := deployspec.ParseWorkload(t.Workload); err == nil && unstated == nil {
+	if taken, _, err := deployspec.ParseWorkload(t.Workload); err == nil && unstated == nil && !f.stream {
 		deployspec.NoteDefaults(cmd.ErrOrStderr(), asked, taken)
 	}
 	return t, nil

@@ -37,6 +37,10 @@ Without --cluster, you get the plan that a deployment would get on the live clus
 A prefix of several published names, such as wan2.2, lists those models in five
 formats. The NAME of a deployment shows how it would be placed now.
 
+With --stream, it forecasts "distorch stream" for a causal model such as
+wan2.1-causal-1.3b. The default workload is 832x480,frames=4,sink=3,window=9, where
+frames are those of one chunk.
+
 A --what-if change is one or more of these edits, separated by ";":
 
   add den/cuda:1=rtx4090          add a GPU that "distorch devices" lists
@@ -71,12 +75,18 @@ distorch plan --model flux1-dev --what-if 'add node new: rtx5070ti,ram=32GB'`,
 	more.add(cmd)
 	cmdutil.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := more.checkStreamFlags(cmd, args); err != nil {
+			return cmdutil.UsageError(err)
+		}
 		if len(args) == 1 {
 			return planDeployment(env, cmd, args[0], &more)
 		}
 		spec, err := planSpec(cmd, f, &more)
 		if err != nil {
 			return err
+		}
+		if more.stream {
+			return planStream(env, cmd, &more, spec)
 		}
 		if models := matchFamily(f.Model); len(models) > 0 {
 			if done, err := planFormats(env, cmd, spec, &more, models); done {

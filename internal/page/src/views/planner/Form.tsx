@@ -21,7 +21,12 @@ interface Props {
   onCheckpoint: (checkpoint: PlannerCheckpoint) => void;
 }
 
-const sizeLabels = { width: "Width", height: "Height", frames: "Frames", steps: "Steps" };
+const sizeLabels = { width: "Width", height: "Height", frames: "Frames", steps: "Steps", sink: "Sink", window: "Window" };
+const cacheSizes = ["sink", "window"] as const;
+
+function findModel({ catalogue, cluster }: Backend, id?: string) {
+  return [...catalogue.models, ...(cluster?.models ?? [])].find((model) => model.id === id);
+}
 
 /** Returns the question without its model and without the settings whose defaults depend on the model. */
 export function withoutModel({ live, machines, comfyui, network, precision }: PlannerQuestion): PlannerQuestion {
@@ -120,7 +125,8 @@ function ModelFields({ state, resolved, backend, files, onChange, onCheckpoint }
     const [, kind = "", id] = /^(\w+):(.*)$/s.exec(value) ?? [];
     const rest = withoutModel(question);
     const format = kind === "model" && !own ? question.format : undefined;
-    onChange(kind === "file" ? { question: rest, file: id } : { question: { ...rest, format, [kind]: id } });
+    const stream = findModel(backend, id)?.causal;
+    onChange(kind === "file" ? { question: rest, file: id } : { question: { ...rest, format, stream, [kind]: id } });
   };
   const change = (changed: PlannerQuestion) => onChange({ ...state, question: { ...question, ...changed } });
   const precision = question.precision ?? resolved.precision ?? "";
@@ -146,11 +152,74 @@ function ModelFields({ state, resolved, backend, files, onChange, onCheckpoint }
           {own && <option value="">As in the file</option>}
           <Options choices={formats} />
         </Select>
-        <Select label="Precision" value={precision} onChange={(id) => change({ precision: id })}>
+        {!question.stream && (<Select label="Precision" value={precision} onChange={(id) => change({ precision: id })}>
           <Options choices={precisions} />
-        </Select>
+        </Select>)}
       </div>
-      <small>{precisions.find(({ id }) => id === precision)?.detail}</small>
+      {!question.stream && <small>{precisions.find(({ id }) => id === precision)?.detail}</small>}
+    </fieldset>
+  );
+}
+
+function RequestFields({ state, resolved, backend, onChange }: Props) {
+  const { question } = state;
+  const change = (changed: PlannerQuestion) => onChange({ ...state, question: { ...question, ...changed } });
+  const model = findModel(backend, question.cluster_model ?? question.model);
+  const usual = { ...resolved, ...(question.stream ? undefined : model) };
+  const isVideo = Boolean(question.stream || question.frames || usual.frames);
+  const sizes = requestSizes.filter((key) => key !== "frames" || isVideo);
+  const labels = question.stream ? { ...sizeLabels, frames: "Frames per chunk" } : sizeLabels;
+  // Frames, steps and guidance have other defaults in a stream.
+  const chooseOutput = (output: string) =>
+    change({ stream: output === "stream", frames: undefined, steps: undefined, guidance: undefined });
+  return (
+    <fieldset>
+      <legend>What to generate</legend>
+      {isVideo && (
+        <Segmented
+          label="Output"
+          value={question.stream ? "stream" : "video"}
+          options={[
+            { value: "video", label: "A whole video" },
+            { value: "stream", label: "A stream" },
+          ]}
+          onChange={chooseOutput}
+        />
+      )}
+      <div class="planner-fields">
+        {[...sizes, ...(question.stream ? cacheSizes : [])].map((key) => (
+          <NumberField
+            key={key}
+            whole
+            label={labels[key]}
+            value={question[key] ?? usual[key]}
+            range={limits[key]}
+            onCommit={(size) => change({ [key]: size })}
+          />
+        ))}
+      </div>
+      {question.text_tokens !== undefined && (
+        <NumberField
+          whole
+          label="Tokens of the prompt"
+          value={question.text_tokens}
+          range={limits.text_tokens}
+          onCommit={(text_tokens) => change({ text_tokens })}
+        />
+      )}
+      {question.stream ? (
+        <small>A stream needs causal weights. Its cache keeps the first (sink) and latest (window) latent frames.</small>
+      ) : (
+        <Segmented
+          label="Guidance"
+          value={(question.guidance ?? usual.guidance) ? "yes" : "no"}
+          options={[
+            { value: "no", label: "CFG 1" },
+            { value: "yes", label: "With a negative prompt" },
+          ]}
+          onChange={(value) => change({ guidance: value === "yes" })}
+        />
+      )}
     </fieldset>
   );
 }
@@ -162,8 +231,6 @@ export function Form(props: Props) {
   const { state, resolved, backend, onChange } = props;
   const { question } = state;
   const change = (changed: PlannerQuestion) => onChange({ ...state, question: { ...question, ...changed } });
-  const models = [...backend.catalogue.models, ...(backend.cluster?.models ?? [])];
-  const usual = models.find(({ id }) => id === (question.cluster_model ?? question.model)) ?? resolved;
   const machines = question.machines ?? [];
   const changeMachines = (changed: PlannerMachine[]) =>
     change({ machines: changed, comfyui: [question.comfyui].find(isIn(changed)) });
@@ -197,41 +264,7 @@ export function Form(props: Props) {
         </Select>
       </fieldset>
       <ModelFields {...props} />
-      <fieldset>
-        <legend>What to generate</legend>
-        <div class="planner-fields">
-          {requestSizes
-            .filter((key) => key !== "frames" || question.frames || usual.frames)
-            .map((key) => (
-              <NumberField
-                key={key}
-                whole
-                label={sizeLabels[key]}
-                value={question[key] ?? usual[key]}
-                range={limits[key]}
-                onCommit={(size) => change({ [key]: size })}
-              />
-            ))}
-        </div>
-        {question.text_tokens !== undefined && (
-          <NumberField
-            whole
-            label="Tokens of the prompt"
-            value={question.text_tokens}
-            range={limits.text_tokens}
-            onCommit={(text_tokens) => change({ text_tokens })}
-          />
-        )}
-        <Segmented
-          label="Guidance"
-          value={(question.guidance ?? usual.guidance) ? "yes" : "no"}
-          options={[
-            { value: "no", label: "CFG 1" },
-            { value: "yes", label: "With a negative prompt" },
-          ]}
-          onChange={(value) => change({ guidance: value === "yes" })}
-        />
-      </fieldset>
+      <RequestFields {...props} />
     </form>
   );
 }

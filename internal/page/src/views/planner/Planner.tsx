@@ -13,6 +13,7 @@ import { Networks, Upgrades } from "./Changes";
 import { Form, withoutModel } from "./Form";
 import { Memory, Result } from "./Result";
 import { Section, stateLabel } from "./Section";
+import { frameRate, StreamResult } from "./StreamResult";
 import { forecastTime } from "./time";
 import { Validation } from "./Validation";
 import "./planner.css";
@@ -88,7 +89,9 @@ function Summary({ plan, onClick }: { plan: Part; onClick: () => void }) {
   const { answer, error } = plan;
   const forecast = answer?.forecast;
   const image = answer?.comparison?.distorch ?? forecast;
-  const figure = forecast ? `${forecastTime(forecast.step_seconds)} per step` : answer ? "Does not fit" : "Forecast";
+  const rate = answer?.stream && `${frameRate(answer.stream.ordinary.fps)} frames per second`;
+  const speed = forecast ? `${forecastTime(forecast.step_seconds)} per step` : rate;
+  const figure = speed ?? (answer ? "Does not fit" : "Forecast");
   return (
     <button type="button" class={`planner-summary ${plan.old ? "planner-old" : ""}`} onClick={onClick}>
       <span>
@@ -193,12 +196,13 @@ interface AnswersProps {
 
 function Answers({ parts: { plan, splits, networks, upgrades }, onNetwork, onTry }: AnswersProps) {
   const { answer } = plan;
+  const stream = answer?.stream;
   return (
     <>
       <Troubles troubles={answer?.troubles ?? []} />
-      <Result plan={plan} splits={splits} onTry={onTry} />
-      {answer?.fits && <Approximations part={splits} />}
-      {answer?.fits !== false && (
+      {stream ? <StreamResult part={plan} forecast={stream} /> : <Result plan={plan} splits={splits} onTry={onTry} />}
+      {answer?.fits && !stream && <Approximations part={splits} />}
+      {answer?.fits !== false && !stream && (
         <div class="planner-pair">
           <Networks part={networks} onTry={onNetwork} />
           <Upgrades part={upgrades} onTry={onTry} />

@@ -86,7 +86,7 @@ function Splits({ answer }: { answer: PlannerAnswer }) {
   );
 }
 
-function Figure({ value, unit, children }: { value: string; unit: string; children: ComponentChildren }) {
+export function Figure({ value, unit, children }: { value: string; unit: string; children: ComponentChildren }) {
   return (
     <p class="planner-figure">
       <b>{value}</b> <span>{unit}</span>

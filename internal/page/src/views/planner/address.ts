@@ -22,6 +22,8 @@ export const limits = {
   frames: [1, 4096],
   steps: [1, 10000],
   text_tokens: [1, 65536],
+  sink: [0, 256],
+  window: [1, 1024],
   ram: [1, 16384],
   memory: [1, 16384],
   tflops: [0.1, 100000],
@@ -115,6 +117,9 @@ export function encode({ question, file, deployment }: State, backend: Backend):
     ["precision", question.precision],
     ...requestSizes.map((key): Pair => [key, question[key]]),
     ["text_tokens", question.text_tokens],
+    ["stream", question.stream ? "yes" : undefined],
+    ["sink", question.sink?.toString()],
+    ["window", question.window],
     ["negative", question.guidance === undefined ? undefined : question.guidance ? "yes" : "no"],
   ];
   const quote = (value: string) =>
@@ -222,13 +227,18 @@ function readSetting(state: State, key: string, value: string, { catalogue, clus
       if (value !== "yes" && value !== "no") return false;
       question.guidance = value === "yes";
       return true;
+    case "stream":
+      question.stream = value === "yes";
+      return question.stream;
+    case "sink":
+    case "window":
     case "width":
     case "height":
     case "frames":
     case "text_tokens":
     case "steps": {
       const size = parseNumber(value, limits[key], true);
-      if (size) question[key] = size;
+      if (size !== undefined) question[key] = size;
       return size !== undefined;
     }
     default:

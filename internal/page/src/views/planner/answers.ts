@@ -45,7 +45,7 @@ export function useAnswers(ask: Ask, question: PlannerQuestion, key: string): Re
           const answer = await ask({ ...question, stage }, signal);
           if (signal.aborted) return;
           setResults((earlier) => ({ ...earlier, [stage]: { key, answer } }));
-          if (stage === "plan" && !answer.fits) break;
+          if (stage === "plan" && (!answer.fits || answer.stream)) break;
         } catch (error) {
           if (signal.aborted) return;
           errors[stage] = errorMessage(error);

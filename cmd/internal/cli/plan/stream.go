@@ -1,0 +1,156 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package plan
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/base/bytesize"
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/internal/planner/header"
+	"github.com/distorch/distorch/internal/planner/streamplan"
+	"github.com/distorch/distorch/placement"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// checkStreamFlags refuses the flags that a stream would ignore, and those of a stream without --stream.
+func (f *planFlags) checkStreamFlags(cmd *cobra.Command, args []string) error {
+	switch {
+	case !f.stream && (f.decoder != "" || f.standby):
+		return errors.New("--decoder and --standby describe a stream: add --stream")
+	case !f.stream:
+		return nil
+	case len(args) > 0:
+		return fmt.Errorf("--stream plans a model and not a deployment: give --model instead of %s", args[0])
+	case f.format == svgFormat:
+		return errors.New("--stream has no timeline: use -o table, json or yaml")
+	}
+	allowed := strings.Fields("--stream --decoder --standby --model --causal --workload --steps --dtype --stored --lora --lora-mode --exclude --cluster --output")
+	for _, flag := range append(deployspec.ChangedFlags(cmd, new(deployspec.Flags).Add), deployspec.ChangedFlags(cmd, new(planFlags).add)...) {
+		if !slices.Contains(allowed, flag) {
+			return fmt.Errorf("%s does not apply to a stream: remove it", flag)
+		}
+	}
+	return nil
+}
+
+// planStream prints the forecast of a stream. The coordinator makes it if the nodes hold the files.
+func planStream(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.DeploymentSpec) (err error) {
+	var r *streamplan.Report
+	if f.cluster != "" || f.stored != "" {
+		r, err = forecastStreamLocally(env, cmd, f, spec)
+	} else if r, err = askStreamForecast(env, cmd, f, proto.CloneOf(spec)); cmdutil.ExitCode(err) == cmdutil.ExitNotFound {
+		if _, _, unknown := planner.LookupModel(spec.GetModel()); unknown == nil {
+			r, err = forecastStreamLocally(env, cmd, f, spec)
+		}
+	}
+	if err != nil {
+		return err
+	}
+	if !f.isTable() {
+		return output.Write(env.Stdout, f.format, r)
+	}
+	p := &cmdutil.Printer{W: env.Stdout}
+	p.Line("%s in %s at %s with --steps %d", r.Model, r.DType, r.Workload, r.Steps)
+	p.Line("These forecasts include transfers, and decoding with %s.", r.Decoder)
+	writeStreamPlan(p, "Ordinary sampler:", r.Ordinary)
+	if r.StepPipeline == nil {
+		p.Line("")
+		p.Line("The step pipeline does not fit: %s", r.NoStepPipeline)
+	} else {
+		writeStreamPlan(p, "With distorch stream --step-pipeline, which changes the output:", r.StepPipeline)
+	}
+	return p.Err
+}
+
+func writeStreamPlan(p *cmdutil.Printer, title string, plan *streamplan.Plan) {
+	for _, line := range []string{"", title, plan.Verdict()} {
+		p.Line("%s", line)
+	}
+	var rows [][]string
+	for _, part := range plan.Parts() {
+		rows = append(rows, []string{part.Role, strings.Join(part.Nodes, ", "), placement.Seconds(part.ForwardSeconds), bytesize.Memory(part.PeakBytes)})
+	}
+	p.Table([]string{"ROLE", "NODES", "FORWARD", "MEMORY"}, rows)
+	for _, note := range plan.Notes {
+		p.Line("note: %s", note)
+	}
+}
+
+// askStreamForecast returns the coordinator's forecast. It changes spec.
+func askStreamForecast(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.DeploymentSpec) (*streamplan.Report, error) {
+	o, err := env.Connect(cmd)
+	if err != nil {
+		return nil, err
+	}
+	defer o.Disconnect()
+	if !cmd.Flags().Changed("workload") {
+		spec.Workload, _ = deployspec.Workload(header.CausalSize) // the constant is valid
+	}
+	decoder := &pb.DeploymentSpec{Model: f.decoder}
+	if err = deployspec.ResolveModels(cmd, o, spec); err == nil && f.decoder != "" {
+		err = deployspec.ResolveModels(cmd, o, decoder)
+	}
+	if err != nil {
+		return nil, err
+	}
+	options := &pb.StreamPlanOptions{Decoder: decoder.Model, Steps: int32(min(f.steps, math.MaxInt32)), Standby: f.standby}
+	answer, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Plan, &pb.PlanRequest{Spec: spec, Stream: options})
+	if err != nil {
+		return nil, err
+	}
+	if why := answer.GetPlan().GetInfeasible(); why != "" {
+		return nil, cmdutil.InfeasibleError(errors.New(why))
+	}
+	var r streamplan.Report
+	if json.Unmarshal(answer.Stream, &r) != nil || r.Ordinary == nil {
+		return nil, cmdutil.InfeasibleError(errors.New("the coordinator does not know --stream; install a newer distorch on it, or use --cluster"))
+	}
+	return &r, nil
+}
+
+// forecastStreamLocally plans for a cluster file, or for the live cluster's inventory.
+func forecastStreamLocally(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.DeploymentSpec) (*streamplan.Report, error) {
+	found, nodes, err := offlineInputs(env, cmd, f, spec)
+	if err != nil {
+		return nil, err
+	}
+	model, wasCausal, err := header.AsCausal(found, reconcile.Tables)
+	if err == nil && !wasCausal && !spec.GetCausal() {
+		err = streamplan.NotCausalError(spec.GetModel())
+	}
+	if err = errors.Join(err, checkExcludes(spec.GetExcludes(), nodes.Nodes)); err != nil {
+		return nil, cmdutil.UsageError(err)
+	}
+	decoder := streamplan.PublishedDecoder(model.Params, reconcile.Tables)
+	if f.decoder != "" {
+		if decoder, err = openHeader(f.decoder); err != nil {
+			return nil, fmt.Errorf("--decoder: %w; give the path of a TAEHV on this machine, or omit the flag", err)
+		}
+		if err := streamplan.CheckDecoder(f.decoder, decoder.Params, model.Params); err != nil {
+			return nil, cmdutil.UsageError(err)
+		}
+	}
+	s := streamplan.Offline{Decoder: decoder, Cluster: nodes, Excludes: spec.GetExcludes()}
+	if s.Model, err = addLoRAs(model, spec.GetLoras()); err != nil {
+		return nil, err
+	}
+	if s.Tables, err = f.tables(cmd, spec, s.Model); err != nil {
+		return nil, cmdutil.UsageError(err)
+	}
+	r, err := s.Compare(f.steps, f.standby)
+	return r, planError(err)
+}
