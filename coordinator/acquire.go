@@ -49,7 +49,8 @@ type AcquireRequest struct {
 	// Lock is held while the deployment is chosen and changed. Concurrent callers pass the same one.
 	Lock sync.Locker
 	// Enter is called last, with the names of the chosen deployment and of a pair's second one.
-	// change reports that Acquire is about to place it again. If it fails, Acquire returns its error unchanged.
+	// change reports that Acquire is about to place it again, or that the run must be its only one.
+	// If it fails, Acquire returns its error unchanged.
 	Enter func(deployments []string, change bool) error
 	// Demand is the work of a run that has not begun; nil otherwise. For it, the deployment may switch
 	// between a group of devices and a replica on each.
@@ -172,6 +173,9 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 	}
 	if a.model.Graph == nil {
 		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelfiles.Names(st)[id])
+	}
+	if a.model.Graph.HasCaches() { // Concurrent runs would evict each other's caches, so they take turns.
+		a.Enter = func(deployments []string, _ bool) error { return req.Enter(deployments, true) }
 	}
 	var covered sizing.Words
 	for _, request := range append([]sizing.Words{want.Workload.Dims}, req.Also...) {

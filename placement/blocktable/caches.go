@@ -6,6 +6,7 @@ package blocktable
 import (
 	"fmt"
 
+	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
 )
@@ -21,7 +22,7 @@ func ApplyCaches(m *placement.Model, p *graph.Program) error {
 	if err != nil {
 		return err
 	}
-	count := p.Dims[graph.CachesDim]
+	count := footprint.CacheCount(p)
 	m.Heads, m.Caches = 0, placement.Caches{Size: fmt.Sprintf("caches=%d", count), Advice: "use a smaller size"}
 	if window, ok := p.Dims["window"]; ok {
 		m.Caches.Size = fmt.Sprintf("window=%d, sink=%d and %s", window, p.Dims["sink"], m.Caches.Size)
@@ -30,7 +31,10 @@ func ApplyCaches(m *placement.Model, p *graph.Program) error {
 	first := 0
 	for i, r := range p.Runs {
 		c := &m.Runs[i].Block
-		c.Cache, c.Query, c.KeyValue = placement.Bytes(count)*placement.Bytes(p.CacheBytes(first)), 0, 0
+		c.Cache, c.Query, c.KeyValue = placement.Bytes(footprint.RetainedBytes(p, first)), 0, 0
+		if c.Cache == 0 { // all blocks share one buffer
+			c.Scratch += placement.Bytes(p.CacheBytes(first))
+		}
 		addWork(&m.Caches.Reading, r.Block.Cost, float64(r.Count))
 		addWork(&m.Caches.Reading, empty.Runs[i].Block.Cost, -float64(r.Count))
 		first += r.Count

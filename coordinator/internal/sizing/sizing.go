@@ -13,6 +13,7 @@ import (
 	"maps"
 	"strings"
 
+	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -89,12 +90,15 @@ func withExtents(w, from Words) Words {
 }
 
 // IsOversized reports whether the request needs at most three quarters of the workload's scratch
-// memory. The margin keeps a shorter prompt from being a reason to place a model again.
+// memory and caches. The margin keeps a shorter prompt from being a reason to place a model again.
 func (m Model) IsOversized(workload, request Words) bool {
 	scratch := func(w Words) (n tensor.Bytes) {
 		if p, err := m.specialise(w); err == nil {
 			for _, s := range p.Segments() {
 				n = max(n, s.Arena)
+			}
+			for block := range m.Graph.Blocks() {
+				n += footprint.RetainedBytes(p, block)
 			}
 		}
 		return n

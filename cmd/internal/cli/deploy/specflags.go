@@ -11,7 +11,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// FlagsOf returns the flags that recreate a deployment, except for its model and LoRAs.
+// FlagsOf returns the flags that recreate a deployment, except for its model and LoRAs. A switch has no value.
 func FlagsOf(spec *pb.DeploymentSpec) (flags [][2]string) {
 	add := func(flag, value string) {
 		if value != "" {
@@ -46,6 +46,9 @@ func FlagsOf(spec *pb.DeploymentSpec) (flags [][2]string) {
 	add("kv", spec.GetKv())
 	if bits := spec.GetStateBits(); bits > 0 {
 		add("state-bits", fmt.Sprint(bits))
+	}
+	if spec.GetCausal() {
+		flags = append(flags, [2]string{"causal", ""})
 	}
 	add("objective", spec.GetObjective())
 	add("numerics", spec.GetNumerics())

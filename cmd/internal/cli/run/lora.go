@@ -92,7 +92,7 @@ func deployCommand(spec *pb.DeploymentSpec, ref string) string {
 		if strings.ContainsAny(f[1], " ;*#()&|<>$") {
 			f[1] = "'" + f[1] + "'"
 		}
-		fmt.Fprintf(&b, " --%s %s", f[0], f[1])
+		b.WriteString(strings.TrimSuffix(" --"+f[0]+" "+f[1], " "))
 	}
 	mode := ""
 	for _, l := range spec.GetLoras() {
