@@ -214,7 +214,7 @@ func (a *acquisition) findShared() *pb.DeploymentSpec {
 	want := a.settings(a.want)
 	for _, name := range append([]string{a.want.Name}, slices.Sorted(maps.Keys(a.st.Specs))...) {
 		s := a.st.Specs[name].Value
-		if s.GetClient() != "" && s.GetFirst() == "" && s.GetRecorded() == nil && s.GetModel() == a.want.Model && proto.Equal(a.settings(s), want) {
+		if s.GetClient() != "" && s.GetClient() != modelcache.StreamClient && s.GetFirst() == "" && s.GetRecorded() == nil && s.GetModel() == a.want.Model && proto.Equal(a.settings(s), want) {
 			return s
 		}
 	}
