@@ -39,7 +39,7 @@ func (s *Server) dashboardRoutes() []route {
 // liveSources returns the sources of the objects that GET /v1/watch streams.
 func (s *Server) liveSources() []live.Source {
 	var all []live.Source
-	all = append(all, s.publishActivities, s.publishQueue)
+	all = append(all, s.publishActivities, s.publishQueue, s.publishStreams)
 	all = append(all, s.historySources()...)
 	all = append(all, s.deploymentSources()...)
 	all = append(all, s.machineSources()...)

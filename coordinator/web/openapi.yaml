@@ -63,6 +63,95 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/Busy"}
+  /v1/streams:
+    get:
+      summary: This coordinator's video streams, and those that ended in the last 5 minutes. Scope run for the client's own, or watch for all.
+      responses:
+        "200":
+          description: The streams, sorted by name.
+          content:
+            application/json:
+              schema: {type: object, required: [streams], properties: {streams: {type: array, items: {$ref: "#/components/schemas/Stream"}}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+    post:
+      summary: Start a video stream. Scopes deploy and run.
+      description: It answers when the stream is placed and its prompt is encoded. A stream stops when no viewer has read it for 60 s.
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/StreamRequest"}}}}
+      responses:
+        "200": {$ref: "#/components/responses/Stream"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/Deadline"}
+  /v1/streams/{name}:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    get:
+      summary: A stream's status. Scope run for the client's own, or watch.
+      description: Like all routes of a stream, it answers 409 if the stream runs on another coordinator.
+      responses:
+        "200": {$ref: "#/components/responses/Stream"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+    delete:
+      summary: Stop a stream and free its memory. Scope run for the client's own, or operate.
+      responses:
+        "200": {$ref: "#/components/responses/Stream"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+  /v1/streams/{name}/prompt:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    put:
+      summary: Change the prompt from the next chunk on. Scope run for the client's own stream, or operate.
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/StreamPrompt"}}}}
+      responses:
+        "200": {$ref: "#/components/responses/Stream"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/Deadline"}
+  /v1/streams/{name}/events:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    get:
+      summary: Numbered frames and the status, as server-sent events. Scope run for the client's own stream, or watch.
+      description: The event `frame` has the schema StreamFrame. The event `status` has the schema Stream, and comes first, last, at each change and once a second.
+      responses:
+        "200": {description: The events from the latest frame on., content: {text/event-stream: {}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "429": {$ref: "#/components/responses/Busy"}
+  /v1/streams/{name}/mjpeg:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    get:
+      summary: The video as MJPEG, for players. Scope run for the client's own stream, or watch.
+      security: [{token: []}, {player: []}]
+      responses:
+        "200": {description: One JPEG per part. The part's header Distorch-Frame has the frame's number., content: {multipart/x-mixed-replace: {}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "429": {$ref: "#/components/responses/Busy"}
   /v1/queue:
     get:
       summary: "The queue's summary, its workers and its first waiting prompts. Scope run or watch."
@@ -1229,6 +1318,7 @@ components:
       type: http
       scheme: bearer
       description: The secret of a connection line, or the token of a page's session.
+    player: {type: http, scheme: basic, description: The same secret as the password of any user name.}
   parameters:
     Name:
       name: name
@@ -1267,6 +1357,7 @@ components:
       required: true
       content: {application/json: {schema: {$ref: "#/components/schemas/Spec"}}}
   responses:
+    Stream: {description: The stream's status., content: {application/json: {schema: {$ref: "#/components/schemas/Stream"}}}}
     BadRequest: {description: The request is invalid., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Unauthenticated: {description: The request has no valid token., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Forbidden: {description: "The token lacks the scope, or the call is only for operators.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
@@ -1320,6 +1411,85 @@ components:
         queue: {type: object, additionalProperties: {$ref: "#/components/schemas/QueueSummary"}, description: one object with the id queue}
         worker: {type: object, additionalProperties: {$ref: "#/components/schemas/QueueWorker"}, description: ComfyUI workers by name}
         prompt: {type: object, additionalProperties: {$ref: "#/components/schemas/QueuePrompt"}, description: the first 50 waiting prompts by id}
+        stream: {type: object, additionalProperties: {$ref: "#/components/schemas/Stream"}, description: this coordinator's video streams by name}
+    StreamRequest:
+      description: A video stream. It needs a model or a deployment. Omitted settings have the model's defaults.
+      type: object
+      additionalProperties: false
+      properties:
+        name: {type: string, pattern: "^[a-z0-9][a-z0-9-]{0,31}$", description: "the default is stream-1, stream-2 and so on"}
+        model: {type: string, description: "a causal WAN's file by name or id, or stream-demo"}
+        deployment: {type: string, description: an existing deployment to sample on}
+        decoder: {type: string, description: a TAEHV's file; the default is the only one that suits the model}
+        causal: {type: boolean, description: the model is causal although its file lacks the metadata}
+        prompt: {type: string, description: as in StreamPrompt}
+        conditioning: {type: string, description: as in StreamPrompt}
+        initial_latent: {type: string, description: "SHA-256 of a blob with the first frames as latent_tensor [1,channels,frames,h,w], which ComfyUI's SaveLatent writes"}
+        text_encoder: {type: string, description: the file with which a ComfyUI worker encodes text}
+        width: {type: integer}
+        height: {type: integer}
+        frames: {type: integer, description: video frames after which it ends; 0 means never}
+        chunk: {type: integer, description: latent frames per forward}
+        sink: {type: integer, description: first latent frames that stay in the cache}
+        window: {type: integer, description: latest latent frames in the cache}
+        sigmas: {type: array, items: {type: number}, description: noise levels that end at 0}
+        cfg: {type: number, description: only 1 is supported}
+        seed: {type: integer}
+        dtype: {type: string}
+        loras:
+          type: array
+          items: {type: object, properties: {id: {type: string}, name: {type: string}, mode: {enum: ["", add, merge]}, strength: {type: number}}}
+        step_pipeline: {type: boolean, description: each step has its own cache; this changes the frames}
+        replay: {enum: [exact, quick], description: how a lost cache is rebuilt; quick can change the frames}
+        standby: {type: boolean, description: a second node keeps a copy of the cache}
+        max_fps: {type: number, description: 0 means as fast as possible}
+    StreamPrompt:
+      type: object
+      additionalProperties: false
+      properties:
+        prompt: {type: string, description: text of at most 8 KiB; only a label if conditioning is given}
+        conditioning: {type: string, description: "SHA-256 of a blob with the tensor context [1,tokens,width]"}
+    StreamFrame:
+      type: object
+      required: [index, jpeg]
+      properties: {index: {type: integer}, jpeg: {type: string, description: in base64}}
+    Stream:
+      type: object
+      required: [name, model, width, height, chunk_frames, state, headline, client, prompt, prompt_frame, frames, fps, playback_fps, real_time, viewers, machines, recoveries, notices]
+      additionalProperties: false
+      properties:
+        name: {type: string}
+        model: {type: string}
+        width: {type: integer}
+        height: {type: integer}
+        chunk_frames: {type: integer, description: video frames that are made at once}
+        state: {enum: [loading, running, recovering, ended, failed]}
+        headline: {type: string}
+        error: {type: string, description: why it failed}
+        client: {type: string, description: the client that started it; empty for an operator}
+        prompt: {type: string, description: the prompt in effect}
+        prompt_frame: {type: integer, description: the first frame with that prompt}
+        vocabulary:
+          type: array
+          description: only for the demo, whose prompts have one word of each entry
+          items: {type: object, required: [label, words], properties: {label: {type: string}, words: {type: array, items: {type: string}}}}
+        frames: {type: integer, description: made so far}
+        fps: {type: number, description: the recent rate including decoding}
+        playback_fps: {type: number, description: the rate of real time}
+        max_fps: {type: number}
+        forecast_fps: {type: number}
+        real_time: {type: boolean, description: fps is above 95 % of playback_fps}
+        first_frame_seconds: {type: number, description: from the end of loading}
+        viewers: {type: integer}
+        machines:
+          type: array
+          items:
+            type: object
+            required: [name, roles, busy]
+            properties: {name: {type: string}, roles: {type: array, items: {type: string}}, busy: {type: number, description: from 0 to 1}}
+        recoveries: {type: integer}
+        changed_from_frame: {type: integer, description: the first frame that can differ from an undisturbed stream's}
+        notices: {type: array, items: {type: string}}
     ExpectedEnd:
       description: A forecast with its likely range. It is at most 5 s old.
       type: object
@@ -2117,7 +2287,7 @@ components:
           required: [code, message]
           additionalProperties: false
           properties:
-            code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, unplaced, out_of_memory, too_large, quota_exceeded, no_space, canceled, busy, unavailable, deadline, internal]}
+            code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, missing_state, unplaced, out_of_memory, too_large, quota_exceeded, no_space, canceled, busy, unavailable, deadline, internal]}
             message: {type: string, minLength: 1}
             details: {type: object}
     About:

@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -22,6 +23,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/lru"
 	"github.com/distorch/distorch/coordinator/internal/sessions"
+	"github.com/distorch/distorch/coordinator/internal/streams"
 	"github.com/distorch/distorch/coordinator/internal/uploads"
 	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/model/arch"
@@ -129,6 +131,7 @@ type Config struct {
 	// Results is the store of Forwards, whose memory budget request bodies share. It may be nil.
 	Results *spool.Store
 	Uploads *uploads.Store // nil: clients send weights as blobs
+	Streams Streams
 }
 
 // Server is the endpoint.
@@ -155,6 +158,7 @@ type Server struct {
 
 	hub      *live.Hub
 	watchers watchers
+	streams  *streams.Registry
 
 	acquiring sync.Mutex // held while a shared deployment is chosen and changed
 	turns     changeTurns
@@ -181,6 +185,7 @@ func New(cfg Config) (*Server, error) {
 	s.memory = newBudget(s.limits.MemoryBytes)
 	s.memory.shared = cfg.Results
 	s.conns = connections{most: s.limits.Connections, perHost: map[string]int{}, isProxied: len(cfg.Dashboard.Page.Origins) > 0}
+	s.streams = streams.New(cfg.Streams, cfg.Log)
 	s.hub = s.newHub()
 	for _, r := range s.routes() {
 		s.mux.HandleFunc(r.method+" "+r.pattern, s.handler(r))
@@ -200,6 +205,7 @@ type route struct {
 	scope           coordinator.Scope // that a token needs; empty: any token
 	otherScope      coordinator.Scope // admits a token instead of scope; may be empty
 	open            bool              // takes no token
+	allowsBasic     bool              // the token may be the password of basic authentication
 	operator        string            // the command that an operator has instead; every client is refused
 	serve           func(w http.ResponseWriter, r *http.Request, c Client) error
 }
@@ -241,7 +247,7 @@ func (s *Server) routes() []route {
 		{method: "GET", pattern: "/v1/tokens", operator: "distorch token list"},
 		{method: "POST", pattern: "/v1/tokens", operator: "distorch token create --client NAME"},
 		{method: "DELETE", pattern: "/v1/tokens/{name}", operator: "distorch token revoke NAME"},
-	}, append(s.dashboardRoutes(), s.farmRoutes()...)...)
+	}, slices.Concat(s.dashboardRoutes(), s.farmRoutes(), s.streamRoutes())...)
 }
 
 func (s *Server) handler(rt route) http.HandlerFunc {
@@ -249,6 +255,9 @@ func (s *Server) handler(rt route) http.HandlerFunc {
 		w = &deadlineWriter{ResponseWriter: w, control: http.NewResponseController(w), stall: s.limits.Stall}
 		w.Header().Set("Cache-Control", "no-store")
 		w.Header().Set("X-Content-Type-Options", "nosniff")
+		if rt.allowsBasic {
+			acceptBasic(w, r)
+		}
 		var c Client
 		var err error
 		if !rt.open {
@@ -295,6 +304,7 @@ const (
 // Run serves the connections of ln, and those of Page.Listener, until ctx ends.
 func (s *Server) Run(ctx context.Context, ln net.Listener) error {
 	defer s.hub.Close()
+	defer s.streams.Close()
 	running, stop := context.WithCancel(ctx)
 	defer stop()
 	g, running := errgroup.WithContext(running)

@@ -194,6 +194,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.watchAnswers()
 	r.queueAnswers()
 	r.batchAnswers()
+	r.streamAnswers()
 
 	var missing []string
 	for path, ops := range r.api.paths {

@@ -231,7 +231,6 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	if err != nil {
 		return err
 	}
-	running.Store(&shutdown{endpoint: ep, api: api, members: members})
 	clients, dashboard := web.NewDirectory(), web.Dashboard{Store: st}
 	dashboard.Doctor, dashboard.Coordinators = clusterdoctor.Dashboard{Control: co}, members.Service(st).ListCoordinators
 	if dashboard.Page, err = c.openPage(ctx); err != nil {
@@ -239,10 +238,11 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	}
 	defer closePage(dashboard.Page)
 	dashboard.PeerActivities = relay.Activities
-	loras, ws, err := c.newWebServer(co, ep, ui, clients, cfg.Addresses, dashboard)
+	loras, ws, err := c.newWebServer(co, ep, ui, clients, cfg.Addresses, dashboard, relay)
 	if err != nil {
 		return machine.ExplainFullDisk(c.Dir, err)
 	}
+	running.Store(&shutdown{endpoint: ep, web: ws, api: api, members: members})
 	ui.SetCoordinator(co)
 	defer c.registerMetrics(co, n, ep, ui, !c.hasExternalEtcd())()
 	p := parts{
@@ -268,7 +268,7 @@ func (c Coordinator) registerMetrics(co *coordinator.Coordinator, n *node.Node, 
 }
 
 // newWebServer creates the HTTPS endpoint and the service for clients' LoRAs.
-func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Server, ui *farm.Farm, clients *web.Directory, all func() []string, dashboard web.Dashboard) (*patches.Patches, *web.Server, error) {
+func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Server, ui *farm.Farm, clients *web.Directory, all func() []string, dashboard web.Dashboard, relay *ha.Relay) (*patches.Patches, *web.Server, error) {
 	brought, err := patches.New(patches.Config{
 		Deployments: co, Dir: filepath.Join(c.Dir.Path(), "patches", "kept"), InUse: ep.LoRAsInUse, Log: c.Log,
 		UploadLimit: int64(c.Config.Uploads.Storage), UploadQuota: int64(c.Config.Uploads.ClientQuota),
@@ -279,6 +279,7 @@ func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Serv
 	ws, err := web.New(web.Config{
 		Control: co, Forwards: ep, Clients: clients, BlobDir: filepath.Join(c.Dir.Path(), "blobs"), LoRAs: brought, Log: c.Log, Coordinators: all,
 		Dashboard: dashboard, Farm: ui, Results: ep.Results(), Uploads: brought.Uploads(),
+		Streams: web.Streams{Open: web.StreamOpener(co, ep), EncodeText: ui.EncodeText, Peers: relay.Streams},
 	})
 	return brought, ws, err
 }
@@ -307,6 +308,7 @@ func (p parts) registerServices(cfg *config.Config) {
 	pb.RegisterControlServer(to, p.co)
 	pb.RegisterQualityServer(to, p.co.QualityServer())
 	pb.RegisterPageServer(to, p.web.LinkService())
+	pb.RegisterStreamsServer(to, p.web.StreamService())
 	pb.RegisterDispatcherServer(to, p.ui.Service())
 	pb.RegisterPatchesServer(to, p.loras)
 	pb.RegisterDirectoryServer(to, &coordinator.Directory{

@@ -13,19 +13,22 @@ import (
 	"github.com/distorch/distorch/cmd/internal/ha"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/web"
 )
 
 // shutdown holds the parts that a coordinator needs for a graceful stop.
 type shutdown struct {
 	endpoint *endpoint.Server
+	web      *web.Server
 	api      *kubernetes.API // nil outside Kubernetes
 	members  *ha.Membership
 	resigned atomic.Bool
 }
 
-// finish drains the endpoint until ctx ends. If Kubernetes has scaled this coordinator away, it
+// finish stops the streams, and drains the endpoint until ctx ends. If Kubernetes has scaled this coordinator away, it
 // also leaves the cluster.
 func (c Coordinator) finish(ctx context.Context, e *shutdown) {
+	e.web.StopStreams()
 	away, err := kubernetes.IsScaledDown(ctx, e.api, c.pod)
 	if err != nil {
 		c.Log.Warn("cannot read the number of coordinator replicas; this coordinator stays a member, and the others wait for it", "error", err)

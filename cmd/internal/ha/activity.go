@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -39,10 +40,32 @@ func (s *ActivityService) ListActivities(ctx context.Context, _ *pb.ListActiviti
 // Activities returns the JSON of each other coordinator's activities. The entry of a coordinator
 // that is unreachable or older is nil.
 func (r *Relay) Activities(ctx context.Context) [][]byte {
+	return askOthers(ctx, r, r.members.Records(), func(ctx context.Context, conn *grpc.ClientConn) ([]byte, error) {
+		res, err := pb.NewActivityServiceClient(conn).ListActivities(ctx, &pb.ListActivitiesRequest{})
+		return res.GetActivities(), err
+	})
+}
+
+// Streams returns the video streams of the other coordinators that answer, by the coordinator's address.
+func (r *Relay) Streams(ctx context.Context) map[string][]*pb.StreamStatus {
+	members := r.members.Records()
+	lists := askOthers(ctx, r, members, func(ctx context.Context, conn *grpc.ClientConn) (*pb.ListStreamsResponse, error) {
+		return pb.NewStreamsClient(conn).List(ctx, &pb.ListStreamsRequest{})
+	})
+	byAddress := map[string][]*pb.StreamStatus{}
+	for i, m := range members {
+		if lists[i] != nil && len(m.Addresses) > 0 {
+			byAddress[m.Addresses[0]] = lists[i].Streams
+		}
+	}
+	return byAddress
+}
+
+// askOthers calls all other members at once. The result has the zero value for each that did not answer.
+func askOthers[T any](ctx context.Context, r *Relay, members []*pb.CoordinatorRecord, call func(context.Context, *grpc.ClientConn) (T, error)) []T {
 	ctx, cancel := context.WithTimeout(ctx, activityTimeout)
 	defer cancel()
-	members := r.members.Records()
-	out := make([][]byte, len(members))
+	out := make([]T, len(members))
 	var calls sync.WaitGroup
 	for i, m := range members {
 		if m.Id == r.members.self {
@@ -53,8 +76,8 @@ func (r *Relay) Activities(ctx context.Context) [][]byte {
 			if err != nil {
 				return
 			}
-			if res, err := pb.NewActivityServiceClient(conn).ListActivities(ctx, &pb.ListActivitiesRequest{}); err == nil {
-				out[i] = res.Activities
+			if answer, err := call(ctx, conn); err == nil {
+				out[i] = answer
 			}
 		})
 	}
