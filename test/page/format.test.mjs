@@ -2,19 +2,10 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
-import { mkdtempSync, readFileSync, rmSync } from "node:fs";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
 import { test } from "node:test";
-import { root } from "./harness/cluster.mjs";
+import { importSource } from "./harness/source.mjs";
 
-// Node.js 20 cannot import TypeScript, so the module is compiled first.
-const dir = mkdtempSync(join(tmpdir(), "distorch-format-"));
-const options = ["--ignoreConfig", "--noCheck", "--target", "es2023", "--module", "preserve", "--outDir", dir];
-execFileSync(join(root, ".cache/page/node_modules/.bin/tsc"), [...options, join(root, "internal/page/src/format.ts")]);
-const format = await import(`data:text/javascript;base64,${readFileSync(join(dir, "format.js"), "base64")}`);
-rmSync(dir, { recursive: true });
+const format = await importSource("format.ts");
 
 const cases = {
   saving: { "28 %": [0.28], "99 %": [0.998] },

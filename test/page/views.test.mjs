@@ -15,6 +15,7 @@ const addresses = {
   deployments: "#/deployments",
   deployment: "#/deployments/demo",
   queue: "#/queue",
+  streams: "#/streams",
   planner: "#/planner",
   add: "#/add",
   history: "#/history",

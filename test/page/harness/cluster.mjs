@@ -167,6 +167,11 @@ export class Cluster {
     this.#spawn("run", ["run", name, ...prompt, ...(args.length > 0 ? args : ["--steps", "60", "--count", "50"])], {});
   }
 
+  /** Streams the demo in the background. */
+  startStream(...args) {
+    this.#spawn(`stream-${this.#processes.size}`, ["stream", "--model", "stream-demo", ...args], {});
+  }
+
   /** Starts `distorch open --print`, and returns its one-time link. The proxy runs until stop. */
   async link(...args) {
     const child = this.#spawn(`open-${this.#processes.size}`, ["open", "--print", ...args], {}, "pipe");

@@ -12,6 +12,7 @@ const NAVIGATION = [
   ["", "Cluster"],
   ["deployments", "Deployments"],
   ["queue", "Queue"],
+  ["streams", "Streams"],
   ["planner", "Planner"],
   ["history", "History"],
   ["quality", "Quality"],

@@ -10,6 +10,7 @@ import History from "./history";
 import Planner from "./planner";
 import Quality from "./quality";
 import Queue from "./queue";
+import Streams from "./streams";
 
 /** The views by the first segment of their address. The Cluster view has the empty segment. */
 export const routes = new Map<string, ComponentType<ViewProps>>([
@@ -18,6 +19,7 @@ export const routes = new Map<string, ComponentType<ViewProps>>([
   ["planner", Planner],
   ["deployments", Deployments],
   ["queue", Queue],
+  ["streams", Streams],
   ["history", History],
   ["quality", Quality],
 ]);
