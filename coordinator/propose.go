@@ -51,15 +51,16 @@ func (pr *proposer) plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanResp
 		return nil, err
 	}
 	asked := operatorSpec(st, req.GetSpec())
+	if asked != nil && req.Stream != nil {
+		out, err := pr.forecastStream(ctx, st, asked, req.Stream)
+		return out, toStatus(err)
+	}
 	if asked != nil {
 		asked.Client = clientOf(ctx) // the plan is for that client's machine
 	}
 	spec, p, err := pr.proposeWithScan(ctx, st, asked)
 	if err != nil {
 		return nil, toStatus(err)
-	}
-	if req.GetStream() != nil {
-		return pr.forecastStream(ctx, spec, req.Stream)
 	}
 	if p, err = pr.askPlanner(ctx, req, p, true); err != nil {
 		return nil, toStatus(err)

@@ -33,30 +33,15 @@ func PlanStream(s Snapshot, r StreamRequest) (*streamplan.Plan, error) {
 	return streamplan.Place(r.placer(s, map[string]*costTable{}), r.options())
 }
 
-// ForecastStream plans a stream with both kinds of sampler. Of r.Decoder it reads only Model. If that is empty,
-// it assumes that all nodes have the published decoder.
+// ForecastStream plans a stream with both kinds of sampler. Of r.Decoder it reads only Model and DType.
+// Without a model, it assumes that all nodes have the published decoder.
 func ForecastStream(s Snapshot, r StreamRequest) (*streamplan.Report, error) {
 	w := newReconciler(s)
-	in, err := w.newInputsWithoutTable(&Plan{}, &r.Model, nil)
-	if err != nil {
-		return nil, err
-	}
-	params, err := families.Params(in.model.Arch, in.model.Params)
-	if err == nil {
-		_, err = families.Causal(params)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("model %s: %w", in.model.Name, err)
-	}
-	if !in.model.Graph.HasCaches() {
-		return nil, streamplan.NotCausalError(in.model.Name)
-	}
-	if file := w.model[r.Decoder.Model]; file != nil {
-		decoder, _ := families.Params(file.Arch, file.Params) // nil for an unknown family
-		if err := streamplan.CheckDecoder(file.Name, decoder, params); err != nil {
-			return nil, err
+	if m := w.modelOf(&r.Model); m != nil && r.Decoder.Model == "" {
+		params, err := families.Params(m.Arch, m.Params)
+		if err != nil {
+			return nil, fmt.Errorf("model %s: %w", m.Name, err)
 		}
-	} else if r.Decoder.Model == "" {
 		published := streamplan.PublishedDecoder(params, Tables)
 		r.Decoder.Model, s.Holders = published.Path, slices.Clone(s.Holders)
 		s.Models = append(slices.Clone(s.Models), Model{ID: published.Path, Name: published.Path, Graph: published.Graph, Stored: published.Stored})
@@ -66,7 +51,7 @@ func ForecastStream(s Snapshot, r StreamRequest) (*streamplan.Report, error) {
 	}
 	words := maps.Clone(r.Model.Workload.Dims)
 	delete(words, causal.Caches)
-	r.Decoder = Spec{Model: r.Decoder.Model, DType: in.dtype, Excludes: r.Model.Excludes, Workload: Workload{Dims: streamplan.DecoderWorkload(words)}}
+	r.Decoder = Spec{Model: r.Decoder.Model, DType: r.Decoder.DType, Excludes: r.Model.Excludes, Workload: Workload{Dims: streamplan.DecoderWorkload(words)}}
 	return streamplan.Compare(r.placer(s, w.tables), planner.FormatWorkload(words), r.options())
 }
 

@@ -51,6 +51,24 @@ test("a slow network is offered a coded state, marked as changing the output", a
   assert.deepEqual(await audit(page, "planner-approximations"), []);
 });
 
+test("a causal model gets the forecast of a stream, which the shown command repeats", async () => {
+  await show(page, twoPCs);
+  await field(page, "Model").selectOption("model:wan2.1-causal-1.3b");
+  await enter(page, "Sink", "0");
+  const command = page.locator(".planner-answers .command code", { hasText: "sink=0" });
+  const [, ...args] = (await command.textContent()).split(/[\s\\]+/);
+  const [download] = await Promise.all([page.waitForEvent("download"), button(page, "Save as a cluster file").click()]);
+  await download.saveAs(join(cluster.dir, download.suggestedFilename()));
+  const report = JSON.parse(await cluster.command(...args, "-o", "json"));
+  const [ordinary, , pipeline] = await figures(page);
+  assert.deepEqual([ordinary, pipeline], [report.ordinary.fps.toFixed(1), report.step_pipeline.fps.toFixed(1)]);
+  assert.match(await page.locator(".planner-answers").textContent(), /Slower than real time.*Changes the output/);
+  assert.deepEqual(await audit(page, "planner-stream"), []);
+
+  await enter(page, "Window", "500");
+  await page.getByText("caches for window=500").waitFor();
+});
+
 test("the saved cluster file and the shown command give the page's answer", async () => {
   await show(page, twoPCs);
   const [step] = await figures(page);

@@ -11,8 +11,11 @@ import (
 	"github.com/distorch/distorch/model/families"
 )
 
-// CausalSize is the size for which causal models are commonly trained.
-const CausalSize = "832x480"
+// The size in pixels for which causal models are commonly trained.
+const (
+	CausalWidth  = 832
+	CausalHeight = 480
+)
 
 // AsCausal returns the causal variant of a file or of a published model, and whether m is causal already.
 func AsCausal(m planner.Model, tables Tables) (_ *Model, wasCausal bool, err error) {

@@ -95,7 +95,7 @@ func (m *Model) Usual() planner.Usual {
 // Defaults implements [planner.Model].
 func (m *Model) Defaults(t whatif.Tables) whatif.Tables {
 	if m.Params != nil && m.Graph.HasCaches() {
-		t.Workload = planner.WithDefaults(cmp.Or(t.Workload, CausalSize), m.Params.Traits().Workload)
+		t.Workload = planner.WithDefaults(cmp.Or(t.Workload, fmt.Sprintf("%dx%d", CausalWidth, CausalHeight)), m.Params.Traits().Workload)
 	}
 	if m.Published != nil {
 		t = m.Published.Defaults(t)

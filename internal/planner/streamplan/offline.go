@@ -4,7 +4,6 @@
 package streamplan
 
 import (
-	"fmt"
 	"maps"
 	"slices"
 
@@ -21,19 +20,6 @@ import (
 // PublishedDecoder returns the published TAEHV for a model's latents.
 func PublishedDecoder(model arch.Params, tables header.Tables) *header.Model {
 	return header.FromParams("the published TAEHV", taehv.ForChannels(model.Traits().Latent.Channels), tables)
-}
-
-// CheckDecoder returns an error unless the named decoder, which may be nil, is a TAEHV for the model's latents.
-func CheckDecoder(name string, decoder, model arch.Params) error {
-	if channels := model.Traits().Latent.Channels; decoder == nil || decoder.Arch() != taehv.Name || decoder.Traits().Latent.Channels != channels {
-		return fmt.Errorf("decoder %s is not a TAEHV for latents of %d channels; use the model's own, such as taew2_1 for WAN 2.1", name, channels)
-	}
-	return nil
-}
-
-// NotCausalError returns the error for a model that has a causal variant, but is not marked as causal.
-func NotCausalError(name string) error {
-	return fmt.Errorf("model %s is not causal, so it cannot stream; if it is a causal model whose file lacks the metadata, add --causal", name)
 }
 
 // DecoderWorkload returns the workload that decodes the chunks of a model's workload.

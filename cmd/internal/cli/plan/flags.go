@@ -49,7 +49,7 @@ func (f *planFlags) add(cmd *cobra.Command) {
 	flags.BoolVar(&f.explain, "explain", false, "also show why nodes are unused, the runner-up plans, what other programs would do, what happens when a node is lost, and what would help most")
 	flags.StringArrayVar(&f.changes, "what-if", nil, "compare the plan with this `change`, such as 'nic den=10gbps'; repeatable")
 	flags.BoolVar(&f.stream, "stream", false, "forecast the frames per second of a causal model's stream")
-	flags.StringVar(&f.decoder, "decoder", "", "with --stream, the TAEHV `model` that decodes (default: the published one)")
+	flags.StringVar(&f.decoder, "decoder", "", "with --stream, the TAEHV `model` that decodes (default: the cluster's, or else the published one)")
 	flags.BoolVar(&f.standby, "standby", false, "with --stream, let a second node apply every commit")
 	cmdutil.AddOutputFlagWith(cmd, &f.format, svgFormat, "output format; svg is a timeline of one step")
 	help.Advanced(flags, "objective", "numerics", "max-nodes", "max-pipelines", "max-degree", "decoder", "standby")

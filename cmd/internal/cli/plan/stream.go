@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/bytesize"
+	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/internal/planner/streamplan"
@@ -97,8 +98,9 @@ func askStreamForecast(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec 
 		return nil, err
 	}
 	defer o.Disconnect()
-	if !cmd.Flags().Changed("workload") {
-		spec.Workload, _ = deployspec.Workload(header.CausalSize) // the constant is valid
+	spec.Workload = &pb.Workload{} // the coordinator has the model's defaults
+	if flag := cmd.Flags().Lookup("workload"); flag.Changed {
+		spec.Workload.Dims, _, _ = deployspec.ParseWorkload(flag.Value.String()) // it was parsed for the spec
 	}
 	decoder := &pb.DeploymentSpec{Model: f.decoder}
 	if err = deployspec.ResolveModels(cmd, o, spec); err == nil && f.decoder != "" {
@@ -130,7 +132,7 @@ func forecastStreamLocally(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, s
 	}
 	model, wasCausal, err := header.AsCausal(found, reconcile.Tables)
 	if err == nil && !wasCausal && !spec.GetCausal() {
-		err = streamplan.NotCausalError(spec.GetModel())
+		err = fmt.Errorf("model %s is not causal; if it has causal weights and its file lacks the metadata, add --causal", spec.GetModel())
 	}
 	if err = errors.Join(err, checkExcludes(spec.GetExcludes(), nodes.Nodes)); err != nil {
 		return nil, cmdutil.UsageError(err)
@@ -140,8 +142,8 @@ func forecastStreamLocally(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, s
 		if decoder, err = openHeader(f.decoder); err != nil {
 			return nil, fmt.Errorf("--decoder: %w; give the path of a TAEHV on this machine, or omit the flag", err)
 		}
-		if err := streamplan.CheckDecoder(f.decoder, decoder.Params, model.Params); err != nil {
-			return nil, cmdutil.UsageError(err)
+		if channels := model.Params.Traits().Latent.Channels; decoder.Params.Arch() != taehv.Name || decoder.Params.Traits().Latent.Channels != channels {
+			return nil, cmdutil.UsageError(fmt.Errorf("--decoder %s is not a TAEHV for %d latent channels; use one such as taew2_1.safetensors", f.decoder, channels))
 		}
 	}
 	s := streamplan.Offline{Decoder: decoder, Cluster: nodes, Excludes: spec.GetExcludes()}
