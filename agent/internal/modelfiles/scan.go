@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -292,7 +293,7 @@ func (m *Manager) firstUnchanged(files []catalog.Entry, content string) (*catalo
 }
 
 // Look rescans the folders for a coordinator. It lists the files that are still being written,
-// and the unused files that have one of the requested names.
+// and the unused files and decoders that have one of the requested names.
 func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookResponse {
 	names := m.fileNames(ctx, req.GetNames()...)
 	if err := m.offerDemo(names); err != nil {
@@ -314,6 +315,11 @@ func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookRespons
 	for _, f := range slices.Concat(l.Skipped, l.WithoutGraph()) {
 		if len(out.Unused) < maxUnused && (f.Growing || asked(f.Path)) {
 			add(f)
+		}
+	}
+	for _, e := range l.Entries {
+		if e.Record.GetArchitecture() == taehv.Name && asked(e.Path) && len(out.Decoders) < maxUnused {
+			out.Decoders = append(out.Decoders, e.Record)
 		}
 	}
 	for _, path := range l.Beside {
