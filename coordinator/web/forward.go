@@ -233,6 +233,9 @@ func (f *forwardRequest) split(g *graph.Model) error {
 	if f.made { // the forward is repeated
 		return nil
 	}
+	if g.Arch == families.TAEHV && f.xType != tensor.F32 {
+		return fail(CodeBadRequest, "tensor x is %v, and a decoder's packed pixels do not fit that dtype; send x as F32", f.xType)
+	}
 	step, held := families.Stepwise(g.Arch), len(f.conditioning)
 	declared := map[string]bool{}
 	for _, v := range g.Inputs {
