@@ -46,6 +46,12 @@
 // A sum is never split over k. A later slice of k resumes the chain by loading C into the accumulators, and there
 // is no C += acc. Tiles, panels, cache blocks and threads divide only rows and columns.
 //
+// # Convolutions
+//
+// Each output of conv3x3 is one chain by the linear rule. It runs over the kernel's columns, within a column over its
+// rows, and within a row over the channels. Padding takes part as +0. In bf16, an odd number of channels is padded
+// with a zero at each of the nine positions.
+//
 // # LoRA
 //
 //   - low_rank is a linear layer whose sums are multiplied once by their strengths in f32, before they are
