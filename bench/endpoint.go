@@ -98,13 +98,15 @@ type ask struct {
 	deployment string
 	given      []safetensors.Data // the conditioning
 	x          safetensors.Data
+	step       []safetensors.Data // further per-step inputs
+	dims       string             // JSON of the request parameters that no shape determines, or empty
 }
 
 func fluxAsk(deployment string, f flux.Model, pixels, text int64, dtype tensor.DType) ask {
 	return ask{
-		deployment,
-		[]safetensors.Data{zeros("context", tensor.F32, 1, text, f.Context), zeros("y", tensor.F32, 1, f.Vector), zeros("guidance", tensor.F32, 1)},
-		zeros("x", dtype, 1, f.Channels, pixels/8, pixels/8),
+		deployment: deployment,
+		given:      []safetensors.Data{zeros("context", tensor.F32, 1, text, f.Context), zeros("y", tensor.F32, 1, f.Vector), zeros("guidance", tensor.F32, 1)},
+		x:          zeros("x", dtype, 1, f.Channels, pixels/8, pixels/8),
 	}
 }
 
@@ -125,7 +127,10 @@ func askFor(deployment string, p *graph.Program) ask {
 }
 
 func (a ask) body(metadata map[string]string) ([]byte, error) {
-	return encoded(metadata, a.x, safetensors.FromFloat32s("timestep", tensor.Shape{1}, []float32{0.75}))
+	if a.dims != "" {
+		metadata["dims"] = a.dims
+	}
+	return encoded(metadata, append([]safetensors.Data{a.x, safetensors.FromFloat32s("timestep", tensor.Shape{1}, []float32{0.75})}, a.step...)...)
 }
 
 func zeros(name string, d tensor.DType, shape ...int64) safetensors.Data {

@@ -6,7 +6,6 @@ package main
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -213,20 +212,12 @@ func (b *failoverBench) kill(ctx context.Context, former *cluster.Deployment) (m
 
 // planTimes returns when the plan of an epoch was written, and how long its slowest node loaded.
 func (b *failoverBench) planTimes(ctx context.Context, epoch int) (written time.Time, load time.Duration, err error) {
-	out, err := b.c.Command(ctx, "events", "--last", "2000", "-o", "json")
+	events, err := b.c.Events(ctx)
 	if err != nil {
 		return written, 0, err
 	}
-	for line := range bytes.Lines(out) {
-		var e struct {
-			Time    time.Time
-			Kind    string
-			Epoch   int
-			Seconds float64
-		}
-		switch err := json.Unmarshal(line, &e); {
-		case err != nil:
-			return written, 0, fmt.Errorf("distorch events: %w", err)
+	for _, e := range events {
+		switch {
 		case e.Epoch == epoch && e.Kind == "plan_changed":
 			written = e.Time
 		case e.Epoch == epoch && e.Kind == "weights_loaded":

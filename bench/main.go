@@ -125,8 +125,8 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+names())
 	flags.StringVar(&o.device, "device", "", "gpu: `device`, the first GPU otherwise")
-	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, codec, kernel-ROLE; of recorded recording, sdxl, step, upload; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated")
-	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded, household: `folder` of the ComfyUI to compare with; -python must be its Python")
+	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, codec, kernel-ROLE; of recorded recording, sdxl, step, upload; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated; of stream memory, bytes, speed, kill, comfyui")
+	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded, household, stream: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.StringVar(&o.images, "images", "", "quality: glob `pattern` of the images for the published transformers, instead of four from the repository")
 	flags.IntVar(&o.ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figuresPage)
@@ -140,6 +140,8 @@ func run(ctx context.Context, args []string) error {
 		all, args = []section{{"recorded", "recorded models against a local ComfyUI", recordedFigures}}, args[1:]
 	} else if len(args) > 0 && args[0] == "household" {
 		all, args = []section{{"household", "one ComfyUI alone, with one agent and with two", householdFigures}}, args[1:]
+	} else if len(args) > 0 && args[0] == "stream" {
+		all, args = []section{{"stream", "streams of a causal WAN on two agents over 1 Gbit/s", streamFigures}}, args[1:]
 	} else if len(args) > 0 && args[0] == "start" {
 		all, args = []section{{"start", "three machines from nothing to a cluster, and back after a power cut", startFigures}}, args[1:]
 	} else if len(args) > 0 && args[0] == "page" {
@@ -158,7 +160,7 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	if flags.NArg() > 0 {
-		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, household, start, page, recovery, storage and quality, and without a name all others", flags.Arg(0))
+		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, household, stream, start, page, recovery, storage and quality, and without a name all others", flags.Arg(0))
 	}
 	var err error
 	if o.only, err = regexp.Compile(*only); err != nil {

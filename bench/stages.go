@@ -134,6 +134,8 @@ func fillInputs(dst []byte, l graph.Layout) {
 			v[0] = 0.75
 		case "guidance":
 			v[0] = 3.5
+		case graph.HeaderInput:
+			clear(v)
 		}
 	}
 }
