@@ -28,6 +28,7 @@ FIRST_SECONDS = 1.5  # how long a menu waits for its first list
 LIST_TIMEOUT = 4.0
 PLANNED_MODELS = 8  # models whose forecast is asked for
 DEPLOYMENT = " (deployment)"
+STREAM_CLIENT = "(stream)"  # owns the deployments of streams
 NOTHING = "(no cluster)"
 DEMO = "distorch_demo.safetensors"  # built into every agent, which lists it after its first use
 ANY = "(any model)"  # what examples name, which cannot know a cluster's files
@@ -45,7 +46,8 @@ class Listing:
 
     def __init__(self, models=(), deployments=(), problem="", forecasts=None, files=(), problem_code="internal"):
         self.models = [m for m in models if _is_offered(m)]
-        self.deployments = [d for d in deployments if not d.get("recorded")]  # those are loaded by their files
+        # Recorded models are loaded by their files. A stream needs all caches of its deployments.
+        self.deployments = [d for d in deployments if not d.get("recorded") and d.get("client") != STREAM_CLIENT]
         self.problem, self.problem_code = problem, problem_code
         self.forecasts = forecasts or {}  # model id to a sentence
         self.files = list(files)  # of all families and folders

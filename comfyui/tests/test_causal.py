@@ -22,6 +22,7 @@ from comfy.samplers import Guider
 from test_lora import LoRAAdapter
 
 from comfyui import causal, diffusion, easycache, nodes, wire
+from comfyui.cluster import DEMO, Listing
 from comfyui.recording import headers
 
 PREDICT, FORWARD = server.predict, server.Handler.forward
@@ -177,6 +178,12 @@ class FakeCluster(case.Connected):
             self.assertEqual(self.backend.graphs, [])
             sample(self.causal, noise(1))
         self.assertEqual(len(self.backend.graphs), 3)
+
+
+class Menu(unittest.TestCase):
+    def test_it_omits_the_deployments_of_streams(self):
+        listing = Listing(deployments=[{"name": "a", "client": "(stream)"}, {"name": "b", "client": "studio"}])
+        self.assertEqual(listing.names(), ["b (deployment)", DEMO])
 
 
 class DemoCluster(test_cluster.Cluster):

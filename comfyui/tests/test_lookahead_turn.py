@@ -48,6 +48,15 @@ class Case(unittest.TestCase):
         return importlib.import_module(f"comfyui.lookahead.{name}")
 
 
+class Classes(Case):
+    def test_the_causal_sampler_never_runs_ahead(self):
+        catalog = self.load("catalog")
+        node = type("Node", (), {"RETURN_TYPES": ("SAMPLER",), catalog.ATTRIBUTE: True})
+        classes = {"KSamplerSelect": node, "SamplerARVideo": node}
+        self.patch(mock.patch.object(catalog.nodes, "NODE_CLASS_MAPPINGS", classes, create=True))
+        self.assertEqual([catalog.Catalog(frozenset()).classify(name).is_allowed for name in classes], [True, False])
+
+
 class Turns(Case):
     def make_turn(self, job):
         dispatcher = mock.Mock(lock=threading.Condition(), held={})

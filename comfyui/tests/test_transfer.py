@@ -20,7 +20,7 @@ from unittest import mock
 import numpy as np
 import torch
 
-from comfyui import transfer, values
+from comfyui import transfer, values, wire
 
 NAME = "distorch-values/a.safetensors"
 
@@ -58,6 +58,14 @@ class Transfer(unittest.TestCase):
     def receive(self, data):
         (self.received / "a.safetensors").write_bytes(data)
         return transfer.Receive().receive(NAME)[0]
+
+    def test_an_exported_text_is_one_dense_f32_tensor(self):
+        text = torch.arange(6, dtype=torch.bfloat16).reshape(1, 2, 3).transpose(1, 2)
+        (file,) = transfer.ExportText().export([[text, {"hooks": object()}]])["ui"]["conditioning"]
+        tensors, _ = wire.unpack(bytearray((self.sent / file["filename"]).read_bytes()))
+        torch.testing.assert_close(tensors, {"0": text.float()})
+        with self.assertRaisesRegex(ValueError, "has 2 prompts"):
+            transfer.ExportText().export([[text, {}]] * 2)
 
     def carry(self, value):
         (result,) = self.receive(self.send(value))

@@ -4,6 +4,7 @@
 """ComfyUI's sampler ar_video on a cluster of its own, which has two PyTorch agents."""
 
 import itertools
+import json
 import shutil
 import unittest
 
@@ -17,6 +18,7 @@ from world import PACK, World
 LIMIT = 1e-4
 CAUSAL, UNMARKED = "causal.safetensors", "unmarked.safetensors"
 DECODER = PACK.parent / "internal/models/streamdemo/stream-demo-decoder.safetensors"
+ENCODER = "random_umt5.safetensors"
 STEPS, TEXT = 4, "a fox in snow"
 LORA = "LoraLoaderModelOnly", {"lora_name": "causal_lora.safetensors", "strength_model": 0.8}
 ALWAYS = {"reuse_threshold": 3.0, "start_percent": 0.0, "end_percent": 1.0, "verbose": False}
@@ -26,7 +28,7 @@ _prompts = itertools.count()
 
 
 def encode(g: Graph, text: str) -> list:
-    return g.add("CLIPTextEncode", clip=g.add("CLIPLoader", clip_name="random_umt5.safetensors", type="wan"), text=text)
+    return g.add("CLIPTextEncode", clip=g.add("CLIPLoader", clip_name=ENCODER, type="wan"), text=text)
 
 
 def add_sampling(g: Graph, model: list, patch=None, chunk=1, image=False, cfg=1.0, steps=STEPS, **size) -> str:
@@ -123,6 +125,22 @@ class CausalVideo(unittest.TestCase):
         for text, how in cases.items():
             with self.subTest(text):
                 self.assertIn(text, self.comfy.finish(self.queue(**how)[0]).error.get("exception_message", ""))
+
+    def test_stream_of_a_text_equals_that_of_its_saved_conditioning(self):
+        g, out = Graph(), self.world.folder / "stream.y4m"
+        saved = g.add("DistorchSaveConditioning", model=self.load(g), positive=encode(g, TEXT), filename_prefix="fox")[0]
+        file = self.comfy.base / "output" / self.comfy.run(g).outputs[saved]["conditioning"][0]["filename"]
+        self.cluster.command("comfy", "add", f"http://127.0.0.1:{self.comfy.port}", "--name", "encoder")
+        self.addCleanup(self.cluster.command, "comfy", "remove", "encoder")
+        self.cluster.wait_until("the worker", lambda: json.loads(self.cluster.command("comfy", "list", "-o", "json"))[0]["state"] == "idle")
+
+        def stream(*prompt) -> bytes:
+            out.unlink(missing_ok=True)
+            self.cluster.command("stream", "--model", CAUSAL, "--decoder", DECODER.name, "--width=64", "--height=48", "--frames=9", "--out", out, *prompt)
+            return out.read_bytes()
+
+        want = stream("--conditioning", file)
+        self.assertEqual([stream("--text-encoder", ENCODER, "--prompt", text) == want for text in (TEXT, "a hen", TEXT)], [True, False, True])
 
     def test_with_a_killed_agent(self):
         """The last check, because the agent stays lost."""
