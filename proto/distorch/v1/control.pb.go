@@ -3151,6 +3151,7 @@ type DeploymentSpec struct {
 	// and clears it between the runs of a cache entry.
 	PrefersReplicas bool   `protobuf:"varint,730,opt,name=prefers_replicas,json=prefersReplicas,proto3" json:"prefers_replicas,omitempty"`
 	StateBits       uint32 `protobuf:"varint,800,opt,name=state_bits,json=stateBits,proto3" json:"state_bits,omitempty"` // 2, 3 or 4: K and V come from a hidden state that is coded in so many bits; 0: off
+	Causal          bool   `protobuf:"varint,840,opt,name=causal,proto3" json:"causal,omitempty"`                        // run the model's causal variant, although its file lacks the metadata
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -3407,6 +3408,13 @@ func (x *DeploymentSpec) GetStateBits() uint32 {
 		return x.StateBits
 	}
 	return 0
+}
+
+func (x *DeploymentSpec) GetCausal() bool {
+	if x != nil {
+		return x.Causal
+	}
+	return false
 }
 
 type StageForecast struct {
@@ -4818,7 +4826,8 @@ type Plan struct {
 	Kv              string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                                                   // as the deployment has it; a coordinator that does not know it leaves it out
 	// As the deployment has it. Every stage runs the graph rewritten for it. An older coordinator omits it.
 	StateBits uint32 `protobuf:"varint,800,opt,name=state_bits,json=stateBits,proto3" json:"state_bits,omitempty"`
-	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"` // why tokens are shared, for people; empty where they are not
+	Causal    bool   `protobuf:"varint,840,opt,name=causal,proto3" json:"causal,omitempty"` // as the deployment has it; graph then names the causal variant's graph
+	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`  // why tokens are shared, for people; empty where they are not
 	// The plan that the deployment had before a failure or a drain moved it. The deployment returns
 	// to it when its nodes are back. It has no former plan of its own.
 	Former       *Plan         `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
@@ -5097,6 +5106,13 @@ func (x *Plan) GetStateBits() uint32 {
 		return x.StateBits
 	}
 	return 0
+}
+
+func (x *Plan) GetCausal() bool {
+	if x != nil {
+		return x.Causal
+	}
+	return false
 }
 
 func (x *Plan) GetShared() string {
@@ -8169,6 +8185,7 @@ type PlanRequest struct {
 	Spec          *DeploymentSpec        `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
 	Explain       bool                   `protobuf:"varint,390,opt,name=explain,proto3" json:"explain,omitempty"` // the report says why, too: runner-up plans, other rules, what would help
 	Options       *PlanOptions           `protobuf:"bytes,450,opt,name=options,proto3" json:"options,omitempty"`  // if set, the report includes a verdict
+	Stream        *StreamPlanOptions     `protobuf:"bytes,840,opt,name=stream,proto3" json:"stream,omitempty"`    // if set, the response has only the forecast of a stream
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -8224,6 +8241,74 @@ func (x *PlanRequest) GetOptions() *PlanOptions {
 	return nil
 }
 
+func (x *PlanRequest) GetStream() *StreamPlanOptions {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+// StreamPlanOptions describe a stream of the spec's model.
+type StreamPlanOptions struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Decoder       string                 `protobuf:"bytes,1,opt,name=decoder,proto3" json:"decoder,omitempty"` // name or id of a TAEHV's file; empty: the published one for the model's latents
+	Steps         int32                  `protobuf:"varint,2,opt,name=steps,proto3" json:"steps,omitempty"`    // of one chunk; 0: the default
+	Standby       bool                   `protobuf:"varint,3,opt,name=standby,proto3" json:"standby,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamPlanOptions) Reset() {
+	*x = StreamPlanOptions{}
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamPlanOptions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamPlanOptions) ProtoMessage() {}
+
+func (x *StreamPlanOptions) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamPlanOptions.ProtoReflect.Descriptor instead.
+func (*StreamPlanOptions) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+}
+
+func (x *StreamPlanOptions) GetDecoder() string {
+	if x != nil {
+		return x.Decoder
+	}
+	return ""
+}
+
+func (x *StreamPlanOptions) GetSteps() int32 {
+	if x != nil {
+		return x.Steps
+	}
+	return 0
+}
+
+func (x *StreamPlanOptions) GetStandby() bool {
+	if x != nil {
+		return x.Standby
+	}
+	return false
+}
+
 // PlanOptions are the parts of a question to the planner that no deployment has.
 type PlanOptions struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -8242,7 +8327,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8254,7 +8339,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8267,7 +8352,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *PlanOptions) GetMaxNodes() int32 {
@@ -8343,13 +8428,14 @@ type PlanResponse struct {
 	OptionsApplied bool                   `protobuf:"varint,450,opt,name=options_applied,json=optionsApplied,proto3" json:"options_applied,omitempty"` // false from an older coordinator, which ignores the request's options
 	WhatIf         []byte                 `protobuf:"bytes,451,opt,name=what_if,json=whatIf,proto3" json:"what_if,omitempty"`                          // the rows of the changes as JSON, if the model does not fit without them
 	Chart          []byte                 `protobuf:"bytes,452,opt,name=chart,proto3" json:"chart,omitempty"`                                          // SVG of one step, if the options ask for it
+	Stream         []byte                 `protobuf:"bytes,840,opt,name=stream,proto3" json:"stream,omitempty"`                                        // the forecast of a stream as JSON; an older coordinator omits it
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8361,7 +8447,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8374,7 +8460,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -8433,6 +8519,13 @@ func (x *PlanResponse) GetChart() []byte {
 	return nil
 }
 
+func (x *PlanResponse) GetStream() []byte {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
 type DeployRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Spec          *DeploymentSpec        `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
@@ -8443,7 +8536,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8455,7 +8548,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8468,7 +8561,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -8495,7 +8588,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8507,7 +8600,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8520,7 +8613,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -8563,7 +8656,7 @@ type DeploymentStatus struct {
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8575,7 +8668,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8588,7 +8681,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -8708,7 +8801,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8720,7 +8813,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8733,7 +8826,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -8772,7 +8865,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8784,7 +8877,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8797,7 +8890,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -8860,7 +8953,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8872,7 +8965,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8885,7 +8978,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -8995,7 +9088,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9007,7 +9100,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9020,7 +9113,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *StageStats) GetNode() string {
@@ -9250,7 +9343,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9262,7 +9355,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9275,7 +9368,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -9344,7 +9437,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9356,7 +9449,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9369,7 +9462,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -9396,7 +9489,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9408,7 +9501,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9421,7 +9514,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -9447,7 +9540,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9459,7 +9552,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9472,7 +9565,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -9490,7 +9583,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9502,7 +9595,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9515,7 +9608,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 type VersionRequest struct {
@@ -9526,7 +9619,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9538,7 +9631,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9551,7 +9644,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 type VersionResponse struct {
@@ -9566,7 +9659,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9578,7 +9671,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9591,7 +9684,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -9635,7 +9728,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9647,7 +9740,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9660,7 +9753,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -9715,7 +9808,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9727,7 +9820,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9740,7 +9833,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -9845,7 +9938,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9857,7 +9950,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9870,7 +9963,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -9903,7 +9996,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9915,7 +10008,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9928,7 +10021,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -9946,7 +10039,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9958,7 +10051,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9971,7 +10064,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
 }
 
 type ListComfyWorkersResponse struct {
@@ -9984,7 +10077,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9996,7 +10089,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10009,7 +10102,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -10035,7 +10128,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10047,7 +10140,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10060,7 +10153,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -10078,7 +10171,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[109]
+	mi := &file_distorch_v1_control_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10090,7 +10183,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[109]
+	mi := &file_distorch_v1_control_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10103,7 +10196,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{110}
 }
 
 // EventsRequest asks for what has happened.
@@ -10121,7 +10214,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[110]
+	mi := &file_distorch_v1_control_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10133,7 +10226,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[110]
+	mi := &file_distorch_v1_control_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10146,7 +10239,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{110}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -10210,7 +10303,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[111]
+	mi := &file_distorch_v1_control_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10222,7 +10315,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[111]
+	mi := &file_distorch_v1_control_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10235,7 +10328,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{111}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -10319,7 +10412,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[112]
+	mi := &file_distorch_v1_control_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10331,7 +10424,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[112]
+	mi := &file_distorch_v1_control_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10344,7 +10437,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{112}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -10667,7 +10760,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
 	"\abrought\x18\x03 \x01(\bR\abrought\x12\x18\n" +
-	"\acontent\x18\x04 \x01(\tR\acontent\"\xc0\a\n" +
+	"\acontent\x18\x04 \x01(\tR\acontent\"\xd9\a\n" +
 	"\x0eDeploymentSpec\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -10707,7 +10800,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\x12*\n" +
 	"\x10prefers_replicas\x18\xda\x05 \x01(\bR\x0fprefersReplicas\x12\x1e\n" +
 	"\n" +
-	"state_bits\x18\xa0\x06 \x01(\rR\tstateBits\"\xcc\x04\n" +
+	"state_bits\x18\xa0\x06 \x01(\rR\tstateBits\x12\x17\n" +
+	"\x06causal\x18\xc8\x06 \x01(\bR\x06causal\"\xcc\x04\n" +
 	"\rStageForecast\x12'\n" +
 	"\x0fcompute_seconds\x18\x01 \x01(\x01R\x0ecomputeSeconds\x12%\n" +
 	"\x0eexpand_seconds\x18\x02 \x01(\x01R\rexpandSeconds\x12\x1f\n" +
@@ -10861,7 +10955,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xe6\r\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xff\r\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10905,6 +10999,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x1e\n" +
 	"\n" +
 	"state_bits\x18\xa0\x06 \x01(\rR\tstateBits\x12\x17\n" +
+	"\x06causal\x18\xc8\x06 \x01(\bR\x06causal\x12\x17\n" +
 	"\x06shared\x18\x86\x03 \x01(\tR\x06shared\x12*\n" +
 	"\x06former\x18\xae\x03 \x01(\v2\x11.distorch.v1.PlanR\x06former\x12/\n" +
 	"\aspeedup\x18\xf4\x03 \x01(\v2\x14.distorch.v1.SpeedupR\aspeedup\x12?\n" +
@@ -11185,11 +11280,16 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vunsupported\x18\x05 \x01(\bR\vunsupported\"w\n" +
 	"\x12ListModelsResponse\x120\n" +
 	"\x06models\x18\x01 \x03(\v2\x18.distorch.v1.ModelStatusR\x06models\x12/\n" +
-	"\x06unused\x18( \x03(\v2\x17.distorch.v1.UnusedFileR\x06unused\"\x8e\x01\n" +
+	"\x06unused\x18( \x03(\v2\x17.distorch.v1.UnusedFileR\x06unused\"\xc7\x01\n" +
 	"\vPlanRequest\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12\x19\n" +
 	"\aexplain\x18\x86\x03 \x01(\bR\aexplain\x123\n" +
-	"\aoptions\x18\xc2\x03 \x01(\v2\x18.distorch.v1.PlanOptionsR\aoptions\"\x9a\x02\n" +
+	"\aoptions\x18\xc2\x03 \x01(\v2\x18.distorch.v1.PlanOptionsR\aoptions\x127\n" +
+	"\x06stream\x18\xc8\x06 \x01(\v2\x1e.distorch.v1.StreamPlanOptionsR\x06stream\"]\n" +
+	"\x11StreamPlanOptions\x12\x18\n" +
+	"\adecoder\x18\x01 \x01(\tR\adecoder\x12\x14\n" +
+	"\x05steps\x18\x02 \x01(\x05R\x05steps\x12\x18\n" +
+	"\astandby\x18\x03 \x01(\bR\astandby\"\x9a\x02\n" +
 	"\vPlanOptions\x12\x1b\n" +
 	"\tmax_nodes\x18\x01 \x01(\x05R\bmaxNodes\x12#\n" +
 	"\rmax_pipelines\x18\x02 \x01(\x05R\fmaxPipelines\x12\x1d\n" +
@@ -11200,7 +11300,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05steps\x18\x06 \x01(\x05R\x05steps\x12)\n" +
 	"\x10default_workload\x18\a \x01(\bR\x0fdefaultWorkload\x12!\n" +
 	"\freport_usual\x18\b \x01(\bR\vreportUsual\x12\x14\n" +
-	"\x05chart\x18\t \x01(\bR\x05chart\"\x9c\x02\n" +
+	"\x05chart\x18\t \x01(\bR\x05chart\"\xb5\x02\n" +
 	"\fPlanResponse\x12%\n" +
 	"\x04plan\x18\x01 \x01(\v2\x11.distorch.v1.PlanR\x04plan\x12 \n" +
 	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
@@ -11209,7 +11309,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\texplained\x18\x86\x03 \x01(\bR\texplained\x12(\n" +
 	"\x0foptions_applied\x18\xc2\x03 \x01(\bR\x0eoptionsApplied\x12\x18\n" +
 	"\awhat_if\x18\xc3\x03 \x01(\fR\x06whatIf\x12\x15\n" +
-	"\x05chart\x18\xc4\x03 \x01(\fR\x05chart\"_\n" +
+	"\x05chart\x18\xc4\x03 \x01(\fR\x05chart\x12\x17\n" +
+	"\x06stream\x18\xc8\x06 \x01(\fR\x06stream\"_\n" +
 	"\rDeployRequest\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12\x1d\n" +
 	"\n" +
@@ -11419,7 +11520,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 121)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 122)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -11510,71 +11611,72 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*UnusedFile)(nil),                // 86: distorch.v1.UnusedFile
 	(*ListModelsResponse)(nil),        // 87: distorch.v1.ListModelsResponse
 	(*PlanRequest)(nil),               // 88: distorch.v1.PlanRequest
-	(*PlanOptions)(nil),               // 89: distorch.v1.PlanOptions
-	(*PlanResponse)(nil),              // 90: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 91: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 92: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 93: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 94: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 95: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 96: distorch.v1.TierStats
-	(*StageStats)(nil),                // 97: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 98: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 99: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 100: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 101: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 102: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 103: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 104: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 105: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 106: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 107: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 108: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 109: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 110: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 111: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 112: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 113: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 114: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 115: distorch.v1.EventsResponse
-	nil,                               // 116: distorch.v1.Workload.DimsEntry
-	nil,                               // 117: distorch.v1.Rates.DequantiseBytesPerSecondEntry
-	nil,                               // 118: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 119: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 120: distorch.v1.LoRA.HyperParametersEntry
-	nil,                               // 121: distorch.v1.Plan.ComfyuiForwardSecondsEntry
-	nil,                               // 122: distorch.v1.Plan.KernelsEntry
-	nil,                               // 123: distorch.v1.DeploymentStatus.ReplacementsEntry
-	(*durationpb.Duration)(nil),       // 124: google.protobuf.Duration
-	(*Model)(nil),                     // 125: distorch.v1.Model
+	(*StreamPlanOptions)(nil),         // 89: distorch.v1.StreamPlanOptions
+	(*PlanOptions)(nil),               // 90: distorch.v1.PlanOptions
+	(*PlanResponse)(nil),              // 91: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 92: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 93: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 94: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 95: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 96: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 97: distorch.v1.TierStats
+	(*StageStats)(nil),                // 98: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 99: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 100: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 101: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 102: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 103: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 104: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 105: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 106: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 107: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 108: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 109: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 110: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 111: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 112: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 113: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 114: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 115: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 116: distorch.v1.EventsResponse
+	nil,                               // 117: distorch.v1.Workload.DimsEntry
+	nil,                               // 118: distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	nil,                               // 119: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 120: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 121: distorch.v1.LoRA.HyperParametersEntry
+	nil,                               // 122: distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	nil,                               // 123: distorch.v1.Plan.KernelsEntry
+	nil,                               // 124: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 125: google.protobuf.Duration
+	(*Model)(nil),                     // 126: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	116, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	117, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
-	117, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	118, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
 	4,   // 3: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 4: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	10,  // 5: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	9,   // 6: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	8,   // 7: distorch.v1.Device.kernels:type_name -> distorch.v1.KernelTrial
 	7,   // 8: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	118, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	119, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	12,  // 10: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	13,  // 11: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	124, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	124, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	125, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	125, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	14,  // 14: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	124, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	124, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	125, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	125, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	125, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	126, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	20,  // 18: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	119, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	120, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	27,  // 20: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
 	26,  // 21: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
 	23,  // 22: distorch.v1.HolderRecord.names:type_name -> distorch.v1.FileName
 	25,  // 23: distorch.v1.FileNameHistory.uses:type_name -> distorch.v1.FileNameUse
 	27,  // 24: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	120, // 25: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	121, // 25: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
 	31,  // 26: distorch.v1.RecordedModel.files:type_name -> distorch.v1.RecordedFile
 	3,   // 27: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
 	28,  // 28: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
@@ -11598,17 +11700,17 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	45,  // 46: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
 	39,  // 47: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
 	40,  // 48: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
-	121, // 49: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
-	122, // 50: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
+	122, // 49: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	123, // 50: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
 	30,  // 51: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
 	46,  // 52: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
 	45,  // 53: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
 	48,  // 54: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
 	1,   // 55: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
 	52,  // 56: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	124, // 57: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	124, // 58: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	124, // 59: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	125, // 57: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	125, // 58: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	125, // 59: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
 	54,  // 60: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
 	11,  // 61: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
 	15,  // 62: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
@@ -11616,12 +11718,12 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	62,  // 64: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
 	64,  // 65: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
 	2,   // 66: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	124, // 67: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	125, // 67: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
 	68,  // 68: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
 	69,  // 69: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	124, // 70: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	124, // 71: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	124, // 72: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	125, // 70: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	125, // 71: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	125, // 72: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
 	72,  // 73: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
 	78,  // 74: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
 	21,  // 75: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
@@ -11630,83 +11732,84 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	80,  // 78: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
 	86,  // 79: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
 	32,  // 80: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	89,  // 81: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	45,  // 82: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	90,  // 83: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	32,  // 84: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	32,  // 85: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	32,  // 86: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	32,  // 87: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	45,  // 88: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	51,  // 89: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	97,  // 90: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	93,  // 91: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	94,  // 92: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	123, // 93: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	95,  // 94: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	94,  // 95: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	50,  // 96: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 97: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	124, // 98: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	124, // 99: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	124, // 100: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 101: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	96,  // 102: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	124, // 103: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	124, // 104: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	98,  // 105: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	93,  // 106: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	105, // 107: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	106, // 108: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	106, // 109: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	114, // 110: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	103, // 111: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	55,  // 112: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	57,  // 113: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	59,  // 114: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	61,  // 115: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	66,  // 116: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	67,  // 117: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	71,  // 118: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	74,  // 119: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	76,  // 120: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	79,  // 121: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	82,  // 122: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	84,  // 123: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	88,  // 124: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	91,  // 125: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	99,  // 126: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	101, // 127: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	107, // 128: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	109, // 129: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	111, // 130: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	113, // 131: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	104, // 132: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	56,  // 133: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	58,  // 134: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	60,  // 135: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	65,  // 136: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	14,  // 137: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	70,  // 138: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	73,  // 139: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	75,  // 140: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	77,  // 141: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	87,  // 142: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	83,  // 143: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	85,  // 144: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	90,  // 145: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	92,  // 146: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	100, // 147: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	102, // 148: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	108, // 149: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	110, // 150: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	112, // 151: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	115, // 152: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	132, // [132:153] is the sub-list for method output_type
-	111, // [111:132] is the sub-list for method input_type
-	111, // [111:111] is the sub-list for extension type_name
-	111, // [111:111] is the sub-list for extension extendee
-	0,   // [0:111] is the sub-list for field type_name
+	90,  // 81: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	89,  // 82: distorch.v1.PlanRequest.stream:type_name -> distorch.v1.StreamPlanOptions
+	45,  // 83: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	91,  // 84: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	32,  // 85: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	32,  // 86: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	32,  // 87: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	32,  // 88: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	45,  // 89: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	51,  // 90: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	98,  // 91: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	94,  // 92: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	95,  // 93: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	124, // 94: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	96,  // 95: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	95,  // 96: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	50,  // 97: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 98: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	125, // 99: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	125, // 100: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	125, // 101: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 102: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	97,  // 103: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	125, // 104: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	125, // 105: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	99,  // 106: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	94,  // 107: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	106, // 108: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	107, // 109: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	107, // 110: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	115, // 111: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	104, // 112: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	55,  // 113: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	57,  // 114: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	59,  // 115: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	61,  // 116: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	66,  // 117: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	67,  // 118: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	71,  // 119: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	74,  // 120: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	76,  // 121: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	79,  // 122: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	82,  // 123: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	84,  // 124: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	88,  // 125: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	92,  // 126: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	100, // 127: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	102, // 128: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	108, // 129: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	110, // 130: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	112, // 131: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	114, // 132: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	105, // 133: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	56,  // 134: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	58,  // 135: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	60,  // 136: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	65,  // 137: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	14,  // 138: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	70,  // 139: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	73,  // 140: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	75,  // 141: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	77,  // 142: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	87,  // 143: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	83,  // 144: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	85,  // 145: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	91,  // 146: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	93,  // 147: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	101, // 148: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	103, // 149: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	109, // 150: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	111, // 151: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	113, // 152: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	116, // 153: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	133, // [133:154] is the sub-list for method output_type
+	112, // [112:133] is the sub-list for method input_type
+	112, // [112:112] is the sub-list for extension type_name
+	112, // [112:112] is the sub-list for extension extendee
+	0,   // [0:112] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -11722,7 +11825,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   121,
+			NumMessages:   122,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -43,6 +43,7 @@ type CoordinatorRecord struct {
 	Recorded      bool                   `protobuf:"varint,530,opt,name=recorded,proto3" json:"recorded,omitempty"`                       // it places and serves recorded models
 	Replicas      bool                   `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                       // it places and serves on-demand replicas
 	CodedState    bool                   `protobuf:"varint,800,opt,name=coded_state,json=codedState,proto3" json:"coded_state,omitempty"` // it obeys DeploymentSpec.state_bits
+	Causal        bool                   `protobuf:"varint,840,opt,name=causal,proto3" json:"causal,omitempty"`                           // it obeys DeploymentSpec.causal
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -164,6 +165,13 @@ func (x *CoordinatorRecord) GetReplicas() bool {
 func (x *CoordinatorRecord) GetCodedState() bool {
 	if x != nil {
 		return x.CodedState
+	}
+	return false
+}
+
+func (x *CoordinatorRecord) GetCausal() bool {
+	if x != nil {
+		return x.Causal
 	}
 	return false
 }
@@ -581,7 +589,7 @@ var File_distorch_v1_coordinators_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\n" +
-	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\xf4\x02\n" +
+	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\x8d\x03\n" +
 	"\x11CoordinatorRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -598,7 +606,8 @@ const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\brecorded\x18\x92\x04 \x01(\bR\brecorded\x12\x1b\n" +
 	"\breplicas\x18\xda\x05 \x01(\bR\breplicas\x12 \n" +
 	"\vcoded_state\x18\xa0\x06 \x01(\bR\n" +
-	"codedState\"4\n" +
+	"codedState\x12\x17\n" +
+	"\x06causal\x18\xc8\x06 \x01(\bR\x06causal\"4\n" +
 	"\fAdmitRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\"\\\n" +

@@ -4136,8 +4136,11 @@ func (x *LookRequest) GetNames() []string {
 // LookResponse has the node's files of these names that it does not use, and
 // those that are still being written.
 type LookResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Unused        []*UnusedFile          `protobuf:"bytes,1,rep,name=unused,proto3" json:"unused,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Unused []*UnusedFile          `protobuf:"bytes,1,rep,name=unused,proto3" json:"unused,omitempty"`
+	// The TAEHV files of these names. Earlier releases announced them without a
+	// graph, and only a coordinator may replace a record.
+	Decoders      []*ModelRecord `protobuf:"bytes,840,rep,name=decoders,proto3" json:"decoders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4175,6 +4178,13 @@ func (*LookResponse) Descriptor() ([]byte, []int) {
 func (x *LookResponse) GetUnused() []*UnusedFile {
 	if x != nil {
 		return x.Unused
+	}
+	return nil
+}
+
+func (x *LookResponse) GetDecoders() []*ModelRecord {
+	if x != nil {
+		return x.Decoders
 	}
 	return nil
 }
@@ -4677,9 +4687,10 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
 	"\x03key\x18\x02 \x01(\v2\x16.distorch.v1.RemoteKeyR\x03key\"#\n" +
 	"\vLookRequest\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"?\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"v\n" +
 	"\fLookResponse\x12/\n" +
-	"\x06unused\x18\x01 \x03(\v2\x17.distorch.v1.UnusedFileR\x06unused\"(\n" +
+	"\x06unused\x18\x01 \x03(\v2\x17.distorch.v1.UnusedFileR\x06unused\x125\n" +
+	"\bdecoders\x18\xc8\x06 \x03(\v2\x18.distorch.v1.ModelRecordR\bdecoders\"(\n" +
 	"\fProbeRequest\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\"%\n" +
 	"\rProbeResponse\x12\x14\n" +
@@ -4792,18 +4803,19 @@ var file_distorch_v1_data_proto_goTypes = []any{
 	(*ErrorCause)(nil),              // 63: distorch.v1.ErrorCause
 	(*ContentBlock)(nil),            // 64: distorch.v1.ContentBlock
 	(*UnusedFile)(nil),              // 65: distorch.v1.UnusedFile
-	(*MeasureLinkRequest)(nil),      // 66: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 67: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 68: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 69: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 70: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 71: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 72: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 73: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 74: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 75: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 76: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 77: distorch.v1.EventsResponse
+	(*ModelRecord)(nil),             // 66: distorch.v1.ModelRecord
+	(*MeasureLinkRequest)(nil),      // 67: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 68: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 69: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 70: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 71: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 72: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 73: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 74: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 75: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 76: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 77: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 78: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
 	54,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
@@ -4890,53 +4902,54 @@ var file_distorch_v1_data_proto_depIdxs = []int32{
 	64,  // 81: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
 	15,  // 82: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
 	65,  // 83: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	3,   // 84: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,   // 85: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,   // 86: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	12,  // 87: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	7,   // 88: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
-	43,  // 89: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	23,  // 90: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	17,  // 91: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	66,  // 92: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	31,  // 93: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	41,  // 94: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	67,  // 95: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	68,  // 96: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	69,  // 97: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	50,  // 98: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	47,  // 99: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	70,  // 100: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	71,  // 101: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	52,  // 102: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	52,  // 103: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	52,  // 104: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,   // 105: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,   // 106: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	11,  // 107: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	13,  // 108: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	14,  // 109: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
-	44,  // 110: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	27,  // 111: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	18,  // 112: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	72,  // 113: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	32,  // 114: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	42,  // 115: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	73,  // 116: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	74,  // 117: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	75,  // 118: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	51,  // 119: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	48,  // 120: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	76,  // 121: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	77,  // 122: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	53,  // 123: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	53,  // 124: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	53,  // 125: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	105, // [105:126] is the sub-list for method output_type
-	84,  // [84:105] is the sub-list for method input_type
-	84,  // [84:84] is the sub-list for extension type_name
-	84,  // [84:84] is the sub-list for extension extendee
-	0,   // [0:84] is the sub-list for field type_name
+	66,  // 84: distorch.v1.LookResponse.decoders:type_name -> distorch.v1.ModelRecord
+	3,   // 85: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,   // 86: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,   // 87: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	12,  // 88: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	7,   // 89: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
+	43,  // 90: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	23,  // 91: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	17,  // 92: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	67,  // 93: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	31,  // 94: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	41,  // 95: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	68,  // 96: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	69,  // 97: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	70,  // 98: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	50,  // 99: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	47,  // 100: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	71,  // 101: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	72,  // 102: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	52,  // 103: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	52,  // 104: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	52,  // 105: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,   // 106: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,   // 107: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	11,  // 108: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	13,  // 109: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	14,  // 110: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
+	44,  // 111: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	27,  // 112: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	18,  // 113: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	73,  // 114: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	32,  // 115: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	42,  // 116: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	74,  // 117: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	75,  // 118: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	76,  // 119: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	51,  // 120: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	48,  // 121: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	77,  // 122: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	78,  // 123: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	53,  // 124: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	53,  // 125: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	53,  // 126: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	106, // [106:127] is the sub-list for method output_type
+	85,  // [85:106] is the sub-list for method input_type
+	85,  // [85:85] is the sub-list for extension type_name
+	85,  // [85:85] is the sub-list for extension extendee
+	0,   // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }

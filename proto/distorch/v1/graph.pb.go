@@ -1071,6 +1071,83 @@ func (x *ModelConstant) GetValues() []float32 {
 	return nil
 }
 
+// BlockCache is a sequence of frames that each block of a run keeps between forwards.
+type BlockCache struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	First         *Expr                  `protobuf:"bytes,2,opt,name=first,proto3" json:"first,omitempty"`    // earliest frames to retain
+	Last          *Expr                  `protobuf:"bytes,3,opt,name=last,proto3" json:"last,omitempty"`      // latest frames to retain
+	Chunk         *Expr                  `protobuf:"bytes,4,opt,name=chunk,proto3" json:"chunk,omitempty"`    // frames that a forward appends
+	Zeroed        bool                   `protobuf:"varint,5,opt,name=zeroed,proto3" json:"zeroed,omitempty"` // it starts full of zeros instead of empty
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BlockCache) Reset() {
+	*x = BlockCache{}
+	mi := &file_distorch_v1_graph_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BlockCache) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BlockCache) ProtoMessage() {}
+
+func (x *BlockCache) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_graph_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BlockCache.ProtoReflect.Descriptor instead.
+func (*BlockCache) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_graph_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *BlockCache) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *BlockCache) GetFirst() *Expr {
+	if x != nil {
+		return x.First
+	}
+	return nil
+}
+
+func (x *BlockCache) GetLast() *Expr {
+	if x != nil {
+		return x.Last
+	}
+	return nil
+}
+
+func (x *BlockCache) GetChunk() *Expr {
+	if x != nil {
+		return x.Chunk
+	}
+	return nil
+}
+
+func (x *BlockCache) GetZeroed() bool {
+	if x != nil {
+		return x.Zeroed
+	}
+	return false
+}
+
 type BlockRun struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1078,13 +1155,14 @@ type BlockRun struct {
 	Entry         *Graph                 `protobuf:"bytes,3,opt,name=entry,proto3" json:"entry,omitempty"`
 	Block         *Graph                 `protobuf:"bytes,4,opt,name=block,proto3" json:"block,omitempty"`
 	State         []*GraphValue          `protobuf:"bytes,5,rep,name=state,proto3" json:"state,omitempty"`
+	Caches        []*BlockCache          `protobuf:"bytes,840,rep,name=caches,proto3" json:"caches,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BlockRun) Reset() {
 	*x = BlockRun{}
-	mi := &file_distorch_v1_graph_proto_msgTypes[10]
+	mi := &file_distorch_v1_graph_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1096,7 +1174,7 @@ func (x *BlockRun) String() string {
 func (*BlockRun) ProtoMessage() {}
 
 func (x *BlockRun) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_graph_proto_msgTypes[10]
+	mi := &file_distorch_v1_graph_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1109,7 +1187,7 @@ func (x *BlockRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockRun.ProtoReflect.Descriptor instead.
 func (*BlockRun) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_graph_proto_rawDescGZIP(), []int{10}
+	return file_distorch_v1_graph_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *BlockRun) GetName() string {
@@ -1147,6 +1225,13 @@ func (x *BlockRun) GetState() []*GraphValue {
 	return nil
 }
 
+func (x *BlockRun) GetCaches() []*BlockCache {
+	if x != nil {
+		return x.Caches
+	}
+	return nil
+}
+
 type Model struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Arch          string                 `protobuf:"bytes,1,opt,name=arch,proto3" json:"arch,omitempty"`
@@ -1165,7 +1250,7 @@ type Model struct {
 
 func (x *Model) Reset() {
 	*x = Model{}
-	mi := &file_distorch_v1_graph_proto_msgTypes[11]
+	mi := &file_distorch_v1_graph_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1177,7 +1262,7 @@ func (x *Model) String() string {
 func (*Model) ProtoMessage() {}
 
 func (x *Model) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_graph_proto_msgTypes[11]
+	mi := &file_distorch_v1_graph_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1190,7 +1275,7 @@ func (x *Model) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Model.ProtoReflect.Descriptor instead.
 func (*Model) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_graph_proto_rawDescGZIP(), []int{11}
+	return file_distorch_v1_graph_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Model) GetArch() string {
@@ -1272,7 +1357,7 @@ type Expr_List struct {
 
 func (x *Expr_List) Reset() {
 	*x = Expr_List{}
-	mi := &file_distorch_v1_graph_proto_msgTypes[12]
+	mi := &file_distorch_v1_graph_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1369,7 @@ func (x *Expr_List) String() string {
 func (*Expr_List) ProtoMessage() {}
 
 func (x *Expr_List) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_graph_proto_msgTypes[12]
+	mi := &file_distorch_v1_graph_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1317,7 +1402,7 @@ type Expr_CeilDiv struct {
 
 func (x *Expr_CeilDiv) Reset() {
 	*x = Expr_CeilDiv{}
-	mi := &file_distorch_v1_graph_proto_msgTypes[13]
+	mi := &file_distorch_v1_graph_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1329,7 +1414,7 @@ func (x *Expr_CeilDiv) String() string {
 func (*Expr_CeilDiv) ProtoMessage() {}
 
 func (x *Expr_CeilDiv) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_graph_proto_msgTypes[13]
+	mi := &file_distorch_v1_graph_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1371,7 +1456,7 @@ type Expr_IfGreater struct {
 
 func (x *Expr_IfGreater) Reset() {
 	*x = Expr_IfGreater{}
-	mi := &file_distorch_v1_graph_proto_msgTypes[14]
+	mi := &file_distorch_v1_graph_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1468,7 @@ func (x *Expr_IfGreater) String() string {
 func (*Expr_IfGreater) ProtoMessage() {}
 
 func (x *Expr_IfGreater) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_graph_proto_msgTypes[14]
+	mi := &file_distorch_v1_graph_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1437,7 +1522,7 @@ type Expr_Diff struct {
 
 func (x *Expr_Diff) Reset() {
 	*x = Expr_Diff{}
-	mi := &file_distorch_v1_graph_proto_msgTypes[15]
+	mi := &file_distorch_v1_graph_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1449,7 +1534,7 @@ func (x *Expr_Diff) String() string {
 func (*Expr_Diff) ProtoMessage() {}
 
 func (x *Expr_Diff) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_graph_proto_msgTypes[15]
+	mi := &file_distorch_v1_graph_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1575,13 +1660,21 @@ const file_distorch_v1_graph_proto_rawDesc = "" +
 	"\x06period\x18\b \x01(\x01R\x06period\x12\x12\n" +
 	"\x04half\x18\t \x01(\x03R\x04half\x12\x16\n" +
 	"\x06values\x18\n" +
-	" \x03(\x02R\x06values\"\xb7\x01\n" +
+	" \x03(\x02R\x06values\"\xb1\x01\n" +
+	"\n" +
+	"BlockCache\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
+	"\x05first\x18\x02 \x01(\v2\x11.distorch.v1.ExprR\x05first\x12%\n" +
+	"\x04last\x18\x03 \x01(\v2\x11.distorch.v1.ExprR\x04last\x12'\n" +
+	"\x05chunk\x18\x04 \x01(\v2\x11.distorch.v1.ExprR\x05chunk\x12\x16\n" +
+	"\x06zeroed\x18\x05 \x01(\bR\x06zeroed\"\xe9\x01\n" +
 	"\bBlockRun\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x03R\x05count\x12(\n" +
 	"\x05entry\x18\x03 \x01(\v2\x12.distorch.v1.GraphR\x05entry\x12(\n" +
 	"\x05block\x18\x04 \x01(\v2\x12.distorch.v1.GraphR\x05block\x12-\n" +
-	"\x05state\x18\x05 \x03(\v2\x17.distorch.v1.GraphValueR\x05state\"\xa5\x03\n" +
+	"\x05state\x18\x05 \x03(\v2\x17.distorch.v1.GraphValueR\x05state\x120\n" +
+	"\x06caches\x18\xc8\x06 \x03(\v2\x17.distorch.v1.BlockCacheR\x06caches\"\xa5\x03\n" +
 	"\x05Model\x12\x12\n" +
 	"\x04arch\x18\x01 \x01(\tR\x04arch\x12\x15\n" +
 	"\x06op_set\x18\x02 \x01(\rR\x05opSet\x12)\n" +
@@ -1616,7 +1709,7 @@ func file_distorch_v1_graph_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_graph_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_distorch_v1_graph_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_distorch_v1_graph_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_distorch_v1_graph_proto_goTypes = []any{
 	(ValueKind)(0),         // 0: distorch.v1.ValueKind
 	(TapLayout)(0),         // 1: distorch.v1.TapLayout
@@ -1630,19 +1723,20 @@ var file_distorch_v1_graph_proto_goTypes = []any{
 	(*ModelDim)(nil),       // 9: distorch.v1.ModelDim
 	(*TokenPositions)(nil), // 10: distorch.v1.TokenPositions
 	(*ModelConstant)(nil),  // 11: distorch.v1.ModelConstant
-	(*BlockRun)(nil),       // 12: distorch.v1.BlockRun
-	(*Model)(nil),          // 13: distorch.v1.Model
-	(*Expr_List)(nil),      // 14: distorch.v1.Expr.List
-	(*Expr_CeilDiv)(nil),   // 15: distorch.v1.Expr.CeilDiv
-	(*Expr_IfGreater)(nil), // 16: distorch.v1.Expr.IfGreater
-	(*Expr_Diff)(nil),      // 17: distorch.v1.Expr.Diff
+	(*BlockCache)(nil),     // 12: distorch.v1.BlockCache
+	(*BlockRun)(nil),       // 13: distorch.v1.BlockRun
+	(*Model)(nil),          // 14: distorch.v1.Model
+	(*Expr_List)(nil),      // 15: distorch.v1.Expr.List
+	(*Expr_CeilDiv)(nil),   // 16: distorch.v1.Expr.CeilDiv
+	(*Expr_IfGreater)(nil), // 17: distorch.v1.Expr.IfGreater
+	(*Expr_Diff)(nil),      // 18: distorch.v1.Expr.Diff
 }
 var file_distorch_v1_graph_proto_depIdxs = []int32{
-	14, // 0: distorch.v1.Expr.sum:type_name -> distorch.v1.Expr.List
-	14, // 1: distorch.v1.Expr.product:type_name -> distorch.v1.Expr.List
-	15, // 2: distorch.v1.Expr.ceildiv:type_name -> distorch.v1.Expr.CeilDiv
-	16, // 3: distorch.v1.Expr.ifgreater:type_name -> distorch.v1.Expr.IfGreater
-	17, // 4: distorch.v1.Expr.diff:type_name -> distorch.v1.Expr.Diff
+	15, // 0: distorch.v1.Expr.sum:type_name -> distorch.v1.Expr.List
+	15, // 1: distorch.v1.Expr.product:type_name -> distorch.v1.Expr.List
+	16, // 2: distorch.v1.Expr.ceildiv:type_name -> distorch.v1.Expr.CeilDiv
+	17, // 3: distorch.v1.Expr.ifgreater:type_name -> distorch.v1.Expr.IfGreater
+	18, // 4: distorch.v1.Expr.diff:type_name -> distorch.v1.Expr.Diff
 	2,  // 5: distorch.v1.GraphValue.shape:type_name -> distorch.v1.Expr
 	0,  // 6: distorch.v1.GraphValue.kind:type_name -> distorch.v1.ValueKind
 	5,  // 7: distorch.v1.GraphNode.attrs:type_name -> distorch.v1.GraphAttrs
@@ -1658,31 +1752,35 @@ var file_distorch_v1_graph_proto_depIdxs = []int32{
 	2,  // 17: distorch.v1.TokenPositions.minus:type_name -> distorch.v1.Expr
 	2,  // 18: distorch.v1.ModelConstant.shape:type_name -> distorch.v1.Expr
 	10, // 19: distorch.v1.ModelConstant.positions:type_name -> distorch.v1.TokenPositions
-	8,  // 20: distorch.v1.BlockRun.entry:type_name -> distorch.v1.Graph
-	8,  // 21: distorch.v1.BlockRun.block:type_name -> distorch.v1.Graph
-	3,  // 22: distorch.v1.BlockRun.state:type_name -> distorch.v1.GraphValue
-	9,  // 23: distorch.v1.Model.dims:type_name -> distorch.v1.ModelDim
-	3,  // 24: distorch.v1.Model.inputs:type_name -> distorch.v1.GraphValue
-	3,  // 25: distorch.v1.Model.output:type_name -> distorch.v1.GraphValue
-	11, // 26: distorch.v1.Model.constants:type_name -> distorch.v1.ModelConstant
-	3,  // 27: distorch.v1.Model.travel:type_name -> distorch.v1.GraphValue
-	8,  // 28: distorch.v1.Model.head:type_name -> distorch.v1.Graph
-	12, // 29: distorch.v1.Model.runs:type_name -> distorch.v1.BlockRun
-	8,  // 30: distorch.v1.Model.tail:type_name -> distorch.v1.Graph
-	2,  // 31: distorch.v1.Expr.List.args:type_name -> distorch.v1.Expr
-	2,  // 32: distorch.v1.Expr.CeilDiv.dividend:type_name -> distorch.v1.Expr
-	2,  // 33: distorch.v1.Expr.CeilDiv.divisor:type_name -> distorch.v1.Expr
-	2,  // 34: distorch.v1.Expr.IfGreater.left:type_name -> distorch.v1.Expr
-	2,  // 35: distorch.v1.Expr.IfGreater.right:type_name -> distorch.v1.Expr
-	2,  // 36: distorch.v1.Expr.IfGreater.then:type_name -> distorch.v1.Expr
-	2,  // 37: distorch.v1.Expr.IfGreater.otherwise:type_name -> distorch.v1.Expr
-	2,  // 38: distorch.v1.Expr.Diff.whole:type_name -> distorch.v1.Expr
-	2,  // 39: distorch.v1.Expr.Diff.part:type_name -> distorch.v1.Expr
-	40, // [40:40] is the sub-list for method output_type
-	40, // [40:40] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	2,  // 20: distorch.v1.BlockCache.first:type_name -> distorch.v1.Expr
+	2,  // 21: distorch.v1.BlockCache.last:type_name -> distorch.v1.Expr
+	2,  // 22: distorch.v1.BlockCache.chunk:type_name -> distorch.v1.Expr
+	8,  // 23: distorch.v1.BlockRun.entry:type_name -> distorch.v1.Graph
+	8,  // 24: distorch.v1.BlockRun.block:type_name -> distorch.v1.Graph
+	3,  // 25: distorch.v1.BlockRun.state:type_name -> distorch.v1.GraphValue
+	12, // 26: distorch.v1.BlockRun.caches:type_name -> distorch.v1.BlockCache
+	9,  // 27: distorch.v1.Model.dims:type_name -> distorch.v1.ModelDim
+	3,  // 28: distorch.v1.Model.inputs:type_name -> distorch.v1.GraphValue
+	3,  // 29: distorch.v1.Model.output:type_name -> distorch.v1.GraphValue
+	11, // 30: distorch.v1.Model.constants:type_name -> distorch.v1.ModelConstant
+	3,  // 31: distorch.v1.Model.travel:type_name -> distorch.v1.GraphValue
+	8,  // 32: distorch.v1.Model.head:type_name -> distorch.v1.Graph
+	13, // 33: distorch.v1.Model.runs:type_name -> distorch.v1.BlockRun
+	8,  // 34: distorch.v1.Model.tail:type_name -> distorch.v1.Graph
+	2,  // 35: distorch.v1.Expr.List.args:type_name -> distorch.v1.Expr
+	2,  // 36: distorch.v1.Expr.CeilDiv.dividend:type_name -> distorch.v1.Expr
+	2,  // 37: distorch.v1.Expr.CeilDiv.divisor:type_name -> distorch.v1.Expr
+	2,  // 38: distorch.v1.Expr.IfGreater.left:type_name -> distorch.v1.Expr
+	2,  // 39: distorch.v1.Expr.IfGreater.right:type_name -> distorch.v1.Expr
+	2,  // 40: distorch.v1.Expr.IfGreater.then:type_name -> distorch.v1.Expr
+	2,  // 41: distorch.v1.Expr.IfGreater.otherwise:type_name -> distorch.v1.Expr
+	2,  // 42: distorch.v1.Expr.Diff.whole:type_name -> distorch.v1.Expr
+	2,  // 43: distorch.v1.Expr.Diff.part:type_name -> distorch.v1.Expr
+	44, // [44:44] is the sub-list for method output_type
+	44, // [44:44] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_graph_proto_init() }
@@ -1705,7 +1803,7 @@ func file_distorch_v1_graph_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_graph_proto_rawDesc), len(file_distorch_v1_graph_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
