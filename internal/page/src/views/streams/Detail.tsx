@@ -38,7 +38,7 @@ export function Detail({ name }: { name: string }) {
         answer={stream.headline}
         actions={!hasEnded(stream) && <StopButton name={name} />}
       />
-      {(problem || stream.error) && <Failure error={problem || stream.error} />}
+      {(stream.error || problem) && <Failure error={stream.error || problem} />}
       <div class="cols streams-detail">
         <Card class="streams-player">
           <Screen stream={stream} playout={playout} />
