@@ -284,14 +284,13 @@ class Decoder(nn.Module):
             words[1::2], position[1::2] = words[::2], position[::2] * rotation(motion(words[::2]))
         x = encode(position * (1.1 - 0.5 * torch.rand(n, 2) ** 3), words)[..., None, None]
         x = 3 * torch.tanh((x + 0.15 * torch.rand(n, 1, 1, 1) * torch.randn(n, CHANNELS, 8, 8)) / 3)
-        with torch.autocast("cpu", torch.bfloat16):
-            x = self.decoder[:6](x.contiguous(memory_format=torch.channels_last))
-            if progress < 0.2:
-                want = encode(offsets(position, 8).movedim(1, -1), words[:, None, None].expand(n, 8, 8, 2))
-                return F.mse_loss(self.probes[0](x), want.movedim(-1, 1))[None].sqrt()
-            x = self.probes[1](self.decoder[6:12](x)) if progress < 0.6 else self.decoder[6:](x)
+        x = self.decoder[:6](x.contiguous(memory_format=torch.channels_last))
+        if progress < 0.2:
+            want = encode(offsets(position, 8).movedim(1, -1), words[:, None, None].expand(n, 8, 8, 2))
+            return F.mse_loss(self.probes[0](x), want.movedim(-1, 1))[None].sqrt()
+        x = self.probes[1](self.decoder[6:12](x)) if progress < 0.6 else self.decoder[6:](x)
         want = render(position, words, x.shape[-1])
-        error = x.float() - want.view(x.shape)
+        error = x - want.view(x.shape)
         return torch.stack([error.square().mean().sqrt(), progress * error.abs().mean()])
 
     def export(self) -> dict[str, Tensor]:
