@@ -352,7 +352,7 @@ export type Digest = string;
 
 export type ErrorBody = {
   error: {
-    code: "bad_request" | "unauthenticated" | "forbidden" | "not_found" | "timeout" | "conflict" | "missing_blobs" | "unplaced" | "out_of_memory" | "too_large" | "quota_exceeded" | "no_space" | "canceled" | "busy" | "unavailable" | "deadline" | "internal";
+    code: "bad_request" | "unauthenticated" | "forbidden" | "not_found" | "timeout" | "conflict" | "missing_blobs" | "missing_state" | "unplaced" | "out_of_memory" | "too_large" | "quota_exceeded" | "no_space" | "canceled" | "busy" | "unavailable" | "deadline" | "internal";
     details?: { [key: string]: unknown };
     message: string;
   };
@@ -797,6 +797,8 @@ export type Objects = {
   quality?: { [key: string]: QualitySummary };
   /** one object with the id queue */
   queue?: { [key: string]: QueueSummary };
+  /** this coordinator's video streams by name */
+  stream?: { [key: string]: Stream };
   /** ComfyUI workers by name */
   worker?: { [key: string]: QueueWorker };
 };
@@ -1439,6 +1441,7 @@ export type PlannerAnswer = {
   /** in the stage splits */
   splits: Array<PlannerSplit>;
   stage: PlannerStage;
+  stream?: StreamForecast;
   /** the model and the number of machines */
   title: string;
   troubles: Array<Trouble>;
@@ -1593,6 +1596,8 @@ export type PlannerMachine = {
 
 /** A model with its usual request. */
 export type PlannerModel = {
+  /** the model is made for streams */
+  causal?: boolean;
   /** 0 for a model of images */
   frames: number;
   guidance: boolean;
@@ -1649,11 +1654,17 @@ export type PlannerQuestion = {
   network?: string;
   /** the id of a precision; default: comfyui */
   precision?: string;
+  /** of a stream: the first latent frames, which the cache never evicts; default: 3 */
+  sink?: number;
   stage?: PlannerStage;
   steps?: number;
+  /** Forecast a stream of the model's causal variant. frames are then those of one chunk, and precision and stage have no effect. */
+  stream?: boolean;
   /** the length of the prompt; by default the usual one of the model */
   text_tokens?: number;
   width?: number;
+  /** of a stream: the latest latent frames in the cache; default: 9 */
+  window?: number;
 };
 
 export type PlannerSplit = {
@@ -1937,6 +1948,8 @@ export type SignInCode = {
 /** A spec has either a model and a workload, or recorded graphs. */
 export type Spec = {
   allocation?: string;
+  /** Runs the causal variant of a WAN whose file lacks the metadata causal_ar. The workload of a causal model also has sink, window and caches. It is refused for other families. */
+  causal?: boolean;
   compat?: "" | "distorch2";
   compute?: "" | "int8";
   dtype?: "" | "f32" | "bf16" | "f16";
@@ -2026,6 +2039,159 @@ export type Stage = (Seat) & ({
   /** the locations of the offloaded blocks */
   tiers: Array<Tier>;
 });
+
+export type Stream = {
+  /** the first frame that can differ from an undisturbed stream's */
+  changed_from_frame?: number;
+  /** video frames that are made at once */
+  chunk_frames: number;
+  /** the client that started it; empty for an operator */
+  client: string;
+  /** why it failed */
+  error?: string;
+  /** from the end of loading */
+  first_frame_seconds?: number;
+  forecast_fps?: number;
+  /** the recent rate including decoding */
+  fps: number;
+  /** made so far */
+  frames: number;
+  headline: string;
+  height: number;
+  machines: Array<{
+    /** from 0 to 1 */
+    busy: number;
+    name: string;
+    roles: Array<string>;
+  }>;
+  max_fps?: number;
+  model: string;
+  name: string;
+  notices: Array<string>;
+  /** the rate of real time */
+  playback_fps: number;
+  /** the prompt in effect */
+  prompt: string;
+  /** the first frame with that prompt */
+  prompt_frame: number;
+  /** fps is above 95 % of playback_fps */
+  real_time: boolean;
+  recoveries: number;
+  state: "loading" | "running" | "recovering" | "ended" | "failed";
+  viewers: number;
+  /** only for the demo, whose prompts have one word of each entry */
+  vocabulary?: Array<{
+    label: string;
+    words: Array<string>;
+  }>;
+  width: number;
+};
+
+/** The forecast of a stream, as `distorch plan --stream -o json` prints it. */
+export type StreamForecast = {
+  decoder: string;
+  dtype: string;
+  model: string;
+  /** why the step pipeline does not fit */
+  no_step_pipeline?: string;
+  ordinary: StreamPlan;
+  /** the rate of real time */
+  playback_fps: number;
+  step_pipeline?: StreamPlan;
+  steps: number;
+  workload: string;
+};
+
+export type StreamFrame = {
+  index: number;
+  /** in base64 */
+  jpeg: string;
+};
+
+export type StreamPart = {
+  caches: number;
+  /** counted from 0 */
+  first_step: number;
+  /** including transfers */
+  forward_seconds: number;
+  nodes: Array<string>;
+  /** of all its compute devices */
+  peak_bytes: number;
+  role: string;
+  steps: number;
+};
+
+export type StreamPlan = {
+  changes_output: boolean;
+  decoder: StreamPart;
+  /** from the end of loading */
+  first_frame_seconds: number;
+  /** with full caches, including decoding and transfers */
+  fps: number;
+  notes?: Array<string>;
+  real_time: boolean;
+  samplers: Array<StreamPart>;
+  standby?: StreamPart;
+};
+
+export type StreamPrompt = {
+  /** SHA-256 of a blob with the tensor context [1,tokens,width] */
+  conditioning?: string;
+  /** text of at most 8 KiB; only a label if conditioning is given */
+  prompt?: string;
+};
+
+/** A video stream. It needs a model or a deployment. Omitted settings have the model's defaults. */
+export type StreamRequest = {
+  /** the model is causal although its file lacks the metadata */
+  causal?: boolean;
+  /** only 1 is supported */
+  cfg?: number;
+  /** latent frames per forward */
+  chunk?: number;
+  /** as in StreamPrompt */
+  conditioning?: string;
+  /** a TAEHV's file; the default is the only one that suits the model */
+  decoder?: string;
+  /** an existing deployment to sample on */
+  deployment?: string;
+  dtype?: string;
+  /** video frames after which it ends; 0 means never */
+  frames?: number;
+  height?: number;
+  /** SHA-256 of a blob with the first frames as latent_tensor [1,channels,frames,h,w], which ComfyUI's SaveLatent writes */
+  initial_latent?: string;
+  loras?: Array<{
+    id?: string;
+    mode?: "" | "add" | "merge";
+    name?: string;
+    strength?: number;
+  }>;
+  /** 0 means as fast as possible */
+  max_fps?: number;
+  /** a causal WAN's file by name or id, or stream-demo */
+  model?: string;
+  /** the default is stream-1, stream-2 and so on */
+  name?: string;
+  /** as in StreamPrompt */
+  prompt?: string;
+  /** how a lost cache is rebuilt; quick can change the frames */
+  replay?: "exact" | "quick";
+  seed?: number;
+  /** noise levels that end at 0 */
+  sigmas?: Array<number>;
+  /** first latent frames that stay in the cache */
+  sink?: number;
+  /** a second node keeps a copy of the cache */
+  standby?: boolean;
+  /** each step has its own cache; this changes the frames */
+  step_pipeline?: boolean;
+  /** the file with which a ComfyUI worker encodes text */
+  text_encoder?: string;
+  width?: number;
+  /** latest latent frames in the cache */
+  window?: number;
+};
 
 export type Tier = {
   blocks: number;

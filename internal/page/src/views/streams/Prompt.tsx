@@ -36,7 +36,8 @@ export function Prompt({ stream }: { stream: Stream }) {
   }
 
   const typed = `${text} ${stream.prompt}`.toLowerCase().split(/\s+/);
-  const chosen = stream.vocabulary?.map(({ words }) => typed.find((word) => words.includes(word)) ?? words[0] ?? "") ?? [];
+  const chosen =
+    stream.vocabulary?.map(({ words }) => typed.find((word) => words.includes(word)) ?? words[0] ?? "") ?? [];
   return (
     <form class="streams-prompt" onSubmit={submit}>
       <fieldset disabled={!hasScope("operate") || hasEnded(stream)}>
@@ -70,7 +71,8 @@ export function Prompt({ stream }: { stream: Stream }) {
       </small>
       {!hasScope("operate") && (
         <small>
-          This session can only watch. To change the prompt, run <code>distorch open</code> on the coordinator's machine.
+          This session can only watch. To change the prompt, run <code>distorch open</code> on the coordinator's
+          machine.
         </small>
       )}
     </form>

@@ -18,7 +18,12 @@ async function readFeed(name: string, playout: Playout<StreamFrame>, onStatus: (
   const arm = () => setTimeout(() => watchdog.abort(), SILENCE_TIMEOUT_MS);
   let timer = arm();
   try {
-    const { body } = await send("GET", `${streamPath(name)}/events`, undefined, AbortSignal.any([stop, watchdog.signal]));
+    const { body } = await send(
+      "GET",
+      `${streamPath(name)}/events`,
+      undefined,
+      AbortSignal.any([stop, watchdog.signal]),
+    );
     for await (const event of body ? readEvents(body) : []) {
       clearTimeout(timer);
       timer = arm();

@@ -24,7 +24,8 @@ function List({ streams }: { streams: Stream[] }) {
   if (streams.length === 0) {
     return (
       <Empty title="No stream is running" command={'distorch stream --model FILE --prompt "TEXT"'}>
-        A stream needs a causal video model. <code>distorch quickstart --stream</code> plays a toy one without a download.
+        A stream needs a causal video model. <code>distorch quickstart --stream</code> plays a toy one without a
+        download.
       </Empty>
     );
   }
