@@ -53,7 +53,7 @@ func streamFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err := errors.Join(b.writeFiles(), cluster.Calibrate(ctx, o.binary, b.path("calibrated"))); err != nil {
 		return err
 	}
-	r.note("%d blocks of WAN 2.1 1.3B in bf16, and TAEHV at a quarter of its width; %d×%[2]d pixels, %d text tokens, %d steps, sink %d, window %d",
+	r.note("%d blocks of WAN 2.1 1.3B in f32, and TAEHV at a quarter of its width; %d×%[2]d pixels, %d text tokens, %d steps, sink %d, window %d",
 		streamBlocks, streamPixels, streamText, streamSteps, streamSink, streamWindow)
 	for _, part := range []struct {
 		name string
@@ -86,7 +86,7 @@ func (b *streamBench) writeFiles() error {
 		if err != nil {
 			return err
 		}
-		if b.programs[name], err = graph.Specialise(m, dims, tensor.BF16); err != nil {
+		if b.programs[name], err = graph.Specialise(m, dims, tensor.F32); err != nil {
 			return err
 		}
 		entries, stored := weights.Entries(m, func(string) tensor.DType { return tensor.BF16 }), p.Names().Shapes
@@ -126,7 +126,7 @@ func (b *streamBench) withCluster(ctx context.Context, run func(context.Context)
 // streamArgs returns the flags of `distorch stream` for the benchmark's model.
 func (b *streamBench) streamArgs(more ...string) []string {
 	return append([]string{
-		"--model", streamModel, "--decoder", streamDecoder, "--conditioning", b.path("prompt.safetensors"), "--dtype", "bf16",
+		"--model", streamModel, "--decoder", streamDecoder, "--conditioning", b.path("prompt.safetensors"), "--dtype", "f32",
 		"--width", fmt.Sprint(streamPixels), "--height", fmt.Sprint(streamPixels), "--sink", fmt.Sprint(streamSink), "--window", fmt.Sprint(streamWindow),
 	}, more...)
 }
@@ -139,7 +139,7 @@ func (b *streamBench) deploy(ctx context.Context, window int) (chunkForward, err
 	a := askFor("model", b.programs[streamModel])
 	a.dims = fmt.Sprintf(`{"window":%d}`, window)
 	workload := fmt.Sprintf("%dx%[1]d,tokens=%d,window=%d", streamPixels, streamText, window)
-	if _, err := b.c.Command(ctx, "deploy", a.deployment, "--wait", "--model", streamModel, "--dtype", "bf16", "--workload", workload); err != nil {
+	if _, err := b.c.Command(ctx, "deploy", a.deployment, "--wait", "--model", streamModel, "--dtype", "f32", "--workload", workload); err != nil {
 		return nil, err
 	}
 	digest, err := a.prepare(ctx, b.web)

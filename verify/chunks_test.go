@@ -123,7 +123,7 @@ func TestZeroHeaderEqualsPlainWAN(t *testing.T) {
 	in[causal.Input] = causal.Header{}.Encode()
 	for _, compute := range []tensor.DType{tensor.F32, tensor.BF16} {
 		run := func(m *graph.Model, words map[string]int64) []byte {
-			maps.Copy(words, map[string]int64{"batch": 1, "text_tokens": 5, "frames": 8, "height": 24, "width": 32})
+			maps.Copy(words, map[string]int64{"batch": 1, "text_tokens": 5, "frames": 8, "height": 32, "width": 32})
 			dims, err := m.Request(words)
 			check(t, err)
 			out, err := v.once(graph.Specialise, cp, m, dims, in, compute, nil)

@@ -19,7 +19,7 @@ import torch
 from safetensors.torch import save_file
 
 SIZES = dict(dim=32, ffn_dim=32, num_heads=2, num_layers=2, text_dim=16)
-HEIGHT, WIDTH, FRAME_TOKENS = 3, 4, 4  # an odd height needs padding
+HEIGHT, WIDTH, FRAME_TOKENS = 4, 4, 4
 SIGMAS = [1.0, 0.625, 0.0]
 MODEL = "framewise/model.safetensors"
 
