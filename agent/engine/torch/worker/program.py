@@ -64,7 +64,7 @@ def compile_source(source):
 def clean(st):
     """A step with nothing but numbers in it."""
     out = {k: [int(n) for n in st.get(k) or []] for k in ("in", "out", "w")}
-    if not st["op"].replace("_", "").isalpha():
+    if not st["op"].replace("_", "").isalnum():
         raise ValueError("invalid operation name")
     return {**out, "int8": int(st.get("int8") or 0), "op": st["op"], "a": st.get("a") or {}, "view": bool(st.get("view")), "inplace": [bool(b) for b in st.get("inplace") or []]}
 
