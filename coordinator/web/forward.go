@@ -65,6 +65,8 @@ type forwardRequest struct {
 	recorded        *recordedRequest // replaces the tensors above for a recorded graph; otherwise nil
 }
 
+const missingStepInputs = "the body needs the tensors x and timestep"
+
 func parseForward(body []byte, l Limits) (*forwardRequest, error) {
 	b, err := parseTensors("the body", body, maxBodyTensors)
 	if err != nil {
@@ -100,8 +102,8 @@ func parseForward(body []byte, l Limits) (*forwardRequest, error) {
 			f.conditioning[name] = p
 		}
 	}
-	if f.xType == tensor.Invalid || len(f.step32) != 2 {
-		return nil, fail(CodeBadRequest, "the body needs the tensors x and timestep")
+	if f.xType == tensor.Invalid || len(f.step32) != 2 && f.conditioning[graph.HeaderInput] == nil { // a decoder has no timestep
+		return nil, fail(CodeBadRequest, missingStepInputs)
 	}
 	f.digest = f.sum()
 	return f, nil
@@ -232,6 +234,9 @@ func parseDims(text string) (map[string]int64, error) {
 func (f *forwardRequest) split(g *graph.Model) error {
 	if f.made { // the forward is repeated
 		return nil
+	}
+	if g.Arch != families.TAEHV && len(f.step32) < 2 {
+		return fail(CodeBadRequest, missingStepInputs)
 	}
 	if g.Arch == families.TAEHV && f.xType != tensor.F32 {
 		return fail(CodeBadRequest, "tensor x is %v, and a decoder's packed pixels do not fit that dtype; send x as F32", f.xType)
