@@ -50,3 +50,16 @@ func PackRGB(t *testing.T, session engine.Session) {
 		}
 	}
 }
+
+// LargeConvolutions checks frames that an engine divides into several strips.
+func LargeConvolutions(t *testing.T, session engine.Session) {
+	for _, scale := range []int64{1, 2} {
+		var s sketch
+		conv3x3(1, 63, scale, math.MaxInt, true).draw(&s, size{2, 263 / scale, 256 / scale})
+		seg := s.segment(t, tensor.F32)
+		o := Draw(seg, false)
+		if off := offOf(decode(t, Execute(t, session, seg, o)[0], tensor.F32), reference(t, seg, o)[0]); off > 2e-6 {
+			t.Errorf("scale %d: the output is off by %.2g", scale, off)
+		}
+	}
+}
