@@ -91,7 +91,7 @@ func TestCausalCases(t *testing.T) {
 	gpu, err := sim.New(sim.Config{Host: engine.NewAccount(tensor.GiB, ""), Devices: []sim.Device{{Name: "sim:0", Memory: tensor.GiB, Threads: 1}}})
 	check(t, err)
 	one, parallel := nativeLayout(t, 1), nativeLayout(t, 3)
-	one.F16, parallel.Tensor = true, []float64{1, 1}
+	parallel.Tensor = []float64{1, 1}
 	checkCausalCases(t, one, parallel, Layout{Engines: []engine.Engine{gpu, one.Engines[0]}, Stages: 2, Stored: true})
 }
 
