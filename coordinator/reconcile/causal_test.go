@@ -41,7 +41,7 @@ func TestCausalPlanUsesLayersOnCurrentAgents(t *testing.T) {
 	c.deploy(spec)
 	c.step(t)
 	p := c.plan("d")
-	if len(p.Stages) != 2 || p.IsGrouped() || !p.Causal || p.Graph != "causal" {
+	if len(p.Stages) != 2 || len(p.Stages[0].Members) > 0 || !p.Causal || p.Graph != "causal" {
 		t.Fatalf("%+v", p)
 	}
 	if !slices.ContainsFunc(p.Unused, func(u Unused) bool { return u.Node == "old" && strings.Contains(u.Reason, "too old for causal models") }) {

@@ -15,7 +15,7 @@ import (
 // compare returns a row for the cluster as it is and for each change, under an objective. With usual, a workload that
 // a change sets gets the model's usual reference image.
 func (q *Question) compare(base *Placed, tables whatif.Tables, o placement.Objective, usual bool) ([]whatif.Row, error) {
-	if len(q.Changes) == 0 || len(base.Forms) == 0 {
+	if isBrowser || len(q.Changes) == 0 || len(base.Forms) == 0 {
 		return nil, nil
 	}
 	scenario := whatif.Scenario{Problem: base.Forms[0], Tables: tables}

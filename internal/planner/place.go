@@ -71,16 +71,20 @@ func (e *ManualError) Unwrap() error { return e.Err }
 
 // Place finds the best plan for a problem. It records a manual placement in the problem's constraints.
 func Place(p *placement.Problem, m Manual, opt placement.Options) (*placement.Plan, error) {
-	switch {
-	case m.Allocation != "":
-		a, _, err := byhand.Read(m.Allocation, m.Compat, p)
-		if err != nil {
-			return nil, &ManualError{err}
-		}
-		p.Constraints.Allocation = a
-	case m.VirtualVRAM > 0:
+	if !m.isSet() {
+		return placement.Place(*p, opt)
+	}
+	if isBrowser {
+		return nil, errNotInBrowser
+	}
+	if m.Allocation == "" {
 		return placeVirtual(p, m.VirtualVRAM, opt)
 	}
+	a, _, err := byhand.Read(m.Allocation, m.Compat, p)
+	if err != nil {
+		return nil, &ManualError{err}
+	}
+	p.Constraints.Allocation = a
 	return placement.Place(*p, opt)
 }
 

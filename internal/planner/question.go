@@ -143,6 +143,9 @@ func (q *Question) validate() error {
 	if q.Steps < 0 || q.Steps > maxSteps {
 		return fmt.Errorf("steps is %d: must be 1 to %d", q.Steps, maxSteps)
 	}
+	if isBrowser && (len(q.Changes) > 0 || q.Explain || q.Chart) {
+		return errNotInBrowser
+	}
 	if len(q.Changes) > maxChanges {
 		return fmt.Errorf("%d what-if changes: give at most %d", len(q.Changes), maxChanges)
 	}
@@ -175,7 +178,7 @@ func Answer(q Question) (*Report, error) {
 		return nil, err
 	}
 	out.Plan.Workload, out.Plan.WhatIf = tables.Workload, out.WhatIf
-	if q.Chart {
+	if !isBrowser && q.Chart {
 		out.Chart = gantt.Draw(gantt.New(&out.Plan.Plan, placed.Problem))
 	}
 	if !q.Verdict {
@@ -193,10 +196,14 @@ func Answer(q Question) (*Report, error) {
 // Report describes a plan that fits. With queue it compares the plan with the best one for a queue. With explain it
 // also searches for runner-up plans and upgrades.
 func (p *Placed) Report(queue, explain bool) (*report.Report, error) {
-	r, err := report.New(p.Problem, p.Plan, report.Options{
+	newReport := report.NewBrief
+	if !isBrowser {
+		newReport = report.New
+	}
+	r, err := newReport(p.Problem, p.Plan, report.Options{
 		Queue: queue || explain, Alternatives: explain, Rivals: explain, Sensitivity: explain, Variants: p.Variants, Place: p.placeVariation,
 	})
-	if err == nil && explain {
+	if !isBrowser && err == nil && explain {
 		err = p.improveRivals(r.Rivals)
 	}
 	if err != nil {

@@ -106,6 +106,30 @@ type Variant struct {
 // New completes a plan of [placement.Place]. Errors are those of Place for problems that are wrong; one that does not
 // fit is only left out.
 func New(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error) {
+	r, s := startReport(p, plan, opt)
+	if opt.Alternatives {
+		r.Alternatives = s.alternatives()
+		r.Plan.Unused = s.reasons()
+	}
+	if opt.Rivals && s.err == nil {
+		r.Rivals, s.err = rivals.Compare(p, plan.StepSeconds)
+	}
+	if opt.Sensitivity && !plan.Forced {
+		r.Sensitivity = s.sensitivity(opt.Variants)
+	}
+	r.complete()
+	return r, s.err
+}
+
+// NewBrief is [New] without alternatives, rivals and sensitivity. A program that calls only NewBrief does not link them.
+func NewBrief(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error) {
+	r, s := startReport(p, plan, opt)
+	r.complete()
+	return r, s.err
+}
+
+// startReport returns a report with the plan and its queue, and the searcher for further parts.
+func startReport(p placement.Problem, plan *placement.Plan, opt Options) (*Report, *searcher) {
 	r := &Report{Schema: Schema, Plan: *plan, Notes: slices.Clone(plan.Notes), Numerics: plan.Numerics(), Published: published(p, plan)}
 	if p.Objective.Kind == placement.ObjectiveBatch {
 		r.Size = max(p.Objective.Size, 1)
@@ -120,18 +144,7 @@ func New(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error
 	if opt.Queue && !plan.Forced {
 		r.Queue = s.queue()
 	}
-	if opt.Alternatives {
-		r.Alternatives = s.alternatives()
-		r.Plan.Unused = s.reasons()
-	}
-	if opt.Rivals && s.err == nil {
-		r.Rivals, s.err = rivals.Compare(p, plan.StepSeconds)
-	}
-	if opt.Sensitivity && !plan.Forced {
-		r.Sensitivity = s.sensitivity(opt.Variants)
-	}
-	r.complete()
-	return r, s.err
+	return r, s
 }
 
 // complete fills in what JSON shows in another form than the plan, and makes no list null.
