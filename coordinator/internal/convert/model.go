@@ -11,7 +11,6 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/internal/lru"
-	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
@@ -181,7 +180,10 @@ func ModelFromProto(id string, r *pb.ModelRecord) reconcile.Model {
 
 // causalVariant builds the graph that the option causal selects for a record.
 func causalVariant(r *pb.ModelRecord) (v reconcile.Variant, err error) {
-	params, err := specs.ParamsFor(r, true)
+	params, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
+	if err == nil {
+		params, err = families.Causal(params)
+	}
 	if err != nil {
 		return v, err
 	}
