@@ -148,7 +148,7 @@ func (s *Service) findModel(ctx context.Context, id string) (*header.Model, erro
 		return nil, err
 	}
 	for _, m := range all.GetModels() {
-		if m.GetRecord().GetId() == id && m.GetBlocks() > 0 && params.Arch() != taehv.Name {
+		if m.GetRecord().GetId() == id && m.GetBlocks() > 0 {
 			model, err := coordinator.PlannerModel(m.GetRecord())
 			if err != nil {
 				return nil, status.Error(codes.InvalidArgument, err.Error())
@@ -183,7 +183,7 @@ func (s *Service) Start(ctx context.Context, deployment string) (*Start, error) 
 	out := &Start{Question: advisor.Question{Live: true, Machines: advisor.Machines(*nodes)}, Models: []advisor.ModelChoice{}}
 	for _, m := range models.GetModels() {
 		r := m.GetRecord()
-		if params, err := specs.Params(r); err == nil && m.GetBlocks() > 0 {
+		if params, err := specs.Params(r); err == nil && m.GetBlocks() > 0 && params.Arch() != taehv.Name {
 			out.Models = append(out.Models, advisor.DescribeModel(r.GetId(), header.ShortName(r.GetName()), &header.Model{Path: r.GetName(), Params: params}))
 		}
 	}

@@ -94,7 +94,7 @@ func (m *Model) Usual() planner.Usual {
 
 // Defaults implements [planner.Model].
 func (m *Model) Defaults(t whatif.Tables) whatif.Tables {
-	if m.Params != nil && m.Graph.HasCaches() {
+	if m.Params != nil && m.Params.Traits().Workload[graph.CachesDim] > 0 {
 		t.Workload = planner.WithDefaults(cmp.Or(t.Workload, fmt.Sprintf("%dx%d", CausalWidth, CausalHeight)), m.Params.Traits().Workload)
 	}
 	if m.Published != nil {
