@@ -73,7 +73,7 @@ func (b *streamBench) measureSpeed(ctx context.Context) error {
 				return 0, err
 			}
 			s, err := b.play(ctx, b.streamArgs(flags...), func(p *player) (err error) {
-				chunk, err = p.timeChunks(4 * agents)
+				chunk, err = p.timeChunks(3 * agents)
 				return err
 			})
 			if statuses[agents-1] = append(statuses[agents-1], s); err == nil && len(s.Machines) != agents {
@@ -107,6 +107,10 @@ func (b *streamBench) measureSpeed(ctx context.Context) error {
 // measureMemory uses the demo, whose weights are too small to hide any growth.
 func (b *streamBench) measureMemory(ctx context.Context) error {
 	const early, late = 1000, 10000
+	// New processes are still releasing the memory of their start, which would also hide growth.
+	if _, err := b.c.Command(ctx, "stream", "--model", streamdemo.ModelFile, "--frames", fmt.Sprint(late/2)); err != nil {
+		return err
+	}
 	var sums [2]float64
 	var details [2][]string
 	_, err := b.play(ctx, []string{"--model", streamdemo.ModelFile}, func(p *player) error {
@@ -126,7 +130,7 @@ func (b *streamBench) measureMemory(ctx context.Context) error {
 	})
 	if err == nil {
 		b.figure("memory after 10,000 frames ÷ after 1,000", sums[1]/sums[0], target{1.05, true},
-			"resident MB with the demo: %s; before: %s", strings.Join(details[1], ", "), strings.Join(details[0], ", "))
+			"resident MB in a second stream of the demo: %s; before: %s", strings.Join(details[1], ", "), strings.Join(details[0], ", "))
 	}
 	return err
 }

@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -102,6 +103,56 @@ func TestCausalCasesOnPyTorch(t *testing.T) {
 	cpu := Layout{Engines: on("cpu"), F16: true}
 	checkCausalCases(t, cpu, Layout{Engines: on(torchtest.StreamsDevice), Stages: 2, Stored: true})
 	newPatchedModel(t, "wan_causal/rolled").compareWithMergedCheckpoint(cpu)
+	checkQuantisedCausalModel(t, cpu)
+}
+
+func TestQuantisedCausalModel(t *testing.T) { checkQuantisedCausalModel(t, nativeLayout(t, 1)) }
+
+// checkQuantisedCausalModel runs a file with int8 attention layers, whose products write into the caches.
+func checkQuantisedCausalModel(t *testing.T, l Layout) {
+	params := wan.Model{Channels: 16, Hidden: 128, Heads: 1, MLP: 64, Context: 16, Blocks: 2, Causal: true}
+	m, random := params.Build(arch.Options{}), rand.New(rand.NewPCG(1, 2))
+	shapes := m.Weights()
+	shapes["patch_embedding.weight"] = params.Names().Shapes["patch_embedding.weight"]
+	var file []safetensors.Data
+	for _, name := range sorted(shapes) {
+		const scale, format = 1.0 / 1024, `{"format":"int8_tensorwise"}`
+		n, _ := shapes[name].Elements()
+		codes, values := make([]byte, n), make([]float32, n)
+		for i := range codes {
+			codes[i] = byte(random.IntN(255) - 127)
+			values[i] = float32(int8(codes[i])) * scale
+		}
+		if !strings.Contains(name, "self_attn") || len(shapes[name]) != 2 {
+			file = append(file, safetensors.FromFloat32s(name, shapes[name], values))
+			continue
+		}
+		file = append(file,
+			safetensors.Data{Entry: safetensors.Entry{Name: name, DType: tensor.I8, Shape: shapes[name]}, Bytes: codes},
+			safetensors.FromFloat32s(name+"_scale", tensor.Shape{1}, []float32{scale}),
+			safetensors.Data{Entry: safetensors.Entry{Name: strings.Replace(name, "weight", "comfy_quant", 1), DType: tensor.U8, Shape: tensor.Shape{int64(len(format))}}, Bytes: []byte(format)})
+	}
+	path := filepath.Join(t.TempDir(), "int8.safetensors")
+	check(t, safetensors.WriteFile(path, file, nil))
+	cp, _, err := openModel(path)
+	check(t, err)
+	defer cp.File.Close()
+	_, _, _, forwards := openCausalCase(t, "rolled")
+	run := func(stages int, integers bool) []float32 {
+		l.Stages, l.Stored, l.Int8 = stages, true, integers
+		out, err := (&verifier{ctx: t.Context(), layout: l}).runVideo(cp, m, forwards, tensor.F32)
+		check(t, err)
+		values, err := floats(out)
+		check(t, err)
+		return values
+	}
+	integers := run(1, true)
+	if off := relative(integers, run(1, false)); !(off > 0 && off < 5e-3) {
+		t.Errorf("integer products are %.2g from dequantised ones, want a rounding error", off)
+	}
+	if !slices.Equal(run(2, true), integers) {
+		t.Error("two stages give another output than one")
+	}
 }
 
 func TestCausalModelWithLoRAs(t *testing.T) {

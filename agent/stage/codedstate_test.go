@@ -6,6 +6,7 @@ package stage_test
 import (
 	"bytes"
 	"errors"
+	"maps"
 	"math"
 	"path/filepath"
 	"testing"
@@ -89,6 +90,7 @@ func relativeL2(t *testing.T, got, want []byte) float64 {
 func codedCases(t *testing.T) map[string]stage.Config {
 	t.Helper()
 	cases := goldenModels(t)
+	maps.DeleteFunc(cases, func(_ string, c stage.Config) bool { return c.Program.Model.HasCaches() }) // they refuse state bits
 	for _, name := range []string{"flux/diffusers", "flux/fp8-scaled", "quantised/flux-fp8-mixed", "quantised/flux-int8-convrot"} {
 		path := filepath.Join("..", "..", "model", "arch", "testdata", "golden", name, "model.safetensors")
 		cfg := stagetest.Of(t, path, map[string]int64{"width": 272, "height": 256, "text_tokens": 5, "batch": 2}) // two tiles

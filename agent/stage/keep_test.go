@@ -190,6 +190,9 @@ func (s *steps) do(t *testing.T, x step, stop func() bool) ([]byte, error) {
 	for _, v := range l.Values {
 		at := s.stage.Inputs[0].Host()[v.Place.Offset : v.Place.Offset+v.Bytes]
 		seeded(at, uint64(100+x.x))
+		if v.Name == graph.HeaderInput {
+			clear(at)
+		}
 		if v.Name == graph.LoRAStrength {
 			tensor.PutF32(at, []float32{float32(x.strength) / 2})
 		}

@@ -191,6 +191,9 @@ func Entries(m *graph.Model, stored func(name string) tensor.DType) []safetensor
 	}
 	put(&m.Head, 0)
 	for r := range m.Runs {
+		if entry := m.Runs[r].Entry; entry != nil {
+			put(entry, 0)
+		}
 		for i := range int(m.Runs[r].Count) {
 			put(&m.Runs[r].Block, i)
 		}

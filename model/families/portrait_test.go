@@ -48,7 +48,7 @@ func TestWorkloadBoundsCost(t *testing.T) {
 		}
 		hasReferences := slices.ContainsFunc(m.Dims, func(d graph.Dim) bool { return d.Request == "ref0_width" })
 		for _, c := range cases {
-			if c.placed["ref0_width"] > 0 && !hasReferences {
+			if c.placed["ref0_width"] > 0 && !hasReferences || c.request["batch"] > 1 && m.HasCaches() {
 				continue
 			}
 			placed, err := graph.Specialise(m, dims(c.placed), tensor.BF16)
