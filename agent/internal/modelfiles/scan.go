@@ -16,7 +16,7 @@ import (
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -180,9 +180,6 @@ func (m *Manager) announceModels(ctx context.Context, models map[string][]catalo
 	if err := store.CreateModels(ctx, m.cfg.Store, records); err != nil {
 		return 0, fmt.Errorf("announce %d files: %w", len(holders), err)
 	}
-	if err := upgradeRecords(ctx, m.cfg.Store, records); err != nil {
-		return 0, err
-	}
 	if err := store.PutHolders(ctx, m.folders.lease, holders); err != nil {
 		return came, fmt.Errorf("announce %d files: %w", len(holders), err)
 	}
@@ -293,7 +290,7 @@ func (m *Manager) firstUnchanged(files []catalog.Entry, content string) (*catalo
 }
 
 // Look rescans the folders for a coordinator. It lists the files that are still being written,
-// and the unused files and decoders that have one of the requested names.
+// and the unused files and models with caches that have one of the requested names.
 func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookResponse {
 	names := m.fileNames(ctx, req.GetNames()...)
 	if err := m.offerDemo(names); err != nil {
@@ -318,7 +315,7 @@ func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookRespons
 		}
 	}
 	for _, e := range l.Entries {
-		if e.Record.GetArchitecture() == taehv.Name && asked(e.Path) && len(out.Decoders) < maxUnused {
+		if e.Record.GetGraph().GetOpSet() >= graph.CacheOpSet && asked(e.Path) && len(out.Decoders) < maxRecords {
 			out.Decoders = append(out.Decoders, e.Record)
 		}
 	}
@@ -329,6 +326,9 @@ func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookRespons
 	}
 	return out
 }
+
+// maxRecords limits the model records of a response, each of which contains a graph.
+const maxRecords = 4
 
 // maxUnused limits the unused files that a response lists.
 const maxUnused = 100
