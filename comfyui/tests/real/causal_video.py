@@ -1,12 +1,13 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""ComfyUI's sampler ar_video on a cluster of its own, which has two PyTorch agents."""
+"""ComfyUI's sampler ar_video on a cluster of its own."""
 
 import itertools
 import json
 import shutil
 import unittest
+from unittest import mock
 
 from cluster import Cluster
 from graph import Graph
@@ -58,7 +59,6 @@ class CausalVideo(unittest.TestCase):
             shutil.copy(file, models)
         cls.cluster = Cluster(world.cluster.distorch, world.folder / "causal", [models], "--comfy-listen", f"127.0.0.1:{free_port()}")
         cls.addClassCleanup(cls.cluster.stop)
-        cls.cluster.env.update(TORCH)
         for name in "ab":
             cls.cluster.agent(name, "2GB")
         cls.line = cls.cluster.connection("causal")
@@ -96,9 +96,23 @@ class CausalVideo(unittest.TestCase):
             "EasyCache": {"patch": ("EasyCache", ALWAYS)},
             "the input causal": {"loader": {"model": UNMARKED, "causal": True}},
             "a deployment of two stages": {"loader": {"model": "split (deployment)", "dtype": "default"}, "chunk": 2},
+        }
+        self.compare(cases)
+        self.assertGreater(distance(self.local(patch=LORA), self.local()), 100 * LIMIT)
+
+    def test_on_pytorch(self):
+        with mock.patch.dict(self.cluster.env, TORCH):
+            self.cluster.agent("torch", "2GB")
+        self.addCleanup(self.cluster.stop_agent, "torch")
+        self.addCleanup(self.cluster.undeploy_all)
+        cases = {
+            "on PyTorch": {"loader": {"run_on": "torch"}, "patch": LORA, "image": True, "chunk": 3},
             "recorded, with Euler": {"chunk": 0, "cfg": 2.0},
             "recorded, with a patch": {"patch": ROPE, "length": 5, "loader": {"model": UNMARKED, "causal": True}},
         }
+        self.compare(cases)
+
+    def compare(self, cases: dict):
         for name, how in cases.items():
             with self.subTest(name):
                 run, saved = self.queue(**how)
@@ -106,7 +120,6 @@ class CausalVideo(unittest.TestCase):
                 row(f"causal WAN: {name}", f"{apart:.1e}", f"{LIMIT:g}", apart <= LIMIT)
                 self.assertLessEqual(apart, LIMIT)
                 self.assertEqual("recorded graph" in "".join(run.texts), name.startswith("recorded"))
-        self.assertGreater(distance(self.local(patch=LORA), self.local()), 100 * LIMIT)
 
     def test_previews_and_a_batch_from_one_image(self):
         run, saved = self.queue(image=True, batch_size=2)
