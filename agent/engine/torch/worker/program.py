@@ -529,7 +529,8 @@ class Program(Block):
             self.memo[table] = table
             self.emit(f"{table} = complex({self.name(cos)}, {self.name(sin)}).unsqueeze(1)")
             self.live[table] = up(4 * s * d, 512)
-        if v.dtype == torch.float32 and not v.temporary and not any(n % 2 for t in (v, o) for n in [t.offset // 4, *t.strides[:3]]):
+        steps = [t.strides[axis] for t in (v, o) for axis in range(3) if t.shape[axis] > 1]
+        if v.dtype == torch.float32 and not v.temporary and not any(n % 2 for n in [v.offset // 4, o.offset // 4, *steps]):
             views = [self.derive(t, f"as_complex(@.view{split})") for t in (x, out)]
             self.emit(f"mul({views[0]}, {table}, out={views[1]})")
             return
