@@ -15,12 +15,12 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-func TestVideoOnAnotherCoordinator(t *testing.T) { simulate(t, testVideoOnAnotherCoordinator) }
-
-func testVideoOnAnotherCoordinator(t *testing.T) {
-	r := newVideoRig(t, "a")
+func TestVideoOnAnotherCoordinator(t *testing.T) {
+	r := newVideoRig(t)
+	startAgent(t, "a", token(t, r.conn), t.TempDir())
 	drain, first := make(chan struct{}), r.conn
 	second := startCoordinator(t, coordinatorConfig(t, first), func(c *Coordinator) { c.Drain = drain })
+	awaitCoordinators(t, first, func(l *pb.ListCoordinatorsResponse) bool { return len(l.Coordinators) == 2 })
 	r.conn = operator(t, second)
 	v := r.watch(r.start(&pb.StreamSpec{MaxFps: 16}, nil))
 	v.readFrames(8)
