@@ -93,12 +93,20 @@ test("the demo's disc turns with the prompt, and goes on after its agent is kill
   const victim = await sampling.first().innerText();
   await cluster.kill(victim);
   await sampling.filter({ hasNotText: victim }).waitFor();
-  const [, made] = (await page.locator(".streams-facts").innerText()).match(/(\d+) frames/);
-  await waitForMotion(page, "blue down", Number(made) + 16); // beyond the chunks that were in flight
+  const framesMade = async () => Number((await page.locator(".streams-facts").innerText()).match(/(\d+) frames/)[1]);
+  await waitForMotion(page, "blue down", (await framesMade()) + 16); // beyond the chunks that were in flight
   await page.getByRole("radio", { name: "left" }).click();
   await waitForMotion(page, "blue left");
   assert.equal(await field.inputValue(), "blue left");
   assert.deepEqual(await audit(page, "stream"), []);
+
+  await page.getByRole("button", { name: "Freeze" }).click();
+  const frameShown = async () => Number(await page.locator("canvas").getAttribute("data-frame"));
+  await until(
+    "the stream to leave the frozen frame behind",
+    async () => (await framesMade()) > (await frameShown()) + 24,
+  );
+  await page.getByRole("button", { name: "Play" }).click();
 
   await page.getByRole("button", { name: "Stop" }).click();
   await page.getByRole("dialog").getByRole("button", { name: "Stop" }).click();

@@ -73,7 +73,10 @@ function Figures({ stream }: { stream: Stream }) {
   const scale = 1.25 * Math.max(stream.fps, stream.playback_fps);
   const facts = [
     ["Limited to", stream.max_fps && `${stream.max_fps} fps`],
-    ["Forecast", stream.forecast_fps && `${stream.forecast_fps.toFixed(1)} fps`],
+    [
+      stream.max_fps ? "Forecast without the limit" : "Forecast",
+      stream.forecast_fps && `${stream.forecast_fps.toFixed(1)} fps`,
+    ],
     ["First frame after", stream.first_frame_seconds && seconds(stream.first_frame_seconds)],
     ["Length", `${duration(stream.frames / stream.playback_fps)}, ${stream.frames} frames`],
     ["Size", `${stream.width}×${stream.height}`],
@@ -141,7 +144,7 @@ function Notices({ stream }: { stream: Stream }) {
   const changed = stream.changed_from_frame;
   return (
     <Card title="Notices" aside={changed !== undefined && <span class="warn">Changed from frame {changed}</span>}>
-      <ul class="list streams-notices">
+      <ul class="list">
         {stream.notices.toReversed().map((notice, i) => (
           <li key={i}>
             <div>

@@ -65,6 +65,7 @@ export function Prompt({ stream }: { stream: Stream }) {
       </fieldset>
       {outcome.error !== undefined && <Failure error={outcome.error} />}
       <small role="status">
+        {stream.vocabulary && "This toy model knows only these words. "}
         Since frame {stream.prompt_frame}: <Name name={stream.prompt || "saved conditioning"} />.
         {outcome.isEncoding && " Encoding the new prompt…"}
         {outcome.accepted && " The new prompt applies at the next chunk."}
