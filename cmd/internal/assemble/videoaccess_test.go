@@ -17,7 +17,9 @@ import (
 
 func TestVideoOnAnotherCoordinator(t *testing.T) {
 	r := newVideoRig(t)
-	startAgent(t, "a", token(t, r.conn), t.TempDir())
+	cfg := testConfig(t.TempDir())
+	cfg.Models.Dirs = []string{r.models}
+	startAgentWith(t, "a", token(t, r.conn), cfg)
 	drain, first := make(chan struct{}), r.conn
 	second := startCoordinator(t, coordinatorConfig(t, first), func(c *Coordinator) { c.Drain = drain })
 	awaitCoordinators(t, first, func(l *pb.ListCoordinatorsResponse) bool { return len(l.Coordinators) == 2 })

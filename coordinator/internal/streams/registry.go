@@ -6,6 +6,8 @@
 //
 // A method's client is the name of the caller's token, which sees only its own streams. The empty name
 // is an operator, who sees all. Errors have gRPC codes.
+//
+// Only coordinator/web imports it.
 package streams
 
 import (
