@@ -179,7 +179,7 @@ def pipeline_clips(n: int) -> tuple[Tensor, ...]:
 class Model(nn.Module):
     """A causal WAN with one latent frame per chunk."""
 
-    file, steps, rate = "stream-demo.safetensors", 6000, 0.01
+    file, steps, rate = "stream-demo.safetensors", 4000, 0.01
     config = {"causal_ar": True, "num_heads": HEADS, "text_dim": TEXT_WIDTH}
     metadata = {"num_heads": str(HEADS), "config": json.dumps({"transformer": config})}
 
@@ -262,7 +262,7 @@ class TimeUpsample(nn.Module):
 class Decoder(nn.Module):
     """A narrow decoder with TAEHV's layout. The identities keep its layer numbers."""
 
-    file, steps, rate = "stream-demo-decoder.safetensors", 5000, 0.004
+    file, steps, rate = "stream-demo-decoder.safetensors", 3000, 0.004
     metadata: dict[str, str] = {}
 
     def __init__(self) -> None:
