@@ -14,7 +14,7 @@ import (
 )
 
 type machineView struct {
-	Node  string   `json:"node"`
+	Node  string   `json:"name"`
 	Roles []string `json:"roles"`
 }
 
