@@ -9,7 +9,6 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/models/causal"
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
@@ -49,10 +48,9 @@ func ForecastStream(s Snapshot, r StreamRequest) (*streamplan.Report, error) {
 			s.Holders = append(s.Holders, Holder{Model: published.Path, Node: s.Nodes[i].ID})
 		}
 	}
-	words := maps.Clone(r.Model.Workload.Dims)
-	delete(words, causal.Caches)
+	words := r.Model.Workload.Dims
 	r.Decoder = Spec{Model: r.Decoder.Model, DType: r.Decoder.DType, Excludes: r.Model.Excludes, Workload: Workload{Dims: streamplan.DecoderWorkload(words)}}
-	return streamplan.Compare(r.placer(s, w.tables), planner.FormatWorkload(words), r.options())
+	return streamplan.Compare(r.placer(s, w.tables), words, r.options())
 }
 
 // placer returns a function that proposes the stream's deployments. All its proposals share the cache tables.

@@ -211,6 +211,9 @@ func (p *Placed) Report(queue, explain bool) (*report.Report, error) {
 	}
 	r.Model, r.DType, r.Stored, r.Numerics = p.Model, p.DType, p.Stored, cmp.Or(p.Numerics, r.Numerics)
 	r.Notes, r.Precision = append(r.Notes, p.Notes...), string(p.Setup.Precision)
+	if p.Problem.Model.Caches.Size != "" {
+		r.Notes = append(r.Notes, "these times are for one chunk of a causal model; `distorch plan --stream` forecasts frames per second")
+	}
 	r.Plan.Notes, r.ComfyUIAlone = r.Notes, p.ComfyUIAlone
 	return r, nil
 }

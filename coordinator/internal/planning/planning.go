@@ -23,6 +23,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/advisor"
@@ -221,5 +222,8 @@ func setRequest(q *advisor.Question, spec *pb.DeploymentSpec) {
 	q.Width, q.Height, q.Frames, q.TextTokens = dims["width"], dims["height"], dims["frames"], dims["text_tokens"]
 	if kind := placement.ObjectiveKind(spec.GetObjective()); kind == placement.ObjectivePair || kind == placement.ObjectiveLatency {
 		q.Guidance = new(kind == placement.ObjectivePair)
+	}
+	if dims[causal.Window] > 0 {
+		q.Stream, q.Sink, q.Window, q.Guidance = true, new(dims[causal.Sink]), dims[causal.Window], nil
 	}
 }

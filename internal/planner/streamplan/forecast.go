@@ -24,9 +24,13 @@ func (p *Plan) forecast(o Options) {
 	if p.Standby != nil {
 		period = max(period, p.chunkSeconds(*p.Standby, 1))
 	}
-	latents := (o.Frames + taehv.FramesPerLatent - 1) / taehv.FramesPerLatent
-	p.FPS = float64(latents*taehv.FramesPerLatent) / period
+	p.FPS = float64(o.latentFrames()*taehv.FramesPerLatent) / period
 	p.IsRealTime, p.ChangesOutput = p.FPS >= PlaybackFPS, o.StepPipeline
+}
+
+// latentFrames returns the latent frames of one chunk.
+func (o Options) latentFrames() int64 {
+	return (o.Frames + taehv.FramesPerLatent - 1) / taehv.FramesPerLatent
 }
 
 // chunkSeconds returns the time that a copy of the model needs for its forwards of one chunk. Forwards of

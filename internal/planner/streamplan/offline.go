@@ -41,8 +41,7 @@ func (s Offline) Compare(steps int, hasStandby bool) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	delete(words, causal.Caches)
-	return Compare(s.placer(words), planner.FormatWorkload(words), Options{Steps: steps, Frames: words["frames"], Standby: hasStandby})
+	return Compare(s.placer(words), words, Options{Steps: steps, Standby: hasStandby})
 }
 
 func (s Offline) placer(workload map[string]int64) Placer {

@@ -6,7 +6,10 @@ package streamplan
 import (
 	"cmp"
 	"fmt"
+	"maps"
 
+	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -24,8 +27,15 @@ type Report struct {
 	NoStepPipeline string `json:"no_step_pipeline,omitempty"`
 }
 
-// Compare plans a stream with the ordinary sampler and with the step pipeline. Steps of 0 select DefaultSteps.
-func Compare(place Placer, workload string, o Options) (*Report, error) {
+// Compare plans a stream with the ordinary sampler and with the step pipeline. Steps of 0 select DefaultSteps,
+// and the workload sets o.Frames.
+func Compare(place Placer, workload map[string]int64, o Options) (*Report, error) {
+	o.Frames = workload["frames"]
+	if window := workload[causal.Window]; window < o.latentFrames() {
+		return nil, fmt.Errorf("window is %d, and must hold a chunk; use at least %d latent frames", window, o.latentFrames())
+	}
+	workload = maps.Clone(workload)
+	delete(workload, causal.Caches) // each part has its own number
 	o.Steps, o.StepPipeline = cmp.Or(o.Steps, DefaultSteps), false
 	ordinary, err := Place(place, o)
 	if err != nil {
@@ -33,7 +43,7 @@ func Compare(place Placer, workload string, o Options) (*Report, error) {
 	}
 	m := ordinary.Samplers[0].placed.Problem.Model
 	r := &Report{
-		Model: m.Name, Decoder: ordinary.Decoder.placed.Problem.Model.Name, DType: string(m.ComputeDType), Workload: workload,
+		Model: m.Name, Decoder: ordinary.Decoder.placed.Problem.Model.Name, DType: string(m.ComputeDType), Workload: planner.FormatWorkload(workload),
 		Steps: o.Steps, PlaybackFPS: PlaybackFPS, Ordinary: ordinary,
 	}
 	o.StepPipeline, o.Standby = true, false

@@ -88,7 +88,7 @@ func TestRefusals(t *testing.T) {
 	if _, ok := errors.AsType[*placement.InfeasibleError](err); !ok {
 		t.Errorf("with memory for the model but not for its decoder: %v", err)
 	}
-	r, err := Compare(placerOn(pc("a", 1, 22)), "", Options{Frames: 4})
+	r, err := Compare(placerOn(pc("a", 1, 22)), map[string]int64{"frames": 4, "window": 1}, Options{})
 	if err != nil || r.StepPipeline != nil || !strings.Contains(r.NoStepPipeline, "another 40 B") {
 		t.Errorf("with memory for one cache: %+v, %v", r, err)
 	}

@@ -21,7 +21,14 @@ interface Props {
   onCheckpoint: (checkpoint: PlannerCheckpoint) => void;
 }
 
-const sizeLabels = { width: "Width", height: "Height", frames: "Frames", steps: "Steps", sink: "Sink", window: "Window" };
+const sizeLabels = {
+  width: "Width",
+  height: "Height",
+  frames: "Frames",
+  steps: "Steps",
+  sink: "Sink",
+  window: "Window",
+};
 const cacheSizes = ["sink", "window"] as const;
 
 function findModel({ catalogue, cluster }: Backend, id?: string) {
@@ -152,9 +159,11 @@ function ModelFields({ state, resolved, backend, files, onChange, onCheckpoint }
           {own && <option value="">As in the file</option>}
           <Options choices={formats} />
         </Select>
-        {!question.stream && (<Select label="Precision" value={precision} onChange={(id) => change({ precision: id })}>
-          <Options choices={precisions} />
-        </Select>)}
+        {!question.stream && (
+          <Select label="Precision" value={precision} onChange={(id) => change({ precision: id })}>
+            <Options choices={precisions} />
+          </Select>
+        )}
       </div>
       {!question.stream && <small>{precisions.find(({ id }) => id === precision)?.detail}</small>}
     </fieldset>
@@ -208,7 +217,9 @@ function RequestFields({ state, resolved, backend, onChange }: Props) {
         />
       )}
       {question.stream ? (
-        <small>A stream needs causal weights. Its cache keeps the first (sink) and latest (window) latent frames.</small>
+        <small>
+          A stream needs causal weights. Its cache keeps the first (sink) and latest (window) latent frames.
+        </small>
       ) : (
         <Segmented
           label="Guidance"
