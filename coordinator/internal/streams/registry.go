@@ -32,8 +32,9 @@ const (
 	maxStreamsPerClient = maxStreams / 2
 	// retention is how long an ended stream keeps its status. At most maxStreams of them are kept.
 	retention = 5 * time.Minute
-	// closeTimeout is how long a stopping coordinator waits for viewers to read the last status.
-	closeTimeout = time.Second
+	// linger is how long a stopping coordinator waits for the last status to reach the viewers. gRPC does
+	// not report when a message has been written.
+	linger = time.Second
 )
 
 var (
@@ -69,13 +70,13 @@ type Registry struct {
 	byName   map[string]*stream
 	starting map[string]*stream // reserved names, whose streams have no sampler yet
 	ended    []*stream          // oldest first
-	viewers  map[*Viewer]bool
+	viewers  int
 	isClosed bool
 }
 
 // New returns an empty registry. The caller must call Close.
 func New(cfg Config, log *slog.Logger) *Registry {
-	return &Registry{cfg: cfg, log: log, byName: map[string]*stream{}, starting: map[string]*stream{}, viewers: map[*Viewer]bool{}}
+	return &Registry{cfg: cfg, log: log, byName: map[string]*stream{}, starting: map[string]*stream{}}
 }
 
 // Start starts a stream, and takes ownership of req. The stream outlives ctx, but keeps its values.
@@ -267,15 +268,10 @@ func (r *Registry) Close() {
 			s.cancel(errShutdown)
 		}
 	}
-	viewers := maps.Clone(r.viewers)
+	hasViewers := r.viewers > 0
 	r.mu.Unlock()
 	r.running.Wait()
-	timeout := time.After(closeTimeout)
-	for v := range viewers {
-		select {
-		case <-v.closed:
-		case <-timeout:
-			return
-		}
+	if hasViewers {
+		time.Sleep(linger)
 	}
 }

@@ -32,7 +32,6 @@ type Event struct {
 type Viewer struct {
 	registry  *Registry
 	stream    *stream
-	closed    chan struct{}
 	next      int // the position of its next frame; guarded by stream.mu
 	revision  int // of the last status that it read
 	statusDue time.Time
@@ -51,7 +50,7 @@ func (r *Registry) Watch(ctx context.Context, client, name string, records bool)
 	defer r.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	v := &Viewer{registry: r, stream: s, closed: make(chan struct{}), next: s.evicted + max(len(s.frames)-1, 0)}
+	v := &Viewer{registry: r, stream: s, next: s.evicted + max(len(s.frames)-1, 0)}
 	switch {
 	case records && s.recorder != nil:
 		return nil, status.Errorf(codes.FailedPrecondition, "only one viewer can record stream %s; watch it without recording", name)
@@ -61,10 +60,10 @@ func (r *Registry) Watch(ctx context.Context, client, name string, records bool)
 		s.recorder, v.next = v, 0
 	case s.viewers >= maxViewersPerStream:
 		return nil, status.Errorf(codes.ResourceExhausted, "stream %s already has %d viewers, which is the limit; close one", name, maxViewersPerStream)
-	case len(r.viewers) >= maxViewers:
+	case r.viewers >= maxViewers:
 		return nil, status.Errorf(codes.ResourceExhausted, "this coordinator's streams already have %d viewers, which is the limit; close one", maxViewers)
 	}
-	r.viewers[v] = true
+	r.viewers++
 	s.viewers++
 	return v, nil
 }
@@ -139,12 +138,11 @@ func (v *Viewer) Close() {
 	defer r.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	delete(r.viewers, v)
+	r.viewers--
 	s.viewers--
 	if s.recorder == v {
 		s.isRecorded = false
 		s.cancel(errRecorderLeft)
 	}
 	s.releaseFrames()
-	close(v.closed)
 }
