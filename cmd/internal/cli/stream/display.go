@@ -105,6 +105,9 @@ func (d *display) eraseInput() {
 func (d *display) close() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if d.height > 0 {
+		fmt.Fprint(d.w, "\x1b8") // Ctrl-C discards pending output, which can leave the cursor inside the preview
+	}
 	d.erase()
 }
 
