@@ -58,11 +58,11 @@ function describeMotion(from, to) {
   return `${to.colour} ${Math.abs(dx) > Math.abs(dy) ? (dx > 0 ? "right" : "left") : dy > 0 ? "down" : "up"}`;
 }
 
-/** Waits until the pixels have followed a prompt for 8 steps in a row, after a frame. */
+/** Waits until the pixels have followed a prompt for 10 frames after afterFrame. Motion is measured over 2 frames. */
 function waitForMotion(page, prompt, afterFrame = 0) {
   return until(`the disc to show "${prompt}"`, async () => {
-    const seen = (await page.evaluate(() => window.disc)).filter(({ frame }) => frame > afterFrame).slice(-9);
-    return seen.length === 9 && seen.slice(1).every((to, i) => describeMotion(seen[i], to) === prompt);
+    const seen = (await page.evaluate(() => window.disc)).filter(({ frame }) => frame > afterFrame).slice(-10);
+    return seen.length === 10 && seen.slice(2).every((to, i) => describeMotion(seen[i], to) === prompt);
   });
 }
 
