@@ -3,6 +3,8 @@
 
 // Package taehv describes the decoder of streams to its clients. model/internal/taehv builds its graph.
 //
+// The coordinator, the planner, the commands and verify import it.
+//
 // A forward takes a chunk x [1,C,T,h,w] in the diffusion model's latent space, and a causal.Header that
 // commits. It returns 4·T frames of packed pixels. A workload gives width, height, frames and caches.
 package taehv

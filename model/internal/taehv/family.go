@@ -66,7 +66,7 @@ func (*Model) Arch() string { return Name }
 
 // Traits returns the format of x. A decoder has no noise levels.
 func (m *Model) Traits() arch.Traits {
-	return arch.Traits{Latent: m.latent(), Workload: map[string]int64{"frames": m.latent().Frames, "text_tokens": 0}}
+	return arch.Traits{Latent: m.latent(), Workload: map[string]int64{"frames": m.latent().Frames}}
 }
 
 func (m *Model) latent() arch.Latent {
