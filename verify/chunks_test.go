@@ -106,6 +106,16 @@ func TestCausalCasesOnPyTorch(t *testing.T) {
 	checkQuantisedCausalModel(t, cpu)
 }
 
+func TestCausalCaseWithFusedNormsOnPyTorch(t *testing.T) {
+	e := torchtest.NewProducts(t, torch.Config{Threads: 1, Only: "cpu"})
+	l := Layout{Engines: []engine.Engine{e.Engine}, Kernels: "norm=kitchen"}
+	check(t, Run(t.Context(), l, []string{filepath.Join(causalRoot, "rolled")}, func(r Record) {
+		if !r.OK() {
+			t.Errorf("%+v", r)
+		}
+	}))
+}
+
 func TestQuantisedCausalModel(t *testing.T) { checkQuantisedCausalModel(t, nativeLayout(t, 1)) }
 
 // checkQuantisedCausalModel runs a file with int8 attention layers, whose products write into the caches.
