@@ -39,11 +39,12 @@ func (b *streamBench) measureBytes(ctx context.Context) error {
 		}
 	}
 	b.figure(fmt.Sprintf("bytes of a forward at chunk %d ÷ at chunk %d", late, early), sent[1]/sent[0], target{1.05, true},
-		"%.1f kB and %.1f kB at all interfaces, with headers and heartbeats; nothing is evicted", sent[1]/1e3, sent[0]/1e3)
+		"%.1f kB and %.1f kB at all interfaces, with headers, in the round with the least traffic; nothing is evicted", sent[1]/1e3, sent[0]/1e3)
 	return nil
 }
 
-// countBytes repeats a forward, and returns the median of the bytes that all hosts send meanwhile.
+// countBytes repeats a forward, and returns the fewest bytes that all hosts send meanwhile. Gossip and
+// heartbeats can only add to them.
 func (b *streamBench) countBytes(ctx context.Context, forward chunkForward, h causal.Header) (_ float64, err error) {
 	total := func() (sum uint64) {
 		for _, host := range b.c.Network.Hosts() {
@@ -60,7 +61,7 @@ func (b *streamBench) countBytes(ctx context.Context, forward chunkForward, h ca
 		}
 		sent = append(sent, float64(total()-before))
 	}
-	return median(sent), err
+	return slices.Min(sent), err
 }
 
 // measureSpeed compares the step pipeline with the ordinary sampler, and both with their forecasts. It also
