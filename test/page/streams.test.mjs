@@ -95,6 +95,7 @@ test("the demo's disc turns with the prompt, and goes on after its agent is kill
   await sampling.filter({ hasNotText: victim }).waitFor();
   const framesMade = async () => Number((await page.locator(".streams-facts").innerText()).match(/(\d+) frames/)[1]);
   await waitForMotion(page, "blue down", (await framesMade()) + 16); // beyond the chunks that were in flight
+  await page.getByText("Recoveries").waitFor();
   await page.getByRole("radio", { name: "left" }).click();
   await waitForMotion(page, "blue left");
   assert.equal(await field.inputValue(), "blue left");

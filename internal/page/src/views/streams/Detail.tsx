@@ -82,6 +82,7 @@ function Figures({ stream }: { stream: Stream }) {
     ["Size", `${stream.width}×${stream.height}`],
     ["Model", stream.model],
     ["Viewers", !hasEnded(stream) && String(stream.viewers)],
+    ["Recoveries", stream.recoveries && String(stream.recoveries)],
   ] as const;
   return (
     <Card title="Rate" aside={`Real time is ${stream.playback_fps} fps`}>
