@@ -34,7 +34,7 @@ func testCausalFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	co := startCoordinator(t, testConfig(t.TempDir()))
-	if _, err := store.Put(t.Context(), storeOf(t, co), store.ModelKey(record.Id), &pb.ModelRecord{Id: record.Id, Name: record.Name}); err != nil {
+	if _, err := store.Put(t.Context(), storeOf(t, co), store.ModelKey(record.Id), &pb.ModelRecord{Id: record.Id, Name: record.Name, FileBytes: record.FileBytes}); err != nil {
 		t.Fatal(err)
 	}
 	conn, cfg := operator(t, co), testConfig(t.TempDir())
