@@ -206,6 +206,9 @@ func (r *statusReporter) hasOutdatedGraph(st *store.State, deployment string) bo
 	plan := st.Plans[deployment]
 	for _, m := range r.graphs.Models(st.Models) {
 		if m.ID == plan.Value.GetModel() {
+			if plan.Value.GetCausal() {
+				m = *m.AsCausal()
+			}
 			return m.Graph != nil && convert.PlanGraph(st, plan, m.Digest) != m.Digest
 		}
 	}
