@@ -5,7 +5,7 @@
 
 import json
 import os
-import shutil
+import pathlib
 import threading
 import types
 import unittest
@@ -188,7 +188,12 @@ class Menu(unittest.TestCase):
 
 class DemoCluster(test_cluster.Cluster):
     def write_models(self):
-        shutil.copy(os.path.join(test_cluster.ROOT, "internal/models/streamdemo/stream-demo.safetensors"), self.models)
+        """Writes the demo without its mark, so that the cluster depends on the loader's input."""
+        demo = pathlib.Path(test_cluster.ROOT, "internal/models/streamdemo/stream-demo.safetensors")
+        tensors, metadata = wire.unpack(bytearray(demo.read_bytes()))
+        config = json.loads(metadata["config"])
+        del config["transformer"]["causal_ar"]
+        pathlib.Path(self.models, "unmarked.safetensors").write_bytes(wire.pack(tensors, {**metadata, "config": json.dumps(config)}))
 
 
 class RealAgents(unittest.TestCase):
@@ -201,7 +206,7 @@ class RealAgents(unittest.TestCase):
             mock.patch.object(model_detection, "model_config_from_unet", causal_wan.Config),
         ):
             self.addCleanup(nodes.CLUSTER.client().close)
-            model, steps = test_cluster.load("stream-demo.safetensors"), []
+            model, steps = nodes.LoadDiffusionModel().load("unmarked.safetensors", "f32", 0.0, "", causal=True)[0], []
             x, text = noise(5, batch=2), [[torch.eye(2, 16)[None], {"pooled_output": torch.zeros(1, 1)}]]
             want = sample(model, x, chunk=2, text=text)
 
