@@ -168,7 +168,7 @@ func (f *nodeFiles) scanFolders(ctx context.Context, st *store.State, names []st
 				f.log.Debug("cannot scan the model folders of a node", "node", e.Value.GetName(), "error", err)
 				return
 			}
-			f.upgradeRecords(ctx, st, res.GetDecoders())
+			f.upgradeRecords(ctx, st, res.GetModels())
 			mu.Lock()
 			defer mu.Unlock()
 			out = append(out, res.GetUnused()...)

@@ -315,8 +315,8 @@ func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookRespons
 		}
 	}
 	for _, e := range l.Entries {
-		if e.Record.GetGraph().GetOpSet() >= graph.CacheOpSet && asked(e.Path) && len(out.Decoders) < maxRecords {
-			out.Decoders = append(out.Decoders, e.Record)
+		if e.Record.GetGraph().GetOpSet() >= graph.CacheOpSet && asked(e.Path) && len(out.Models) < maxRecords {
+			out.Models = append(out.Models, e.Record)
 		}
 	}
 	for _, path := range l.Beside {

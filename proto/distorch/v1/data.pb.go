@@ -4138,9 +4138,9 @@ func (x *LookRequest) GetNames() []string {
 type LookResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Unused []*UnusedFile          `protobuf:"bytes,1,rep,name=unused,proto3" json:"unused,omitempty"`
-	// The TAEHV files of these names. Earlier releases announced them without a
+	// The named models with caches. Earlier releases announced them without a
 	// graph, and only a coordinator may replace a record.
-	Decoders      []*ModelRecord `protobuf:"bytes,840,rep,name=decoders,proto3" json:"decoders,omitempty"`
+	Models        []*ModelRecord `protobuf:"bytes,840,rep,name=models,proto3" json:"models,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4182,9 +4182,9 @@ func (x *LookResponse) GetUnused() []*UnusedFile {
 	return nil
 }
 
-func (x *LookResponse) GetDecoders() []*ModelRecord {
+func (x *LookResponse) GetModels() []*ModelRecord {
 	if x != nil {
-		return x.Decoders
+		return x.Models
 	}
 	return nil
 }
@@ -4687,10 +4687,10 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
 	"\x03key\x18\x02 \x01(\v2\x16.distorch.v1.RemoteKeyR\x03key\"#\n" +
 	"\vLookRequest\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"v\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"r\n" +
 	"\fLookResponse\x12/\n" +
-	"\x06unused\x18\x01 \x03(\v2\x17.distorch.v1.UnusedFileR\x06unused\x125\n" +
-	"\bdecoders\x18\xc8\x06 \x03(\v2\x18.distorch.v1.ModelRecordR\bdecoders\"(\n" +
+	"\x06unused\x18\x01 \x03(\v2\x17.distorch.v1.UnusedFileR\x06unused\x121\n" +
+	"\x06models\x18\xc8\x06 \x03(\v2\x18.distorch.v1.ModelRecordR\x06models\"(\n" +
 	"\fProbeRequest\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\"%\n" +
 	"\rProbeResponse\x12\x14\n" +
@@ -4902,7 +4902,7 @@ var file_distorch_v1_data_proto_depIdxs = []int32{
 	64,  // 81: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
 	15,  // 82: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
 	65,  // 83: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	66,  // 84: distorch.v1.LookResponse.decoders:type_name -> distorch.v1.ModelRecord
+	66,  // 84: distorch.v1.LookResponse.models:type_name -> distorch.v1.ModelRecord
 	3,   // 85: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
 	5,   // 86: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
 	7,   // 87: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
