@@ -215,7 +215,7 @@ class RealAgents(unittest.TestCase):
                 if len(steps) == 5:
                     cluster.agents[nodes.CLUSTER.deployment(model.remote.target.part)["plan"][0]["node"]].kill()
 
-            with self.assertLogs("distorch", "INFO") as logs:
+            with self.assertLogs(level="WARNING") as logs:
                 self.assertTrue(torch.equal(sample(model, x, chunk=2, text=text, callback=kill), want))
             self.assertIn("rebuilt from the finished chunks", "".join(logs.output))
             x[0, :, 0] = 0

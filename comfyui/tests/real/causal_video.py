@@ -33,7 +33,7 @@ def encode(g: Graph, text: str) -> list:
 
 
 def add_sampling(g: Graph, model: list, patch=None, chunk=1, image=False, cfg=1.0, steps=STEPS, **size) -> str:
-    """Returns the id of the node that saves the latent. Chunk 0 selects Euler. A new negative prompt avoids the cache."""
+    """Returns the id of the node that saves the latent. Chunk 0 selects Euler. Ignored spaces defeat the node cache."""
     size = {"width": 64, "height": 48, "length": 17, "batch_size": 1, **size}
     model = g.add(patch[0], model=model, **patch[1]) if patch else model
     latent = g.add("EmptyARVideoLatent", **size)
@@ -42,7 +42,7 @@ def add_sampling(g: Graph, model: list, patch=None, chunk=1, image=False, cfg=1.
         model = g.add("ARVideoI2V", model=model, vae=g.add("VAELoader", vae_name="random_qwen_image.safetensors"), start_image=start, **size)
     sampler = g.add("SamplerARVideo", num_frame_per_block=chunk) if chunk else g.add("KSamplerSelect", sampler_name="euler")
     sigmas = g.add("SplitSigmas", sigmas=g.add("BasicScheduler", model=model, scheduler="simple", steps=STEPS, denoise=1.0), step=steps)
-    texts = {"positive": encode(g, TEXT), "negative": encode(g, str(next(_prompts)))}
+    texts = {"positive": encode(g, TEXT), "negative": encode(g, "blur" + " " * next(_prompts))}
     sampled = g.add("SamplerCustom", model=model, add_noise=True, noise_seed=7, cfg=cfg, sampler=sampler, sigmas=sigmas, latent_image=latent, **texts)
     return g.save(sampled, "causal")
 
@@ -145,7 +145,7 @@ class CausalVideo(unittest.TestCase):
         file = self.comfy.base / "output" / self.comfy.run(g).outputs[saved]["conditioning"][0]["filename"]
         self.cluster.command("comfy", "add", f"http://127.0.0.1:{self.comfy.port}", "--name", "encoder")
         self.addCleanup(self.cluster.command, "comfy", "remove", "encoder")
-        self.cluster.wait_until("the worker", lambda: json.loads(self.cluster.command("comfy", "list", "-o", "json"))[0]["state"] == "idle")
+        self.cluster.wait_until("the worker", lambda: json.loads(self.cluster.command("comfy", "list", "-o", "json"))["workers"][0]["state"] == "idle")
 
         def stream(*prompt) -> bytes:
             out.unlink(missing_ok=True)
