@@ -6,6 +6,8 @@
 // A causal model makes a video chunk by chunk, and its blocks read what they computed for earlier
 // chunks. These caches stay on the agents. A forward is still repeatable, because its Header names the
 // content of the cache, and a stage that has other content refuses it with ErrMissingState.
+//
+// Agents and the coordinator import it. It is pure.
 package causal
 
 import (
