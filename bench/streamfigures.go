@@ -23,7 +23,7 @@ func (b *streamBench) measureBytes(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var sent []float64
+	var sent [][]float64
 	h := causal.Header{Cache: causal.ID{1}}
 	for n := range uint32(late) {
 		h.Reads, h.Commits, h.Frame, h.Committed, h.Past = h.Commits, causal.ID{byte(n + 1)}, n, n, n
@@ -38,14 +38,15 @@ func (b *streamBench) measureBytes(ctx context.Context) error {
 			sent = append(sent, bytes)
 		}
 	}
-	b.figure(fmt.Sprintf("bytes of a forward at chunk %d ÷ at chunk %d", late, early), sent[1]/sent[0], target{1.05, true},
-		"%.1f kB and %.1f kB at all interfaces, with headers, in the round with the least traffic; nothing is evicted", sent[1]/1e3, sent[0]/1e3)
+	b.figure(fmt.Sprintf("bytes of a forward at chunk %d ÷ at chunk %d", late, early), slices.Min(sent[1])/slices.Min(sent[0]), target{1.05, true},
+		"%.1f kB and %.1f kB at all interfaces, with headers, in the round with the least traffic (medians %.1f and %.1f); nothing is evicted",
+		slices.Min(sent[1])/1e3, slices.Min(sent[0])/1e3, median(sent[1])/1e3, median(sent[0])/1e3)
 	return nil
 }
 
-// countBytes repeats a forward, and returns the fewest bytes that all hosts send meanwhile. Gossip and
-// heartbeats can only add to them.
-func (b *streamBench) countBytes(ctx context.Context, forward chunkForward, h causal.Header) (_ float64, err error) {
+// countBytes repeats a forward, and returns the bytes that all hosts send in each round. They include
+// gossip and heartbeats.
+func (b *streamBench) countBytes(ctx context.Context, forward chunkForward, h causal.Header) (_ []float64, err error) {
 	total := func() (sum uint64) {
 		for _, host := range b.c.Network.Hosts() {
 			n, sentErr := host.Sent()
@@ -57,11 +58,11 @@ func (b *streamBench) countBytes(ctx context.Context, forward chunkForward, h ca
 	for range b.rounds {
 		before := total()
 		if err := forward(ctx, h); err != nil {
-			return 0, err
+			return nil, err
 		}
 		sent = append(sent, float64(total()-before))
 	}
-	return slices.Min(sent), err
+	return sent, err
 }
 
 // measureSpeed compares the step pipeline with the ordinary sampler, and both with their forecasts. It also

@@ -31,7 +31,7 @@ type streamStatus struct {
 	FirstFrame  float64 `json:"first_frame_seconds"`
 	Recoveries  int     `json:"recoveries"`
 	Machines    []struct {
-		Node  string   `json:"node"`
+		Node  string   `json:"name"`
 		Roles []string `json:"roles"`
 	} `json:"machines"`
 }
