@@ -78,16 +78,17 @@ func spells(words []string, letters string, optional []string) bool {
 // aliases returns other spellings by model name.
 func aliases() map[string][]string {
 	return map[string][]string{
-		"flux1-dev":         {"flux-dev", "flux-kontext", "flux1-kontext", "flux-krea", "flux1-krea"},
-		"flux1-schnell":     {"flux-schnell"},
-		"chroma":            {"chroma1"},
-		"lumina2":           {"lumina-image-2.0"},
-		"mochi":             {"mochi-1"},
-		"ltx-2":             {"ltx-2.0"},
-		"ltxv-2b":           {"ltx-video-2b"},
-		"ltxv-13b":          {"ltx-video-13b"},
-		"hunyuan-video":     {"hunyuan-video-v2-replace-image-to-video"},
-		"hunyuan-video-i2v": {"hunyuan-video-image-to-video"},
+		"flux1-dev":          {"flux-dev", "flux-kontext", "flux1-kontext", "flux-krea", "flux1-krea"},
+		"flux1-schnell":      {"flux-schnell"},
+		"chroma":             {"chroma1"},
+		"lumina2":            {"lumina-image-2.0"},
+		"mochi":              {"mochi-1"},
+		"ltx-2":              {"ltx-2.0"},
+		"ltxv-2b":            {"ltx-video-2b"},
+		"ltxv-13b":           {"ltx-video-13b"},
+		"hunyuan-video":      {"hunyuan-video-v2-replace-image-to-video"},
+		"hunyuan-video-i2v":  {"hunyuan-video-image-to-video"},
+		"wan2.1-causal-1.3b": {"causal-forcing", "self-forcing"},
 	}
 }
 
@@ -95,15 +96,16 @@ func aliases() map[string][]string {
 func optionalWords(model string) []string {
 	words := []string{"scaled", "kj", "model", "t2v", "480p", "720p", "distill", "distilled", "lightning", "lightx2v"}
 	for prefix, own := range map[string][]string{
-		"flux1":      {"krea", "kontext", "fill"},
-		"flux2":      {"base"},
-		"chroma":     {"hd", "base"},
-		"qwen-image": {"edit"},
-		"z-image":    {"base"},
-		"wan2.2":     {"ti2v", "high", "low", "noise", "highnoise", "lownoise"},
-		"ltx-2":      {"19b", "22b", "dev"},
-		"ltxv":       {"dev"},
-		"mochi":      {"preview"},
+		"flux1":         {"krea", "kontext", "fill"},
+		"flux2":         {"base"},
+		"chroma":        {"hd", "base"},
+		"qwen-image":    {"edit"},
+		"z-image":       {"base"},
+		"wan2.2":        {"ti2v", "high", "low", "noise", "highnoise", "lownoise"},
+		"ltx-2":         {"19b", "22b", "dev"},
+		"ltxv":          {"dev"},
+		"mochi":         {"preview"},
+		"wan2.1-causal": {"framewise", "dmd"},
 	} {
 		if strings.HasPrefix(model, prefix) {
 			words = append(words, own...)
