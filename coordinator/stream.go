@@ -83,14 +83,14 @@ func (pr *proposer) resolveStream(ctx context.Context, req *pb.StartStreamReques
 	}
 	complete := func(spec *pb.DeploymentSpec, words map[string]int64) (*pb.DeploymentSpec, error) {
 		spec.Objective, spec.Workload = placement.Objective{}.Word(), &pb.Workload{Dims: words, InFlight: 1}
-		if spec.Dtype = s.Dtype; model.IsDemo {
-			spec.Dtype = cmp.Or(s.Dtype, "f32")
-		}
 		spec, _, err := pr.propose(st, spec)
 		return spec, err
 	}
 	modelWords, decoderWords := r.Config.Workloads()
 	if s.Deployment == "" {
+		if r.Model.Dtype = s.Dtype; model.IsDemo {
+			r.Model.Dtype = cmp.Or(s.Dtype, "f32")
+		}
 		r.Model, err = complete(r.Model, modelWords)
 	} else if err = (sizing.Model{Graph: g}).Admit(r.Model.Workload.GetDims(), modelWords); err != nil {
 		err = invalid("deployment %s: %w", s.Deployment, err)
@@ -99,7 +99,7 @@ func (pr *proposer) resolveStream(ctx context.Context, req *pb.StartStreamReques
 		return r, err
 	}
 	r.Config.Spec.Dtype = r.Model.Dtype
-	r.Decoder, err = complete(&pb.DeploymentSpec{Name: s.Name + " (decoder)", Model: decoder}, decoderWords)
+	r.Decoder, err = complete(&pb.DeploymentSpec{Name: s.Name + " (decoder)", Model: decoder, Dtype: r.Model.Dtype}, decoderWords)
 	return r, err
 }
 
