@@ -132,7 +132,7 @@ func describeCausalModel(st *store.State, spec *pb.DeploymentSpec) (m streamer.M
 		return m, nil, invalid("model %s is not causal: %w", spec.ModelName, err)
 	}
 	if g = p.Build(arch.Options{}); !g.HasCaches() {
-		return m, nil, invalid("model %s is not causal: its file lacks the metadata causal_ar; if it has causal weights, set the option causal", spec.ModelName)
+		return m, nil, invalid("model %s is not causal: its file lacks the metadata causal_ar; if it has causal weights, set the option causal (--causal)", spec.ModelName)
 	}
 	t := p.Traits()
 	m = streamer.Model{

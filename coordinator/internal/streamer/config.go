@@ -6,6 +6,7 @@ package streamer
 import (
 	"cmp"
 	"crypto/sha256"
+	"fmt"
 	"math"
 	"slices"
 
@@ -196,7 +197,8 @@ func (c *Config) notices() []string {
 	if !c.model.IsDemo || isTrained {
 		return nil
 	}
-	return []string{"the demo was trained only for its default size, chunk, sink, window and sigmas, so expect no clean disc"}
+	return []string{fmt.Sprintf("the demo was trained only for %dx%[1]d pixels, chunk %d, sink %d, window %d and the sigmas %v, so expect no clean disc",
+		streamdemo.Side, streamdemo.Chunk, streamdemo.Sink, streamdemo.Window, streamdemo.Sigmas())}
 }
 
 // IsQuick reports whether a lost cache is rebuilt from the window alone.

@@ -110,6 +110,8 @@ func (r *reporter) snapshot(now time.Time) *pb.StreamStatus {
 			span = max(span, now.Sub(r.decodedAt[1]))
 		}
 		s.Fps = float64(n*r.chunkFrames) / max(span, time.Microsecond).Seconds()
+	} else if s.State == Ended && s.FirstFrameSeconds > 0 { // the video had only one chunk
+		s.Fps = float64(s.Frames) / s.FirstFrameSeconds
 	}
 	return s
 }

@@ -133,7 +133,7 @@ func (h *Host) startBorrowed(ctx context.Context) error {
 	need := h.Config.Caches()
 	h.stop = func() { h.pool.addBorrowed(h.Model.Id, -need) }
 	if have, all := int(h.Model.Workload.GetDims()[causal.Caches]), h.pool.addBorrowed(h.Model.Id, need); all > have {
-		return status.Errorf(codes.ResourceExhausted, "deployment %s has caches=%d, other streams use %d, and this one needs %d; stop a stream, or deploy it with more caches", h.Model.Name, have, all-need, need)
+		return status.Errorf(codes.ResourceExhausted, "deployment %s has caches=%d, other streams use %d, and this one needs %d; deploy it with caches=%d", h.Model.Name, have, all-need, need, all)
 	}
 	ctx, cancel := context.WithTimeout(ctx, placeTimeout)
 	defer cancel()
