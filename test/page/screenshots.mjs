@@ -2,6 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Makes the screenshots of README and the manual from a real cluster with simulated GPUs.
+// Compress them with optipng before you commit them, because TestTreeSize limits the binary files.
 //
 //   node test/page/screenshots.mjs [FOLDER]
 
