@@ -235,7 +235,7 @@ func (f *forwardRequest) split(g *graph.Model) error {
 	if f.made { // the forward is repeated
 		return nil
 	}
-	if g.Arch != families.TAEHV && len(f.step32) < 2 {
+	if g.Arch != families.TAEHV && len(f.step32) == 1 { // parseForward allows x alone, for a decoder
 		return fail(CodeBadRequest, missingStepInputs)
 	}
 	if g.Arch == families.TAEHV && f.xType != tensor.F32 {
