@@ -133,10 +133,7 @@ func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType,
 		run.Block = file
 		t.stored.Runs = append(t.stored.Runs, run)
 	}
-	if err := t.setExchangeCosts(stored, as); err != nil {
-		return nil, err
-	}
-	if err := cmp.Or(blocktable.ApplyCaches(&t.packed, p), blocktable.ApplyCaches(&t.stored, p)); err != nil {
+	if err := cmp.Or(t.setExchangeCosts(stored, as), blocktable.ApplyCaches(&t.packed, p), blocktable.ApplyCaches(&t.stored, p)); err != nil {
 		return nil, err
 	}
 	for i := range t.slack { // every stage has a block

@@ -35,7 +35,7 @@ func TestForwardsFollowTheirCache(t *testing.T) {
 	for call := range r.calls {
 		r.step(Cancel{call + 1})
 	}
-	if r.askCached("other", "b") != 1 || r.askCached("other", "b") != 1 {
+	if first, second := r.askCached("other", "b"), r.askCached("other", "b"); first != 1 || second != 1 {
 		t.Fatal("a second video does not get the pipeline without caches")
 	}
 	for range 100 {

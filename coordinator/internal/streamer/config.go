@@ -92,7 +92,7 @@ func (c *Config) fillDefaults() {
 	s, w := c.Spec, c.model.Workload
 	s.Width, s.Height = cmp.Or(s.Width, uint32(w["width"]), 832), cmp.Or(s.Height, uint32(w["height"]), 480)
 	s.Chunk = cmp.Or(s.Chunk, uint32(ceilDiv(int(w["frames"]), taehv.FramesPerLatent)), 1)
-	s.Sink, s.Window = cmp.Or(s.Sink, proto.Uint32(uint32(w[causal.Sink]))), cmp.Or(s.Window, uint32(w[causal.Window]))
+	s.Sink, s.Window = cmp.Or(s.Sink, new(uint32(w[causal.Sink]))), cmp.Or(s.Window, uint32(w[causal.Window]))
 	s.Cfg, s.Replay = cmp.Or(s.Cfg, 1), cmp.Or(s.Replay, replayExact)
 	if len(s.Sigmas) == 0 {
 		s.Sigmas = []float32{1, 15.0 / 16, 5.0 / 6, 5.0 / 8, 0} // four even steps at shift 5

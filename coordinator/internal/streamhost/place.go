@@ -77,18 +77,18 @@ func (h *Host) reportUnplaced(st *store.State, err error) {
 
 // describeNodes returns a text that changes when the stream may need another layout.
 func (h *Host) describeNodes(st *store.State) string {
-	text := "nodes"
+	var text []byte
 	for _, id := range slices.Sorted(maps.Keys(st.Nodes)) {
 		if n := st.Nodes[id].Value; isUsable(st, id) {
-			text += fmt.Sprintln(id, n.GetIncarnation(), len(n.GetDevices()), st.Cordons[id].Revision, st.Links[id].Created)
+			text = fmt.Appendln(text, id, n.GetIncarnation(), len(n.GetDevices()), st.Cordons[id].Revision, st.Links[id].Created)
 		}
 	}
 	for _, s := range h.sites {
 		if !hasStages(st, s) {
-			text += s.spec.Name
+			text = fmt.Appendln(text, s.spec.Name)
 		}
 	}
-	return fmt.Sprintln(text, len(st.Holders))
+	return fmt.Sprintln(string(text), len(st.Holders))
 }
 
 func isReachable(st *store.State, node string) bool {

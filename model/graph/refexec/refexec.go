@@ -295,6 +295,18 @@ func (r *run) weights(st *graph.Step) ([][]float32, error) {
 	return out, nil
 }
 
+// loadInputs returns the values of a step's inputs, or nil for one that is already in the output's memory.
+func (r *run) loadInputs(st *graph.Step) [][]float32 {
+	in := make([][]float32, len(st.In))
+	for i, id := range st.In {
+		if i < len(st.InPlace) && st.InPlace[i] {
+			continue
+		}
+		in[i] = r.load(id)
+	}
+	return in
+}
+
 func (r *run) step(st *graph.Step) error {
 	if st.View {
 		return nil
@@ -303,13 +315,7 @@ func (r *run) step(st *graph.Step) error {
 	if err != nil {
 		return err
 	}
-	in := make([][]float32, len(st.In))
-	for i, id := range st.In {
-		if i < len(st.InPlace) && st.InPlace[i] {
-			continue
-		}
-		in[i] = r.load(id)
-	}
+	in := r.loadInputs(st)
 	shapes := func(id graph.ValueID) tensor.Shape { return r.seg.Values[id].Shape }
 	out := st.Out[0]
 	switch st.Op {
