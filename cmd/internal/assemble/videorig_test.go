@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -101,8 +103,10 @@ type videoRig struct {
 
 func newVideoRig(t *testing.T, agents ...string) *videoRig {
 	r := &videoRig{t: t, cfg: testConfig(t.TempDir()), models: t.TempDir(), agents: map[string]*killableAgent{}}
-	if err := streamdemo.WriteFiles(r.models); err != nil {
-		t.Fatal(err)
+	for name, content := range streamdemo.Files() {
+		if err := os.WriteFile(filepath.Join(r.models, name), []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
 	}
 	r.co = startCoordinator(t, r.cfg)
 	r.conn = operator(t, r.co)

@@ -11,9 +11,7 @@ package streamdemo
 import (
 	_ "embed"
 	"fmt"
-	"os"
 	"path"
-	"path/filepath"
 	"slices"
 	"strings"
 )
@@ -78,17 +76,4 @@ func Encode(prompt string) ([]float32, error) {
 		context[token*TextWidth+token*len(Colours())+i] = 1
 	}
 	return context, nil
-}
-
-// WriteFiles writes the model and the decoder into dir, which it creates if necessary.
-func WriteFiles(dir string) error {
-	if err := os.MkdirAll(dir, 0o777); err != nil {
-		return err
-	}
-	for name, content := range Files() {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o666); err != nil {
-			return err
-		}
-	}
-	return nil
 }
