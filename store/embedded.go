@@ -117,6 +117,9 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := awaitUnlockedLogs(ctx, cfg.Dir); err != nil {
+		return nil, errors.Join(err, lock.Close())
+	}
 	if err := checkIntegrity(cfg.Dir); err != nil {
 		_, lost := errors.AsType[*DamagedError](err)
 		switch {

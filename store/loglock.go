@@ -1,0 +1,40 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package store
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"go.etcd.io/etcd/client/pkg/v3/fileutil"
+)
+
+// awaitUnlockedLogs waits until no process locks a write-ahead log in dir. etcd would fail at once, with an
+// error that looks like damage. A child process holds its parent's locks from fork until exec, so a log can
+// be locked briefly after this process has closed it.
+func awaitUnlockedLogs(ctx context.Context, dir string) error {
+	ctx, cancel := context.WithTimeout(ctx, boltTimeout)
+	defer cancel()
+	logs, err := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
+	if err != nil {
+		logs = nil // dir is not a valid pattern
+	}
+	for _, log := range logs {
+		unlocked := make(chan struct{})
+		go func() {
+			defer close(unlocked)
+			if lock, err := fileutil.LockFile(log, os.O_WRONLY, 0); err == nil { // checkIntegrity reports an unreadable log
+				_ = lock.Close() //nolint:errcheck // nothing was written
+			}
+		}()
+		select {
+		case <-unlocked:
+		case <-ctx.Done():
+			return fmt.Errorf("start etcd: lock %s: %w; stop that process (%w)", log, ErrInUse, ctx.Err())
+		}
+	}
+	return nil
+}
