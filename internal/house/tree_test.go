@@ -133,7 +133,7 @@ func sources(t *testing.T, visit func(name string, info fs.FileInfo)) {
 		}
 		if d.IsDir() {
 			hidden := strings.HasPrefix(d.Name(), ".") && name != "." && name != ".ci"
-			if hidden || name == "bin" || name == "dist" || name == "out" {
+			if hidden || name == "bin" || name == "dist" || name == "out" || d.Name() == "__pycache__" {
 				return fs.SkipDir
 			}
 			return nil
