@@ -22,6 +22,7 @@ package graph
 //	7  The operations state_encode and state_decode. A graph that has them may use a
 //	   weight in several nodes, and may name a range of a weight's rows (see RowsOf).
 //	8  Caches, which blocks keep between forwards (Run.Caches). A Positions.Step above 4096.
+//	   The operations conv3x3 and pack_rgb.
 const OpSet = 8
 
 // Op names an operation. Every operation computes in float32, except that the numerics class (the kind of

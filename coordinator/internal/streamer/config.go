@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/models/streamdemo"
 	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
@@ -27,7 +28,7 @@ const (
 	replayExact = "exact"
 	replayQuick = "quick"
 
-	maxSteps = 64
+	maxSteps = streamplan.MaxSteps
 	maxChunk = 64 // latent frames
 	maxSide  = 8192
 	minFPS   = 0.01

@@ -15,16 +15,18 @@ import (
 	"errors"
 	"fmt"
 	"math"
+
+	"github.com/distorch/distorch/model/graph"
 )
 
 // Input names the per-step input [HeaderLength] f32 that holds a Header. It travels to every stage.
-const Input = "state"
+const Input = graph.HeaderInput
 
 // The workload dimensions of a model with caches. All but Caches count latent frames.
 const (
-	Sink   = "sink"   // first frames, which are never evicted
-	Window = "window" // latest frames
-	Caches = "caches" // number of caches that each stage reserves
+	Sink   = "sink"          // first frames, which are never evicted
+	Window = "window"        // latest frames
+	Caches = graph.CachesDim // number of caches that each stage reserves
 )
 
 // ErrMissingState reports that a stage does not have the state that a forward names. The client restores
@@ -49,7 +51,7 @@ type Header struct {
 }
 
 // HeaderLength is the number of bytes of a Header in little-endian order, and of elements of Input.
-const HeaderLength = 60
+const HeaderLength = graph.HeaderLength
 
 // Encode returns the elements of Input. Each is one byte of the header, so that no conversion between
 // floating-point types changes it.

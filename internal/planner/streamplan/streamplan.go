@@ -21,7 +21,8 @@ const (
 	DefaultSteps = 4
 	// PlaybackFPS is the frame rate of real time.
 	PlaybackFPS = 16
-	maxSteps    = 64
+	// MaxSteps is the largest number of steps of a chunk.
+	MaxSteps = 64
 )
 
 // Options describe a stream.
@@ -35,8 +36,8 @@ type Options struct {
 }
 
 func (o Options) validate() error {
-	if o.Steps < 1 || o.Steps > maxSteps {
-		return fmt.Errorf("a stream with %d steps: use 1 to %d", o.Steps, maxSteps)
+	if o.Steps < 1 || o.Steps > MaxSteps {
+		return fmt.Errorf("a stream with %d steps: use 1 to %d", o.Steps, MaxSteps)
 	}
 	if o.StepPipeline && o.Standby {
 		return errors.New("a standby cannot be combined with the step pipeline: use one of them")

@@ -16,12 +16,13 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/models/streamdemo"
+	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/lora"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // PlaybackFPS is the frame rate of WAN 2.1 and of the demo.
-const PlaybackFPS = 16
+const PlaybackFPS = streamplan.PlaybackFPS
 
 type startFlags struct {
 	spec                     pb.StreamSpec
