@@ -152,6 +152,25 @@ func TestVideoIsTheSameInStages(t *testing.T) {
 	})
 }
 
+func TestVideoIsDecodedInItsModelsDType(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		r := newVideoRig(t, "a")
+		want := r.record(smallVideo(&pb.StreamSpec{Frames: 9, Dtype: "bf16"})).finish()
+		s := want.status.Spec
+		_, err := pb.NewControlClient(r.conn).Deploy(t.Context(), &pb.DeployRequest{Spec: &pb.DeploymentSpec{
+			Name: "demo", Model: streamdemo.ModelFile, Dtype: "bf16",
+			Workload: &pb.Workload{Dims: map[string]int64{"width": int64(s.Width), "height": int64(s.Height), "sink": int64(s.GetSink()), "window": int64(s.Window), "text_tokens": 2}},
+		}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		got := r.record(smallVideo(&pb.StreamSpec{Frames: 9, Deployment: "demo"})).finish()
+		if len(got.frames) != 9 || !slices.Equal(got.frames, want.frames) {
+			t.Errorf("a deployment in bf16 gives other frames than the file in bf16; status: %v", got.status)
+		}
+	})
+}
+
 func TestVideoWithManyPrompts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r := newVideoRig(t, "a")
