@@ -36,7 +36,7 @@ func (pr *proposer) forecastStream(ctx context.Context, st *store.State, spec *p
 	if spec.Workload = (&pb.Workload{Dims: words}); model.IsDemo {
 		spec.Dtype = cmp.Or(spec.Dtype, "f32")
 	}
-	r := reconcile.StreamRequest{Steps: int(o.Steps), Standby: o.Standby, Decoder: reconcile.Spec{DType: spec.Dtype}}
+	r := reconcile.StreamRequest{Steps: int(o.Steps), Standby: o.Standby}
 	// If no decoder is named or found, the forecast assumes the published one.
 	if r.Decoder.Model, err = findDecoder(st, o.Decoder, model); err != nil && o.Decoder != "" {
 		return nil, err

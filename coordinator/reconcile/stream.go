@@ -32,11 +32,15 @@ func PlanStream(s Snapshot, r StreamRequest) (*streamplan.Plan, error) {
 	return streamplan.Place(r.placer(s, map[string]*costTable{}), r.options())
 }
 
-// ForecastStream plans a stream with both kinds of sampler. Of r.Decoder it reads only Model and DType.
+// ForecastStream plans a stream with both kinds of sampler. Of r.Decoder it reads only Model.
 // Without a model, it assumes that all nodes have the published decoder.
 func ForecastStream(s Snapshot, r StreamRequest) (*streamplan.Report, error) {
 	w := newReconciler(s)
-	if m := w.modelOf(&r.Model); m != nil && r.Decoder.Model == "" {
+	m, dtype := w.modelOf(&r.Model), ""
+	if m != nil {
+		dtype = computeDType(&r.Model, m)
+	}
+	if m != nil && r.Decoder.Model == "" {
 		params, err := families.Params(m.Arch, m.Params)
 		if err != nil {
 			return nil, fmt.Errorf("model %s: %w", m.Name, err)
@@ -49,7 +53,7 @@ func ForecastStream(s Snapshot, r StreamRequest) (*streamplan.Report, error) {
 		}
 	}
 	words := r.Model.Workload.Dims
-	r.Decoder = Spec{Model: r.Decoder.Model, DType: r.Decoder.DType, Excludes: r.Model.Excludes, Workload: Workload{Dims: streamplan.DecoderWorkload(words)}}
+	r.Decoder = Spec{Model: r.Decoder.Model, DType: dtype, Excludes: r.Model.Excludes, Workload: Workload{Dims: streamplan.DecoderWorkload(words)}}
 	return streamplan.Compare(r.placer(s, w.tables), words, r.options())
 }
 
