@@ -130,6 +130,9 @@ func (r *rig) drain(v *Viewer, pause time.Duration) (indices []uint64, last *pb.
 		default:
 			last = e.Status
 		}
+		if pause == 0 {
+			continue // Expired timers crash Go 1.26's race detector: see "Cluster tests" in docs/contributing/testing.md.
+		}
 		select {
 		case <-time.After(pause):
 		case <-r.t.Context().Done():
