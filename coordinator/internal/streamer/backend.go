@@ -53,6 +53,9 @@ type Input struct {
 	Prompt   *Prompt // nil for the decoder
 }
 
+// isCleanCommit reports whether the forward only stores a denoised chunk in the model's cache.
+func (in Input) isCleanCommit() bool { return in.Prompt != nil && in.Timestep == 0 }
+
 // Prompt is a validated conditioning. It is immutable.
 type Prompt struct {
 	Text    string

@@ -94,7 +94,7 @@ func (c *cache) forward(ctx context.Context, in Input, commits bool) ([]float32,
 
 // firstAffected returns the first latent frame that depends on a forward. A clean chunk's commit affects only later ones.
 func firstAffected(in Input) int {
-	if in.Prompt != nil && in.Timestep == 0 {
+	if in.isCleanCommit() {
 		return in.Frame + in.Frames
 	}
 	return in.Frame
@@ -104,7 +104,7 @@ func firstAffected(in Input) int {
 func (c *cache) forwardOn(ctx context.Context, r *replica, in Input, commits bool) (Result, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if err := c.catchUp(ctx, r, c.isQuick); err != nil {
+	if err := c.catchUp(ctx, r, c.replayBefore(in)); err != nil {
 		return Result{}, err
 	}
 	if r.at.isInexact {
@@ -124,16 +124,27 @@ func (c *cache) forwardOn(ctx context.Context, r *replica, in Input, commits boo
 	return res, err
 }
 
+// replayBefore returns how a lost copy is rebuilt for a forward.
+func (c *cache) replayBefore(in Input) replayMode {
+	switch {
+	case !c.isQuick:
+		return exactMode
+	case in.isCleanCommit():
+		return quickBeforeCommit
+	}
+	return quickMode
+}
+
 // catchUp applies the logged commits that a copy lacks. It needs r.mu.
-func (c *cache) catchUp(ctx context.Context, r *replica, isQuick bool) error {
+func (c *cache) catchUp(ctx context.Context, r *replica, mode replayMode) error {
 	for {
 		c.mu.Lock()
-		in, at, ok := c.log.pending(r.at, isQuick)
+		in, at, ok := c.log.pending(r.at, mode)
 		c.mu.Unlock()
+		r.at = at
 		if !ok {
 			return nil
 		}
-		r.at = at
 		if _, err := c.call(ctx, r, in, true); err != nil {
 			return err
 		}
@@ -170,7 +181,7 @@ func (c *cache) followWithStandby(ctx context.Context) {
 			continue
 		}
 		r.mu.Lock()
-		err := c.catchUp(ctx, r, false)
+		err := c.catchUp(ctx, r, exactMode)
 		r.mu.Unlock()
 		if err != nil && ctx.Err() == nil && !errors.Is(err, ErrMoved) && !errors.Is(err, causal.ErrMissingState) {
 			c.report.addNotice("the standby failed: " + err.Error())

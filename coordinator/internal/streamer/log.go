@@ -31,6 +31,16 @@ func modelGeometry(sink, window, chunk, blocks int) geometry {
 
 func ceilDiv(a, b int) int { return (a + b - 1) / b }
 
+// replayMode selects the commits that a replay repeats.
+type replayMode int
+
+const (
+	exactMode replayMode = iota
+	quickMode
+	// quickBeforeCommit omits the window's oldest commit too, because the next forward would evict it.
+	quickBeforeCommit
+)
+
 // depth returns the minimum number of commits behind the sink that a replay repeats.
 func (g geometry) depth(isQuick bool) int {
 	if isQuick {
@@ -91,7 +101,7 @@ func (l *commitLog) add(in Input) {
 
 // pending returns the next commit that a copy at p lacks, and the position at which to apply it. That position
 // skips the commits that a replay does not need. ok is false if the copy is up to date.
-func (l *commitLog) pending(p position, isQuick bool) (in Input, at position, ok bool) {
+func (l *commitLog) pending(p position, mode replayMode) (in Input, at position, ok bool) {
 	oldest := len(l.first) + l.dropped
 	if p.next > len(l.first) && p.next < oldest {
 		p = position{} // a standby has fallen too far behind
@@ -100,9 +110,13 @@ func (l *commitLog) pending(p position, isQuick bool) (in Input, at position, ok
 		return l.first[p.next], p, true
 	}
 	if p.next == len(l.first) {
+		isQuick := mode != exactMode
 		skipped := max(0, l.dropped+len(l.latest)-l.depth(isQuick))
 		if !isQuick { // Attention sums in the order of the slots, so each frame must return to its slot.
 			skipped -= skipped % l.period()
+		}
+		if mode == quickBeforeCommit && skipped > 0 { // Until the cache has rolled, the replay stays exact.
+			skipped++
 		}
 		p.next, p.isInexact = p.next+skipped, isQuick && skipped > 0
 	}

@@ -81,23 +81,27 @@ func TestReplayOfALongStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, c := range []struct {
 			spec     *pb.StreamSpec
+			forward  int // of the chunk; 4 is its commit, which counts as replayed
 			replayed int
 		}{
-			{&pb.StreamSpec{}, 1 + 3*2},
-			{&pb.StreamSpec{Replay: "quick"}, 1 + 2},
-			{&pb.StreamSpec{Standby: true}, 0},
+			{&pb.StreamSpec{}, 2, 1 + 3*2},
+			{&pb.StreamSpec{Replay: "quick"}, 2, 1 + 2},
+			{&pb.StreamSpec{Replay: "quick"}, 4, 1 + 2},
+			{&pb.StreamSpec{Replay: "quick", Window: 1}, 4, 1 + 1},
+			{&pb.StreamSpec{Standby: true}, 2, 0},
 		} {
 			c.spec.Frames = 500
 			f, lostAt := newFake(t, requestOf(c.spec)), 0
 			f.before = func(_ int, deployment string) error {
-				if deployment == "a" && len(f.callsOn("a")) == 5*101+2 {
+				if deployment == "a" && len(f.callsOn("a")) == 5*101+c.forward {
 					lostAt = len(f.calls)
 					f.replace("a")
 				}
 				return nil
 			}
 			isSame := slices.Equal(f.run(t), newFake(t, requestOf(c.spec)).run(t))
-			replayed := slices.IndexFunc(f.calls[lostAt:], func(c fakeCall) bool { return c.Timestep > 0 })
+			later := slices.DeleteFunc(f.calls[lostAt:], func(c fakeCall) bool { return c.deployment == "decoder" })
+			replayed := slices.IndexFunc(later, func(c fakeCall) bool { return c.Timestep > 0 })
 			if s := f.stream.Status(); replayed != c.replayed || s.Recoveries != 1 || isSame != (c.spec.Replay == "") {
 				t.Errorf("%v: %d commits replayed, %d recoveries, same frames: %v", c.spec, replayed, s.Recoveries, isSame)
 			}
@@ -113,7 +117,7 @@ func TestCopyBehindTheLogStartsAgain(t *testing.T) {
 	for i := range 100 {
 		l.add(Input{Frame: i, Frames: 1})
 	}
-	if in, at, ok := l.pending(position{state: causal.ID{1}, next: 5, committed: 5}, false); !ok || in.Frame != 0 || at != (position{}) {
+	if in, at, ok := l.pending(position{state: causal.ID{1}, next: 5, committed: 5}, exactMode); !ok || in.Frame != 0 || at != (position{}) {
 		t.Errorf("got frame %d at %+v", in.Frame, at)
 	}
 }
