@@ -9,6 +9,7 @@ import (
 	"iter"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/sampling"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -163,12 +164,10 @@ type pacer struct {
 // wait returns when the next event may happen, or with the error of ctx.
 func (p *pacer) wait(ctx context.Context) error {
 	if p.perSecond > 0 {
-		if now := time.Now(); now.After(p.due) {
+		if now := time.Now(); !now.Before(p.due) {
 			p.due = now
-		}
-		select {
-		case <-time.After(time.Until(p.due)):
-		case <-ctx.Done():
+		} else {
+			backoff.Sleep(ctx, p.due.Sub(now))
 		}
 		p.due = p.due.Add(time.Duration(float64(time.Second) / p.perSecond))
 	}
