@@ -112,6 +112,10 @@ func (c *Config) checkSpec() error {
 		return invalid("the size is %dx%d; use a width and a height that are multiples of %d, up to %d", s.Width, s.Height, patch, maxSide)
 	case s.Chunk > maxChunk:
 		return invalid("chunk is %d; use 1 to %d latent frames", s.Chunk, maxChunk)
+	case s.GetSink() > causal.MaxSink:
+		return invalid("sink is %d; use 0 to %d latent frames", s.GetSink(), causal.MaxSink)
+	case s.Window > causal.MaxWindow:
+		return invalid("window is %d; use %d to %d latent frames", s.Window, s.Chunk, causal.MaxWindow)
 	case s.Window < s.Chunk:
 		return invalid("window is %d, and must hold a chunk; use at least %d latent frames", s.Window, s.Chunk)
 	case s.Replay != replayExact && s.Replay != replayQuick:

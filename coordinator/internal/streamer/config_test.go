@@ -27,6 +27,8 @@ func TestBadRequestsAreRefusedByName(t *testing.T) {
 		"sigmas are [NaN 0]":        requestOf(&pb.StreamSpec{Sigmas: []float32{nan, 0}}),
 		"the size is 3x2":           requestOf(&pb.StreamSpec{Width: 3}),
 		"chunk is 65":               requestOf(&pb.StreamSpec{Chunk: 65}),
+		"sink is 257":               requestOf(&pb.StreamSpec{Sink: new(uint32(257))}),
+		"window is 1025":            requestOf(&pb.StreamSpec{Window: 1025}),
 		"window is 2":               requestOf(&pb.StreamSpec{Chunk: 3}),
 		`replay is "fast"`:          requestOf(&pb.StreamSpec{Replay: "fast"}),
 		"max_fps is NaN":            requestOf(&pb.StreamSpec{MaxFps: nan}),

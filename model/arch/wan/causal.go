@@ -4,6 +4,7 @@
 package wan
 
 import (
+	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/layers"
 	"github.com/distorch/distorch/model/graph"
@@ -15,8 +16,6 @@ const (
 	windowDim   = "window"    // latest frames
 	heldDim     = "held"      // cached frames that this forward reads
 	heldSinkDim = "held_sink" // those of them that are in the sink
-	maxSink     = 256
-	maxWindow   = 1024
 )
 
 // AsCausal returns the causal model with the same weights.
@@ -40,9 +39,9 @@ func (f Model) refuseCausal() error {
 func causalDims() []graph.Dim {
 	capacity, past := graph.Sum(graph.D(sinkDim), graph.D(windowDim)), graph.D(graph.PastDim)
 	return []graph.Dim{
-		{Name: sinkDim, Max: maxSink, Request: sinkDim, Unit: 1},
-		{Name: windowDim, Max: maxWindow, Request: windowDim, Unit: 1},
-		{Name: graph.PastDim, Max: maxSink + maxWindow, Usual: &capacity},
+		{Name: sinkDim, Max: causal.MaxSink, Request: sinkDim, Unit: 1},
+		{Name: windowDim, Max: causal.MaxWindow, Request: windowDim, Unit: 1},
+		{Name: graph.PastDim, Max: causal.MaxSink + causal.MaxWindow, Usual: &capacity},
 		layers.CacheCount(),
 		layers.Derived(heldDim, graph.Min(past, capacity)),
 		layers.Derived(heldSinkDim, graph.Min(past, graph.D(sinkDim))),
