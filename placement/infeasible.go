@@ -39,10 +39,11 @@ func (e *InfeasibleError) Error() string {
 	if len(e.Offers) == 0 && len(e.Barred) > 0 {
 		return e.unusable()
 	}
-	unit, div := bytesize.Scale(float64(cmp.Or(e.Needs, e.Total)), 1000, bytesize.Giga) // a larger unit could round the need to 0.0
+	needUnit, needDiv := bytesize.Scale(float64(cmp.Or(e.Needs, e.Total)), 1000, bytesize.Giga) // a larger unit could round the need to 0.0
+	unit, div := bytesize.Scale(float64(max(e.Needs, e.Total)), 1000, bytesize.Giga)
 	show := func(b Bytes) string { return fmt.Sprintf("%.1f", float64(b)/div) }
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s: needs %s %s, nodes offer %s %s", e.Label, show(e.Needs), unit, show(e.Total), unit)
+	fmt.Fprintf(&b, "%s: needs %.1f %s, nodes offer %s %s", e.Label, float64(e.Needs)/needDiv, needUnit, show(e.Total), unit)
 	if len(e.Offers) > 0 {
 		parts := plaintext.First(e.Offers, maxNamed, func(o Offer) string { return o.Name + ": " + show(o.Bytes) })
 		b.WriteString(" (" + strings.Join(parts, ", ") + ")")

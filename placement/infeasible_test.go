@@ -11,7 +11,7 @@ import (
 
 func TestRefusalDoesNotRoundTheNeedToZero(t *testing.T) {
 	err := &placement.InfeasibleError{Label: "model demo", Needs: 18_400_000, Total: 2_000_000_000}
-	if want := "model demo: needs 18.4 MB, nodes offer 2000.0 MB"; err.Error() != want {
+	if want := "model demo: needs 18.4 MB, nodes offer 2.0 GB"; err.Error() != want {
 		t.Errorf("got %q, want %q", err, want)
 	}
 }
