@@ -329,8 +329,8 @@ func TestJPEGKeepsColoursAndIsEncodedOnceOnDemand(t *testing.T) {
 }
 
 func TestHeadlineComparesWithRealTime(t *testing.T) {
-	for fps, want := range map[float64]string{0: "first frames", 4: "takes 4.0 s", 15.9: "in real time"} {
-		if got := NewView(&pb.StreamStatus{State: streamer.Running, Fps: fps, PlaybackFps: 16}).Headline; !strings.Contains(got, want) {
+	for fps, want := range map[float64]string{0: "first frames", 4: "takes 4.0 s", 8: "max_fps is 8", 15.9: "in real time"} {
+		if got := NewView(&pb.StreamStatus{Spec: &pb.StreamSpec{MaxFps: 8}, State: streamer.Running, Fps: fps, PlaybackFps: 16}).Headline; !strings.Contains(got, want) {
 			t.Errorf("%v fps: %q, want %q", fps, got, want)
 		}
 	}

@@ -86,6 +86,8 @@ func (v View) headline() string {
 		return "The first frames are being made."
 	case v.IsRealTime:
 		return "The video is made in real time."
+	case v.MaxFPS > 0 && v.FPS > (1-realTimeTolerance)*float64(v.MaxFPS):
+		return fmt.Sprintf("The video is slower than real time, because its max_fps is %v.", v.MaxFPS)
 	}
 	return fmt.Sprintf("The video is slower than real time: each second of it takes %.1f s.", v.PlaybackFPS/v.FPS)
 }
