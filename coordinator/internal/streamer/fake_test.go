@@ -58,6 +58,7 @@ type fakeCall struct {
 	Call
 	deployment string
 	out        []float32
+	ended      time.Time
 }
 
 // fake is a Backend whose deployments each compute one forward at a time.
@@ -191,6 +192,6 @@ func (f *fake) Forward(ctx context.Context, deployment string, c Call) (Result, 
 	for i := range out {
 		out[i] = float32(hashOf(i, hidden) % 251)
 	}
-	f.calls = append(f.calls, fakeCall{c, deployment, slices.Clone(out)})
+	f.calls = append(f.calls, fakeCall{c, deployment, slices.Clone(out), time.Now()})
 	return Result{out, f.class}, nil
 }

@@ -83,6 +83,12 @@ func (r *reporter) beginRecovery() (end func()) {
 	return func() { r.update(func(*pb.StreamStatus) { r.recovering-- }) }
 }
 
+func (r *reporter) isRecovering() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.status.State == Recovering
+}
+
 func (r *reporter) recordLoaded(now time.Time) {
 	r.update(func(s *pb.StreamStatus) { s.State, r.began = Running, now })
 }

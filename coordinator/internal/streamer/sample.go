@@ -28,8 +28,9 @@ func videoFrame(latentFrame int) uint64 {
 type chunk struct {
 	Input
 	seed    uint64
-	class   string // numerics class of its latest step
-	isGiven bool   // it is the initial latent, which is not denoised
+	class   string        // numerics class of its latest step
+	isGiven bool          // it is the initial latent, which is not denoised
+	decoded chan struct{} // closed when the chunk is decoded
 }
 
 // isPastEnd reports whether the video ends before a latent frame.
@@ -48,7 +49,7 @@ func (s *Stream) newChunks(ctx context.Context) iter.Seq[chunk] {
 				prompt = p
 				s.report.update(func(st *pb.StreamStatus) { st.Prompt, st.PromptFrame = p.Text, videoFrame(frame) })
 			}
-			c := chunk{Input: Input{Frame: frame, Frames: int(spec.Chunk), Prompt: prompt}, seed: seed}
+			c := chunk{Input: Input{Frame: frame, Frames: int(spec.Chunk), Prompt: prompt}, seed: seed, decoded: make(chan struct{})}
 			if frame == 0 && s.cfg.initialFrames > 0 {
 				c.X, c.Frames, c.isGiven = s.cfg.initial, s.cfg.initialFrames, true
 			} else {
@@ -77,13 +78,16 @@ func (s *Stream) sample(ctx context.Context, index int, in iter.Seq[chunk], out 
 			s.report.addNotice(fmt.Sprintf("steps ran in the numerics classes %s and %s, so the frames depend on the placement", c.class, cache.class))
 		}
 		c.class = cache.class
+		endsPause := c.Frame == 0 || index == len(s.samplers)-1 && s.report.isRecovering()
 		if err := send(ctx, out, c); err != nil {
 			return err
 		}
-		select {
-		case <-s.firstDecoded: // Until then, further forwards would compete with the first frame for a device.
-		case <-ctx.Done():
-			return ctx.Err()
+		if endsPause { // Further forwards would delay the decoder, if it shares their device.
+			select {
+			case <-c.decoded:
+			case <-ctx.Done():
+				return ctx.Err()
+			}
 		}
 		if (c.isGiven || !s.cfg.Spec.StepPipeline) && !s.isPastEnd(c.Frame+c.Frames) {
 			if _, err := cache.forward(ctx, c.Input, true); err != nil {
@@ -125,8 +129,8 @@ func (s *Stream) decode(ctx context.Context, in iter.Seq[chunk], out chan<- []fl
 		}
 		if s.report.recordDecoded(time.Now()); c.Frame == 0 {
 			pixels = pixels[taehv.SkippedFrames*area:]
-			close(s.firstDecoded)
 		}
+		close(c.decoded)
 		if err := send(ctx, out, pixels); err != nil {
 			return err
 		}

@@ -22,19 +22,18 @@ const maxPromptBytes = 512 << 20
 
 // Stream is one video. Its methods are safe for concurrent use.
 type Stream struct {
-	cfg          *Config
-	backend      Backend
-	report       *reporter
-	prompt       atomic.Pointer[Prompt] // for the next chunk
-	samplers     []*cache
-	decoder      *cache
-	firstDecoded chan struct{} // closed when the first chunk is decoded
+	cfg      *Config
+	backend  Backend
+	report   *reporter
+	prompt   atomic.Pointer[Prompt] // for the next chunk
+	samplers []*cache
+	decoder  *cache
 }
 
 // New returns a stream that has not begun.
 func New(cfg *Config, backend Backend) *Stream {
 	spec, chunk := cfg.Spec, int(cfg.Spec.Chunk)
-	s := &Stream{cfg: cfg, backend: backend, firstDecoded: make(chan struct{})}
+	s := &Stream{cfg: cfg, backend: backend}
 	s.report = &reporter{
 		chunkFrames: chunk * taehv.FramesPerLatent,
 		status:      &pb.StreamStatus{Spec: spec, State: Loading, Prompt: cfg.text, PlaybackFps: cfg.model.Rate, Notices: cfg.notices()},

@@ -112,6 +112,29 @@ func TestReplayOfALongStream(t *testing.T) {
 	})
 }
 
+func TestOnlyAChunkThatEndsAPauseIsDecodedBeforeItsCommit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFake(t, requestOf(&pb.StreamSpec{Frames: 30}))
+		f.before = func(_ int, deployment string) error {
+			if deployment == "a" && len(f.callsOn("a")) == 5*3+2 {
+				f.replace("a")
+			}
+			return nil
+		}
+		f.run(t)
+		var decodedFirst []int
+		for _, decoding := range f.callsOn("decoder") {
+			i := slices.IndexFunc(f.calls, func(c fakeCall) bool { return c.isCleanCommit() && c.Frame == decoding.Frame })
+			if i >= 0 && f.calls[i].ended.After(decoding.ended) {
+				decodedFirst = append(decodedFirst, decoding.Frame)
+			}
+		}
+		if want := []int{0, 3}; !slices.Equal(decodedFirst, want) {
+			t.Errorf("the commits of chunks %v waited for the decoder, want %v", decodedFirst, want)
+		}
+	})
+}
+
 func TestCopyBehindTheLogStartsAgain(t *testing.T) {
 	l := commitLog{geometry: modelGeometry(1, 2, 1, 3)}
 	for i := range 100 {
