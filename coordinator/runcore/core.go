@@ -266,6 +266,9 @@ func (c *Core) detach(p *plan) {
 	}
 	p.active = false
 	for _, l := range p.links {
+		if l.state == up { // Otherwise the next run would begin on whichever pipeline attaches first.
+			l.tried = false
+		}
 		l.state = detached
 		c.emit(Detach{l.Link})
 	}

@@ -115,11 +115,11 @@ func (f *forward) matchesAffinity(p *plan, pipelines []*plan) bool {
 }
 
 // attachGrace is the number of ticks for which forwards wait for a pipeline that is attaching for
-// the first time, although another one already serves.
+// the first time or after being idle, although another one already serves.
 const attachGrace = 4
 
-// isAlmostUp reports whether each link of a pipeline is up, or began its first attach within
-// attachGrace.
+// isAlmostUp reports whether each link of a pipeline is up, or is not yet tried and began to attach
+// within attachGrace.
 func (c *Core) isAlmostUp(p *plan) bool {
 	return p.active && !slices.ContainsFunc(p.links, func(l *link) bool {
 		return l.state != up && (l.state != attaching || l.tried || c.now-l.since > attachGrace)
