@@ -28,6 +28,12 @@ const (
 	HeaderLength = 60
 )
 
+// The largest numbers of first and of latest latent frames that a request may ask a model to retain.
+const (
+	MaxSink   = 256
+	MaxWindow = 1024
+)
+
 // Cache is a sequence of frames that each block of a run keeps from one forward to the next.
 //
 // The block reads the retained frames as the input PastName. Its output AllName is a concat of these and

@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -112,10 +113,10 @@ func (c *Config) checkSpec() error {
 		return invalid("the size is %dx%d; use a width and a height that are multiples of %d, up to %d", s.Width, s.Height, patch, maxSide)
 	case s.Chunk > maxChunk:
 		return invalid("chunk is %d; use 1 to %d latent frames", s.Chunk, maxChunk)
-	case s.GetSink() > causal.MaxSink:
-		return invalid("sink is %d; use 0 to %d latent frames", s.GetSink(), causal.MaxSink)
-	case s.Window > causal.MaxWindow:
-		return invalid("window is %d; use %d to %d latent frames", s.Window, s.Chunk, causal.MaxWindow)
+	case s.GetSink() > graph.MaxSink:
+		return invalid("sink is %d; use 0 to %d latent frames", s.GetSink(), graph.MaxSink)
+	case s.Window > graph.MaxWindow:
+		return invalid("window is %d; use %d to %d latent frames", s.Window, s.Chunk, graph.MaxWindow)
 	case s.Window < s.Chunk:
 		return invalid("window is %d, and must hold a chunk; use at least %d latent frames", s.Window, s.Chunk)
 	case s.Replay != replayExact && s.Replay != replayQuick:

@@ -29,12 +29,6 @@ const (
 	Caches = graph.CachesDim // number of caches that each stage reserves
 )
 
-// The largest values of Sink and Window.
-const (
-	MaxSink   = 256
-	MaxWindow = 1024
-)
-
 // ErrMissingState reports that a stage does not have the state that a forward names. The client restores
 // it by replaying its commits.
 var ErrMissingState = errors.New("the cached state is missing")

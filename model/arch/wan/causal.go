@@ -4,7 +4,6 @@
 package wan
 
 import (
-	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/layers"
 	"github.com/distorch/distorch/model/graph"
@@ -39,9 +38,9 @@ func (f Model) refuseCausal() error {
 func causalDims() []graph.Dim {
 	capacity, past := graph.Sum(graph.D(sinkDim), graph.D(windowDim)), graph.D(graph.PastDim)
 	return []graph.Dim{
-		{Name: sinkDim, Max: causal.MaxSink, Request: sinkDim, Unit: 1},
-		{Name: windowDim, Max: causal.MaxWindow, Request: windowDim, Unit: 1},
-		{Name: graph.PastDim, Max: causal.MaxSink + causal.MaxWindow, Usual: &capacity},
+		{Name: sinkDim, Max: graph.MaxSink, Request: sinkDim, Unit: 1},
+		{Name: windowDim, Max: graph.MaxWindow, Request: windowDim, Unit: 1},
+		{Name: graph.PastDim, Max: graph.MaxSink + graph.MaxWindow, Usual: &capacity},
 		layers.CacheCount(),
 		layers.Derived(heldDim, graph.Min(past, capacity)),
 		layers.Derived(heldSinkDim, graph.Min(past, graph.D(sinkDim))),
