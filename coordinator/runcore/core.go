@@ -266,9 +266,8 @@ func (c *Core) detach(p *plan) {
 	}
 	p.active = false
 	for _, l := range p.links {
-		if l.state == up { // Otherwise the next run would begin on whichever pipeline attaches first.
-			l.tried = false
-		}
+		// A working link gets attachGrace again in the next run. A link that has used it up does not.
+		l.tried = l.state != up && (l.tried || c.now-l.since > attachGrace)
 		l.state = detached
 		c.emit(Detach{l.Link})
 	}
