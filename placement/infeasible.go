@@ -45,7 +45,12 @@ func (e *InfeasibleError) Error() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s: needs %.1f %s, nodes offer %s %s", e.Label, float64(e.Needs)/needDiv, needUnit, show(e.Total), unit)
 	if len(e.Offers) > 0 {
-		parts := plaintext.First(e.Offers, maxNamed, func(o Offer) string { return o.Name + ": " + show(o.Bytes) })
+		parts := plaintext.First(e.Offers, maxNamed, func(o Offer) string {
+			if unit != needUnit { // The total's unit could round a useful offer to 0.0.
+				return o.Name + ": " + o.Bytes.String()
+			}
+			return o.Name + ": " + show(o.Bytes)
+		})
 		b.WriteString(" (" + strings.Join(parts, ", ") + ")")
 	}
 	if e.Why != "" {
