@@ -138,7 +138,7 @@ func (b *streamBench) measureMemory(ctx context.Context) error {
 }
 
 // measureKills kills the sampling agent of a stream whose cache has rolled. The pause is the time by which the
-// video falls behind.
+// next chunk is late.
 func (b *streamBench) measureKills(ctx context.Context) error {
 	var pauses, bounds, detections, loads, commits []time.Duration
 	for range b.rounds {

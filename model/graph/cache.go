@@ -28,7 +28,7 @@ const (
 	HeaderLength = 60
 )
 
-// The largest numbers of first and of latest latent frames that a request may ask a model to retain.
+// MaxSink and MaxWindow limit a request's sink and window, in latent frames.
 const (
 	MaxSink   = 256
 	MaxWindow = 1024

@@ -37,7 +37,8 @@ type replayMode int
 const (
 	exactMode replayMode = iota
 	quickMode
-	// quickBeforeCommit omits the window's oldest commit too, because the next forward would evict it.
+	// quickBeforeCommit counts the next forward, a clean commit, as the window's last one. The cache is then
+	// the same as after a quick replay that follows this commit.
 	quickBeforeCommit
 )
 
@@ -100,7 +101,7 @@ func (l *commitLog) add(in Input) {
 }
 
 // pending returns the next commit that a copy at p lacks, and the position at which to apply it. That position
-// skips the commits that a replay does not need. ok is false if the copy is up to date.
+// skips the commits that a replay does not need. ok is false if the copy is up to date at that position.
 func (l *commitLog) pending(p position, mode replayMode) (in Input, at position, ok bool) {
 	oldest := len(l.first) + l.dropped
 	if p.next > len(l.first) && p.next < oldest {
@@ -115,7 +116,7 @@ func (l *commitLog) pending(p position, mode replayMode) (in Input, at position,
 		if !isQuick { // Attention sums in the order of the slots, so each frame must return to its slot.
 			skipped -= skipped % l.period()
 		}
-		if mode == quickBeforeCommit && skipped > 0 { // Until the cache has rolled, the replay stays exact.
+		if mode == quickBeforeCommit && skipped > 0 { // The replay is inexact already.
 			skipped++
 		}
 		p.next, p.isInexact = p.next+skipped, isQuick && skipped > 0

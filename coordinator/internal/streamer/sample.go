@@ -78,11 +78,11 @@ func (s *Stream) sample(ctx context.Context, index int, in iter.Seq[chunk], out 
 			s.report.addNotice(fmt.Sprintf("steps ran in the numerics classes %s and %s, so the frames depend on the placement", c.class, cache.class))
 		}
 		c.class = cache.class
-		endsPause := c.Frame == 0 || index == len(s.samplers)-1 && s.report.isRecovering()
+		isUrgent := c.Frame == 0 || (index == len(s.samplers)-1 && s.report.isRecovering())
 		if err := send(ctx, out, c); err != nil {
 			return err
 		}
-		if endsPause { // Further forwards would delay the decoder, if it shares their device.
+		if isUrgent { // Further forwards would delay the decoder, if it shares their device.
 			select {
 			case <-c.decoded:
 			case <-ctx.Done():
