@@ -168,11 +168,10 @@ type pacer struct {
 // wait returns when the next event may happen, or with the error of ctx.
 func (p *pacer) wait(ctx context.Context) error {
 	if p.perSecond > 0 {
-		if now := time.Now(); !now.Before(p.due) {
+		if now := time.Now(); now.After(p.due) {
 			p.due = now
-		} else {
-			backoff.Sleep(ctx, p.due.Sub(now))
 		}
+		backoff.Sleep(ctx, time.Until(p.due))
 		p.due = p.due.Add(time.Duration(float64(time.Second) / p.perSecond))
 	}
 	return ctx.Err()

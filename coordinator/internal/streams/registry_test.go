@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/streamer"
+	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -130,13 +131,7 @@ func (r *rig) drain(v *Viewer, pause time.Duration) (indices []uint64, last *pb.
 		default:
 			last = e.Status
 		}
-		if pause == 0 {
-			continue // Expired timers crash Go 1.26's race detector: see "Cluster tests" in docs/contributing/testing.md.
-		}
-		select {
-		case <-time.After(pause):
-		case <-r.t.Context().Done():
-		}
+		backoff.Sleep(r.t.Context(), pause)
 	}
 }
 

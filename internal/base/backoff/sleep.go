@@ -10,6 +10,9 @@ import (
 
 // Sleep waits for d and returns true, or returns false as soon as ctx ends.
 func Sleep(ctx context.Context, d time.Duration) bool {
+	if d <= 0 { // Expired timers can crash Go 1.26's race detector in virtual time.
+		return ctx.Err() == nil
+	}
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
