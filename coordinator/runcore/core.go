@@ -266,7 +266,7 @@ func (c *Core) detach(p *plan) {
 	}
 	p.active = false
 	for _, l := range p.links {
-		// A working link gets attachGrace again in the next run. A link that has used it up does not.
+		// The next run waits for this link to attach, unless it has failed or exceeded attachGrace.
 		l.tried = l.state != up && (l.tried || c.now-l.since > attachGrace)
 		l.state = detached
 		c.emit(Detach{l.Link})

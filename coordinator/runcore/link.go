@@ -30,7 +30,7 @@ type link struct {
 	member        Member
 	state         state
 	since         int    // tick at which the attach began or the link went down
-	tried         bool   // its attaches get no attachGrace, because one has ended or was too slow; see detach
+	tried         bool   // an attach has ended or exceeded attachGrace; detach clears this if the link was up
 	pingedAt      int    // tick of the latest ping
 	beatsAtPing   int    // Core.beats at that tick
 	ping          uint64 // number of the unanswered ping, or 0
