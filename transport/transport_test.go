@@ -457,7 +457,7 @@ func testTwoWritersKeepOrder(t *testing.T, f *fixture) {
 func TestManyConcurrentWritesOfOneHost(t *testing.T) { carriers(t, testManyConcurrentWritesOfOneHost) }
 
 func testManyConcurrentWritesOfOneHost(t *testing.T, f *fixture) {
-	k := &cutter{after: []int{700 << 10, 3 << 20}}
+	k := &cutter{after: []int{700 << 10, 3 << 20}, together: f.rails}
 	a, b, addr := f.pair(func(c *Config) { c.DialContext = k.dial }, nil)
 	const writers, n = 200, 50_001
 	var wg sync.WaitGroup
