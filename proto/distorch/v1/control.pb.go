@@ -4802,12 +4802,13 @@ type Plan struct {
 	Numerics     string                 `protobuf:"bytes,14,opt,name=numerics,proto3" json:"numerics,omitempty"` // the sentence: "equals one device (native/1)"
 	InputDigest  string                 `protobuf:"bytes,15,opt,name=input_digest,json=inputDigest,proto3" json:"input_digest,omitempty"`
 	// Why there is no plan; stages are empty then.
-	Infeasible string        `protobuf:"bytes,16,opt,name=infeasible,proto3" json:"infeasible,omitempty"`
-	Barred     []*BarredNode `protobuf:"bytes,17,rep,name=barred,proto3" json:"barred,omitempty"`
-	Loras      []*LoRA       `protobuf:"bytes,30,rep,name=loras,proto3" json:"loras,omitempty"`     // in the order of the deployment's
-	Fit        string        `protobuf:"bytes,18,opt,name=fit,proto3" json:"fit,omitempty"`         // strict: an agent moves no block to a slower tier; empty: fallback
-	Notes      []string      `protobuf:"bytes,19,rep,name=notes,proto3" json:"notes,omitempty"`     // for people
-	Content    string        `protobuf:"bytes,60,opt,name=content,proto3" json:"content,omitempty"` // of the model's file, as HolderRecord has it; empty: not known when the plan was made
+	Infeasible    string        `protobuf:"bytes,16,opt,name=infeasible,proto3" json:"infeasible,omitempty"`
+	PlannerFailed bool          `protobuf:"varint,910,opt,name=planner_failed,json=plannerFailed,proto3" json:"planner_failed,omitempty"` // infeasible describes an internal error of the planner, not a lack of memory
+	Barred        []*BarredNode `protobuf:"bytes,17,rep,name=barred,proto3" json:"barred,omitempty"`
+	Loras         []*LoRA       `protobuf:"bytes,30,rep,name=loras,proto3" json:"loras,omitempty"`     // in the order of the deployment's
+	Fit           string        `protobuf:"bytes,18,opt,name=fit,proto3" json:"fit,omitempty"`         // strict: an agent moves no block to a slower tier; empty: fallback
+	Notes         []string      `protobuf:"bytes,19,rep,name=notes,proto3" json:"notes,omitempty"`     // for people
+	Content       string        `protobuf:"bytes,60,opt,name=content,proto3" json:"content,omitempty"` // of the model's file, as HolderRecord has it; empty: not known when the plan was made
 	// Of the graph in the model's record that the plan was made for: the SHA-256 of
 	// its bytes, in hexadecimal digits. Agents run no other. Empty: the coordinator
 	// is of a version that names none, and any may be run.
@@ -4987,6 +4988,13 @@ func (x *Plan) GetInfeasible() string {
 		return x.Infeasible
 	}
 	return ""
+}
+
+func (x *Plan) GetPlannerFailed() bool {
+	if x != nil {
+		return x.PlannerFailed
+	}
+	return false
 }
 
 func (x *Plan) GetBarred() []*BarredNode {
@@ -10955,7 +10963,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xff\r\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xa7\x0e\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10980,7 +10988,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\finput_digest\x18\x0f \x01(\tR\vinputDigest\x12\x1e\n" +
 	"\n" +
 	"infeasible\x18\x10 \x01(\tR\n" +
-	"infeasible\x12/\n" +
+	"infeasible\x12&\n" +
+	"\x0eplanner_failed\x18\x8e\a \x01(\bR\rplannerFailed\x12/\n" +
 	"\x06barred\x18\x11 \x03(\v2\x17.distorch.v1.BarredNodeR\x06barred\x12'\n" +
 	"\x05loras\x18\x1e \x03(\v2\x11.distorch.v1.LoRAR\x05loras\x12\x10\n" +
 	"\x03fit\x18\x12 \x01(\tR\x03fit\x12\x14\n" +
