@@ -61,8 +61,8 @@ type kind struct {
 
 func kinds() []kind {
 	const (
-		convert = "distorch does not load it, because loading it can run code; use the safetensors file of the same model, or convert it; " +
-			`for a MODEL, CLIP or VAE, you can also add the node "Run on the cluster (distorch)" after ComfyUI's loader`
+		convert = "distorch does not load it, because loading it can run code; " +
+			"run `distorch models convert FILE` on the machine that has it, and use the safetensors file"
 		download = "download the model itself"
 	)
 	return []kind{

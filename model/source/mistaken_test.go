@@ -26,7 +26,7 @@ func TestMistake(t *testing.T) {
 		{"long text", long, "text that begins with", false},
 		{"torch", "PK\x03\x04\x00\x00\x08\x08\x00\x00\x00\x00\x00\x00archive/data.pkl", "a PyTorch file", true},
 		{"zip", "PK\x03\x04\x00\x00\x08\x08model/flux.safetensors", "a compressed archive", false},
-		{"advice for a pickle", "\x80\x02\x8a", "Run on the cluster (distorch)", true},
+		{"advice for a pickle", "\x80\x02\x8a", "distorch models convert", true},
 		{"pickle", "\x80\x02\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19.", "a Python pickle", true},
 		{"zeros", strings.Repeat("\x00", 600), "unfinished download", false},
 		{"empty", "", "", false},
