@@ -12,22 +12,21 @@ import (
 	"strings"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"go.etcd.io/etcd/client/pkg/v3/fileutil"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // leaderLockFile is the locked file in which a process records the lease of its leadership. The lock ends with
 // the process. The next process to get it therefore knows that the previous leader is dead, and revokes its
 // lease instead of waiting for it to expire.
-type leaderLockFile struct{ file *fileutil.LockedFile }
+type leaderLockFile struct{ file *os.File }
 
 // openLeaderLockFile returns a value without a file if another process holds the lock.
 func openLeaderLockFile(path string) (leaderLockFile, error) {
 	if path == "" {
 		return leaderLockFile{}, nil
 	}
-	f, err := fileutil.TryLockFile(path, os.O_RDWR|os.O_CREATE, 0o600)
-	if errors.Is(err, fileutil.ErrLocked) {
+	f, err := openLocked(path)
+	if errors.Is(err, ErrInUse) {
 		return leaderLockFile{}, nil
 	}
 	if err != nil {
