@@ -156,7 +156,7 @@ func (x *cacheEntry) openFiles() error {
 				x.there[k] = x.there[k] || p.Part == i
 			}
 		}
-		f, err := os.OpenFile(x.path(i), os.O_RDWR|os.O_CREATE, 0o600)
+		f, err := openRenamable(x.path(i))
 		if err != nil {
 			return err
 		}
@@ -475,7 +475,7 @@ func (s *Shelf) copies() (all []diskEntry, used int64) {
 		}
 		for _, f := range files {
 			if info, err := f.Info(); err == nil {
-				c.bytes += onDisk(info)
+				c.bytes += onDisk(filepath.Join(c.dir, f.Name()), info)
 				if info.ModTime().After(c.used) {
 					c.used = info.ModTime()
 				}
