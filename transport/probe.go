@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 )
 
 const (
@@ -141,14 +142,14 @@ func (p *prober) measure() (ProbeResult, error) {
 	taken := make([]uint64, len(p.streams)) // bytes that the peer has acknowledged on each
 	for range probeEchoes {
 		<-pause.C
-		begin := time.Now()
+		watch := stopwatch.Start()
 		if err := p.send(p.streams[0], 64); err != nil {
 			return ProbeResult{}, err
 		}
 		if _, err := p.receive(p.streams[0], &taken[0]); err != nil {
 			return ProbeResult{}, err
 		}
-		trips = append(trips, time.Since(begin))
+		trips = append(trips, watch.Elapsed())
 	}
 	slices.Sort(trips)
 	res := ProbeResult{RoundTrip: trips[len(trips)/2]}

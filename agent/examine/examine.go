@@ -32,6 +32,8 @@ import (
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/internal/base/diskspace"
 	"github.com/distorch/distorch/internal/base/nodename"
+	"github.com/distorch/distorch/internal/base/oserror"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -282,12 +284,12 @@ func Dial(ctx context.Context, cfg Config) []diagnose.Peer {
 			p := &out[i]
 			ctx, cancel := context.WithTimeout(ctx, dialTime)
 			defer cancel()
-			begin := time.Now()
+			watch := stopwatch.Start()
 			if err := cfg.Dial(ctx, *p); err != nil {
 				p.Failure, p.Error = Failure(err), err.Error()
 				return
 			}
-			p.RoundTrip = max(time.Since(begin), 1)
+			p.RoundTrip = max(watch.Elapsed(), 1)
 		})
 	}
 	group.Wait()
@@ -300,9 +302,9 @@ func Failure(err error) diagnose.Failure {
 	var name *net.DNSError
 	var op *net.OpError
 	switch {
-	case errors.Is(err, syscall.ECONNREFUSED):
+	case oserror.Is(err, syscall.ECONNREFUSED):
 		return diagnose.PeerRefused
-	case errors.Is(err, syscall.EHOSTUNREACH), errors.Is(err, syscall.ENETUNREACH):
+	case oserror.Is(err, syscall.EHOSTUNREACH, syscall.ENETUNREACH):
 		return diagnose.PeerNoRoute
 	case errors.As(err, &name) && !name.IsTimeout:
 		return diagnose.PeerNoName

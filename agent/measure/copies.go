@@ -13,6 +13,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/buffers"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -96,11 +97,11 @@ func Together(ctx context.Context, sessions []engine.Session) (float64, error) {
 	var group sync.WaitGroup
 	for i, f := range copies {
 		group.Go(func() {
-			begin, took := time.Now(), time.Duration(0)
+			watch, took := stopwatch.Start(), time.Duration(0)
 			for done := tensor.Bytes(0); took < busTime && errs[i] == nil; {
 				_, errs[i] = f.seconds(ctx, n)
 				done += n
-				took = time.Since(begin)
+				took = watch.Elapsed()
 				rates[i] = float64(done) / took.Seconds()
 			}
 		})
@@ -132,10 +133,10 @@ func newFetch(s engine.Session, dst, src func(tensor.Bytes) (engine.Buffer, erro
 }
 
 func (f *fetch) seconds(ctx context.Context, n tensor.Bytes) (float64, error) {
-	t := time.Now()
+	watch := stopwatch.Start()
 	// The buffers are freed afterwards, so what was issued has to end.
 	err := f.session.Wait(context.WithoutCancel(ctx), f.session.Fetch(f.dst, 0, f.src, 0, n))
-	return max(time.Since(t).Seconds(), 1e-9), err
+	return max(watch.Elapsed().Seconds(), 1e-9), err
 }
 
 // grow doubles a copy until it takes long enough, and times that one.

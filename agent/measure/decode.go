@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/planes"
 )
 
@@ -34,11 +35,11 @@ func Decode() (float64, error) {
 	var took []time.Duration
 	for range decodeTries {
 		copy(src[len(src)-len(coded):], coded)
-		began := time.Now()
+		watch := stopwatch.Start()
 		if err := c.DecodeInPlace(src, ends); err != nil {
 			return 0, err
 		}
-		took = append(took, time.Since(began))
+		took = append(took, watch.Elapsed())
 	}
 	slices.Sort(took)
 	return decodeBytes / max(took[len(took)/2].Seconds(), 1e-6), nil

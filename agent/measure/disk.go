@@ -9,7 +9,8 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"time"
+
+	"github.com/distorch/distorch/internal/base/stopwatch"
 )
 
 // Disk is how fast a file comes into memory.
@@ -48,7 +49,7 @@ func File(ctx context.Context, path string, most int64) (Disk, error) {
 		if ctx.Err() != nil {
 			return d, context.Cause(ctx)
 		}
-		began, n := time.Now(), int64(0)
+		watch, n := stopwatch.Start(), int64(0)
 		for n < part && at+n < most {
 			k, err := f.ReadAt(buf[:min(chunk, most-at-n)], at+n)
 			n += int64(k)
@@ -63,7 +64,7 @@ func File(ctx context.Context, path string, most int64) (Disk, error) {
 			break // it was cut meanwhile
 		}
 		if at += n; n >= part/2 || len(took) == 0 {
-			took = append(took, max(time.Since(began).Seconds(), 1e-9)/float64(n))
+			took = append(took, max(watch.Elapsed().Seconds(), 1e-9)/float64(n))
 		}
 	}
 	if len(took) == 0 {

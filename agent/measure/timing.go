@@ -7,6 +7,8 @@ import (
 	"context"
 	"slices"
 	"time"
+
+	"github.com/distorch/distorch/internal/base/stopwatch"
 )
 
 // timing is what repetitions of one piece of work took, in seconds.
@@ -36,13 +38,13 @@ func clocked(ctx context.Context, lim bound, work func() (time.Duration, error))
 		if ctx.Err() != nil {
 			return timing{}, context.Cause(ctx)
 		}
-		t := time.Now()
+		watch := stopwatch.Start()
 		own, err := work()
 		if err != nil {
 			return timing{}, err
 		}
 		if own == 0 {
-			own = time.Since(t)
+			own = watch.Elapsed()
 		}
 		took = append(took, max(own.Seconds(), 1e-9))
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
 
+	"github.com/distorch/distorch/internal/base/oserror"
 	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
@@ -361,9 +362,9 @@ func (d Dir) read(name string, secret bool) ([]byte, error) {
 func explainWriteError(path string, err error) error {
 	err = fmt.Errorf("write %s: %w", path, err)
 	switch {
-	case errors.Is(err, syscall.EROFS):
+	case oserror.Is(err, syscall.EROFS):
 		return fmt.Errorf("%w; make its disk writable, or use another --data-dir", err)
-	case errors.Is(err, syscall.ENOSPC):
+	case oserror.Is(err, syscall.ENOSPC):
 		return fmt.Errorf("%w; free some space, or use another --data-dir", err)
 	}
 	return err

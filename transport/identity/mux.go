@@ -18,6 +18,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/oserror"
 )
 
 const (
@@ -182,7 +183,7 @@ func (m *Mux) serve(ctx context.Context, raw net.Conn, host string) {
 // refusalLevel returns the log level of a refused connection. Port probes are debug messages, and so are refusals beyond
 // the rate limit, because a client with a wrong certificate retries without end.
 func (m *Mux) refusalLevel(err error, now time.Time) slog.Level {
-	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || !m.refusalLogLimit.AllowN(now, 1) {
+	if errors.Is(err, io.EOF) || oserror.Is(err, syscall.ECONNRESET) || !m.refusalLogLimit.AllowN(now, 1) {
 		return slog.LevelDebug
 	}
 	return slog.LevelInfo

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/cputime"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/transport"
 )
 
@@ -134,11 +135,11 @@ func timed(move func(ctx context.Context, n int) error) func(context.Context) (s
 		s.cpu = (cputime.Used() - busy).Seconds() / moved * 1e9
 		var trips []float64
 		for range smalls {
-			begin := time.Now()
+			watch := stopwatch.Start()
 			if err := move(ctx, smallBytes); err != nil {
 				return s, err
 			}
-			trips = append(trips, time.Since(begin).Seconds())
+			trips = append(trips, watch.Elapsed().Seconds())
 		}
 		slices.Sort(trips)
 		s.latency = trips[len(trips)/2]

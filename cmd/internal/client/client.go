@@ -29,6 +29,7 @@ import (
 	"google.golang.org/grpc/resolver/manual"
 
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/oserror"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/identity"
@@ -243,7 +244,7 @@ func probe(ctx context.Context, cfg Config, creds *identity.Credentials, address
 
 // cause returns the underlying error, without the address.
 func cause(ctx context.Context, err error) error {
-	if ctx.Err() != nil && !errors.Is(err, syscall.ECONNREFUSED) {
+	if ctx.Err() != nil && !oserror.Is(err, syscall.ECONNREFUSED) {
 		return context.Cause(ctx)
 	}
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" {
@@ -258,7 +259,7 @@ func explainFailure(address string, err error) error {
 	var op *net.OpError
 	var foreign x509.UnknownAuthorityError
 	switch {
-	case errors.Is(err, syscall.ECONNREFUSED):
+	case oserror.Is(err, syscall.ECONNREFUSED):
 		return fmt.Errorf("coordinator %s %w: nothing listens there; start it with `distorch up`, or name another with --coordinator", address, ErrUnreachable)
 	case errors.As(err, &foreign):
 		return fmt.Errorf("coordinator %s belongs to a different cluster than this identity; use the data directory of its own cluster: %w", address, err)

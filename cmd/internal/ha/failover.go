@@ -5,7 +5,6 @@ package ha
 
 import (
 	"context"
-	"errors"
 	"net"
 	"net/netip"
 	"slices"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/oserror"
 	"github.com/distorch/distorch/transport/gossip"
 	"github.com/distorch/distorch/transport/gossip/opinion"
 	"github.com/distorch/distorch/transport/identity"
@@ -113,7 +113,7 @@ func RefusesConnections(ctx context.Context, address string) bool {
 	if err == nil {
 		_ = conn.Close() //nolint:errcheck // only the dial matters
 	}
-	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.Errno(10061)) // on Windows
+	return oserror.Is(err, syscall.ECONNREFUSED)
 }
 
 // Prober sends indirect probes: it asks other members whether they reach the leader. They are needed

@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
@@ -251,14 +252,14 @@ func timeEach(n int, run func(i int) error) (times []float64, err error) {
 	for range 3 {
 		passBegan := time.Now()
 		for i := 0; i < n && (i == 0 || time.Since(passBegan) < passTime); i++ {
-			began := time.Now()
+			watch := stopwatch.Start()
 			if err := run(i); err != nil {
 				return nil, err
 			}
 			if i == len(times) {
 				times = append(times, math.Inf(1))
 			}
-			times[i] = min(times[i], time.Since(began).Seconds())
+			times[i] = min(times[i], watch.Elapsed().Seconds())
 		}
 	}
 	return times, nil

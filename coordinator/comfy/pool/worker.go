@@ -7,7 +7,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"log/slog"
 	"syscall"
@@ -17,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/oserror"
 	"github.com/distorch/distorch/internal/event"
 )
 
@@ -98,7 +98,7 @@ func (w *worker) down(err error, final bool) {
 	defer p.mu.Unlock()
 	wasLive, wasConnecting := w.live, w.session == 0 && w.problem == ""
 	w.live = false
-	w.refused = final && p.workers[w.registration.Name] != w || errors.Is(err, syscall.ECONNREFUSED)
+	w.refused = final && p.workers[w.registration.Name] != w || oserror.Is(err, syscall.ECONNREFUSED)
 	if err != nil {
 		w.problem = err.Error()
 	}

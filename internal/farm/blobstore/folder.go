@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/diskspace"
+	"github.com/distorch/distorch/internal/base/oserror"
 )
 
 // partialSuffix ends the name of a file that is being written.
@@ -65,9 +66,7 @@ func (f *folder) explain(err error) error {
 
 // IsDiskFull reports whether err comes from a full disk, an exhausted disk quota or etcd's reserve.
 func IsDiskFull(err error) bool {
-	const windowsDiskFull, windowsHandleDiskFull = syscall.Errno(112), syscall.Errno(39)
-	return errors.As(err, new(reserveError)) || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) ||
-		runtime.GOOS == "windows" && (errors.Is(err, windowsDiskFull) || errors.Is(err, windowsHandleDiskFull))
+	return errors.As(err, new(reserveError)) || oserror.Is(err, syscall.ENOSPC, syscall.EDQUOT)
 }
 
 func (f *folder) Put(ctx context.Context, key string, r io.Reader, size int64) error {

@@ -13,7 +13,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"slices"
 	"syscall"
 
 	"github.com/spf13/pflag"
@@ -23,6 +22,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/health"
 	"github.com/distorch/distorch/cmd/internal/metrics"
 	"github.com/distorch/distorch/cmd/internal/service"
+	"github.com/distorch/distorch/internal/base/oserror"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -85,7 +85,7 @@ func lockComponents(dir identity.Dir, parts ...string) (locks []io.Closer, err e
 // locksUnsupported reports whether err means that the disk is read-only, full or without file
 // locks. An agent can still run there, because it only reads its identity.
 func locksUnsupported(err error) bool {
-	return slices.ContainsFunc([]error{syscall.EROFS, syscall.ENOSPC, syscall.ENOLCK, errors.ErrUnsupported}, func(is error) bool { return errors.Is(err, is) })
+	return oserror.Is(err, syscall.EROFS, syscall.ENOSPC, syscall.ENOLCK) || errors.Is(err, errors.ErrUnsupported)
 }
 
 func unlock(locks []io.Closer) error {

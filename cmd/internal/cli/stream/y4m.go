@@ -14,6 +14,7 @@ import (
 	"syscall"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/internal/base/oserror"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -71,7 +72,7 @@ func (v *videoFile) write(f *pb.StreamFrame, fps float64) error {
 		v.hasHeader = true
 	}
 	_, err := v.w.Write(appendYUV(append(header, "FRAME\n"...), f))
-	if errors.Is(err, syscall.EPIPE) {
+	if oserror.Is(err, syscall.EPIPE) {
 		return errReaderClosed
 	}
 	return err
