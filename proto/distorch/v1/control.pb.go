@@ -1116,6 +1116,7 @@ type NodeRecord struct {
 	Kv8               bool    `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                                              // as a member it gives K and V in 8 bits where a stage says so
 	Islands           bool    `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                                      // its devices may share weights with those of other nodes, as members
 	EvictsToRam       bool    `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"`                         // it keeps the stages of Eviction.in_ram in its RAM
+	KeepsGroupWeights bool    `protobuf:"varint,910,opt,name=keeps_group_weights,json=keepsGroupWeights,proto3" json:"keeps_group_weights,omitempty"`       // it keeps its weights when it joins or leaves a sequence-parallel stage
 	EvictsPartly      bool    `protobuf:"varint,640,opt,name=evicts_partly,json=evictsPartly,proto3" json:"evicts_partly,omitempty"`                        // it obeys Stage.retained_bytes and Stage.uncopied_bytes
 	Replicas          bool    `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                                                    // its stages keep serving when on-demand replicas join or leave their plan
 	AdmitsByCost      bool    `protobuf:"varint,470,opt,name=admits_by_cost,json=admitsByCost,proto3" json:"admits_by_cost,omitempty"`                      // its stages take any request that fits the workload's memory, such as a portrait for a landscape
@@ -1401,6 +1402,13 @@ func (x *NodeRecord) GetIslands() bool {
 func (x *NodeRecord) GetEvictsToRam() bool {
 	if x != nil {
 		return x.EvictsToRam
+	}
+	return false
+}
+
+func (x *NodeRecord) GetKeepsGroupWeights() bool {
+	if x != nil {
+		return x.KeepsGroupWeights
 	}
 	return false
 }
@@ -5208,6 +5216,7 @@ type Eviction struct {
 	InRam         *Plan                  `protobuf:"bytes,2,opt,name=in_ram,json=inRam,proto3" json:"in_ram,omitempty"`             // the plan whose stages the agents keep in RAM; absent: unloaded
 	Waiting       bool                   `protobuf:"varint,3,opt,name=waiting,proto3" json:"waiting,omitempty"`                     // it is placed as soon as the memory is free
 	BlockedBy     []string               `protobuf:"bytes,4,rep,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"` // cache entries whose runs it waits for
+	Replicas      []*Stage               `protobuf:"bytes,5,rep,name=replicas,proto3" json:"replicas,omitempty"`                    // on-demand stages that stay loaded; they follow the stages of in_ram
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5266,6 +5275,13 @@ func (x *Eviction) GetWaiting() bool {
 func (x *Eviction) GetBlockedBy() []string {
 	if x != nil {
 		return x.BlockedBy
+	}
+	return nil
+}
+
+func (x *Eviction) GetReplicas() []*Stage {
+	if x != nil {
+		return x.Replicas
 	}
 	return nil
 }
@@ -10561,7 +10577,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"DevicePeer\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\x90\v\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xc1\v\n" +
 	"\n" +
 	"NodeRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -10601,7 +10617,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x13pinned_memory_bytes\x18\xfe\x03 \x01(\x04H\x00R\x11pinnedMemoryBytes\x88\x01\x01\x12\x11\n" +
 	"\x03kv8\x18\xd4\x02 \x01(\bR\x03kv8\x12\x19\n" +
 	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12#\n" +
-	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x12$\n" +
+	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x12/\n" +
+	"\x13keeps_group_weights\x18\x8e\a \x01(\bR\x11keepsGroupWeights\x12$\n" +
 	"\revicts_partly\x18\x80\x05 \x01(\bR\fevictsPartly\x12\x1b\n" +
 	"\breplicas\x18\xda\x05 \x01(\bR\breplicas\x12%\n" +
 	"\x0eadmits_by_cost\x18\xd6\x03 \x01(\bR\fadmitsByCost\x1a9\n" +
@@ -11025,13 +11042,14 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\x1a:\n" +
 	"\fKernelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x85\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb5\x01\n" +
 	"\bEviction\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12(\n" +
 	"\x06in_ram\x18\x02 \x01(\v2\x11.distorch.v1.PlanR\x05inRam\x12\x18\n" +
 	"\awaiting\x18\x03 \x01(\bR\awaiting\x12\x1d\n" +
 	"\n" +
-	"blocked_by\x18\x04 \x03(\tR\tblockedBy\"o\n" +
+	"blocked_by\x18\x04 \x03(\tR\tblockedBy\x12.\n" +
+	"\breplicas\x18\x05 \x03(\v2\x12.distorch.v1.StageR\breplicas\"o\n" +
 	"\vClaimRecord\x12\x18\n" +
 	"\aclients\x18\x01 \x03(\tR\aclients\x12\x18\n" +
 	"\aprocess\x18\x02 \x01(\tR\aprocess\x12,\n" +
@@ -11714,111 +11732,112 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	30,  // 51: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
 	46,  // 52: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
 	45,  // 53: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
-	48,  // 54: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
-	1,   // 55: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	52,  // 56: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	125, // 57: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	125, // 58: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	125, // 59: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	54,  // 60: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	11,  // 61: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	15,  // 62: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	63,  // 63: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	62,  // 64: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	64,  // 65: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 66: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	125, // 67: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	68,  // 68: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	69,  // 69: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	125, // 70: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	125, // 71: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	125, // 72: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	72,  // 73: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	78,  // 74: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	21,  // 75: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	81,  // 76: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	52,  // 77: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	80,  // 78: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	86,  // 79: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	32,  // 80: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	90,  // 81: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	89,  // 82: distorch.v1.PlanRequest.stream:type_name -> distorch.v1.StreamPlanOptions
-	45,  // 83: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	91,  // 84: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	32,  // 85: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	32,  // 86: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	32,  // 87: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	32,  // 88: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	45,  // 89: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	51,  // 90: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	98,  // 91: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	94,  // 92: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	95,  // 93: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	124, // 94: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	96,  // 95: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	95,  // 96: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	50,  // 97: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 98: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	125, // 99: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	125, // 100: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	125, // 101: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 102: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	97,  // 103: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	125, // 104: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	125, // 105: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	99,  // 106: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	94,  // 107: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	106, // 108: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	107, // 109: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	107, // 110: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	115, // 111: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	104, // 112: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	55,  // 113: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	57,  // 114: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	59,  // 115: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	61,  // 116: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	66,  // 117: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	67,  // 118: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	71,  // 119: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	74,  // 120: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	76,  // 121: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	79,  // 122: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	82,  // 123: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	84,  // 124: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	88,  // 125: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	92,  // 126: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	100, // 127: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	102, // 128: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	108, // 129: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	110, // 130: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	112, // 131: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	114, // 132: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	105, // 133: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	56,  // 134: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	58,  // 135: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	60,  // 136: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	65,  // 137: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	14,  // 138: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	70,  // 139: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	73,  // 140: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	75,  // 141: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	77,  // 142: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	87,  // 143: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	83,  // 144: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	85,  // 145: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	91,  // 146: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	93,  // 147: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	101, // 148: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	103, // 149: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	109, // 150: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	111, // 151: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	113, // 152: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	116, // 153: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	133, // [133:154] is the sub-list for method output_type
-	112, // [112:133] is the sub-list for method input_type
-	112, // [112:112] is the sub-list for extension type_name
-	112, // [112:112] is the sub-list for extension extendee
-	0,   // [0:112] is the sub-list for field type_name
+	35,  // 54: distorch.v1.Eviction.replicas:type_name -> distorch.v1.Stage
+	48,  // 55: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
+	1,   // 56: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	52,  // 57: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	125, // 58: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	125, // 59: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	125, // 60: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	54,  // 61: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	11,  // 62: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	15,  // 63: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	63,  // 64: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	62,  // 65: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	64,  // 66: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 67: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	125, // 68: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	68,  // 69: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	69,  // 70: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	125, // 71: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	125, // 72: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	125, // 73: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	72,  // 74: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	78,  // 75: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	21,  // 76: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	81,  // 77: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	52,  // 78: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	80,  // 79: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	86,  // 80: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	32,  // 81: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	90,  // 82: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	89,  // 83: distorch.v1.PlanRequest.stream:type_name -> distorch.v1.StreamPlanOptions
+	45,  // 84: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	91,  // 85: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	32,  // 86: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	32,  // 87: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	32,  // 88: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	32,  // 89: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	45,  // 90: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	51,  // 91: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	98,  // 92: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	94,  // 93: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	95,  // 94: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	124, // 95: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	96,  // 96: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	95,  // 97: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	50,  // 98: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 99: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	125, // 100: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	125, // 101: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	125, // 102: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 103: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	97,  // 104: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	125, // 105: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	125, // 106: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	99,  // 107: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	94,  // 108: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	106, // 109: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	107, // 110: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	107, // 111: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	115, // 112: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	104, // 113: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	55,  // 114: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	57,  // 115: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	59,  // 116: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	61,  // 117: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	66,  // 118: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	67,  // 119: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	71,  // 120: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	74,  // 121: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	76,  // 122: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	79,  // 123: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	82,  // 124: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	84,  // 125: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	88,  // 126: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	92,  // 127: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	100, // 128: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	102, // 129: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	108, // 130: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	110, // 131: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	112, // 132: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	114, // 133: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	105, // 134: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	56,  // 135: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	58,  // 136: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	60,  // 137: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	65,  // 138: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	14,  // 139: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	70,  // 140: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	73,  // 141: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	75,  // 142: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	77,  // 143: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	87,  // 144: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	83,  // 145: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	85,  // 146: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	91,  // 147: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	93,  // 148: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	101, // 149: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	103, // 150: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	109, // 151: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	111, // 152: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	113, // 153: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	116, // 154: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	134, // [134:155] is the sub-list for method output_type
+	113, // [113:134] is the sub-list for method input_type
+	113, // [113:113] is the sub-list for extension type_name
+	113, // [113:113] is the sub-list for extension extendee
+	0,   // [0:113] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
