@@ -15,6 +15,7 @@ import (
 //	links/<id>                 that agent, under its lease
 //	models/<id>                anyone, once; then the leader, by Fenced: its graph
 //	holders/<model>/<node>     that agent, under its lease
+//	copies/<model>/<node>      the leader, by Fenced; agents cannot read them
 //	file-names/<kind>          the leader, by Fenced; agents cannot read them
 //	deployments/<name>/spec    a coordinator, by Update
 //	deployments/<name>/plan    the leader, by WritePlan
@@ -43,6 +44,7 @@ const (
 	kindLinks       = "links"
 	kindModels      = "models"
 	kindHolders     = "holders"
+	kindCopies      = "copies"
 	kindFileNames   = "file-names"
 	kindDeployments = "deployments"
 	kindObserved    = "observed"
@@ -96,6 +98,11 @@ func ModelKey(id string) Key[*distorchv1.ModelRecord] {
 // HolderKey says that a node has a checkpoint.
 func HolderKey(model, node string) Key[*distorchv1.HolderRecord] {
 	return newKey[*distorchv1.HolderRecord](kindHolders, model, node)
+}
+
+// CopyKey is the progress or failure of a model's background copy to a node.
+func CopyKey(model, node string) Key[*distorchv1.BackgroundCopy] {
+	return newKey[*distorchv1.BackgroundCopy](kindCopies, model, node)
 }
 
 // FileNamesKey is the history of the file names in one kind of ComfyUI's folders.

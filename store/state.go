@@ -44,6 +44,7 @@ type State struct {
 
 	ClientMachines map[string]Entry[*distorchv1.ClientMachine]   // by client
 	FileNames      map[string]Entry[*distorchv1.FileNameHistory] // by kind of folder
+	Copies         map[NodeOf]Entry[*distorchv1.BackgroundCopy]  // Of a model, by the receiving node
 }
 
 func newState() *State {
@@ -65,6 +66,7 @@ func newState() *State {
 
 		ClientMachines: map[string]Entry[*distorchv1.ClientMachine]{},
 		FileNames:      map[string]Entry[*distorchv1.FileNameHistory]{},
+		Copies:         map[NodeOf]Entry[*distorchv1.BackgroundCopy]{},
 	}
 }
 
@@ -89,6 +91,7 @@ func (st *State) clone() *State {
 
 		ClientMachines: maps.Clone(st.ClientMachines),
 		FileNames:      maps.Clone(st.FileNames),
+		Copies:         maps.Clone(st.Copies),
 	}
 }
 
@@ -165,6 +168,8 @@ func (st *State) apply(key string, kv *mvccpb.KeyValue) (known bool, err error) 
 		err = take(st.ClientMachines, p[1], kv)
 	case len(p) == 2 && p[0] == kindFileNames:
 		err = take(st.FileNames, p[1], kv)
+	case len(p) == 3 && p[0] == kindCopies:
+		err = take(st.Copies, NodeOf{p[1], p[2]}, kv)
 	default:
 		return false, nil
 	}

@@ -1120,6 +1120,7 @@ type NodeRecord struct {
 	EvictsPartly      bool    `protobuf:"varint,640,opt,name=evicts_partly,json=evictsPartly,proto3" json:"evicts_partly,omitempty"`                        // it obeys Stage.retained_bytes and Stage.uncopied_bytes
 	Replicas          bool    `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                                                    // its stages keep serving when on-demand replicas join or leave their plan
 	AdmitsByCost      bool    `protobuf:"varint,470,opt,name=admits_by_cost,json=admitsByCost,proto3" json:"admits_by_cost,omitempty"`                      // its stages take any request that fits the workload's memory, such as a portrait for a landscape
+	BackgroundCopies  bool    `protobuf:"varint,900,opt,name=background_copies,json=backgroundCopies,proto3" json:"background_copies,omitempty"`            // it accepts FetchRequest.background
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1430,6 +1431,13 @@ func (x *NodeRecord) GetReplicas() bool {
 func (x *NodeRecord) GetAdmitsByCost() bool {
 	if x != nil {
 		return x.AdmitsByCost
+	}
+	return false
+}
+
+func (x *NodeRecord) GetBackgroundCopies() bool {
+	if x != nil {
+		return x.BackgroundCopies
 	}
 	return false
 }
@@ -7939,9 +7947,13 @@ func (x *HashProgress) GetError() string {
 
 // FetchRequest copies models to a node from others.
 type FetchRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`   // name or id
-	Model         string                 `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"` // name or id; of an agent: id. Empty: those that the node has stages of
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`   // name or id
+	Model string                 `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"` // name or id; of an agent: id. Empty: those that the node has stages of
+	// The remaining fields are sent only to agents.
+	Background    bool     `protobuf:"varint,900,opt,name=background,proto3" json:"background,omitempty"` // the copy yields to other traffic, and starts only if the whole file fits
+	Content       string   `protobuf:"bytes,901,opt,name=content,proto3" json:"content,omitempty"`        // as in HolderRecord; empty: any
+	Keep          []string `protobuf:"bytes,902,rep,name=keep,proto3" json:"keep,omitempty"`              // ids of the models whose copies a background copy must not evict
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7988,6 +8000,27 @@ func (x *FetchRequest) GetModel() string {
 		return x.Model
 	}
 	return ""
+}
+
+func (x *FetchRequest) GetBackground() bool {
+	if x != nil {
+		return x.Background
+	}
+	return false
+}
+
+func (x *FetchRequest) GetContent() string {
+	if x != nil {
+		return x.Content
+	}
+	return ""
+}
+
+func (x *FetchRequest) GetKeep() []string {
+	if x != nil {
+		return x.Keep
+	}
+	return nil
 }
 
 // FetchProgress is of one model. The last one of a model has its path or an error.
@@ -10577,7 +10610,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"DevicePeer\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xc1\v\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xef\v\n" +
 	"\n" +
 	"NodeRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -10621,7 +10654,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x13keeps_group_weights\x18\x8e\a \x01(\bR\x11keepsGroupWeights\x12$\n" +
 	"\revicts_partly\x18\x80\x05 \x01(\bR\fevictsPartly\x12\x1b\n" +
 	"\breplicas\x18\xda\x05 \x01(\bR\breplicas\x12%\n" +
-	"\x0eadmits_by_cost\x18\xd6\x03 \x01(\bR\fadmitsByCost\x1a9\n" +
+	"\x0eadmits_by_cost\x18\xd6\x03 \x01(\bR\fadmitsByCost\x12,\n" +
+	"\x11background_copies\x18\x84\a \x01(\bR\x10backgroundCopies\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
@@ -11287,10 +11321,15 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vtotal_bytes\x18\x05 \x01(\x04R\n" +
 	"totalBytes\x12\x18\n" +
 	"\acontent\x18\x06 \x01(\tR\acontent\x12\x14\n" +
-	"\x05error\x18\a \x01(\tR\x05error\"8\n" +
+	"\x05error\x18\a \x01(\tR\x05error\"\x89\x01\n" +
 	"\fFetchRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
-	"\x05model\x18\x02 \x01(\tR\x05model\"\xab\x01\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\x12\x1f\n" +
+	"\n" +
+	"background\x18\x84\a \x01(\bR\n" +
+	"background\x12\x19\n" +
+	"\acontent\x18\x85\a \x01(\tR\acontent\x12\x13\n" +
+	"\x04keep\x18\x86\a \x03(\tR\x04keep\"\xab\x01\n" +
 	"\rFetchProgress\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12,\n" +
