@@ -14,6 +14,8 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
+	"runtime"
 
 	"github.com/zeebo/blake3"
 )
@@ -41,7 +43,7 @@ func (f File) Size() int64 { return f.size }
 
 // Open opens a regular file.
 func Open(path string) (File, error) {
-	f, err := os.Open(path)
+	f, err := openRemovable(path)
 	if err != nil {
 		return File{}, err
 	}
@@ -91,4 +93,15 @@ func QuickID(label string, header, size int64, tensors []Extent, read func(dst [
 		add(part)
 	}
 	return hex.EncodeToString(h.Sum(nil)), nil
+}
+
+// openRemovable opens a file for reading, and lets others rename or delete it meanwhile. On Windows that needs
+// FILE_SHARE_DELETE, which only os.Root passes. os.Root refuses a link to another folder, which os.Open follows.
+func openRemovable(path string) (*os.File, error) {
+	if runtime.GOOS == "windows" {
+		if f, err := os.OpenInRoot(filepath.Dir(path), filepath.Base(path)); err == nil {
+			return f, nil
+		}
+	}
+	return os.Open(path)
 }
