@@ -94,6 +94,8 @@ type Config struct {
 	// Copied is the file cache for weights copied from other nodes. Its directory is Folders.Copies.
 	// Nil disables the cache.
 	Copied *weights.Shelf
+	// BackgroundCopies lets the leader copy the models that clients use into Copied ahead of time.
+	BackgroundCopies bool
 	// Demo is the content of the built-in demo checkpoint. It is written to Folders.BuiltIn
 	// when it is first asked for. Empty: the agent offers none.
 	Demo string
@@ -229,6 +231,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	pb.RegisterStageServiceServer(a.node.Server(), a.serve)
 	pb.RegisterNodeServiceServer(a.node.Server(), &nodeService{agent: a})
 	pb.RegisterFilesServer(a.node.Server(), &fileService{Path: a.files.LocalPath, Authorize: authorize})
+	pb.RegisterFileCacheServer(a.node.Server(), &cacheService{files: a.files})
 	if cfg.Support != nil {
 		pb.RegisterSupportServer(a.node.Server(), cfg.Support)
 	}
@@ -248,6 +251,7 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 		Hello: a.hello, OtherNodes: a.otherNodes, OnDamaged: a.recheckStages,
 		Transport: func() *transport.Host { return a.node.Host() },
 		Working:   func() (bool, <-chan struct{}) { return a.serve.Working() },
+		IsBusy:    func() bool { isIdle, _ := a.serve.Idle(); return !isIdle },
 		OnAdded: func(ctx context.Context, n int) {
 			a.publish(ctx, func(r *pb.NodeRecord) { r.FilesCame += uint64(n) })
 		},

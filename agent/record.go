@@ -42,6 +42,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		EvictsToRam:           true,
 		EvictsPartly:          true,
 		Copies:                true,
+		BackgroundCopies:      a.cfg.BackgroundCopies && a.cfg.Copied != nil && a.cfg.Copied.Limit > 0,
 		Beside:                true,
 		Members:               true,
 		Sharing:               4,

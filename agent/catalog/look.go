@@ -201,7 +201,7 @@ func (c *Catalog) look(f file, now time.Time, budget *sampleBudget) known {
 	}
 	k := known{stamp: stamp}
 	recent := now.Sub(stamp.Modified).Abs() < settled
-	if downloading(f.path) || recent && unwritten(f.path, f.info.Size()) {
+	if downloading(f.path) || recent && !c.isCachedCopy(f.path) && unwritten(f.path, f.info.Size()) {
 		k.skipped = Skipped{f.path, errUnwritten, stamp.Bytes, true}
 		return k
 	}
@@ -216,6 +216,12 @@ func (c *Catalog) look(f file, now time.Time, budget *sampleBudget) known {
 	moved := seen && before.stamp.Bytes != stamp.Bytes
 	k.skipped = Skipped{f.path, err, stamp.Bytes, locked(err) || endsEarly(err) && (moved || recent)}
 	return k
+}
+
+// isCachedCopy reports whether a file is in the file cache, which names a copy only when it is complete.
+func (c *Catalog) isCachedCopy(path string) bool {
+	dir, err := filepath.Abs(c.folders.Copies)
+	return c.folders.Copies != "" && err == nil && filepath.Dir(filepath.Dir(path)) == dir
 }
 
 func describe(f file, stamp Stamp, budget *sampleBudget) (Entry, error) {

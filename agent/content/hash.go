@@ -4,6 +4,7 @@
 package content
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"runtime"
@@ -26,6 +27,8 @@ type Options struct {
 	Wait func(context.Context) error
 	// Foreground leaves the priority as it is, for what somebody waits for.
 	Foreground bool
+	// Workers is the number of threads that read and hash. 0 means 3.
+	Workers int
 	// Progress is told how much is hashed, from one of several goroutines at a time;
 	// may be nil.
 	Progress func(done, total int64)
@@ -72,7 +75,7 @@ func hashPieces(ctx context.Context, f checkpoint.File, pieces []piece, o Option
 	var mu sync.Mutex
 	done := int64(0)
 	g, ctx := errgroup.WithContext(ctx)
-	for range min(workers, len(pieces)) {
+	for range min(cmp.Or(o.Workers, workers), len(pieces)) {
 		g.Go(func() error {
 			if !o.Foreground {
 				runtime.LockOSThread() // and never unlocked: the thread ends with its priority

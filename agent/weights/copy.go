@@ -61,6 +61,14 @@ type Config struct {
 	Node      nodename.On // this one
 	Events    event.Sink
 	Log       *slog.Logger
+	// Background makes the copy yield to other traffic. With nil, it runs at full speed.
+	Background *Background
+}
+
+// Background configures a copy that no request waits for.
+type Background struct {
+	// IsBusy reports whether this node loads a stage or has an open run.
+	IsBusy func() bool
 }
 
 // Copy is a checkpoint that is read from other nodes.
@@ -137,7 +145,7 @@ func Open(ctx context.Context, cfg Config, want Want) (*Copy, checkpoint.File, e
 		if names, sums, known := cfg.Shelf.readFileList(want.Sums); names != nil {
 			c.setFiles(names, sums, known)
 		}
-		if c.cached == nil { // what is kept is just being closed: it may be open when a node has told
+		if c.cached == nil { // try again with the file list of a node
 			c.names, c.cacheErr = nil, nil
 		}
 	}
@@ -350,29 +358,31 @@ func (c *Copy) plan(pieces iter.Seq[int]) {
 // Fetch downloads all files into the file cache and waits for them. They become a local checkpoint
 // when the File is closed.
 func (c *Copy) Fetch() error {
-	for i := range c.sums.Pieces {
-		if c.cached == nil || !c.cached.has(i) || c.cached.read(nil, i, c.sums.Pieces[i].Offset) {
-			continue
-		}
-		c.mu.Lock()
-		c.scheduler.gone(i) // what an earlier process wrote is not what it should be
-		c.mu.Unlock()
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.plan(func(yield func(int) bool) {
+	all := func(yield func(int) bool) {
 		for i := range c.sums.Pieces {
 			if !yield(i) {
 				return
 			}
 		}
-	})
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.plan(all) // the missing pieces arrive while those of an earlier attempt are verified
+	for i := 0; i < len(c.sums.Pieces) && c.cached != nil && c.err == nil; i++ {
+		c.mu.Unlock()
+		isDamaged := c.cached.has(i) && !c.cached.read(nil, i, c.sums.Pieces[i].Offset)
+		c.mu.Lock()
+		if isDamaged {
+			c.scheduler.gone(i)
+		}
+	}
+	c.plan(all)
 	for {
 		missing := slices.ContainsFunc(c.scheduler.tasks, func(t task) bool { return !t.there })
 		switch err := c.readError(); {
 		case c.cached == nil || c.cacheErr != nil:
 			return fmt.Errorf("%s cannot be stored on this node: %w", c.want.Name, c.cacheErr)
-		case !missing:
+		case !missing && c.err == nil:
 			return nil
 		case err != nil:
 			return fmt.Errorf("%s: %w", c.want.Name, err)

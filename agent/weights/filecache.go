@@ -20,7 +20,6 @@ import (
 	"github.com/zeebo/blake3"
 
 	"github.com/distorch/distorch/agent/content"
-	"github.com/distorch/distorch/agent/disk"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/model/checkpoint"
 )
@@ -64,14 +63,18 @@ type manifest struct {
 // cacheEntry is one open copy. Concurrent readers share it, such as a stage with blocks on disk
 // and its successor.
 type cacheEntry struct {
-	cache *Shelf
-	users int // guarded by Shelf.mu; 0 while it is being closed
-	dir   string
-	model string
-	sums  *content.Sums
-	known *content.Content // nil: not known
-	names []string
-	files []*os.File
+	cache  *Shelf
+	users  int           // guarded by Shelf.mu; 0 while it is being closed
+	closed chan struct{} // closed when the entry has left Shelf.open
+	dir    string
+	model  string
+	sums   *content.Sums
+	known  *content.Content // nil: not known
+	names  []string
+	files  []*os.File
+	// isNew reports for each file that it was empty when it was opened, so its unwritten parts are
+	// zero. mu guards it.
+	isNew []bool
 
 	disk  sync.Mutex // held while names and notes are written; before mu
 	whole []int      // files that have their names already; disk guards it
@@ -102,7 +105,13 @@ func (s *Shelf) openEntry(model string, names []string, sums *content.Sums, know
 	if err != nil {
 		return nil, err
 	}
-	if err := x.writeFileList(); err != nil {
+	x.disk.Lock()
+	err = x.writeFileList()
+	if _, ok := readManifest(x.dir); err == nil && !ok {
+		err = x.writeManifest() // it names the model in listings
+	}
+	x.disk.Unlock()
+	if err != nil {
 		return nil, errors.Join(err, x.close())
 	}
 	return x, nil
@@ -113,12 +122,14 @@ func (s *Shelf) acquire(model string, names []string, sums *content.Sums, known 
 	dir := s.folder(sums.ID())
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if x := s.open[dir]; x != nil {
-		if x.users == 0 {
-			return nil, errors.New("its copy on disk is just being closed")
+	for x := s.open[dir]; x != nil; x = s.open[dir] {
+		if x.users > 0 {
+			x.users++
+			return x, nil
 		}
-		x.users++
-		return x, nil
+		s.mu.Unlock()
+		<-x.closed
+		s.mu.Lock()
 	}
 	x := s.newEntry(dir, model, names, sums, known)
 	x.users = 1
@@ -138,7 +149,7 @@ func (s *Shelf) acquire(model string, names []string, sums *content.Sums, known 
 // newEntry returns an entry whose files are not open.
 func (s *Shelf) newEntry(dir, model string, names []string, sums *content.Sums, known *content.Content) *cacheEntry {
 	return &cacheEntry{
-		cache: s, dir: dir, model: model, sums: sums, known: known, names: names,
+		cache: s, dir: dir, model: model, sums: sums, known: known, names: names, closed: make(chan struct{}),
 		there: make([]bool, len(sums.Pieces)), verified: make([]bool, len(sums.Pieces)),
 	}
 }
@@ -164,7 +175,9 @@ func (x *cacheEntry) openFiles() error {
 		if err := sparse(f); err != nil {
 			return err
 		}
-		if info, err := f.Stat(); err != nil || info.Size() != size {
+		info, err := f.Stat()
+		x.isNew = append(x.isNew, err == nil && info.Size() == 0)
+		if err != nil || info.Size() != size {
 			if err := errors.Join(err, f.Truncate(size)); err != nil {
 				return err
 			}
@@ -262,6 +275,7 @@ func (x *cacheEntry) discard(i int, err error) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.there[i], x.verified[i] = false, false
+	clear(x.isNew) // the piece must be overwritten completely
 	if err != nil && x.full == nil {
 		x.full = fmt.Errorf("cannot read the cached copy: %w", err)
 	}
@@ -272,7 +286,7 @@ func (x *cacheEntry) discard(i int, err error) bool {
 func (x *cacheEntry) write(i int, data []byte) bool {
 	p := &x.sums.Pieces[i]
 	x.mu.Lock()
-	err := x.full
+	err, isNew := x.full, x.isNew[p.Part]
 	if x.reserved -= p.Size; err == nil && x.reserved < 0 {
 		// Looking at the other copies for each piece would take longer than writing it.
 		if x.reserved = reserveBytes - p.Size; x.cache.checkSpace(x, reserveBytes, false) != nil {
@@ -282,7 +296,7 @@ func (x *cacheEntry) write(i int, data []byte) bool {
 	}
 	x.mu.Unlock()
 	if err == nil {
-		_, err = x.files[p.Part].WriteAt(data, p.Offset)
+		err = writeSparse(x.files[p.Part], data, p.Offset, isNew)
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -354,6 +368,7 @@ func (x *cacheEntry) close() error {
 	x.cache.mu.Lock()
 	defer x.cache.mu.Unlock()
 	delete(x.cache.open, x.dir)
+	close(x.closed)
 	return err
 }
 
@@ -425,21 +440,15 @@ func (s *Shelf) checkSpace(x *cacheEntry, more int64, drop bool) error {
 	defer s.mu.Unlock()
 	for {
 		all, used := s.copies()
-		short := used+more > s.Limit
-		why := fmt.Errorf("models.cache allows %d MB", s.Limit/1e6)
-		if !short && s.Free != nil {
-			if free, err := s.Free(s.Dir); err == nil && more > disk.Spare(free, used) {
-				short, why = true, fmt.Errorf("the disk has %d MB left", free/1e6)
-			}
-		}
-		if !short {
+		why := s.checkFit(more, used, 0)
+		if why == nil {
 			return nil
 		}
 		i := slices.IndexFunc(all, func(c diskEntry) bool { return c.dir != x.dir && s.open[c.dir] == nil && !s.wanted(c.model) })
 		if i < 0 || !drop {
 			return why
 		}
-		if err := os.RemoveAll(all[i].dir); err != nil {
+		if err := removeCopy(all[i].dir); err != nil {
 			return err
 		}
 	}

@@ -49,6 +49,7 @@ type peerState struct {
 	keys     []transport.RemoteKey
 	met      time.Time
 	received int64 // bytes
+	pacer    pacer // of a background copy
 }
 
 // failureCount counts how often a node answered and then sent nothing.
@@ -275,7 +276,7 @@ func (c *Copy) downloadPieces(ctx context.Context, n *peerState) error {
 			return nil
 		}
 		p := &c.sums.Pieces[i]
-		err := c.cfg.Transport.Read(ctx, n.Address, n.ID, n.keys[p.Part], uint64(p.Offset), data, transport.Immediate{})
+		err := c.readPiece(ctx, n, p, data)
 		if err == nil && blake3.Sum256(data) != p.Digest {
 			err = errCorrupt
 		}
@@ -284,6 +285,24 @@ func (c *Copy) downloadPieces(ctx context.Context, n *peerState) error {
 			return err
 		}
 	}
+}
+
+// readPiece reads a piece from a node. A background copy reads it in paced parts.
+func (c *Copy) readPiece(ctx context.Context, n *peerState, p *content.Piece, data []byte) error {
+	for at := 0; at < len(data); {
+		part, began := data[at:], time.Now()
+		if c.cfg.Background != nil {
+			part = part[:min(len(part), n.pacer.readBytes())]
+		}
+		if err := c.cfg.Transport.Read(ctx, n.Address, n.ID, n.keys[p.Part], uint64(p.Offset)+uint64(at), part, transport.Immediate{}); err != nil {
+			return err
+		}
+		if c.cfg.Background != nil {
+			n.pacer.observe(len(part), time.Since(began), c.cfg.Background.IsBusy())
+		}
+		at += len(part)
+	}
+	return nil
 }
 
 // next waits for a piece to download from a node and returns a buffer for it. The buffer is nil

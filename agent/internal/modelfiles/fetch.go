@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -27,10 +28,19 @@ func (m *Manager) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[
 		return status.Error(codes.NotFound, err.Error())
 	}
 	p := &pb.FetchProgress{Model: e.Value.Name, Node: m.cfg.NodeName, NodeId: m.cfg.NodeID}
-	p.Path, err = m.fetch(ctx, Ref{ID: req.GetModel(), Name: e.Value.Name}, func(c *pb.WeightsCopy) error {
+	want := Ref{ID: req.GetModel(), Name: e.Value.Name, Content: req.GetContent()}
+	report := func(c *pb.WeightsCopy) error {
 		p.Copy = c
 		return stream.Send(p)
-	})
+	}
+	if req.GetBackground() {
+		p.Path, err = m.fetchInBackground(ctx, want, e.Value.GetFileBytes(), req.GetKeep(), report)
+	} else {
+		p.Path, err = m.fetch(ctx, want, nil, report)
+	}
+	if errors.Is(err, errCopyDeleted) {
+		return status.Error(codes.Aborted, err.Error())
+	}
 	if ctx.Err() != nil {
 		return status.FromContextError(context.Cause(ctx)).Err()
 	}
@@ -41,7 +51,8 @@ func (m *Manager) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[
 }
 
 // fetch copies a model's files from other nodes to this node's disk and returns their path.
-func (m *Manager) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy) error) (path string, err error) {
+// background may be nil.
+func (m *Manager) fetch(ctx context.Context, want Ref, background *weights.Background, tell func(*pb.WeightsCopy) error) (path string, err error) {
 	own, err := m.findLocal(ctx, Ref{ID: want.ID, Name: want.Name})
 	if own != nil {
 		return naming.Printable(own.Path), nil
@@ -49,7 +60,7 @@ func (m *Manager) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy
 	if m.cfg.Cache == nil || m.cfg.Cache.Limit == 0 {
 		return "", errors.New("models.cache is 0 on this node, so it cannot store copies; raise models.cache")
 	}
-	o, err := m.openRemote(ctx, want, err)
+	o, err := m.openRemote(ctx, want, err, background)
 	if err != nil {
 		return "", err
 	}
@@ -74,7 +85,7 @@ func (m *Manager) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy
 	if err := tell(last); err != nil {
 		return "", err
 	}
-	if err := m.rescan(ctx, time.Now()); err != nil {
+	if err := m.rescan(context.WithoutCancel(ctx), time.Now()); err != nil {
 		m.log.Warn("cannot scan the model folders", "error", err)
 	}
 	if own, err = m.findLocal(ctx, Ref{ID: want.ID, Name: want.Name}); own == nil {
@@ -101,5 +112,5 @@ func (m *Manager) FetchByName(ctx context.Context, name string) (path string, er
 	if best == 0 {
 		return "", fmt.Errorf("no node has a model %s", name)
 	}
-	return m.fetch(ctx, want, func(*pb.WeightsCopy) error { return nil })
+	return m.fetch(ctx, want, nil, func(*pb.WeightsCopy) error { return nil })
 }

@@ -34,10 +34,12 @@ type hashIndex struct {
 
 	mu      sync.Mutex
 	files   map[string]*fileState // by path
-	wanted  map[string]bool       // models and LoRAs that deployments use
 	pauses  int                   // callers that have paused background hashing
 	resumed chan struct{}         // closed when pauses returns to 0; nil while it is 0
 	wake    chan struct{}         // holds a token when a file may need hashing
+
+	uses        map[string]fileUse // by model or LoRA
+	planUpdates int                // calls of setPlans
 
 	damaged  []*weights.DamagedError // cached copies that wait for repair
 	repaired map[string]time.Time    // time of the last repair, by model
@@ -57,6 +59,7 @@ type fileState struct {
 	damaged     error
 	rehashed    time.Time // when a peer's report last caused a rehash
 	onDemand    bool      // see catalog.Entry.HashOnDemand
+	isHashing   bool      // HashFiles has begun it
 	requested   bool      // a client has asked for the file's header
 }
 
@@ -198,43 +201,18 @@ func (c *hashIndex) matches(path, want string) (it, other bool) {
 	return s.known.ID == want, s.known.ID != want
 }
 
-// setPlans records the deployed models, whose files are hashed first.
-func (c *hashIndex) setPlans(all map[string]*pb.Plan) {
-	wanted := map[string]bool{}
-	for _, p := range all {
-		wanted[p.Model] = true
-		for _, f := range p.GetRecorded().GetFiles() {
-			wanted[f.GetId()] = true
-		}
-		for _, l := range p.Loras {
-			wanted[l.Id] = true
-		}
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.wanted = wanted
-	c.signal()
-}
-
-// next returns the next file to hash: deployed and requested files first, then the smallest. It
-// returns nil when none is left.
+// next returns the next file to hash: the most urgent, and then the smallest. It returns nil when
+// none is left.
 func (c *hashIndex) next() *fileState {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var best *fileState
-	isUrgent := func(s *fileState) bool { return s.requested || c.wanted[s.model] }
 	before := func(a, b *fileState) int {
-		if isUrgent(a) != isUrgent(b) {
-			if isUrgent(a) {
-				return -1
-			}
-			return 1
-		}
-		return cmp.Or(cmp.Compare(a.stamp.Bytes(), b.stamp.Bytes()), cmp.Compare(a.path, b.path))
+		return cmp.Or(compareUses(c.priorityOf(a), c.priorityOf(b)), cmp.Compare(a.stamp.Bytes(), b.stamp.Bytes()), cmp.Compare(a.path, b.path))
 	}
 	for _, s := range c.files {
 		needsHash := s.known == nil || s.sums == "" && !s.read // older releases stored no chunk checksums
-		if needsHash && s.problem == "" && (!s.onDemand || isUrgent(s)) && (best == nil || before(s, best) < 0) {
+		if needsHash && s.problem == "" && !s.isHashing && (!s.onDemand || c.priorityOf(s).urgency > unused) && (best == nil || before(s, best) < 0) {
 			best = s
 		}
 	}
@@ -294,7 +272,7 @@ func (c *hashIndex) hashFile(ctx context.Context, s *fileState, o content.Option
 	case err == nil:
 		s.setContent(known)
 		s.read = true
-	case ctx.Err() != nil:
+	case ctx.Err() != nil, errors.Is(err, errNowActive):
 		s.hashed = 0
 		if s.known == nil { // whoever gave up leaves it to the background
 			defer c.signal()
@@ -335,71 +313,6 @@ func (c *hashIndex) hashSmallFiles(ctx context.Context) error {
 	return nil
 }
 
-// HashFiles hashes every file once, at the lowest priority, and announces the results. It also
-// repairs damaged copies. It returns when ctx ends.
-func (m *Manager) HashFiles(ctx context.Context) error {
-	for {
-		if d := m.hashes.nextDamaged(); d != nil {
-			m.repair(ctx, d)
-			continue
-		}
-		s := m.hashes.next()
-		if s == nil {
-			select {
-			case <-m.hashes.wake:
-				continue
-			case <-ctx.Done():
-				return nil
-			}
-		}
-		began := time.Now()
-		known, err := m.hashes.hashFile(ctx, s, content.Options{Wait: m.waitIdle})
-		if ctx.Err() != nil {
-			return nil
-		}
-		if _, damaged := errors.AsType[*weights.DamagedError](err); damaged {
-			continue
-		}
-		if err != nil {
-			m.log.Warn("cannot hash a file, so its copies cannot be compared", "path", s.path, "error", err)
-		} else {
-			m.log.Log(ctx, fileLogLevel(m.folders.Listing()), "file hashed", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
-		}
-		// Among many files, the next look announces the small, unused ones together.
-		if !hasManyFiles(m.folders.Listing()) || s.stamp.Bytes() >= catalog.LargeBytes || m.hashes.isWanted(s.model) {
-			m.announceHashes(ctx, s.model)
-		}
-	}
-}
-
-// waitIdle blocks while hashing is paused, and for up to maxHashDelay while stages load or
-// compute. The limit lets a node that is never idle finish hashing.
-func (m *Manager) waitIdle(ctx context.Context) error {
-	late := time.After(maxHashDelay)
-	for {
-		held := m.hashes.paused()
-		working, rested := m.cfg.Working()
-		switch {
-		case held != nil:
-			select {
-			case <-held:
-				continue
-			case <-ctx.Done():
-				return context.Cause(ctx)
-			}
-		case !working:
-			return nil
-		}
-		select {
-		case <-rested:
-		case <-late:
-			return nil
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		}
-	}
-}
-
 // announceHashes rewrites this node's record of a model after its hashes have changed.
 func (m *Manager) announceHashes(ctx context.Context, model string) {
 	m.folders.mu.Lock()
@@ -416,13 +329,6 @@ func (m *Manager) announceHashes(ctx context.Context, model string) {
 	if _, err := m.announceModels(ctx, map[string][]catalog.Entry{model: files}); err != nil && ctx.Err() == nil {
 		m.log.Warn("cannot announce file hashes; retrying with the next scan", "error", err)
 	}
-}
-
-// isWanted reports whether a deployment uses a model or LoRA.
-func (c *hashIndex) isWanted(model string) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.wanted[model]
 }
 
 // find returns the file with the given checksums.

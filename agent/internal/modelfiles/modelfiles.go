@@ -23,11 +23,11 @@
 // The quick id is the BLAKE3 of a file's header, its size and the first 64 KiB of each tensor. That
 // of a multi-part file is the BLAKE3 of its parts' quick ids.
 //
-// Files of up to 64 MB are hashed before the agent registers, up to 256 MB in total. The others are
-// hashed in the background, deployed files first, and on Linux with the lowest CPU and disk
-// priority. Hashing pauses while a stage loads or computes, but a node that is never idle still
-// hashes 4 pieces per second. Of the files of no known family, the smallest 256 GiB are hashed in
-// the background, and the others when a client first uses them.
+// Files of up to 64 MB are hashed before the agent registers, up to 256 MB in total. A file that a
+// plan uses is hashed at once, on up to two threads. The others are hashed in the background, on Linux
+// with the lowest CPU and disk priority. That slows to one piece per second while a stage loads or
+// computes. Of the files of no known family, the smallest 256 GiB are hashed in the background, and
+// the others when a client first uses them.
 //
 // Every node keeps the BLAKE3 of each piece of at most 4 MiB of its files, headers included, and
 // publishes the digest of that list. A receiver checks every piece against it. A node that was
@@ -67,6 +67,8 @@ type Config struct {
 	OtherNodes func(context.Context) ([]*pb.NodeRecord, error)
 	// Working reports whether stages load or compute, and returns a channel that signals the end.
 	Working func() (bool, <-chan struct{})
+	// IsBusy reports whether a stage loads or a run is open.
+	IsBusy func() bool
 	// OnAdded is called after n new or changed models were announced.
 	OnAdded func(ctx context.Context, n int)
 	// OnDamaged is called when stages may be using a damaged file. It must not block.
@@ -82,10 +84,11 @@ type Uploads interface {
 type Manager struct {
 	InUse InUse
 
-	cfg     Config
-	log     *slog.Logger
-	folders folders
-	hashes  hashIndex
+	cfg        Config
+	log        *slog.Logger
+	folders    folders
+	hashes     hashIndex
+	background backgroundCopy
 }
 
 // New scans the folders. The files are not visible to the cluster before Announce.
@@ -117,7 +120,7 @@ func (m *Manager) Announce(ctx context.Context, lease *store.Lease) error {
 func (m *Manager) Listing() *catalog.Listing { return m.folders.Listing() }
 
 // SetPlans records the deployed models. Their files are hashed first and stay in the cache.
-func (m *Manager) SetPlans(all map[string]*pb.Plan) { m.hashes.setPlans(all) }
+func (m *Manager) SetPlans(all map[string]*pb.Plan) { m.hashes.setPlans(all, m.cfg.NodeID) }
 
 // PauseHashing suspends background hashing until resume is called.
 func (m *Manager) PauseHashing() (resume func()) { return m.hashes.pause() }

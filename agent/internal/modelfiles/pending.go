@@ -33,7 +33,7 @@ func (m *Manager) announcePending(ctx context.Context) {
 		if !backoff.Sleep(ctx, pause) {
 			return
 		}
-		if m.waitIdle(ctx) != nil {
+		if _, err := m.waitIdle(ctx, maxHashDelay, nil); err != nil {
 			return
 		}
 		f.mu.Lock()

@@ -82,7 +82,7 @@ func (m *Manager) repair(ctx context.Context, d *weights.DamagedError) {
 	}
 	e, err := store.Get(ctx, m.cfg.Store, store.ModelKey(d.Model))
 	if err == nil {
-		_, err = m.fetch(ctx, Ref{ID: d.Model, Name: e.Value.Name}, func(*pb.WeightsCopy) error { return nil })
+		_, err = m.fetch(ctx, Ref{ID: d.Model, Name: e.Value.Name}, nil, func(*pb.WeightsCopy) error { return nil })
 	}
 	if err != nil && ctx.Err() == nil {
 		m.log.Warn("cannot repair a damaged copy; retrying when it is needed", "path", d.Path, "error", err)

@@ -48,7 +48,7 @@ func (m *Manager) Open(ctx context.Context, want Ref) (*Source, error) {
 	m.removeOutdatedCopies(ctx, want)
 	entry, err := m.findLocal(ctx, want)
 	if entry == nil {
-		return m.openRemote(ctx, want, err)
+		return m.openRemote(ctx, want, err, nil)
 	}
 	if m.cfg.Cache != nil {
 		m.cfg.Cache.Use(entry.Path)
@@ -78,8 +78,8 @@ func (m *Manager) removeOutdatedCopies(ctx context.Context, want Ref) {
 }
 
 // openRemote opens a checkpoint on other nodes. own is the error of the local search. An
-// unreadable folder does not matter if other nodes have the file.
-func (m *Manager) openRemote(ctx context.Context, want Ref, own error) (*Source, error) {
+// unreadable folder does not matter if other nodes have the file. background may be nil.
+func (m *Manager) openRemote(ctx context.Context, want Ref, own error, background *weights.Background) (*Source, error) {
 	if _, unseen := errors.AsType[*incompleteScanError](own); own != nil && !unseen {
 		return nil, own
 	}
@@ -89,7 +89,7 @@ func (m *Manager) openRemote(ctx context.Context, want Ref, own error) (*Source,
 	}
 	o := &Source{Version: Version{"sums " + sums, sums}, Stamp: checkpoint.Stamp{}} // it has no files here that change
 	m.log.Info("weights are read from other nodes", "model", want.Name, "node_ids", ids)
-	o.copy, o.File, err = weights.Open(ctx, weights.Config{Transport: m.cfg.Transport(), Shelf: m.cfg.Cache, Node: nodename.Of(m.cfg.NodeName, m.cfg.NodeID), Events: m.cfg.Events, Log: m.log}, weights.Want{
+	o.copy, o.File, err = weights.Open(ctx, weights.Config{Transport: m.cfg.Transport(), Shelf: m.cfg.Cache, Node: nodename.Of(m.cfg.NodeName, m.cfg.NodeID), Events: m.cfg.Events, Log: m.log, Background: background}, weights.Want{
 		Model: want.ID, Name: want.Name, Sums: sums, Content: known,
 		Peers: func(ctx context.Context) ([]weights.Peer, error) { return m.holdersOf(ctx, want.ID, sums) },
 	})

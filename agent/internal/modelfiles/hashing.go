@@ -1,0 +1,128 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package modelfiles
+
+import (
+	"context"
+	"errors"
+	"runtime"
+	"time"
+
+	"github.com/distorch/distorch/agent/catalog"
+	"github.com/distorch/distorch/agent/content"
+	"github.com/distorch/distorch/agent/weights"
+)
+
+// errNowActive ends the hashing of a file at the lowest priority when a plan begins to use the file. It
+// starts again, because a thread cannot raise its priority.
+var errNowActive = errors.New("a plan uses the file now")
+
+// HashFiles hashes every file once and announces the results. It also repairs damaged copies. It
+// returns when ctx ends.
+func (m *Manager) HashFiles(ctx context.Context) error {
+	for ctx.Err() == nil {
+		if d := m.hashes.nextDamaged(); d != nil {
+			m.repair(ctx, d)
+		} else if s := m.hashes.next(); s != nil {
+			m.hashAndAnnounce(ctx, s)
+		} else {
+			select {
+			case <-m.hashes.wake:
+			case <-ctx.Done():
+			}
+		}
+	}
+	return nil
+}
+
+// hashAndAnnounce hashes one file. A file in use is hashed at once, because other nodes can copy it
+// only afterwards, and because its load reads the same pages. Other files yield to stages.
+func (m *Manager) hashAndAnnounce(ctx context.Context, s *fileState) {
+	m.hashes.setHashing(s, true)
+	defer m.hashes.setHashing(s, false)
+	began, isActive := time.Now(), m.hashes.useOf(s.model).isActive()
+	o := content.Options{Wait: func(ctx context.Context) error { return m.awaitTurn(ctx, s, isActive) }}
+	if isActive {
+		o.Foreground, o.Workers = true, min(2, max(1, runtime.GOMAXPROCS(0)/2))
+	}
+	known, err := m.hashes.hashFile(ctx, s, o)
+	if _, damaged := errors.AsType[*weights.DamagedError](err); damaged || ctx.Err() != nil || errors.Is(err, errNowActive) {
+		return
+	}
+	if err != nil {
+		m.log.Warn("cannot hash a file, so its copies cannot be compared", "path", s.path, "error", err)
+	} else {
+		m.log.Log(ctx, fileLogLevel(m.folders.Listing()), "file hashed", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
+	}
+	// Among many files, the next scan announces the small, unused ones together.
+	if !hasManyFiles(m.folders.Listing()) || s.stamp.Bytes() >= catalog.LargeBytes || m.hashes.useOf(s.model).urgency > unused {
+		m.announceHashes(ctx, s.model)
+	}
+}
+
+// awaitTurn returns when the next piece of a file may be read. It hashes more urgent files first, so
+// that the interrupted file keeps its progress.
+func (m *Manager) awaitTurn(ctx context.Context, s *fileState, isActive bool) error {
+	delay := maxHashDelay
+	if isActive {
+		delay = 0
+	}
+	hasChanged, err := m.waitIdle(ctx, delay, m.hashes.wake)
+	for hasChanged && ctx.Err() == nil {
+		if !isActive && m.hashes.useOf(s.model).isActive() {
+			return errNowActive
+		}
+		other := m.hashes.next()
+		if other == nil || !m.hashes.isMoreUrgent(other, s) {
+			break
+		}
+		m.hashAndAnnounce(ctx, other)
+	}
+	return err
+}
+
+// waitIdle blocks while hashing is paused, and for up to maxDelay while stages load or compute. The
+// limit lets a node that is never idle finish hashing. A token in wake, which may be nil, ends the delay.
+func (m *Manager) waitIdle(ctx context.Context, maxDelay time.Duration, wake <-chan struct{}) (wasWoken bool, err error) {
+	for deadline := time.Now().Add(maxDelay); ctx.Err() == nil; {
+		if resumed := m.hashes.paused(); resumed != nil {
+			select {
+			case <-resumed:
+			case <-ctx.Done():
+			}
+			continue
+		}
+		working, rested := m.cfg.Working()
+		if !working || !time.Now().Before(deadline) {
+			select {
+			case <-wake:
+				return true, nil
+			default:
+				return false, nil
+			}
+		}
+		select {
+		case <-wake:
+			return true, nil
+		case <-rested:
+		case <-time.After(time.Until(deadline)):
+		case <-ctx.Done():
+		}
+	}
+	return false, context.Cause(ctx)
+}
+
+func (c *hashIndex) setHashing(s *fileState, isHashing bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s.isHashing = isHashing
+}
+
+// isMoreUrgent reports whether a should interrupt the hashing of b. Only a file in use does, because
+// any other could wait for stages while b comes into use.
+func (c *hashIndex) isMoreUrgent(a, b *fileState) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.priorityOf(a).isActive() && compareUses(c.priorityOf(a), c.priorityOf(b)) < 0
+}

@@ -1,0 +1,78 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package modelfiles
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/distorch/distorch/agent/catalog"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// writeSparseModel writes a file with one tensor of zeros.
+func writeSparseModel(t *testing.T, dir, name string, size int) {
+	t.Helper()
+	header := fmt.Sprintf(`{"%s.weight":{"dtype":"F32","shape":[%d],"data_offsets":[0,%d]}}`, name, size/4, size)
+	path, start := filepath.Join(dir, name+".safetensors"), append(binary.LittleEndian.AppendUint64(nil, uint64(len(header))), header...)
+	if err := errors.Join(os.MkdirAll(dir, 0o700), os.WriteFile(path, start, 0o600), os.Truncate(path, int64(len(start)+size))); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestFilesInUseAreHashedWhileStagesCompute(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		for i, name := range []string{"a", "b", "c", "d"} {
+			writeSparseModel(t, dir, name, (16+i)<<20)
+		}
+		m, err := New(t.Context(), Config{
+			Folders: catalog.Folders{Dirs: []string{dir}}, Log: slog.New(slog.DiscardHandler),
+			Working: func() (bool, <-chan struct{}) { return true, nil },
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		files := m.Listing().Entries
+		m.hashes.update(m.Listing())
+		go m.HashFiles(t.Context())
+		expect := func(want ...bool) {
+			t.Helper()
+			synctest.Wait()
+			var got []bool
+			for _, e := range files {
+				got = append(got, m.hashes.version(e.Path).Sums != "")
+			}
+			if !slices.Equal(got, want) {
+				t.Fatalf("hashed: %v, want %v", got, want)
+			}
+		}
+		time.Sleep(2500 * time.Millisecond) // a is in progress
+		expect(false, false, false, false)
+		m.SetPlans(map[string]*pb.Plan{"m": {Model: files[3].Record.Id, Loras: []*pb.LoRA{{Id: files[2].Record.Id}}}})
+		expect(false, false, true, true)
+		m.SetPlans(map[string]*pb.Plan{"vae": {Recorded: &pb.RecordedModel{Part: "vae", Files: []*pb.RecordedFile{{Id: files[0].Record.Id}}}}})
+		expect(true, false, true, true)
+		time.Sleep(time.Minute)
+		expect(true, true, true, true)
+	})
+}
+
+func TestNewSparseFileIsCompleteOnlyInTheCache(t *testing.T) {
+	models, cache := t.TempDir(), t.TempDir()
+	writeSparseModel(t, models, "download", 64<<20)
+	writeSparseModel(t, filepath.Join(cache, "0123"), "copy", 64<<20)
+	l, err := catalog.Scan(catalog.Folders{Dirs: []string{models}, Copies: cache})
+	if err != nil || len(l.Entries) != 1 || l.Entries[0].Record.Name != "copy.safetensors" || len(l.Skipped) != 1 || !l.Skipped[0].Growing {
+		t.Errorf("the listing is %+v, %v", l, err)
+	}
+}
