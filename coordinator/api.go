@@ -60,6 +60,11 @@ func (c *Coordinator) QualityServer() pb.QualityServer {
 	return &qualitystore.Server{Store: c.cfg.Store, Authorize: func(ctx context.Context) error { return toStatus(requireOperator(ctx)) }}
 }
 
+// FileCacheServer returns the service with which operators list and delete the nodes' cached copies.
+func (c *Coordinator) FileCacheServer() pb.FileCacheServer {
+	return &fileCacheService{reader: c.reader, agents: c.agents, log: c.cfg.Log}
+}
+
 // Files returns the files of a kind of folder in the newest state, sorted by name. The empty kind
 // selects all kinds. Its errors are gRPC status errors.
 func (c *Coordinator) Files(folder string) ([]File, error) {

@@ -46,6 +46,14 @@ func (c callbacks) Lend(ctx context.Context, address, node string, req *pb.LendR
 	return callIfSet(ctx, c.cfg.Lend, address, node, req)
 }
 
+func (c callbacks) ListCopies(ctx context.Context, address, node string, req *pb.ListCopiesRequest) (*pb.ListCopiesResponse, error) {
+	return callIfSet(ctx, c.cfg.ListCopies, address, node, req)
+}
+
+func (c callbacks) DeleteCopies(ctx context.Context, address, node string, req *pb.DeleteCopiesRequest) (*pb.DeleteCopiesResponse, error) {
+	return callIfSet(ctx, c.cfg.DeleteCopies, address, node, req)
+}
+
 func (c callbacks) Hash(ctx context.Context, address, node string, req *pb.HashRequest, progress func(*pb.HashProgress) error) error {
 	if c.cfg.Hash == nil {
 		return agents.ErrUnconfigured

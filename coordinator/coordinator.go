@@ -58,6 +58,10 @@ type Config struct {
 	ReadTensor func(ctx context.Context, address, node string, req *pb.ReadTensorRequest) (*pb.ReadTensorResponse, error)
 	// Lend has an agent leave memory of a device to other programs.
 	Lend func(ctx context.Context, address, node string, req *pb.LendRequest) (*pb.LendResponse, error)
+	// ListCopies returns the copies in an agent's file cache.
+	ListCopies func(ctx context.Context, address, node string, req *pb.ListCopiesRequest) (*pb.ListCopiesResponse, error)
+	// DeleteCopies has an agent delete a model from its file cache.
+	DeleteCopies func(ctx context.Context, address, node string, req *pb.DeleteCopiesRequest) (*pb.DeleteCopiesResponse, error)
 	// Hash has an agent hash its whole file of a model, and reports the progress.
 	Hash func(ctx context.Context, address, node string, req *pb.HashRequest, progress func(*pb.HashProgress) error) error
 	// Fetch has an agent copy a model from other nodes, and reports the progress.

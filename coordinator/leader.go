@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
+	"github.com/distorch/distorch/coordinator/internal/copier"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
@@ -20,6 +21,7 @@ import (
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/event"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
 
@@ -37,6 +39,7 @@ type leaderLoop struct {
 	departures *departureRecorder
 	writer     *planWriter
 	store      *store.Store
+	agents     callbacks
 	state      *clusterstate.Follower
 	presence   *presenceTracker
 	monitor    *monitor.Monitor
@@ -79,12 +82,25 @@ func (ld *leaderLoop) campaign(ctx context.Context) error {
 		moves.Go(func() { ld.mover(l).Run(term) })
 		moves.Go(func() { ld.kubernetes.follow(term) })
 		moves.Go(func() { ld.monitor.WatchLoaders(term) })
+		moves.Go(func() { ld.copyModels(term, l) })
 		ld.lead(ctx, l)
 		stop()
 		moves.Wait()
 		l.Resign(ctx)
 		ld.events.Emit(event.Leading{Coordinator: ld.address()})
 	}
+}
+
+// copyModels runs the background copies of one term of leadership.
+func (ld *leaderLoop) copyModels(ctx context.Context, l *store.Leadership) {
+	record := func(ctx context.Context, of store.NodeOf, r *pb.BackgroundCopy) error {
+		if r == nil {
+			return store.FencedDelete(ctx, l, store.CopyKey(of.Of, of.Node))
+		}
+		_, err := store.Fenced(ctx, l, store.CopyKey(of.Of, of.Node), r)
+		return err
+	}
+	copier.New(copier.Config{State: ld.state, Fetch: ld.agents.Fetch, Record: record, Log: ld.log}).Run(ctx)
 }
 
 // mover returns the rebalancer for one term of leadership.

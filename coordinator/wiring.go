@@ -70,7 +70,7 @@ func newCoordinator(cfg Config, state *clusterstate.Follower, cache *modelcache.
 	writer := &planWriter{events: cfg.Events, log: cfg.Log}
 	c.leader = &leaderLoop{
 		snapshots: c.snapshots, stats: stats, statuses: c.statuses, kubernetes: kubernetes, departures: departures,
-		writer: writer, store: cfg.Store, state: c.state, presence: c.presence, monitor: c.monitor,
+		writer: writer, store: cfg.Store, agents: c.agents, state: c.state, presence: c.presence, monitor: c.monitor,
 		cache: c.cache, address: address, leaseTTL: cfg.LeaseTTL, inUse: cfg.InUse, events: cfg.Events,
 		log: cfg.Log, changed: make(chan struct{}, 1),
 	}

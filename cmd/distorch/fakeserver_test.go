@@ -100,6 +100,7 @@ func startFake(ctx context.Context, dir string) (_ *fakeServer, done <-chan stru
 	server := grpc.NewServer(append(transport.ServerOptions(), grpc.Creds(identity.AcceptedCredentials()))...)
 	pb.RegisterControlServer(server, f)
 	pb.RegisterEndpointServer(server, f)
+	pb.RegisterFileCacheServer(server, fakeFileCache{})
 	pb.RegisterCoordinatorsServer(server, f)
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = mux.Run(ctx) })

@@ -20,6 +20,7 @@ type Dashboard struct {
 	// PeerActivities returns the JSON of each other coordinator's activities.
 	PeerActivities func(context.Context) [][]byte
 	Doctor         Doctor
+	FileCache      pb.FileCacheServer
 	// Coordinators lists the coordinators, and whether this one reaches them.
 	Coordinators func(context.Context, *pb.ListCoordinatorsRequest) (*pb.ListCoordinatorsResponse, error)
 }
@@ -33,6 +34,7 @@ func (s *Server) dashboardRoutes() []route {
 	all = append(all, s.whatIfRoutes()...)
 	all = append(all, s.deploymentRoutes()...)
 	all = append(all, s.machineRoutes()...)
+	all = append(all, s.copyRoutes()...)
 	return all
 }
 

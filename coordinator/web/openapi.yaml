@@ -373,6 +373,28 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {$ref: "#/components/responses/NotFound"}
         "409": {$ref: "#/components/responses/Conflict"}
+  /v1/copies:
+    get:
+      summary: The model files that machines have copied from each other, like `distorch models copies`. Scope watch.
+      responses:
+        "200":
+          description: The copies, by machine and name.
+          content: {application/json: {schema: {$ref: "#/components/schemas/CachedCopies"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/machines/{name}/copies/{model}:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+      - {name: model, in: path, required: true, schema: {type: string}, description: The copy's id or file name.}
+    delete:
+      summary: Deletes a machine's cached copy, unless a deployment there uses it. Scope operate.
+      responses:
+        "204": {description: The copy was deleted.}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
   /v1/doctor:
     post:
       summary: Runs the checks of `distorch doctor` on the machines that are not running or loading a model. It may take minutes, and one request runs at a time. Scope operate.
@@ -2239,6 +2261,31 @@ components:
         measured: {type: boolean, description: "in either direction; otherwise estimated from the machines' other links"}
         deployments: {type: array, items: {type: string}, description: that send over it}
         waits: {type: array, description: plans that are forecast to wait for it for at least a tenth of a forward, items: {type: object, required: [deployment, share], additionalProperties: false, properties: {deployment: {type: string}, share: {type: number}}}}
+    CachedCopies:
+      type: object
+      required: [copies, problems]
+      additionalProperties: false
+      properties:
+        copies: {type: array, items: {$ref: "#/components/schemas/CachedCopy"}}
+        problems: {type: array, items: {type: string}, description: one for each machine that did not answer}
+    CachedCopy:
+      type: object
+      required: [node, node_name, node_id, name, id, state, state_text, total_bytes, copied_bytes, disk_bytes, in_use]
+      additionalProperties: false
+      properties:
+        node: {type: string}
+        node_name: {type: string}
+        node_id: {type: string}
+        name: {type: string}
+        id: {type: string}
+        state: {type: string, enum: [complete, copying, partial, failed]}
+        state_text: {type: string}
+        total_bytes: {type: integer}
+        copied_bytes: {type: integer}
+        disk_bytes: {type: integer}
+        last_used: {type: string, format: date-time}
+        in_use: {type: boolean, description: a deployment on the machine uses it}
+        error: {type: string, description: why the background copy failed}
     Cordoned:
       type: object
       required: [machine, remaining]

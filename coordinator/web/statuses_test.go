@@ -192,6 +192,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.recordedAnswers()
 	r.whatIfAnswers()
 	r.watchAnswers()
+	r.copyAnswers()
 	r.queueAnswers()
 	r.batchAnswers()
 	r.streamAnswers()

@@ -15,6 +15,15 @@ tests:
         documentIndex: 1
       - equal: {path: "spec.template.spec.containers[0].resources.limits.memory", value: 16Gi}
         documentIndex: 1
+  - it: copies models in the background only on request
+    set:
+      agents.a.memory: 16Gi
+      agents.b: {memory: 16Gi, nodeSelector: {disk: large}, env: {DISTORCH_MODELS_BACKGROUND_COPIES: "true"}}
+    asserts:
+      - contains: {path: "spec.template.spec.containers[0].env", content: {name: DISTORCH_MODELS_BACKGROUND_COPIES, value: "false"}}
+        documentIndex: 0
+      - notContains: {path: "spec.template.spec.containers[0].env", content: {name: DISTORCH_MODELS_BACKGROUND_COPIES, value: "false"}}
+        documentIndex: 1
   - it: asks the device plugin for GPUs
     set:
       agents.gpu: {memory: 64Gi, gpu: {vendor: nvidia, count: 8}}

@@ -312,6 +312,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 		Calibrations: Calibrations(a.Config.DataDir), Contents: content.Dir(filepath.Join(a.Config.DataDir, "content")), Demo: a.Demo,
 	}
 	cfg.Shown = new(transport.Memory)
+	cfg.BackgroundCopies = a.Config.Models.BackgroundCopies
 	cfg.Copied = &weights.Shelf{Dir: cfg.Folders.Copies, Limit: int64(a.Config.Models.Cache), Free: examine.Free}
 	if cfg.Advertise != c.Advertise {
 		cfg.Follow = func(ctx context.Context, moved func(string) bool) error {

@@ -32,6 +32,8 @@ func setAgentCallbacks(n *node.Node, c *coordinator.Config) {
 	c.Diagnose = unaryCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Diagnose)
 	c.Look = unaryCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Look)
 	c.FileHeader = unaryCall(n, pb.NewFilesClient, pb.FilesClient.Header)
+	c.ListCopies = unaryCall(n, pb.NewFileCacheClient, pb.FileCacheClient.List)
+	c.DeleteCopies = unaryCall(n, pb.NewFileCacheClient, pb.FileCacheClient.Delete)
 	c.Hash = streamingCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Hash)
 	c.Fetch = streamingCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Fetch)
 	readTensor := streamingCall(n, pb.NewFilesClient, pb.FilesClient.ReadTensor)

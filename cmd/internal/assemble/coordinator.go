@@ -231,7 +231,7 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	if err != nil {
 		return err
 	}
-	clients, dashboard := web.NewDirectory(), web.Dashboard{Store: st}
+	clients, dashboard := web.NewDirectory(), web.Dashboard{Store: st, FileCache: co.FileCacheServer()}
 	dashboard.Doctor, dashboard.Coordinators = clusterdoctor.Dashboard{Control: co}, members.Service(st).ListCoordinators
 	if dashboard.Page, err = c.openPage(ctx); err != nil {
 		return err
@@ -307,6 +307,7 @@ func (p parts) registerServices(cfg *config.Config) {
 	to := p.node.Server()
 	pb.RegisterControlServer(to, p.co)
 	pb.RegisterQualityServer(to, p.co.QualityServer())
+	pb.RegisterFileCacheServer(to, p.co.FileCacheServer())
 	pb.RegisterPageServer(to, p.web.LinkService())
 	pb.RegisterStreamsServer(to, p.web.StreamService())
 	pb.RegisterDispatcherServer(to, p.ui.Service())

@@ -62,6 +62,7 @@ type Conn struct {
 	Coordinators pb.CoordinatorsClient
 	Support      pb.SupportClient
 	Quality      pb.QualityClient
+	FileCache    pb.FileCacheClient
 	Page         pb.PageClient
 	Dispatcher   pb.DispatcherClient
 	Streams      pb.StreamsClient
@@ -301,6 +302,7 @@ func dial(cfg Config, creds *identity.Credentials, addresses []string) (*Conn, e
 		Address: addresses[0], conn: conn,
 		Control: pb.NewControlClient(conn), Endpoint: pb.NewEndpointClient(conn), Streams: pb.NewStreamsClient(conn), Coordinators: pb.NewCoordinatorsClient(conn),
 		Support: pb.NewSupportClient(conn), Quality: pb.NewQualityClient(conn), Dispatcher: pb.NewDispatcherClient(conn),
+		FileCache: pb.NewFileCacheClient(conn),
 	}, nil
 }
 

@@ -260,6 +260,9 @@ type Models struct {
 	// Disk space in `data_dir` for weights that were copied from other nodes. A tenth of
 	// the free space always stays free. With 0, nothing is cached.
 	Cache Bytes `mapstructure:"cache"`
+	// Copy the models that ComfyUI uses to this node in the background, if it could help with them.
+	// With false, the node downloads weights only when it loads them.
+	BackgroundCopies bool `mapstructure:"background_copies"`
 	// File that lists models by URL. This node downloads them before they are deployed.
 	List string `mapstructure:"list"`
 	// Folder for the downloads of `models.list`. If empty, `fetched` in `data_dir`.
@@ -334,7 +337,7 @@ func Default() Config {
 		},
 		Comfy:   Comfy{Precision: "exact", Order: "number", Storage: 20_000_000_000, MaxUploadSize: 100 << 20, S3: S3{Timeout: 15 * time.Second}, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
 		Agent:   Agent{Listen: "127.0.0.1:7800", Engine: "auto", Torch: Torch{Attention: "auto", Workers: "auto"}},
-		Models:  Models{Cache: 64_000_000_000},
+		Models:  Models{Cache: 64_000_000_000, BackgroundCopies: true},
 		Uploads: Uploads{Storage: 100_000_000_000, ClientQuota: 64_000_000_000},
 		Transport: Transport{
 			HandshakeTimeout: 10 * time.Second,

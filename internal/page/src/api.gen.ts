@@ -154,6 +154,30 @@ export type Blob = {
   sha256: Digest;
 };
 
+export type CachedCopies = {
+  copies: Array<CachedCopy>;
+  /** one for each machine that did not answer */
+  problems: Array<string>;
+};
+
+export type CachedCopy = {
+  copied_bytes: number;
+  disk_bytes: number;
+  /** why the background copy failed */
+  error?: string;
+  id: string;
+  /** a deployment on the machine uses it */
+  in_use: boolean;
+  last_used?: string;
+  name: string;
+  node: string;
+  node_id: string;
+  node_name: string;
+  state: "complete" | "copying" | "partial" | "failed";
+  state_text: string;
+  total_bytes: number;
+};
+
 export type ClientSummary = {
   machines: Array<{
     address: string;

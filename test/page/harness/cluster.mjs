@@ -129,7 +129,7 @@ export class Cluster {
   }
 
   /** Starts an agent and waits until it is registered. token replaces the cluster's own join token. */
-  async addMachine(index, { name = machineName(index), token, devices } = {}) {
+  async addMachine(index, { name = machineName(index), token, devices, models = this.models } = {}) {
     const tokenFile = join(this.dir, `agent-${index}.token`);
     writeFileSync(tokenFile, token ?? (await this.#joinToken()), { mode: 0o600 });
     const dataDir = join(this.dir, `agent-${index}`);
@@ -137,7 +137,7 @@ export class Cluster {
     cpSync(shared, own, { recursive: true });
     const gpus = devices ?? [`sim:0 memory=${gpuSizes[index % gpuSizes.length]} h2d=400MB/s threads=1`];
     const args = ["agent", "--name", name, "--join-file", tokenFile, "--listen", await freeAddress()];
-    args.push("--threads", "1", "--memory", "256MiB", "--models", this.models, "--device", "cpu off");
+    args.push("--threads", "1", "--memory", "256MiB", "--models", models, "--device", "cpu off");
     await this.#start(name, [...args, ...gpus.flatMap((gpu) => ["--device", gpu])], { DISTORCH_DATA_DIR: dataDir });
     // Correction factors belong to one agent. The other names that are left out are temporary files.
     for (const file of readdirSync(own).filter((name) => /^[0-9a-f]+\.json$/.test(name))) {

@@ -78,7 +78,7 @@ distorch models -o json`,
 			return listModels(env, cmd, o, !watch.Enabled)
 		})
 	}
-	cmd.AddCommand(newModelsInspect(env), newModelsVerify(env), newModelsFetch(env))
+	cmd.AddCommand(newModelsInspect(env), newModelsVerify(env), newModelsFetch(env), newModelsCopies(env))
 	return cmd
 }
 

@@ -6,6 +6,7 @@ import { href, type ViewProps } from "../../router";
 import { connection, isLoaded, objects } from "../../state/live";
 import { Card, Empty, Loading, Name, PageHead, Troubles } from "../../ui";
 import { RecentHistory } from "../history/Recent";
+import { Copies } from "./Copies";
 import { Doctor } from "./Doctor";
 import { Links } from "./Links";
 import { Machines } from "./Machines";
@@ -58,6 +59,7 @@ export default function ClusterView({ query }: ViewProps) {
       <div class="cols cluster-columns">
         <div class="stack">
           {cluster.registered > 0 && <Models />}
+          {cluster.registered > 0 && <Copies machines={cluster.registered} />}
           {hasLinks && <Links cluster={cluster} />}
           {!hasLinks && <Health cluster={cluster} />}
         </div>
