@@ -108,6 +108,8 @@ type Config struct {
 	Support pb.SupportServer
 	// Measure measures a device's rates. Nil selects a benchmark that takes a few seconds.
 	Measure func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error)
+	// FixedRates replaces all other measurements, for tests. It may be nil.
+	FixedRates *FixedRates
 	// Kernels enables the trials of fused kernels on PyTorch's devices. If it is nil, the node offers none.
 	Kernels *KernelTrials
 	// Examine configures the inspection for `distorch doctor`. The agent adds its own details.
@@ -121,6 +123,9 @@ type Config struct {
 	// Journal stores this node's events for coordinators that subscribe. It may be nil.
 	Journal *event.Journal
 }
+
+// FixedRates holds the rates that a test's node reports instead of measuring and learning them.
+type FixedRates = rates.Fixed
 
 // Follower tracks the addresses that coordinators announce.
 type Follower interface {
@@ -268,7 +273,7 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 	uploads, _ := cfg.Brought.(rates.UploadFolder)
 	a.rates = rates.New(rates.Config{
 		NodeName: self.Name, EngineName: cfg.EngineName, Version: cfg.Version, Engine: cfg.Engine, Host: cfg.Host,
-		Calibrations: cfg.Calibrations, Measure: cfg.Measure, Progress: cfg.Measuring, Log: a.log,
+		Calibrations: cfg.Calibrations, Measure: cfg.Measure, Fixed: cfg.FixedRates, Progress: cfg.Measuring, Log: a.log,
 		Session: a.session, PauseHashing: a.files.PauseHashing, Publish: a.publishDevice, OnFailure: a.handleFailure,
 		Idle: func() (bool, <-chan struct{}) { return a.serve.Idle() }, Uploads: uploads, Memory: cfg.Memory,
 	}, devices)

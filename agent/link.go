@@ -42,11 +42,17 @@ func (l *links) measureAtStart(ctx context.Context, a *Agent) *pb.LinkRecord {
 	if err != nil {
 		a.log.Warn("cannot list the other nodes yet", "error", err)
 	}
+	probe := a.probeLink
+	if a.cfg.FixedRates != nil {
+		probe = func(_ context.Context, id, _ string, _ transport.Carrier) (*pb.PeerLink, error) {
+			return a.fixedLink(id), nil
+		}
+	}
 	for i, m := range members {
 		if i == maxPeers {
 			break
 		}
-		p, err := a.probeLink(ctx, m.Id, m.Address, transport.Best)
+		p, err := probe(ctx, m.Id, m.Address, transport.Best)
 		if err != nil {
 			a.log.Warn("cannot measure the link to a node", "peer", m.Name, "address", m.Address, "error", err)
 			continue
@@ -54,7 +60,7 @@ func (l *links) measureAtStart(ctx context.Context, a *Agent) *pb.LinkRecord {
 		l.put(p)
 	}
 	if l.record.NicBytesPerSecond == 0 {
-		if p, err := a.probeLink(ctx, a.ID(), a.Address(), transport.GRPC); err == nil {
+		if p, err := probe(ctx, a.ID(), a.Address(), transport.GRPC); err == nil {
 			l.setRate(p)
 		} else {
 			a.log.Warn("cannot measure the link to this node's own address", "error", err)
@@ -96,11 +102,18 @@ func (a *Agent) probeLink(ctx context.Context, id, address string, by transport.
 	if err != nil {
 		return nil, err
 	}
+	if a.cfg.FixedRates != nil { // the probe has only shown that the node is reachable
+		return a.fixedLink(id), nil
+	}
 	if a.links.sameHost == nil {
 		a.links.sameHost = map[string]bool{}
 	}
 	a.links.sameHost[id] = r.Carrier == transport.Shared
 	return &pb.PeerLink{Node: id, BytesPerSecond: r.BytesPerSecond, RoundTrip: durationpb.New(r.RoundTrip)}, nil
+}
+
+func (a *Agent) fixedLink(id string) *pb.PeerLink {
+	return &pb.PeerLink{Node: id, BytesPerSecond: a.cfg.FixedRates.Link, RoundTrip: durationpb.New(a.cfg.FixedRates.RoundTrip)}
 }
 
 // remeasureLink measures the link to one node again and records the result.

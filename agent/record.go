@@ -52,7 +52,9 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		Islands:               true,
 		AdmitsByCost:          true,
 	}
-	if rate, err := measure.Decode(); err == nil {
+	if fixed := a.cfg.FixedRates; fixed != nil {
+		r.DecodeBytesPerSecond = fixed.Decode
+	} else if rate, err := measure.Decode(); err == nil {
 		r.DecodeBytesPerSecond = rate
 	}
 	for _, u := range a.devices {

@@ -34,6 +34,9 @@ const ReadyWithin = 60 * time.Second
 // with it.
 const Coordinator = "coordinator"
 
+// FixedRates is the environment entry with which agents report constant rates. Tests set it, and benchmarks do not.
+const FixedRates = "DISTORCH_TEST_RATES=fixed"
+
 // Config describes a cluster.
 type Config struct {
 	Binary  string // distorch

@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/child"
 )
 
@@ -31,9 +32,6 @@ const releasedDigest = "c4e842e6ea0098812aec5cd482e88a9e4c8f8ea1425292c026502ebe
 // worker. The subtests run in turn, because all archives name the same ports.
 func TestReleasedStateOpens(t *testing.T) {
 	t.Parallel()
-	// Eight agents start here. They share one calibration instead of measuring this machine eight times.
-	measured := t.TempDir()
-	distorch(t, measured, "calibrate", "--quick", "--threads", "1")
 	for _, c := range []struct {
 		name, release string
 		deployments   []string
@@ -52,13 +50,7 @@ func TestReleasedStateOpens(t *testing.T) {
 				data = filepath.Join(dir, "restored")
 				distorch(t, data, "restore", filepath.Join(dir, c.backup))
 			}
-			agentData := filepath.Join(dir, "agent2")
-			for _, to := range []string{data, agentData} {
-				if err := os.CopyFS(filepath.Join(to, "calibration"), os.DirFS(filepath.Join(measured, "calibration"))); err != nil {
-					t.Fatal(err)
-				}
-			}
-			checkStoredCluster(t, data, agentData, c.deployments)
+			checkStoredCluster(t, data, filepath.Join(dir, "agent2"), c.deployments)
 			if c.name == "49e9627" { // one running cluster is enough
 				checkDoctorReport(t, data)
 			}
@@ -117,6 +109,7 @@ func command(ctx context.Context, args ...string) (*exec.Cmd, error) {
 	}
 	cmd := exec.CommandContext(ctx, self)
 	cmd.Args = append([]string{"distorch"}, args...)
+	cmd.Env = append(os.Environ(), cluster.FixedRates)
 	return cmd, nil
 }
 

@@ -17,6 +17,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/models/streamdemo"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -33,6 +34,7 @@ func TestStreamScripts(t *testing.T) {
 		Dir:  filepath.Join("testdata", "stream"),
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){"exits": exits, "ready": awaitReadyFile, "until": repeatUntil, "animation": checkAnimation},
 		Setup: func(e *testscript.Env) error {
+			e.Vars = append(e.Vars, cluster.FixedRates)
 			write := func(file, name string, values []float32, shape ...int64) error {
 				return safetensors.WriteFile(filepath.Join(e.WorkDir, file), []safetensors.Data{safetensors.FromFloat32s(name, tensor.Shape(shape), values)}, nil)
 			}

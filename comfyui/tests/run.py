@@ -13,8 +13,6 @@ import sys
 import tempfile
 import unittest
 
-from real import calibrations
-
 HERE = os.path.dirname(os.path.abspath(__file__))
 
 
@@ -22,8 +20,9 @@ def main():
     sys.dont_write_bytecode = True
     sys.path[:0] = [os.path.join(HERE, "double"), os.path.dirname(os.path.dirname(HERE)), HERE]
     os.environ.pop("DISTORCH_CONNECTION", None)
+    os.environ["DISTORCH_TEST_RATES"] = "fixed"
     os.environ["MKL_CBWR"] = "AUTO,STRICT"  # as in the agents' workers, so that results can be compared bit for bit
-    with tempfile.TemporaryDirectory() as user, calibrations.sharing():
+    with tempfile.TemporaryDirectory() as user:
         os.environ["DISTORCH_TEST_USER"] = user
         import torch
 

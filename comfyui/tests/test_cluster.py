@@ -7,11 +7,9 @@ on the demo checkpoint. Only ComfyUI is a double.
 
 import math
 import os
-import pathlib
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import threading
@@ -25,7 +23,7 @@ import comfy.model_management as mm
 from comfy.samplers import Guider
 from comfyui import client, connection, interrupt, nodes, wire
 from comfyui.demo import DemoText
-from real import calibrations
+from real.processes import free_port
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 BIN = os.environ.get("DISTORCH_BIN", os.path.join(ROOT, "bin", "distorch"))
@@ -55,9 +53,9 @@ class Cluster:
         models = self.models = os.path.join(self.dir, "models")
         os.mkdir(models)
         self.write_models()
-        self.address = f"127.0.0.1:{port()}"
+        self.address = f"127.0.0.1:{free_port()}"
         self.data = os.path.join(self.dir, "coordinator")
-        self.etcd = f"127.0.0.1:{port()}"
+        self.etcd = f"127.0.0.1:{free_port()}"
         self.coordinate()
         for name in self.names:
             token = self.tell("token", "create")
@@ -70,7 +68,7 @@ class Cluster:
                 "--data-dir",
                 os.path.join(self.dir, name),
                 "--listen",
-                f"127.0.0.1:{port()}",
+                f"127.0.0.1:{free_port()}",
                 "--name",
                 name,
                 "--join-file",
@@ -103,12 +101,6 @@ class Cluster:
         self.coordinate()
 
     def run(self, name, *args):
-        if args[0] != "agent":
-            return self.launch(name, *args)
-        with calibrations.starting_agent(pathlib.Path(self.dir, name)):
-            return self.launch(name, *args)
-
-    def launch(self, name, *args):
         ready = os.path.join(self.dir, name + ".ready")
         if os.path.exists(ready):
             os.remove(ready)
@@ -142,12 +134,6 @@ class Cluster:
                 p.kill()
                 p.wait()
         shutil.rmtree(self.dir, ignore_errors=True)
-
-
-def port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
 
 
 def setUpModule():

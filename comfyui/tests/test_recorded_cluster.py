@@ -4,7 +4,6 @@
 """Recorded graphs on a real coordinator and three agents with PyTorch."""
 
 import os
-import shutil
 import sys
 import unittest
 import unittest.mock
@@ -30,11 +29,6 @@ class Cluster(test_cluster.Cluster):
     def start(self):
         with unittest.mock.patch.dict(os.environ, DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable):
             super().start()
-
-    def run(self, name, *args):
-        if name in self.names[1:]:  # the agents share this machine, so one calibration is enough
-            shutil.copytree(os.path.join(self.dir, "a", "calibration"), os.path.join(self.dir, name, "calibration"))
-        return super().run(name, *args)
 
     def write_models(self):
         with open(os.path.join(self.models, "six.safetensors"), "wb") as f:

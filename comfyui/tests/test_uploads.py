@@ -48,12 +48,12 @@ class Files(unittest.TestCase):
 class Cluster(test_recorded_cluster.Cluster):
     names = "a", "b"
 
-    def launch(self, name, *args):
+    def run(self, name, *args):
         with mock.patch.dict(os.environ, DISTORCH_UPLOADS_STORAGE="100MiB", DISTORCH_UPLOADS_CLIENT_QUOTA="200MiB"):
-            return super().launch(name, *args)
+            return super().run(name, *args)
 
     def write_models(self):
-        """Agents that start with a file measure their disk. Timings would then choose between offloading and stages."""
+        """Agents that start with a file report a disk rate. Plans could then offload instead of using stages."""
 
     def start(self):
         super().start()

@@ -18,7 +18,7 @@ var arrows = map[string][]string{
 	"cmd":                           {".", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
 	"bench":                         {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
 	"test/chaos":                    {"bench", "internal/farm", "internal/testing", "model"},
-	"test":                          {"internal/farm", "internal/testing"},
+	"test":                          {"bench/cluster", "internal/farm", "internal/testing"},
 	"verify":                        {"agent", "internal/models", "model"},
 	"coordinator":                   {"internal/event", "internal/farm", "internal/models", "internal/planner", "model", "placement", "proto", "store", "transport"},
 	"coordinator/reconcile":         {"internal/event", "internal/models", "internal/planner", "model", "placement"},

@@ -29,7 +29,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -98,9 +97,6 @@ func trials(ctx context.Context, cfg worldConfig, j *journal, from, to uint64, c
 		return nil
 	}
 	if err := writeModels(cfg.models()); err != nil {
-		return err
-	}
-	if err := cluster.Calibrate(ctx, cfg.binary, cfg.calibrated()); err != nil {
 		return err
 	}
 	group, ctx := errgroup.WithContext(ctx)

@@ -90,9 +90,6 @@ type worldConfig struct {
 // models returns the folder that writeModels fills.
 func (c worldConfig) models() string { return filepath.Join(c.dir, "models") }
 
-// calibrated returns the folder that cluster.Calibrate fills.
-func (c worldConfig) calibrated() string { return filepath.Join(c.dir, "calibrated") }
-
 func newWorld(ctx context.Context, cfg worldConfig, s *setup) (_ *world, err error) {
 	w := &world{setup: s, coordinators: cfg.coordinators, disks: map[string]*ramdisk.Disk{}, outages: map[string]int{}}
 	if w.dir, err = os.MkdirTemp(cfg.dir, "world-"); err != nil {
@@ -104,9 +101,9 @@ func newWorld(ctx context.Context, cfg worldConfig, s *setup) (_ *world, err err
 		}
 	}()
 	w.c, err = cluster.Start(ctx, cluster.Config{
-		Binary: cfg.binary, Dir: w.dir, Models: cfg.models(), Calibrated: cfg.calibrated(), Network: netns.Options{Hosts: s.clientHost() + 1},
+		Binary: cfg.binary, Dir: w.dir, Models: cfg.models(), Network: netns.Options{Hosts: s.clientHost() + 1},
 		Coordinators: cfg.coordinators, Client: s.clientHost(),
-		Env: []string{"DISTORCH_CHAOS_CLOCK=" + clockFile(w.dir), "DISTORCH_LOG_LEVEL=info"},
+		Env: []string{"DISTORCH_CHAOS_CLOCK=" + clockFile(w.dir), "DISTORCH_LOG_LEVEL=info", cluster.FixedRates},
 		State: func(name string) (string, error) {
 			d, err := ramdisk.New()
 			if err != nil {

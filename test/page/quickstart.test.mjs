@@ -20,7 +20,7 @@ slowTest("quickstart --open shows its cluster until Ctrl-C", async (t) => {
     ["quickstart", "--open", "--agents", "2"],
     {
       cwd: dir,
-      env: { TMPDIR: dir, HOME: dir },
+      env: { TMPDIR: dir, HOME: dir, DISTORCH_TEST_RATES: "fixed" },
       stdio: ["ignore", "pipe", "ignore"],
     },
   );

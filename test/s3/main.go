@@ -21,6 +21,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
@@ -91,12 +92,11 @@ func run(weed string, command []string) error {
 // freePorts returns n different free ports on loopback.
 func freePorts(ctx context.Context, n int) (ports []string, err error) {
 	for range n {
-		l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
+		address, err := cluster.FreeAddress(ctx)
 		if err != nil {
 			return nil, err
 		}
-		defer l.Close()
-		_, port, err := net.SplitHostPort(l.Addr().String())
+		_, port, err := net.SplitHostPort(address)
 		if err != nil {
 			return nil, err
 		}

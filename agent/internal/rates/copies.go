@@ -21,6 +21,7 @@ import (
 type copyRates struct {
 	Engine engine.Engine
 	Log    *slog.Logger
+	Fixed  *Fixed // may be nil
 
 	mu      sync.Mutex
 	devices []*deviceCopyRates // in the order of measurement
@@ -59,6 +60,10 @@ func (t *copyRates) Add(ctx context.Context, info engine.Device) error {
 		return nil
 	}
 	d := &deviceCopyRates{info: info}
+	if t.Fixed != nil {
+		t.addFixed(d)
+		return nil
+	}
 	err := t.withSessions(ctx, func(s []engine.Session) (err error) {
 		if d.bus, err = measure.Copies(ctx, s[0]); err == nil {
 			d.pageable, err = measure.PageableCopies(ctx, s[0])
@@ -103,7 +108,7 @@ func (t *copyRates) measurePeer(ctx context.Context, to, from *deviceCopyRates) 
 // that is over 10 % below the sum of the single rates.
 func (t *copyRates) MeasureSharedBus(ctx context.Context) error {
 	gpus := slices.DeleteFunc(t.measured(), func(d *deviceCopyRates) bool { return d.info.InRAM() || d.info.Simulated })
-	if len(gpus) < 2 {
+	if len(gpus) < 2 || t.Fixed != nil {
 		return nil
 	}
 	alone := 0.0

@@ -25,7 +25,12 @@ type UploadFolder interface {
 // nothing to a disk of unknown rate. The sources are, in this order: the host device's calibration if that covers the
 // folder of the largest checkpoint, the start of that file, and a temporary file in the folder of uploads.
 func (m *Meter) LoadRate(ctx context.Context, host string, files *catalog.Listing) (disk measure.Disk) {
-	if largest := catalog.Largest(files.Entries); largest != nil {
+	largest := catalog.Largest(files.Entries)
+	dir, canOffload := m.findOffloadFolder()
+	if m.cfg.Fixed != nil && (largest != nil || canOffload) {
+		return measure.Disk{PerSecond: m.cfg.Fixed.Disk, Cold: true}
+	}
+	if largest != nil {
 		folder, err := filepath.Abs(filepath.Dir(largest.Path))
 		if c := m.find(host).calibration; err == nil && c != nil && c.Disk.Bytes.PerSecond > 0 && c.Disk.Folder == folder {
 			return measure.Disk{PerSecond: c.Disk.Bytes.PerSecond, Uncertainty: c.Disk.Bytes.Uncertainty, Cold: c.Disk.Cold}
@@ -34,7 +39,6 @@ func (m *Meter) LoadRate(ctx context.Context, host string, files *catalog.Listin
 			m.log.Warn("cannot measure the disk's read rate", "path", largest.Path, "error", err)
 		}
 	}
-	dir, canOffload := m.findOffloadFolder()
 	if disk.PerSecond > 0 || !canOffload {
 		return disk
 	}

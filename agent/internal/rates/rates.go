@@ -45,6 +45,8 @@ type Config struct {
 	Log                           *slog.Logger
 	// Measure runs the benchmark for one dtype. Nil selects measure.Briefly.
 	Measure func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error)
+	// Fixed replaces all other measurements. It may be nil.
+	Fixed *Fixed
 	// Progress reports how far Calibrate is. It may be nil.
 	Progress func(device string, done, programs int)
 
@@ -80,7 +82,7 @@ type device struct {
 
 // New returns a Meter for the devices. Call Calibrate before any stage is served.
 func New(cfg Config, devices []engine.Device) *Meter {
-	m := &Meter{cfg: cfg, log: cfg.Log, copies: copyRates{Engine: cfg.Engine, Log: cfg.Log}, started: progress{callback: cfg.Progress}}
+	m := &Meter{cfg: cfg, log: cfg.Log, copies: copyRates{Engine: cfg.Engine, Log: cfg.Log, Fixed: cfg.Fixed}, started: progress{callback: cfg.Progress}}
 	if cfg.Measure == nil {
 		m.cfg.Measure = func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error) {
 			return measure.Briefly(ctx, s, d, m.started.step)
@@ -173,7 +175,7 @@ func (m *Meter) Describe(d *pb.Device) {
 
 // Observe compares a forward's duration with the forecast for its device.
 func (m *Meter) Observe(f serve.Forward) {
-	if u := m.find(cmp.Or(f.Member.GetDevice(), f.Plan.Stages[f.Stage].Device)); u != nil {
+	if u := m.find(cmp.Or(f.Member.GetDevice(), f.Plan.Stages[f.Stage].Device)); u != nil && m.cfg.Fixed == nil {
 		u.learner.observe(f)
 	}
 }

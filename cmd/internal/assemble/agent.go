@@ -81,6 +81,8 @@ type Agent struct {
 
 	// wrapEngine decorates the engine that the configuration names; for tests. It may be nil.
 	wrapEngine func(engine.Engine) engine.Engine
+	// alwaysMeasures ignores config.TestRatesEnv; for the tests of measurements.
+	alwaysMeasures bool
 }
 
 // Calibrations returns the folder of a data directory that holds the calibration.
@@ -331,7 +333,8 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	if cfg.Devices, err = deviceLimits(c.Devices); err != nil {
 		return cfg, err
 	}
-	if a.Measure == nil || a.TryKernels {
+	a.applyTestRates(ctx, &cfg)
+	if cfg.Measure == nil || a.TryKernels {
 		if cfg.Kernels, err = kernelTrials(a.Config, cfg.Calibrations, cfg.Version); err != nil {
 			return cfg, err
 		}

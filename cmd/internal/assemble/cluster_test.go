@@ -19,13 +19,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
-	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -140,9 +137,7 @@ func startAgentWith(t testing.TB, name, token string, cfg *config.Config, change
 }
 
 // rates saves the seconds of measuring.
-func rates(_ context.Context, _ engine.Session, d tensor.DType) ([]measure.Rates, error) {
-	return []measure.Rates{{DType: d, Elements: 1 << 20, Linear: 1e11, Attention: 5e10, Elementwise: 5e9, Expand: 2e9}}, nil
-}
+var rates = fixedComputeRates
 
 // operator connects as the machine of the coordinator does.
 func operator(t testing.TB, co *process) *grpc.ClientConn {

@@ -85,6 +85,7 @@ func testFeedback(t *testing.T) {
 			}
 			return Agent{
 				Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Ready: ready, wrapEngine: pace,
+				alwaysMeasures: true,
 				Measure: func(_ context.Context, _ engine.Session, d tensor.DType) ([]measure.Rates, error) {
 					v := rate / float64(1+measured.Add(1)/2) // both dtypes take their turn
 					return []measure.Rates{{DType: d, Tokens: 1024, Elements: 1 << 20, Linear: v, Attention: v, Elementwise: v, Expand: v}}, nil
@@ -151,6 +152,7 @@ func testFeedbackOfMembers(t *testing.T) {
 			}
 			return Agent{
 				Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Ready: ready, wrapEngine: pace,
+				alwaysMeasures: true,
 				Measure: func(_ context.Context, _ engine.Session, d tensor.DType) ([]measure.Rates, error) {
 					const v = 1e13 // no CPU does that
 					return []measure.Rates{{DType: d, Tokens: 1024, Elements: 1 << 20, Linear: v, Attention: v, Elementwise: v, Expand: v}}, nil

@@ -17,13 +17,13 @@ import (
 
 // startMachine starts a cluster of one machine whose Python sees cards that nothing
 // else shows. Nothing is said of its devices.
-func startMachine(t *testing.T, memory config.Bytes, cards ...engine.DeviceID) (*grpc.ClientConn, *pb.NodeRecord) {
+func startMachine(t *testing.T, memory config.Bytes, cards []engine.DeviceID, options ...func(*Agent)) (*grpc.ClientConn, *pb.NodeRecord) {
 	t.Helper()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	cfg := testConfig(t.TempDir())
 	cfg.Agent.Memory, cfg.Agent.Engine, cfg.Agent.Torch.Python = memory, "auto", torchtest.CardsPython(t, cards...)
-	startAgentWith(t, "den", token(t, conn), cfg)
+	startAgentWith(t, "den", token(t, conn), cfg, options...)
 	nodes, err := pb.NewControlClient(conn).ListNodes(t.Context(), &pb.ListNodesRequest{})
 	if err != nil || len(nodes.Nodes) != 1 {
 		t.Fatalf("%v, %v", nodes, err)
@@ -41,7 +41,7 @@ type machineRun struct {
 
 func tryMachine(t *testing.T, memory config.Bytes, card engine.DeviceID) machineRun {
 	t.Helper()
-	conn, node := startMachine(t, memory, card)
+	conn, node := startMachine(t, memory, []engine.DeviceID{card})
 	if _, err := deployAs(t, conn, &pb.DeploymentSpec{}); err != nil {
 		t.Fatal(err)
 	}
@@ -89,7 +89,7 @@ func TestMacOnPyTorch(t *testing.T) {
 
 // Two cards that share the way from RAM say so.
 func TestSharedBusOnPyTorch(t *testing.T) {
-	_, n := startMachine(t, 2e9, torchtest.Bus0, torchtest.Bus1)
+	_, n := startMachine(t, 2e9, []engine.DeviceID{torchtest.Bus0, torchtest.Bus1}, withMeasurements)
 	alone := 0.0
 	for _, d := range n.Devices {
 		alone += d.HostToDeviceBytesPerSecond

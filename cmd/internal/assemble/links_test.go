@@ -21,7 +21,7 @@ func testMeasureLink(t *testing.T) {
 	conn := operator(t, co)
 	control := pb.NewControlClient(conn)
 	for _, name := range []string{"a", "b"} {
-		startAgent(t, name, token(t, conn), t.TempDir())
+		startAgentWith(t, name, token(t, conn), testConfig(t.TempDir()), withMeasurements)
 	}
 	peers := func(name string) (out []*pb.PeerLink) {
 		t.Helper()

@@ -78,7 +78,7 @@ func testDevicesShareWeights(t *testing.T) {
 
 // Two cards of PyTorch share the weights in a class of their own, in which a picture can be made again.
 func TestCardsOfPyTorchShareWeights(t *testing.T) {
-	conn, _ := startMachine(t, 2e9, torchtest.Arc, torchtest.Arc2)
+	conn, _ := startMachine(t, 2e9, []engine.DeviceID{torchtest.Arc, torchtest.Arc2})
 	for _, split := range []string{"tensor", "sums"} {
 		deploySplit(t, conn, split)
 		s := await(t, conn, "the demo on two cards", func(s *pb.DeploymentStatus) bool {

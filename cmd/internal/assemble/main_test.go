@@ -6,6 +6,7 @@ package assemble
 import (
 	"context"
 	"net"
+	"os"
 	"runtime/debug"
 	"strings"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
+	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/testing/memnet"
 )
@@ -35,6 +37,7 @@ func TestMain(m *testing.M) {
 	if childMain() {
 		return
 	}
+	os.Setenv(config.TestRatesEnv, "fixed")
 	debug.SetGCPercent(400) // the heap is small, and collecting took a tenth of the CPU time
 	// memberlist's Shutdown does not wait for a probe that waits for its answer.
 	goleak.VerifyTestMain(closing{m}, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probe"))

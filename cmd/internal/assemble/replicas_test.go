@@ -131,8 +131,7 @@ func startSlowPC(t *testing.T, conn *grpc.ClientConn, name string) {
 	}})
 }
 
-// setLinkRates replaces the measured links of all nodes. A probe's result varies by more than 10 % with the
-// order of goroutines, also in virtual time.
+// setLinkRates replaces the links of all nodes.
 func setLinkRates(t *testing.T, s *store.Store, bytesPerSecond float64) {
 	t.Helper()
 	st, err := s.ReadState(t.Context())
@@ -197,10 +196,10 @@ func (r *replicaRig) begin(branch int, header map[string]string) <-chan replicaA
 	return answer
 }
 
-// demand reports a large batch, and returns the ready replicas.
+// demand reports a large batch, and returns the ready replicas. Six forwards gain from a third equal replica.
 func (r *replicaRig) demand(anyClass bool) string {
 	var ready []string
-	for _, v := range r.client.json("POST", "/v1/deployments/demo/replicas", map[string]any{"ready": 4, "expected": 1e5, "any_class": anyClass})["replicas"].([]any) {
+	for _, v := range r.client.json("POST", "/v1/deployments/demo/replicas", map[string]any{"ready": 6, "expected": 1e5, "any_class": anyClass})["replicas"].([]any) {
 		if replica := v.(map[string]any); replica["ready"] == true {
 			ready = append(ready, replica["name"].(string))
 		}

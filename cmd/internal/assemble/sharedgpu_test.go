@@ -22,7 +22,7 @@ func TestGPUBesideComfyUIOnPyTorch(t *testing.T) {
 	control := pb.NewControlClient(conn)
 	cfg := testConfig(t.TempDir())
 	cfg.Agent.Engine, cfg.Agent.Torch.Python, cfg.Agent.Torch.PinnedMemory = "auto", pc.Python, "1MB"
-	startAgentWith(t, "den", token(t, conn), cfg)
+	startAgentWith(t, "den", token(t, conn), cfg, withMeasurements)
 	record := func() *pb.NodeRecord {
 		nodes, err := control.ListNodes(t.Context(), &pb.ListNodesRequest{})
 		if err != nil || len(nodes.Nodes) != 1 {

@@ -345,6 +345,9 @@ func misspeltKeys(v *viper.Viper, keys []string, file string, at map[string]int)
 	return errors.Join(errs...)
 }
 
+// TestRatesEnv is a variable for tests, and sets no key. With the value "fixed", agents report constant rates.
+const TestRatesEnv = envPrefix + "TEST_RATES"
+
 // misspeltEnv reports variables that are a typing error away from one of ours.
 // Others that share the prefix are left alone: Kubernetes makes
 // DISTORCH_AGENT_SERVICE_HOST and the like for a service's name.

@@ -15,7 +15,6 @@ import time
 import unittest
 
 import asked
-import calibrations
 import causal_video
 import day
 import differential
@@ -700,7 +699,7 @@ def run(a) -> int:
         print(f"no check is called {' or '.join(a.only)}")
         return 2
     print(f"checks: {selected} selected, {left_out} left out. They take {timing.describe_estimate(estimate)}.")
-    with tempfile.TemporaryDirectory(prefix="distorch-test-comfyui-") as temporary, calibrations.sharing():
+    with tempfile.TemporaryDirectory(prefix="distorch-test-comfyui-") as temporary:
         folder = pathlib.Path(temporary)
         if a.keep:
             folder = a.keep.resolve()

@@ -4,13 +4,10 @@
 """A distorch cluster of processes on this machine, with state of its own."""
 
 import json
-import os
 import pathlib
-import shutil
 import subprocess
 
-import calibrations
-from processes import Process, wait_for
+from processes import Process, cluster_environment, wait_for
 
 START_SECONDS = 60
 
@@ -19,8 +16,7 @@ class Cluster:
     def __init__(self, distorch: pathlib.Path, folder: pathlib.Path, models: list, *flags: str):
         self.distorch, self.folder, self.models = distorch, folder, ",".join(str(m) for m in models)
         self.agents: dict[str, Process] = {}
-        # What the user has set for a distorch of theirs is of no concern here.
-        self.env = {k: v for k, v in os.environ.items() if not k.startswith("DISTORCH_")}
+        self.env = cluster_environment()
         folder.mkdir()
         self.coordinator, self.address = self._start("coordinator", [
             "up", "--no-agent", "--listen", "127.0.0.1:0", "--etcd-listen", "127.0.0.1:0", *flags])
@@ -40,9 +36,8 @@ class Cluster:
         """An agent that computes on one thread of the CPU."""
         token = self.folder / f"{name}.token"
         self.command("token", "create", "--out", token, "--force")
-        with calibrations.starting_agent(self.folder / name):
-            self.agents[name], _ = self._start(name, [
-                "agent", "--name", name, "--listen", "127.0.0.1:0", "--join-file", token, "--models", self.models, "--memory", memory, "--threads", "1", *flags])
+        self.agents[name], _ = self._start(name, [
+            "agent", "--name", name, "--listen", "127.0.0.1:0", "--join-file", token, "--models", self.models, "--memory", memory, "--threads", "1", *flags])
 
     def stop_agent(self, name: str):
         """Stops an agent if it is running."""
@@ -50,13 +45,8 @@ class Cluster:
             self.agents.pop(name).stop()
 
     def reset_agent(self, name: str, memory: str):
-        """Starts or restarts an agent with the shared calibration and without correction factors.
-
-        An agent learns its speed from its forwards. On a busy machine, the forecasts of equal agents therefore
-        drift far apart, and the coordinator gives the slower one no replica or no forwards.
-        """
+        """Starts or restarts an agent."""
         self.stop_agent(name)
-        shutil.rmtree(self.folder / name / "calibration", ignore_errors=True)
         self.agent(name, memory)
 
     def command(self, *args) -> str:

@@ -17,7 +17,6 @@ import os
 import random
 import re
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -203,12 +202,6 @@ def exercise_values(client: Client, rng: random.Random) -> None:
     client.execute(graph)
 
 
-def free_ports(count: int) -> list[int]:
-    """Returns distinct free ports of the loopback interface."""
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
 def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) -> tuple[Client, Client]:
     """Returns clients of the reference ComfyUI and of the farm. The stack stops all processes."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -220,7 +213,7 @@ def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) ->
         stack.callback(process.wait)
         stack.callback(process.terminate)
 
-    ports = free_ports(8)
+    ports = [processes.free_port() for _ in range(8)]
     at = [f"127.0.0.1:{port}" for port in ports]
     for port in ports[:3]:
         base = folder / str(port)

@@ -7,11 +7,10 @@ den runs `distorch up` and has the model files. attic runs an agent and has none
 """
 
 import json
-import os
 import pathlib
 import subprocess
 
-from processes import Process, free_port, wait_for
+from processes import Process, cluster_environment, free_port, wait_for
 
 START_SECONDS = 120
 
@@ -22,7 +21,7 @@ GPU_BYTES = {"den": 24_000_000, "attic": 19_000_000}
 class Home:
     def __init__(self, distorch: pathlib.Path, folder: pathlib.Path, models: pathlib.Path):
         self.distorch, self.folder, self.models = distorch, folder, models
-        self.env = {k: v for k, v in os.environ.items() if not k.startswith("DISTORCH_")}
+        self.env = cluster_environment()
         self.addresses = {name: f"127.0.0.1:{free_port()}" for name in ("coordinator", "etcd", "den", "attic")}
         self.processes: dict[str, Process] = {}
         self.starts = 0

@@ -63,6 +63,7 @@ class LikeComfyUI(unittest.TestCase):
         """Connects ComfyUI to a cluster whose agent computes with ComfyUI's Python, until the test ends."""
         world = self.world
         cluster = Cluster(world.cluster.distorch, world.folder / "int8-cluster", [world.comfy.base / "models" / "diffusion_models"])
+        del cluster.env["DISTORCH_TEST_RATES"]  # an agent with fixed rates tries no fused kernels
         self.addCleanup(cluster.stop)
         cluster.env.update(DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=str(world.python))
         cluster.agent("torch", "2GB")

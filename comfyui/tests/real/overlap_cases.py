@@ -29,7 +29,6 @@ sys.path += [str(HERE / "classes"), str(HERE.parents[2])]
 sys.argv[1:] = ["--cpu", "--use-pytorch-cross-attention", "--base-directory", str(FOLDER)]
 importlib.import_module("comfy.options").enable_args_parsing()
 
-import calibrations  # noqa: E402
 import comfy.sample  # noqa: E402
 import comfy.utils  # noqa: E402
 import diffusion_cases  # noqa: E402
@@ -160,7 +159,7 @@ class Household:
         self.pack.cluster.Target._spec = lambda *args: {**spec(*args), "split": "layers"}
 
     def start_new_agents(self, count: int):
-        """Replaces the agents. Restarted ones would count as flapping, and running ones have learned unequal speeds."""
+        """Replaces the agents. Restarted ones would count as flapping."""
         for name in list(self.cluster.agents):
             self.cluster.stop_agent(name)
         self.first, self.second = next(self.pairs)
@@ -252,5 +251,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    with calibrations.sharing():
-        sys.exit(main())
+    sys.exit(main())

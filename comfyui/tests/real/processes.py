@@ -3,17 +3,51 @@
 
 """Processes that the tests start, and end by their own id."""
 
+import atexit
+import os
 import pathlib
 import signal
 import socket
 import subprocess
+import threading
 import time
+from collections.abc import Iterator
+
+# Outgoing connections use higher ports. The Go and JavaScript tests use the same blocks.
+PORT_BLOCKS = range(11_000, 27_000, 250)
+
+
+def _listen(port: int) -> socket.socket | None:
+    try:
+        return socket.create_server(("127.0.0.1", port))
+    except OSError:
+        return None
+
+
+def _reserve_ports() -> Iterator[int]:
+    """Yields free ports. A block is reserved by listening on its first port until the process ends."""
+    for first in PORT_BLOCKS:
+        if reservation := _listen(first):
+            atexit.register(reservation.close)
+            for port in range(first + 1, first + PORT_BLOCKS.step):
+                if trial := _listen(port):
+                    trial.close()
+                    yield port
+    raise RuntimeError(f"no port from {PORT_BLOCKS.start} to {PORT_BLOCKS.stop - 1} is free")
+
+
+_ports, _ports_lock = _reserve_ports(), threading.Lock()
 
 
 def free_port() -> int:
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
+    """Returns a free loopback port that no other call or test process gets."""
+    with _ports_lock:
+        return next(_ports)
+
+
+def cluster_environment() -> dict[str, str]:
+    """Returns the environment of a test's cluster: fixed rates, and none of the user's settings."""
+    return {**{k: v for k, v in os.environ.items() if not k.startswith("DISTORCH_")}, "DISTORCH_TEST_RATES": "fixed"}
 
 
 def wait_for(what: str, seconds: float, condition, every: float = 0.05):

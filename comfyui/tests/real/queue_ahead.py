@@ -12,7 +12,6 @@ import json
 import re
 import unittest
 
-import calibrations
 import patches
 import psutil
 import torch
@@ -432,34 +431,20 @@ class QueueAhead(Base):
         if name not in self.world.cluster.agents:
             self.agents.enter_context(patches.torch_agent(self.world.cluster, name))
 
-    def add_torch_agent_with_native_rates(self, name):
-        """Adds a PyTorch agent that reports the native agents' speed.
-
-        Its own rates vary tenfold with the machine's load, and a node that seems slow gets no replica.
-        """
-        with patches.torch_agent(self.world.cluster, name):
-            pass  # it calibrates
-        files = [f for f in (self.world.cluster.folder / name / "calibration").iterdir() if calibrations.FILE_NAME.fullmatch(f.name)]
-        saved = {file: json.loads(file.read_bytes()) for file in files}
-        rates = next(c["rates"] for c in saved.values() if c["identity"]["engine"] == "native")
-        for file, calibration in saved.items():
-            file.write_text(json.dumps({**calibration, "rates": rates}), encoding="utf-8")
-        self.add_torch_agent(name)
-
     def deploy_on_reset_agent(self):
-        """Places the model on a native agent, with forecasts that do not depend on the timing of earlier checks."""
+        """Places the model on a native agent that has just started."""
         cluster = self.world.cluster
         cluster.undeploy_all()
         for name in PINS:
             cluster.reset_agent(name, "1GB")
         cluster.command("cordon", "torch")
         try:
-            self.image(*self.queue([self.prompt(0, is_paced=False)]))  # too few forwards for a correction factor
+            self.image(*self.queue([self.prompt(0, is_paced=False)]))
         finally:
             cluster.command("uncordon", "torch")
 
     def test_o_other_numerics_class(self):
-        self.add_torch_agent_with_native_rates("torch")
+        self.add_torch_agent("torch")
         self.deploy_on_reset_agent()
         self.saves_latents = True
         self.load_replicas(2)

@@ -5,20 +5,8 @@
 // small as the built-in demo model, so that it fills them.
 
 import { execFile, spawn } from "node:child_process";
-import { createHash } from "node:crypto";
 import { once } from "node:events";
-import {
-  cpSync,
-  existsSync,
-  mkdirSync,
-  mkdtempSync,
-  openSync,
-  readdirSync,
-  readFileSync,
-  renameSync,
-  rmSync,
-  writeFileSync,
-} from "node:fs";
+import { existsSync, mkdirSync, mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
@@ -49,7 +37,7 @@ export async function until(what, check, timeout = 120_000) {
 }
 
 // These ports are below those of outgoing connections, which could take one during a restart.
-const ports = { first: 11_000, end: 20_000, blockSize: 250 };
+const ports = { first: 11_000, end: 27_000, blockSize: 250 };
 let ownBlock;
 let portsTried = 0;
 
@@ -92,7 +80,6 @@ export function machineName(index) {
 export class Cluster {
   #processes = new Map(); // by name: { child, args, env }
   #token;
-  #version;
 
   /**
    * Starts a coordinator and agents. The binary is DISTORCH_BIN or bin/distorch. The coordinator
@@ -102,8 +89,7 @@ export class Cluster {
     const cluster = new Cluster(binary ?? process.env.DISTORCH_BIN ?? join(root, "bin/distorch"));
     try {
       await cluster.#startCoordinator(coordinatorArgs, coordinatorEnv);
-      if (machines > 0) await cluster.addMachine(0); // alone, so that the others can use its calibration
-      for (let first = 1; first < machines; first += 4) {
+      for (let first = 0; first < machines; first += 4) {
         const count = Math.min(4, machines - first);
         await Promise.all(Array.from({ length: count }, (_, i) => cluster.addMachine(first + i)));
       }
@@ -119,7 +105,7 @@ export class Cluster {
     this.dir = mkdtempSync(join(tmpdir(), "distorch-page-"));
     this.models = join(this.dir, "models");
     mkdirSync(this.models);
-    this.env = { ...ownEnvironment, DISTORCH_DATA_DIR: join(this.dir, "coordinator") };
+    this.env = { ...ownEnvironment, DISTORCH_TEST_RATES: "fixed", DISTORCH_DATA_DIR: join(this.dir, "coordinator") };
   }
 
   /** Runs a command as the operator, and returns its standard output. */
@@ -133,19 +119,10 @@ export class Cluster {
     const tokenFile = join(this.dir, `agent-${index}.token`);
     writeFileSync(tokenFile, token ?? (await this.#joinToken()), { mode: 0o600 });
     const dataDir = join(this.dir, `agent-${index}`);
-    const [shared, own] = [await this.#calibrations(), join(dataDir, "calibration")];
-    cpSync(shared, own, { recursive: true });
     const gpus = devices ?? [`sim:0 memory=${gpuSizes[index % gpuSizes.length]} h2d=400MB/s threads=1`];
     const args = ["agent", "--name", name, "--join-file", tokenFile, "--listen", await freeAddress()];
     args.push("--threads", "1", "--memory", "256MiB", "--models", models, "--device", "cpu off");
     await this.#start(name, [...args, ...gpus.flatMap((gpu) => ["--device", gpu])], { DISTORCH_DATA_DIR: dataDir });
-    // Correction factors belong to one agent. The other names that are left out are temporary files.
-    for (const file of readdirSync(own).filter((name) => /^[0-9a-f]+\.json$/.test(name))) {
-      if (existsSync(join(shared, file))) continue;
-      const partial = `${shared}-${process.pid}.part`; // another test file may be copying the folder
-      cpSync(join(own, file), partial);
-      renameSync(partial, join(shared, file));
-    }
   }
 
   /** Deploys the demo model. Without further arguments, up to three machines get a share of its blocks. */
@@ -225,18 +202,6 @@ export class Cluster {
   #joinToken() {
     this.#token ??= this.command("token", "create", "--uses", "100", "-o", "json").then((out) => JSON.parse(out).token);
     return this.#token;
-  }
-
-  /** Returns the folder in which all test runs of this build share the simulated GPU's measured speed. */
-  async #calibrations() {
-    this.#version ??= this.command("version");
-    const build = createHash("sha256")
-      .update(await this.#version)
-      .digest("hex")
-      .slice(0, 16);
-    const folder = join(root, ".cache/page/calibrations", build);
-    mkdirSync(folder, { recursive: true });
-    return folder;
   }
 
   #file(name, extension) {

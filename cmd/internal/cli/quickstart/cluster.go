@@ -23,6 +23,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/client"
+	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/base/child"
@@ -148,13 +149,13 @@ func (s *localCluster) address(host int) string {
 }
 
 // start runs this program as a child process and waits until it is ready. The child gets only the
-// given settings, and none of the caller's DISTORCH_ variables.
+// given settings, and none of the caller's.
 func (s *localCluster) start(ctx context.Context, name string, host int, settings map[string]string, args ...string) (*child.Process, readyFile, error) {
 	ready := filepath.Join(s.dir, name+".ready")
 	// The process ends by Stop and not with ctx, which would kill it.
 	cmd := exec.Command(s.exe, append(args, "--ready-file", ready)...) //nolint:noctx
 	for _, v := range os.Environ() {
-		if !strings.HasPrefix(v, "DISTORCH_") {
+		if !strings.HasPrefix(v, "DISTORCH_") || strings.HasPrefix(v, config.TestRatesEnv+"=") {
 			cmd.Env = append(cmd.Env, v)
 		}
 	}

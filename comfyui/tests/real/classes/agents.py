@@ -8,7 +8,6 @@ import contextlib
 import importlib
 import os
 import pathlib
-import shutil
 import sys
 from unittest import mock
 
@@ -35,13 +34,8 @@ class Agents:
 
     def __enter__(self):
         try:
-            first, *others = self.names
-            self._start(first)
-            for name in others:  # They need not calibrate again.
-                shutil.copytree(self.cluster.folder / first / "calibration", self.cluster.folder / name / "calibration")
-                (self.cluster.folder / name).chmod(0o700)
             with concurrent.futures.ThreadPoolExecutor() as threads:
-                list(threads.map(self._start, others))
+                list(threads.map(self._start, self.names))
             self._cordon_spare()
             os.environ["DISTORCH_CONNECTION"] = self.cluster.connection("classes")
             self.pack = importlib.import_module("comfyui")
