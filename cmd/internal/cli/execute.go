@@ -86,6 +86,9 @@ func Run(ctx context.Context, env *cmdutil.Env, args []string) int {
 	if err == nil {
 		return cmdutil.ExitOK
 	}
+	if code, ok := errors.AsType[cmdutil.ChildExitError](err); ok {
+		return int(code)
+	}
 	if cause := context.Cause(ctx); cmdutil.IsInterrupt(cause) {
 		err = cause
 	}

@@ -52,15 +52,12 @@ type State struct {
 // ErrAbsent is returned where the system has no such service.
 var ErrAbsent = errors.New("the service is not installed")
 
-// Exit codes of distorch for invalid settings, which a restart does not fix, and for
-// a stop before it was ready.
-const (
-	exitUsage       = 2
-	exitInterrupted = 130
-)
+// exitInterrupted is the exit code of a stop before the process was ready.
+const exitInterrupted = 130
 
 // Unit returns the systemd unit. With KillMode=mixed only the main process gets SIGTERM, so its
-// workers keep computing while it hands over. launchd does the same by default.
+// workers keep computing while it hands over. launchd does the same by default. No exit code prevents a
+// restart, because that of invalid settings is also that of a panic.
 func Unit(s Spec) string {
 	words := []string{unitWord(s.Program)}
 	for _, a := range s.Args {
@@ -86,7 +83,6 @@ User=%s
 	fmt.Fprintf(&b, `UMask=0077
 Restart=always
 RestartSec=3
-RestartPreventExitStatus=%d
 SuccessExitStatus=%d
 KillMode=mixed
 TimeoutStopSec=%d
@@ -95,7 +91,7 @@ ProtectSystem=full
 
 [Install]
 WantedBy=multi-user.target
-`, exitUsage, exitInterrupted, s.stopSeconds())
+`, exitInterrupted, s.stopSeconds())
 	return b.String()
 }
 

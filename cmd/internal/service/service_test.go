@@ -41,6 +41,9 @@ func TestUnit(t *testing.T) {
 			t.Errorf("the unit has no line %s:\n%s", line, unit)
 		}
 	}
+	if strings.Contains(unit, "RestartPreventExitStatus") {
+		t.Error("the service would not restart after a panic, whose exit code is 2")
+	}
 	verify(t, Unit(awkward(t)))
 	if s.StopWithin = 10 * time.Minute; !strings.Contains(Unit(s), "\nTimeoutStopSec=630\n") || !strings.Contains(Plist(s, "log"), "<integer>630</integer>") {
 		t.Error("the system would kill the service during its handover")

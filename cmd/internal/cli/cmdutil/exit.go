@@ -96,6 +96,11 @@ func ExitCode(err error) int {
 	return ExitFailure
 }
 
+// ChildExitError is the exit code of a child process that ran the command and has printed its own error.
+type ChildExitError int
+
+func (e ChildExitError) Error() string { return fmt.Sprintf("exit code %d", int(e)) }
+
 // brokenConnectionError is the error of a call that got no response.
 type brokenConnectionError struct{ error }
 

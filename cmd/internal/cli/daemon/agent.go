@@ -92,7 +92,9 @@ func (c *agentCommand) run(cmd *cobra.Command) error {
 		return err
 	}
 	startup := newStartupReporter(c.Env, cfg, log)
-	return startup.restartable(startup.closeLog(c.serve(cmd, cfg, log, startup)))
+	return runSupervised(cmd, c.Env, cfg.Agent.JoinFile, func() error {
+		return startup.restartable(startup.closeLog(c.serve(cmd, cfg, log, startup)))
+	})
 }
 
 func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.Logger, startup *startupReporter) error {

@@ -128,7 +128,9 @@ func (c *upCommand) run(cmd *cobra.Command) error {
 		return err
 	}
 	c.startup = newStartupReporter(c.Env, cfg, log)
-	return c.startup.restartable(c.startup.closeLog(c.serve(cmd, cfg)))
+	return runSupervised(cmd, c.Env, cfg.Coordinator.JoinFile, func() error {
+		return c.startup.restartable(c.startup.closeLog(c.serve(cmd, cfg)))
+	})
 }
 
 func (c *upCommand) serve(cmd *cobra.Command, cfg *config.Config) error {
