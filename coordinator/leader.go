@@ -176,7 +176,10 @@ func (ld *leaderLoop) reconcile(ctx context.Context, l *store.Leadership, st *st
 		return nil
 	}
 	snapshot.Draining = ld.drains
-	effects := reconcile.Step(snapshot)
+	var effects []reconcile.Effect
+	if err := snapshot.Try("", func() { effects = reconcile.Step(snapshot) }); err != nil {
+		return err // a restart would plan from the same records, and panic again
+	}
 	var mu sync.Mutex
 	var errs []error
 	overcommits := false // an eviction failed, whose memory later plans count on

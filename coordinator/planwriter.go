@@ -61,6 +61,7 @@ func planChanged(p *pb.Plan, e reconcile.Effect) event.PlanChanged {
 	out := convert.PlanEvent(p)
 	out.Cause, out.Trigger, out.Why, out.NoRoom = e.Cause, e.Trigger, e.Why, p.GetInfeasible()
 	out.FailedNode, out.FailedDevice, out.Stalled = e.FailedNode, e.FailedDevice, e.Stalled
+	out.PlannerFailed = p.GetPlannerFailed()
 	return out
 }
 

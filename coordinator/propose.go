@@ -100,8 +100,8 @@ func (pr *proposer) planResponse(st *store.State, p, other *reconcile.Proposal) 
 	return out, addReport(out, p)
 }
 
-// propose validates, completes and places a spec. It returns an error only for an invalid spec. A
-// lack of memory is reported in the proposal.
+// propose validates, completes and places a spec. It returns an error only for an invalid spec or a
+// panic. A lack of memory is reported in the proposal.
 func (pr *proposer) propose(st *store.State, in *pb.DeploymentSpec, beside ...plannedNeighbour) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
 	spec, ok := proto.Clone(in).(*pb.DeploymentSpec)
 	if !ok || in == nil {
@@ -137,7 +137,11 @@ func (pr *proposer) propose(st *store.State, in *pb.DeploymentSpec, beside ...pl
 	for _, b := range beside {
 		b.addTo(&s)
 	}
-	p := reconcile.Propose(s, pr.snapshots.specForPlanning(st, spec.GetName(), spec))
+	var p reconcile.Proposal
+	wanted := pr.snapshots.specForPlanning(st, spec.GetName(), spec)
+	if err := s.Try(wanted.Name, func() { p = reconcile.Propose(s, wanted) }); err != nil {
+		return nil, nil, err
+	}
 	if p.Err != nil && !reconcile.Infeasible(p.Err) {
 		return nil, nil, &InvalidError{p.Err}
 	}

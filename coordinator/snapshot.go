@@ -15,6 +15,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/base/panics"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -26,6 +27,7 @@ type snapshotter struct {
 	presence     *presenceTracker
 	monitor      *monitor.Monitor
 	cache        *modelcache.Cache
+	guard        *panics.Guard
 	protocol     reconcile.Versions
 	coordinators func() []*pb.CoordinatorRecord // nil if this one is alone
 }
@@ -35,7 +37,7 @@ func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 	s := reconcile.Snapshot{
 		Protocol: sn.protocol, Models: sn.graphs.ForPlanning(st), Blames: quarantine.ForPlanning(st),
 		Pipelines: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetPipelines), Islands: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetIslands),
-		Replicas: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetReplicas),
+		Replicas: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetReplicas), OnPanic: sn.guard.Report,
 	}
 	names, digests := modelfiles.Names(st), map[string]string{}
 	for i := range s.Models {

@@ -15,6 +15,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/streamhost"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/base/panics"
 )
 
 // newCoordinator connects the subsystems, each after those that it uses. It starts no goroutine.
@@ -32,6 +33,7 @@ func newCoordinator(cfg Config, state *clusterstate.Follower, cache *modelcache.
 	c.reader = &stateReader{store: cfg.Store, state: c.state}
 	c.snapshots = &snapshotter{
 		graphs: graphs, tables: c.tables, presence: c.presence, monitor: c.monitor, cache: c.cache,
+		guard:    &panics.Guard{Log: cfg.Log, Process: "the coordinator"},
 		protocol: reconcile.Versions{Min: cfg.ProtocolMin, Max: cfg.ProtocolMax}, coordinators: cfg.Coordinators,
 	}
 	stats := &statsReader{agents: c.agents, monitor: c.monitor, log: cfg.Log}

@@ -10,6 +10,7 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
+	"github.com/distorch/distorch/internal/base/panics"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/farm/records"
 )
@@ -84,6 +85,7 @@ func (d *driver) sendTo(ev promptcore.Event, pick func() []*entry) effects {
 // step applies an event to entries, and submits their writes together. It does not block. d.mu is held,
 // so writes and frames have the order of the state changes.
 func (d *driver) step(ev promptcore.Event, entries ...*entry) (fx effects) {
+	defer panics.MarkDamage()
 	for _, e := range entries {
 		for _, action := range e.life.Step(promptcore.Rules{MaxAttempts: d.cfg.Attempts}, ev) {
 			fx.isHandled = true

@@ -24,6 +24,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/reply"
 	"github.com/distorch/distorch/coordinator/comfy/internal/userdata"
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
+	"github.com/distorch/distorch/internal/base/panics"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/farm/records"
@@ -196,8 +197,9 @@ func (s *Server) RunQueue(ctx context.Context, ready func()) error {
 
 // NewHTTPServer returns a server with the API's timeouts, whose requests end with ctx.
 func NewHTTPServer(ctx context.Context, h http.Handler, log *slog.Logger) *http.Server {
+	guard := &panics.Guard{Log: log, Process: "the coordinator"}
 	return &http.Server{
-		Handler:           h,
+		Handler:           guard.WrapHTTP(ctx, h),
 		BaseContext:       func(net.Listener) context.Context { return ctx },
 		ReadHeaderTimeout: 10 * time.Second,
 		ReadTimeout:       10 * time.Minute, // of what bodyOf does not read

@@ -62,6 +62,7 @@ func (b *Better) Pays(steps uint64) bool {
 
 // Faster returns a better plan for a running deployment, or nil if there is none.
 func Faster(s Snapshot, deployment string) *Better {
+	defer s.recoverPanic(deployment, nil)
 	w := newReconciler(s)
 	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })
 	now := w.stored[deployment]

@@ -140,6 +140,7 @@ type Return struct {
 
 // PlanReturn decides how a deployment returns to its former plan.
 func PlanReturn(s Snapshot, deployment string) Return {
+	defer s.recoverPanic(deployment, nil)
 	w := newReconciler(s)
 	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })
 	now := w.stored[deployment]

@@ -121,6 +121,7 @@ type Plan struct {
 	Numerics                 string
 	InputDigest              string
 	Infeasible               string
+	PlannerFailed            bool // Infeasible describes a panic, not a lack of memory
 	Barred                   []Barred
 	LoRAs                    []LoRA
 	Fit                      string   // strict: agents move no block to a slower tier

@@ -436,6 +436,7 @@ func (d Demand) isWorth(present []float64, added []*Plan) bool {
 // were abandoned. That plan takes over only when the deployment is idle, so its devices would stay unused
 // until the demand ends.
 func DelaysReplicas(snapshot Snapshot, deployment string) bool {
+	defer snapshot.recoverPanic(deployment, nil)
 	w := newReconciler(snapshot)
 	delete(w.loadingBeside, deployment)
 	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })

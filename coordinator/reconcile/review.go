@@ -22,6 +22,7 @@ type Review struct {
 // ReviewPlan forecasts a deployment's running plan again, which takes up to two searches. It returns
 // nil if the deployment has no stages or would not fit now.
 func ReviewPlan(s Snapshot, deployment string) *Review {
+	defer s.recoverPanic(deployment, nil)
 	w := newReconciler(s)
 	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })
 	now := w.stored[deployment]

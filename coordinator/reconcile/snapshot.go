@@ -39,6 +39,9 @@ type Snapshot struct {
 	Islands bool
 	// Replicas reports that every coordinator supports on-demand replicas.
 	Replicas bool
+	// OnPanic gets a panic in planning while its stack still exists, and returns the error for users. The
+	// panic then affects only its own deployment. If OnPanic is nil, panics are not recovered.
+	OnPanic func(task string, value any) error `json:"-"`
 }
 
 // Versions is a range of protocol versions, both ends included.

@@ -34,7 +34,11 @@ type Effect struct {
 
 // Step compares the specs with the plans and returns the writes that reconcile them. They are sorted by Turn,
 // then by deployment and model.
-func Step(s Snapshot) []Effect {
+func Step(s Snapshot) []Effect { return stepWithout(s, map[string]error{}) }
+
+// stepWithout is Step without planning the failed deployments. If planning another one panics, it adds that one
+// and starts again, which discards its tentative evictions.
+func stepWithout(s Snapshot, failed map[string]error) []Effect {
 	w := newReconciler(s)
 	out := w.correctGraphs()
 	// A new plan may free memory for a deployment that did not fit, so repeat until nothing changes. The loop
@@ -42,14 +46,23 @@ func Step(s Snapshot) []Effect {
 	for range len(w.specs) + 1 {
 		changed := false
 		for _, spec := range w.reconcileOrder() {
-			handled, evicted := w.reconcileCached(spec)
-			changed = !handled && w.reconcileDeployment(spec) || evicted || changed
+			if err := failed[spec.Name]; err != nil {
+				w.refuseAfterPanic(&s, spec, err)
+				continue
+			}
+			failed[spec.Name] = s.Try(spec.Name, func() {
+				handled, evicted := w.reconcileCached(spec)
+				changed = !handled && w.reconcileDeployment(spec) || evicted || changed
+			})
+			if failed[spec.Name] != nil {
+				return stepWithout(s, failed)
+			}
 		}
 		if !changed {
 			break
 		}
 	}
-	out = append(out, w.reconcileReplicas()...)
+	out = append(out, w.tryReplicas(&s)...)
 	for name, p := range w.next {
 		out = append(out, w.why[name].effect(name, p))
 	}

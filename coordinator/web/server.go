@@ -25,6 +25,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/sessions"
 	"github.com/distorch/distorch/coordinator/internal/streams"
 	"github.com/distorch/distorch/coordinator/internal/uploads"
+	"github.com/distorch/distorch/internal/base/panics"
 	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
@@ -320,9 +321,10 @@ func (s *Server) Run(ctx context.Context, ln net.Listener) error {
 
 // serve serves the connections of ln until ctx ends.
 func (s *Server) serve(ctx context.Context, ln net.Listener, conns *connections) error {
+	guard := &panics.Guard{Log: s.log, Process: "the coordinator"}
 	// Requests outlive ctx by nothing: their contexts follow it.
 	server := &http.Server{
-		Handler: s.mux, ReadHeaderTimeout: headerTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
+		Handler: guard.WrapHTTP(ctx, s.mux), ReadHeaderTimeout: headerTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
 		BaseContext: func(net.Listener) context.Context { return context.WithValue(ctx, serving{}, ctx) },
 		ConnState:   conns.state,
 		ErrorLog:    slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),

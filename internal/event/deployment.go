@@ -49,6 +49,8 @@ type PlanChanged struct {
 	NoRoom     string        `json:"no_room,omitempty"`   // why there are no stages
 	Pipelines  int           `json:"pipelines,omitempty"` // where there are several
 	Split      string        `json:"split,omitempty"`     // what devices share of a stage: tokens, tensor, sums
+	// PlannerFailed means that NoRoom describes an internal error, not a lack of memory.
+	PlannerFailed bool `json:"planner_failed,omitempty"`
 	// Trigger is set with CauseUnloaded if the plan became unusable, and is the class of Why. It is empty for an eviction.
 	Trigger Cause `json:"trigger,omitempty"`
 	// FailedNode is the name of the node whose failure is the cause or the trigger. It is empty for a broken link.

@@ -31,6 +31,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/panics"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/address"
 	"github.com/distorch/distorch/transport/gossip"
@@ -123,7 +124,12 @@ func New(ctx context.Context, cfg Config) (_ *Node, err error) {
 	if err := n.open(ln); err != nil {
 		return nil, err
 	}
-	n.server = grpc.NewServer(append(transport.ServerOptions(), network.ServerOption(ctx), grpc.Creds(transport.ServerCredentials(identity.AcceptedCredentials())), grpc.WaitForHandlers(true),
+	guard := &panics.Guard{Log: n.log, Process: "node " + cfg.Credentials.Self().Name}
+	if cfg.Join != nil {
+		guard.Process = "the coordinator"
+	}
+	unary, stream := recoverPanics(ctx, guard)
+	n.server = grpc.NewServer(append(transport.ServerOptions(), unary, stream, network.ServerOption(ctx), grpc.Creds(transport.ServerCredentials(identity.AcceptedCredentials())), grpc.WaitForHandlers(true),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}))...)
 	hostConfig := transport.Config{
 		PeerFrom: PeerFrom,

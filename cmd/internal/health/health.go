@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/panics"
 )
 
 const (
@@ -95,8 +96,9 @@ func (s *Server) Run(ctx context.Context, log *slog.Logger) error {
 		}
 		writeStatus(w, code, status)
 	})
+	guard := &panics.Guard{Log: log, Process: "the health endpoint"}
 	server := &http.Server{
-		Handler: mux, ReadTimeout: readTimeout, WriteTimeout: readTimeout + checkTimeout, MaxHeaderBytes: maxHeader,
+		Handler: guard.WrapHTTP(ctx, mux), ReadTimeout: readTimeout, WriteTimeout: readTimeout + checkTimeout, MaxHeaderBytes: maxHeader,
 		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelDebug),
 	}
 	done := make(chan struct{})

@@ -71,7 +71,7 @@ const (
 	Placing    = "placing" // the leader has not placed this generation yet
 	Loading    = "loading"
 	Ready      = "ready"
-	Failed     = "failed"     // a node could not load its part
+	Failed     = "failed"     // a node could not load its part, or the planner had an internal error
 	Infeasible = "infeasible" // it fits nowhere at this moment
 	recovering = "recovering" // of live objects only: it lost a machine and cannot serve yet
 )
@@ -89,6 +89,8 @@ func StateOf(d *pb.DeploymentStatus) string {
 		return view.CacheState(d)
 	case p == nil || p.GetEviction() != nil || p.GetDeploymentId() != d.Spec.GetId() || p.GetGeneration() != d.Spec.GetGeneration():
 		return Placing
+	case p.GetPlannerFailed():
+		return Failed
 	case len(p.GetStages()) == 0:
 		return Infeasible
 	}

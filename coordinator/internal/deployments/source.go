@@ -229,10 +229,11 @@ func (p *Publisher) runPlanner(ctx context.Context, st *store.State, d *pb.Deplo
 		budget, cancel := context.WithTimeout(ctx, upgradeBudget)
 		defer cancel()
 		var err error
-		if f.gains, err = review.Upgrades(func() bool { return budget.Err() != nil }); err != nil {
+		panicked := snapshot.Try(d.GetSpec().GetName(), func() { f.gains, err = review.Upgrades(func() bool { return budget.Err() != nil }) })
+		if err != nil {
 			p.log.Warn("cannot search for upgrades", "deployment", d.GetSpec().GetName(), "error", err)
 		}
-		f.isCutShort = err != nil || budget.Err() != nil
+		f.isCutShort = panicked != nil || err != nil || budget.Err() != nil
 	}
 	f.isComplete = ctx.Err() == nil
 	save(f)

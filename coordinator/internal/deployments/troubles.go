@@ -25,6 +25,9 @@ func troublesOf(st *store.State, d *pb.DeploymentStatus, state string) []live.Tr
 	if state == Infeasible {
 		all = append(all, infeasibleTrouble(d.GetSpec(), p))
 	}
+	if p.GetPlannerFailed() {
+		all = append(all, live.Trouble{Level: live.Error, What: "The model could not be planned.", Fix: sentence(p.GetInfeasible()), Command: "distorch doctor --bundle"})
+	}
 	if hasStages(d) {
 		all = append(all, machineTroubles(st, d)...)
 	}

@@ -159,6 +159,9 @@ func (x *explainer) explainPlan(r *record) {
 		t.entry.isUnplaced = true
 		e.Level, e.Title, e.Outcome = Error, "Deployment "+f.Deployment+" does not fit on the available machines", errorSentence(f.NoRoom)
 		e.Fix, e.Command = "Start the missing machines, add a machine, or unload another model.", "distorch status "+f.Deployment
+		if f.PlannerFailed {
+			e.Title, e.Fix, e.Command = "Deployment "+f.Deployment+" could not be planned", "Report this bug.", "distorch doctor --bundle"
+		}
 		return
 	}
 	e.Level, e.Title, e.Outcome = Info, fmt.Sprintf("Deployment %s was placed on %s", f.Deployment, listMachines(f.Nodes)), ""

@@ -62,6 +62,7 @@ type facts struct {
 	FailedDevice    string           `json:"failed_device"`
 	Stalled         bool             `json:"stalled"`
 	NoRoom          string           `json:"no_room"`
+	PlannerFailed   bool             `json:"planner_failed"`
 	Failed          string           `json:"failed"`
 	Lost            string           `json:"lost"`
 	Class           string           `json:"numerics_class"`

@@ -82,8 +82,12 @@ func troubles(in Input, all []Machine) []live.Trouble {
 	}
 	for _, d := range in.Deployments {
 		if why, name := d.GetPlan().GetInfeasible(), d.GetSpec().GetName(); why != "" && d.GetPlan().GetEviction() == nil && view.CacheState(d) == "" {
+			what := name + " cannot run on these machines."
+			if d.GetPlan().GetPlannerFailed() {
+				what = name + " could not be planned."
+			}
 			ofDeployments = append(ofDeployments, live.Trouble{
-				Level: live.Error, What: name + " cannot run on these machines.", Fix: sentence(why), Href: "#/deployments/" + url.PathEscape(name),
+				Level: live.Error, What: what, Fix: sentence(why), Href: "#/deployments/" + url.PathEscape(name),
 			})
 		}
 	}

@@ -190,11 +190,19 @@ func (h *Host) plan(st *store.State, old streamer.Layout) (*streamplan.Plan, err
 			shared.Specs[i].Cache = nil
 		}
 	}
-	plan, err := reconcile.PlanStream(shared, req)
+	var plan *streamplan.Plan
+	var err, aloneErr error
+	if panicked := shared.Try(h.Model.Name, func() {
+		if plan, err = reconcile.PlanStream(shared, req); err != nil {
+			_, aloneErr = reconcile.PlanStream(alone, req)
+		}
+	}); panicked != nil {
+		return nil, status.Error(codes.Internal, panicked.Error())
+	}
 	if err == nil {
 		return plan, nil
 	}
-	if _, aloneErr := reconcile.PlanStream(alone, req); aloneErr == nil {
+	if aloneErr == nil {
 		return nil, status.Errorf(codes.ResourceExhausted, "stream %s does not fit beside the running streams; stop one, or use a smaller size or window: %v", spec.Name, err)
 	}
 	return nil, status.Errorf(codes.FailedPrecondition, "stream %s fits nowhere with sink %d and window %d at %dx%d: %v", spec.Name, spec.GetSink(), spec.Window, spec.Width, spec.Height, err)

@@ -252,6 +252,8 @@ func checkReady(answer *pb.StatusResponse, spec *pb.DeploymentSpec) (d *pb.Deplo
 		return d, false, fmt.Errorf("deployment %s was changed by someone else meanwhile; `distorch status %s` shows it", spec.Name, spec.Name)
 	case p.GetGeneration() < spec.Generation || p.GetDeploymentId() != spec.Id: // LoRAs of clients add generations
 		return d, false, nil
+	case p.GetPlannerFailed():
+		return d, false, errors.New(p.Infeasible)
 	case p.GetInfeasible() != "":
 		return d, false, cmdutil.InfeasibleError(errors.New(p.Infeasible))
 	}
