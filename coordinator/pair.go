@@ -136,9 +136,14 @@ type plannedNeighbour struct {
 	plan reconcile.Plan
 }
 
+// addTo replaces the deployment in a snapshot. A cache entry stays one, like the other model of its pair.
 func (b plannedNeighbour) addTo(s *reconcile.Snapshot) {
 	name := b.spec.GetName()
-	s.Specs = append(slices.DeleteFunc(s.Specs, func(x reconcile.Spec) bool { return x.Name == name }), convert.SpecFromProto(name, b.spec))
+	spec := convert.SpecFromProto(name, b.spec)
+	if i := slices.IndexFunc(s.Specs, func(x reconcile.Spec) bool { return x.Name == name }); i >= 0 {
+		spec.Cache, spec.ComfyUI = s.Specs[i].Cache, s.Specs[i].ComfyUI
+	}
+	s.Specs = append(slices.DeleteFunc(s.Specs, func(x reconcile.Spec) bool { return x.Name == name }), spec)
 	s.Plans = append(slices.DeleteFunc(s.Plans, func(x reconcile.Plan) bool { return x.Deployment == name }), b.plan)
 }
 
