@@ -154,7 +154,8 @@ type Session interface {
 	// use or free them again. Compute queue.
 	Copy(dst Buffer, dstOffset tensor.Bytes, src Buffer, srcOffset, n tensor.Bytes, after ...Event) Event
 	// Run executes the program once on the compute queue. Weights is the packed
-	// block, scratch at least Scratch() bytes; bindings are device memory.
+	// block, and bindings are device memory. scratch must hold the segment's arena. If it has fewer
+	// than Scratch() bytes, the engine allocates its temporaries outside the account.
 	Run(p Program, weights Buffer, weightsOffset tensor.Bytes, scratch Buffer, bindings []Binding, after ...Event) Event
 	// Wait returns when the event has passed; every error surfaces here.
 	Wait(ctx context.Context, e Event) error

@@ -5,7 +5,6 @@ package stage
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/model/graph"
@@ -89,8 +88,8 @@ func (st *Stage) Compile(ctx context.Context, i int, s *graph.Segment) (engine.P
 	if err != nil {
 		return nil, err
 	}
-	if p.Scratch() > st.work.scratchBytes {
-		return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", s.Name, p.Scratch(), st.work.scratchBytes)
+	if err := st.checkScratch(p); err != nil {
+		return nil, err
 	}
 	return p, nil
 }

@@ -5,6 +5,7 @@ package stage
 
 import (
 	"errors"
+	"fmt"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/offload"
@@ -38,8 +39,19 @@ func (st *Stage) allocate() error {
 	st.pendingBytes = f.Later()
 	for _, p := range st.programs { // runs ask for it while the device changes hands
 		st.work.scratchBytes = max(st.work.scratchBytes, p.Scratch())
+		st.work.arenaBytes = max(st.work.arenaBytes, p.Segment().Arena)
 	}
 	return st.allocateWork()
+}
+
+// checkScratch returns an error if a program cannot run in the stage's scratch memory. Requests are admitted by
+// their arenas, so a program within the workload's arena always runs. Its temporaries may exceed the workload's,
+// because engines pad small products and choose kernels by shape. The excess comes from the device's reserve.
+func (st *Stage) checkScratch(p engine.Program) error {
+	if need, has := p.Scratch(), st.work.scratchBytes; need > has && p.Segment().Arena > st.work.arenaBytes {
+		return fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", p.Segment().Name, need, has)
+	}
+	return nil
 }
 
 // allocateWork allocates the workspace.

@@ -102,9 +102,9 @@ func (st *Stage) newRun(ctx context.Context, g compiledGraph) (_ *Run, err error
 
 // checkScratch returns an error if a program needs more scratch memory than the stage has.
 func (r *Run) checkScratch() error {
-	for i, l := range r.launches {
-		if need, has := r.programs[i].Scratch(), r.stage.work.scratchBytes; need > has {
-			return fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", l.Segment.Name, need, has)
+	for _, p := range r.programs {
+		if err := r.stage.checkScratch(p); err != nil {
+			return err
 		}
 	}
 	return nil

@@ -165,6 +165,7 @@ type workspace struct {
 	deviceIO     *ioBuffers
 	memory       buffers.Set  // owns the buffers above
 	scratchBytes tensor.Bytes // size of scratch
+	arenaBytes   tensor.Bytes // the largest arena at the workload's dimensions
 }
 
 // ioBuffers are a GPU's own copies of a forward's input, conditioning and output.

@@ -190,11 +190,10 @@ func (p *program) bind(weights engine.Buffer, at tensor.Bytes, scratch engine.Bu
 		}
 	}
 	if p.Scratch() > 0 {
-		all, err := window(scratch, 0, p.Scratch(), "scratch")
-		if err != nil {
+		if f.arena, err = window(scratch, 0, alignUp(p.segment.Arena), "scratch"); err != nil {
 			return nil, err
 		}
-		f.arena, f.scratch = all[:alignUp(p.segment.Arena)], all[alignUp(p.segment.Arena):]
+		f.scratch = scratch.Host()[len(f.arena):min(p.Scratch(), scratch.Bytes())]
 	}
 	if tensor.Bytes(len(f.scratch)) < p.kernel {
 		if tensor.Bytes(len(f.kernelScratch)) < p.kernel {

@@ -53,7 +53,7 @@ type session struct {
 	pool    *pool // of the compute queue
 	copiers *pool // of the copy queue
 	expand  expansion
-	// kernelScratch serves programs above Config.MaxKernelScratch. Only the compute queue uses it.
+	// kernelScratch serves programs whose scratch buffer is too small for their kernels. Only the compute queue uses it.
 	kernelScratch []byte
 
 	mu       sync.Mutex

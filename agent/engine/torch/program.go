@@ -270,7 +270,7 @@ func (p *program) bind(weights engine.Buffer, at tensor.Bytes, scratch engine.Bu
 		}
 	}
 	if p.Scratch() > 0 {
-		if t, err = s.window(scratch, 0, p.Scratch(), "scratch"); err != nil {
+		if t, err = s.window(scratch, 0, alignUp(p.segment.Arena), "scratch"); err != nil {
 			return nil, err
 		}
 	}
