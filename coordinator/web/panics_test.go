@@ -5,6 +5,7 @@ package web
 
 import (
 	"context"
+	"io"
 	"net/http"
 	"strings"
 	"testing"
@@ -20,11 +21,17 @@ func (panickingControl) ListNodes(context.Context, *pb.ListNodesRequest) (*pb.Li
 
 func TestPanicFailsOnlyItsRequest(t *testing.T) {
 	r := newRig(t, func(c *Config) { c.Control = panickingControl{c.Control} })
-	e := r.do("all", "GET", "/v1/nodes", nil).failure(t)
+	res, err := r.client.Do(r.request(t.Context(), "all", "GET", "/v1/nodes", nil)) // do accepts no status 500
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer res.Body.Close()
+	body, _ := io.ReadAll(res.Body)
+	e := reply{res.StatusCode, res.Header, body}.failure(t)
 	if e.Code != CodeInternal || !strings.Contains(e.Message, "the coordinator had an internal error in GET /v1/nodes (bug)") {
 		t.Errorf("the error is %s: %s", e.Code, e.Message)
 	}
-	if a := r.forward(nil); a.status != http.StatusOK {
+	if a := r.forward(map[string]string{"run": "r"}); a.status != http.StatusOK {
 		t.Errorf("a forward after the panic has status %d", a.status)
 	}
 }
