@@ -7,6 +7,7 @@
 
 `create` writes DIR/bin/python, which runs the worker in PYTHON on the stand-in (pc_cuda.py), and DIR/bin/nvidia-smi.
 `set` takes effect in running workers. The settings are the fields of Settings, and a list has commas.
+With speed limits, DIR/busy-GPU-PID has the seconds for which a worker has computed and copied on a GPU.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import Any
 
 MIB = 1 << 20
 SYSTEMS = ("linux", "windows", "wsl")
-MODULES = ("streams", "pc", "pc_speed", "pc_cuda")  # that the worker gets, in the order of their imports
+MODULES = ("streams", "pc", "pc_sparse", "pc_speed", "pc_cuda")  # that the worker gets, in the order of their imports
 
 
 @dataclass(frozen=True)
@@ -69,6 +70,7 @@ class Settings:
     cuda_sees_others: int = 1  # 0: only nvidia-smi counts held_mib, as is reported of Windows
     busy_percent: int = 0  # the utilisation that nvidia-smi reports
     compute: int = 1  # 0: programs compute nothing and only sleep, so that real sizes are cheap
+    sparse: int = 0  # 1: nothing is computed, and weights take almost no RAM (pc_sparse.py); read when a worker starts
     # Speed limits of each GPU, which are read when a worker starts. With mflops=0 there are none.
     mflops: int = 0
     memory_mbps: int = 1_000_000  # MB/s of the GPU's memory

@@ -20,6 +20,7 @@ from typing import Any
 
 import driver
 import pc
+import pc_sparse
 import pc_speed
 import streams
 import torch
@@ -48,7 +49,7 @@ class Cuda:
         self.current = 0  # the device that was named last
         self.timing: Any = pc_speed if self.settings.mflops else streams
         self.Event = self.timing.Event
-        self.gpus = [pc_speed.GPU(self.settings) for _ in self.visible]
+        self.gpus = [pc_speed.GPU(self.settings, machine.folder / f"busy-{gpu}-{os.getpid()}") for gpu in self.visible]
 
     def index(self, device: Any = None) -> int:
         index = device if device is None or isinstance(device, int) else torch.device(device).index
@@ -269,14 +270,18 @@ def replace_attention_checks(cuda: Cuda) -> None:
 
 def replace_commands(cuda: Cuda) -> None:
     """Gives the worker's commands the driver's faults and delays."""
-    real = worker.Worker.do
+    real, sparse = worker.Worker.do, pc_sparse.Memory()
+    if cuda.settings.sparse:
+        sparse.install(worker.Worker)
 
     def do(self: Any, session: Any, command: dict[str, Any]) -> None:
         if session.m is not cuda:
             real(self, session, command)
             return
         issued_at = time.perf_counter()
-        if command["op"] == "run":
+        if cuda.settings.sparse:
+            sparse.do(command, self.buffers, lambda: real(self, session, command))
+        elif command["op"] == "run":
             run_program(cuda, session, session.programs[command["p"]], lambda: real(self, session, command))
         else:
             if command["op"] in ("copy", "pack"):

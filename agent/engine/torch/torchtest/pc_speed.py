@@ -9,8 +9,10 @@ sessions compete for an engine, as on a GPU.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
+from pathlib import Path
 from typing import Any
 
 import pc
@@ -57,17 +59,20 @@ class Engine:
 
     def __init__(self) -> None:
         self.lock, self.free_at = threading.Lock(), 0.0
+        self.busy_seconds = 0.0
 
     def occupy(self, issued_at: float, seconds: float) -> None:
         """Adds work to the current stream."""
         with self.lock:
             self.free_at = current.stream.ends_at = max(issued_at, self.free_at, current.stream.ends_at) + seconds
+            self.busy_seconds += seconds
 
 
 class GPU:
-    def __init__(self, settings: pc.Settings) -> None:
+    def __init__(self, settings: pc.Settings, busy_file: Path) -> None:
         self.flop_rate, self.memory_rate, self.copy_rate = (1e6 * n for n in (settings.mflops, settings.memory_mbps, settings.copy_mbps))
         self.compute, self.copy = Engine(), Engine()
+        self.busy_fd = os.open(busy_file, os.O_WRONLY | os.O_CREAT, 0o600)
 
     def occupy(self, command: dict[str, Any], programs: dict[int, Any], buffers: dict[int, Any], issued_at: float) -> None:
         """Adds the time of a worker's command. A program follows the roofline model."""
@@ -79,6 +84,7 @@ class GPU:
             hosts = buffers[source].host + buffers[command["d"][0]].host
             if hosts < 2:
                 self.copy.occupy(issued_at, size / self.copy_rate if hosts else 2 * size / self.memory_rate)
+        os.pwrite(self.busy_fd, b"%16.6f %16.6f\n" % (self.compute.busy_seconds, self.copy.busy_seconds), 0)
 
 
 def work(program: Any) -> list[tuple[float, float]]:
