@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots stream-gif bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-storage bench-quality bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots stream-gif bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-evening bench-real bench-start bench-recovery bench-storage bench-quality bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -371,6 +371,9 @@ bench: $(BIN)/distorch ## run the benchmarks and record their figures in docs/re
 
 bench-real: $(BIN)/distorch ## a checkpoint of FLUX.1-dev's size on three agents of 6 GB
 	$(GO) run ./bench real -page $(BENCHFLAGS)
+
+bench-evening: $(BIN)/distorch ## COMFYUI_DIR=DIR: models of the published sizes on one PC and on two (Linux, as root; uses the Python of test-comfyui)
+	$(GO) run ./bench evening -page -comfyui '$(COMFYUI_DIR)' -python $(CACHE)/comfyui-venv/bin/python $(BENCHFLAGS)
 
 bench-start: $(BIN)/distorch ## three machines from nothing to a cluster, and back after a power cut
 	$(GO) run ./bench start -page $(BENCHFLAGS)

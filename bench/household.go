@@ -136,7 +136,7 @@ func (b *householdBench) startWithAgents(ctx context.Context, into **household, 
 	if err != nil {
 		return err
 	}
-	h := &household{agents: names, writer: promptWriter{moved: map[string]nodeInputs{}}}
+	h := &household{agents: names}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, h.stop())
@@ -171,10 +171,8 @@ func (b *householdBench) startWithAgents(ctx context.Context, into **household, 
 	if h.comfy, err = startComfyUI(ctx, b.options, h.cluster.Network.Hosts()[0], "8188", b.files, strings.TrimSpace(string(line))); err != nil {
 		return err
 	}
-	for stock, moved := range movedLoaders {
-		if h.writer.moved[stock], err = h.comfy.defaults(ctx, moved.class); err != nil {
-			return err
-		}
+	if h.writer.moved, err = h.comfy.readLoaderDefaults(ctx); err != nil {
+		return err
 	}
 	*into = h
 	return nil

@@ -25,6 +25,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coder/websocket"
+
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/netns"
@@ -43,6 +45,7 @@ type comfyUI struct {
 	base    string // its folder of models, outputs and settings
 	url     string
 	client  *http.Client
+	page    *websocket.Conn // nil until follow needs it
 }
 
 // startComfyUI starts the checkout o.comfyui with the models and inputs below files. With a
@@ -52,6 +55,11 @@ func startComfyUI(ctx context.Context, o *options, host *netns.Host, port, files
 	if err != nil {
 		return nil, err
 	}
+	return launchComfyUI(ctx, o, host, port, base, connection)
+}
+
+// launchComfyUI starts ComfyUI in a prepared base directory, and waits until it answers.
+func launchComfyUI(ctx context.Context, o *options, host *netns.Host, port, base, connection string, flags ...string) (*comfyUI, error) {
 	python, err := filepath.Abs(o.python)
 	if err != nil {
 		return nil, err
@@ -59,13 +67,13 @@ func startComfyUI(ctx context.Context, o *options, host *netns.Host, port, files
 	// On a CPU, ComfyUI's default attention is slower than the one that it uses on a GPU.
 	cmd := exec.CommandContext(context.WithoutCancel(ctx), python, "-B", "main.py", "--cpu", "--use-pytorch-cross-attention",
 		"--port", port, "--base-directory", base, "--database-url", "sqlite:///"+filepath.Join(base, "user", "comfyui.db"), "--disable-api-nodes")
-	cmd.Dir = o.comfyui
+	cmd.Args, cmd.Dir = append(cmd.Args, flags...), o.comfyui
 	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "PYTHONDONTWRITEBYTECODE=1", "DISTORCH_CONNECTION="+connection)
 	process, err := cluster.Launch(host, "ComfyUI", filepath.Join(base, "log.txt"), cmd)
 	if err != nil {
 		return nil, err
 	}
-	c := &comfyUI{process, base, "http://127.0.0.1:" + port, &http.Client{Transport: &http.Transport{DialContext: host.Dial}}}
+	c := &comfyUI{process: process, base: base, url: "http://127.0.0.1:" + port, client: &http.Client{Transport: &http.Transport{DialContext: host.Dial}}}
 	err = c.await(ctx, func() (bool, error) { return c.call(ctx, "/system_stats", nil, new(any)) == nil, nil })
 	if err != nil {
 		return nil, errors.Join(err, c.stop())
@@ -93,6 +101,9 @@ func prepareComfyUI(dir, files string, hasPack bool) (string, error) {
 }
 
 func (c *comfyUI) stop() error {
+	if c.page != nil {
+		_ = c.page.CloseNow() // a failed read has closed it already
+	}
 	c.client.CloseIdleConnections()
 	return c.process.Process.Stop(10 * time.Second)
 }
@@ -165,6 +176,17 @@ func (c *comfyUI) defaults(ctx context.Context, class string) (nodeInputs, error
 		}
 	}
 	return values, nil
+}
+
+// readLoaderDefaults returns the value of promptWriter.moved.
+func (c *comfyUI) readLoaderDefaults(ctx context.Context) (defaults map[string]nodeInputs, err error) {
+	defaults = map[string]nodeInputs{}
+	for stock, moved := range movedLoaders {
+		if defaults[stock], err = c.defaults(ctx, moved.class); err != nil {
+			return nil, err
+		}
+	}
+	return defaults, nil
 }
 
 // historyEntry is the record of an ended prompt.

@@ -33,10 +33,11 @@ func (g promptGraph) add(class string, inputs nodeInputs) []any {
 
 // movedLoaders has the node pack's class for each of ComfyUI's loaders, and its input that names the file.
 var movedLoaders = map[string]struct{ class, input string }{
-	"UNETLoader":       {"DistorchLoadDiffusionModel", "model"},
-	"CLIPLoader":       {"DistorchLoadCLIP", "clip_name1"},
-	"VAELoader":        {"DistorchLoadVAE", "vae_name"},
-	"ControlNetLoader": {"DistorchLoadControlNet", "control_net_name"},
+	"UNETLoader":             {"DistorchLoadDiffusionModel", "model"},
+	"CLIPLoader":             {"DistorchLoadCLIP", "clip_name1"},
+	"CheckpointLoaderSimple": {"DistorchLoadCheckpoint", "ckpt_name"},
+	"VAELoader":              {"DistorchLoadVAE", "vae_name"},
+	"ControlNetLoader":       {"DistorchLoadControlNet", "control_net_name"},
 }
 
 // emptyLatents has the class that makes each model's empty latent.

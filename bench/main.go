@@ -42,6 +42,8 @@ type options struct {
 	device   string // of bench gpu
 	comfyui  string // the folder of the ComfyUI that bench gpu and bench recorded compare with
 	images   string // a glob pattern, for bench quality
+	logs     string // the folder in which bench evening keeps its logs
+	pcs      int    // the only household that bench evening measures; 0 is both
 	ring     int
 	parts    *regexp.Regexp
 	small    bool
@@ -121,13 +123,15 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&o.threads, "threads", 2, "`threads` of each side")
 	flags.StringVar(&o.python, "python", filepath.FromSlash(".cache/venv/bin/python"), "Python `program` that has torch and numpy (make bench-venv)")
 	flags.StringVar(&o.binary, "distorch", filepath.FromSlash("bin/distorch"), "distorch `program` (make build)")
-	flags.StringVar(&o.baseline, "baseline", "", "the distorch `program` to compare with. spans: one that reports no spans; without it, only the open page is measured. storage: an earlier release")
+	flags.StringVar(&o.baseline, "baseline", "", "the distorch `program` to compare with. spans: one that reports no spans; without it, only the open page is measured. storage, evening: an earlier release")
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+names())
 	flags.StringVar(&o.device, "device", "", "gpu: `device`, the first GPU otherwise")
-	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, codec, kernel-ROLE; of recorded recording, sdxl, step, upload; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated; of stream memory, bytes, speed, kill, comfyui")
-	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded, household, stream: `folder` of the ComfyUI to compare with; -python must be its Python")
+	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, codec, kernel-ROLE; of recorded recording, sdxl, step, upload; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated; of stream memory, bytes, speed, kill, comfyui; of evening a scene, or a model of its section equal")
+	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded, household, evening, stream: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.StringVar(&o.images, "images", "", "quality: glob `pattern` of the images for the published transformers, instead of four from the repository")
+	flags.StringVar(&o.logs, "logs", "", "evening: `folder` in which to keep the logs")
+	flags.IntVar(&o.pcs, "pcs", 0, "evening: measure only this `number` of PCs, 1 or 2, instead of comparing both")
 	flags.IntVar(&o.ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figuresPage)
 	flags.BoolVar(&o.small, "small", false, "gpu, queue, storage: a small model, queue or store, to try the program itself")
@@ -144,6 +148,8 @@ func run(ctx context.Context, args []string) error {
 		all, args = []section{{"stream", "streams of a causal WAN on two agents over 1 Gbit/s", streamFigures}}, args[1:]
 	} else if len(args) > 0 && args[0] == "start" {
 		all, args = []section{{"start", "three machines from nothing to a cluster, and back after a power cut", startFigures}}, args[1:]
+	} else if len(args) > 0 && args[0] == "evening" {
+		all, args, o.group = eveningSections(), args[1:], "bench-evening"
 	} else if len(args) > 0 && args[0] == "page" {
 		all, args, o.group = pageSections(), args[1:], "bench-page"
 	} else if len(args) > 0 && args[0] == "recovery" {
@@ -160,7 +166,7 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	if flags.NArg() > 0 {
-		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, household, stream, start, page, recovery, storage and quality, and without a name all others", flags.Arg(0))
+		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, household, evening, stream, start, page, recovery, storage and quality, and without a name all others", flags.Arg(0))
 	}
 	var err error
 	if o.only, err = regexp.Compile(*only); err != nil {
@@ -208,7 +214,7 @@ func runSections(ctx context.Context, o *options, all []section) error {
 			err = fmt.Errorf("%s: %w", s.name, err)
 			r.note("failed: %v", err)
 			failed = append(failed, err)
-		} else if o.page && o.rounds >= 9 && o.parts.String() == "" && !o.small && len(r.rows) > 0 {
+		} else if o.page && o.rounds >= 9 && o.parts.String() == "" && !o.small && o.pcs == 0 && len(r.rows) > 0 {
 			failed = append(failed, record(s.command(o.group, len(all) == 1), r))
 		}
 	}

@@ -83,7 +83,7 @@ func TestPageNamesRealCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 	known := []string{"go run ./bench real", "go run ./bench gpu", "go run ./bench recorded", "go run ./bench household", "go run ./bench stream", "go run ./bench start"}
-	for group, all := range map[string][]section{"bench": sections(), "bench-recovery": recoverySections(), "bench-page": pageSections(), "bench-storage": storageSections(), "bench-quality": qualitySections()} {
+	for group, all := range map[string][]section{"bench": sections(), "bench-recovery": recoverySections(), "bench-evening": eveningSections(), "bench-page": pageSections(), "bench-storage": storageSections(), "bench-quality": qualitySections()} {
 		for _, s := range all {
 			known = append(known, s.command(group, false))
 		}

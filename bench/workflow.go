@@ -116,27 +116,33 @@ func flopRate(d placement.Device, m placement.Model) float64 {
 // has an unscaled reserve on top, because an agent does not open a GPU with less than 512 MiB.
 func standIn(ctx context.Context, o *options, pc placement.Node, gpu string, diffusion placement.Model) (cluster.Member, error) {
 	const mega, reserveMiB = 1e6, 1024
-	d, dir := pc.Devices[0], filepath.Join(o.dir, "pc-"+pc.Label())
-	python, err := filepath.Abs(o.python)
-	if err != nil {
-		return cluster.Member{}, err
-	}
+	d := pc.Devices[0]
 	limit := func(name string, rate float64) string {
 		return fmt.Sprintf("%s=%.0f", name, rate*timeScale/sizeScale/mega)
 	}
-	out, err := exec.CommandContext(ctx, python, "-I", standInScript, "create", dir, "linux", gpu, "compute=0", "context_mib=0",
+	env, err := createStandIn(ctx, o, filepath.Join(o.dir, "pc-"+pc.Label()), gpu, "compute=0", "context_mib=0",
 		fmt.Sprintf("memory_mib=%d", (d.Allocatable-d.Reserve)/sizeScale>>20+reserveMiB),
-		limit("mflops", flopRate(d, diffusion)*sizeScale/workScale), limit("memory_mbps", d.Memory), limit("copy_mbps", d.HostToDevice)).CombinedOutput()
-	if err != nil {
-		return cluster.Member{}, fmt.Errorf("create the GPU stand-in: %w\n%s", err, out)
-	}
-	bin := filepath.Join(dir, "bin")
+		limit("mflops", flopRate(d, diffusion)*sizeScale/workScale), limit("memory_mbps", d.Memory), limit("copy_mbps", d.HostToDevice))
 	return cluster.Member{
 		Name: pc.Label(), Threads: 1, Args: []string{"--device", fmt.Sprintf("cuda:0 reserve=%dMiB", reserveMiB), "--device", "cpu off", "--memory", strconv.Itoa(int(pc.RAM/sizeScale + agentOverhead))},
-		Env: []string{
-			"PATH=" + bin + string(os.PathListSeparator) + os.Getenv("PATH"),
-			"DISTORCH_AGENT_TORCH_PYTHON=" + filepath.Join(bin, "python"), "DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS=all",
-		},
+		Env: env,
+	}, err
+}
+
+// createStandIn creates a Linux PC with the given GPUs and settings in dir. It returns the environment of its agent.
+func createStandIn(ctx context.Context, o *options, dir string, profile ...string) ([]string, error) {
+	python, err := filepath.Abs(o.python)
+	if err != nil {
+		return nil, err
+	}
+	out, err := exec.CommandContext(ctx, python, append([]string{"-I", standInScript, "create", dir, "linux"}, profile...)...).CombinedOutput()
+	if err != nil {
+		return nil, fmt.Errorf("create the GPU stand-in: %w\n%s", err, out)
+	}
+	bin := filepath.Join(dir, "bin")
+	return []string{
+		"PATH=" + bin + string(os.PathListSeparator) + os.Getenv("PATH"),
+		"DISTORCH_AGENT_TORCH_PYTHON=" + filepath.Join(bin, "python"), "DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS=all",
 	}, nil
 }
 

@@ -1,0 +1,248 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/distorch/distorch/internal/base/backoff"
+)
+
+const (
+	// eveningPromptWithin allows for a release whose first prompt waits for the copy of both WAN models.
+	eveningPromptWithin = 10 * time.Minute
+	// No copy is under way if less than idleLinkBytes are sent within idleLinkTime.
+	idleLinkBytes, idleLinkTime = 10e6, 15 * time.Second
+)
+
+func eveningSections() (all []section) {
+	for _, m := range eveningModels() {
+		all = append(all, section{m.name, "an evening with " + m.title + ", on one PC and on two", m.measure})
+	}
+	return append(all, section{"equal", "SDXL and FLUX.2 klein 4B on the CPU, against ComfyUI's own results", equalityFigures})
+}
+
+// eveningScene is one action of the user.
+type eveningScene struct {
+	name, title string // -parts selects by the name
+	// presses has the number of prompts that each press of Run queues. The user waits for them before the next press.
+	presses     []int
+	edits       templateEdits
+	hasNewTexts bool
+	isOther     bool // it uses the other model
+	awaitCopy   bool // the scene begins when the second PC has its files
+}
+
+// scenes returns the evening in order.
+func (m eveningModel) scenes() []eveningScene {
+	all := []eveningScene{
+		{name: "first", title: "the first prompt", presses: []int{1}, hasNewTexts: true},
+		{name: "edited", title: "two edited prompts", presses: []int{1, 1}, hasNewTexts: true},
+		{name: "warm", title: "another seed", presses: []int{1}},
+		{name: "run4", title: "Run × 4", presses: []int{4}},
+		{name: "run8-equal", title: "Run × 8, equal texts", presses: []int{8}, awaitCopy: true},
+		{name: "run8-new", title: "Run × 8, new texts", presses: []int{8}, awaitCopy: true, hasNewTexts: true},
+		{name: "other", title: "another model", presses: []int{1}, hasNewTexts: true, isOther: true},
+		{name: "back", title: "back to the first model", presses: []int{1}, hasNewTexts: true},
+	}
+	if !m.isCheckpoint() {
+		return all
+	}
+	return append(all, []eveningScene{
+		{name: "patch-added", title: "FreeU added, two steps", presses: []int{1}, edits: templateEdits{isPatched: true, steps: 2}},
+		{name: "patched", title: "another seed with FreeU", presses: []int{1}, edits: templateEdits{isPatched: true}},
+		{name: "strength", title: "another LoRA strength, two steps", presses: []int{1}, edits: templateEdits{strength: 0.8, steps: 2}},
+	}...)
+}
+
+// nextEdits returns the edits of the scene's next prompt. Each prompt has its own seed.
+func (s eveningScene) nextEdits(previous templateEdits) templateEdits {
+	edits := s.edits
+	edits.seed, edits.text = previous.seed+1, previous.text
+	if s.hasNewTexts {
+		edits.text++
+	}
+	return edits
+}
+
+// sceneResult has the measurements of one scene.
+type sceneResult struct {
+	promptTimeline
+	eveningUsage
+	peakRAM float64
+}
+
+// eveningResult has the measurements of one household. The zero value is a household that did not run.
+type eveningResult struct {
+	scenes    map[string]*sceneResult // by name
+	copied    copyEnd
+	isFetched bool // the benchmark had to ask for the copy
+}
+
+// eveningBench measures the evening of one model.
+type eveningBench struct {
+	*options
+	*report
+	model eveningModel
+	files string  // the folder
+	bytes float64 // of the diffusion model's files
+}
+
+// measure runs the scenes on one PC and then on two. The first scene always runs, because it loads the models.
+func (m eveningModel) measure(ctx context.Context, o *options, r *report) (err error) {
+	if o.pcs < 0 || o.pcs > 2 {
+		return fmt.Errorf("-pcs %d: give 1 or 2, or leave it out to compare both", o.pcs)
+	}
+	var scenes []eveningScene
+	var names []string
+	for i, s := range m.scenes() {
+		if names = append(names, s.name); i == 0 || o.parts.MatchString(s.name) {
+			scenes = append(scenes, s)
+		}
+	}
+	if !slices.ContainsFunc(names, o.parts.MatchString) {
+		return fmt.Errorf("-parts %s matches none of the scenes %v", o.parts, names)
+	}
+	b, begin := &eveningBench{options: o, report: r, model: m}, time.Now()
+	if b.files, err = writeModelFiles(ctx, o, sparseFolder, "sparse", slices.Concat(m.files(), m.other().files())); err != nil {
+		return err
+	}
+	defer os.RemoveAll(b.files)
+	for _, file := range m.diffusion {
+		info, err := os.Stat(file.pathIn(b.files))
+		if err != nil {
+			return err
+		}
+		b.bytes += float64(info.Size())
+	}
+	var results [2]eveningResult
+	for i := range results {
+		if pcs := i + 1; err == nil && (o.pcs == 0 || o.pcs == pcs) {
+			results[i], err = b.runHome(ctx, fmt.Sprintf("%s-%dpc", m.name, pcs), o.binary, pcs, scenes)
+		}
+	}
+	reference := releasedCosts()
+	if err == nil && o.baseline != "" {
+		reference, err = b.measureBaseline(ctx, scenes)
+	}
+	b.reportFigures(results[0], results[1], reference)
+	b.reportRun(time.Since(begin), results[:])
+	return err
+}
+
+// measureBaseline runs the scenes that give the CPU costs of the program -baseline.
+func (b *eveningBench) measureBaseline(ctx context.Context, scenes []eveningScene) (eveningCosts, error) {
+	scenes = slices.DeleteFunc(slices.Clone(scenes), func(s eveningScene) bool {
+		return s.name != "first" && (!b.model.isCheckpoint() || !slices.Contains([]string{"warm", "patch-added", "patched"}, s.name))
+	})
+	result, err := b.runHome(ctx, b.model.name+"-baseline", b.baseline, 2, append(scenes, eveningScene{name: "copy", awaitCopy: true}))
+	return b.findCosts(result), err
+}
+
+// runHome starts a new household and runs scenes in it. After an error, the result has the scenes that ended.
+func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int, scenes []eveningScene) (result eveningResult, err error) {
+	begin := time.Now()
+	h, err := startHome(ctx, b.options, name, binary, b.files)
+	defer func() { err = errors.Join(err, h.close()) }()
+	if err != nil {
+		return result, err
+	}
+	if err := h.linkFiles(b.model.other().vae); err != nil { // an agent measures its disk with a model file
+		return result, err
+	}
+	for _, pc := range householdAgents()[:pcs] {
+		if err := h.addPC(ctx, pc); err != nil {
+			return result, err
+		}
+	}
+	if err := h.connectComfyUI(ctx); err != nil {
+		return result, err
+	}
+	b.note("%s: started in %.0f s", name, time.Since(begin).Seconds())
+
+	var monitor eveningMonitor
+	var watching sync.WaitGroup
+	ctx, cancel := context.WithCancel(ctx)
+	defer watching.Wait()
+	defer cancel()
+	watching.Go(func() { monitor.watch(ctx, h, b.model.diffusion) })
+	result.scenes = map[string]*sceneResult{}
+	needsCopy := pcs > 1
+	for _, s := range scenes {
+		if s.awaitCopy && needsCopy {
+			if result.isFetched, err = b.awaitCopy(ctx, h); err != nil {
+				return result, err
+			}
+			needsCopy = false
+		}
+		if _, result.copied = monitor.take(); len(s.presses) == 0 {
+			continue
+		}
+		scene, err := h.runScene(ctx, b.model, s)
+		if err != nil {
+			return result, fmt.Errorf("%s, %s: %w", name, s.title, err)
+		}
+		scene.peakRAM, result.copied = monitor.take()
+		result.scenes[s.name] = scene
+		b.note("  %s: %.1f s; %s\n      %s", s.name, scene.seconds(), scene.describe(), scene.describeCPU())
+	}
+	return result, nil
+}
+
+// awaitCopy waits until the second PC has all files, or the link is idle. If that PC then lacks the diffusion model,
+// it fetches the model and returns true.
+func (b *eveningBench) awaitCopy(ctx context.Context, h *eveningHome) (isFetched bool, err error) {
+	begin := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, eveningPromptWithin)
+	defer cancel()
+	for active, sent := begin, h.readUsage().sent; ctx.Err() == nil && !h.hasCopies(b.model.files()) && time.Since(active) < idleLinkTime; {
+		backoff.Sleep(ctx, monitorInterval)
+		if now := h.readUsage().sent; now-sent >= idleLinkBytes {
+			active, sent = time.Now(), now
+		}
+	}
+	if isFetched = !h.hasCopies(b.model.diffusion); isFetched {
+		for _, file := range b.model.diffusion {
+			_, unhashed := h.cluster.Command(ctx, "models", "verify", file.name())
+			_, uncopied := h.cluster.Command(ctx, "models", "fetch", h.agents[1], file.name())
+			err = errors.Join(err, unhashed, uncopied)
+		}
+	}
+	backoff.Sleep(ctx, 2*monitorInterval) // for the monitor to see the copy
+	missing := slices.DeleteFunc(b.model.files(), func(f modelFile) bool { return h.hasCopies([]modelFile{f}) })
+	b.note("  waited %.0f s for the copies; not copied whole: %v", time.Since(begin).Seconds(), missing)
+	return isFetched, errors.Join(err, ctx.Err())
+}
+
+func (h *eveningHome) runScene(ctx context.Context, m eveningModel, s eveningScene) (*sceneResult, error) {
+	if s.isOther {
+		m = m.other()
+	}
+	if err := h.addModel(ctx, m); err != nil {
+		return nil, err
+	}
+	backoff.Sleep(ctx, time.Second) // ComfyUI collects garbage after a prompt
+	result, before := &sceneResult{}, h.readUsage()
+	for _, count := range s.presses {
+		var prompts []promptGraph
+		for range count {
+			h.edits = s.nextEdits(h.edits)
+			prompts = append(prompts, h.writer.template(m, h.edits).promptGraph)
+		}
+		if err := h.comfy.follow(ctx, &result.promptTimeline, prompts); err != nil {
+			return nil, err
+		}
+	}
+	result.eveningUsage = h.readUsage().since(before)
+	if result.saved != result.succeeded || result.gpuSeconds() == 0 {
+		return nil, fmt.Errorf("%d prompts saved %d results, with %.1f s of GPU work", result.succeeded, result.saved, result.gpuSeconds())
+	}
+	return result, nil
+}

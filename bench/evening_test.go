@@ -1,0 +1,84 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"fmt"
+	"io"
+	"math"
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestEveningPromptsDiffer checks that ComfyUI's cache can answer no prompt, and which queue needs the text encoder.
+func TestEveningPromptsDiffer(t *testing.T) {
+	for _, m := range eveningModels() {
+		graphs, texts, newTexts := map[string]bool{}, map[int]bool{}, map[string]int{}
+		var edits templateEdits
+		for _, s := range m.scenes() {
+			for range s.presses[0] {
+				edits = s.nextEdits(edits)
+				graph := fmt.Sprint(promptWriter{}.template(m, edits).promptGraph)
+				if graphs[graph] {
+					t.Errorf("%s, %s: a prompt is repeated", m.name, s.name)
+				}
+				if !texts[edits.text] {
+					newTexts[s.name]++
+				}
+				graphs[graph], texts[edits.text] = true, true
+			}
+		}
+		if newTexts["warm"] != 0 || newTexts["run8-equal"] != 0 || newTexts["run8-new"] != 8 {
+			t.Errorf("%s has these numbers of new texts: %v", m.name, newTexts)
+		}
+	}
+}
+
+// newSceneResult returns a scene that samples and then saves for the given seconds.
+func newSceneResult(sampling, saving int64) *sceneResult {
+	s := &sceneResult{}
+	s.begin = time.Unix(0, 0)
+	s.add(s.begin, "executing", "KSampler")
+	s.add(time.Unix(sampling, 0), "executing", "SaveImage")
+	s.add(time.Unix(sampling+saving, 0), "execution_success", "")
+	s.pcs[0].compute = float64(sampling)
+	return s
+}
+
+func TestEveningFigures(t *testing.T) {
+	b := &eveningBench{report: &report{w: io.Discard}, model: eveningModels()[0], bytes: 4e9}
+	one := eveningResult{scenes: map[string]*sceneResult{"first": newSceneResult(9, 1), "warm": newSceneResult(50, 1), "run8-new": newSceneResult(80, 10)}}
+	two := eveningResult{
+		scenes: map[string]*sceneResult{"first": newSceneResult(10, 1), "run8-new": newSceneResult(50, 10)},
+		copied: copyEnd{time.Unix(40, 0), eveningUsage{sent: 4e9, pcs: [2]pcUsage{{agent: 99}, {agent: 8}}}},
+	}
+	b.reportFigures(one, two, eveningCosts{copying: 10})
+	two.isFetched = true
+	b.reportCopy(two)
+	rows := strings.Join(b.rows, "\n")
+	for _, want := range []string{
+		"the first prompt: two PCs ÷ one | 1.100 | ≤ 1.05 (missed) |",
+		"new texts: gain | 1.500 | ≥ 1.75 (missed) | serial work of 10.0 s limits it to 1.80",
+		"its GPU work and transfers | 1.020 | ≤ 1.05 |",
+		"the link's time | 1.250 | ≤ 1.3 |",
+		"the link's time | never | ≤ 1.3 (missed) |",
+		"the receiver's CPU time ÷ the earlier release's | 0.200 | ≤ 0.3 |",
+	} {
+		if !strings.Contains(rows, want) {
+			t.Errorf("no row has %q:\n%s", want, rows)
+		}
+	}
+}
+
+func TestCompareValues(t *testing.T) {
+	if relative, largest, err := compareValues([]float64{3, 3}, []float64{3, 4}); math.Abs(relative-0.2) > 1e-9 || largest != 1 || err != nil {
+		t.Errorf("got %v, %v, %v; want 0.2 and 1", relative, largest, err)
+	}
+	for _, pair := range [][2][]float64{{{0, 0}, {0, 0}}, {{1}, {1, 2}}, {{math.NaN(), 2}, {1, 2}}, {}} {
+		if _, _, err := compareValues(pair[0], pair[1]); err == nil {
+			t.Errorf("%v and %v were accepted", pair[0], pair[1])
+		}
+	}
+}

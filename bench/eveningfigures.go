@@ -1,0 +1,111 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"fmt"
+	"time"
+)
+
+// eveningCosts are CPU times whose targets are relative to an earlier release. A cost that was not measured is 0.
+type eveningCosts struct {
+	copying           float64 // the receiving agent's seconds per GB
+	step, patchedStep float64 // ComfyUI's ms per SDXL step
+}
+
+// releasedCosts returns the costs of release 0.2.0-beta.3 on a Xeon at 2.0 GHz, for runs without -baseline. That release
+// records every step, whether or not the model is patched.
+func releasedCosts() eveningCosts {
+	return eveningCosts{copying: 43 / 4.1, step: 309, patchedStep: 309}
+}
+
+func (b *eveningBench) findCosts(r eveningResult) (costs eveningCosts) {
+	if !r.copied.at.IsZero() {
+		costs.copying = r.copied.used.pcs[1].agent / (r.copied.used.sent / 1e9)
+	}
+	for name, cost := range map[string]*float64{"warm": &costs.step, "patched": &costs.patchedStep} {
+		if s := r.scenes[name]; s != nil && b.model.isCheckpoint() {
+			*cost = 1000 * s.comfyUI / float64(b.model.steps)
+		}
+	}
+	return costs
+}
+
+// describe returns a scene's measurements. A sum has the first PC's part, and then the second's.
+func (s *sceneResult) describe() string {
+	den, attic := s.pcs[0], s.pcs[1]
+	return fmt.Sprintf("first step after %.1f s; GPU %.1f + %.1f s; read %.1f + %.1f GB; sent %.1f GB; CPU %.1f s; RAM %.1f GB",
+		s.firstStep.Sub(s.begin).Seconds(), den.compute, attic.compute, den.read/1e9, max(0, attic.read-s.sent)/1e9, s.sent/1e9, s.cpuSeconds(), s.peakRAM/1e9)
+}
+
+func (s *sceneResult) describeCPU() string {
+	den, attic := s.pcs[0], s.pcs[1]
+	return fmt.Sprintf("CPU s: ComfyUI %.1f, its child %.1f, coordinator %.1f, agents %.1f + %.1f, workers %.1f + %.1f, other programs %.1f; GPU transfers %.1f + %.1f s",
+		s.comfyUI, s.child, s.coordinator, den.agent, attic.agent, den.worker, attic.worker, max(0, s.machine-s.cpuSeconds()), den.transfer, attic.transfer)
+}
+
+// reportFigures reports each figure whose scenes have run.
+func (b *eveningBench) reportFigures(one, two eveningResult, reference eveningCosts) {
+	for _, s := range b.model.scenes() {
+		alone, both := one.scenes[s.name], two.scenes[s.name]
+		if alone == nil || both == nil {
+			continue
+		}
+		b.figure(s.title+": two PCs ÷ one", both.seconds()/alone.seconds(), target{1.05, true}, "%.1f s and %.1f s; %s", both.seconds(), alone.seconds(), both.describe())
+		const bound = "serial work of %.1f s limits it to %.2f"
+		if gain := alone.seconds() / both.seconds(); s.awaitCopy {
+			b.figure(s.title+": gain", gain, target{want: 1.75}, bound, alone.serialSeconds(), alone.maxGain())
+		} else if s.presses[0] > 1 {
+			b.row(s.title+": gain", fmt.Sprintf("%.3f", gain), "", bound, alone.serialSeconds(), alone.maxGain())
+		}
+	}
+	if warm := one.scenes["warm"]; warm != nil {
+		transfers := max(0, b.bytes-eveningGPUBytes) / eveningBusRate
+		b.figure("a warm prompt ÷ its GPU work and transfers", warm.seconds()/(warm.gpuSeconds()+transfers), target{1.05, true},
+			"%.2f s on one PC, with %.2f s of GPU work, %.2f s of unavoidable transfers and %.2f s of serial work", warm.seconds(), warm.gpuSeconds(), transfers, warm.serialSeconds())
+	}
+	b.reportCopy(two)
+	costs := b.findCosts(two)
+	reportCost := func(name, unit string, got, earlier, limit float64) {
+		if got > 0 && earlier > 0 {
+			b.figure(name+" ÷ the earlier release's", got/earlier, target{limit, true}, "%.3g and %.3g %s", got, earlier, unit)
+		}
+	}
+	reportCost("the receiver's CPU time", "s per GB", costs.copying, reference.copying, 0.3)
+	reportCost("ComfyUI's CPU time per step", "ms", costs.step, reference.step, 0.15)
+	reportCost("ComfyUI's CPU time per patched step", "ms", costs.patchedStep, reference.patchedStep, 0.5)
+}
+
+func (b *eveningBench) reportCopy(two eveningResult) {
+	const name, limit = "first use to complete copy ÷ the link's time", 1.3
+	first, ideal := two.scenes["first"], b.bytes*8/eveningLink
+	switch {
+	case first == nil:
+	case two.isFetched:
+		b.row(name, "never", verdict(fmt.Sprint("≤ ", limit), false), "the link was idle, so the benchmark ran `models fetch`")
+	case two.copied.at.IsZero():
+		b.note("the scenes ended before the second PC had the model")
+	default:
+		used := first.firstSampler
+		if b.model.isCheckpoint() { // its text encoder runs first
+			used = first.begin
+		}
+		took := two.copied.at.Sub(used).Seconds()
+		b.figure(name, took/ideal, target{limit, true}, "%.1f s for %.1f GB; %.1f GB were sent until then", took, b.bytes/1e9, two.copied.used.sent/1e9)
+	}
+}
+
+// reportRun reports the benchmark's own needs, and the load of other programs, which distorts its figures.
+func (b *eveningBench) reportRun(took time.Duration, results []eveningResult) {
+	var elapsed, own, machine, peakRAM float64
+	for _, r := range results {
+		for _, s := range r.scenes {
+			elapsed, own, machine, peakRAM = elapsed+s.seconds(), own+s.cpuSeconds(), machine+s.machine, max(peakRAM, s.peakRAM)
+		}
+	}
+	if elapsed > 0 {
+		b.figure("minutes of this benchmark", took.Minutes(), target{15, true},
+			"at most %.1f GB of RAM; its scenes used %.2f cores, and other programs %.2f", peakRAM/1e9, own/elapsed, max(0, machine-own)/elapsed)
+	}
+}

@@ -1,0 +1,206 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"path"
+	"path/filepath"
+	"slices"
+)
+
+// modelFile is a file's path below ComfyUI's folder of models, without its extension.
+type modelFile string
+
+func (f modelFile) name() string { return path.Base(string(f)) + ".safetensors" }
+
+func (f modelFile) pathIn(dir string) string { return filepath.Join(dir, string(f)+".safetensors") }
+
+// eveningModel has the files and settings of one of ComfyUI's official templates.
+type eveningModel struct {
+	name, title      string
+	diffusion, loras []modelFile
+	encoder, vae     modelFile // empty for a checkpoint, which contains them
+	encoderType      string
+	pixels, steps    int
+	frames           int // 0 for an image
+	// sample adds the nodes between the loaders and the VAE, and returns the latent.
+	sample func(*templateGraph) []any
+}
+
+func eveningModels() []eveningModel {
+	const qwen = "text_encoders/qwen_3_4b"
+	return []eveningModel{{
+		name: "klein", title: "FLUX.2 klein 4B", pixels: 1024, steps: 4, sample: (*templateGraph).sampleKlein,
+		diffusion: []modelFile{"diffusion_models/flux-2-klein-4b-fp8"}, encoder: qwen, encoderType: "flux2", vae: "vae/flux2-vae",
+	}, {
+		name: "z-image", title: "Z-Image-Turbo", pixels: 1024, steps: 8, sample: (*templateGraph).sampleZImage,
+		diffusion: []modelFile{"diffusion_models/z_image_turbo_bf16"}, encoder: qwen, encoderType: "lumina2", vae: "vae/ae",
+	}, {
+		// The template has 640 pixels, at which the scenes would need 35 minutes of GPU time.
+		name: "wan", title: "WAN 2.2 14B with both models", pixels: 320, steps: 4, frames: 17, sample: (*templateGraph).sampleWAN,
+		diffusion: []modelFile{"diffusion_models/wan2.2_t2v_high_noise_14B_fp8_scaled", "diffusion_models/wan2.2_t2v_low_noise_14B_fp8_scaled"},
+		loras:     []modelFile{"loras/wan2.2_t2v_4steps_high_noise", "loras/wan2.2_t2v_4steps_low_noise"},
+		encoder:   "text_encoders/umt5_xxl_fp8_e4m3fn_scaled", encoderType: "wan", vae: "vae/wan_2.1_vae",
+	}, {
+		name: "sdxl", title: "SDXL with a LoRA", pixels: 1024, steps: 20, sample: (*templateGraph).sampleSDXL,
+		diffusion: []modelFile{"checkpoints/sd_xl_base_1.0"}, loras: []modelFile{"loras/sdxl_style"},
+	}}
+}
+
+func (m eveningModel) isCheckpoint() bool { return m.encoder == "" }
+
+func (m eveningModel) files() []modelFile {
+	if m.isCheckpoint() {
+		return slices.Concat(m.diffusion, m.loras)
+	}
+	return slices.Concat(m.diffusion, m.loras, []modelFile{m.encoder, m.vae})
+}
+
+// other returns the model of the scene "other".
+func (m eveningModel) other() eveningModel {
+	return slices.DeleteFunc(eveningModels(), func(o eveningModel) bool { return o.name == m.name })[0]
+}
+
+// templateEdits are a user's changes to a template. Zero values keep its settings.
+type templateEdits struct {
+	seed, text    int
+	pixels, steps int
+	strength      float64 // of SDXL's LoRA
+	isPatched     bool    // SDXL gets FreeU
+	dtype         string  // of the diffusion model on the cluster
+}
+
+// templateGraph is the graph of a template, with the links to its intermediate results.
+type templateGraph struct {
+	promptGraph
+	templateEdits
+	model  eveningModel
+	writer promptWriter
+
+	diffusion              [][]any
+	clip, positive, latent []any
+}
+
+// template builds a model's graph. Equal nodes of two prompts have equal inputs, so ComfyUI caches their results.
+func (w promptWriter) template(m eveningModel, edits templateEdits) *templateGraph {
+	edits.pixels, edits.steps = cmp.Or(edits.pixels, m.pixels), cmp.Or(edits.steps, m.steps)
+	g := &templateGraph{promptGraph: promptGraph{}, templateEdits: edits, model: m, writer: w}
+	vae := g.addLoaders()
+	g.positive = g.encode(fmt.Sprintf("a red fox beside %d birches on a frozen lake at dusk, soft light, film grain", 2+edits.text))
+	g.latent = m.sample(g)
+	images := g.add("VAEDecode", nodeInputs{"samples": g.latent, "vae": vae})
+	if m.frames == 0 {
+		g.add("SaveImage", nodeInputs{"images": images, "filename_prefix": m.name})
+		return g
+	}
+	video := g.add("CreateVideo", nodeInputs{"images": images, "fps": 16})
+	g.add("SaveVideo", nodeInputs{"video": video, "filename_prefix": m.name, "format": "auto", "format.codec": "auto", "codec": "auto"})
+	return g
+}
+
+// addLoaders adds the loaders with their LoRAs, and returns the VAE.
+func (g *templateGraph) addLoaders() (vae []any) {
+	m, settings := g.model, nodeInputs{}
+	if g.writer.moved != nil {
+		settings["dtype"] = cmp.Or(g.dtype, "default")
+	} else if !m.isCheckpoint() {
+		settings["weight_dtype"] = "default"
+	}
+	if m.isCheckpoint() {
+		checkpoint := g.load("CheckpointLoaderSimple", "ckpt_name", m.diffusion[0], settings)
+		lora := g.add("LoraLoader", nodeInputs{
+			"model": checkpoint, "clip": []any{checkpoint[0], 1},
+			"lora_name": m.loras[0].name(), "strength_model": cmp.Or(g.strength, 1), "strength_clip": 1,
+		})
+		g.diffusion, g.clip = [][]any{lora}, []any{lora[0], 1}
+		return []any{checkpoint[0], 2}
+	}
+	for _, file := range m.diffusion {
+		g.diffusion = append(g.diffusion, g.load("UNETLoader", "unet_name", file, settings))
+	}
+	for i, file := range m.loras {
+		g.diffusion[i] = g.add("LoraLoaderModelOnly", nodeInputs{"model": g.diffusion[i], "lora_name": file.name(), "strength_model": 1})
+	}
+	g.clip = g.load("CLIPLoader", "clip_name", m.encoder, nodeInputs{"type": m.encoderType})
+	return g.load("VAELoader", "vae_name", m.vae, nil)
+}
+
+// load adds one of ComfyUI's loaders, or the node pack's in its place. input is the input that names the file.
+func (g *templateGraph) load(class, input string, file modelFile, settings nodeInputs) []any {
+	inputs := nodeInputs{}
+	if g.writer.moved != nil {
+		maps.Copy(inputs, g.writer.moved[class])
+		class, input = movedLoaders[class].class, movedLoaders[class].input
+	}
+	maps.Copy(inputs, settings)
+	inputs[input] = file.name()
+	return g.add(class, inputs)
+}
+
+func (g *templateGraph) encode(text string) []any {
+	return g.add("CLIPTextEncode", nodeInputs{"clip": g.clip, "text": text})
+}
+
+func (g *templateGraph) addZeroText() []any {
+	return g.add("ConditioningZeroOut", nodeInputs{"conditioning": g.positive})
+}
+
+func (g *templateGraph) addEmptyImage(class string) []any {
+	return g.add(class, nodeInputs{"width": g.pixels, "height": g.pixels, "batch_size": 1})
+}
+
+func (g *templateGraph) sampleKlein() []any {
+	return g.add("SamplerCustomAdvanced", nodeInputs{
+		"guider":       g.add("CFGGuider", nodeInputs{"model": g.diffusion[0], "positive": g.positive, "negative": g.addZeroText(), "cfg": 1}),
+		"noise":        g.add("RandomNoise", nodeInputs{"noise_seed": g.seed}),
+		"sampler":      g.add("KSamplerSelect", nodeInputs{"sampler_name": "euler"}),
+		"sigmas":       g.add("Flux2Scheduler", nodeInputs{"steps": g.steps, "width": g.pixels, "height": g.pixels}),
+		"latent_image": g.addEmptyImage("EmptyFlux2LatentImage"),
+	})
+}
+
+func (g *templateGraph) sampleZImage() []any {
+	return g.add("KSampler", nodeInputs{
+		"model":    g.add("ModelSamplingAuraFlow", nodeInputs{"model": g.diffusion[0], "shift": 3}),
+		"positive": g.positive, "negative": g.addZeroText(), "latent_image": g.addEmptyImage("EmptySD3LatentImage"),
+		"seed": g.seed, "steps": g.steps, "cfg": 1, "sampler_name": "res_multistep", "scheduler": "simple", "denoise": 1,
+	})
+}
+
+func (g *templateGraph) sampleSDXL() []any {
+	model, negative := g.diffusion[0], g.encode("text, watermark")
+	if g.isPatched {
+		model = g.add("FreeU_V2", nodeInputs{"model": model, "b1": 1.3, "b2": 1.4, "s1": 0.9, "s2": 0.2})
+	}
+	return g.add("KSampler", nodeInputs{
+		"model": model, "positive": g.positive, "negative": negative, "latent_image": g.addEmptyImage("EmptyLatentImage"),
+		"seed": g.seed, "steps": g.steps, "cfg": 8, "sampler_name": "euler", "scheduler": "normal", "denoise": 1,
+	})
+}
+
+// sampleWAN gives the first half of the steps to the high-noise model, and the second to the low-noise model.
+func (g *templateGraph) sampleWAN() []any {
+	negative := g.encode("static, blurred, overexposed")
+	latent := g.add("EmptyHunyuanLatentVideo", nodeInputs{"width": g.pixels, "height": g.pixels, "length": g.model.frames, "batch_size": 1})
+	for i, noise := range []string{"enable", "disable"} {
+		latent = g.add("KSamplerAdvanced", nodeInputs{
+			"model":    g.add("ModelSamplingSD3", nodeInputs{"model": g.diffusion[i], "shift": 5}),
+			"positive": g.positive, "negative": negative, "latent_image": latent,
+			"add_noise": noise, "return_with_leftover_noise": noise, "noise_seed": g.seed,
+			"steps": g.steps, "start_at_step": i * g.steps / 2, "end_at_step": (i + 1) * g.steps / 2,
+			"cfg": 1, "sampler_name": "euler", "scheduler": "simple",
+		})
+	}
+	return latent
+}
+
+// classOf returns a node's class, or "" if there is no such node.
+func (g promptGraph) classOf(id string) string {
+	node, _ := g[id].(map[string]any)
+	class, _ := node["class_type"].(string)
+	return class
+}
