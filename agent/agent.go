@@ -37,6 +37,7 @@ import (
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/internal/planmodel"
 	"github.com/distorch/distorch/agent/internal/rates"
+	"github.com/distorch/distorch/agent/internal/tensorcache"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/members"
 	"github.com/distorch/distorch/agent/serve"
@@ -250,10 +251,11 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 // node and the stage server only after New has created them.
 func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 	cfg, self := &a.cfg, a.cfg.Credentials.Self()
+	a.models.Tensors = tensorcache.New(cfg.Host, device.RAM)
 	a.files, err = modelfiles.New(ctx, modelfiles.Config{
 		NodeID: self.ID, NodeName: self.Name, Store: cfg.Store, Folders: cfg.Folders, ScanInterval: cfg.LookEvery,
 		Contents: cfg.Contents, Cache: cfg.Copied, Uploads: cfg.Brought, Demo: cfg.Demo, Events: cfg.Events, Log: a.log,
-		Hello: a.hello, OtherNodes: a.otherNodes, OnDamaged: a.recheckStages,
+		Hello: a.hello, OtherNodes: a.otherNodes, OnDamaged: func() { a.models.Tensors.Clear(); a.recheckStages() },
 		Transport: func() *transport.Host { return a.node.Host() },
 		Working:   func() (bool, <-chan struct{}) { return a.serve.Working() },
 		IsBusy:    func() bool { isIdle, _ := a.serve.Idle(); return !isIdle },

@@ -101,7 +101,7 @@ func (a *Agent) reclaimMemory(ctx context.Context, u *localDevice) {
 }
 
 // watchGPUs diagnoses slow forwards, and notices when other programs free memory that loaded stages
-// lack. It runs until ctx ends.
+// lack. It also releases cached tensors when other programs need RAM. It runs until ctx ends.
 func (a *Agent) watchGPUs(ctx context.Context) error {
 	tick := time.NewTicker(gpumemory.PollInterval)
 	defer tick.Stop()
@@ -114,6 +114,7 @@ func (a *Agent) watchGPUs(ctx context.Context) error {
 				a.cfg.Events.Emit(e)
 			}
 		case <-tick.C:
+			a.models.Tensors.Shrink()
 			a.readOtherPrograms(ctx)
 			for _, u := range a.devices {
 				if s, err := u.open(); err == nil && !u.info.InRAM() && !u.info.Simulated && a.serve.Uses(s) {

@@ -28,7 +28,11 @@ func (a *Agent) load(ctx context.Context, h *loader.Deployment) (err error) {
 	if err != nil {
 		return err
 	}
-	defer func() { err = model.Close(err) }()
+	defer func() {
+		if err = model.Close(err); err != nil { // a file may have changed while it was read
+			a.models.Tensors.Drop(func(id string) bool { return planmodel.ReadsFile(p, id) })
+		}
+	}()
 	h.Versions = model.Versions
 	report, stop := a.startProgress(ctx, p, model)
 	defer stop()
@@ -50,11 +54,11 @@ func (a *Agent) load(ctx context.Context, h *loader.Deployment) (err error) {
 		return resumed, err
 	}
 	for _, s := range h.Resume(seats, previous, resume) {
-		hosted, err := a.loadStage(ctx, p, s, model, h.Inherit(previous, s.Index), report)
+		hosted, err := a.loadStage(ctx, p, s, model, h.Inherit(previous, len(h.Stages)), report)
 		if err != nil {
 			return fmt.Errorf("stage %d of %s: %w", s.Index, p.Deployment, err)
 		}
-		h.Stages, h.Indices = append(h.Stages, hosted), append(h.Indices, s.Index)
+		h.Stages, h.Seats = append(h.Stages, hosted), append(h.Seats, s)
 	}
 	return model.Checkpoint.Stamp.Check() // nothing changed while it was read
 }
@@ -66,12 +70,9 @@ const computeInt8 = "int8"
 func (a *Agent) loadStage(
 	ctx context.Context, p *pb.Plan, s store.Seat, model *planmodel.Model, from loader.Inheritance, report func(done, total tensor.Bytes),
 ) (_ loader.Stage, err error) {
-	loading := false
-	defer func() {
-		if from.Previous != nil && !loading {
-			from.Previous.Close()
-		}
-	}()
+	if from.Previous != nil {
+		defer from.Previous.Close() // in case that no load begins
+	}
 	u, session, err := a.prepareDevice(s.Device)
 	if err != nil {
 		return nil, err
@@ -99,19 +100,20 @@ func (a *Agent) loadStage(
 		return nil, u.fault(err)
 	}
 	defer end()
-	loading = true
 	cfg := stage.Config{
 		Session: session, Checkpoint: model.Checkpoint, Program: model.Program, Recorded: model.Table,
 		FirstBlock: int(s.FirstBlock), Blocks: int(s.Blocks), Head: s.Head, Tail: s.Tail,
 		Stored: s.Stored, Slots: int(s.Slots), InFlight: int(p.Workload.GetInFlight()),
 		Tiers: tiers, Ring: int(s.Ring), Storage: s.Storage, Int8: s.Compute == computeInt8, Kernels: s.Kernels, Fit: fit, Reserve: a.reserveOf(u),
 		Keeper: &a.stepCaches, Lent: func() tensor.Bytes { return a.serve.UnusedLoan(s.Device) },
-		Turns: p.Pair != "", Aside: s.Aside,
+		Turns: p.Pair != "", Aside: s.Aside, KeepRAMCopies: s.RamCopy || s.Aside,
 		Previous: from.Previous, Outgoing: from.Outgoing, Progress: report, Log: a.log,
 	}
 	if len(s.Members)+len(s.Ranks) > 0 {
 		for _, st := range from.Outgoing { // a shared stage allocates before stage.Load can evict
-			st.Close()
+			if st.Retire(); len(s.Ranks) > 0 || st.RunsIn(session) {
+				st.Close()
+			}
 		}
 		load := a.loadMember
 		if len(s.Members) == 0 {

@@ -6,6 +6,7 @@ package agent
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 
 	"golang.org/x/sync/errgroup"
@@ -14,6 +15,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/loader"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
+	"github.com/distorch/distorch/agent/internal/planmodel"
 	"github.com/distorch/distorch/agent/weights"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -30,7 +32,13 @@ func (a *Agent) followPlans(ctx context.Context) error {
 			a.files.SetPlans(all)
 		},
 		OnConverged: func() { a.memory.SetConverging(false) },
+		OnHeld: func(held []*pb.Plan) {
+			a.models.Tensors.Drop(func(id string) bool {
+				return !slices.ContainsFunc(held, func(p *pb.Plan) bool { return planmodel.ReadsFile(p, id) })
+			})
+		},
 	})
+	defer a.models.Tensors.Clear()
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
 		return store.Watch(ctx, a.cfg.Store, store.Plans(), func(c store.Change[*pb.Plan]) error {

@@ -41,6 +41,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		Replicas:              true,
 		EvictsToRam:           true,
 		EvictsPartly:          true,
+		KeepsGroupWeights:     true,
 		Copies:                true,
 		BackgroundCopies:      a.cfg.BackgroundCopies && a.cfg.Copied != nil && a.cfg.Copied.Limit > 0,
 		Beside:                true,

@@ -25,6 +25,7 @@ func (a *Agent) sampleUsage() *pb.NodeUsage {
 		usage.RamUsedBytes = max(usage.RamUsedBytes, uint64(ram))
 		usage.Devices = append(usage.Devices, d)
 	}
+	usage.RamUsedBytes += uint64(a.models.Tensors.Bytes())
 	return usage
 }
 

@@ -22,7 +22,8 @@ type Account struct {
 	mu         sync.Mutex
 	limit      tensor.Bytes // 0: none
 	used, peak tensor.Bytes
-	paused     int // the peak stands still
+	paused     int    // the peak stands still
+	onTake     func() // may be nil
 }
 
 // NewAccount is an empty account of limit bytes, 0 for no limit. fix is the
@@ -37,8 +38,29 @@ func (a *Account) Part(limit tensor.Bytes, fix string) *Account {
 	return &Account{limit: limit, advice: fix, whole: a}
 }
 
-// Take counts n bytes as used, or says with ErrNoMemory that they are not there.
+// OnTake makes each successful Take call shrink before it returns. A cache that occupies the account's
+// unused memory can then release it before it is allocated. shrink may call Use.
+func (a *Account) OnTake(shrink func()) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.onTake = shrink
+}
+
+// Take counts n bytes as used. It returns ErrNoMemory if they exceed the limit.
 func (a *Account) Take(n tensor.Bytes) error {
+	if err := a.count(n); err != nil {
+		return err
+	}
+	a.mu.Lock()
+	shrink := a.onTake
+	a.mu.Unlock()
+	if shrink != nil {
+		shrink()
+	}
+	return nil
+}
+
+func (a *Account) count(n tensor.Bytes) error {
 	if n < 0 {
 		return fmt.Errorf("buffer of %d bytes", int64(n))
 	}

@@ -5,6 +5,7 @@ package group
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -97,6 +98,10 @@ type memory struct {
 // Load reads the member's weights. It returns a *shares.Uncut for a model that does not support
 // sequence parallelism. After an error nothing stays allocated.
 func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
+	if old := cfg.Stage.Previous; old != nil {
+		old.Retire() // the batch-invariance check needs its workspace
+		defer old.Close()
+	}
 	if cfg.Groups == 0 {
 		cfg.Groups = 4
 	}
@@ -116,7 +121,13 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	if err = m.partition(); err != nil {
 		return nil, err
 	}
-	if err = m.mergeHeadGroups(ctx); err != nil { // while the device is empty
+	m.cfg.Stage.Previous, m.cfg.Stage.Outgoing = nil, nil
+	err = m.mergeHeadGroups(ctx) // before the member's own memory is allocated
+	if _, isShort := errors.AsType[*rowtest.RoomError](err); isShort && cfg.Stage.Previous != nil {
+		cfg.Stage.Previous.Close()
+		err = m.mergeHeadGroups(ctx)
+	}
+	if err != nil {
 		return nil, err
 	}
 	if m.steady, err = cfg.Stage.Program.Steady(false, 0); err != nil {
@@ -324,8 +335,12 @@ func (m *Member) Window() []byte { return m.memory.host.Host() }
 func (m *Member) Stage() *stage.Stage { return m.stage }
 
 // Close gives all memory back. No forward may be in progress.
-func (m *Member) Close() {
+func (m *Member) Close() { m.Release().Close() }
+
+// Release is Close without freeing the stage, which the caller then owns. That stage runs no forwards
+// by itself, but another load can take over its weights.
+func (m *Member) Release() *stage.Stage {
 	m.stage.Drain()
 	m.memory.all.Free()
-	m.stage.Close()
+	return m.stage
 }

@@ -117,6 +117,20 @@ func (g *Group) change(f func()) {
 
 // Close ends the sessions and frees the memory. No forward may be under way.
 func (g *Group) Close() {
+	g.stop()
+	g.free()
+}
+
+// Release is Close without freeing a sequence-parallel leader's stage, which the caller then owns. It
+// returns nil for a tensor-parallel rank.
+func (g *Group) Release() *stage.Stage {
+	g.stop()
+	g.closeInbox()
+	return g.shard.Release()
+}
+
+// stop ends the sessions with the followers.
+func (g *Group) stop() {
 	g.mu.Lock()
 	g.closed = true
 	g.disconnect()
@@ -125,7 +139,6 @@ func (g *Group) Close() {
 	}
 	g.mu.Unlock()
 	g.wg.Wait()
-	g.free()
 }
 
 // memberKey returns the key that identifies a member.
@@ -134,13 +147,17 @@ func (g *Group) memberKey(member int) key {
 }
 
 func (g *Group) free() {
+	g.closeInbox()
+	g.shard.Close()
+}
+
+func (g *Group) closeInbox() {
 	if g.unregister != nil {
 		g.unregister()
 	}
 	if g.inbox != nil {
 		g.inbox.close()
 	}
-	g.shard.Close()
 }
 
 // connect starts the sessions with the followers. The caller holds mu.

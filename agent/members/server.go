@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/serve"
+	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -167,6 +168,14 @@ var errClosing = errors.New("the member is being freed, for the deployment was p
 
 // Close ends the session and frees the member.
 func (t *Seat) Close() {
+	if st := t.Release(); st != nil {
+		st.Close()
+	}
+}
+
+// Release is Close without freeing a sequence-parallel member's stage, which the caller then owns. It
+// returns nil on a second call, and for a tensor-parallel rank.
+func (t *Seat) Release() *stage.Stage {
 	t.server.mu.Lock()
 	delete(t.server.seats, t.key)
 	t.server.mu.Unlock()
@@ -175,7 +184,7 @@ func (t *Seat) Close() {
 	t.closed = true
 	t.mu.Unlock()
 	if was {
-		return
+		return nil
 	}
 	if old != nil {
 		old.end(errClosing)
@@ -183,7 +192,7 @@ func (t *Seat) Close() {
 	}
 	t.unregister()
 	t.inbox.close()
-	t.shard.Close()
+	return t.shard.Release()
 }
 
 // localFollower returns a follower in this process, or nil.

@@ -27,6 +27,9 @@ type shard interface {
 	HostMemory() tensor.Bytes // RAM, in addition to a GPU's own memory
 	Need() (device, host tensor.Bytes)
 	Close()
+	// Release is Close, but returns the stage if another load can take over its weights. Otherwise it
+	// returns nil.
+	Release() *stage.Stage
 
 	// leadRun starts a run on the leader. It completes shared, which the caller then announces
 	// to the followers.
@@ -106,6 +109,11 @@ func (r *tokenRun) workDone(s *pb.Stage, f group.Forward) (float64, bool) {
 
 // weightShard is a tensor-parallel shard: a slice of every weight, and all tokens.
 type weightShard struct{ *ranks.Group }
+
+func (w weightShard) Release() *stage.Stage {
+	w.Close()
+	return nil
+}
 
 func (w weightShard) followRun(ctx context.Context, _ *pb.Stage, dims graph.Dims) (shardRun, error) {
 	r, err := w.NewRun(ctx, dims)

@@ -163,7 +163,7 @@ func (h *Hosted) Close() {
 }
 
 // Release is Close without freeing the stage, which the caller then owns. It returns nil on a
-// second call, and for a parallel stage, which it frees.
+// second call, and for a tensor-parallel stage, which it frees.
 func (h *Hosted) Release() *stage.Stage {
 	h.server.mu.Lock()
 	delete(h.server.hosted, h.key)
@@ -189,6 +189,9 @@ func (h *Hosted) Release() *stage.Stage {
 	defer h.mu.Unlock()
 	st := h.released
 	h.released = nil
+	if g, ok := h.shared.(interface{ Release() *stage.Stage }); ok && st != nil {
+		return g.Release()
+	}
 	if h.shared != nil && st != nil {
 		h.shared.Close()
 		return nil

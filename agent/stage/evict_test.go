@@ -173,3 +173,33 @@ func TestLoanTakesRetainedWeights(t *testing.T) {
 		t.Errorf("%v are in use in the end", used(b.device))
 	}
 }
+
+// A new plan keeps the copies in RAM, whether the stage was resident or evicted. So its next eviction
+// transfers nothing.
+func TestTakeOverKeepsRAMCopies(t *testing.T) {
+	b := newBox(t, 0, 0, 0)
+	x := loadCounted(t, b, &metered{Session: b.device}, &stage.Keeper{})
+	want := output(t, x.gpu, x.Stage, 0)
+	if err := x.CopyToRAM(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	x.cfg.KeepRAMCopies = true
+	for turn := range 3 {
+		x.Stage = load(t, x.cfg, x.Stage)
+		if !bytes.Equal(output(t, x.gpu, x.Stage, 0), want) {
+			t.Errorf("turn %d: the output differs", turn)
+		}
+		x.gpu.downloaded = 0
+		if err := x.EvictPartly(t.Context(), x.weights/2); err != nil || x.gpu.downloaded > 0 || x.read.Load() > 0 {
+			t.Errorf("turn %d: %v were downloaded and %d bytes read: %v", turn, x.gpu.downloaded, x.read.Load(), err)
+		}
+	}
+	x.cfg.KeepRAMCopies, x.cfg.Tiers = false, []offload.Tier{b.tier(offload.RAM, 0, 4)}
+	if x.Stage = load(t, x.cfg, x.Stage); x.Aside() > 0 || x.read.Load() > 0 || !bytes.Equal(output(t, x.gpu, x.Stage, 0), want) {
+		t.Errorf("offloaded after an eviction: %v of copies, %d bytes read, or another output", x.Aside(), x.read.Load())
+	}
+	x.Close()
+	if n, _, _ := b.device.HostAccount(); n != 0 {
+		t.Errorf("%v of RAM are in use in the end", n)
+	}
+}

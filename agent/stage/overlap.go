@@ -17,6 +17,8 @@ type overlap struct {
 	old     *launch // its buffer is nil once it has been taken over or evicted
 	weights []int   // indices in the new launch
 	moves   []move
+	// rows has the parts of further weights, by index. Other overlaps may have the rest of them.
+	rows map[int][]move
 }
 
 // overlaps locates the weights of a stage that is being loaded in the buffers of the previous stage.
@@ -41,7 +43,14 @@ func (x overlaps) markKept(l *launch) (sources []weightSource) {
 		for _, i := range o.weights {
 			l.weights[i].Kept = true
 		}
-		sources = append(sources, weightSource{o.old.resident, o.moves})
+		moves := slices.Clone(o.moves)
+		for i, rows := range o.rows {
+			isLost := func(o overlap) bool { return o.rows[i] != nil && o.old.resident == nil }
+			if !slices.ContainsFunc(x.of[l], isLost) {
+				l.weights[i].Kept, moves = true, append(moves, rows...)
+			}
+		}
+		sources = append(sources, weightSource{o.old.resident, moves})
 	}
 	return sources
 }
@@ -77,9 +86,12 @@ func (st *Stage) findOverlaps() overlaps {
 		return overlaps{}
 	}
 	holders := map[string][]*launch{} // by weight
+	ranges := map[string][]rowRange{} // by whole weight
 	for _, old := range st.previousLaunches() {
 		for i := range old.weights {
 			holders[old.weights[i].Name] = append(holders[old.weights[i].Name], old)
+			whole, rows := rowsOf(old, i)
+			ranges[whole] = append(ranges[whole], rows)
 		}
 	}
 	x := overlaps{of: map[*launch][]overlap{}, users: map[*launch]int{}}
@@ -88,8 +100,11 @@ func (st *Stage) findOverlaps() overlaps {
 		for _, old := range l.candidates(holders) {
 			if o := st.match(l, old); len(o.weights) > 0 {
 				x.of[l] = append(x.of[l], o)
-				x.users[old]++
 			}
+		}
+		x.of[l] = st.matchRows(l, ranges, x.of[l])
+		for _, o := range x.of[l] {
+			x.users[o.old]++
 		}
 		l.clearKept()
 	}
@@ -122,16 +137,11 @@ func (st *Stage) recycleBuffers(x overlaps) {
 }
 
 // candidates returns the previous launches from which l may take weights, the one with the most
-// first. A hand-written block takes them only from the same block, because its operations decide how
-// they are packed. Another block table may name and group the weights of a recorded model differently.
+// first. A sequence-parallel stage and another block table group the same weights differently.
 func (l *launch) candidates(holders map[string][]*launch) (all []*launch) {
 	common := map[*launch]int{}
 	for i := range l.weights {
 		for _, old := range holders[l.weights[i].Name] {
-			isSameBlock := old.Segment.Name == l.Segment.Name && old.Run == l.Run && old.Index == l.Index
-			if !isSameBlock && l.Segment.Recorded() == nil {
-				continue
-			}
 			if common[old]++; common[old] == 1 {
 				all = append(all, old)
 			}
@@ -144,9 +154,6 @@ func (l *launch) candidates(holders map[string][]*launch) (all []*launch) {
 // match marks the unmarked weights of l that old has too, and returns their offsets.
 func (st *Stage) match(l, old *launch) overlap {
 	o := overlap{old: old}
-	if l.quantised() != old.quantised() || l.Segment.Compute != old.Segment.Compute {
-		return o
-	}
 	at, isPlaced := st.weightOffsets(l)
 	was, wasPlaced := st.cfg.Previous.weightOffsets(old)
 	if !isPlaced || !wasPlaced {
@@ -159,7 +166,7 @@ func (st *Stage) match(l, old *launch) overlap {
 	for i := range l.weights {
 		w := &l.weights[i]
 		k, ok := index[w.Name]
-		if !ok || w.Kept || !st.isSameWeight(l, old, i, k) {
+		if !ok || w.Kept || !w.Shape.Equal(old.weights[k].Shape) || !st.isSameWeight(l, old, i, k) {
 			continue
 		}
 		from, n := was(k)
@@ -172,14 +179,18 @@ func (st *Stage) match(l, old *launch) overlap {
 	return o
 }
 
-// isSameWeight reports whether weight i of l has the bytes of weight k of old, which has its name.
+// isSameWeight reports whether weight i of l and weight k of old have the same bytes in their common
+// rows. Both are the same weight of the model, or ranges of its rows.
 // The caller of Load guarantees that files with the same id have the same content.
 func (st *Stage) isSameWeight(l, old *launch, i, k int) bool {
 	w, o, prev := &l.weights[i], &old.weights[k], &st.cfg.Previous.cfg
-	if w.DType != o.DType || !w.Shape.Equal(o.Shape) || w.Scale != o.Scale || w.InputScale != o.InputScale || l.formats[i] != old.formats[k] {
+	if w.DType != o.DType || l.Segment.Compute != old.Segment.Compute || w.Scale != o.Scale || w.InputScale != o.InputScale || l.formats[i] != old.formats[k] {
 		return false
 	}
-	if !isPackedAlike(l.Segment, old.Segment, i, k) || st.cfg.Checkpoint.made(w.Name) || prev.Checkpoint.made(w.Name) {
+	if !isPackedAlike(l.Segment, old.Segment, i, k) || st.packingOf(l, i).Form != st.cfg.Previous.packingOf(old, k).Form {
+		return false
+	}
+	if !st.cfg.Checkpoint.derivesLike(&prev.Checkpoint, w.Name) {
 		return false
 	}
 	now, before := st.cfg.Recorded, prev.Recorded

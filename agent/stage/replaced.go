@@ -16,6 +16,20 @@ import (
 // the checkpoint. A load evicts them whenever it needs their memory, so that a change of
 // plan needs no more memory than the larger of the two plans.
 
+// evictPreviousRAMCopies frees the previous stage's copies in RAM and clears Config.KeepRAMCopies, unless
+// it is set and the planned layout fits beside them.
+func (st *Stage) evictPreviousRAMCopies(fits bool) {
+	st.cfg.KeepRAMCopies = st.cfg.KeepRAMCopies && fits
+	if old := st.cfg.Previous; old != nil && !st.cfg.KeepRAMCopies {
+		old.freeRAMCopies(len(old.launches))
+	}
+}
+
+// hasFreeRAM reports whether a need for RAM can be met without freeing anything.
+func (st *Stage) hasFreeRAM(need offload.Need) bool {
+	return st.free(offload.Need{}).Fits(offload.Need{Host: need.Host + st.cfg.Beside.Host})
+}
+
 // evictOutgoing evicts blocks of the outgoing stages until the planned layout fits.
 func (st *Stage) evictOutgoing(need offload.Need) {
 	for _, old := range st.cfg.Outgoing {

@@ -42,6 +42,9 @@ type Checkpoint struct {
 	// Made reports whether a weight is derived, for example by a LoRA, so that it may differ from
 	// another checkpoint's weight with the same name. Nil means that none is.
 	Made func(weight string) bool
+	// Derivation identifies how the weights are derived, for example the LoRAs with their contents and
+	// strengths. Derived weights are taken over only if it is equal and not empty.
+	Derivation string
 }
 
 // Config of a Stage.
@@ -95,6 +98,9 @@ type Config struct {
 	// Previous is a stage of the same model whose weights this stage takes over instead of reading
 	// them. No forward of it may start any more. Load always closes it.
 	Previous *Stage
+	// KeepRAMCopies also takes over the copies in RAM of unchanged blocks, if RAM holds them beside the
+	// stage. The next eviction then transfers nothing.
+	KeepRAMCopies bool
 	// Outgoing are the node's other replaced stages, which wait for their own successors.
 	// No forward of them may begin any more. Load evicts their blocks as far as it needs
 	// the memory, and does not close them.
@@ -216,7 +222,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 		defer cfg.Previous.Close()
 	}
 	for _, old := range cfg.Outgoing {
-		old.strip()
+		old.Retire()
 	}
 	st := &Stage{cfg: cfg, session: cfg.Session, programs: map[*graph.Segment]engine.Program{}}
 	st.idleGraphs.extra = int(min(cfg.Program.Dims[graph.PastDim], maxIdlePasts))
@@ -248,6 +254,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 		return nil, fmt.Errorf("memory to run blocks %d-%d: %w", cfg.FirstBlock, cfg.FirstBlock+cfg.Blocks-1, err)
 	}
 	st.cfg.Previous, st.cfg.Outgoing = nil, nil
+	st.countRAMCopies()
 	if cfg.Turns {
 		if err := st.reopen(); err != nil {
 			return nil, err
@@ -312,6 +319,7 @@ func (st *Stage) Close() {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.release()
+	st.freeRAMCopies(len(st.launches))
 	for i := range st.launches {
 		st.launches[i].freeWeights()
 	}

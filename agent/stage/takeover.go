@@ -17,9 +17,14 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// strip frees everything of a replaced stage except its weights, which the next
-// stage may take over. A block that has yielded the device keeps its copy in RAM.
-// No forward may begin afterwards.
+// Retire frees everything of a replaced stage except its weights, which the next stage may take
+// over. No forward may begin afterwards. Load calls it for Config.Previous and Config.Outgoing.
+func (st *Stage) Retire() {
+	st.strip()
+	st.freeRAMCopies(len(st.launches))
+}
+
+// strip is Retire, but keeps the copies in RAM of resident weights.
 func (st *Stage) strip() {
 	st.cfg.Keeper.remove(st)
 	st.cache.Clear()
@@ -35,7 +40,7 @@ func (st *Stage) strip() {
 	st.release()
 }
 
-// release frees everything except the weight buffers. The caller holds mu.
+// release frees everything except the weight buffers and their copies in RAM. The caller holds mu.
 func (st *Stage) release() {
 	st.drain(&st.issued)
 	st.closeRing()
@@ -47,7 +52,6 @@ func (st *Stage) release() {
 	}
 	st.hostMemory.Free()
 	st.work.memory.Free()
-	st.freeRAMCopies(len(st.launches))
 	for _, c := range st.claims {
 		c.Close()
 	}
@@ -78,9 +82,13 @@ func (f *filler) moveUnchanged(ctx context.Context) error {
 			f.overlaps.drop(l)
 		case isUnchanged && l.rest == old.rest:
 			l.resident, old.resident = old.resident, nil
+			l.ramCopy, old.ramCopy = old.ramCopy, nil
 		case isUnchanged:
 			pending = append(pending, l)
 		}
+	}
+	if old := f.cfg.Previous; old != nil {
+		old.freeRAMCopies(len(old.launches))
 	}
 	for len(pending) > 0 {
 		i := slices.IndexFunc(pending, func(l *launch) bool { return f.freeWhileFilling().Fits(f.needAt(l)) })
@@ -100,7 +108,7 @@ func (f *filler) moveUnchanged(ctx context.Context) error {
 // reports that it has all of l's weights.
 func (f *filler) sameLayout(l *launch) (old *launch, isUnchanged bool) {
 	all := f.overlaps.of[l]
-	if len(all) != 1 {
+	if len(all) != 1 || all[0].rows != nil {
 		return nil, false
 	}
 	o := all[0]
@@ -133,6 +141,9 @@ func (f *filler) moveWhole(ctx context.Context, l *launch) error {
 	// The copy must end before its source is freed, even if ctx is cancelled.
 	if err := f.session.Wait(context.WithoutCancel(ctx), f.session.Fetch(b, 0, old.resident, 0, b.Bytes())); err != nil {
 		return err
+	}
+	if f.cfg.KeepRAMCopies && l.rest.Kind == offload.Device && old.rest.Kind == offload.RAM {
+		l.ramCopy, old.resident = old.resident, nil
 	}
 	return context.Cause(ctx)
 }
@@ -290,7 +301,8 @@ func (f *filler) placeDirectly(l *launch) (weights []engine.Weight, isDirect boo
 	return weights, true
 }
 
-// made says whether a weight is this checkpoint's alone.
-func (c *Checkpoint) made(name string) bool {
-	return c.Made != nil && c.Made(graph.WholeWeight(name))
+// derivesLike reports whether two checkpoints of the same file give a weight the same value.
+func (c *Checkpoint) derivesLike(other *Checkpoint, weight string) bool {
+	isDerived := func(c *Checkpoint) bool { return c.Made != nil && c.Made(graph.WholeWeight(weight)) }
+	return c.Derivation != "" && c.Derivation == other.Derivation || !isDerived(c) && !isDerived(other)
 }

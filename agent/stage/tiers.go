@@ -54,10 +54,12 @@ func (st *Stage) assignTiers(ctx context.Context) error {
 		return err
 	}
 	needs := func(rests []offload.Rest) offload.Need { return st.byAccount(st.needs(rests)) }
+	st.evictPreviousRAMCopies(st.hasFreeRAM(needs(rests)))
 	st.evictOutgoing(needs(rests))
 	if err := st.evictRetained(ctx, needs(rests)); err != nil {
 		return err
 	}
+	st.evictPreviousRAMCopies(st.hasFreeRAM(needs(rests)) && st.room().Fits(needs(rests))) // evictions have taken RAM
 	settled, moved, err := offload.Settle(rests, st.movable(), st.room(), st.cfg.Fit, !st.session.Device().InRAM(), needs)
 	if err != nil {
 		return fmt.Errorf("blocks %d-%d on %s: %w", st.cfg.FirstBlock, st.cfg.FirstBlock+st.cfg.Blocks-1, st.session.Device().ID, err)

@@ -100,6 +100,21 @@ func (p *program) Placed(i int) (offset, n tensor.Bytes) {
 	return p.weights[i].offset, p.weights[i].bytes
 }
 
+// Packing implements engine.RowPlacer.
+func (p *program) Packing(i int) engine.Packing {
+	w := &p.weights[i]
+	whole := []engine.Section{{Bytes: w.bytes}}
+	switch {
+	case !w.panels:
+		return engine.Packing{Form: "rows", TileRows: 1, Sections: whole}
+	case w.isConvKernel():
+		return engine.Packing{Form: "convolution"}
+	case w.int8 > 0:
+		return engine.Packing{Form: "int8 panels", TileRows: int8mul.PanelColumns, Sections: whole}
+	}
+	return engine.Packing{Form: "panels", TileRows: matmul.PanelColumns, Sections: whole}
+}
+
 // layOut gives every weight its place: matrices of linears in panels, all
 // others row-major in the compute dtype.
 func (p *program) layOut() error {

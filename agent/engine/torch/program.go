@@ -59,6 +59,22 @@ func (p *program) Placed(i int) (offset, n tensor.Bytes) {
 	return offset, n
 }
 
+// Packing implements engine.RowPlacer.
+func (p *program) Packing(i int) engine.Packing {
+	shape, size := p.segment.Weights[i].Shape, p.size(i)
+	if role := p.roles[i]; role != "" {
+		l := linear.LayoutOf(role, shape)
+		return engine.Packing{Form: string(role), TileRows: l.TileRows, Sections: []engine.Section{
+			{Bytes: l.CodeBytes}, {Offset: l.ScalesAt, Bytes: l.ScaleBytes}, {Offset: l.ScalarsAt, Bytes: size - l.ScalarsAt, IsShared: true},
+		}}
+	}
+	if p.codes[i] > 0 {
+		scales := tensor.Bytes(4 * shape[0])
+		return engine.Packing{Form: "codes", TileRows: 8, Sections: []engine.Section{{Bytes: size - scales}, {Offset: size - scales, Bytes: scales}}}
+	}
+	return engine.Packing{Form: "rows", TileRows: 1, Sections: []engine.Section{{Bytes: size}}}
+}
+
 // size is the bytes of a packed weight, as the worker has it.
 func (p *program) size(i int) tensor.Bytes {
 	shape := p.segment.Weights[i].Shape

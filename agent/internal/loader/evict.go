@@ -17,7 +17,7 @@ import (
 
 // staysInRAM reports whether the wanted plan, which may be nil, keeps the held stages in RAM.
 func (h *Deployment) staysInRAM(want *pb.Plan) bool {
-	return !h.failed && samePlan(want.GetEviction().GetInRam(), h.Plan)
+	return !h.failed && h.serves(want.GetEviction().GetInRam())
 }
 
 // evictToRAM moves the stages that the plans want in RAM off their devices, except the weights that they
@@ -60,7 +60,7 @@ func (h *Deployment) evictToRAM(ctx context.Context, limits *pb.Plan) (retained 
 		return 0, errNotEvictable
 	}
 	for i, st := range stages {
-		s := limits.Stages[h.Indices[i]]
+		s := limits.Stages[h.Seats[i].Index]
 		if err := evictStage(ctx, st, s); err != nil {
 			return 0, err
 		}
@@ -80,14 +80,14 @@ func evictStage(ctx context.Context, st *stage.Stage, s *pb.Stage) error {
 	return st.EvictPartly(ctx, tensor.Bytes(s.RetainedBytes))
 }
 
-var errNotEvictable = errors.New("a stage that several devices share cannot be evicted to RAM")
+var errNotEvictable = errors.New("a tensor-parallel stage cannot be evicted to RAM")
 
 // copyToRAM makes the copies of weights that the plans ask for, while the stages serve.
 func (f *Reconciler) copyToRAM(ctx context.Context) {
 	for name, h := range f.loaded {
 		for i, s := range h.Stages {
 			c, ok := s.(interface{ CopyToRAM(context.Context) error })
-			if !ok || i >= len(h.Indices) || !h.Plan.Stages[h.Indices[i]].RamCopy {
+			if !ok || i >= len(h.Seats) || !h.Plan.Stages[h.Seats[i].Index].RamCopy {
 				continue
 			}
 			if err := c.CopyToRAM(ctx); err != nil && ctx.Err() == nil {
@@ -102,20 +102,28 @@ func (h *Deployment) isResumedBy(p *pb.Plan) bool {
 	return h != nil && p.GetDeploymentId() == h.Plan.DeploymentId && p.GetResumes() == h.Plan.Epoch
 }
 
+// canResume reports whether an assignment can run a held stage as it is. A member of a group is loaded
+// again, and takes over the weights.
+func (h *Deployment) canResume(s store.Seat) bool {
+	return !h.isRetired && len(s.Members) == 0 && slices.ContainsFunc(h.Seats, func(held store.Seat) bool {
+		return len(held.Members) == 0 && hasSameBlocks(held, s)
+	})
+}
+
 // Resume serves the stages of an evicted plan again by calling resume, and returns the
 // assignments that must be loaded instead. It removes the resumed stages from previous.
 func (h *Deployment) Resume(seats []store.Seat, previous Handover, resume func(store.Seat, *stage.Stage) (Stage, error)) []store.Seat {
 	for ; len(seats) > 0 && h.before.isResumedBy(h.Plan); seats = seats[1:] {
-		s := seats[0]
-		if previous[s.Index] == nil {
+		s, i := seats[0], len(h.Stages)
+		if previous[i] == nil || !h.before.canResume(s) {
 			break
 		}
-		resumed, err := resume(s, previous[s.Index])
+		resumed, err := resume(s, previous[i])
 		if err != nil {
 			break
 		}
-		delete(previous, s.Index)
-		h.Stages, h.Indices = append(h.Stages, resumed), append(h.Indices, s.Index)
+		delete(previous, i)
+		h.Stages, h.Seats = append(h.Stages, resumed), append(h.Seats, s)
 	}
 	return seats
 }

@@ -39,6 +39,7 @@ func (r *retired) Close() {
 // retire stops serving the stages of a replaced plan and returns those that still hold
 // weights. h remains their owner. Stages that cannot be taken over are freed.
 func (h *Deployment) retire() (stages []*stage.Stage) {
+	h.isRetired = true
 	for i, s := range h.Stages {
 		r := &retired{}
 		if from, ok := s.(releaser); ok {
@@ -57,7 +58,7 @@ func (h *Deployment) retire() (stages []*stage.Stage) {
 // planned with their memory, so the next load must be able to evict them.
 func (f *Reconciler) retireReplaced(want map[string]*pb.Plan) (stages []*stage.Stage) {
 	for _, name := range slices.Sorted(maps.Keys(f.loaded)) {
-		if h := f.loaded[name]; !samePlan(want[name], h.Plan) && !h.staysInRAM(want[name]) && !h.isResumedBy(want[name]) {
+		if h := f.loaded[name]; !h.serves(want[name]) && !h.staysInRAM(want[name]) && !h.isResumedBy(want[name]) {
 			stages = append(stages, h.retire()...)
 		}
 	}
@@ -71,8 +72,8 @@ type Inheritance struct {
 	Strict   bool           // see Deployment.strict
 }
 
-// Inherit returns the inheritance of the stage with the given index, and removes its previous
-// stage from waiting.
+// Inherit returns the inheritance of the node's assignment with the given position, and removes its
+// previous stage from waiting.
 func (h *Deployment) Inherit(waiting Handover, index int) Inheritance {
 	in := Inheritance{Previous: waiting.take(index), Outgoing: slices.Clone(h.outgoing), Strict: h.strict}
 	for _, i := range slices.Sorted(maps.Keys(waiting)) {
@@ -81,8 +82,8 @@ func (h *Deployment) Inherit(waiting Handover, index int) Inheritance {
 	return in
 }
 
-// Handover holds stages of the previous plan, by the index of the new stage that takes over their
-// weights.
+// Handover holds stages of the previous plan, by the position of the assignment that takes over their
+// weights among those of this node.
 type Handover map[int]*stage.Stage
 
 // HandOver stops serving the previous plan. Each old stage goes to the new stage that shares the
@@ -92,16 +93,15 @@ func (h *Deployment) HandOver(seats []store.Seat) Handover {
 	if h.before == nil {
 		return out
 	}
-	was := h.before.Indices
+	was := h.before.Seats
 	for k, s := range h.before.Stages {
 		best, most := -1, 0
 		r, ok := s.(releaser)
-		for _, to := range seats {
-			i := to.Index
+		for i, to := range seats {
 			if !ok || out[i] != nil || !h.readsSameBytes(h.before) || k >= len(was) {
 				continue
 			}
-			if n := h.sharedBlocks(h.before.Plan.Stages[was[k]], h.Plan.Stages[i]); n > most {
+			if n := h.sharedBlocks(was[k].Stage, to.Stage); n > most {
 				best, most = i, n
 			}
 		}
@@ -128,10 +128,10 @@ func (h *Deployment) readsSameBytes(other *Deployment) bool {
 }
 
 // sharedBlocks counts the blocks that two stages hold on the same device in the same form.
-// Sequence-parallel and tensor-parallel stages share none. Another block table numbers its blocks
+// Tensor-parallel stages share none. Another block table numbers its blocks
 // differently, so two such stages count as sharing at least one, and the load compares their weights.
 func (h *Deployment) sharedBlocks(a, b *pb.Stage) int {
-	if len(a.Members)+len(b.Members)+len(a.Ranks)+len(b.Ranks) > 0 || a.Device != b.Device || a.Stored != b.Stored || a.Storage != b.Storage || a.Compute != b.Compute {
+	if isTensorParallel(a) || isTensorParallel(b) || a.Device != b.Device || a.Stored != b.Stored || a.Storage != b.Storage || a.Compute != b.Compute {
 		return 0
 	}
 	n := int(min(a.FirstBlock+a.Blocks, b.FirstBlock+b.Blocks)) - int(max(a.FirstBlock, b.FirstBlock))
@@ -140,6 +140,8 @@ func (h *Deployment) sharedBlocks(a, b *pb.Stage) int {
 	}
 	return n
 }
+
+func isTensorParallel(s *pb.Stage) bool { return len(s.Ranks) > 0 || s.Split == store.SplitWeights }
 
 // take removes and returns a stage, which the caller must close. It returns nil if there is none.
 func (h Handover) take(index int) *stage.Stage {

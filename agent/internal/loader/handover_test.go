@@ -34,7 +34,7 @@ func TestHandOver(t *testing.T) {
 		"a copy and an unknown file": {modelfiles.Version{Mark: "sums s", Sums: "s"}, modelfiles.Version{Mark: "2", Sums: ""}, false},
 	} {
 		closed := false
-		before := &Deployment{Plan: p, Versions: map[string]modelfiles.Version{"model": {}, "second": tc.was}, Indices: []int{0}, Stages: []Stage{kept{func() { closed = true }}}}
+		before := &Deployment{Plan: p, Versions: map[string]modelfiles.Version{"model": {}, "second": tc.was}, Seats: store.Seats(p), Stages: []Stage{kept{func() { closed = true }}}}
 		got := (&Deployment{Plan: p, Versions: map[string]modelfiles.Version{"model": {}, "second": tc.is, "added": {Mark: "3"}}, before: before}).HandOver([]store.Seat{{Stage: p.Stages[0]}})
 		if (got[0] != nil) != tc.kept || closed == tc.kept {
 			t.Errorf("%s: handed over: %v, freed: %v", name, got[0] != nil, closed)

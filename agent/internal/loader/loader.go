@@ -42,10 +42,12 @@ import (
 
 // Deployment holds this node's stages of one plan, or records that they failed to load.
 type Deployment struct {
-	Plan    *pb.Plan
-	Stages  []Stage
-	Indices []int // of the stages in the plan
-	failed  bool
+	Plan   *pb.Plan
+	Stages []Stage
+	Seats  []store.Seat // by stage
+	failed bool
+	// isRetired means that the stages hold only weights, so that even the same plan must load again.
+	isRetired bool
 	// evictedBy is the epoch of the last plan that evicted the stages to RAM, or 0.
 	evictedBy uint64
 	// Versions identify the files that the stages were loaded from, by id.
@@ -75,6 +77,7 @@ type Config struct {
 	OnFreed             func(context.Context)     // called after memory was freed; may be nil
 	OnPlans             func(map[string]*pb.Plan) // called for every change; must not block
 	OnConverged         func()                    // called with mu held when no change is pending; may be nil
+	OnHeld              func([]*pb.Plan)          // called after each pass with the plans that have stages in memory; may be nil
 	Failure             func(error) *pb.Observed  // converts an error into a report
 }
 
@@ -91,6 +94,7 @@ type Reconciler struct {
 	wake       chan struct{}       // holds one token when want has changed
 	loading    *pb.Plan            // nil between loads
 	cancelLoad context.CancelCauseFunc
+	isTakeover bool // the load keeps the blocks of its predecessor
 }
 
 // NameOf returns the name under which a plan is reported. A deployment's next plan, which loads
@@ -140,10 +144,40 @@ func (f *Reconciler) Update(c store.Change[*pb.Plan]) {
 		f.OnPlans(f.want)
 	}
 	if f.loading != nil && !samePlan(f.want[NameOf(f.loading)], f.loading) {
-		f.cancelLoad(errPlanReplaced)
+		f.abandonLoad()
 	}
 	f.Wake()
 }
+
+// takeoverTimeout is how long a takeover may continue after its plan was replaced.
+const takeoverTimeout = 10 * time.Second
+
+// abandonLoad cancels the current load. A takeover may finish first, because cancelling it would free
+// weights that the next plan needs too. It needs f.mu.
+func (f *Reconciler) abandonLoad() {
+	cancel := f.cancelLoad
+	if f.isTakeover && f.keepsBlocks(f.want[NameOf(f.loading)], f.loading) {
+		time.AfterFunc(takeoverTimeout, func() { cancel(errPlanReplaced) })
+		return
+	}
+	cancel(errPlanReplaced)
+}
+
+// keepsBlocks reports whether p, which may be nil, succeeds a plan with the same blocks on this node's
+// devices, and needs no other node's RAM for them.
+func (f *Reconciler) keepsBlocks(p, held *pb.Plan) bool {
+	isRemote := func(t *pb.BlockTier) bool { return t.Kind == pb.BlockTier_REMOTE }
+	return f.isSuccessor(p, held) && slices.EqualFunc(OwnSeats(p, f.NodeID, f.Incarnation), OwnSeats(held, f.NodeID, f.Incarnation), func(a, b store.Seat) bool {
+		return hasSameBlocks(a, b) && !isTensorParallel(a.Stage) && !isTensorParallel(b.Stage) && !slices.ContainsFunc(a.Tiers, isRemote)
+	})
+}
+
+func hasSameBlocks(a, b store.Seat) bool {
+	return a.Device == b.Device && a.FirstBlock == b.FirstBlock && a.Blocks == b.Blocks
+}
+
+// serves reports whether h is the result of loading a plan. Both may be nil.
+func (h *Deployment) serves(p *pb.Plan) bool { return h != nil && !h.isRetired && samePlan(p, h.Plan) }
 
 // Run reconciles after each change of the plans. When ctx ends it frees all stages and returns.
 func (f *Reconciler) Run(ctx context.Context) {
@@ -184,7 +218,7 @@ func (f *Reconciler) reportConverged() {
 func samePlan(a, b *pb.Plan) bool {
 	return a != nil && b != nil && a.Epoch == b.Epoch && a.DeploymentId == b.DeploymentId &&
 		slices.EqualFunc(store.Seats(a), store.Seats(b), func(a, b store.Seat) bool {
-			return a.Index == b.Index && a.Node == b.Node && a.Device == b.Device && a.FirstBlock == b.FirstBlock && a.Blocks == b.Blocks && a.Sums == b.Sums && slices.Equal(DevicesOf(a), DevicesOf(b))
+			return a.Index == b.Index && a.Node == b.Node && hasSameBlocks(a, b) && a.Sums == b.Sums && slices.Equal(DevicesOf(a), DevicesOf(b))
 		})
 }
 
@@ -195,12 +229,14 @@ func (f *Reconciler) converge(ctx context.Context) {
 	want := maps.Clone(f.want)
 	f.mu.Unlock()
 	f.promote(ctx, want)
+	f.moveBetweenViews(want)
 	f.freeUnwanted(ctx, want)
 	f.evictToRAM(ctx, want)
 	defer f.copyToRAM(ctx)
+	defer f.reportHeld()
 	for _, name := range slices.Sorted(maps.Keys(want)) {
 		p, before := want[name], f.loaded[name]
-		if before != nil && samePlan(p, before.Plan) || len(OwnSeats(p, f.NodeID, f.Incarnation)) == 0 {
+		if before.serves(p) || len(OwnSeats(p, f.NodeID, f.Incarnation)) == 0 {
 			continue
 		}
 		lctx, done := f.beginLoad(ctx, p)
@@ -240,6 +276,20 @@ func (f *Reconciler) converge(ctx context.Context) {
 			f.Report(ctx, p, &pb.Observed{State: pb.Observed_READY})
 		}
 	}
+}
+
+// reportHeld calls OnHeld, if it is set.
+func (f *Reconciler) reportHeld() {
+	if f.OnHeld == nil {
+		return
+	}
+	var plans []*pb.Plan
+	for _, h := range f.loaded {
+		if len(h.Stages) > 0 {
+			plans = append(plans, h.Plan)
+		}
+	}
+	f.OnHeld(plans)
 }
 
 // storeRetryInterval is the pause before retrying a load that could not reach the store.
@@ -285,7 +335,7 @@ func (f *Reconciler) freeUnwanted(ctx context.Context, want map[string]*pb.Plan)
 	room := false
 	for name, h := range f.loaded {
 		p := want[name]
-		if samePlan(p, h.Plan) {
+		if h.serves(p) {
 			if err := f.check(h); err != nil {
 				h.close()
 				h.failed = true
@@ -393,7 +443,8 @@ func (f *Reconciler) beginLoad(parent context.Context, p *pb.Plan) (ctx context.
 		return nil, nil
 	}
 	ctx, giveUp := context.WithCancelCause(parent)
-	f.loading, f.cancelLoad = p, giveUp
+	before := f.loaded[NameOf(p)]
+	f.loading, f.cancelLoad, f.isTakeover = p, giveUp, before != nil && len(before.Seats) > 0 && f.keepsBlocks(p, before.Plan)
 	return ctx, func() {
 		f.mu.Lock()
 		defer f.mu.Unlock()
@@ -411,7 +462,7 @@ func (h *Deployment) close() {
 	for _, s := range h.Stages {
 		s.Close()
 	}
-	h.Stages, h.Indices = nil, nil // it may be loaded once more
+	h.Stages, h.Seats = nil, nil // it may be loaded once more
 }
 
 // DevicesOf returns the devices that an assignment computes on.

@@ -288,10 +288,10 @@ func TestFollowerLoadsBeside(t *testing.T) {
 // What is loaded once more after a failure has each of its stages once.
 func TestHeldLoadsAgain(t *testing.T) {
 	closed := 0
-	h := &Deployment{Stages: []Stage{freed(func() { closed++ })}, Indices: []int{3}}
+	h := &Deployment{Stages: []Stage{freed(func() { closed++ })}, Seats: []store.Seat{{Index: 3}}}
 	h.close()
-	if closed != 1 || len(h.Stages) != 0 || len(h.Indices) != 0 {
-		t.Errorf("closed %d times, %d stages of %v are left", closed, len(h.Stages), h.Indices)
+	if closed != 1 || len(h.Stages) != 0 || len(h.Seats) != 0 {
+		t.Errorf("closed %d times, %d stages of %v are left", closed, len(h.Stages), h.Seats)
 	}
 }
 

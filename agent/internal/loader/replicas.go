@@ -5,10 +5,13 @@ package loader
 
 import (
 	"maps"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/agent/internal/modelfiles"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
 )
 
 // setWanted replaces the wanted plans of a deployment, or of its next plan, by the views of p. It needs f.mu.
@@ -48,4 +51,50 @@ func viewOf(p *pb.Plan, isIncluded func(*pb.Stage) bool) *pb.Plan {
 	}
 	view.Stages = view.Stages[:end]
 	return view
+}
+
+// moveBetweenViews gives each replaced stage to the view that has its device now. The second GPU of a
+// node changes its view when it leaves a group and becomes a replica.
+func (f *Reconciler) moveBetweenViews(want map[string]*pb.Plan) {
+	for name, h := range maps.Clone(f.loaded) {
+		p := want[name]
+		if h.serves(p) || h.staysInRAM(p) || p != nil && p.Relieves == h.Plan.Epoch {
+			continue
+		}
+		for i := len(h.Seats) - 1; i >= 0; i-- {
+			if f.hasDevice(p, h.Seats[i].Device) {
+				continue
+			}
+			if to := f.findReceiver(want, h, h.Seats[i].Device); to != nil {
+				to.Stages, to.Seats = append(to.Stages, h.Stages[i]), append(to.Seats, h.Seats[i])
+				h.Stages, h.Seats = slices.Delete(h.Stages, i, i+1), slices.Delete(h.Seats, i, i+1)
+				h.retire()
+				to.retire()
+			}
+		}
+	}
+}
+
+// findReceiver returns the predecessor of the view that will load the model of h on a device, and creates it
+// if necessary. It returns nil if there is no such view, or if its predecessor has other weights.
+func (f *Reconciler) findReceiver(want map[string]*pb.Plan, h *Deployment, device string) *Deployment {
+	for name, p := range want {
+		if p.Beside || p.Relieves == h.Plan.Epoch || !f.isSuccessor(p, h.Plan) || !f.hasDevice(p, device) {
+			continue
+		}
+		to := f.loaded[name]
+		if to == nil {
+			to = &Deployment{Plan: h.Plan, Versions: h.Versions, isRetired: true}
+			f.loaded[name] = to
+		}
+		if !to.failed && !to.serves(p) && f.isSuccessor(p, to.Plan) && maps.EqualFunc(to.Versions, h.Versions, modelfiles.Version.Same) {
+			return to
+		}
+	}
+	return nil
+}
+
+// hasDevice reports whether a plan, which may be nil, computes on a device of this node.
+func (f *Reconciler) hasDevice(p *pb.Plan, device string) bool {
+	return slices.ContainsFunc(OwnSeats(p, f.NodeID, f.Incarnation), func(s store.Seat) bool { return s.Device == device })
 }

@@ -39,7 +39,8 @@ func (o *Opener) openHandWritten(ctx context.Context, p *pb.Plan, compute tensor
 			return fmt.Errorf("%s: %w", s.File.Path(), err)
 		}
 	}
-	model, weights, done, err := o.applyLoRAs(ctx, p, model, s.File, known)
+	base := o.Tensors.Wrap(s.File, p.Model, identifySource(s), mergesLoRAs(p))
+	model, weights, done, err := o.applyLoRAs(ctx, p, model, base, known)
 	if err != nil {
 		return err
 	}

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
@@ -50,12 +51,17 @@ func (o *Opener) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, fil
 	}
 	var uses []lora.Use
 	var stamp checkpoint.Stamp
+	var derivation []string
+	isIdentified := true
 	for _, l := range p.Loras {
 		f, was, end, err := o.Files.OpenLoRA(ctx, l)
 		if err != nil {
 			return nil, plain, nil, err
 		}
-		files, ends, stamp = append(files, f), append(ends, end), append(stamp, was...)
+		version := identifyLoRA(l, was)
+		derivation = append(derivation, fmt.Sprintf("%s %q %s %v", l.Id, version.Mark, l.Mode, l.Strength))
+		isIdentified = isIdentified && version.Mark != ""
+		files, ends, stamp = append(files, o.Tensors.Wrap(f, l.Id, version, mergesLoRAs(p))), append(ends, end), append(stamp, was...)
 		parsed, err := lora.Read(wire.LoRATensors(f), f.Metadata())
 		if err != nil {
 			return nil, plain, nil, fmt.Errorf("%s: %w", f.Path(), err)
@@ -84,5 +90,25 @@ func (o *Opener) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, fil
 		_, ok := with.Made[weight]
 		return ok
 	}
-	return with.Graph, stage.Checkpoint{File: over, Source: over.Source, Made: made, Stamp: stamp}, closeAll, nil
+	if !isIdentified {
+		derivation = nil
+	}
+	return with.Graph, stage.Checkpoint{File: over, Source: over.Source, Made: made, Derivation: strings.Join(derivation, "\n"), Stamp: stamp}, closeAll, nil
+}
+
+// mergesLoRAs reports whether a hand-written plan overwrites weights, so that another strength needs
+// the originals.
+func mergesLoRAs(p *pb.Plan) bool {
+	return slices.ContainsFunc(p.Loras, func(l *pb.LoRA) bool { return lora.Mode(l.Mode) == lora.Merge })
+}
+
+// identifyLoRA returns the version of a LoRA with the given local files. It is empty if it is unknown.
+func identifyLoRA(l *pb.LoRA, local checkpoint.Stamp) modelfiles.Version {
+	switch {
+	case len(local) > 0:
+		return modelfiles.Version{Mark: fmt.Sprint(local)}
+	case l.Brought:
+		return modelfiles.Version{Mark: l.Id} // its SHA-256
+	}
+	return modelfiles.Version{Mark: l.Content}
 }

@@ -8,8 +8,10 @@
 package planmodel
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -17,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/agent/internal/modelfiles"
+	"github.com/distorch/distorch/agent/internal/tensorcache"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
@@ -29,6 +32,8 @@ import (
 type Opener struct {
 	Store *store.Store
 	Files *modelfiles.Manager
+	// Tensors keeps the original weights of models with merged LoRAs. It may be nil.
+	Tensors *tensorcache.Cache
 
 	graph atomic.Pointer[cachedGraph] // the most recently loaded graph
 }
@@ -61,6 +66,17 @@ func (o *Opener) Open(ctx context.Context, p *pb.Plan) (*Model, error) {
 		return nil, m.Close(err)
 	}
 	return m, nil
+}
+
+// ReadsFile reports whether a plan has weights from the file with the given id.
+func ReadsFile(p *pb.Plan, id string) bool {
+	return p.Model == id || slices.ContainsFunc(p.Loras, func(l *pb.LoRA) bool { return l.Id == id }) ||
+		slices.ContainsFunc(p.Recorded.GetFiles(), func(f *pb.RecordedFile) bool { return f.Id == id })
+}
+
+// identifySource returns the version of an open file, even if the node has not announced it yet.
+func identifySource(s *modelfiles.Source) modelfiles.Version {
+	return cmp.Or(s.Version, modelfiles.Version{Mark: fmt.Sprint(s.Stamp)})
 }
 
 // openSource opens a file of the cluster and adds it to a model.

@@ -6,6 +6,7 @@ package planmodel
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/stage"
@@ -43,13 +44,28 @@ func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DT
 		if err != nil {
 			return err
 		}
-		all.files, stamp, sources[file.Id] = append(all.files, s.File), append(stamp, s.Stamp...), s
+		cached := o.Tensors.Wrap(s.File, file.Id, identifySource(s), overwritesWeights(p, m.Table))
+		all.files, stamp, sources[file.Id] = append(all.files, cached), append(stamp, s.Stamp...), s
 	}
 	if s := sources[p.Model]; s != nil {
 		o.Files.InUse.Opened(p, s, stamp)
 	}
 	m.Checkpoint = stage.Checkpoint{File: all, Stamp: stamp, Ahead: prefetcher(m.Table, sources)}
 	return nil
+}
+
+// overwritesWeights reports whether a plan merges patches into its weights, so that another strength needs
+// the originals. Weights in the stored form stay as they are, and are merged for each use.
+func overwritesWeights(p *pb.Plan, t *recording.Table) bool {
+	if !slices.ContainsFunc(p.Stages, func(s *pb.Stage) bool { return s.Node != "" && !s.Stored }) {
+		return false
+	}
+	for i := range t.Weights {
+		if r := t.Weights[i].Recipe; r != nil && len(r.Piece.Weights) > 1 {
+			return true
+		}
+	}
+	return false
 }
 
 // prefetcher returns a function that prefetches weights from the files that other nodes send.

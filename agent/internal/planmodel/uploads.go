@@ -31,12 +31,14 @@ func (o *Opener) OpenUploads(ctx context.Context, p *pb.Plan, m *Model, seats []
 	for _, i := range wanted {
 		m.download.Store(&pb.WeightsCopy{CopiedBytes: done, TotalBytes: total, From: []string{"the coordinator"}})
 		file := p.Recorded.Files[i]
-		f, stamp, end, err := o.Files.OpenLoRA(ctx, &pb.LoRA{Id: file.Id, Name: file.Name, Brought: true})
+		upload := &pb.LoRA{Id: file.Id, Name: file.Name, Brought: true}
+		f, stamp, end, err := o.Files.OpenLoRA(ctx, upload)
 		if err != nil {
 			return err
 		}
 		m.closers = append(m.closers, func() error { return errors.Join(f.Close(), end()) })
-		joined.files[i], m.Checkpoint.Stamp = f, append(m.Checkpoint.Stamp, stamp...)
+		cached := o.Tensors.Wrap(f, file.Id, identifyLoRA(upload, stamp), overwritesWeights(p, m.Table))
+		joined.files[i], m.Checkpoint.Stamp = cached, append(m.Checkpoint.Stamp, stamp...)
 		done += sizes[i]
 	}
 	return nil

@@ -168,7 +168,13 @@ func TestRecordedModelOnPyTorch(t *testing.T) {
 		with.LoRA = "blob:" + c.upload(recordedtest.LoRAWeights()...)
 		c.expectError("a new LoRA", with, g.Inputs(0), "unplaced", "which the deployment does not have")
 		c.acquire(with)
-		c.compute(with, 0)
+		first, _ := c.compute(with, 0)
+		for _, with.Strength = range []float64{0.5, 0} {
+			c.acquire(with)
+			if got, _ := c.compute(with, 0); bytes.Equal(got, first) != (with.Strength == 0) {
+				t.Errorf("strength %v: only the first strength must give the first output", with.Strength)
+			}
+		}
 		c.acquire(g)
 		expectSame("after a LoRA")
 	})

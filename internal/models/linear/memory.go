@@ -25,17 +25,29 @@ func roundUp(n, to int64) int64 { return (n + to - 1) / to * to }
 // PackedBytes returns the size of a matrix that is packed for the kernel of a role: its codes, its
 // scales, and the scalars of the whole layer.
 func PackedBytes(role kernels.Role, shape tensor.Shape) tensor.Bytes {
+	return LayoutOf(role, shape).ScalarsAt + scalarBytes
+}
+
+// Layout locates the sections of a packed weight. The codes come first.
+type Layout struct {
+	CodeBytes, ScalesAt, ScaleBytes, ScalarsAt tensor.Bytes
+	TileRows                                   int64 // rows that are padded or interleaved together
+}
+
+// LayoutOf returns the layout of a weight that is packed for the kernel of a role.
+func LayoutOf(role kernels.Role, shape tensor.Shape) Layout {
 	rows, columns := roundUp(shape[0], featureMultiple), shape[1]
-	codes, scales := rows*columns, int64(0)
+	codes, scales, tile := rows*columns, int64(0), int64(featureMultiple)
 	switch role { // The other roles have no scales per row or block.
 	case kernels.Int8:
 		scales = 4 * rows
 	case kernels.MXFP8:
-		scales = roundUp(rows, tileRows) * roundUp(columns/32, tileColumns)
+		scales, tile = roundUp(rows, tileRows)*roundUp(columns/32, tileColumns), tileRows
 	case kernels.NVFP4:
-		codes, scales = codes/2, roundUp(rows, tileRows)*roundUp(columns/16, tileColumns)
+		codes, scales, tile = codes/2, roundUp(rows, tileRows)*roundUp(columns/16, tileColumns), tileRows
 	}
-	return tensor.Bytes(roundUp(codes, sectionAlign) + roundUp(scales, sectionAlign) + scalarBytes)
+	at := roundUp(codes, sectionAlign)
+	return Layout{tensor.Bytes(codes), tensor.Bytes(at), tensor.Bytes(scales), tensor.Bytes(at + roundUp(scales, sectionAlign)), tile}
 }
 
 // Temporaries estimates the memory that the fused kernels of a marked segment allocate on a GPU,
