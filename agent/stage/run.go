@@ -246,6 +246,23 @@ type Lost struct {
 // waits for the host.
 const queueDepth = 2
 
+// The blocks of a recorded UNet take a fast GPU about as long as their Python takes the worker, and vary
+// in size. A deeper queue lets the worker get ahead during the long ones, as eager PyTorch does. The bound
+// on its work keeps a cancellation fast.
+const (
+	maxQueueDepth  = 16
+	maxQueuedFLOPs = 1e12
+)
+
+// isQueueFull reports whether a forward must wait before its next launch. queue ends with launch last.
+func (r *Run) isQueueFull(queue []pending, last int) bool {
+	n := len(queue)
+	if r.stage.cfg.Recorded == nil || r.stage.work.deviceIO == nil || slices.ContainsFunc(queue, func(p pending) bool { return p.staged != nil }) {
+		return n > queueDepth
+	}
+	return n > maxQueueDepth || n > queueDepth && workOf(r.launches[last+1-n:last+1]) > maxQueuedFLOPs
+}
+
 // pending is a segment on the compute queue.
 type pending struct {
 	event  engine.Event
@@ -311,7 +328,7 @@ func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result
 		}
 		last = p.event
 		queue = append(queue, p)
-		for len(queue) > queueDepth || f.Tap != nil && len(queue) > 0 {
+		for r.isQueueFull(queue, i) || f.Tap != nil && len(queue) > 0 {
 			if err := st.waitFor(ctx, queue[0]); err != nil {
 				return res, err
 			}

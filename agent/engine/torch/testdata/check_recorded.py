@@ -189,6 +189,28 @@ class Test(unittest.TestCase):
         self.assertEqual([s.dropped for s in next(reversed(recorded.EXECUTABLES.entries.values()))[0].steps], [(0,), (1,), (2,), (3,)])
         self.refused(case, "need 512 bytes at once, but the segment has 511", arena=511)
 
+    def test_a_carried_value_is_copied_only_into_a_buffer_that_lacks_it(self) -> None:
+        worker = importlib.import_module("worker")
+        case = Case(lambda w, x: x, self.w, self.x)
+        segment = {"compute": "F32", "kernels": "", "roles": [""], "codes": [0], "arena": 0, "weights": [[8, 8]], "dtypes": ["F32"]}
+        segment["recorded"] = {"piece": json.dumps(case.piece), "prepare": [], "inputs": [192], "output": 192}
+        session = types.SimpleNamespace(device=CPU, m=None, empty=None, mirror=recorded.Mirror(), markers=worker.markers.Markers())
+        session.programs, session.device = {1: recorded.Program(segment, CPU)}, mock.Mock(torch=CPU.torch)
+        process = worker.Worker.__new__(worker.Worker)
+        process.buffers = {b: worker.Buffer(session, torch.full((256,), b, dtype=torch.uint8), host=b == 4) for b in (1, 2, 3, 4)}
+
+        def count_copies(source: int, target: int) -> int:
+            copy_ = mock.Mock(side_effect=torch.Tensor.copy_)
+            with mock.patch.object(torch.Tensor, "copy_", lambda *tensors: copy_(*tensors)):
+                process.do(session, {"op": "run", "p": 1, "w": [3, 0], "t": 0, "b": [[source, 0], [target, 0]]})
+            self.assertTrue(torch.equal(process.buffers[source].flat[:192], process.buffers[target].flat[:192]))
+            return int(copy_.call_count)
+
+        self.assertEqual([count_copies(1, 2), count_copies(2, 1), count_copies(1, 2)], [1, 0, 0])
+        process.do(session, {"op": "copy", "e": 2, "d": [2, 0], "f": [3, 0], "n": 8})
+        self.assertEqual([count_copies(2, 1), count_copies(3, 1), count_copies(1, 2)], [1, 1, 1])
+        self.assertEqual([count_copies(2, 4), count_copies(4, 2)], [1, 1], "the agent may write into host memory")
+
     def test_false_statements_are_refused(self) -> None:
         add, result = Case(lambda w, x: x + 1, self.w, self.x), ("calls", 0, "results", 0)
         for name in ("randn_like.default", "nonzero.default", "resize_.default", "from_file.default", "__class__.x"):

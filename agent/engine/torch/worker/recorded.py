@@ -14,7 +14,7 @@ import json
 import math
 import operator
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, NamedTuple
 
 import attention
@@ -42,26 +42,73 @@ class Step(NamedTuple):
     dropped: tuple[int, ...]  # values that no later step reads
 
 
+class Carried(NamedTuple):
+    """An input that a piece passes on unchanged, such as a skip connection of a UNet. Offsets and size are in bytes."""
+
+    binding: int
+    source: int
+    target: int
+    size: int
+
+
+class Mirror:
+    """Tracks the values that are equal in the input and the output of a session's last run.
+
+    Blocks alternate between two buffers, so a carried value is usually in the next output already. Copying it for each
+    block would move gigabytes in a forward of SDXL.
+    """
+
+    def __init__(self) -> None:
+        self._places: list[list[int]] = []  # buffer and offset of the input and of the output
+        self._equal: Container[Carried] = ()
+
+    def take(self, places: list[list[int]]) -> Container[Carried]:
+        """Returns the values that a run's output already has, and forgets the last run. Every run must call it."""
+        last, self._places = self._places, []
+        return self._equal if last and last == places[::-1] else ()
+
+    def note_run(self, places: list[list[int]], executable: Executable) -> None:
+        """Records a successful run. Its buffers must be in device memory, which only commands can change."""
+        if len(places) == 2 and places[0][0] != places[1][0]:
+            self._places, self._equal = places, executable.unmoved
+
+    def note_write(self, buffer: int) -> None:
+        """Records that another command writes into a buffer."""
+        if any(place[0] == buffer for place in self._places):
+            self._places = []
+
+
 class Executable:
     """A piece that is ready to run. It holds no tensors, so programs and threads share it."""
 
     def __init__(self, piece: pieces.Piece, block: Any) -> None:
         self.piece = piece
         self.steps = plan_steps(piece, block)
-        self.inputs = [(binding, slice(offset, offset + layout.end), layout) for binding, offset, layout in piece.inputs]
-        outputs = [(value, offset, piece.layouts[value]) for value, offset in piece.outputs]
-        self.outputs = [(value, slice(offset, offset + of.end), of.extent) for value, offset, of in outputs if of.extent]
+        inputs = dict(enumerate(piece.inputs, len(piece.weights)))  # by value
+        read = {value for op in piece.operations for value in op.operands}
+        self.inputs = [(value, b, slice(at, at + of.end), of) for value, (b, at, of) in inputs.items() if value in read]
+        self.outputs: list[tuple[int, slice, int]] = []  # a value, its bytes in the output, and its extent
+        self.carried: list[Carried] = []
+        for value, offset in piece.outputs:
+            layout = piece.layouts[value]
+            if value in inputs and value not in piece.written:
+                self.carried.append(Carried(inputs[value].binding, inputs[value].offset, offset, layout.end))
+            elif layout.extent:
+                self.outputs.append((value, slice(offset, offset + layout.end), layout.extent))
+        self.unmoved = frozenset(c for c in self.carried if c.binding == 0 and c.source == c.target)
 
-    def run(self, weights: Sequence[Any], inputs: Sequence[Tensor], output: Tensor) -> None:
-        """Computes the piece. weights follows piece.weights. The inputs and the output are flat uint8 tensors."""
+    def run(self, weights: Sequence[Any], inputs: Sequence[Tensor], output: Tensor, present: Container[Carried] = ()) -> None:
+        """Computes the piece. weights follows piece.weights. The inputs and the output are flat uint8 tensors.
+
+        The output already has the carried values in present.
+        """
         piece = self.piece
-        values: list[Any] = list(weights)
-        for binding, span, layout in self.inputs:
+        values: list[Any] = [*weights, *[None] * (len(piece.layouts) - len(weights)), []]
+        for value, binding, span, layout in self.inputs:
             flat = inputs[binding][span]
-            if len(values) in piece.written or flat.storage_offset() % layout.dtype.itemsize:
+            if value in piece.written or flat.storage_offset() % layout.dtype.itemsize:
                 flat = flat.clone()
-            values.append(flat.view(layout.dtype).as_strided(layout.shape, layout.strides))
-        values += [None] * (len(piece.layouts) - len(values)) + [[]]
+            values[value] = flat.view(layout.dtype).as_strided(layout.shape, layout.strides)
         name = ""
         try:
             for name, run, dropped in self.steps:  # noqa: B007
@@ -75,6 +122,10 @@ class Executable:
         read_range_checks(values[RANGE_CHECKS])
         for value, span, extent in self.outputs:
             output[span].copy_(values[value].as_strided((extent,), (1,)).view(torch.uint8))
+        for carried in self.carried:
+            if carried not in present:
+                binding, source, target, size = carried
+                output[target : target + size].copy_(inputs[binding][source : source + size])
 
 
 def read_range_checks(checks: list[tuple[str, IndexRange, Tensor]]) -> None:
@@ -292,7 +343,7 @@ class Program(program.Block):
             if i in fresh:
                 executable.run(self.view_weights(packed, executable), (), packed[self.weights[i][1] :])
 
-    def run(self, weights: Sequence[Any], bound: Sequence[Tensor]) -> None:
+    def run(self, weights: Sequence[Any], bound: Sequence[Tensor], present: Container[Carried] = ()) -> None:
         """Computes the segment with a result of view_weights. bound has its inputs and its output, as flat uint8 tensors."""
         assert self.executable is not None
-        self.executable.run(weights, bound[:-1], bound[-1])
+        self.executable.run(weights, bound[:-1], bound[-1], present)

@@ -244,6 +244,7 @@ class Session:
         self.lock = threading.Condition()
         self.passed, self.arena, self.closed = [0, 0], 0, False
         self.m, self.markers = device.streams, markers.Markers()
+        self.mirror, self.empty = recorded.Mirror(), None
         self.inbox = [queue.SimpleQueue(), queue.SimpleQueue()]
         if self.m:
             self.m.set_device(device.torch)
@@ -685,6 +686,8 @@ class Worker:
                     buffer.users.discard((p, key))
 
     def do(self, s, cmd):
+        if "d" in cmd and (target := self.buffers.get(cmd["d"][0])):
+            target.session.mirror.note_write(cmd["d"][0])
         getattr(self, "do_" + cmd["op"])(s, cmd)
 
     def do_nothing(self, s, cmd):
@@ -747,19 +750,23 @@ class Worker:
             raw = None
             p.prepare(to, {i for i, w in enumerate(cmd["w"]) if w[0] is not None})
 
-    def run_recorded(self, s, p, cmd):
+    def run_recorded(self, s, p, cmd, present):
         """Runs a recorded segment. Its values come from PyTorch's allocator, which therefore gets the scratch's memory.
 
         The scratch in shared memory of the CPU device is never touched, and so takes no RAM.
         """
-        empty = torch.empty(0, dtype=torch.uint8, device=s.device.torch)
+        if s.empty is None:
+            s.empty = torch.empty(0, dtype=torch.uint8, device=s.device.torch)
+        empty = s.empty
         if cmd["t"] and not (scratch := self.buffers[cmd["t"]]).host and scratch.flat.numel():
             self.unbind(scratch)
             scratch.flat = empty
         places = zip(cmd["b"], [*p.input_bytes, p.output_bytes])
         bound = [self.buffers[b].part(at, n) if n else empty for (b, at), n in places]
         s.markers.activate(s.m)
-        p.run(self.bind_weights(p, *cmd["w"]) if p.packed else p.view_weights(empty), bound)
+        p.run(self.bind_weights(p, *cmd["w"]) if p.packed else p.view_weights(empty), bound, present)
+        if all(b and not self.buffers[b].host for b, _ in cmd["b"]):
+            s.mirror.note_run(cmd["b"], p.executable)
 
     def bind_weights(self, p, b, at):
         """Returns the views of a recorded segment's weights. They are kept until the buffer or the program is freed."""
@@ -771,9 +778,9 @@ class Worker:
         return weights
 
     def do_run(self, s, cmd):
-        p = s.programs[cmd["p"]]
+        p, present = s.programs[cmd["p"]], s.mirror.take(cmd["b"])
         if isinstance(p, recorded.Program):
-            return self.run_recorded(s, p, cmd)
+            return self.run_recorded(s, p, cmd, present)
         key = (*cmd["w"], cmd["t"], *map(tuple, cmd["b"]))
         f = p.bound.get(key)
         if f is None or s.m and p.arena and self.buffers[cmd["t"]].flat.numel() < p.arena:
