@@ -203,3 +203,24 @@ func TestTakeOverKeepsRAMCopies(t *testing.T) {
 		t.Errorf("%v of RAM are in use in the end", n)
 	}
 }
+
+// Both models of a pair get new plans at once, on a GPU that holds one of them.
+func TestReplacedStageWaitsInRAM(t *testing.T) {
+	probe, forward := loadAndRun(t, newBox(t, 0, 0, 0))
+	want, b := forward(), newBox(t, probe.Need().Device*5/4, 0, 0)
+	gpu, keeper := &metered{Session: b.device}, &stage.Keeper{}
+	first := loadCounted(t, b, gpu, keeper)
+	if err := first.EvictToRAM(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	second := loadCounted(t, b, gpu, keeper)
+	first.cfg.Outgoing = []*stage.Stage{second.Stage}
+	first.Stage = load(t, first.cfg, first.Stage)
+	if err := first.EvictToRAM(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	second.Stage = load(t, second.cfg, second.Stage)
+	if n := first.read.Load() + second.read.Load(); n > 0 || !bytes.Equal(output(t, gpu, second.Stage, 0), want) {
+		t.Errorf("%d bytes were read, or the output differs", n)
+	}
+}

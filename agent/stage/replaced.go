@@ -4,6 +4,7 @@
 package stage
 
 import (
+	"context"
 	"errors"
 	"slices"
 
@@ -28,6 +29,34 @@ func (st *Stage) evictPreviousRAMCopies(fits bool) {
 // hasFreeRAM reports whether a need for RAM can be met without freeing anything.
 func (st *Stage) hasFreeRAM(need offload.Need) bool {
 	return st.free(offload.Need{}).Fits(offload.Need{Host: need.Host + st.cfg.Beside.Host})
+}
+
+// offloadOutgoing moves blocks of the outgoing stages from the stage's GPU to spare RAM, until the planned
+// layout fits. Their successors then read no file. It frees their other copies in RAM if RAM is short.
+func (st *Stage) offloadOutgoing(ctx context.Context, need offload.Need) error {
+	for _, old := range st.cfg.Outgoing {
+		sharesGPU := old.session == st.session && !st.session.Device().InRAM()
+		for i := len(old.launches) - 1; sharesGPU && i >= 0 && !st.room().Fits(offload.Need{Device: need.Device}); i-- {
+			l := &old.launches[i]
+			if l.resident == nil || l.rest.Kind != offload.Device {
+				continue
+			}
+			if l.ramCopy == nil && st.hasFreeRAM(offload.Need{Host: need.Host + l.resident.Bytes()}) {
+				copies, err := old.copyWeights(ctx, []int{i}, st.session.HostBuffer)
+				if err == nil {
+					l.ramCopy = copies[0]
+				} else if !errors.Is(err, engine.ErrNoMemory) {
+					return err
+				}
+			}
+			l.freeWeights()
+			l.rest, l.resident, l.ramCopy = offload.Rest{Kind: offload.RAM}, l.ramCopy, nil
+		}
+		if !sharesGPU || !st.hasFreeRAM(need) {
+			old.freeRAMCopies(len(old.launches))
+		}
+	}
+	return nil
 }
 
 // evictOutgoing evicts blocks of the outgoing stages until the planned layout fits.

@@ -103,7 +103,7 @@ type Config struct {
 	KeepRAMCopies bool
 	// Outgoing are the node's other replaced stages, which wait for their own successors.
 	// No forward of them may begin any more. Load evicts their blocks as far as it needs
-	// the memory, and does not close them.
+	// the memory, to RAM if that has space, and does not close them.
 	Outgoing []*Stage
 
 	// Progress reports the bytes loaded so far. It may be nil.
@@ -222,7 +222,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 		defer cfg.Previous.Close()
 	}
 	for _, old := range cfg.Outgoing {
-		old.Retire()
+		old.strip()
 	}
 	st := &Stage{cfg: cfg, session: cfg.Session, programs: map[*graph.Segment]engine.Program{}}
 	st.idleGraphs.extra = int(min(cfg.Program.Dims[graph.PastDim], maxIdlePasts))

@@ -18,7 +18,7 @@ import (
 )
 
 // Retire frees everything of a replaced stage except its weights, which the next stage may take
-// over. No forward may begin afterwards. Load calls it for Config.Previous and Config.Outgoing.
+// over. No forward may begin afterwards. It is for callers that allocate before Load.
 func (st *Stage) Retire() {
 	st.strip()
 	st.freeRAMCopies(len(st.launches))

@@ -55,6 +55,9 @@ func (st *Stage) assignTiers(ctx context.Context) error {
 	}
 	needs := func(rests []offload.Rest) offload.Need { return st.byAccount(st.needs(rests)) }
 	st.evictPreviousRAMCopies(st.hasFreeRAM(needs(rests)))
+	if err := st.offloadOutgoing(ctx, needs(rests)); err != nil {
+		return err
+	}
 	st.evictOutgoing(needs(rests))
 	if err := st.evictRetained(ctx, needs(rests)); err != nil {
 		return err

@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
@@ -36,6 +37,9 @@ type Opener struct {
 	Tensors *tensorcache.Cache
 
 	graph atomic.Pointer[cachedGraph] // the most recently loaded graph
+
+	mu     sync.Mutex
+	tables []cachedTable // the newest last
 }
 
 // Model is the open model of a plan.

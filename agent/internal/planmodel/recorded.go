@@ -4,6 +4,7 @@
 package planmodel
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -19,12 +20,9 @@ import (
 )
 
 // openRecorded fills m with the block table of a recorded model and the cluster's files that it names.
-func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DType, m *Model) (err error) {
-	if m.Table, err = recording.DecodeTable(p.Recorded.Blocks); err != nil {
-		return fmt.Errorf("block table of %s: %w; install the same distorch on this node and the coordinator", p.ModelName, err)
-	}
-	if m.Program, err = graph.Specialise(m.Table.Model(), graph.Dims{}, compute); err != nil {
-		return fmt.Errorf("block table of %s: %w", p.ModelName, err)
+func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DType, m *Model) error {
+	if err := o.loadTable(p, compute, m); err != nil {
+		return err
 	}
 	if len(p.Recorded.Files) != len(m.Table.Files) {
 		return fmt.Errorf("the plan of %s lists %d files, and its block table %d; undeploy it and run the workflow again", p.Deployment, len(p.Recorded.Files), len(m.Table.Files))
@@ -51,6 +49,38 @@ func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DT
 		o.Files.InUse.Opened(p, s, stamp)
 	}
 	m.Checkpoint = stage.Checkpoint{File: all, Stamp: stamp, Ahead: prefetcher(m.Table, sources)}
+	return nil
+}
+
+// maxCachedTables covers the encoders, the models and the VAE of a workflow.
+const maxCachedTables = 6
+
+// cachedTable is a decoded block table with its program. Both are immutable.
+type cachedTable struct {
+	table   *recording.Table
+	program *graph.Program
+}
+
+// loadTable sets m's table and program. It caches the latest ones, because the parts of a workflow may
+// return from RAM for every prompt.
+func (o *Opener) loadTable(p *pb.Plan, compute tensor.DType, m *Model) (err error) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for _, c := range o.tables {
+		if c.program.Compute == compute && bytes.Equal(c.table.Encode(), p.Recorded.Blocks) {
+			m.Table, m.Program = c.table, c.program
+			return nil
+		}
+	}
+	if m.Table, err = recording.DecodeTable(p.Recorded.Blocks); err != nil {
+		return fmt.Errorf("block table of %s: %w; install the same distorch on this node and the coordinator", p.ModelName, err)
+	}
+	if m.Program, err = graph.Specialise(m.Table.Model(), graph.Dims{}, compute); err != nil {
+		return fmt.Errorf("block table of %s: %w", p.ModelName, err)
+	}
+	if o.tables = append(o.tables, cachedTable{m.Table, m.Program}); len(o.tables) > maxCachedTables {
+		o.tables = slices.Delete(o.tables, 0, 1)
+	}
 	return nil
 }
 

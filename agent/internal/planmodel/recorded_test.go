@@ -65,6 +65,9 @@ func TestAnotherStrengthReadsNoFile(t *testing.T) {
 	readAll(open(false))
 	g.Strength = 0.5
 	next := open(false)
+	if open(false).Table != next.Table {
+		t.Error("the same block table was decoded again")
+	}
 	if err := os.Truncate(path, 0); err != nil {
 		t.Fatal(err)
 	}
