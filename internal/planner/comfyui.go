@@ -179,14 +179,19 @@ func (p *Placed) setClient(id placement.NodeID) {
 
 // workflowCluster returns the plan as the diffusion model of a workflow.
 func (p *Placed) workflowCluster() workflow.Cluster {
-	c := workflow.Cluster{Problem: p.Problem, Plan: p.Plan, Stored: p.Problem.Model, Machines: p.Machines}
+	c := workflow.Cluster{Problem: p.Problem, Plan: p.Plan, Stored: p.Problem.Model, Machines: p.Machines, Holders: p.Holders, FileBytes: p.FileBytes}
 	if len(p.Forms) > 0 {
+		// A deployment without guidance is limited to one pipeline, but gets replicas. The forms have a queue's limit.
+		c.Problem.Constraints.MaxPipelines = p.Forms[0].Constraints.MaxPipelines
 		c.Stored = p.Forms[len(p.Forms)-1].Model
 	}
 	if c.Stored.Coded.Bits > 0 { // ComfyUI alone has no coded state
 		c.Stored = p.Baseline.Stored
 	}
 	c.Replan = func(edit func(*placement.Problem)) (*placement.Plan, error) { return placeForms(p.Forms, edit) }
+	if len(p.Forms) > 1 {
+		c.ReplanStored = func(edit func(*placement.Problem)) (*placement.Plan, error) { return placeForms(p.Forms[1:], edit) }
+	}
 	return c
 }
 

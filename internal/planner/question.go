@@ -61,6 +61,9 @@ type Placed struct {
 	ComfyUIAlone *report.ComfyUIAlone // nil if no node has a GPU
 	Baseline     arithmetic.Baseline  // forecasts ComfyUI alone; without its nodes, the verdict has no comparison
 	FirstNode    placement.NodeID     // that is assumed to run ComfyUI; empty: the first of the problem
+
+	Holders   []string        // labels of the nodes that have the model's file; nil: unknown
+	FileBytes placement.Bytes // 0: unknown
 }
 
 // Options are the parts of a question that are the same for every source.
@@ -97,6 +100,9 @@ type Question struct {
 	Objective placement.Objective
 	Usual     Usual
 	Options
+
+	// VerdictSource is the cluster after its nodes have copied the model's files. Nil means Source.
+	VerdictSource Source
 }
 
 // Reported returns the request that the plan in the answer describes.
@@ -184,7 +190,10 @@ func Answer(q Question) (*Report, error) {
 	if !q.Verdict {
 		return out, nil
 	}
-	if usual, step := q.usualTables(), q.stepObjective(); usual.Workload != tables.Workload || step.Word() != objective.Word() {
+	if q.VerdictSource != nil {
+		q.Source = q.VerdictSource
+	}
+	if usual, step := q.usualTables(), q.stepObjective(); q.VerdictSource != nil || usual.Workload != tables.Workload || step.Word() != objective.Word() {
 		if placed, err = q.Source.Place(usual, step, q.Limits, Brief); err != nil {
 			placed = &Placed{Err: err} // the plan above stays valid
 		}

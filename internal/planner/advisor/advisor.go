@@ -33,7 +33,7 @@ const (
 
 // Advisor answers questions. Only Tables is required.
 type Advisor struct {
-	Tables header.Tables
+	Tables, GPUTables header.Tables // see [header.Model]
 	// Live is the cluster of a question with Live set, and ClusterModel the model of one with a ClusterModel.
 	Live         *cluster.Cluster
 	ClusterModel *header.Model
@@ -107,6 +107,7 @@ func (a Advisor) findModel(q *Question, in *inputs) (needed []header.Range, err 
 		if q.Model, q.ClusterModel = "", ""; file == nil {
 			return needed, nil
 		}
+		file.GPUTables = a.GPUTables
 	case q.ClusterModel != "" && file == nil:
 		return nil, errors.New("the question names a model of a cluster; choose a published model, or open the link in that cluster's page")
 	case q.ClusterModel != "":

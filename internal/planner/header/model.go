@@ -44,6 +44,8 @@ type Model struct {
 	Products map[string]quantised.Product
 	Compute  tensor.DType
 	Tables   Tables
+	// GPUTables replaces Tables if only discrete GPUs compute. It may be nil.
+	GPUTables Tables
 
 	PrefersInt8Attention bool
 
@@ -85,6 +87,15 @@ func FromParams(name string, params arch.Params, tables Tables) *Model {
 		m.Stored[name] = tensor.BF16
 	}
 	return m
+}
+
+// OnDiscreteGPUs returns the model for a cluster in which only discrete GPUs compute.
+func (m *Model) OnDiscreteGPUs() planner.Model {
+	out := *m
+	if m.GPUTables != nil {
+		out.Tables = m.GPUTables
+	}
+	return &out
 }
 
 // Usual implements [planner.Model].

@@ -47,6 +47,8 @@ type Comparison struct {
 	TextEncoder *Size `json:"text_encoder,omitempty"`
 	VAE         *Size `json:"vae,omitempty"`
 
+	FileCopy *FileCopy `json:"file_copy,omitempty"` // nil if no node needs one
+
 	// Approximations are the methods that would make one image faster than Distorch, the fastest first.
 	Approximations []Approximation `json:"approximations,omitempty"`
 }
@@ -59,6 +61,9 @@ func Compare(p Problem, c ComfyUI, noun string) *Comparison {
 	var roles []Role
 	for i := range p.Parts {
 		p.Parts[i].Place, roles = cachedWithCallCost(p.Parts[i]), append(roles, p.Parts[i].Role)
+		if stored := p.Parts[i].PlaceStored; stored != nil {
+			p.Parts[i].PlaceStored = cachedWithCallCost(Part{Place: stored})
+		}
 	}
 	p.Replica = cachedReplicas(p.Replica)
 	var best, bestMoved *Comparison // the latter has the diffusion model on the cluster, however slow one image is

@@ -30,6 +30,8 @@ type Layout struct {
 
 	moveSeconds float64
 	options     []Option // of the parts on the cluster
+
+	displacesReplica bool // a text encoder or VAE is on a device of Decision.ForReplicas
 }
 
 // add records the place of a part and the time of all its calls.
@@ -53,6 +55,9 @@ func (l Layout) cost() float64 {
 	for _, o := range l.options {
 		penalty = max(penalty, o.RequiredGain())
 	}
+	if l.displacesReplica {
+		penalty *= minReplicaDeviceGain
+	}
 	return cost * penalty
 }
 
@@ -64,6 +69,11 @@ func (l Layout) DevicesOf(role Role) []Device {
 		}
 	}
 	return nil
+}
+
+// KeepsWeightsStored reports whether the diffusion model must not be dequantised when it is loaded.
+func (l Layout) KeepsWeightsStored() bool {
+	return slices.ContainsFunc(l.options, func(o Option) bool { return o.isStored })
 }
 
 // Equal reports whether both layouts have all parts on the same devices.
@@ -103,6 +113,10 @@ func (d *Decision) Reason() string {
 			placement.Seconds(d.Chosen.ImageSeconds), placement.Seconds(base.ImageSeconds), base, placement.Seconds(base.LoadSeconds))
 	case !d.Chosen.Equal(base):
 		return fmt.Sprintf("an image takes %s, and %s with %s", placement.Seconds(d.Chosen.ImageSeconds), placement.Seconds(base.ImageSeconds), base)
+	case d.Chosen.KeepsWeightsStored():
+		return "the diffusion model stays quantised, which leaves more memory to the other parts"
+	case base.LoadSeconds > 0 && len(d.ForReplicas) > 0:
+		return fmt.Sprintf("the parts evict each other for %s per image, but a queue gains more from replicas on the other devices", placement.Seconds(base.LoadSeconds))
 	case base.LoadSeconds > 0:
 		return fmt.Sprintf("the parts evict each other for %s per image, but other devices are too slow or would take too long to load them", placement.Seconds(base.LoadSeconds))
 	}

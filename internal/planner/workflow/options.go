@@ -20,9 +20,14 @@ type Cluster struct {
 	Stored  placement.Model // the block table with the weights as they are in the file
 	// Replan returns the model's fastest plan after an edit of the problem.
 	Replan func(edit func(*placement.Problem)) (*placement.Plan, error)
+	// ReplanStored is Replan with the weights as they are in the file. It is nil if the model has no other form.
+	ReplanStored func(edit func(*placement.Problem)) (*placement.Plan, error)
 	// Machines are the same nodes with all their memory, and with the plain rates of every dtype.
 	Machines []placement.Node
 	IsPair   bool // a second model with the same plan computes half of the steps
+
+	Holders   []string        // labels of the nodes that have the model's file; nil: only ComfyUI's is assumed to
+	FileBytes placement.Bytes // 0: the size of the stored weights
 }
 
 // problem returns the workflow of the parts that have a table.
@@ -44,18 +49,17 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 		}
 	}
 	slices.SortStableFunc(p.Devices, func(a, b Device) int { return cmp.Compare(seconds[a], seconds[b]) })
-	diffusion := Part{Role: Diffusion, Calls: steps, Place: func(devices []Device) (Option, bool) {
-		plan, err := c.Plan, error(nil)
-		if devices != nil {
-			plan, err = c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) })
+	if slices.ContainsFunc(c.Problem.Nodes, func(n placement.Node) bool { return n.HasClient }) {
+		p.Speed = map[Device]float64{}
+		for d, s := range seconds {
+			p.Speed[d] = 1 / s
 		}
-		o, fits := c.option(plan, err)
-		o.IsRemote = fits && IsRemote(plan, c.Problem.Nodes)
-		if fits && c.IsPair {
-			o.Reload = pairReloadSeconds(plan)
-		}
-		return o, fits
-	}}
+	}
+	diffusion := Part{Role: Diffusion, Calls: steps, Place: c.placeDiffusion}
+	if stored := c; c.ReplanStored != nil {
+		stored.Replan = c.ReplanStored
+		diffusion.PlaceStored = stored.placeDiffusion
+	}
 	if p.Parts, p.Replica = []Part{diffusion}, c.replica; len(tables) > 1 {
 		var largest placement.Bytes
 		for _, d := range p.Devices {
@@ -69,6 +73,20 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 		p.MaxReplicas = min(cmp.Or(given.MaxNodes, given.MaxPipelines), cmp.Or(given.MaxPipelines, given.MaxNodes))
 	}
 	return p
+}
+
+// placeDiffusion implements [Part.Place] for the diffusion model.
+func (c Cluster) placeDiffusion(devices []Device) (Option, bool) {
+	plan, err := c.Plan, error(nil)
+	if devices != nil {
+		plan, err = c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) })
+	}
+	o, fits := c.option(plan, err)
+	o.IsRemote = fits && IsRemote(plan, c.Problem.Nodes)
+	if fits && c.IsPair {
+		o.Reload = pairReloadSeconds(plan)
+	}
+	return o, fits
 }
 
 // replica implements [Problem.Replica].

@@ -35,6 +35,9 @@
 // A part leaves ComfyUI's PC, or divides a step between PCs, only if that gains 10 %. Calibrations of equal GPUs differ
 // by less, and a queue gains more from replicas. Sequence parallelism must gain 25 %, because a smaller gain depends on
 // a link that is nearly saturated.
+//
+// The GPUs of other PCs that are at least half as fast as the first are kept for replicas. A text encoder or VAE moves
+// there only if an image gains 25 %, because a prompt waits for the move, and the part takes a replica's memory.
 package workflow
 
 import (
@@ -60,6 +63,9 @@ const (
 	// minRemoteGain is the same for a diffusion model that leaves ComfyUI's node. ComfyUI's own prompts are the critical
 	// path of a queue, and calibrations of equal GPUs differ by several percent.
 	minRemoteGain = 1.1
+	// minReplicaDeviceGain is the same for a text encoder or VAE on a device that is kept for a replica. Such a device
+	// has at least minReplicaSpeed times the speed of the baseline's.
+	minReplicaDeviceGain, minReplicaSpeed = 1.25, 0.5
 )
 
 // Role is the task of a part.
@@ -110,6 +116,8 @@ type Option struct {
 	IsReplicated bool   // each of its pipelines can run a prompt of its own
 	IsRemote     bool   // ComfyUI's node is known, and the diffusion model does not compute there
 	IsGroup      bool   // its devices share tokens, and each becomes a replica if that is faster for a queue
+
+	isStored bool // it is a result of [Part.PlaceStored]
 }
 
 // Devices returns the devices whose memory the option uses.
@@ -149,6 +157,9 @@ type Part struct {
 	// Place returns the fastest placement on the given devices, or false if the part does not fit there. Nil means all
 	// devices. A part that the user has placed returns that placement for any devices.
 	Place func([]Device) (Option, bool)
+	// PlaceStored is Place with the weights kept as they are in the file. That is a little slower than dequantising them
+	// once, but leaves more memory to the other parts. It may be nil.
+	PlaceStored func([]Device) (Option, bool)
 }
 
 // Problem is a workflow on a cluster.
@@ -157,6 +168,7 @@ type Problem struct {
 	Devices []Device // that may compute, the fastest first
 	Memory  map[Device]placement.Bytes
 	RAM     map[string]placement.Bytes // by node
+	Speed   map[Device]float64         // in any unit; nil keeps no device for replicas
 
 	// Replica places a copy of the diffusion model on one device, of which other parts take some bytes. Only [Compare]
 	// calls it. Nil allows no copies.
@@ -172,6 +184,8 @@ type Decision struct {
 	Baseline Layout
 	// Spread is the fastest layout in which the diffusion model may use all devices.
 	Spread Layout
+	// ForReplicas lists the devices that are kept for replicas of the diffusion model.
+	ForReplicas []Device
 }
 
 // Place returns the layout with the fastest image, or nil if a part fits nowhere. It leaves the baseline only if an
@@ -204,8 +218,10 @@ func Place(p Problem) *Decision {
 	for _, combination := range combinations(options) {
 		l := p.Forecast(combination)
 		if d == nil {
-			d = &Decision{Chosen: l, Baseline: l}
+			d = &Decision{Chosen: l, Baseline: l, ForReplicas: p.replicaDevices(l)}
 		}
+		isKept := func(device Device) bool { return slices.Contains(d.ForReplicas, device) }
+		l.displacesReplica = slices.ContainsFunc(slices.Concat(l.DevicesOf(TextEncoder), l.DevicesOf(VAE)), isKept)
 		if l.ImageSeconds*minGain <= d.Baseline.ImageSeconds && l.QueueImageSeconds <= d.Baseline.QueueImageSeconds && l.cost() < d.Chosen.cost() {
 			d.Chosen = l
 		}
@@ -216,6 +232,21 @@ func Place(p Problem) *Decision {
 	return d
 }
 
+// replicaDevices returns the devices that are kept for replicas. A large cluster has enough devices for all parts.
+func (p Problem) replicaDevices(baseline Layout) (devices []Device) {
+	if p.Speed == nil || len(p.Devices) > maxReplicas {
+		return nil
+	}
+	first := baseline.DevicesOf(Diffusion)[0]
+	for _, d := range p.Devices {
+		isOnNode := func(l Location) bool { return slices.ContainsFunc(l.Devices, d.isOnSameNode) }
+		if p.Speed[d] >= minReplicaSpeed*p.Speed[first] && !slices.ContainsFunc(baseline.Parts, isOnNode) {
+			devices = append(devices, d)
+		}
+	}
+	return devices
+}
+
 // diffusionOptions returns the placements of the diffusion model, the baseline's first, and the devices on which to
 // try the other parts. spread is its placement on all devices.
 func (p Problem) diffusionOptions(part Part, spread Option) (options []Option, devices []Device) {
@@ -223,6 +254,12 @@ func (p Problem) diffusionOptions(part Part, spread Option) (options []Option, d
 	options = part.aloneOn(fast)
 	slices.SortStableFunc(options, func(a, b Option) int { return cmp.Compare(a.Call*a.RequiredGain(), b.Call*b.RequiredGain()) })
 	options = append(options, spread)
+	if part.PlaceStored != nil && len(p.Parts) > 1 {
+		if o, fits := part.PlaceStored(options[0].Devices()); fits {
+			o.isStored = true
+			options = append(options, o)
+		}
+	}
 	devices = append([]Device{options[0].Uses[0].Device}, fast...)
 	var used, unused []Device
 	for _, d := range p.Devices {

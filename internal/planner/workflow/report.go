@@ -53,7 +53,10 @@ func NewComparison(c Cluster, r Request, node string, alone *report.ComfyUIAlone
 	comfyUI := c.comfyUI(tables, r.Steps, alone)
 	comfyUI.Node.Name = node
 	out := Compare(c.problem(tables, r.Steps), comfyUI, r.Noun)
-	if out != nil && len(tables) > 1 {
+	if out == nil {
+		return nil
+	}
+	if out.FileCopy = c.fileCopy(out); len(tables) > 1 {
 		encoder, vae := sizeOf(tables[TextEncoder]), sizeOf(tables[VAE])
 		out.TextEncoder, out.VAE = &encoder, &vae
 	}

@@ -103,6 +103,9 @@ func (c *Comparison) Lines() (lines []string) {
 		onCluster := Layout{Parts: slices.DeleteFunc(slices.Clone(c.Distorch.Parts), func(l Location) bool { return slices.Contains(c.Keep, l.Role) })}
 		lines = append(lines, "parts: "+onCluster.describe(len(onCluster.Parts) == len(Roles())), "queue: one ComfyUI's prompts are sampled on "+listDevices(c.QueueDevices))
 	}
+	if c.FileCopy != nil {
+		lines = append(lines, "copy: "+c.FileCopy.Text)
+	}
 	assumed := "assumed: precision " + c.Precision
 	if c.TextEncoder != nil {
 		assumed += fmt.Sprintf(", %s in %s (%s), %s (%s)", c.TextEncoder.Name, c.TextEncoder.Stored, c.TextEncoder.WeightBytes, c.VAE.Name, c.VAE.WeightBytes)
