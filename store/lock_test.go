@@ -14,7 +14,9 @@ import (
 )
 
 func TestLockHasOneHolder(t *testing.T) {
-	released := func(path string) (io.Closer, error) { return fileutil.TryLockFile(path, os.O_WRONLY|os.O_CREATE, 0o600) }
+	released := func(path string) (io.Closer, error) {
+		return fileutil.TryLockFile(path, os.O_WRONLY|os.O_CREATE, 0o600)
+	}
 	for name, holder := range map[string]func(string) (io.Closer, error){"this version": Lock, "released version": released} {
 		t.Run(name, func(t *testing.T) { checkExclusion(t, holder) })
 	}

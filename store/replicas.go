@@ -23,6 +23,9 @@ func AmendReplicas(ctx context.Context, l *Leadership, b Before, amended *distor
 			plan.Stages = append(plan.Stages, s)
 		}
 	}
+	if plan.Eviction != nil {
+		plan.Eviction.Replicas = amended.GetEviction().GetReplicas()
+	}
 	plan.Kernels = amended.GetKernels()
 	plan.Amendment++
 	raw, err := encode(key.name, plan)

@@ -143,7 +143,7 @@ func (f *Reconciler) Update(c store.Change[*pb.Plan]) {
 	if f.OnPlans != nil {
 		f.OnPlans(f.want)
 	}
-	if f.loading != nil && !samePlan(f.want[NameOf(f.loading)], f.loading) {
+	if f.loading != nil && !samePlan(f.want[NameOf(f.loading)], f.loading) && !continuesReplica(f.want[NameOf(f.loading)], f.loading) {
 		f.abandonLoad()
 	}
 	f.Wake()

@@ -309,3 +309,22 @@ func TestSuccessorsOfRecordedPlans(t *testing.T) {
 		t.Error("a plan takes over weights that are packed for another graph")
 	}
 }
+
+func TestReplicaKeepsLoadingWhileItsPlanIsEvictedAndResumed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newShelf(t)
+		defer d.stop()
+		first, replica := &pb.Stage{Node: "b"}, &pb.Stage{Node: "a", Incarnation: "i", Pipeline: 1, OnDemand: true}
+		put := func(epoch uint64, e *pb.Eviction, stages ...*pb.Stage) {
+			d.put(store.Entry[*pb.Plan]{Value: &pb.Plan{Deployment: "m", Epoch: epoch, Eviction: e, Stages: stages}})
+		}
+		d.stuck["m"] = true
+		put(1, nil, first, replica)
+		d.is(t, "stuck m@1")
+		put(2, &pb.Eviction{InRam: &pb.Plan{Deployment: "m", Epoch: 1, Stages: []*pb.Stage{first}}, Replicas: []*pb.Stage{replica}})
+		put(3, nil, first, replica)
+		d.is(t)
+		put(3, nil, first)
+		d.is(t, "free m@1", "forget m")
+	})
+}

@@ -24,11 +24,29 @@ func (f *Reconciler) setWanted(p *pb.Plan) {
 	isOrdinary := func(s *pb.Stage) bool { return !s.OnDemand || s.Node == f.NodeID && s.ReportedAs == "" }
 	view := viewOf(p, isOrdinary)
 	f.want[NameOf(view)] = view
+	if e := p.GetEviction(); e.GetInRam() != nil && len(e.Replicas) > 0 { // they stay loaded as they were before the eviction
+		p = proto.CloneOf(e.InRam)
+		p.Stages = append(p.Stages, e.Replicas...)
+		if slices.ContainsFunc(e.Replicas, isOrdinary) {
+			f.want[NameOf(view)] = viewOf(p, isOrdinary)
+		}
+	}
 	for _, own := range p.Stages {
 		if own.Node == f.NodeID && own.ReportedAs != "" {
 			f.want[own.ReportedAs] = viewOf(p, func(s *pb.Stage) bool { return s == own })
 		}
 	}
+}
+
+// continuesReplica reports whether a later view, which may be nil, has the on-demand replica of an earlier one. The
+// replica's load then goes on. A model that is evicted in every prompt would otherwise never get its replica.
+func continuesReplica(later, earlier *pb.Plan) bool {
+	n := len(earlier.Stages)
+	if n == 0 || len(later.GetStages()) != n || later.DeploymentId != earlier.DeploymentId || later.Generation != earlier.Generation {
+		return false
+	}
+	a, b := earlier.Stages[n-1], later.Stages[n-1]
+	return a.OnDemand && b.OnDemand && a.Device == b.Device && a.Stored == b.Stored
 }
 
 // deleteWanted removes all views of a deployment's plan, or of its next plan. It needs f.mu.
