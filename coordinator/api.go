@@ -11,6 +11,7 @@ import (
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/history"
 	"github.com/distorch/distorch/coordinator/internal/qualitystore"
+	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -28,6 +29,15 @@ func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, 
 // The compute times of its stages follow the devices' present speeds. Errors are gRPC's.
 func (c *Coordinator) Replicas(ctx context.Context, deployment string, demand *pb.Demand) (*pb.DeploymentStatus, error) {
 	return c.statuses.replicas(ctx, deployment, demand)
+}
+
+// CopyProgress describes the unfinished background copies of a deployment's model for users, or returns "".
+func (c *Coordinator) CopyProgress(deployment string) string {
+	st := c.state.Latest()
+	if st == nil {
+		return ""
+	}
+	return readiness.BackgroundCopies(st, deployment)
 }
 
 // SetClientMachine records which nodes run on the machine of the calling client. No nodes means that its machine has

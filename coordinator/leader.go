@@ -196,7 +196,7 @@ func (ld *leaderLoop) reconcile(ctx context.Context, l *store.Leadership, st *st
 				mu.Lock()
 				defer mu.Unlock()
 				errs = append(errs, err)
-				overcommits = overcommits || err != nil && (e.Amends || e.Cause == event.CauseEvicted || e.Cause == event.CauseUnloaded || e.Cause == event.CauseWaiting)
+				overcommits = overcommits || err != nil && (e.Amends || e.Cause == event.CauseRoom || e.Cause == event.CauseEvicted || e.Cause == event.CauseUnloaded || e.Cause == event.CauseWaiting)
 				return nil
 			})
 		}

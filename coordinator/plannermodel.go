@@ -18,7 +18,7 @@ import (
 
 // PlannerModel returns a registered checkpoint as a model for the planner. The record must include its graph.
 func PlannerModel(r *pb.ModelRecord) (m *header.Model, err error) {
-	m = &header.Model{Path: r.GetName(), Compute: tensor.BF16, Tables: reconcile.Tables, PrefersInt8Attention: r.GetPrefersInt8Attention()}
+	m = &header.Model{Path: r.GetName(), Compute: tensor.BF16, Tables: reconcile.Tables, GPUTables: reconcile.GPUTables, PrefersInt8Attention: r.GetPrefersInt8Attention()}
 	if m.Graph, err = wire.FromProto(r.GetGraph()); err != nil {
 		return nil, fmt.Errorf("model %s: its graph cannot be used here: %w", r.GetName(), err)
 	}

@@ -48,6 +48,11 @@ func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 		n := convert.NodeFromProto(id, e, st.Links[id].Value)
 		n.Cordoned, n.Drained, n.Stopping = st.Cordons[id].Value != nil, clusterstate.IsDraining(st, id), e.Value.GetStopping()
 		n.Kubernetes = st.Cordons[id].Value.GetKubernetes()
+		for of, c := range st.Copies {
+			if of.Node == id && c.Value.GetError() != "" {
+				n.FailedCopies = append(n.FailedCopies, of.Of)
+			}
+		}
 		s.Nodes = append(s.Nodes, n)
 	}
 	s.Holders = modelfiles.Holders(st)

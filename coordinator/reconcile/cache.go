@@ -48,6 +48,9 @@ func (p *Plan) evictedToRAM() *Plan {
 	return p.Eviction.InRAM
 }
 
+// beforeEviction returns the plan whose stages are kept in RAM if there is one, and otherwise p, which may be nil.
+func (p *Plan) beforeEviction() *Plan { return cmp.Or(p.evictedToRAM(), p) }
+
 func (p *Plan) hasStages() bool { return p != nil && len(p.Stages) > 0 }
 
 func (p *Plan) isWaiting() bool { return p != nil && p.Eviction != nil && p.Eviction.Waiting }
@@ -77,7 +80,7 @@ func (e *entry) isInRAM() bool {
 
 // loadedPlan returns the plan whose stages model i has on devices or in RAM. The plans of a pair
 // are written one by one, so a snapshot may show one model in each place.
-func (e *entry) loadedPlan(i int) *Plan { return cmp.Or(e.plans[i].evictedToRAM(), e.plans[i]) }
+func (e *entry) loadedPlan(i int) *Plan { return e.plans[i].beforeEviction() }
 
 // hasChanged reports whether a spec of a loaded entry is of a later generation than its stages.
 func (e *entry) hasChanged() bool {
@@ -250,6 +253,8 @@ func (w *reconciler) reconcileCached(spec *Spec) (handled, changed bool) {
 	case e.isInRAM() && w.otherFormWait(spec) != nil:
 		w.discard(e, cause{class: event.CauseChanged, text: "another deployment has loaded the same weights"})
 		return false, true
+	case w.shareGPU(spec):
+		return true, true
 	case e.isInRAM():
 		return w.resume(e)
 	}
@@ -333,6 +338,9 @@ func (w *reconciler) resume(e *entry) (handled, changed bool) {
 	others := w.loadedEntries(first)
 	for _, o := range others {
 		w.unload(o, "")
+	}
+	if w.overcommits(e, e) {
+		w.dropRAMCopies(e)
 	}
 	fits := !w.overcommits(e, e)
 	for _, o := range others {

@@ -32,24 +32,36 @@ func (m *ClientMachine) isLocal(n *Node) bool { return m.Has(n.Name) && m.HasCoo
 // that [workflow.Option.RequiredGain] asks for. It changes out and in, and returns the chosen plan with its problem.
 func (w *reconciler) preferClientMachine(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem) (*placement.Plan, placement.Problem) {
 	spec := in.spec
-	isSplitForced := spec.split() != placement.SplitAuto && spec.split() != placement.SplitLayers
-	if spec.Cache == nil || spec.isManual() || len(spec.Pins) > 0 || in.keep != nil || isSplitForced {
+	if spec.Cache == nil || spec.isManual() || len(spec.Pins) > 0 || in.keep != nil || spec.forcesGroup() {
 		return best, problem
 	}
 	o := workflow.NewOption(best)
 	o.Uses, o.IsRemote = w.usesOf(out), workflow.IsRemote(best, problem.Nodes)
 	home := &partPlacement{only: w.clientDevices(in), note: "placed on ComfyUI's machine, because other machines would gain too little"}
-	if o.RequiredGain() == 1 || home.only == nil {
+	home.isStored = in.part != nil && in.part.isStored
+	isReplicated := w.prefersOnDemand(spec, out)
+	if isReplicated {
+		home.note = "placed on ComfyUI's machine; other machines get replicas for guidance, batches and queues"
+	}
+	if o.RequiredGain() == 1 && !isReplicated || home.only == nil {
 		return best, problem
 	}
 	plan, restricted := *out, *in
 	restricted.withheld, restricted.part = newWithheldByForm(), home
 	local, localProblem, err := w.fitAroundPartitions(&plan, &restricted)
-	if err != nil || local.StepSeconds > o.RequiredGain()*best.StepSeconds {
+	if err != nil || !isReplicated && local.StepSeconds > o.RequiredGain()*best.StepSeconds {
 		return best, problem
 	}
 	*out, *in = plan, restricted
 	return local, localProblem
+}
+
+// prefersOnDemand reports whether a plan has equal pipelines on GPUs of ComfyUI's machine and of others. On-demand
+// replicas are as fast as the latter. Unlike them, they survive an eviction and give way to the next model's replicas.
+func (w *reconciler) prefersOnDemand(spec *Spec, p *Plan) bool {
+	isLocal := func(s Stage) bool { return spec.ComfyUI.isLocal(w.node[s.Node]) }
+	return w.mayHaveReplicas(spec, p) && w.supportsRAMCopy(p) && len(p.Pipelines()) == len(p.Stages) && !p.IsGrouped() &&
+		slices.ContainsFunc(p.Stages, isLocal) && slices.ContainsFunc(p.Stages, func(s Stage) bool { return !isLocal(s) })
 }
 
 // clientDevices returns the devices of ComfyUI's machine that a deployment may use, or nil.

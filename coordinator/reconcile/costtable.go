@@ -67,6 +67,15 @@ func Tables(name string, p *graph.Program, stored map[string]tensor.DType, inFli
 	return t.packed, t.stored, nil
 }
 
+// GPUTables is [Tables] for discrete GPUs, which keep some buffers in their node's RAM.
+func GPUTables(name string, p *graph.Program, stored map[string]tensor.DType, inFlight int) (packed, file placement.Model, err error) {
+	t, err := newCostTable(name, p, stored, weightFormats{}, inFlight)
+	if err != nil {
+		return packed, file, err
+	}
+	return t.discrete[formPacked], t.discrete[formStored], nil
+}
+
 // newCostTable converts a program to cost tables. The scratch of each piece includes the buffers of all
 // forwards in flight, so placement must not multiply by their number.
 func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType, as weightFormats, inFlight int) (*costTable, error) {

@@ -91,7 +91,7 @@ func (w *reconciler) blockDownloads() {
 // downloads a file from other nodes. ok is false if it lacks a file and cannot or must not download it.
 func (w *reconciler) readSource(in *inputs, n *Node) (rate float64, copied, ok bool) {
 	rate, copied = w.filesRate(in.weightFiles(), n)
-	return rate, copied, !copied || rate > 0 && !in.noDownloads
+	return rate, copied, (!copied || rate > 0 && !in.noDownloads) && !slices.Contains(in.copying, n.ID)
 }
 
 // readRate returns how fast a node reads a plan's weights, from its own files or from other nodes.
@@ -165,6 +165,9 @@ func (w *reconciler) downloadedContent(file string) (content string) {
 // noDownloadReason returns why a node that lacks a file of the model is not used, or the zero reason
 // if the download is not the reason.
 func (w *reconciler) noDownloadReason(in *inputs, n *Node) (r placement.Reason) {
+	if slices.Contains(in.copying, n.ID) {
+		return placement.Reason{Kind: placement.ReasonNoFile, Detail: "it can help when its background copy of the files is complete; `distorch models copies` shows the progress"}
+	}
 	for _, f := range in.weightFiles() {
 		r = cmp.Or(r, w.missingFileReason(in, f, n))
 	}

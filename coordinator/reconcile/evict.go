@@ -96,10 +96,13 @@ func (w *reconciler) lossesOf(spec *Spec, p *Plan) []Loss {
 }
 
 // isAsGoodAs reports whether an attempt is an acceptable substitute for the best one. It must offload no
-// more, have the same numerics and be slower by at most the margin. It may change its devices or shrink other
-// deployments only if the best one does.
+// more, have the same numerics and be slower by at most the margin. It may change its devices, shrink other
+// deployments or download weights only if the best one does.
 func (a attempt) isAsGoodAs(best attempt, margin float64) bool {
-	return a.fits() && (!a.shrinksOthers || best.shrinksOthers) && (a.keepsDevices || !best.keepsDevices) && a.Plan.Numerics == best.Plan.Numerics &&
+	if !a.fits() || a.state.needsDownload(&a.Plan) && !a.state.needsDownload(&best.Plan) {
+		return false
+	}
+	return (!a.shrinksOthers || best.shrinksOthers) && (a.keepsDevices || !best.keepsDevices) && a.Plan.Numerics == best.Plan.Numerics &&
 		offloadedBytes(&a.Plan) <= offloadedBytes(&best.Plan) && a.Plan.imageSeconds() <= best.Plan.imageSeconds()*(1+margin)
 }
 

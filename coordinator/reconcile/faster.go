@@ -90,6 +90,9 @@ func (w *reconciler) findFasterPlan(spec *Spec, now *Plan) *Better {
 	}
 	if b.Leaves == "" {
 		if p := w.planWithExtraPipeline(&out, in, now, b.Step); p != nil {
+			if w.prefersOnDemand(spec, p) {
+				return nil // a replica has the same gain, and a new epoch would interrupt a step
+			}
 			p.Cause = fmt.Sprintf("%s per step instead of %s", formatStep(p.Forecast.Step), formatStep(b.Step))
 			b.Plan, b.Grows = *p, true
 			return b
@@ -103,7 +106,7 @@ func (w *reconciler) findFasterPlan(spec *Spec, now *Plan) *Better {
 			t.before = nil // the loaded stages are in use, so they cannot be taken over
 		}
 		_, problem, err := w.fitAroundPartitions(&p, &t)
-		if err != nil || p.usesRemoteRAM() || b.Leaves == "" && p.Forecast.Step*(1+minReplanGain) > b.Step {
+		if err != nil || p.usesRemoteRAM() || b.Leaves == "" && (p.Forecast.Step*(1+minReplanGain) > b.Step || w.prefersOnDemand(spec, &p)) {
 			continue
 		}
 		if beside && b.Leaves != "" && w.isMuchSlower(&p, spec, now) {

@@ -100,6 +100,9 @@ func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form
 func (w *reconciler) checkHostMemory(p *Plan, in *inputs, best *placement.Plan, form int, id string) *shortage {
 	n := w.node[id]
 	use := w.usedByPlans(id, p)
+	if p.ByTurns {
+		use.host += use.idleRAM
+	}
 	taken := w.usedByOthers(id, in)
 	has := saturatingSub(n.hostMemory(), taken.host)
 	if use.host <= has {

@@ -78,6 +78,11 @@ func (w *reconciler) rememberAbsent(spec *Spec, p *Plan) {
 			absent = append(absent, Barred{Node: n.ID, Name: n.Name})
 		}
 	}
+	for _, b := range w.localStartOf(spec).faster {
+		if !slices.Contains(absent, b) {
+			absent = append(absent, b)
+		}
+	}
 	absent = slices.DeleteFunc(absent, func(a Barred) bool {
 		return slices.ContainsFunc(p.Barred, func(b Barred) bool { return b.Node == a.Node })
 	})

@@ -21,7 +21,7 @@ const maxKeptSlowdown = 1
 // planToKeep returns the plan whose stages a deployment should keep if they can run, or nil. That is the plan
 // that it has on devices or in RAM from before its LoRAs, workload or block table changed.
 func planToKeep(spec *Spec, now *Plan) *Plan {
-	p := loadedPlan(spec, cmp.Or(now.evictedToRAM(), now))
+	p := loadedPlan(spec, now.beforeEviction())
 	// Agents hand over no weights of a sequence-parallel stage, and a partition would lose its members.
 	isSequenceParallel := func(s Stage) bool { return len(s.Members) > 0 && !s.isIsland() }
 	if p == nil || p.isForSpec(spec) || spec.isManual() || p.PrefersReplicas != spec.PrefersReplicas || slices.ContainsFunc(p.Stages, isSequenceParallel) {

@@ -194,6 +194,10 @@ type inputs struct {
 	maySpanNodes bool // a spec that prefers replicas may use several nodes, because it fits on none alone
 	layersOnly   bool // no sequence or tensor parallelism
 
+	copying []string // see localStart
+	maxPeak uint64   // bytes that a stage may take of a discrete GPU; 0: all free memory
+	formOf  *Stage   // a loaded stage whose weight form to keep, so that its agent reads nothing again; may be nil
+
 	counted []placement.Bytes // placement's estimate of the peak device memory of each assignment
 }
 
@@ -286,7 +290,7 @@ func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placemen
 		left := saturatingSub(n.memory(d), use.devices[d.Name], in.withheld[form].devices[[2]string{n.ID, d.Name}])
 		if d.isDiscrete() {
 			gpus = true
-			left = saturatingSub(left, d.Overhead) + uint64(slack)
+			left = saturatingSub(min(left, cmp.Or(in.maxPeak, left)), d.Overhead) + uint64(slack)
 		} else {
 			if d.Apart { // the host buffers of its stages are in the same RAM
 				free = saturatingSub(free, uint64(in.table.host))

@@ -131,3 +131,11 @@ func (w *reconciler) noAlternationNotes(p *Plan) (notes []string) {
 	}
 	return notes
 }
+
+// isPairTooLargeToDequantise reports whether the dequantised weights of a pair's model exceed every GPU. They would
+// save little time, and take the RAM that the other model and the text encoder need.
+func (w *reconciler) isPairTooLargeToDequantise(in *inputs) bool {
+	holdsWeights := func(d *Device) bool { return !d.isDiscrete() || bytesIn(d.Allocatable) > in.table.packed.Weights() }
+	return in.spec.Pair != "" && in.table.storedIsSmaller &&
+		!slices.ContainsFunc(w.nodes, func(n Node) bool { return slices.ContainsFunc(n.computingDevices(), holdsWeights) })
+}

@@ -25,6 +25,7 @@ type partPlacement struct {
 	excluded  []workflow.Device
 	note      string // for the plan
 	rejection string // why other nodes are not used; empty: a whole image is slower there
+	isStored  bool   // the weights are not dequantised at load, so that other parts fit beside them
 }
 
 func (n *Node) label() string { return cmp.Or(n.Name, n.ID) }
@@ -42,7 +43,7 @@ func (p *partPlacement) allowing(kept *Plan) *partPlacement {
 	if kept == nil || !p.isRestricted() {
 		return p
 	}
-	out := &partPlacement{only: slices.Clone(p.only), excluded: slices.Clone(p.excluded), note: p.note}
+	out := &partPlacement{only: slices.Clone(p.only), excluded: slices.Clone(p.excluded), note: p.note, isStored: p.isStored}
 	for _, s := range kept.assignments() {
 		for _, id := range s.devices() {
 			d := workflow.Device{Node: cmp.Or(s.Name, s.Node), ID: id}
@@ -124,24 +125,27 @@ func (w *reconciler) placePart(spec *Spec) *partPlacement {
 		return nil
 	}
 	problem := w.withoutWorkflow(specs).workflowProblem(specs)
-	if len(problem.Devices) < 2 {
+	choosesForm := spec.role() == workflow.Diffusion && loadedPlan(spec, w.stored[spec.Name].beforeEviction()) == nil
+	if len(problem.Devices) == 0 || len(problem.Devices) == 1 && !choosesForm {
 		return nil
 	}
 	d := workflow.Place(problem)
-	if d == nil {
+	if d == nil || len(problem.Devices) == 1 && !d.Chosen.KeepsWeightsStored() {
 		return nil
 	}
 	out := &partPlacement{note: "placed with the other parts of its workflow (" + d.Chosen.String() + "): " + d.Reason()}
 	own := d.Chosen.DevicesOf(spec.role())
+	isOwn := func(d workflow.Device) bool { return slices.Contains(own, d) }
 	if spec.role() != workflow.Diffusion {
 		if !d.Chosen.Equal(d.Baseline) {
 			out.only = own
 		}
+		out.excluded = slices.DeleteFunc(d.ForReplicas, isOwn)
 		return out
 	}
 	// It may still use devices that the decision leaves idle, so that it need not wait for another workflow's GPU.
-	others := slices.Concat(d.Chosen.DevicesOf(workflow.TextEncoder), d.Chosen.DevicesOf(workflow.VAE), d.Spread.DevicesOf(workflow.Diffusion))
-	out.excluded = slices.DeleteFunc(others, func(d workflow.Device) bool { return slices.Contains(own, d) })
+	others := slices.Concat(d.Chosen.DevicesOf(workflow.TextEncoder), d.Chosen.DevicesOf(workflow.VAE), d.Spread.DevicesOf(workflow.Diffusion), d.ForReplicas)
+	out.excluded, out.isStored = slices.DeleteFunc(others, isOwn), d.Chosen.KeepsWeightsStored()
 	return out
 }
 
@@ -218,10 +222,15 @@ func (w *reconciler) workflowProblem(specs []*Spec) workflow.Problem {
 		}
 	}
 	slices.SortStableFunc(p.Devices, func(a, b workflow.Device) int { return cmp.Compare(speed[b], speed[a]) })
+	if w.allowsReplicas && slices.ContainsFunc(w.nodes, func(n Node) bool { return specs[0].ComfyUI.isLocal(&n) }) {
+		p.Speed = speed
+	}
 	for _, spec := range specs {
-		p.Parts = append(p.Parts, workflow.Part{Role: spec.role(), Calls: w.callsPerImage(spec), Place: func(devices []workflow.Device) (workflow.Option, bool) {
-			return w.partOption(spec, devices)
-		}})
+		p.Parts = append(p.Parts, workflow.Part{
+			Role: spec.role(), Calls: w.callsPerImage(spec),
+			Place:       func(devices []workflow.Device) (workflow.Option, bool) { return w.partOption(spec, devices, false) },
+			PlaceStored: func(devices []workflow.Device) (workflow.Option, bool) { return w.partOption(spec, devices, true) },
+		})
 	}
 	return p
 }
@@ -240,20 +249,24 @@ func (w *reconciler) callsPerImage(spec *Spec) int {
 	return planner.UsualRequest(params, path.Base(m.Name), loras...).Steps
 }
 
-// partOption places a part on some devices, or on any if devices is nil.
-func (w *reconciler) partOption(spec *Spec, devices []workflow.Device) (workflow.Option, bool) {
+// partOption places a part on some devices, or on any if devices is nil. isStored selects the smaller of two weight
+// forms, and fails for a part that has only one.
+func (w *reconciler) partOption(spec *Spec, devices []workflow.Device, isStored bool) (workflow.Option, bool) {
 	now := w.stored[spec.Name]
 	out := draftPlan(spec, w.excludedNodes(spec, now))
 	in, err := w.newInputs(&out, spec, out.Barred)
-	if err != nil {
+	if err != nil || isStored && len(in.forms()) == 1 {
 		return workflow.Option{}, false
 	}
 	if in.isTrial = true; !spec.isManual() && len(spec.Pins) == 0 {
-		in.part = &partPlacement{only: devices}
+		in.part = &partPlacement{only: devices, isStored: isStored}
 	}
 	placed, problem, err := w.fitAroundPartitions(&out, in)
 	if err != nil {
 		return workflow.Option{}, false
+	}
+	if w.prefersOnDemand(spec, &out) {
+		return w.partOption(spec, w.clientDevices(in), isStored)
 	}
 	o := workflow.NewOption(placed)
 	o.Uses, o.Move = w.usesOf(&out), out.Forecast.Load
@@ -265,7 +278,7 @@ func (w *reconciler) partOption(spec *Spec, devices []workflow.Device) (workflow
 			}
 		}
 	}
-	if loaded := cmp.Or(now.evictedToRAM(), now); loaded != nil && hasSameDevices(loaded, &out) {
+	if loaded := now.beforeEviction(); loaded != nil && hasSameDevices(loaded, &out) {
 		o.Move = 0
 	}
 	return o, true

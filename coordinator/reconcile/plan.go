@@ -157,7 +157,8 @@ type Plan struct {
 	Resumes  uint64    // epoch of the plan evicted to RAM that has the same stages; 0: none
 	// PrefersReplicas is a copy of Spec.PrefersReplicas.
 	PrefersReplicas bool
-	// Replicas are the on-demand replicas. Their stages are not in Stages.
+	// Replicas are the on-demand replicas. Their stages are not in Stages. They stay loaded while the plan is
+	// evicted to RAM.
 	Replicas []Replica
 	// Former is the plan that the deployment had before a failure or a drain; nil if none moved it.
 	Former *Plan

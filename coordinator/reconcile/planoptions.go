@@ -38,6 +38,11 @@ func (p *Proposal) Ask(opt planner.Options, stored placement.DType) (*Proposal, 
 		Tables: whatif.Tables{Workload: planner.FormatWorkload(p.spec.Workload.Dims), DType: placement.DType(p.Plan.DType), Stored: stored},
 	}
 	source.proposals[liveRequest{q.Tables.Workload, q.Tables.DType, "", "", q.Objective.Word(), planner.Limits{}}] = p
+	if future := p.state.futureHolders(&p.spec); len(future) > 0 || p.spec.PrefersReplicas {
+		later := *p
+		later.snapshot.Holders, later.spec.PrefersReplicas = slices.Concat(p.snapshot.Holders, future), false
+		q.VerdictSource = &liveSource{first: &later, params: source.params, proposals: map[liveRequest]*Proposal{}}
+	}
 	answer, err := planner.Answer(q)
 	if answer == nil {
 		return nil, err
@@ -77,7 +82,11 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 		machine := p.state.nodes[i].Inventory()
 		machine.HasClient = p.spec.ComfyUI.isLocal(&p.state.nodes[i])
 		out.Machines = append(out.Machines, machine)
+		if s.first.state.holderOf(p.spec.Model, string(machine.ID)) != nil {
+			out.Holders = append(out.Holders, machine.Label())
+		}
 	}
+	out.FileBytes = bytesIn(p.in.model.FileBytes)
 	out.Baseline = p.state.comfyUIBaseline(p.in)
 	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.isManual() {
 		out.Forms, out.TensorGroups = p.forms()

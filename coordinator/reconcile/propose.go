@@ -115,6 +115,10 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 	}
 	best, problem, err = w.preferRepair(&out.Plan, in, best, problem, err)
 	best, problem, err = w.preferAlternating(&out.Plan, in, best, problem, err)
+	if Infeasible(err) && in.copying != nil { // the first model of a pair may fit where the second does not
+		in.copying, in.withheld = nil, newWithheldByForm()
+		best, problem, err = w.fitAroundPartitions(&out.Plan, in)
+	}
 	if err != nil && Infeasible(err) {
 		if b, p, shrinkErr := w.placeByShrinkingOthers(&out.Plan, in, err); shrinkErr == nil {
 			best, problem, err = b, p, nil
@@ -187,7 +191,7 @@ func (w *reconciler) newInputs(out *Plan, spec *Spec, barred []Barred) (*inputs,
 	if in.table, err = w.tableOf(spec, in.model, in.dtype, w.commonProductKernels(in)); err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
-	in.staysInFP8 = in.isFP8EncoderInF32()
+	in.staysInFP8, in.copying = in.isFP8EncoderInF32() || w.isPairTooLargeToDequantise(in), w.localStartOf(spec).copying
 	return in, nil
 }
 
@@ -420,7 +424,9 @@ func (in *inputs) forms() []int {
 	switch {
 	case in.table.storage != "" || in.spec.isManual() && in.table.storedIsSmaller || in.staysInFP8:
 		return []int{formStored}
-	case in.table.storedIsSmaller:
+	case in.table.storedIsSmaller && (in.formOf != nil && in.formOf.Stored || in.part != nil && in.part.isStored):
+		return []int{formStored}
+	case in.table.storedIsSmaller && in.formOf == nil:
 		return []int{formPacked, formStored}
 	}
 	return []int{formPacked}

@@ -25,6 +25,12 @@ func recordedChain(t *testing.T, stored tensor.DType, widths []int) *Recorded {
 // recordedChainIn is recordedChain for a dtype of PyTorch.
 func recordedChainIn(t *testing.T, dtype string, stored tensor.DType, widths []int) *Recorded {
 	t.Helper()
+	return recordedChainOf(t, dtype, stored, widths, 4096)
+}
+
+// recordedChainOf is recordedChainIn for a number of tokens.
+func recordedChainOf(t *testing.T, dtype string, stored tensor.DType, widths []int, tokens int) *Recorded {
+	t.Helper()
 	layout := func(rows, columns int) []any { return []any{dtype, []int{rows, columns}, []int{columns, 1}, 0} }
 	blocks, shapes := len(widths)-1, map[string]tensor.Shape{}
 	var calls, weights, ops []any
@@ -32,12 +38,12 @@ func recordedChainIn(t *testing.T, dtype string, stored tensor.DType, widths []i
 		name := fmt.Sprintf("blocks.%d.weight", i)
 		shapes[name] = tensor.Shape{int64(widths[i+1]), int64(widths[i])}
 		weights = append(weights, []any{0, name, dtype, shapes[name]})
-		calls = append(calls, map[string]any{"op": "linear.default", "args": []any{}, "results": []any{[]any{layout(4096, widths[i+1]), nil}}})
+		calls = append(calls, map[string]any{"op": "linear.default", "args": []any{}, "results": []any{[]any{layout(tokens, widths[i+1]), nil}}})
 		ops = append(ops, []int{i, blocks + i, i})
 	}
 	text, err := json.Marshal(map[string]any{
 		"version": 1, "files": []string{strings.Repeat("a", 64)}, "calls": calls, "weights": weights,
-		"inputs": []any{layout(4096, widths[0])}, "ops": ops, "outputs": []int{2 * blocks},
+		"inputs": []any{layout(tokens, widths[0])}, "ops": ops, "outputs": []int{2 * blocks},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -26,7 +26,7 @@ func (p *Plan) IsGrouped() bool {
 // use the deployment too. Their single images would be slower without the group.
 //
 // A group of devices computes one forward faster than a single device, but independent forwards are
-// faster with a replica on each. A change loads the weights again, so it must save more time than that.
+// faster with a replica on each. A change must save more time than it takes to load the weights that agents lack.
 // It may change the numerics class only for a single client, and never under placement.NumericsOne.
 func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isShared bool) bool {
 	current := spec.PrefersReplicas
@@ -57,7 +57,8 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isSha
 	if whole.Err != nil || whole.Plan.IsGrouped() {
 		return false
 	}
-	seconds, replicaLoad := w.secondsWithReplicas(&spec, &whole.Plan)
+	loaded := loadedPlan(&spec, w.stored[spec.Name])
+	seconds, replicaLoad := w.secondsWithReplicas(&spec, &whole.Plan, loaded)
 	apart, together := workflow.QueueSeconds(seconds, 0, max(d.Ready, 1), 0)/float64(max(d.Ready, 1)), groupSeconds(&grouped.Plan, inFlight)
 	repays := func(before, after, load float64) bool {
 		return after*(1+minRegroupGain) <= before && (before-after)*float64(d.Expected) >= load
@@ -66,12 +67,20 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isSha
 		if !isLoaded {
 			return 0
 		}
-		return loadOverheadSeconds + p.Forecast.Load
+		return w.switchSeconds(loaded, p.assignments())
 	}
 	if current {
 		return !repays(apart, together, reload(&grouped.Plan))
 	}
 	return replicaLoad > 0 && repays(together, apart, reload(&whole.Plan)+replicaLoad)
+}
+
+// switchSeconds returns the time until device assignments are ready that replace a loaded plan, which may be nil.
+func (w *reconciler) switchSeconds(before *Plan, assignments []Stage) (seconds float64) {
+	for _, s := range assignments {
+		seconds = max(seconds, w.remainingLoad(&inputs{before: before}, &s))
+	}
+	return loadOverheadSeconds + seconds
 }
 
 // groupSeconds returns the seconds per forward of a grouped plan. Only the forwards of one run
@@ -84,16 +93,19 @@ func groupSeconds(p *Plan, inFlight int) float64 {
 }
 
 // secondsWithReplicas returns the seconds per forward of a plan's pipelines and of the replicas that its
-// demand would add, and how long those replicas take to load. It makes p the deployment's stored plan.
-func (w *reconciler) secondsWithReplicas(spec *Spec, p *Plan) (seconds []float64, load float64) {
+// demand would add, and how long those replicas take to load after the plan before. It makes p the deployment's stored plan.
+func (w *reconciler) secondsWithReplicas(spec *Spec, p, before *Plan) (seconds []float64, load float64) {
 	w.stored[spec.Name] = p
 	s := w.newReplicaSet()
+	if before != nil {
+		s.placeOnDevicesOf(spec, p, before, w.releasedMembers(before, p))
+	}
 	s.grow(spec)
 	for _, stages := range p.Pipelines() {
 		seconds = append(seconds, forwardSeconds(stages))
 	}
 	for _, r := range s.replicas[spec.Name] {
-		seconds, load = append(seconds, forwardSeconds(r)), max(load, loadOverheadSeconds+r[0].Forecast.Load)
+		seconds, load = append(seconds, forwardSeconds(r)), max(load, w.switchSeconds(before, r))
 	}
 	return seconds, load
 }

@@ -136,3 +136,19 @@ func TestPreferenceForReplicasYieldsToMemory(t *testing.T) {
 		t.Errorf("a model that fits on no single PC: %s %+v", c.plan("d").Infeasible, c.plan("d").Stages)
 	}
 }
+
+func TestSwitchIsCheapIfAgentsKeepTheirWeights(t *testing.T) {
+	t.Parallel()
+	c := newGroupCluster(t)
+	c.find("a").KeepsGroupWeights, c.find("b").KeepsGroupWeights = true, true
+	if !PrefersReplicas(c.snapshot, c.snapshot.Specs[0], Demand{Ready: 2, Expected: 8, AnyClass: true}, 1, false) {
+		t.Error("a short queue keeps the group")
+	}
+	c.setPrefersReplicas(true)
+	if c.apply(Step(c.snapshot)); len(c.plan("d").Replicas) != 1 || c.plan("d").Forecast.Load > 0 {
+		t.Errorf("the first write has replicas on %q, and loads for %g s", c.replicaNodes("d"), c.plan("d").Forecast.Load)
+	}
+	if PrefersReplicas(c.snapshot, c.snapshot.Specs[0], Demand{Ready: 1, Expected: 2}, 1, false) {
+		t.Error("a short image does not get the group back")
+	}
+}

@@ -19,6 +19,7 @@ import (
 //
 // All other decisions see Plan.Stages only, and count the memory of replicas as free. Step then
 // removes the replicas whose memory was taken. A replica therefore never evicts or delays a plan.
+// In turn, an eviction to RAM concerns only the plan's own devices, and its replicas stay loaded.
 
 const (
 	// minReplicaGain is the fraction by which a replica must shorten a round of forwards.
@@ -41,6 +42,7 @@ type Replica []Stage
 func (p *Plan) withReplicas(replicas ...Replica) *Plan {
 	out := *p
 	out.Stages, out.Replicas = slices.Concat(p.Stages, slices.Concat(replicas...)), nil
+	out.ByTurns = p.beforeEviction().ByTurns
 	return &out
 }
 
@@ -54,7 +56,7 @@ func includingReplicas(plans []*Plan) (out []*Plan) {
 
 // asPlan returns a copy of p that has only the replica's stages.
 func (r Replica) asPlan(p *Plan) *Plan {
-	out := *p
+	out := *p.beforeEviction()
 	out.Stages, out.Replicas = r, nil
 	return &out
 }
@@ -108,7 +110,7 @@ func (s *replicaSet) hasMemoryFor(spec *Spec, r Replica) bool {
 	var all []*Plan
 	for i := range s.specs {
 		name := s.specs[i].Name
-		if p := s.plan(name); p != nil {
+		if p := s.plan(name); p != nil && p.occupiesNode(r[0].Node) {
 			all = append(all, p)
 		}
 		if p := s.loadingBeside[name]; p != nil && s.next[name] == nil {
@@ -168,11 +170,15 @@ func (w *reconciler) reconcileReplicas() []Effect {
 }
 
 // displaceIdleReplicas returns the removals of idle entries' replicas whose memory a deployment's
-// demand needs. Only entries of the same role lose replicas, because the others may be parts of its workflow.
+// demand needs. A loaded entry of another role keeps its replicas, because it may be a part of the same workflow.
+// A text encoder or VAE does not displace those of an evicted part either.
 func (w *reconciler) displaceIdleReplicas(spec *Spec) []Effect {
 	idle := slices.DeleteFunc(w.byRecentUse(), func(o *Spec) bool {
 		p := w.stored[o.Name]
-		return o.Cache == nil || o.Cache.ClaimedAt != 0 || o.role() != spec.role() || p == nil || len(p.Replicas) == 0
+		if spec.Cache == nil || o.Cache == nil || o.Cache.ClaimedAt != 0 || p == nil || len(p.Replicas) == 0 {
+			return true
+		}
+		return o.role() != spec.role() && (p.hasStages() || spec.role() != workflow.Diffusion && slices.Contains(w.workflowOf(spec), o))
 	})
 	if spec.Cache == nil || spec.Cache.ClaimedAt == 0 || len(idle) == 0 {
 		return nil
@@ -218,11 +224,12 @@ func (s *replicaSet) keepWorking(spec *Spec) {
 	if p == nil || len(p.Replicas) == 0 {
 		return
 	}
+	replicas, p := p.Replicas, p.beforeEviction()
 	spec = spec.asPlanned(p) // a client changes the spec before its claim, and only then is the next plan made
-	for i, r := range p.Replicas {
+	for i, r := range replicas {
 		why := s.lossReason(spec, p, r)
 		isWorking := func(later Replica) bool { return s.lossReason(spec, p, later) == "" }
-		if why != "" && spec.Cache != nil && spec.Cache.ClaimedAt != 0 && slices.ContainsFunc(p.Replicas[i+1:], isWorking) {
+		if why != "" && spec.Cache != nil && spec.Cache.ClaimedAt != 0 && slices.ContainsFunc(replicas[i+1:], isWorking) {
 			why = ""
 		}
 		if why = cmp.Or(why, s.yieldReason(spec, p, r)); why != "" {
@@ -249,6 +256,8 @@ func (s *replicaSet) yieldReason(spec *Spec, p *Plan, r Replica) string {
 	switch {
 	case !s.mayHaveReplicas(spec, p):
 		return "the deployment cannot have replicas"
+	case spec.Cache.Free && s.base.plan(spec.Name).Eviction != nil:
+		return "a client asked to free memory"
 	case n == nil || n.Incarnation != r[0].Incarnation: // it holds no memory
 		return ""
 	case s.leaveReason(n) != "":
@@ -264,11 +273,29 @@ func (s *replicaSet) yieldReason(spec *Spec, p *Plan, r Replica) string {
 // carryOver places the replicas of a replaced plan on the same devices for its successor, so that
 // their agents keep the weights.
 func (s *replicaSet) carryOver(spec *Spec) {
-	p, old := s.base.next[spec.Name], loadedPlan(spec, s.base.stored[spec.Name])
-	if old == nil || !s.mayHaveReplicas(spec, p) {
+	p, stored := s.base.next[spec.Name], s.base.stored[spec.Name]
+	old := loadedPlan(spec, stored.beforeEviction())
+	if old == nil {
 		return
 	}
-	for _, r := range old.Replicas {
+	if p.evictedToRAM() != nil || p.Resumes != 0 { // the stages are unchanged
+		spec = spec.asPlanned(old)
+		for _, r := range stored.Replicas {
+			if s.lossReason(spec, old, r) == "" && s.yieldReason(spec, old, r) == "" {
+				s.add(spec.Name, r)
+			}
+		}
+		return
+	}
+	s.placeOnDevicesOf(spec, p, old, slices.Concat(stored.Replicas, s.releasedMembers(old, p)))
+}
+
+// placeOnDevicesOf adds a replica of p on the device of each working pipeline of the old plan.
+func (s *replicaSet) placeOnDevicesOf(spec *Spec, p, old *Plan, pipelines []Replica) {
+	if !s.mayHaveReplicas(spec, p) {
+		return
+	}
+	for _, r := range pipelines {
 		if slices.ContainsFunc(r, func(st Stage) bool { return s.staleStage(old, &st) != (cause{}) }) {
 			continue
 		}
@@ -277,6 +304,16 @@ func (s *replicaSet) carryOver(spec *Spec) {
 			s.tryAdd(spec, c.Stages)
 		}
 	}
+}
+
+// releasedMembers returns the devices of a group that keep their weights when it is dissolved for replicas.
+func (w *reconciler) releasedMembers(group, next *Plan) (members []Replica) {
+	for _, s := range group.assignments() {
+		if n := w.node[s.Node]; n != nil && n.KeepsGroupWeights && next.PrefersReplicas && !group.PrefersReplicas && s.Head && s.Tail && !s.isIsland() {
+			members = append(members, Replica{s})
+		}
+	}
+	return members
 }
 
 // grow adds the replicas that the demand for a deployment justifies, the fastest first.
@@ -303,7 +340,7 @@ func (s *replicaSet) grow(spec *Spec) {
 	if len(candidates) == 0 {
 		return
 	}
-	for _, c := range d.choose(s.currentForwardSeconds(spec, serving), candidates) {
+	for _, c := range d.choose(s.currentForwardSeconds(spec, serving), candidates, s.needsDownload) {
 		r := Replica(c.Stages)
 		if !s.tryAdd(spec, r) {
 			continue
@@ -348,11 +385,12 @@ func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *
 		return nil
 	}
 	partner := s.partnerPlan(spec)
-	in.part = &partPlacement{only: []workflow.Device{{Node: n.label(), ID: device}}}
+	in.part = &partPlacement{only: []workflow.Device{{Node: n.label(), ID: device}}, isStored: p.Stages[0].Stored && s.workflowOf(spec) != nil}
 	in.isTrial, in.onePipeline, in.layersOnly, in.beside, in.alternates = true, true, true, true, p.ByTurns || partner != nil && partner.ByTurns
 	if _, _, err := s.placeWithinMemory(&out, in); err != nil {
 		return nil
 	}
+	s.leaveMemoryForParts(&out, in, p)
 	// Agents check the files against the contents that p names.
 	if !slices.Equal(out.nodes(), []string{n.ID}) || out.Stages[0].Device != device || s.staleCopyCause(spec, Replica(out.Stages).asPlan(p)) != (cause{}) {
 		return nil
@@ -395,13 +433,13 @@ func (w *reconciler) currentForwardSeconds(spec *Spec, pipelines [][]Stage) (sec
 // choose returns the candidates that are worth loading. present has the seconds per forward of the existing
 // replicas. A candidate may gain only together with later ones: four forwards take two rounds on two or three
 // replicas, and one round on four.
-func (d Demand) choose(present []float64, candidates []*Plan) (chosen []*Plan) {
+func (d Demand) choose(present []float64, candidates []*Plan, needsDownload func(*Plan) bool) (chosen []*Plan) {
 	var passedOver []*Plan
 	for _, c := range candidates {
 		switch present := withSecondsOf(present, chosen); {
-		case d.isWorth(present, []*Plan{c}):
+		case d.isWorth(present, []*Plan{c}, needsDownload):
 			chosen = append(chosen, c)
-		case d.isWorth(present, append(passedOver, c)):
+		case d.isWorth(present, append(passedOver, c), needsDownload):
 			chosen, passedOver = append(append(chosen, passedOver...), c), nil
 		default:
 			passedOver = append(passedOver, c)
@@ -419,9 +457,10 @@ func withSecondsOf(seconds []float64, replicas []*Plan) []float64 {
 	return seconds
 }
 
-// isWorth reports whether further replicas save more time than they take to load. The present ones
-// keep working during the load.
-func (d Demand) isWorth(present []float64, added []*Plan) bool {
+// isWorth reports whether further replicas are loaded in time to shorten the work. The present ones
+// keep working during the load. A download competes with forwards for the network, so it must also save as much
+// time as it takes.
+func (d Demand) isWorth(present []float64, added []*Plan, needsDownload func(*Plan) bool) bool {
 	load := 0.0
 	for _, p := range added {
 		load = max(load, loadOverheadSeconds+p.Forecast.Load)
@@ -429,6 +468,9 @@ func (d Demand) isWorth(present []float64, added []*Plan) bool {
 	before, after := workflow.QueueSeconds(present, 0, d.Ready, 0), workflow.QueueSeconds(withSecondsOf(present, added), 0, d.Ready, 0)
 	gain := 1 - after/before
 	remaining := before*float64(d.Expected)/float64(d.Ready) - load
+	if !slices.ContainsFunc(added, needsDownload) {
+		load = loadOverheadSeconds
+	}
 	return gain >= minReplicaGain && gain*remaining >= load
 }
 

@@ -4,7 +4,6 @@
 package reconcile
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/distorch/distorch/internal/event"
@@ -52,7 +51,7 @@ func (e *entry) weightsOnGPU(i, k int) uint64 {
 	switch p := e.loadedPlan(i); {
 	case !e.plans[i].hasStages():
 		return p.Stages[k].Retained
-	case p.Deployment == p.Pair && slices.ContainsFunc(e.plans, func(q *Plan) bool { return cmp.Or(q.evictedToRAM(), q).ByTurns }):
+	case p.Deployment == p.Pair && slices.ContainsFunc(e.plans, func(q *Plan) bool { return q.beforeEviction().ByTurns }):
 		return 0
 	default:
 		return p.Stages[k].Forecast.RAMCopyBytes
@@ -66,7 +65,7 @@ func (w *reconciler) pendingStages(e *entry) (stages []*Stage) {
 		if p == e.plans[i] {
 			continue
 		}
-		p = cmp.Or(p.evictedToRAM(), p)
+		p = p.beforeEviction()
 		for k := range p.Stages {
 			stages = append(stages, &p.Stages[k])
 		}
@@ -141,6 +140,15 @@ func (w *reconciler) growRAMCopies(e *entry, wanted func(*Stage) uint64) {
 	}
 }
 
+// dropRAMCopies takes the optional copies in RAM from the pending stages of an entry.
+func (w *reconciler) dropRAMCopies(e *entry) {
+	for _, s := range w.pendingStages(e) {
+		if !s.Aside && w.node[s.Node].EvictsPartly {
+			s.Uncopied = s.wholeCopy()
+		}
+	}
+}
+
 // wholeCopy returns the RAM for all of a stage's weights on its GPU.
 func (s *Stage) wholeCopy() uint64 { return s.Forecast.RAMCopyBytes }
 
@@ -154,7 +162,7 @@ func (w *reconciler) spareGPUMemory(of *Stage) uint64 {
 		if p == nil {
 			continue
 		}
-		for _, s := range cmp.Or(p.evictedToRAM(), p).assignments() {
+		for _, s := range p.beforeEviction().assignments() {
 			switch {
 			case s.Node != of.Node || s.Device != of.Device:
 			case p.hasStages():

@@ -178,6 +178,10 @@ type Node struct {
 	Kubernetes  bool   // it is cordoned because its Kubernetes node is unschedulable
 
 	EvictsPartly bool // it obeys Stage.Retained and Stage.Uncopied
+
+	BackgroundCopies  bool     // it gets the files of cache entries in the background
+	FailedCopies      []string // ids of the files for which that has failed
+	KeepsGroupWeights bool     // it keeps its weights when it joins or leaves a sequence-parallel stage
 }
 
 // Model is a checkpoint that an agent announced.
@@ -335,6 +339,8 @@ type reconciler struct {
 	tables          map[string]*costTable // see tableOf; copies of the reconciler share it
 	// parts caches partPlacementOf by deployment, and copies share it too. Nil restricts no deployment.
 	parts map[string]*partPlacement
+	// localStarts caches localStartOf in the same way.
+	localStarts map[string]localStart
 }
 
 func newReconciler(s Snapshot) *reconciler {
@@ -342,6 +348,7 @@ func newReconciler(s Snapshot) *reconciler {
 		protocol:       s.Protocol,
 		tables:         map[string]*costTable{},
 		parts:          map[string]*partPlacement{},
+		localStarts:    map[string]localStart{},
 		draining:       s.Draining,
 		allowsReplicas: s.Replicas,
 		absent:         s.Absent,

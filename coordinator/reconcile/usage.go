@@ -3,12 +3,7 @@
 
 package reconcile
 
-import (
-	"cmp"
-	"slices"
-
-	"github.com/distorch/distorch/placement"
-)
+import "github.com/distorch/distorch/placement"
 
 // usage is the memory that plans use on a node, in bytes.
 type usage struct {
@@ -88,7 +83,7 @@ func (n *Node) TakenOfRAM(plans ...*Plan) uint64 {
 
 // occupiesNode reports whether a plan has a stage or blocks on a node, including stages evicted to its RAM.
 func (p *Plan) occupiesNode(node string) bool {
-	return slices.Contains(cmp.Or(p.evictedToRAM(), p).nodes(), node)
+	return p.usesNode(node) || p.evictedToRAM().usesNode(node)
 }
 
 // usedBy returns the memory that one plan uses on a node.

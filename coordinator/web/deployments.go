@@ -171,6 +171,8 @@ type deploymentView struct {
 	ComfyUIAlone *report.ComfyUIAlone `json:"comfyui_alone,omitempty"`
 	Recorded     *view.Recorded       `json:"recorded,omitempty"`
 	Detail       string               `json:"loading_detail,omitempty"`
+	SecondsLeft  float64              `json:"seconds_left"`
+	UnreadyNodes []string             `json:"unready_nodes,omitempty"`
 }
 
 func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
@@ -181,7 +183,7 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 		Location: d.GetCache().GetLocation(), Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(), Quarantines: view.Quarantines(d), Former: view.FormerPlan(d), Notes: p.GetNotes(),
 	}
 	v.ComfyUIAlone, v.Recorded = view.ComfyUIAlone(p), view.NewRecorded(d.Spec.GetRecorded())
-	v.Detail = readiness.LoadingDetail(d)
+	v.Detail, v.SecondsLeft, v.UnreadyNodes = readiness.LoadingDetail(d), readiness.SecondsLeft(d), readiness.UnreadyNodes(d)
 	v.ModelID, v.Content, v.Replaced = d.Spec.GetModel(), p.GetContent(), len(d.GetReplacements()) > 0
 	if next := d.GetReplacements()[v.ModelID]; v.Client != "" && next != "" && next != v.ModelID {
 		v.Spec.Model = v.ModelID // the name means the new file, and older node packs compare names

@@ -1397,6 +1397,7 @@ components:
       type: object
       required: [replicas]
       properties:
+        copy_progress: {type: string, description: "for people: the unfinished background copies of the model; empty if there are none"}
         replicas:
           type: array
           items:
@@ -2683,6 +2684,8 @@ components:
         loaded_bytes: {type: integer}
         total_bytes: {type: integer}
         loading_detail: {type: string, description: "for people: the failover or the download that it waits for"}
+        seconds_left: {type: number, description: "the forecast time until its weights are read; 0 if it reads none"}
+        unready_nodes: {type: array, items: {type: string}, description: the nodes whose replicas a ready deployment runs without}
         second: {type: string, description: "of a pair: the deployment of its second model, which comes and goes with this one"}
         first: {type: string, description: "of a pair's second deployment: the first one"}
         quarantines:

@@ -37,6 +37,13 @@ type replicator interface {
 
 var _ replicator = (*coordinator.Coordinator)(nil)
 
+// copyReporter is the optional part of Control that describes background copies.
+type copyReporter interface {
+	CopyProgress(deployment string) string
+}
+
+var _ copyReporter = (*coordinator.Coordinator)(nil)
+
 // pipelineTimer is the optional part of Forwards that measures replicas.
 type pipelineTimer interface {
 	MeasuredTimes(plan *pb.Plan) map[int]endpoint.PipelineTimes
@@ -144,7 +151,11 @@ func (s *Server) replicas(w http.ResponseWriter, r *http.Request, _ Client) erro
 	if timer, ok := s.cfg.Forwards.(pipelineTimer); ok {
 		times = timer.MeasuredTimes(d.GetPlan())
 	}
-	writeJSON(w, http.StatusOK, map[string]any{"replicas": newReplicaViews(d, times)})
+	answer := map[string]any{"replicas": newReplicaViews(d, times)}
+	if copies, ok := s.cfg.Control.(copyReporter); ok {
+		answer["copy_progress"] = copies.CopyProgress(r.PathValue("name"))
+	}
+	writeJSON(w, http.StatusOK, answer)
 	return nil
 }
 

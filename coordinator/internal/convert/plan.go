@@ -5,6 +5,7 @@ package convert
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
@@ -53,6 +54,9 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		out.Stages = append(out.Stages, stageToProto(&p.Stages[i]))
 	}
 	out.Stages = appendReplicas(out.Stages, p.Replicas)
+	if evicted := out.Eviction.GetInRam().GetStages(); len(evicted) > 0 {
+		out.Eviction.Replicas = appendReplicas(evicted, p.Replicas)[len(evicted):]
+	}
 	for _, u := range p.Unused {
 		out.Unused = append(out.Unused, &pb.UnusedNode{Node: u.Node, NodeId: u.ID, Reason: u.Reason})
 	}
@@ -159,7 +163,7 @@ func PlanFromProto(name string, p *pb.Plan) reconcile.Plan {
 		former := PlanFromProto(name, p.GetFormer())
 		out.Former = &former
 	}
-	out.Stages, out.Replicas = stagesFromProto(p.GetStages())
+	out.Stages, out.Replicas = stagesFromProto(slices.Concat(p.GetStages(), p.GetEviction().GetReplicas()))
 	for _, u := range p.GetUnused() {
 		out.Unused = append(out.Unused, reconcile.Unused{Node: u.GetNode(), ID: u.GetNodeId(), Reason: u.GetReason()})
 	}
@@ -235,7 +239,7 @@ func evictionToProto(e *reconcile.Eviction) *pb.Eviction {
 	out := &pb.Eviction{Reason: e.Reason, Waiting: e.Waiting, BlockedBy: e.BlockedBy}
 	if e.InRAM != nil {
 		kept := *e.InRAM
-		kept.Replicas = nil // they are unloaded
+		kept.Replicas = nil // older agents would not recognise their plan
 		out.InRam = PlanToProto(&kept)
 	}
 	return out

@@ -79,6 +79,9 @@ func addPlan(st *store.State, name string, p *pb.Plan, byNode map[string]*tenant
 			}
 		}
 	}
+	for _, s := range p.GetEviction().GetReplicas() {
+		on(s.GetNode())
+	}
 	plan := convert.PlanFromProto(name, p)
 	for id, bytes := range donated {
 		t, node := byNode[id], convert.NodeFromProto(id, st.Nodes[id], nil)

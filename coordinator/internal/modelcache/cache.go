@@ -129,6 +129,9 @@ func (cl *Cache) Describe(st *store.State, d *pb.DeploymentStatus) {
 		if n := retainedBytes(d.Plan); n > 0 {
 			d.Message += fmt.Sprintf("; %v of its weights stay on the GPU", n)
 		}
+		for _, s := range eviction.GetReplicas() {
+			d.Message += "; its replica on " + s.GetNodeName() + " stays loaded"
+		}
 	default:
 		d.Message = "unloaded until its next use: " + cmp.Or(eviction.GetReason(), "no client asks for it")
 	}
@@ -151,7 +154,10 @@ func (cl *Cache) DescribeQueue(st *store.State, d *pb.DeploymentStatus, client s
 // isFreed reports whether an entry is off the GPUs and, with unload, out of RAM.
 func isFreed(st *store.State, entry string, unload bool) bool {
 	location := LocationOf(st, entry)
-	isOnGPU := func(name string) bool { return retainedBytes(st.Plans[name].Value) > 0 }
+	isOnGPU := func(name string) bool {
+		p := st.Plans[name].Value
+		return retainedBytes(p) > 0 || len(p.GetEviction().GetReplicas()) > 0
+	}
 	return location == view.Unloaded || location == view.InRAM && !unload && !slices.ContainsFunc(namesOf(st, entry), isOnGPU)
 }
 

@@ -71,8 +71,14 @@ func roundDown(n uint32) uint32 {
 }
 
 // largestDemands expires demands and returns the largest one of each entry. It needs cl.mu.
+//
+// A client repeats the demand of one image only with a step, which may take minutes. So that demand lasts while the
+// client holds the entry, and a replica starts to load as soon as its node has the file.
 func (cl *Cache) largestDemands(now time.Time) map[string]*pb.Demand {
-	maps.DeleteFunc(cl.demands, func(_ demandKey, d timedDemand) bool { return now.After(d.until) })
+	maps.DeleteFunc(cl.demands, func(key demandKey, d timedDemand) bool {
+		isHeld, _ := cl.holds.OfClient(key.entry, key.client)
+		return now.After(d.until) && (key.anyClass || !isHeld)
+	})
 	out := map[string]*pb.Demand{}
 	for key, d := range cl.demands {
 		out[key.entry] = largerDemand(out[key.entry], d.demand)

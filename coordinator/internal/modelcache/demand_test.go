@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/internal/holds"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -48,5 +49,20 @@ func TestEntryIsSharedWhileAnotherClientUsesIt(t *testing.T) {
 		if got := cl.RecordUse(st, &pb.DeploymentSpec{Name: use.entry}, use.client, time.Unix(0, 0).Add(use.at)); got != use.want {
 			t.Errorf("use %d, %+v: shared is %v", i, use, got)
 		}
+	}
+}
+
+func TestDemandOfAnImageOutlastsALongStep(t *testing.T) {
+	cl, start := &Cache{demands: map[demandKey]timedDemand{}}, time.Unix(0, 0)
+	run := holds.Key{Entry: "d", Client: "comfy", Run: "video"}
+	cl.holds.Begin(run)
+	cl.holds.Admit(run)
+	cl.SetDemand(&pb.DeploymentSpec{Name: "d", Client: "comfy"}, "comfy", &pb.Demand{Ready: 2, Expected: 40}, start)
+	if cl.largestDemands(start.Add(time.Hour))["d"] == nil {
+		t.Error("the demand expired during a forward")
+	}
+	cl.holds.Finish(run, start)
+	if cl.EndRun("comfy", "video"); len(cl.largestDemands(start.Add(time.Hour))) > 0 {
+		t.Error("the demand outlasts its run")
 	}
 }

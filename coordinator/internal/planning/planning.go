@@ -122,7 +122,7 @@ func (s *Service) CompareFile(ctx context.Context, name string, h *pb.FileHeader
 
 // advisorFor reads the parts of the cluster that a question refers to.
 func (s *Service) advisorFor(ctx context.Context, q advisor.Question) (a advisor.Advisor, err error) {
-	a = advisor.Advisor{Tables: reconcile.Tables, Canceled: ctx.Err}
+	a = advisor.Advisor{Tables: reconcile.Tables, GPUTables: reconcile.GPUTables, Canceled: ctx.Err}
 	if q.Live {
 		if a.Live, err = s.inventory(ctx); err != nil {
 			return a, err

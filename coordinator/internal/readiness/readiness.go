@@ -72,7 +72,7 @@ func LoadingDetail(d *pb.DeploymentStatus) string {
 	if d.GetReady() {
 		return ""
 	}
-	if d.GetPlan().GetFormer() != nil {
+	if d.GetPlan().GetFormer() != nil || d.GetPlan().GetCause() != "" {
 		return d.GetMessage()
 	}
 	for _, o := range d.GetObserved() {
@@ -83,9 +83,63 @@ func LoadingDetail(d *pb.DeploymentStatus) string {
 	return ""
 }
 
+// UnreadyNodes returns the names of the nodes that a ready deployment runs without, because their replicas are not
+// loaded yet. It returns nil during a recovery, which the status's message describes.
+func UnreadyNodes(d *pb.DeploymentStatus) (names []string) {
+	for _, s := range d.GetPlan().GetStages() {
+		if slices.Contains(d.Loading, s.Pipeline) && d.Plan.Cause == "" && !slices.Contains(names, s.NodeName) {
+			names = append(names, s.NodeName)
+		}
+	}
+	return names
+}
+
+// SecondsLeft forecasts the time until a deployment has read its weights. It is 0 if it reads none.
+func SecondsLeft(d *pb.DeploymentStatus) float64 {
+	p, rest := d.GetPlan(), 0.0
+	if d.GetReady() || p.GetResumes() != 0 || p.GetGeneration() != d.Spec.GetGeneration() {
+		return 0
+	}
+	for _, s := range store.Seats(p) {
+		i := slices.IndexFunc(d.Observed, func(o *pb.Observed) bool { return o.Node == s.Node && o.Epoch == p.Epoch })
+		switch {
+		case s.OnDemand:
+		case i < 0:
+			rest = 1
+		case d.Observed[i].State == pb.Observed_LOADING:
+			rest = max(rest, 1-float64(d.Observed[i].LoadedBytes)/float64(max(d.Observed[i].TotalBytes, 1)))
+		}
+	}
+	return rest * p.GetForecast().GetLoadSeconds()
+}
+
+// BackgroundCopies describes the unfinished background copies of a deployment's model, such as "attic can help when it
+// has the model: copied 6.1 of 11.9 GB from den, 52 s left". It returns "" if there are none.
+func BackgroundCopies(st *store.State, deployment string) string {
+	spec := st.Specs[deployment].Value
+	partner := st.Specs[cmp.Or(spec.GetSecond(), spec.GetFirst())].Value
+	var texts []string
+	for of, e := range st.Copies {
+		switch name := clusterstate.NodeName(st, of.Node); {
+		case of.Of != spec.GetModel() && of.Of != partner.GetModel():
+		case e.Value.GetError() != "":
+			texts = append(texts, name+" could not copy the model: "+clusterstate.Truncate(e.Value.GetError(), clusterstate.MaxMessage))
+		case len(e.Value.GetCopy().GetFrom()) == 0:
+			texts = append(texts, name+" can help when it has the model, and is about to copy it")
+		default:
+			texts = append(texts, name+" can help when it has the model: "+copyProgress(e.Value.GetCopy()))
+		}
+	}
+	slices.Sort(texts)
+	return strings.Join(texts, "; ")
+}
+
 // copyProgress describes a node's download of weights, such as "copied 6.1 of 11.9 GB from desktop,
 // 52 s left".
 func copyProgress(c *pb.WeightsCopy) string {
+	if c.GetTotalBytes() == 0 {
+		return "starting to copy the file"
+	}
 	unit, name := 1e9, "GB"
 	if c.GetTotalBytes() < 1e9 {
 		unit, name = 1e6, "MB"

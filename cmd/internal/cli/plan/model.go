@@ -60,6 +60,9 @@ func openHeader(path string) (*header.Model, error) {
 	if errors.Is(err, arch.ErrNotSupported) {
 		return nil, cmdutil.InfeasibleError(err)
 	}
+	if err == nil {
+		m.GPUTables = reconcile.GPUTables
+	}
 	return m, err
 }
 

@@ -35,7 +35,7 @@ func answer(args []js.Value) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	a, err := advisor.Advisor{Tables: reconcile.Tables}.Answer(q)
+	a, err := advisor.Advisor{Tables: reconcile.Tables, GPUTables: reconcile.GPUTables}.Answer(q)
 	if err != nil {
 		return nil, err
 	}
