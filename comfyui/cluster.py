@@ -397,7 +397,7 @@ class Target:
                 if e.code != "busy":
                     raise
                 self.is_blocked = True
-                self._report(str(e))
+                self._report("Waiting for another prompt that uses this model to finish", str(e))
             else:
                 self.is_blocked = False
                 if self._is_ready(call, status):
@@ -421,19 +421,18 @@ class Target:
                 "conflict",
                 {"feasible": False} if state == "infeasible" else None,
             )
-        if state == "loading":
-            self._report(describe_loading(d))
-        elif state != "ready":
-            self._report(f"deployment {self.part} is {state}" + (f": {message}" if message else ""))
+        if state != "ready":
+            self._report(describe_wait(d), message if state == "waiting" else "")
         elif d.get("replaced") and not self.owned:
             log.warning("distorch: deployment %s: %s", self.part, message)
         self.notices += precision.slow_notices(d, self.owned)
         return state == "ready"
 
-    def _report(self, reason: str):
+    def _report(self, reason: str, detail: str = ""):
+        """Sets the text below the running node. The detail is only logged."""
         if reason != self.waiting:
             self.waiting = reason
-            log.info("distorch: %s", reason)
+            log.info("distorch: %s", f"{reason} ({detail})" if detail else reason)
 
     def _spec(self, workload: dict, wanted: dict) -> dict:
         """LoRAs are not part of it: they come with the forwards that use them."""
@@ -495,15 +494,33 @@ class Target:
         return self.cluster.client().send("PUT", path, self._spec(workload, wanted), 120, call, PATIENCE_SECONDS)
 
 
+def describe_wait(deployment: dict) -> str:
+    """Returns what a deployment waits for, in a user's words, or "" if it is fully ready."""
+    state, message, model = deployment.get("state"), str(deployment.get("message") or ""), _describe_model(deployment)
+    if state == "loading":
+        return describe_loading(deployment)
+    if state in ("placing", "evicted"):
+        return f"Choosing where to load {model}"
+    if state == "waiting":
+        return f"Waiting for another prompt to finish, because {model} needs its memory"
+    if state == "failed":
+        return f"Could not load {model}: {message}"
+    if nodes := deployment.get("unready_nodes"):
+        return f"Running without {', '.join(nodes)} until {model} is loaded there"
+    return "" if message == "ready" else message  # a loaded model may have a node that does not answer
+
+
 def describe_loading(deployment: dict) -> str:
-    """Returns a line such as "Loading flux1-dev on den: 3.1 GB of 11.9 GB"."""
+    """Returns a line such as "Loading flux1-dev on den: 3.1 GB of 11.9 GB, about 4 s left"."""
     stages = deployment.get("plan") or []
     nodes = dict.fromkeys(m.get("node", "") for stage in stages for m in stage.get("members") or [stage])
     text = f"Loading {_describe_model(deployment)} on {', '.join(nodes) or 'the cluster'}"
     if deployment.get("loading_detail"):
         return f"{text}: {deployment['loading_detail']}"
     if deployment.get("total_bytes"):
-        return f"{text}: {size(deployment.get('loaded_bytes', 0))} of {size(deployment['total_bytes'])}"
+        text += f": {size(deployment.get('loaded_bytes', 0))} of {size(deployment['total_bytes'])}"
+    if deployment.get("seconds_left", 0) >= 1:
+        text += f", about {deployment['seconds_left']:.0f} s left"
     return text
 
 

@@ -12,7 +12,7 @@ import sys
 import time
 import urllib.parse
 
-from .cluster import describe_loading
+from .cluster import describe_wait
 from .errors import ClusterError, Unreachable
 
 log = logging.getLogger(__name__)
@@ -54,10 +54,10 @@ class Lookout:
             return "no coordinator of the cluster answers"
         except ClusterError as e:
             return str(e)
-        if self.target.is_awaited and d.get("state") == "loading":  # it reports this only after its long poll
-            return describe_loading(d)
-        message = str(d.get("message") or "")
-        return "" if message == "ready" else message  # one that is loaded may have a node that does not answer
+        may_recover = "seconds_left" not in d or d.get("loading_detail") == d.get("message")  # older coordinators lack the field
+        if d.get("state") == "loading" and may_recover and not self.target.is_awaited:
+            return str(d.get("message") or "")
+        return describe_wait(d)
 
     def say(self, text: str):
         if text == self.said:

@@ -89,6 +89,7 @@ class _Deployment:
         self._path = f"/v1/deployments/{urllib.parse.quote(name, safe='')}/replicas"
         self._lock = threading.Lock()
         self._listed: list[dict[str, Any]] = []
+        self.copy_progress = ""  # of the model's background copies, as of the latest list
         self._sent: dict[bool, tuple[float, int]] = {}  # time and Demand.ready of the last request, by any_class
         self._measured: dict[int, dict[str, collections.deque[float]]] = {}  # by size, the latest last, and by name
         # Independent forwards that ran without an on-demand replica. As many are expected to follow, so that many
@@ -122,7 +123,7 @@ class _Deployment:
             log.debug("distorch: cannot list replicas: %s", e)
             answer = {}
         with self._lock:
-            self._listed = answer.get("replicas") or []
+            self._listed, self.copy_progress = answer.get("replicas") or [], answer.get("copy_progress", "")
             if any(r["on_demand"] for r in self._listed):
                 self._missed = 0
 
@@ -232,6 +233,11 @@ def list_replicas(target: Any, *, refresh: bool = False) -> list[Replica]:
     if refresh:
         deployment.fetch(target.cluster)
     return deployment.replicas()
+
+
+def describe_copies() -> str:
+    """Returns which PCs still copy the model of the running or latest sampling, with the remaining time, or ""."""
+    return next(filter(None, (_deployment_of(target).copy_progress for target in last_sampling_targets())), "")
 
 
 def count_ready(target: Any) -> int:
@@ -401,9 +407,12 @@ class Routing:
         deployment.record(stages[0], size, max(s.seconds for s in stages))
 
     def describe(self) -> list[str]:
-        """Returns a line for each PC that computed rows of the batch in another numerics class."""
+        """Returns a line for each PC that computed rows of the batch in another numerics class, and one about copies."""
         with self._lock:
-            return [_describe_rows(rows, *where, where[0] in self._lost) for where, rows in sorted(self._computed.items())]
+            lines = [_describe_rows(rows, *where, where[0] in self._lost) for where, rows in sorted(self._computed.items())]
+            could_use_help = self._is_sampling and self._demand is not None and self._demand.ready > 1
+        copies = describe_copies() if could_use_help else ""
+        return [*lines, copies] if copies else lines
 
 
 def _are_replicas_ready(target: Any) -> bool:

@@ -614,6 +614,7 @@ class Dispatcher:
             has_new_samplers=any(item.plan.sampler_digests - self._latest.plan.sampler_digests for item in self._window),
             has_child=self._pool.is_ready,
             has_inputs=any(self._has_inputs(item.plan) for item in self._window),
+            copy_progress=replicas.describe_copies(),
         )
         return reasons.explain(state, self._machines)
 

@@ -18,6 +18,7 @@ class State:
     has_new_samplers: bool = True  # ComfyUI's cache will not answer all queued prompts
     has_child: bool = True
     has_inputs: bool = True  # a queued prompt needs no further output of a local model
+    copy_progress: str = ""  # see replicas.describe_copies
 
 
 def explain(state: State, machines: Machines) -> str:
@@ -30,7 +31,8 @@ def explain(state: State, machines: Machines) -> str:
         (not machines.spare_count, "the cluster has no second PC that can run the model"),
         (not machines.home, "the model has not made its first step yet"),
         (not machines.replica_count and not machines.has_idle, "the PCs share each step instead"),
-        (not machines.replica_count, "no other PC has the model. One loads it if it fits and the queue repays the loading time"),
+        (not machines.replica_count and bool(state.copy_progress), state.copy_progress),
+        (not machines.replica_count, "no other PC has the model. One loads it if it has the file and the memory"),
         (not machines.seconds, "the other PC is loading the model"),
         (not state.has_child, "the process that samples ahead is starting"),
         (not state.has_inputs, "ComfyUI encodes the queued texts before its next sampler"),

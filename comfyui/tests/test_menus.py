@@ -64,6 +64,21 @@ class Loading(unittest.TestCase):
             line = cluster.describe_loading({**deployment, **more})
             self.assertEqual(line, "Loading distorch_demo on den, attic" + expected)
 
+    def test_waits_are_described_without_internal_terms(self) -> None:
+        client, target = mock.Mock(), cluster.Target(mock.Mock(), "studio-klein")
+        client.uploading.locked.return_value = False
+        deployment = {"spec": {"model": "klein.safetensors"}, "plan": [{"node": "den"}], "message": "stage 1", "seconds_left": 0}
+        for more, expected in (
+            ({"state": "placing"}, "Choosing where to load klein"),
+            ({"state": "waiting"}, "Waiting for another prompt to finish, because klein needs its memory"),
+            ({"state": "loading", "seconds_left": 4.2}, "Loading klein on den, about 4 s left"),
+            ({"state": "loading", "message": "node b lost", "loading_detail": "node b lost"}, "node b lost"),
+            ({"state": "ready", "unready_nodes": ["attic"]}, "Running without attic until klein is loaded there"),
+            ({"state": "ready", "message": "ready"}, ""),
+        ):
+            client.get.return_value = {**deployment, **more}
+            self.assertEqual(late.Lookout(client, target, 0).why(), expected)
+
     def test_an_upload_is_named_by_its_part(self) -> None:
         recorded = {"part": "text_encoder", "files": [{"name": "t5.sft"}, {"name": "upload 15e3", "uploaded": True}]}
         for model, expected in (("upload 15e3", "the uploaded text encoder (studio-t5)"), ("t5.sft", "t5")):
