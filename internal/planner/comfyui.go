@@ -57,10 +57,14 @@ func (q *Question) compareChanges(placed *Placed, r Request) (out []*workflow.Co
 // the verdict's other fields stay valid.
 func (q *Question) compareAfter(placed *Placed, t whatif.Tables, changes []string, r Request) *workflow.Comparison {
 	precision := cmp.Or(kernels.Precision(t.Precision), q.loaderPrecision(placed))
-	if len(changes) > 0 || precision != cmp.Or(placed.Setup.Precision, kernels.Exact) {
+	source := q.Source
+	if offline, ok := source.(*Offline); ok {
+		source = offline.asDeployed()
+	}
+	if source != q.Source || len(changes) > 0 || precision != cmp.Or(placed.Setup.Precision, kernels.Exact) {
 		t.Precision, r.Workload = string(precision), t.Workload
 		var err error
-		if placed, err = q.Source.Place(t, q.stepObjective(), q.Limits, Brief); err != nil {
+		if placed, err = source.Place(t, q.stepObjective(), q.Limits, Brief); err != nil {
 			return nil
 		}
 	}

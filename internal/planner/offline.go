@@ -123,19 +123,21 @@ func (s *Offline) problems(t whatif.Tables, o placement.Objective, setup arithme
 	return append(forms, stored), nil
 }
 
-// modelOnCluster returns the model with the memory that a deployment needs on the cluster's kind of devices.
-func (s *Offline) modelOnCluster() Model {
+// asDeployed returns a source that counts the memory of discrete GPUs as a live cluster does, or s if that changes nothing.
+func (s *Offline) asDeployed() *Offline {
 	isDiscrete := func(d placement.Device) bool { return d.Kind == placement.KindGPU && !d.InRAM }
 	computesInRAM := func(n placement.Node) bool { return len(n.Devices) > 0 && !slices.ContainsFunc(n.Devices, isDiscrete) }
 	if m, ok := s.Model.(interface{ OnDiscreteGPUs() Model }); ok && !s.Manual.isSet() && !slices.ContainsFunc(s.Cluster.Nodes, computesInRAM) {
-		return m.OnDiscreteGPUs()
+		out := *s
+		out.Model = m.OnDiscreteGPUs()
+		return &out
 	}
-	return s.Model
+	return s
 }
 
 func (s *Offline) problem(t whatif.Tables, o placement.Objective, setup arithmetic.Setup) (p placement.Problem, err error) {
 	p = placement.Problem{Nodes: setup.Nodes(s.Cluster.Nodes), Links: s.Cluster.Links, Groups: s.Cluster.Groups, Objective: o, Constraints: s.Constraints}
-	if p.Model, p.Constraints.InFlight, err = s.modelOnCluster().Table(t, 1); err != nil {
+	if p.Model, p.Constraints.InFlight, err = s.Model.Table(t, 1); err != nil {
 		return p, err
 	}
 	p.Model = setup.Table(p.Model)
@@ -144,7 +146,7 @@ func (s *Offline) problem(t whatif.Tables, o placement.Objective, setup arithmet
 		if o.Size%size != 0 {
 			continue
 		}
-		m, _, err := s.modelOnCluster().Table(t, size)
+		m, _, err := s.Model.Table(t, size)
 		if err != nil {
 			return p, err
 		}
