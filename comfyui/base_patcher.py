@@ -41,6 +41,17 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
             raise refuse.weights_are_remote()
         return self.merger
 
+    def _has_pending_patches(self) -> bool:
+        """Returns whether the modules lack this patcher's weight patches, or have those of a clone."""
+        return self.merger is not None and self.merger.applied != self.patches_uuid
+
+    def partially_load(self, device_to: Any, *args: Any, **kwargs: Any) -> Any:
+        """Applies the patches even if another pack has replaced ComfyUI's method and patches only local weights."""
+        loaded = super().partially_load(device_to, *args, **kwargs)
+        if self._has_pending_patches():
+            self.patch_model(device_to)
+        return loaded
+
     def _load_list(self, *args: Any, **kwargs: Any) -> list[Any]:
         return []  # of modules for ComfyUI to patch, offload and pin
 

@@ -18,7 +18,7 @@ import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import easycache, forms, hook_conditions, interrupt, recording, refuse, replicas, rows
+from . import easycache, forms, hook_conditions, interrupt, known_code, recording, refuse, replicas, rows
 from .errors import shown
 
 log = logging.getLogger("distorch")
@@ -62,16 +62,26 @@ def compute(executor: Any, model: Any, conds: list[Any], x_in: Any, timestep: An
         return run(conds, model_options)
     if state.is_recording:
         parts = _find_recorded_parts(state, model, conds, x_in, model_options)
+        if parts and not _may_split(state.recorded_run, model, conds, model_options):
+            parts = []
         if parts and state.recorded_run is not None:
             _announce(state.recorded_run, len(parts), len({p.row for p in parts}), model_options)
         if state.is_first_step and state.deployment is not None:
             state.deployment.begin_steps(_describe_setup(model, conds, x_in, parts))
-        return _compute_recorded(state, run, conds, x_in, timestep, model_options, parts)
+        return _compute_recorded(state, model, run, conds, x_in, timestep, model_options, parts)
     if state.is_causal:  # a forward must run where its cache is, so it gains nothing from a replica or a thread
         return run(conds, model_options)
     if state.remote is not None and state.remote.run is not None:
         _announce(state.remote.run, x_in.shape[0] * sum(map(bool, conds)), x_in.shape[0], model_options)
-    return _compute_hand_written(state.remote, run, conds, x_in, model_options)
+    return _compute_hand_written(state.remote, model, run, conds, x_in, model_options)
+
+
+def _may_split(run: Any, model: Any, conds: list[Any], options: Options) -> bool:
+    """Returns whether only known code would see the parts of a step. Otherwise the run names the unknown code."""
+    unknown = known_code.find_in_step(model, conds, options)
+    if unknown and run is not None:
+        run.notify([f"the images and conditions of a step stay together because of {unknown}"])
+    return not unknown
 
 
 def _announce(run: Any, forwards: int, batch: int, options: Options) -> None:
@@ -84,13 +94,15 @@ def _announce(run: Any, forwards: int, batch: int, options: Options) -> None:
     run.routing.expect(replicas.Demand(forwards, forwards * max(steps, 1), images > 1), images)
 
 
-def _compute_hand_written(remote: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, options: Options) -> Any:
+def _compute_hand_written(remote: Any, model: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, options: Options) -> Any:
     """The rows of a batch are separate forwards anyway. This overlaps conditions that ComfyUI cannot batch.
 
     With EasyCache each starts after the previous one has passed the cache, because the first decides for all.
     """
     given = [c for c in conds if c]
     if len(given) < 2 or "model_function_wrapper" in options or _is_one_batch(given):
+        return run(conds, options)
+    if not _may_split(remote.run, model, conds, options):
         return run(conds, options)
     is_ordered = bool(easycache.wrappers(options.get("transformer_options") or {}))
     if is_ordered and not easycache.can_overlap([c[0] for c in given]):
@@ -104,11 +116,11 @@ def _compute_hand_written(remote: Any, run: Callable[..., Any], conds: list[Any]
 
 
 def _compute_recorded(
-    state: forms.Forms, run: Any, conds: list[Any], x_in: Any, timestep: Any, options: Options, parts: list[_Part]
+    state: forms.Forms, model: Any, run: Any, conds: list[Any], x_in: Any, timestep: Any, options: Options, parts: list[_Part]
 ) -> Any:
     """Records a graph for each part, or one for everything if there are no parts. The ControlNets are in the graphs."""
     deployment: Any = state.deployment
-    if state.is_first_step and not state.is_modified:
+    if state.is_first_step and not state.is_modified and not known_code.find_in_step(model, conds, {}):
         batches = [p for p in parts if not p.row] or [_Part(0, None, conds)]  # all rows have the same graph
         restore_keyframes = hook_conditions.save_keyframes(conds)
         for sigma, bare in _find_late_steps(conds, timestep, options.get("transformer_options") or {}):
@@ -184,7 +196,7 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     controlled = [cond for listed in conds for cond in listed or [] if cond.get("control") is not None]
     starts = [cond["timestep_start"] for cond in controlled if "timestep_start" in cond]
     starts += [c.timestep_range[0] for cond in controlled for c in _chain(cond["control"]) if c.timestep_range]
-    patches = options.get("patches") or {}
+    patches = {name: list(filter(known_code.is_known, listed)) for name, listed in (options.get("patches") or {}).items()}
     timed = [p for listed in patches.values() for p in listed if hasattr(p, "sigma_start") and hasattr(p, "models")]
     starts += [p.sigma_start for p in timed] + hook_conditions.find_starts(conds)
     sigmas = options["sample_sigmas"][:-1].tolist() if starts and "sample_sigmas" in options else []

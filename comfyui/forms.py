@@ -110,7 +110,7 @@ class Forms:
         """Names the replacements that the watch of the module tree cannot see."""
         if speed.uncompiled(patcher.model.diffusion_model) is not self._own or patcher.model is not self._model():
             return ["the replaced diffusion model"]
-        found = self._patched_by_loader + self._code.find_replaced()
+        found = self._patched_by_loader + self._code.find_replaced() + provenance.find_global_hooks()
         if self.remote is not None and self.remote.preparers and is_patched(patcher, "extra_conds"):
             found.append("the replaced extra_conds")  # it would get text that the cluster has yet to prepare
         return inside.shorten(found)

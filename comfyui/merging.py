@@ -32,6 +32,7 @@ class Merger:
         self._undo: dict[tuple[int, str], tuple[dict[str, Any], Any]] = {}
         self._revision: object = None  # the patches_uuid of _merged
         self._merged: dict[str, torch.Tensor] = {}
+        self.applied: object = None  # the patches_uuid of the patches that the modules have now
         exporting.install()
 
     def merge(self, patcher: Any) -> dict[str, torch.Tensor]:
@@ -74,6 +75,7 @@ class Merger:
             for module in patcher.model.modules():
                 if hasattr(module, "comfy_cast_weights"):
                     self._set(module, vars(module), "comfy_cast_weights", True)
+        self.applied = patcher.patches_uuid
 
     def move(self, model: torch.nn.Module, device: torch.device) -> None:
         """Moves the model's small real tensors to a device, and makes its remote weights report that device."""
@@ -92,6 +94,7 @@ class Merger:
 
     def restore(self) -> None:
         """Undoes all changes."""
+        self.applied = None
         self.hooks.reset()
         while self._undo:
             (_, name), (values, old) = self._undo.popitem()

@@ -26,6 +26,14 @@ class PartPatcher(ClusterPatcher):
         merger: Merger = self.attachments[MERGER]
         return merger
 
+    def patch_model(
+        self, device_to: Any = None, lowvram_model_memory: int = 0, load_weights: bool = True, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Applies pending patches even without load_weights, because the caller cannot patch remote weights itself."""
+        if not load_weights and self._has_pending_patches():
+            device_to, load_weights = device_to or self.load_device, True
+        return super().patch_model(device_to, lowvram_model_memory, load_weights, *args, **kwargs)
+
     @shown
     def load(self, device_to: Any = None, *args: Any, **kwargs: Any) -> None:
         self.merger.restore()

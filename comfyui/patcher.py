@@ -81,6 +81,9 @@ class RemotePatcher(ClusterPatcher):
     def merger(self) -> merging.Merger | None:
         return self.forms.merger
 
+    def _has_pending_patches(self) -> bool:
+        return self.forms.is_recording and super()._has_pending_patches()  # a hand-written forward names its LoRAs
+
     def is_dynamic(self):
         return False
 

@@ -26,10 +26,12 @@ import torch
 from . import literals, speed
 
 COMFYUI, DISTORCH, TORCH, LIBRARY, PACK = "ComfyUI", "distorch", "PyTorch", "library", "pack"  # origins of a file
+COMFYUI_NODES = "ComfyUI's nodes"  # the origin of its files outside the package comfy
 # Prefixes of the Python modules whose functions are part of a model's formula.
 FORMULA_MODULES = ("comfy.ldm", "comfy.ops", "comfy.rmsnorm", "comfy.taesd", "torch.nn")
 MEMORY_FUNCTIONS = frozenset(("cast_bias_weight", "uncast_bias_weight", "run_every_op"))  # in comfy.ops
-LAYER_LIBRARIES = frozenset(("einops", "torchaudio", "torchvision"))  # count as PyTorch: ComfyUI's models use their layers
+# These count as PyTorch, because ComfyUI's models use their layers.
+LAYER_LIBRARIES = frozenset(("einops", "spandrel", "spandrel_extra_arches", "torchaudio", "torchvision"))
 ATTENTION = "comfy.ldm.modules.attention"
 OPERATION_MODULES = ("torch", "torch.fft", "torch.linalg", "torch.special")
 MEMORY_OPERATIONS = frozenset(("to", "cpu", "cuda", "empty", "empty_like", "pin_memory", "record_stream"))
@@ -46,13 +48,25 @@ _STANDARD_WRAPPERS = ("contextlib.py", "functools.py")
 Slot = tuple[Any, str]  # a class or a Python module, and the name of an attribute
 
 
+def find_origin(value: Any) -> str:
+    """Returns the origin of a function, a class or the class of an object."""
+    return _find_origin(_find_file(value))
+
+
+def remove_overrides(function: Any) -> Any:
+    """Returns a function without this pack's wrappers."""
+    while hasattr(function, "__wrapped__") and find_origin(function) == DISTORCH:
+        function = function.__wrapped__
+    return function
+
+
 def is_foreign(value: Any, is_method: bool = False) -> bool:
-    """Returns whether another pack defines a callable, or a function that it wraps.
+    """Returns whether a node or another pack defines a callable, or a function that it wraps.
 
     ComfyUI imports functions from libraries, but no library except PyTorch defines the methods of its classes.
     """
-    origins = {_find_origin(_find_file(layer)) for layer in _unwrap(value)} if callable(value) else set()
-    return PACK in origins or is_method and LIBRARY in origins
+    origins = {find_origin(layer) for layer in unwrap(value)} if callable(value) else set()
+    return PACK in origins or COMFYUI_NODES in origins or is_method and LIBRARY in origins
 
 
 def changes_formula(function: Any) -> bool:
@@ -70,6 +84,13 @@ def find_patched_modules(root: torch.nn.Module) -> list[str]:
     ]
 
 
+def find_global_hooks() -> list[str]:
+    """Names the hooks that another pack has registered for all of PyTorch's modules."""
+    registry = torch.nn.modules.module
+    hooks = (*registry._global_forward_hooks.values(), *registry._global_forward_pre_hooks.values())
+    return [f"the global hook {getattr(h, '__qualname__', type(h).__name__)}" for h in hooks if is_foreign(h)]
+
+
 class CodeWatch:
     """Watches the code that the classes of a model can reach. It holds no module of the model."""
 
@@ -81,7 +102,7 @@ class CodeWatch:
         self._slots = [s for s in reached if s not in self._literals]
         self._owners, self._names = [owner for owner, _ in self._slots], [name for _, name in self._slots]
         values = [getattr(*slot) for slot in self._slots]
-        self._functions = [f for v in values for f in _unwrap(v) if isinstance(f, types.FunctionType)]
+        self._functions = [f for v in values for f in unwrap(v) if isinstance(f, types.FunctionType)]
         # A slot that is replaced already has no baseline, so restoring it is no change.
         self._loaded = {s: _normalise(v) for s, v in zip(self._slots, values) if not _has_foreign_code(s)}
         built = [(c, "__init__") for c in classes if issubclass(c, torch.nn.Module)]
@@ -131,11 +152,11 @@ class _Search:
                     self._follow(getattr(base, name))
 
     def _follow(self, value: Any) -> None:
-        for function in _unwrap(_normalise(value)):
+        for function in unwrap(_normalise(value)):
             if not isinstance(function, types.FunctionType) or function in self._followed:
                 continue
             self._followed.add(function)
-            names = set(_list_names(function.__code__)) - MEMORY_FUNCTIONS
+            names = set(list_names(function.__code__)) - MEMORY_FUNCTIONS
             module = sys.modules.get(function.__globals__.get("__name__", ""))
             if module is not None and module is not torch.nn.functional:
                 self._names |= {name for name in names if not name.startswith("__")}
@@ -176,7 +197,7 @@ def _list_constructor_slots(cls: Any) -> list[Slot]:
     slots: list[Slot] = []
     for base in cls.__mro__:
         if base.__module__.startswith("comfy.ldm") and (code := getattr(vars(base).get("__init__"), "__code__", None)):
-            slots += itertools.product((cls, sys.modules.get(base.__module__)), _list_names(code))
+            slots += itertools.product((cls, sys.modules.get(base.__module__)), list_names(code))
     return slots
 
 
@@ -199,9 +220,7 @@ def _normalise(value: Any) -> Any:
     """Removes the differences that keep the formula: torch.compile, this pack's overrides and the attention kernel."""
     if not isinstance(value, types.FunctionType):
         return value
-    value = speed.uncompiled(value)
-    while hasattr(value, "__wrapped__") and _find_origin(_find_file(value)) == DISTORCH:
-        value = value.__wrapped__
+    value = remove_overrides(speed.uncompiled(value))
     if speed.kernel_name(value) and not changes_formula(value):
         return getattr(sys.modules.get(ATTENTION), "attention_pytorch", value)
     return value
@@ -213,14 +232,14 @@ def _is_equal(a: object, b: object) -> bool:
     return False
 
 
-def _list_names(code: types.CodeType) -> Iterator[str]:
+def list_names(code: types.CodeType) -> Iterator[str]:
     yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
-            yield from _list_names(constant)
+            yield from list_names(constant)
 
 
-def _unwrap(value: Any) -> Iterator[Any]:
+def unwrap(value: Any) -> Iterator[Any]:
     """Yields a callable and the functions that it wraps."""
     for _ in range(MAX_WRAPPERS):
         if isinstance(value, types.MethodType):
@@ -248,9 +267,12 @@ def _find_origin(file: str) -> str:
     if not file or file.startswith("<"):
         return PACK if file and not file.startswith("<frozen") else TORCH
     path = os.path.realpath(file)
-    for origin, sibling in ((DISTORCH, __file__), (COMFYUI, comfy.utils.__file__), (TORCH, torch.__file__)):
+    for origin, sibling in ((COMFYUI, comfy.utils.__file__), (DISTORCH, __file__), (TORCH, torch.__file__)):
         if _is_beside(path, sibling):
             return origin
+    root = os.path.dirname(os.path.dirname(os.path.realpath(comfy.utils.__file__)))
+    if os.path.dirname(path) in (root, os.path.join(root, "comfy_extras")):
+        return COMFYUI_NODES
     folders = set(path.split(os.sep))
     if folders & {"site-packages", "dist-packages"}:
         return PACK if "custom_nodes" in folders else TORCH if folders & LAYER_LIBRARIES else LIBRARY

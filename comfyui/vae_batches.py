@@ -17,7 +17,7 @@ from typing import Any, Callable
 
 import torch
 
-from . import entries, provenance
+from . import known_code
 from .deferred import loops, prefetch
 from .recording import loading
 from .recording.deployment import Deployment
@@ -69,7 +69,7 @@ def run(deployment: Deployment, vae: Any, stock: type, name: str, batch: Any, /,
     method, rows, outer = getattr(stock, name), _count_rows(vae, name, batch), _thread.attempt
     is_stock = loops.may_rehearse(method)
     try:
-        if rows > 1 and not (is_stock and _has_independent_rows(vae, name)):
+        if rows > 1 and not (is_stock and _has_independent_rows(vae, name, method)):
             return _run_together(deployment, lambda: method(vae, batch, *args, **kwargs), rows)
         _thread.attempt = _Attempt(deployment, 0)
         if rows > 1:
@@ -125,15 +125,11 @@ def _count_rows(vae: Any, name: str, batch: Any) -> int:
     return int(batch.shape[0])
 
 
-def _has_independent_rows(vae: Any, name: str) -> bool:
+def _has_independent_rows(vae: Any, name: str, method: Callable[..., Any]) -> bool:
     """Returns whether a VAE runs only ComfyUI's code for single images. Another pack's code may combine rows."""
-    patcher = vae.patcher
-    if vae.first_stage_model is not patcher.model or patcher.object_patches or patcher.injections:
+    if vae.first_stage_model is not vae.patcher.model:
         return False
-    modules = list(patcher.model.modules())
-    if any(m._forward_hooks or m._forward_pre_hooks or entries.has_replaced_method(m) for m in modules):
-        return False
-    classes = set(map(type, modules))
+    classes = set(map(type, vae.patcher.model.modules()))
     if any(name in DEPENDENT_ROWS.get(base.__module__, ()) for cls in classes for base in cls.__mro__):
         return False
-    return not provenance.CodeWatch(classes, [name]).find_replaced()
+    return not (known_code.find_in_calls([method], [vae]) or known_code.find_in_part(vae.patcher, [name]))

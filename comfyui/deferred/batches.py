@@ -20,13 +20,12 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import CallbacksMP, WrappersMP
 
-from .. import cluster, forms, remote
+from .. import cluster, forms, known_code, remote
+from ..known_code import OWN_WRAPPER, is_comfyui_code
 from ..recording import deferral
 from ..recording.deployment import Branch, RecordedForward
 from . import arguments, pacing
-from .trusted import is_comfyui_code
 
-OWN_WRAPPER = "distorch"  # the key of batching.compute
 MIN_BATCHES = 2  # in flight if memory allows, however many forwards each has
 
 Options = dict[str, Any]
@@ -218,7 +217,7 @@ class _RecordedQueue(Queue):
         return call.wait(branch)
 
 
-def begin(state: forms.Forms, model: Any, options: Options) -> Queue | None:
+def begin(state: forms.Forms, model: Any, conds: list[Any], options: Options) -> Queue | None:
     """Returns None if a patch would see a rehearsal's zeros, as EasyCache would."""
     wrappers = options["transformer_options"].get("wrappers") or {}
     outer = wrappers.get(WrappersMP.CALC_COND_BATCH) or {}
@@ -227,7 +226,9 @@ def begin(state: forms.Forms, model: Any, options: Options) -> Queue | None:
         return None
     if state.is_recording:
         return _RecordedQueue(state.deployment, run)
-    return None if _is_patched_outside(model, options, wrappers) else _HandWrittenQueue(state.remote, run)
+    if _is_patched_outside(model, options, wrappers) or known_code.find_in_step(model, conds, options):
+        return None
+    return _HandWrittenQueue(state.remote, run)
 
 
 def find_run(state: forms.Forms) -> remote.Run | None:

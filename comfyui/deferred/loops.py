@@ -15,12 +15,12 @@ from typing import Any
 
 import torch
 
-from .. import entries
+from .. import known_code
+from ..known_code import is_comfyui_code
 from ..recording.deployment import Deployment
 from ..recording.overrides import override
 from . import prefetch
 from .prefetch import Probe
-from .trusted import is_comfyui_code
 
 # ComfyUI's nodes that are rehearsed for each item of a list, and the input that holds their model.
 LIST_NODES = {
@@ -31,6 +31,7 @@ LIST_NODES = {
     "ImageUpscaleWithModel": "upscale_model",
 }
 TILED_METHODS = ("decode_tiled_", "encode_tiled_")  # of a VAE. Each averages three passes with different tiles.
+CONVERTERS = ("process_input", "process_output", "__call__")  # of a VAE or an upscale model, around each model call
 
 _deployments: weakref.WeakKeyDictionary[torch.nn.Module, Deployment] = weakref.WeakKeyDictionary()
 
@@ -52,12 +53,14 @@ def _install() -> None:
 def _find_deployment(owner: Any) -> Deployment | None:
     """Returns the deployment of a VAE or an upscale model, and None for a local one or any other object.
 
-    It also returns None if a node has replaced a method of the model, because a rehearsal would run that code twice.
+    It also returns None if the model has unknown code, because a rehearsal would run that code twice.
     """
     module = getattr(getattr(owner, "patcher", None), "model", None)
     if not isinstance(module, torch.nn.Module) or module not in _deployments:
         return None
-    return None if owner.patcher.object_patches or entries.has_replaced_method(module) else _deployments[module]
+    if known_code.find_in_calls([getattr(owner, name, None) for name in CONVERTERS], [owner]):
+        return None
+    return None if known_code.find_in_part(owner.patcher, ("decode", "encode")) else _deployments[module]
 
 
 def _run_loop(deployment: Deployment, loop: Callable[[], Any], probes: list[Probe]) -> Any:

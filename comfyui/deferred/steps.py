@@ -18,12 +18,12 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import batching, easycache, forms, refuse
+from .. import batching, easycache, forms, known_code, refuse
 from ..errors import shown
+from ..known_code import is_comfyui_code
 from ..step_pairs import PAIR, Point
 from . import batches
 from .batches import Options
-from .trusted import is_comfyui_code
 
 log = logging.getLogger("distorch")
 
@@ -63,8 +63,10 @@ class Evaluator:
         if not self._obstacle:
             self._run.expect(1, self._calls_left)  # from the first step, during which a replica can load
         self._calls_left -= len(points)
-        options = extra_args["model_options"]
-        queue = None if self._obstacle or len(points) == 1 else batches.begin(self._state, self._model, options)
+        queue = None
+        if not self._obstacle and len(points) > 1:
+            conds = list(self._denoiser.inner_model.conds.values())
+            queue = batches.begin(self._state, self._model, conds, extra_args["model_options"])
         if queue is None:
             return [self._denoiser(*point, **extra_args) for point in points]
         try:
@@ -117,19 +119,23 @@ def _find_obstacle(state: forms.Forms, denoiser: Any, options: Options) -> str:
         return "hook keyframes"  # they count the changes of the noise level
     for function in _list_rehearsed_code(denoiser, options):
         if not is_comfyui_code(function):
-            return f"another pack's {getattr(function, '__qualname__', type(function).__name__)}"
-    if batches.begin(state, guider.inner_model, options) is None:
-        return "a wrapper around the model"
+            return known_code.describe(function)
+    model = guider.inner_model
+    if found := known_code.find_in_calls([getattr(model, "scale_latent_inpaint", None)], [model, model.model_sampling]):
+        return found
+    unknown = known_code.find_in_step(model, [conditions], options)
+    if batches.begin(state, model, [conditions], options) is None:
+        return unknown or "a wrapper around the model"
     is_patched = state.is_modified or batching.has_patches(options) or not all(map(refuse.is_weight_hook, hooks))
-    if state.is_recording and is_patched and _may_use_patches(guider, options):
-        return "a model patch together with a guidance function"
+    if state.is_recording and (is_patched or unknown) and _may_use_patches(guider, options):
+        return f"{unknown or 'a model patch'} together with a guidance function"
     return ""
 
 
 def _list_rehearsed_code(denoiser: Any, options: Options) -> list[Any]:
     """Returns the functions between the sampler and calc_cond_batch."""
     guider = denoiser.inner_model
-    places = [(denoiser, "__call__"), (guider.inner_model, "scale_latent_inpaint")]
+    places = [(denoiser, "__call__")]
     places += [(guider, name) for name in GUIDER_METHODS]
     places += [(comfy.samplers, name) for name in ("sampling_function", "calc_cond_batch", "_calc_cond_batch_outer")]
     found = [getattr(owner, name, None) for owner, name in places]

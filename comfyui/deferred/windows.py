@@ -17,11 +17,11 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from .. import forms, recording
+from .. import forms, known_code, recording
 from ..errors import shown
+from ..known_code import is_comfyui_code
 from ..recording.overrides import override_method
 from . import batches
-from .trusted import is_comfyui_code
 
 ARGUMENTS = 6  # of the handler's execute: calc_cond_batch, model, conditions, latent, timestep and options
 
@@ -37,7 +37,7 @@ def install() -> None:
 def _execute(original: Callable, handler: Any, *args: Any, **kwargs: Any) -> Any:
     """Replaces IndexListContextHandler.execute."""
     state = forms.of(args[1]) if len(args) == ARGUMENTS and not kwargs else None
-    step = state and _is_plain_handler(original, handler, args[0]) and batches.begin(state, args[1], args[-1])
+    step = state and _is_plain_handler(original, handler, *args[:3]) and batches.begin(state, args[1], args[2], args[-1])
     return _execute_ahead(step, original, handler, *args) if step else original(handler, *args, **kwargs)
 
 
@@ -54,13 +54,14 @@ def _execute_ahead(step: batches.Queue, original: Callable, handler: Any, calc: 
         step.cancel()
 
 
-def _is_plain_handler(execute: Callable, handler: Any, calc: Callable) -> bool:
+def _is_plain_handler(execute: Callable, handler: Any, calc: Callable, model: Any, conds: list[Any]) -> bool:
     """Returns whether only ComfyUI's code would see the handler run twice."""
     if type(handler).__module__ != execute.__module__ or batches.has_entries(handler.callbacks):
         return False
     members = {**vars(type(handler)), **vars(handler), "execute": execute}.values()
     functions = (calc, handler.context_schedule.func, handler.fuse_method.func, *filter(inspect.isfunction, members))
-    return all(map(is_comfyui_code, functions))
+    objects = [handler, *known_code.list_step_objects(model, conds)]  # they cut the conditions to each window
+    return all(map(is_comfyui_code, functions)) and not known_code.find_in_calls([execute], objects)
 
 
 @contextlib.contextmanager
