@@ -45,7 +45,8 @@ def prepare(guider: Any, given: Options) -> Video | None:
     if not hasattr(guider.model_patcher.model.diffusion_model, "init_kv_caches"):
         raise ClusterError(
             "distorch: Sampler AR Video needs a causal WAN, and this model's file is not marked as one; if it was "
-            "trained as one, turn on the input causal of Load Diffusion Model (distorch), or else choose another sampler",
+            "trained as one, turn on the input causal of Load Diffusion Model (distorch), or else choose another sampler; "
+            "convert a .pt file first, with `distorch models convert FILE --causal`",
             "bad_request",
         )
     _check_settings(guider.cfg, given["sigmas"].tolist())

@@ -84,8 +84,8 @@ function explainMissing(file, type) {
 	if (!PICKLE.test(file)) {
 		return `the cluster has no file ${file}`;
 	}
-	const fix = type in PARTS ? 'Add the node "Run on the cluster (distorch)" after this loader' : "Convert it to safetensors";
-	return `${file} is a pickle file, which only ComfyUI reads. ${fix}`;
+	const fix = type in PARTS ? 'Add the node "Run on the cluster (distorch)" after this loader, or convert' : "Convert";
+	return `${file} is a pickle file, which only ComfyUI reads. ${fix} it with "distorch models convert"`;
 }
 
 // Returns the classes that can replace a node, best first, each with the renaming of its file inputs.

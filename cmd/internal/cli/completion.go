@@ -107,6 +107,8 @@ func completeArguments(env *cmdutil.Env, cmd *cobra.Command) {
 		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, streamsOf))
 	case cmd.Name() == "revoke":
 		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, tokensOf))
+	case cmd.Name() == "convert":
+		cmd.ValidArgsFunction = cobra.FixedCompletions([]string{"pt", "pth", "ckpt", "bin"}, cobra.ShellCompDirectiveFilterFileExt)
 	case cmd.Name() == "inspect":
 		cmd.ValidArgsFunction = onlyFirst(cobra.FixedCompletions([]string{"safetensors", "sft", "gguf"}, cobra.ShellCompDirectiveFilterFileExt))
 	case cmd.Name() == "verify":

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package models implements the models command, which lists, inspects, downloads and verifies
+// Package models implements the models command, which lists, inspects, downloads, converts and verifies
 // checkpoint files. Only package cli imports it.
 package models
 

@@ -78,7 +78,7 @@ distorch models -o json`,
 			return listModels(env, cmd, o, !watch.Enabled)
 		})
 	}
-	cmd.AddCommand(newModelsInspect(env), newModelsVerify(env), newModelsFetch(env), newModelsCopies(env))
+	cmd.AddCommand(newModelsInspect(env), newModelsVerify(env), newModelsFetch(env), newModelsConvert(env), newModelsCopies(env))
 	return cmd
 }
 
