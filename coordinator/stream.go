@@ -8,8 +8,6 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -23,6 +21,7 @@ import (
 	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/models/streamdemo"
 	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
@@ -57,12 +56,8 @@ func (pr *proposer) resolveStream(ctx context.Context, req *pb.StartStreamReques
 	if err != nil {
 		return r, err
 	}
-	unused := pr.nodeFiles.scanFolders(ctx, st, nonEmpty(s.Model, s.Decoder))
-	defer func() {
-		if unknown, ok := errors.AsType[*UnknownError](err); ok && unknown.Kind == kindModel {
-			unknown.Unused, unknown.Unsupported = describeUnused(unused, unknown.Name)
-		}
-	}()
+	explain := pr.scanStreamFiles(ctx, st, s.Model, s.Decoder, s.Loras)
+	defer func() { explain(err) }()
 	if st, err = pr.store.ReadState(ctx); err != nil {
 		return r, err
 	}
@@ -134,10 +129,10 @@ func describeCausalModel(st *store.State, spec *pb.DeploymentSpec) (m streamer.M
 	if g = p.Build(arch.Options{}); !g.HasCaches() {
 		return m, nil, invalid("model %s is not causal: its file lacks the metadata causal_ar; if it has causal weights, set the option causal (--causal)", spec.ModelName)
 	}
-	t := p.Traits()
+	t, trained := p.Traits(), streamplan.FindTrained(listPaths(st, spec.Model)...)
 	m = streamer.Model{
 		Latent: t.Latent, Levels: t.Levels(t.Shift), Blocks: g.Blocks(), TextWidth: t.UNetConfig["text_dim"], Rate: t.Companions.Rate,
-		IsDemo: streamdemo.IsModel(spec.ModelName), Workload: families.Workload(p, nil),
+		IsDemo: streamdemo.IsModel(spec.ModelName), Trained: trained, Workload: families.Workload(p, trained.Workload()),
 	}
 	if m.IsDemo {
 		m.Workload = map[string]int64{
@@ -149,31 +144,17 @@ func describeCausalModel(st *store.State, spec *pb.DeploymentSpec) (m streamer.M
 	return m, g, nil
 }
 
-// findDecoder returns the id of the named decoder. Without a name, it returns the only one that suits the model.
-func findDecoder(st *store.State, name string, m streamer.Model) (string, error) {
-	suits := func(id string) bool {
-		p, err := specs.Params(st.Models[id].Value)
-		return err == nil && p.Arch() == taehv.Name && p.Traits().Latent.Channels == m.Latent.Channels && p.Traits().Latent.Pixels == m.Latent.Pixels
+// scanStreamFiles has the nodes scan their folders. The returned function adds to the error for an unknown file why
+// a node does not use it.
+func (pr *proposer) scanStreamFiles(ctx context.Context, st *store.State, model, decoder string, loras []*pb.LoRA) func(error) {
+	names := nonEmpty(model, decoder)
+	for _, l := range loras {
+		names = append(names, cmp.Or(l.GetId(), l.GetName()))
 	}
-	if m.IsDemo {
-		name = cmp.Or(name, streamdemo.DecoderFile)
-	}
-	if name != "" {
-		id, err := resolveModel(st, kindModel, name)
-		if err == nil && !suits(id) {
-			err = invalid("decoder %.80s is not a TAEHV for this model's %d latent channels; use one such as taew2_1.safetensors", name, m.Latent.Channels)
+	unused := pr.nodeFiles.scanFolders(ctx, st, names)
+	return func(err error) {
+		if unknown, ok := errors.AsType[*UnknownError](err); ok && (unknown.Kind == kindModel || unknown.Kind == kindLoRA) {
+			unknown.Unused, unknown.Unsupported = describeUnused(unused, unknown.Name)
 		}
-		return id, err
 	}
-	found := maps.Clone(modelfiles.Names(st))
-	maps.DeleteFunc(found, func(id, name string) bool {
-		return name == streamdemo.DecoderFile || !modelfiles.IsHeld(st, id) || !suits(id)
-	})
-	switch len(found) {
-	case 0:
-		return "", invalid("no node has a decoder for this model; put a TAEHV such as taew2_1.safetensors into a node's model folder")
-	case 1:
-		return slices.Collect(maps.Keys(found))[0], nil
-	}
-	return "", invalid("several decoders suit this model; set the decoder to one of %s", strings.Join(slices.Sorted(maps.Values(found)), ", "))
 }

@@ -6,7 +6,6 @@ package streamer
 import (
 	"cmp"
 	"crypto/sha256"
-	"fmt"
 	"math"
 	"slices"
 
@@ -49,6 +48,7 @@ type Model struct {
 	TextWidth int64
 	Rate      float64 // frames per second of playback
 	IsDemo    bool
+	Trained   streamplan.Trained
 	// Workload has the defaults of the size, the chunk, the sink, the window and the text's length.
 	Workload map[string]int64
 }
@@ -63,6 +63,7 @@ type Config struct {
 	maxTokens     int64
 	initial       []float32 // in the model's space
 	initialFrames int
+	notices       []string
 }
 
 // NewConfig validates a request and fills in its defaults. Errors are gRPC's.
@@ -76,6 +77,7 @@ func NewConfig(req *pb.StartStreamRequest, m Model) (c *Config, err error) {
 	if err := cmp.Or(checkSigmas(c.Spec.Sigmas), c.checkSpec()); err != nil {
 		return nil, err
 	}
+	c.notices = c.describeSettings(req.Spec)
 	if t := req.Prompt.GetContext(); t != nil {
 		if len(t.Shape) == 3 && c.Spec.Deployment == "" {
 			c.maxTokens = t.Shape[1]
@@ -97,9 +99,11 @@ func (c *Config) fillDefaults() {
 	s.Sink, s.Window = cmp.Or(s.Sink, new(uint32(w[causal.Sink]))), cmp.Or(s.Window, uint32(w[causal.Window]))
 	s.Cfg, s.Replay = cmp.Or(s.Cfg, 1), cmp.Or(s.Replay, replayExact)
 	if len(s.Sigmas) == 0 {
-		s.Sigmas = []float32{1, 15.0 / 16, 5.0 / 6, 5.0 / 8, 0} // four even steps at shift 5
+		s.Sigmas = streamplan.DefaultSigmas()
 		if c.model.IsDemo {
 			s.Sigmas = streamdemo.Sigmas()
+		} else if c.model.Trained.Sigmas != nil {
+			s.Sigmas = c.model.Trained.Sigmas
 		}
 	}
 }
@@ -194,18 +198,6 @@ func readValues(name string, t *pb.Tensor) ([]float32, error) {
 }
 
 func isNotFinite(v float32) bool { return math.IsNaN(float64(v)) || math.IsInf(float64(v), 0) }
-
-// notices warns of settings that the demo was not trained for.
-func (c *Config) notices() []string {
-	s := c.Spec
-	isTrained := s.Width == streamdemo.Side && s.Height == streamdemo.Side && s.Chunk == streamdemo.Chunk &&
-		s.GetSink() == streamdemo.Sink && s.Window == streamdemo.Window && slices.Equal(s.Sigmas, streamdemo.Sigmas())
-	if !c.model.IsDemo || isTrained {
-		return nil
-	}
-	return []string{fmt.Sprintf("the demo was trained only for %dx%[1]d pixels, chunk %d, sink %d, window %d and the sigmas %v, so expect no clean disc",
-		streamdemo.Side, streamdemo.Chunk, streamdemo.Sink, streamdemo.Window, streamdemo.Sigmas())}
-}
 
 // IsQuick reports whether a lost cache is rebuilt from the window alone.
 func (c *Config) IsQuick() bool { return c.Spec.Replay == replayQuick }

@@ -6,6 +6,7 @@ package streamer
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -36,7 +37,7 @@ func New(cfg *Config, backend Backend) *Stream {
 	s := &Stream{cfg: cfg, backend: backend}
 	s.report = &reporter{
 		chunkFrames: chunk * taehv.FramesPerLatent,
-		status:      &pb.StreamStatus{Spec: spec, State: Loading, Prompt: cfg.text, PlaybackFps: cfg.model.Rate, Notices: cfg.notices()},
+		status:      &pb.StreamStatus{Spec: spec, State: Loading, Prompt: cfg.text, PlaybackFps: cfg.model.Rate, Notices: slices.Clone(cfg.notices)},
 	}
 	s.prompt.Store(cfg.prompt)
 	for i := range cfg.Caches() {

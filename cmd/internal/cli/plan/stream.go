@@ -7,7 +7,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -124,6 +126,22 @@ func askStreamForecast(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec 
 	return &r, nil
 }
 
+// withTrainedSettings replaces the defaults in a workload by those that a stream of the model's file would use.
+func withTrainedSettings(cmd *cobra.Command, workload, path string) string {
+	path, _ = filepath.Abs(path) // its folders may name the model
+	words, _, err := planner.ParseWorkload(workload)
+	trained := streamplan.FindTrained(path).Workload()
+	if err != nil || len(trained) == 0 || !cmdutil.FileExists(path) {
+		return workload
+	}
+	maps.Copy(words, trained)
+	if flag := cmd.Flags().Lookup("workload"); flag.Changed {
+		given, _, _ := planner.ParseWorkload(flag.Value.String()) // it was parsed for the spec
+		maps.Copy(words, given)
+	}
+	return planner.FormatWorkload(words)
+}
+
 // forecastStreamLocally plans for a cluster file, or for the live cluster's inventory.
 func forecastStreamLocally(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.DeploymentSpec) (*streamplan.Report, error) {
 	found, nodes, err := offlineInputs(env, cmd, f, spec)
@@ -153,6 +171,7 @@ func forecastStreamLocally(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, s
 	if s.Tables, err = f.tables(cmd, spec, s.Model); err != nil {
 		return nil, cmdutil.UsageError(err)
 	}
+	s.Tables.Workload = withTrainedSettings(cmd, s.Tables.Workload, model.Path)
 	r, err := s.Compare(f.steps, f.standby)
 	return r, planError(err)
 }

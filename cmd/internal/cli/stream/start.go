@@ -44,13 +44,16 @@ Without --out, the terminal shows a preview. With --out or --frames, sampling wa
 until this command has every frame, and the summary has their digest. To play or
 compress the video, pipe "--out -" into "ffplay -" or "ffmpeg -i - video.mp4".
 
+A published model is recognised by its file's name, and gets the chunk, sink, window
+and sigmas that it was trained with. The command prints these or the assumed ones.
+
 The built-in toy stream-demo takes a colour and a direction as its prompt. Other
 models need a ComfyUI worker to encode text, or --conditioning.`,
 		Example: `# Watch the toy, and type prompts such as "blue up".
 distorch stream --model stream-demo
 
 # Save five seconds of a real model, with its steps divided among the PCs.
-distorch stream --model causal_forcing --prompt "a fox in the snow" \
+distorch stream --model self_forcing_dmd --prompt "a fox in the snow" \
   --frames 81 --step-pipeline --out fox.y4m`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
@@ -86,7 +89,7 @@ func addStartFlags(cmd *cobra.Command) *startFlags {
 	flags, s := cmd.Flags(), &f.spec
 	flags.StringVar(&s.Model, "model", "", "causal WAN `file`, by name, id or path, or stream-demo")
 	flags.StringVar(&s.Deployment, "deployment", "", "`name` of a deployment to sample on, instead of --model")
-	flags.StringVar(&s.Decoder, "decoder", "", "TAEHV `file`, by name, id or path (default: the only one that fits)")
+	flags.StringVar(&s.Decoder, "decoder", "", "TAEHV `file`, by name, id or path (default: the only taew or lighttaew that fits)")
 	flags.StringVar(&s.Name, "name", "", "`name` of the stream (default: stream-1, stream-2, ...)")
 	flags.BoolVar(&s.Causal, "causal", false, "treat the model as causal although its file lacks the metadata")
 	flags.StringVar(&f.prompt, "prompt", "", "first prompt, as `text`; with --conditioning only a label")
@@ -95,10 +98,10 @@ func addStartFlags(cmd *cobra.Command) *startFlags {
 	flags.Uint32Var(&s.Width, "width", 0, "width in `pixels` (default: the model's)")
 	flags.Uint32Var(&s.Height, "height", 0, "height in `pixels` (default: the model's)")
 	flags.Uint64Var(&s.Frames, "frames", 0, "end after this `number` of video frames (default: never)")
-	flags.Uint32Var(&s.Chunk, "chunk", 0, "latent `frames` per forward, each of 4 video frames (default: the model's)")
-	flags.Uint32Var(&f.sink, "sink", 0, "first latent `frames` that stay in the cache (default: the model's)")
-	flags.Uint32Var(&s.Window, "window", 0, "latest latent `frames` in the cache (default: the model's)")
-	flags.Float32SliceVar(&s.Sigmas, "sigmas", nil, "noise `levels` that end at 0, such as 1,0.5,0 (default: the model's)")
+	flags.Uint32Var(&s.Chunk, "chunk", 0, "latent `frames` per forward, each of 4 video frames (default: as trained, or 1)")
+	flags.Uint32Var(&f.sink, "sink", 0, "first latent `frames` that stay in the cache (default: as trained, or 3)")
+	flags.Uint32Var(&s.Window, "window", 0, "latest latent `frames` in the cache (default: as trained, or 9)")
+	flags.Float32SliceVar(&s.Sigmas, "sigmas", nil, "noise `levels` that end at 0, such as 1,0.5,0 (default: as trained, or four steps)")
 	flags.Float32Var(&s.Cfg, "cfg", 1, "guidance `scale`; causal models support only 1")
 	flags.Uint64Var(&s.Seed, "seed", 0, "`seed` of the noise")
 	flags.StringVar(&s.Dtype, "dtype", "", "data `type` to compute in: f32, bf16 or f16")
