@@ -259,6 +259,7 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 		Transport: func() *transport.Host { return a.node.Host() },
 		Working:   func() (bool, <-chan struct{}) { return a.serve.Working() },
 		IsBusy:    func() bool { isIdle, _ := a.serve.Idle(); return !isIdle },
+		OnCopy:    func() { a.serve.Open()() }, // cancels a running recalibration
 		OnAdded: func(ctx context.Context, n int) {
 			a.publish(ctx, func(r *pb.NodeRecord) { r.FilesCame += uint64(n) })
 		},
@@ -277,9 +278,17 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 		NodeName: self.Name, EngineName: cfg.EngineName, Version: cfg.Version, Engine: cfg.Engine, Host: cfg.Host,
 		Calibrations: cfg.Calibrations, Measure: cfg.Measure, Fixed: cfg.FixedRates, Progress: cfg.Measuring, Log: a.log,
 		Session: a.session, PauseHashing: a.files.PauseHashing, Publish: a.publishDevice, OnFailure: a.handleFailure,
-		Idle: func() (bool, <-chan struct{}) { return a.serve.Idle() }, Uploads: uploads, Memory: cfg.Memory,
+		Idle: a.mayRecalibrate, Uploads: uploads, Memory: cfg.Memory,
 	}, devices)
 	return nil
+}
+
+// mayRecalibrate reports whether the node is idle, and returns a channel that signals a change.
+func (a *Agent) mayRecalibrate() (bool, <-chan struct{}) {
+	if ended := a.files.Transferring(); ended != nil {
+		return false, ended
+	}
+	return a.serve.Idle()
 }
 
 // openDonor creates both sides of offloading to other nodes: the donor and the owner.

@@ -60,6 +60,8 @@ func (m *Manager) fetch(ctx context.Context, want Ref, background *weights.Backg
 	if m.cfg.Cache == nil || m.cfg.Cache.Limit == 0 {
 		return "", errors.New("models.cache is 0 on this node, so it cannot store copies; raise models.cache")
 	}
+	defer m.transfers.begin()()
+	m.cfg.OnCopy()
 	o, err := m.openRemote(ctx, want, err, background)
 	if err != nil {
 		return "", err

@@ -31,12 +31,12 @@ type hashIndex struct {
 	log *slog.Logger
 	// check is weights.Shelf.Check. It is nil if this node has no file cache.
 	check func(path, model, sums string) error
+	// pauses counts the callers that have paused background hashing.
+	pauses activity
 
-	mu      sync.Mutex
-	files   map[string]*fileState // by path
-	pauses  int                   // callers that have paused background hashing
-	resumed chan struct{}         // closed when pauses returns to 0; nil while it is 0
-	wake    chan struct{}         // holds a token when a file may need hashing
+	mu    sync.Mutex
+	files map[string]*fileState // by path
+	wake  chan struct{}         // holds a token when a file may need hashing
 
 	uses        map[string]fileUse // by model or LoRA
 	planUpdates int                // calls of setPlans
@@ -217,30 +217,6 @@ func (c *hashIndex) next() *fileState {
 		}
 	}
 	return best
-}
-
-// pause suspends background hashing until release is called.
-func (c *hashIndex) pause() (release func()) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.pauses++; c.pauses == 1 {
-		c.resumed = make(chan struct{})
-	}
-	return func() {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		if c.pauses--; c.pauses == 0 {
-			close(c.resumed)
-			c.resumed = nil
-		}
-	}
-}
-
-// paused returns a channel that is closed when hashing may resume, or nil if it is not paused.
-func (c *hashIndex) paused() <-chan struct{} {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.resumed
 }
 
 // hashFile hashes a whole file and caches the result. It also records an error in the file's

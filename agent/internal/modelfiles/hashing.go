@@ -44,6 +44,7 @@ func (m *Manager) hashAndAnnounce(ctx context.Context, s *fileState) {
 	began, isActive := time.Now(), m.hashes.useOf(s.model).isActive()
 	o := content.Options{Wait: func(ctx context.Context) error { return m.awaitTurn(ctx, s, isActive) }}
 	if isActive {
+		defer m.transfers.begin()()
 		o.Foreground, o.Workers = true, min(2, max(1, runtime.GOMAXPROCS(0)/2))
 	}
 	known, err := m.hashes.hashFile(ctx, s, o)
@@ -86,7 +87,7 @@ func (m *Manager) awaitTurn(ctx context.Context, s *fileState, isActive bool) er
 // limit lets a node that is never idle finish hashing. A token in wake, which may be nil, ends the delay.
 func (m *Manager) waitIdle(ctx context.Context, maxDelay time.Duration, wake <-chan struct{}) (wasWoken bool, err error) {
 	for deadline := time.Now().Add(maxDelay); ctx.Err() == nil; {
-		if resumed := m.hashes.paused(); resumed != nil {
+		if resumed := m.hashes.pauses.running(); resumed != nil {
 			select {
 			case <-resumed:
 			case <-ctx.Done():

@@ -58,7 +58,14 @@ func TestFilesInUseAreHashedWhileStagesCompute(t *testing.T) {
 		}
 		time.Sleep(2500 * time.Millisecond) // a is in progress
 		expect(false, false, false, false)
+		resume := m.PauseHashing()
 		m.SetPlans(map[string]*pb.Plan{"m": {Model: files[3].Record.Id, Loras: []*pb.LoRA{{Id: files[2].Record.Id}}}})
+		expect(false, false, false, false)
+		ended := m.Transferring()
+		if resume(); ended == nil {
+			t.Fatal("the hashing of a file in use does not postpone calibrations")
+		}
+		<-ended
 		expect(false, false, true, true)
 		m.SetPlans(map[string]*pb.Plan{"vae": {Recorded: &pb.RecordedModel{Part: "vae", Files: []*pb.RecordedFile{{Id: files[0].Record.Id}}}}})
 		expect(true, false, true, true)

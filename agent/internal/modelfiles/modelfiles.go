@@ -69,6 +69,8 @@ type Config struct {
 	Working func() (bool, <-chan struct{})
 	// IsBusy reports whether a stage loads or a run is open.
 	IsBusy func() bool
+	// OnCopy is called when the copy of a whole file begins. It must not block.
+	OnCopy func()
 	// OnAdded is called after n new or changed models were announced.
 	OnAdded func(ctx context.Context, n int)
 	// OnDamaged is called when stages may be using a damaged file. It must not block.
@@ -89,6 +91,7 @@ type Manager struct {
 	folders    folders
 	hashes     hashIndex
 	background backgroundCopy
+	transfers  activity // see Transferring
 }
 
 // New scans the folders. The files are not visible to the cluster before Announce.
@@ -123,4 +126,8 @@ func (m *Manager) Listing() *catalog.Listing { return m.folders.Listing() }
 func (m *Manager) SetPlans(all map[string]*pb.Plan) { m.hashes.setPlans(all, m.cfg.NodeID) }
 
 // PauseHashing suspends background hashing until resume is called.
-func (m *Manager) PauseHashing() (resume func()) { return m.hashes.pause() }
+func (m *Manager) PauseHashing() (resume func()) { return m.hashes.pauses.begin() }
+
+// Transferring returns nil unless a file in use is being hashed, or a whole file is being copied to this
+// node. The channel is closed when that has ended. A calibration would delay both, and measure too little.
+func (m *Manager) Transferring() <-chan struct{} { return m.transfers.running() }

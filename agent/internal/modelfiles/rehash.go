@@ -36,7 +36,7 @@ func (m *Manager) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[pb
 	if len(files) == 0 {
 		return status.Errorf(codes.NotFound, "no file of model %.80q is in the folders of node %s any more", req.GetModel(), m.cfg.NodeName)
 	}
-	defer m.hashes.pause()()
+	defer m.hashes.pauses.begin()()
 	p := &pb.HashProgress{Model: req.GetModel(), Node: m.cfg.NodeName, Path: naming.Printable(files[0].path)}
 	for _, f := range files {
 		p.TotalBytes += uint64(f.stamp.Bytes())

@@ -34,7 +34,7 @@ const ExitHelp = `Exit codes:
   3    node, model or deployment not found
   4    the model does not fit, or the request is not supported
   5    a coordinator or node is unreachable
-  6    doctor, models verify, models fetch or models copies delete found a problem
+  6    doctor, or models verify, fetch or copies delete found a problem
   130  interrupted`
 
 // ExitError is an error with an exit code.
