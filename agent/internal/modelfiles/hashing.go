@@ -14,9 +14,9 @@ import (
 	"github.com/distorch/distorch/agent/weights"
 )
 
-// errNowActive ends the hashing of a file at the lowest priority when a plan begins to use the file. It
-// starts again, because a thread cannot raise its priority.
-var errNowActive = errors.New("a plan uses the file now")
+// errNowActive ends the hashing of a file at the lowest priority when a plan begins to use it, or
+// another file without hashes. It starts again, because a thread cannot raise its priority.
+var errNowActive = errors.New("a plan uses a file without hashes")
 
 // HashFiles hashes every file once and announces the results. It also repairs damaged copies. It
 // returns when ctx ends.
@@ -62,8 +62,8 @@ func (m *Manager) hashAndAnnounce(ctx context.Context, s *fileState) {
 	}
 }
 
-// awaitTurn returns when the next piece of a file may be read. It hashes more urgent files first, so
-// that the interrupted file keeps its progress.
+// awaitTurn returns when the next piece of a file may be read. A file in use keeps its progress while
+// more urgent files are hashed. Any other gives way completely, because it may be the next in use.
 func (m *Manager) awaitTurn(ctx context.Context, s *fileState, isActive bool) error {
 	delay := maxHashDelay
 	if isActive {
@@ -77,6 +77,9 @@ func (m *Manager) awaitTurn(ctx context.Context, s *fileState, isActive bool) er
 		other := m.hashes.next()
 		if other == nil || !m.hashes.isMoreUrgent(other, s) {
 			break
+		}
+		if !isActive {
+			return errNowActive
 		}
 		m.hashAndAnnounce(ctx, other)
 	}

@@ -83,3 +83,32 @@ func TestNewSparseFileIsCompleteOnlyInTheCache(t *testing.T) {
 		t.Errorf("the listing is %+v, %v", l, err)
 	}
 }
+
+func TestDiffusionModelIsHashedBeforeItsEncoder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		writeSparseModel(t, dir, "diffusion", 8<<20)
+		writeSparseModel(t, dir, "encoder", 40<<20)
+		m, err := New(t.Context(), Config{Folders: catalog.Folders{Dirs: []string{dir}}, Log: slog.New(slog.DiscardHandler)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		diffusion, encoder := m.Listing().Entries[0], m.Listing().Entries[1]
+		plans := map[string]*pb.Plan{"e": {Model: encoder.Record.Id, Recorded: &pb.RecordedModel{Part: "text_encoder"}}}
+		pieces, wasFirst := 0, false
+		m.cfg.Working = func() (bool, <-chan struct{}) { // called before each piece
+			if pieces++; pieces == 8 {
+				plans["d"] = &pb.Plan{Model: diffusion.Record.Id}
+			}
+			m.SetPlans(plans)
+			wasFirst = wasFirst || pieces > 8 && m.hashes.version(diffusion.Path).Sums != ""
+			return false, nil
+		}
+		m.hashes.update(m.Listing())
+		go m.HashFiles(t.Context())
+		synctest.Wait()
+		if !wasFirst || m.hashes.version(encoder.Path).Sums == "" {
+			t.Error("want both files hashed, the diffusion model first")
+		}
+	})
+}
