@@ -12,7 +12,6 @@ from collections.abc import Callable, Hashable
 
 import torch
 
-from ..remote import words
 from . import calls
 from .graph import Graph
 
@@ -23,8 +22,12 @@ ChangingInputs = dict[Hashable, set[int]]  # indices of the inputs that differ b
 
 
 def is_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
-    """Returns whether two uint8 tensors have the same bytes."""
-    return a is b or a.numel() == b.numel() and torch.equal(words(a), words(b))
+    """Returns whether two flat uint8 tensors on the CPU have the same bytes."""
+    if a is b or a.numel() != b.numel():
+        return a is b
+    word = "u1" if a.numel() % 8 else "u8"
+    with calls.unrecorded():
+        return bool((a.numpy().view(word) == b.numpy().view(word)).all())  # torch.equal is not vectorised
 
 
 def find_input_origins(graph: Graph) -> Hashable:

@@ -145,6 +145,11 @@ def _record(
         return out, results, active.close()
 
 
+# Python 3.11 and later keep frames in chunks of 16 KiB, and map and unmap one in each call that crosses a chunk's end.
+# A model's hot loop often does. This oversized frame gets a chunk of 1 MiB, half of which stays free for its callees.
+_record.__code__ = _record.__code__.replace(co_stacksize=1 << 16)
+
+
 class _Collector:
     """Pauses Python's garbage collector while any thread records.
 

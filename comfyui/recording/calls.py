@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils._python_dispatch import _disable_current_modes
 
 from .refusal import Refused
 
@@ -84,8 +83,13 @@ def copy_bytes(storage: torch.UntypedStorage, layout: Layout) -> torch.Tensor:
 @contextlib.contextmanager
 def unrecorded() -> Iterator[None]:
     """Hides the operations inside it from this thread's recorders and from torch.device contexts."""
-    with _disable_current_modes(), torch._C.DisableTorchFunction():
-        yield
+    modes = [torch._C._pop_torch_dispatch_stack(None) for _ in range(torch._C._len_torch_dispatch_stack())]
+    try:
+        with torch._C.DisableTorchFunction():
+            yield
+    finally:
+        for mode in reversed(modes):
+            torch._C._push_on_torch_dispatch_stack(mode)
 
 
 @functools.cache

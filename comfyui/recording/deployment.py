@@ -25,6 +25,7 @@ from .ahead import ChangingInputs, FirstStepPredictor, Prediction, Predictor
 from .blobs import Blob, GraphBlob
 from .graph import Graph
 from .recorder import Recorder
+from .reuse import ModuleCache
 
 log = logging.getLogger("distorch")
 
@@ -238,8 +239,9 @@ class Branch:
             active, history, parent.matrix_sides, self._upload, lambda: parent.target.drop_graphs(bool)
         )
         active.pack_weights = finder
+        reusing = parent.module_cache.attach(active) if parent.sampling else contextlib.nullcontext()
         try:
-            with parent.surround():
+            with parent.surround(), reusing:
                 yield
         finally:
             active.pack_weights = None
@@ -351,6 +353,7 @@ class Deployment(Branch):
         super().__init__(self, 0, None)
         self.target = RecordedTarget(target, part)
         self.sampling: _Sampling | None = None
+        self.module_cache = ModuleCache()
         self._first_graph = ""  # the digest with which the latest sampling began
         self._has_started = False
         self._setup: object = None  # of the latest call of begin_steps
@@ -381,6 +384,7 @@ class Deployment(Branch):
             yield
         finally:
             self.sampling = outer
+            self.module_cache.end_sampling()
             self.target.end_run(run)
 
     @contextlib.contextmanager

@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import hashlib
 import json
+import operator
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -22,8 +23,8 @@ MAX_RECENT_GRAPHS = 8  # whose encoding is remembered
 # The arguments and the result of _encode, the newest first.
 _recent: collections.deque[tuple[dict[str, Any], list[str], tuple[bytes, str]]] = collections.deque(maxlen=MAX_RECENT_GRAPHS)
 
-# An operation has its position in the recording order, its call and its tensor arguments.
-Operation = tuple[int, Call, Sequence["Value"]]
+# An operation has its position in the recording order, its Call or Subgraph, and its tensor arguments.
+Operation = tuple[float, Any, Sequence["Value"]]
 
 
 class Weight(NamedTuple):
@@ -75,11 +76,13 @@ class Graph(NamedTuple):
 
 def find_operations(outputs: Sequence[Value], since: int = 0) -> list[Operation]:
     """Returns the operations from a position on that the outputs depend on, in recording order."""
-    found: dict[int, Operation] = {}
+    found: dict[float, Operation] = {}
     todo = list(outputs)
     while todo:
         value = todo.pop()
         op = value.source
+        if value.base is not None:  # a subgraph hides the operations between a view and its root
+            todo.append(value.base)
         if type(op) is tuple and op[0] not in found and op[0] >= since:
             found[op[0]] = op
             todo += op[2]
@@ -97,8 +100,25 @@ class Macro(NamedTuple):
     outputs: list[int]
 
 
-def make_macro(arguments: Sequence[Value], outputs: Sequence[Value], since: int) -> Macro | None:
-    """Returns the operations from a position on as a macro. Returns None if they read more than distinct arguments."""
+class Subgraph:
+    """The steps of a macro as one operation. The macro's arguments are the operation's, followed by weights.
+
+    The index of a result is its number in the macro. writes lists the operation's arguments that are written into.
+    """
+
+    __slots__ = ("steps", "weights", "writes")
+
+    def __init__(self, steps: list[tuple[Call, list[int]]], weights: list[Value], writes: list[int]):
+        self.steps, self.weights, self.writes = steps, weights, writes
+
+
+def make_macro(
+    arguments: Sequence[Value], outputs: Sequence[Value], since: int, written: Sequence[Value] = ()
+) -> Macro | None:
+    """Returns the operations from a position on as a macro. Returns None if they read more than distinct arguments.
+
+    The macro also has the writes into the roots `written`, even if no output depends on them.
+    """
     numbers: dict[Any, int] = {v: i for i, v in enumerate(arguments)}
     if len(numbers) < len(arguments):
         return None
@@ -108,7 +128,7 @@ def make_macro(arguments: Sequence[Value], outputs: Sequence[Value], since: int)
 
     steps = []
     try:
-        for position, call, values in find_operations(outputs, since):
+        for position, call, values in find_operations([*outputs, *written], since):
             steps.append((call, [number(v) for v in values]))
             for index in range(0 if call.writes else len(call.results)):
                 numbers[position, index] = len(numbers)
@@ -123,9 +143,101 @@ def find_leaves(ops: Sequence[Operation], outputs: Sequence[Value]) -> list[Valu
     return list(dict.fromkeys(leaves + [v for v in outputs if type(v.source) is not tuple]))
 
 
+def inline_subgraphs(outputs: Sequence[Value]) -> tuple[list[Operation], Sequence[Value]]:
+    """Returns the operations and the outputs of an equivalent recording without subgraphs."""
+    ops = find_operations(outputs)
+    while _has_subgraph(ops):  # a subgraph's weight may be a result of an abandoned call
+        outputs = _copy_inlined(ops, outputs)
+        ops = find_operations(outputs)
+    return ops, outputs
+
+
+def _has_subgraph(ops: Sequence[Operation]) -> bool:
+    return Subgraph in map(type, map(operator.itemgetter(1), ops))
+
+
+def _copy_inlined(ops: Sequence[Operation], outputs: Sequence[Value]) -> list[Value]:
+    """Returns the outputs of a copy of operations. The steps of a subgraph get fractional positions."""
+    results: dict[float, list[Value]] = {}  # by position
+    written = {v: Value(v.type, v.source) for v in find_leaves(ops, outputs) if v.writers}
+
+    def translate(v: Value) -> Value:
+        return results[v.source[0]][v.index] if type(v.source) is tuple and v.source[0] in results else written.get(v, v)
+
+    def add(op: Operation, made: list[Value]) -> None:
+        _, call, given = op
+        for i in call.writes:
+            (given[i].base or given[i]).writers += (op,)
+        for index, (of, alias) in enumerate(() if call.writes else call.results):
+            made.append(Value(of, op, index, None if alias is None else given[alias].base or given[alias]))
+
+    for position, call, arguments in ops:
+        if type(call) is Subgraph:
+            values = results[position] = list(map(translate, (*arguments, *call.weights)))
+            for i, (step, numbers) in enumerate(call.steps, 1):
+                add((position + i / (len(call.steps) + 1), step, [values[n] for n in numbers]), values)
+        else:
+            add((position, call, list(map(translate, arguments))), results.setdefault(position, []))
+    return list(map(translate, outputs))
+
+
+class GraphCache:
+    """Builds graphs, and remembers those with subgraphs, so that a repeated one is not inlined again."""
+
+    def __init__(self) -> None:
+        # A description, its graph, and each of the graph's inputs as a constant or as an index of the described ones.
+        self._recent: collections.deque[tuple[list[Any], Graph, list[Any]]] = collections.deque(maxlen=MAX_RECENT_GRAPHS)
+        self._used: set[int] = set()  # the ids of descriptions
+
+    def evict_unused(self) -> None:
+        """Forgets the graphs that were not built since the previous call."""
+        self._recent = collections.deque((r for r in tuple(self._recent) if id(r[0]) in self._used), MAX_RECENT_GRAPHS)
+        self._used = set()
+
+    def build(self, outputs: Sequence[Value]) -> Graph:
+        """Returns the same as the function build."""
+        ops = find_operations(outputs)
+        if not _has_subgraph(ops):
+            return _build_inlined(ops, outputs)
+        description, inputs = _describe(ops, outputs)
+        for known, graph, places in tuple(self._recent):
+            if known == description:
+                self._used.add(id(known))
+                return graph._replace(inputs=[inputs[p] if type(p) is int else p for p in places])
+        graph, indices = build(outputs), {id(given): i for i, given in enumerate(inputs)}
+        places = [indices.get(id(given), given) for given in graph.inputs]
+        self._recent.appendleft((description, graph._replace(inputs=[]), places))
+        self._used.add(id(description))
+        return graph
+
+
+def _describe(ops: Sequence[Operation], outputs: Sequence[Value]) -> tuple[list[Any], list[Input]]:
+    """Returns a list that is equal for recordings that differ only in the bytes of their call's inputs, and those inputs."""
+    description: list[Any] = []
+    numbers: dict[float, int] = {}
+    inputs: dict[Value, int] = {}
+    for position, call, arguments in (*ops, (-1, None, outputs)):
+        numbers[position] = len(numbers)
+        description.append(call)
+        for v in arguments:
+            source = v.source
+            if type(source) is tuple:
+                description += numbers[source[0]], v.index
+            elif type(source) is Weight:
+                description += source.file, source.name, v.type
+            elif source.origin is None:  # a constant, which a subgraph's weights may share
+                description.append(v)
+            else:
+                description += v.type, inputs.setdefault(v, len(inputs))
+    return description, [v.source for v in inputs]
+
+
 def build(outputs: Sequence[Value]) -> Graph:
     """Returns the graph that computes the memories of root values."""
-    ops = find_operations(outputs)
+    return _build_inlined(*inline_subgraphs(outputs))
+
+
+def _build_inlined(ops: Sequence[Operation], outputs: Sequence[Value]) -> Graph:
     leaves = find_leaves(ops, outputs)
     files: dict[str, int] = {}
     sources: dict[str, Weight] = {}
@@ -141,7 +253,7 @@ def build(outputs: Sequence[Value]) -> Graph:
     needless = _find_needless_copies(ops, outputs)
 
     texts: dict[str, int] = {}
-    first: dict[int, int] = {}  # an operation's position to the number of its first result
+    first: dict[float, int] = {}  # an operation's position to the number of its first result
     rows, count = [], len(weights) + len(inputs)
     for position, call, arguments in ops:
         row = [0]
@@ -181,7 +293,7 @@ def _encode(fields: dict[str, Any], call_texts: list[str]) -> tuple[bytes, str]:
     return encoded
 
 
-def _find_needless_copies(ops: Sequence[Operation], outputs: Sequence[Value]) -> set[int]:
+def _find_needless_copies(ops: Sequence[Operation], outputs: Sequence[Value]) -> set[float]:
     """Returns the positions of copies that are no output, where neither copy nor source is ever written.
 
     They are left out, so that moves between ComfyUI's devices do not show in the graph.

@@ -25,7 +25,7 @@ import torch
 
 from .. import provenance, recording
 from ..cluster import Cluster
-from . import dtypes
+from . import dtypes, reuse
 from .headers import File, Reader, path
 from .overrides import override, override_flag, override_method, returning
 from .recorder import building_weights
@@ -323,4 +323,7 @@ def _attend(original: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
 
 def _pytorch_attention(*args: Any, preferred_attention: Any = None, **kwargs: Any) -> torch.Tensor:
     """Calls PyTorch's attention. preferred_attention would replace it with a kernel of ComfyUI's own GPU."""
-    return sys.modules[ATTENTION].attention_pytorch(*args, **kwargs)
+    attend = sys.modules[ATTENTION].attention_pytorch
+    if "transformer_options" in kwargs:  # they differ in every block, but patches such as IPAdapter omit them
+        return attend(*args, **kwargs)
+    return reuse.call_function(attend, *args, **kwargs)

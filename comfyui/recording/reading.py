@@ -42,7 +42,7 @@ def forbidding_downloads() -> Iterator[None]:
 
 def find_weights(roots: Sequence[Value]) -> list[Value]:
     """Returns the distinct weights that values are made of."""
-    leaves = graph.find_leaves(graph.find_operations(roots), roots)
+    leaves = graph.find_leaves(*graph.inline_subgraphs(roots))
     return list({(v.source.file, v.source.name): v for v in leaves if type(v.source) is Weight}.values())
 
 

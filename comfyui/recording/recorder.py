@@ -4,7 +4,7 @@
 """Records the operations on tensors whose values are on the cluster.
 
 An operation on real tensors alone is computed at once. An operation on a Remote is recorded and
-returns a Remote. The model's Python runs in every step, so its branches and caches need no guards.
+returns a Remote. The model's Python runs in every step, except for the modules that reuse.py replays.
 """
 
 from __future__ import annotations
@@ -167,6 +167,8 @@ class Recorder(TorchDispatchMode):
         self.has_returned, self.has_ended = threading.Event(), threading.Event()  # the function, and the whole call
         self.observe: Callable[[int, torch.UntypedStorage], None] | None = None  # is told of every event
         self.pack_weights: Any = None  # a pack_weights.Finder, which turns the real weights of other packs into weights of the graph
+        self.module_cache: Any = None  # a reuse.ModuleCache
+        self.capture: Any = None  # the running capture.Capture, which is told of every use of a real tensor
         self._events = 0
         self._first_position = next(_positions)
         self._made: list[weakref.ref] = []  # Remotes; the live ones are the outputs of the graph
@@ -395,6 +397,8 @@ class Recorder(TorchDispatchMode):
 
     def _compute_here(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Computes an operation on real tensors, and notes the storages that it made or changed."""
+        if self.capture:
+            self.capture.stop(f"{op.__name__} on real tensors")
         if self.pack_weights and (recorded := self.pack_weights.record_layer(op, args, kwargs)) is not None:
             return recorded
         out = op(*args, **kwargs)
@@ -434,12 +438,20 @@ class Recorder(TorchDispatchMode):
         storage = t.untyped_storage()
         self._events += 1
         known = self._storages[storage] = _Storage(self._events, is_zero)
-        if self.observe is not None:
+        if self.observe is not None and self.capture:
+            self.capture.call_unwatched(self.observe, self._events, storage)
+        elif self.observe is not None:
             self.observe(self._events, storage)
         return known
 
     def _make_input(self, t: torch.Tensor) -> Value:
         """Returns the value of a real tensor. It is a copy, because Python may change the tensor later."""
+        value = self._find_or_copy_input(t)
+        if self.capture:
+            self.capture.add_input(t, value)
+        return value
+
+    def _find_or_copy_input(self, t: torch.Tensor) -> Value:
         of, offset, storage = type_of(t), t.storage_offset(), t.untyped_storage()
         known = None if self is OUTSIDE else self._storages.get(storage) or self.note(t)
         if known is not None and (value := known.inputs.get((of, offset))):
@@ -479,6 +491,8 @@ class Recorder(TorchDispatchMode):
 
     def read(self, t: torch.Tensor, reason: str) -> torch.Tensor:
         """Returns a real tensor with the values of a tensor. If they are pending, the graph ends here."""
+        if self.capture:
+            self.capture.stop(f"a read of values (by {reason})")
         if type(t) is Remote:
             owner = root_of(t).owner
             if type(owner) is Recorder and self._is_inside(owner):
@@ -543,7 +557,7 @@ class Recorder(TorchDispatchMode):
         roots = list(dict.fromkeys([root_of(t) for t in live] + self._changed))
         if self.pack_weights:
             self.pack_weights.seal()
-        return graph.build(roots), roots
+        return self.module_cache.graphs.build(roots) if self.module_cache else graph.build(roots), roots
 
     def finish(self, recorded: Graph, roots: list[Value], results: Iterable[Remote] | None = None) -> None:
         """Computes a graph, and gives its outputs to the tensors that wait for them.

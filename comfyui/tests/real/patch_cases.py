@@ -7,6 +7,7 @@ patches.py runs this file in a process of its own, which imports ComfyUI without
 """
 
 import argparse
+import contextlib
 import importlib
 import logging
 import pathlib
@@ -38,6 +39,7 @@ import torch  # noqa: E402
 from classes.agents import Agents  # noqa: E402
 
 from comfyui import batching, loaders, nodes  # noqa: E402
+from comfyui.recording import capture, reuse  # noqa: E402
 
 STEPS = 4
 FLUX = dict(
@@ -150,7 +152,7 @@ class Case(unittest.TestCase):
         cls.unpatched = cls.sample(cls.local)
 
     @classmethod
-    def sample(cls, model, negative_tokens=12, callback=None, **more):
+    def sample(cls, model, negative_tokens=12, callback=None, steps=STEPS, **more):
         positive, negative = (
             [[noise(1, tokens, 48, seed=seed), {"pooled_output": noise(1, 32), **more}]]
             for seed, tokens in ((1, 12), (2, negative_tokens))
@@ -158,7 +160,7 @@ class Case(unittest.TestCase):
         x = noise(1, cls.channels, 16, 16)
         torch.manual_seed(0)
         return comfy.sample.sample(
-            model, x, STEPS, 2.0, "euler", "simple", positive, negative, 0 * x, callback=callback, disable_pbar=True
+            model, x, steps, 2.0, "euler", "simple", positive, negative, 0 * x, callback=callback, disable_pbar=True
         )
 
     def sample_remote(self, model, **options):
@@ -255,6 +257,47 @@ class UNet(Case):
                     torch.testing.assert_close(latent, expected, rtol=0, atol=0)
                     self.assertEqual(epochs, epochs[:1] * STEPS, "the plan changed between steps")
                     self.assertGreater(len(AGENTS.find_stages()), 1)
+
+    def test_replayed_blocks_follow_changes_between_steps(self):
+        local = comfy.controlnet.load_controlnet(self.control_path)
+        remote = loaders.LoadControlNet().load(control_net_name="small_control.safetensors", dtype="f32")[0]
+        attention, apply, replayed = comfy.ldm.modules.attention, capture.Replay.apply, []
+
+        def counting(replay, *args):
+            replayed[-1] += len(replay.subgraph.steps)
+            return apply(replay, *args)
+
+        def sample(model, net, change):
+            """The ControlNet ends after step 4. The change applies to steps 6 and 7."""
+            block = model.model.diffusion_model.middle_block[1].transformer_blocks[0]
+            replayed[:] = [0]
+
+            def after_step(step, *_):
+                replayed.append(0)
+                if step == 4:
+                    stack.enter_context(change(block))
+                elif step == 6:
+                    stack.close()
+
+            control = net.copy().set_cond_hint(noise(1, 3, 128, 128), 0.7, (0.0, 0.45))
+            with contextlib.ExitStack() as stack, mock.patch.object(capture.Replay, "apply", counting):
+                return self.sample(model, steps=8, callback=after_step, control=control)
+
+        unchanged = sample(self.local, local, contextlib.nullcontext)
+        for name, change in {
+            "nothing": contextlib.nullcontext,
+            "a setting": lambda block: mock.patch.object(block.attn1, "heads", 2),
+            "a hook": lambda block: block.norm2.register_forward_hook(lambda _, args, out: out + torch.randn_like(out)),
+            "a method": lambda _: mock.patch.object(attention.FeedForward, "forward", lambda _, x: x),
+            "a function": lambda _: mock.patch.object(attention, "optimized_attention", lambda q, *_, **__: q),
+        }.items():
+            with self.subTest(name), mock.patch.object(self.remote.forms.deployment, "module_cache", reuse.ModuleCache()):
+                expected = sample(self.local, local, change)
+                self.assertEqual(torch.equal(expected, unchanged), name == "nothing")
+                torch.testing.assert_close(sample(self.remote, remote, change), expected, rtol=0, atol=0)
+                self.assertGreater(replayed[3], replayed[4] + 100, "the ControlNet is not replayed")
+                self.assertGreater(replayed[4], 400, "the U-Net is not replayed")
+                self.assertEqual(replayed[5] == replayed[4], name == "nothing")
 
     def test_large_conditions_are_computed_apart(self):
         with mock.patch.object(type(self.local), "get_free_memory", return_value=0):  # ComfyUI then batches nothing
