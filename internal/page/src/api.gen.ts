@@ -322,9 +322,13 @@ export type Deployment = {
   replaced?: boolean;
   /** of a pair: the deployment of its second model, which comes and goes with this one */
   second?: string;
+  /** the forecast time until its weights are read; 0 if it reads none */
+  seconds_left?: number;
   spec: Spec;
   state: "placing" | "loading" | "ready" | "failed" | "infeasible" | "evicted" | "waiting";
   total_bytes: number;
+  /** the nodes whose replicas a ready deployment runs without */
+  unready_nodes?: Array<string>;
 };
 
 export type DeploymentAction = {
@@ -917,6 +921,13 @@ export type PlanComparison = {
   comfyui_node: string;
   comfyui_node_assumed: boolean;
   distorch: PlanWorkflowLayout;
+  /** The one-time copy of the diffusion model's file that the forecast needs. */
+  file_copy?: {
+    bytes: number;
+    nodes: Array<string>;
+    seconds: number;
+    text: string;
+  };
   /** the parts that are faster inside ComfyUI */
   keep_in_comfyui: Array<"text_encoder" | "diffusion" | "vae">;
   /** of the loader */
@@ -1896,6 +1907,8 @@ export type QueueWorker = {
 };
 
 export type Replicas = {
+  /** for people: the unfinished background copies of the model; empty if there are none */
+  copy_progress?: string;
   replicas: Array<{
     /** The total time of the forwards that it has answered to this coordinator in this plan. */
     busy_seconds?: number;
