@@ -88,7 +88,8 @@ def find_in_calls(functions: Iterable[Any], objects: Iterable[Any]) -> str:
     pending, followed, reached = list(functions), set(), set(IGNORED_METHODS)
     while pending:
         layers = [layer for value in pending for layer in provenance.unwrap(value)]
-        pending, names = [], set()
+        names: set[str] = set()
+        pending = []
         for layer in layers:
             origin = provenance.find_origin(layer)
             if origin not in _KNOWN_ORIGINS:
