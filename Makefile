@@ -1,10 +1,12 @@
 # make help lists the targets. A fresh clone needs only Go, git and make to build and to run
-# make test. make test-all also needs a C compiler and python3, with which it installs PyTorch.
+# make test. make test-all also needs a C compiler, Node.js and Python, with which it installs PyTorch.
 
 SHELL := /bin/sh
 GO ?= go
 BIN := bin
 CACHE := $(CURDIR)/.cache
+# All checkouts share downloads and compiled tests in this folder. CACHE has links into it.
+STORE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/distorch
 
 # The file VERSION has the number of the release. A build names its commit besides,
 # unless that is the tagged release itself; outside a clone it is "devel".
@@ -43,11 +45,13 @@ GOLDEN_CASES += $(addprefix mochi/,t2v)
 GOLDEN_CASES += $(addprefix gguf/,types types-v2 metadata five-dimensions orig-shape flux flux-k)
 GOLDEN_CASES += $(addprefix quantised/,layers scaled-fp8 flux-int8-convrot flux-int8-convrot-exact flux-fp8-mixed flux-fp8-mixed-exact)
 
-# A golangci-lint of this version is built once into the cache.
-LINT_VERSION := $(shell sed -n 's|^.*golangci/golangci-lint/v2 \(v[0-9.]*\).*|\1|p' tools/lint/go.mod)
-LINT := $(CACHE)/bin/golangci-lint-$(LINT_VERSION)
+LINT := $(CACHE)/go-lint/golangci-lint
 
-# What tests draw and their order come of SEED, so that a commit passes always or never.
+# TESTS=short omits a suite's long tests. It is the default only of a plain make test.
+short = $(filter short,$(TESTS))
+$(if $(filter-out short all,$(TESTS)),$(error TESTS=$(TESTS) is unknown: use short or all))
+
+# SEED decides the order of the tests and their random inputs.
 SEED ?= 1
 export RAPID_SEED := $(SEED)
 
@@ -61,7 +65,7 @@ SYSTEMS := linux/amd64 $(CROSS)
 .PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots stream-gif bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-evening bench-real bench-start bench-recovery bench-storage bench-quality bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
+	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
 
 build: $(BIN)/distorch ## build bin/distorch
 
@@ -116,9 +120,12 @@ quickstart: $(BIN)/distorch ## one picture on three agents, then on one; NETNS=1
 	./$(BIN)/distorch quickstart $(if $(filter 1,$(NETNS)),--netns) $(QUICKSTARTFLAGS)
 
 # Four packages and four tests run at a time even on two cores, because many tests wait for I/O.
-# Tests allocate and drop large buffers, so they run faster with less garbage collection.
-# Linking takes about a second per package, so $(call testsum,NAME) keeps the binaries in .cache/tests/NAME.
-testsum = GOGC=400 $(GO) run ./internal/testing/testsum -binaries '$(CACHE)/tests/$1' -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m
+# Tests allocate and drop large buffers, so they run faster with less garbage collection. make lint runs vet.
+# Linking takes about a second per package, so $(call testsum,NAME) keeps the binaries in STORE/tests/NAME.
+# A lock keeps another checkout from replacing them meanwhile.
+lock = $(if $(shell mkdir -p '$(STORE)/tests' && command -v flock),flock -o '$(STORE)/tests/$1.lock')
+testsum = GOGC=400 $(lock) $(GO) run ./internal/testing/testsum -binaries '$(STORE)/tests/$1' -vet=off -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m \
+	$(if $(short),-exec 'sh "$(CURDIR)/internal/testing/testsum/short.sh" $1')
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
 # The slowest packages start first, so that no core is idle at the end.
@@ -127,16 +134,13 @@ packages-except = $$($(GO) list $(PKG) | grep -vE '^github.com/distorch/distorch
 	sed -E 's%^github.com/distorch/distorch/($(call any-of,$(SLOWEST)))$$%!&%' | LC_ALL=C sort | tr -d '!')
 
 # A test that needs Python has "PyTorch" in its name, or belongs to the torch engine.
-test: ## all tests that need only Go; PKG=./store for some packages, SEED=N for another order and other random inputs
+test: TESTS ?= $(if $(filter ./...,$(PKG)),short)
+test: ## the tests that need only Go; TESTS=all adds the long ones, PKG=./store runs all of some packages, SEED=N changes order and random inputs
 	$(call testsum,go) -skip PyTorch $(TESTFLAGS) -- $(call packages-except,agent/engine/torch)
+	@$(if $(short),echo 'The tests in the files long_tests.txt did not run. make test TESTS=all runs them too.')
 
-# The Python suites use one core each and often wait, so three run at a time. No other suite runs beside the chaos
-# suite, because it aims faults at short phases. .ci/run has the same suites.
-test-all: test ## make test, then race detector, PyTorch, node pack, chart, image, page and chaos
-	$(MAKE) --no-print-directory test-race
-	$(MAKE) --no-print-directory -j3 $(if $(filter output-sync,$(.FEATURES)),--output-sync) test-torch test-pack test-chart test-image
-	$(MAKE) --no-print-directory test-page PAGE_TESTS=short
-	$(MAKE) --no-print-directory test-chaos
+test-all: ## every test: .ci/full
+	.ci/full
 
 # These packages are single-threaded, or test their threads by comparing output bits. Under the
 # race detector they would take minutes and find nothing.
@@ -166,27 +170,27 @@ NOT_REPEATED := PyTorch PlanChange Tiers TakeOver KeepingByTurns Cycles LoRA Con
 TORCH_SUITES := test-torch-engine test-torch-named test-torch-repeated
 test-torch: $(TORCH_SUITES) ## the torch engine, and the tests that depend on the engine again, on PyTorch's CPU
 $(TORCH_SUITES): export DISTORCH_TEST_PYTHON := $(CACHE)/venv/bin/python
-$(TORCH_SUITES): $(CACHE)/venv/.kitchen
+$(TORCH_SUITES): provide-venv
 
 # PyTorch's idle threads would spin, and take the cores from the other tests.
 $(TORCH_SUITES) test-golden: export OMP_WAIT_POLICY := passive
 
 # Each has its own binaries, because make -j runs them at the same time.
 test-torch-engine:
-	$(call testsum,$@) $(TESTFLAGS) -- ./agent/engine/torch
+	$(call testsum,$(@:test-%=%)) $(TESTFLAGS) -- ./agent/engine/torch
 
 test-torch-named:
-	$(call testsum,$@) -run PyTorch $(TESTFLAGS) -- $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./internal ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
+	$(call testsum,$(@:test-%=%)) -run PyTorch $(TESTFLAGS) -- $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./internal ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
 
 test-torch-repeated:
-	DISTORCH_TEST_ENGINE=torch $(call testsum,$@) -skip '$(call any-of,$(NOT_REPEATED))' $(TESTFLAGS) -- ./agent/stage ./verify
+	DISTORCH_TEST_ENGINE=torch $(call testsum,$(@:test-%=%)) -skip '$(call any-of,$(NOT_REPEATED))' $(TESTFLAGS) -- ./agent/stage ./verify
 
 test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA device is needed
 	$(UCX)
 	CGO_ENABLED=1 $(GO) test -tags ucx -count=1 $(TESTFLAGS) ./transport ./transport/ucx
 
-test-pack: $(BIN)/distorch $(CACHE)/venv/.pillow $(CACHE)/venv/.kitchen ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
-	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py
+test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py $(if $(short),--short)
 
 # helm brings Kubernetes' client, so it has a module of its own. The first time compiles
 # both, for a minute or two; what tools/kube compiled is taken with the same versions.
@@ -198,11 +202,16 @@ test-image: $(BIN)/distorch ## the container image: its program run from nothing
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) -C tools test ./image ./packaging
 
 test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root), and 28 on the queue
-	$(GO) run ./test/chaos -seeds 1-37 -again -where-possible $(CHAOSFLAGS)
-	$(GO) run ./test/chaos/queue -distorch $(BIN)/distorch-chaos -last 14 -farms 4
+	$(GO) run ./test/chaos -seeds $(if $(short),1-4,1-37) -again -where-possible $(CHAOSFLAGS)
+	$(GO) run ./test/chaos/queue -distorch $(BIN)/distorch-chaos -last $(if $(short),4,14) -farms 4
 
 chaos-queue: $(BIN)/distorch ## 200 process faults and 200 file faults while ComfyUI's API has prompts queued and running (Linux)
 	$(GO) run ./test/chaos/queue $(CHAOSFLAGS)
+
+DAYS ?= 1-500
+.PHONY: test-days
+test-days: ## DAYS=1-500: a random day of a user for each seed, against a real coordinator
+	$(GO) test ./cmd/internal/assemble -count=1 -timeout 2h -run 'TestDay$$' -days '$(DAYS)'
 
 SEEDS ?= 1-300
 chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every phase of a picture; goes on where it stopped
@@ -264,9 +273,9 @@ $(KUBE_TOOLS):
 
 # Its own environment has PyTorch from the one above and what the checkout's
 # requirements.txt asks for (1 GB).
-test-comfyui: $(BIN)/distorch $(CACHE)/venv/.done $(CACHE)/page/.done ## COMFYUI_DIR=DIR: the node pack in a real ComfyUI, compared with its own model
+test-comfyui: $(BIN)/distorch provide-venv provide-comfyui-venv provide-page ## COMFYUI_DIR=DIR: the node pack in a real ComfyUI, compared with its own model
 	@test -n "$(COMFYUI_DIR)" || { echo 'make test-comfyui COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
-	python3 -B comfyui/tests/real --comfyui "$(COMFYUI_DIR)" --distorch $(BIN)/distorch --venv $(CACHE)/comfyui-venv --torch $(CACHE)/venv $(COMFYUIFLAGS)
+	python3 -B comfyui/tests/real --comfyui "$(COMFYUI_DIR)" --distorch $(BIN)/distorch --venv "$$(readlink $(CACHE)/comfyui-venv)" --torch $(CACHE)/venv $(COMFYUIFLAGS)
 
 FUZZTIME ?= 10s
 fuzz: ## each fuzz target for FUZZTIME (10s), and properties with other draws than those of make test
@@ -276,7 +285,7 @@ fuzz: ## each fuzz target for FUZZTIME (10s), and properties with other draws th
 		$(GO) test -run '^$$' -fuzz "^$$name$$" -fuzzminimizetime 10x -fuzztime $(FUZZTIME) "$$dir" </dev/null || exit 1; \
 	done
 
-test-golden: $(BIN)/distorch $(CACHE)/venv/.done ## GOLDEN=DIR: compare with tensors that ComfyUI's own classes made, on both engines
+test-golden: $(BIN)/distorch provide-venv ## GOLDEN=DIR: compare with tensors that ComfyUI's own classes made, on both engines
 	@test -n "$(GOLDEN)" || { echo 'make test-golden GOLDEN=DIR: DIR holds the golden folders (flux, tables, ...)' >&2; exit 2; }
 	@for c in $(GOLDEN_CASES); do test -e "$(GOLDEN)/$$c" || { echo "there is no $(GOLDEN)/$$c" >&2; exit 2; }; done
 	./$(BIN)/distorch verify $(addprefix $(GOLDEN)/,$(GOLDEN_CASES)) $(VERIFYFLAGS)
@@ -301,7 +310,7 @@ $(CACHE)/comfy-clients/.done:
 	$(CACHE)/comfy-clients/venv/bin/pip install --disable-pip-version-check --quiet websocket-client==1.9.2 comfy-cli==1.23.0
 	@touch $@
 
-lint: $(LINT) lint-python lint-page ## golangci-lint, ruff, mypy, tsc, Biome, and no function that nothing calls; the first time builds it (two minutes)
+lint: provide-go-lint lint-python lint-page ## golangci-lint, ruff, mypy, tsc, Biome, and no function that nothing calls; the first time builds it (two minutes)
 	$(LINT) run ./...
 	@if command -v $$($(GO) env CC) >/dev/null; then echo 'with cgo:'; CGO_ENABLED=1 $(LINT) run ./agent/device/...; fi
 	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
@@ -314,24 +323,19 @@ CHECKED_PYTHON = $(filter-out $(shell cat tools/lint/python-exempt.txt),$(shell 
 TYPED_PYTHON = $(filter-out comfyui/tests/%,$(CHECKED_PYTHON))
 PYLINT := $(CACHE)/python-lint
 
-lint-python: $(PYLINT)/.done ## ruff on Python files and their tests, mypy on the source alone
+lint-python: provide-python-lint ## ruff on Python files and their tests, mypy on the source alone
 	$(PYLINT)/bin/ruff check --no-cache --config tools/lint/ruff.toml $(CHECKED_PYTHON)
 	$(if $(TYPED_PYTHON),$(PYLINT)/bin/python -m mypy --cache-dir $(PYLINT)/mypy-cache --config-file tools/lint/mypy.ini $(TYPED_PYTHON))
 
-$(PYLINT)/.done: tools/lint/requirements.txt
-	python3 -m venv $(PYLINT)
-	$(PYLINT)/bin/pip install --disable-pip-version-check --quiet -r $<
-	@touch $@
-
 PAGE_TOOLS := $(CACHE)/page/node_modules/.bin
 
-lint-page: $(CACHE)/page/.done ## strict TypeScript and Biome on the web page and its tests (needs Node.js)
+lint-page: provide-page ## strict TypeScript and Biome on the web page and its tests (needs Node.js)
 	$(PAGE_TOOLS)/tsc -p internal/page
 	$(PAGE_TOOLS)/tsc -p comfyui/tests/types
 	$(PAGE_TOOLS)/biome check --error-on-warnings
 
-PAGE_TESTS ?= all
-test-page: $(BIN)/distorch site chromium ## the dashboard and the hardware guide in Chromium, on real clusters; PAGE_TESTS=short for fewer cases
+PAGE_TESTS ?= $(or $(TESTS),all)
+test-page: $(BIN)/distorch site chromium ## the dashboard and the hardware guide in Chromium, on real clusters
 	PAGE_TESTS=$(PAGE_TESTS) DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch node --test --test-reporter=spec --test-concurrency=2 test/page/*.test.mjs
 
 screenshots: $(BIN)/distorch chromium ## the dashboard's images in docs/img, from a real cluster with simulated GPUs
@@ -345,26 +349,14 @@ bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and
 
 # CHROMIUM=PATH names another browser. Without one, Debian's package is installed where that is possible.
 # apt-get update fails if any source is unreachable, so only the installation decides.
-chromium: $(CACHE)/page/.done
+chromium: provide-page
 	@test -n "$$CHROMIUM" || { command -v chromium || command -v chromium-browser || command -v google-chrome; } >/dev/null || \
 		{ test "$$(id -u)" = 0 && { apt-get update -qq; DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 install -qq -y --no-install-recommends chromium fonts-noto-core; }; } || \
 		{ echo 'the tests of the page need Chromium: install it, or set CHROMIUM to its path' >&2; exit 2; }
 
-# The lock file pins every package by its checksum, and no install script runs.
-$(CACHE)/page/.done: tools/page/package.json tools/page/package-lock.json
-	@command -v npm >/dev/null || { echo 'checking and testing the web page needs Node.js 20 or newer, with npm' >&2; exit 2; }
-	mkdir -p $(@D)
-	test -f $@ && cmp -s tools/page/package-lock.json $(@D)/package-lock.json || \
-		{ rm -f $@ && cp $^ $(@D) && npm ci --prefix $(@D) --include=dev --include=optional --no-audit --no-fund --ignore-scripts; }
-	@touch $@
-
-lint-fix: $(LINT) $(CACHE)/page/.done ## let golangci-lint and Biome format and fix what they can
+lint-fix: provide-go-lint provide-page ## let golangci-lint and Biome format and fix what they can
 	$(PAGE_TOOLS)/biome check --write
 	$(LINT) run --fix ./...
-
-$(LINT): tools/lint/go.mod tools/lint/go.sum
-	$(GO) -C tools/lint build -o $@ github.com/golangci/golangci-lint/v2/cmd/golangci-lint
-	@touch $@
 
 bench: $(BIN)/distorch ## run the benchmarks and record their figures in docs/reference/benchmarks.md
 	$(GO) run ./bench -page $(BENCHFLAGS)
@@ -387,22 +379,13 @@ bench-storage: $(BIN)/distorch $(WEED) ## the farm's inputs, a result of 2 GB, a
 bench-quality: $(BIN)/distorch ## errors of the coded state and the step-parallel sampler (downloads models; uses the Python of test-comfyui)
 	$(GO) run ./bench quality -page -python $(CACHE)/comfyui-venv/bin/python $(BENCHFLAGS)
 
-bench-venv: $(CACHE)/venv/.done ## PyTorch from PyPI for tests and `make bench` (5.4 GB)
+bench-venv: python-packages
+python-packages: provide-venv ## install PyTorch and the other Python packages of tests and benchmarks (5.4 GB)
 
-python-packages: $(CACHE)/venv/.kitchen $(CACHE)/venv/.pillow ## install the Python packages of test-torch and test-pack
-
-$(CACHE)/venv/.done:
-	python3 -m venv $(CACHE)/venv
-	$(CACHE)/venv/bin/pip install --disable-pip-version-check --quiet torch numpy
-	@touch $@
-
-$(CACHE)/venv/.kitchen: $(CACHE)/venv/.done
-	$(CACHE)/venv/bin/pip install --disable-pip-version-check --quiet --no-deps comfy-kitchen==0.2.44 packaging
-	@touch $@
-
-$(CACHE)/venv/.pillow: $(CACHE)/venv/.done
-	$(CACHE)/venv/bin/pip install --disable-pip-version-check --quiet pillow
-	@touch $@
+PROVIDED := $(addprefix provide-,venv comfyui-venv python-lint go-lint page)
+.PHONY: $(PROVIDED)
+$(PROVIDED):
+	@GO='$(GO)' sh tools/provide.sh '$(STORE)' $(@:provide-%=%)
 
 proto: ## generate the Go code of proto/
 	$(GO) -C tools run ./protogen
@@ -426,5 +409,5 @@ cross: ## compile and vet for the systems that are built but not run
 		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) vet ./... || exit 1; \
 	done
 
-clean: ## remove what was built; the caches stay (rm -r .cache for those)
+clean: ## remove what was built; the caches stay (delete .cache and ~/.cache/distorch for those)
 	rm -rf $(BIN) dist out

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs the node pack's tests: python comfyui/tests/run.py [NAME ...]
+"""Runs the node pack's tests: python comfyui/tests/run.py [--short | NAME ...]
 
 ComfyUI is a double here (tests/double), and so is the cluster where an answer is
 wanted that a real one does not give; test_cluster.py has a real coordinator and
@@ -12,6 +12,8 @@ import os
 import sys
 import tempfile
 import unittest
+
+import selection
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 
@@ -27,8 +29,7 @@ def main():
         import torch
 
         torch.set_num_threads(1)
-        loader = unittest.TestLoader()
-        found = loader.loadTestsFromNames(sys.argv[1:]) if sys.argv[1:] else loader.discover(HERE)
+        found = selection.load(sys.argv[1:])
         print(f"node pack: ComfyUI is a double; torch {torch.__version__}, Python {sys.version.split()[0]}", flush=True)
         result = unittest.TextTestRunner(verbosity=1, warnings="error").run(found)
         for test, why in result.skipped:
