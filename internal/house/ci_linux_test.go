@@ -1,0 +1,67 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package house
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// newCheckout copies the CI scripts into a new repository, where each part only prints its name.
+// A part fails in its first command if FAIL names it. The result runs a shell command there.
+func newCheckout(t *testing.T) func(command string) (output string, code int) {
+	t.Helper()
+	files := map[string]string{".gitignore": ".cache"}
+	for _, name := range []string{".ci/run", ".ci/full", ".ci/runner.sh"} {
+		files[name] = contents(t, name)
+	}
+	for _, m := range regexp.MustCompile(`(?m)^part_(\w+)`).FindAllStringSubmatch(contents(t, ".ci/parts.sh"), -1) {
+		const part = `part_@() { [ "${FAIL:-}" != @ ]; [ @ != comfyui ] || leave_out "no ComfyUI"; echo "ran @ $TESTS"; }`
+		files[".ci/parts.sh"] += strings.ReplaceAll(part, "@", m[1]) + "\n"
+	}
+	dir := t.TempDir()
+	os.Mkdir(filepath.Join(dir, ".ci"), 0o755)
+	for name, text := range files {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	run := func(command string) (string, int) {
+		cmd := exec.CommandContext(t.Context(), "sh", "-c", command)
+		cmd.Dir, cmd.Env = dir, []string{"PATH=" + os.Getenv("PATH")}
+		out, _ := cmd.CombinedOutput()
+		return string(out), cmd.ProcessState.ExitCode()
+	}
+	if out, code := run("git init && git add . && git -c user.name=test -c user.email=test@example.com commit -m test"); code != 0 {
+		t.Fatal(out)
+	}
+	return run
+}
+
+func TestCIScripts(t *testing.T) {
+	run := newCheckout(t)
+	for _, step := range []struct {
+		command      string
+		code         int
+		want, absent string
+	}{
+		{"bash .ci/run", 0, "ran go short", "FAILED"},
+		{"FAIL=go bash .ci/run", 1, "ran install", "ran go"},
+		{"FAIL=lint bash .ci/run", 1, "ran chart", "ran lint"},
+		{"FAIL=race bash .ci/full", 1, "ran windows all", "ran s3"},
+		{"bash .ci/full --resume", 0, "ran race", "ran windows"},
+		{"echo 1 >new && bash .ci/full --resume s3 go", 0, "ran go", "ran race"},
+		{"bash .ci/full comfyui", 1, "no ComfyUI", "left out"},
+		{"bash .ci/full go typo", 2, "there is no part typo", "ran go"},
+	} {
+		out, code := run(step.command)
+		if code != step.code || !strings.Contains(out, step.want) || strings.Contains(out, step.absent) {
+			t.Errorf("%s: got code %d, want %d with %q and without %q:\n%s", step.command, code, step.code, step.want, step.absent, out)
+		}
+	}
+}
