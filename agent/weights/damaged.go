@@ -80,7 +80,7 @@ func (x *cacheEntry) unpublish() error {
 // isCopyDir reports whether a folder belongs to this cache.
 func (s *Shelf) isCopyDir(dir string) bool {
 	own, err := filepath.Abs(s.Dir)
-	return err == nil && filepath.Dir(dir) == own
+	return err == nil && filepath.Dir(dir) == own && isCopyName(filepath.Base(dir))
 }
 
 // Holds reports whether a file is a copy in this cache. A nil Shelf holds nothing.

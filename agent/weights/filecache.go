@@ -477,6 +477,9 @@ func (s *Shelf) copies() (all []diskEntry, used int64) {
 		return nil, 0
 	}
 	for _, d := range dirs {
+		if !isCopyName(d.Name()) {
+			continue
+		}
 		c := diskEntry{dir: filepath.Join(s.Dir, d.Name())}
 		files, err := os.ReadDir(c.dir)
 		if err != nil {
@@ -499,4 +502,9 @@ func (s *Shelf) copies() (all []diskEntry, used int64) {
 	}
 	slices.SortFunc(all, func(a, b diskEntry) int { return cmp.Or(a.used.Compare(b.used), strings.Compare(a.dir, b.dir)) })
 	return all, used
+}
+
+// isCopyName reports whether a folder is named like a copy. Other folders are the user's, and must not be deleted.
+func isCopyName(name string) bool {
+	return len(name) == dirNameDigits && strings.Trim(name, "0123456789abcdef") == ""
 }

@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"context"
 	"os"
+	"path/filepath"
 	"runtime"
 	"strings"
 	"sync/atomic"
@@ -76,5 +77,25 @@ func TestCopyOfSparseFileIsSparse(t *testing.T) {
 	// Other systems fill small holes.
 	if c := s.List()[0]; !c.IsComplete || runtime.GOOS == "linux" && c.DiskBytes > 1<<20 {
 		t.Errorf("the copy is %+v", c)
+	}
+}
+
+func TestUsersFolderIsNeverDeleted(t *testing.T) {
+	s := &Shelf{Dir: t.TempDir(), Limit: marginBytes}
+	own := filepath.Join(s.Dir, "flux", "own.safetensors")
+	if err := os.Mkdir(filepath.Dir(own), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(own, bytes.Repeat([]byte("a"), 1<<20), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if evicted, err := s.MakeSpace("new", 0, func(string) bool { return false }); evicted || err != nil || len(s.List()) > 0 {
+		t.Errorf("evicted %v, error %v, listed %v", evicted, err, s.List())
+	}
+	if err := s.Delete("flux"); err != nil {
+		t.Error(err)
+	}
+	if _, err := os.Stat(own); err != nil {
+		t.Error(err)
 	}
 }
