@@ -398,7 +398,9 @@ func (w *reconciler) isOutdated(e *entry) bool {
 		if w.isMisplaced(e.specs[i], p) {
 			return true
 		}
-		hasReturned := func(b Barred) bool { return !b.Failed && w.node[b.Node] != nil }
+		hasReturned := func(b Barred) bool {
+			return !b.Failed && w.node[b.Node] != nil && !slices.Contains(w.localStartOf(e.specs[i]).copying, b.Node)
+		}
 		if len(e.plans) > 1 && slices.ContainsFunc(p.Barred, hasReturned) {
 			return true // the comparison below covers only the first model of a pair
 		}

@@ -152,3 +152,21 @@ func TestEvictionLeavesOtherReplicasLoaded(t *testing.T) {
 		t.Error("the replica survives a request to free memory")
 	}
 }
+
+func TestPairIsOutdatedOnlyAfterTheCopyToAnAbsentPC(t *testing.T) {
+	t.Parallel()
+	h := newHousehold(t, "den", "attic")
+	h.hold(h.addTemplate("wan").model, 1, Demand{})
+	isOutdated := func() bool {
+		w := newReconciler(h.snapshot)
+		e := w.entryOf(&w.specs[0])
+		e.plans[0].Barred = []Barred{{Node: "n-attic", Name: "attic"}} // as rememberAbsent records a faster PC
+		return w.isOutdated(e)
+	}
+	if isOutdated() {
+		t.Error("the pair would be read again while attic copies it")
+	}
+	if h.advance(600); !isOutdated() {
+		t.Error("the pair is not planned again after the copy")
+	}
+}
