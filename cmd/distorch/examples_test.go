@@ -36,6 +36,7 @@ var notRun = regexp.MustCompile(strings.Join([]string{
 	`^distorch (kubernetes|comfy wait)\b| --(comfy|coordinator) `,         // need another server
 	`^distorch comfy (submit|batches|queue)\b`,                            // need a ComfyUI worker
 	`^distorch stream\b`,                 // TestStreamScripts runs these on a real cluster
+	`^distorch models convert\b`,         // needs PyTorch
 	`^distorch doctor($| -[^-]| --[^c])`, // probes this machine's ports
 }, "|"))
 

@@ -3,7 +3,8 @@
 
 // Package copier copies the models that clients use to the nodes that could help with them.
 //
-// The leader runs it. Package copyplan decides, and each copy is one Fetch call to the receiving agent.
+// Only the coordinator imports it, and the leader runs it.
+// Package copyplan decides, and each copy is one Fetch call to the receiving agent.
 // Cancelling the call stops the copy, and its pieces stay on the agent's disk. A new leader continues a
 // copy at the model's next use.
 package copier

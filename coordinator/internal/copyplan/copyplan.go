@@ -3,7 +3,7 @@
 
 // Package copyplan decides which model files are copied to which nodes in the background.
 //
-// It is pure. Package copier converts the cluster's state for it, and executes its decisions.
+// It is pure. Package copier imports it, converts the cluster's state for it, and executes its decisions.
 package copyplan
 
 import (
