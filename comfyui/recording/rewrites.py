@@ -108,6 +108,8 @@ def _cast_like(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[st
 
 def _decompose(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Records the parts of a composite operation. op.decompose may choose a Python form with other rounding."""
+    if recorder.capture and op is aten.tensor_split.tensor_indices_or_sections:
+        recorder.capture.stop("a split at the values of a tensor")  # the kernel reads them without the dispatcher
     return recorder.enter(op._op_dk, _COMPOSITE, *args, **kwargs)
 
 

@@ -35,7 +35,7 @@ class Model(torch.nn.Module):
 
     def forward(self, step):
         options = {"sigmas": torch.tensor([8.0 - step]), "sigma": torch.tensor(8.0 - step), "residuals": [2, 3]}
-        options.update(self.options, schedule=types.SimpleNamespace(step=step))
+        options.update(self.options, schedule=types.SimpleNamespace(step=step), indices=torch.tensor([step]))
         x = self.first(noise(self.rows, 8, seed=step))
         out = self.block(x, noise(1, 8, seed=step + 10), options=options)
         if isinstance(out, tuple):
@@ -121,7 +121,7 @@ class Reuse(unittest.TestCase):
     def test_an_impure_block_runs_in_every_step(self):
         for block in (
             *("ComparesSigma", "ListsSigma", "ConvertsSigma", "ExportsSigma", "PassesSigmaAsNumber", "ReadsActivation"),
-            *("ReadsObject", "DrawsNoise", "DrawsNumber", "KeepsActivation", "ConsumesOption"),
+            *("ReadsObject", "DrawsNoise", "DrawsNumber", "KeepsActivation", "ConsumesOption", "SplitsAtIndices"),
             *("CountsInModule", "CountsInClass", "CountsInGlobal", "CountsInList", "CountsInClosure"),
         ):
             with self.subTest(block):

@@ -84,6 +84,11 @@ class PassesSigmaAsNumber(Block):
         return torch.add(x, h, alpha=options["sigma"])
 
 
+class SplitsAtIndices(Block):
+    def finish(self, x, h, options):
+        return torch.cat(torch.tensor_split(h, options["indices"], 1)[::-1], 1)
+
+
 class ReadsActivation(Block):
     def finish(self, x, h, options):
         return h * h.mean().item()
