@@ -342,3 +342,8 @@ def snapshot_code(sources: Iterable[Function | type]) -> CodeSnapshot:
             _code_snapshots.clear()
         found = _code_snapshots[key] = CodeSnapshot(key)
     return found
+
+
+def clear_code_snapshots() -> None:
+    """Empties the cache of snapshot_code. It refers to other packs' classes and closures, which may hold whole models."""
+    _code_snapshots.clear()

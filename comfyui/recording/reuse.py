@@ -90,6 +90,7 @@ class ModuleCache:
         """Evicts the modules that the sampling has not called, because their entries keep LoRAs in memory."""
         self._entries, self._earlier = {}, self._entries
         self.graphs.evict_unused()
+        guards.clear_code_snapshots()
 
     @contextlib.contextmanager
     def attach(self, active: Recorder) -> Iterator[None]:

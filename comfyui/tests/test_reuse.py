@@ -4,6 +4,7 @@
 """A replayed module gives the result of its Python, whatever changes between steps."""
 
 import contextlib
+import gc
 import importlib
 import random
 import types
@@ -199,6 +200,17 @@ class Reuse(unittest.TestCase):
         for _ in range(2):
             self.cache.end_sampling()
         self.assertIsNone(block())
+
+    def test_a_class_that_a_node_defines_for_one_prompt_is_freed(self):
+        model, compute = self.build("Block", "reused")
+        model.block.__class__ = type("Patched", (blocks.Block,), {"reference": noise(8)})
+        reference = weakref.ref(model.block.reference)
+        compute(0), compute(1)
+        model.block.__class__ = blocks.Block
+        for _ in range(2):
+            self.cache.end_sampling()
+        gc.collect()
+        self.assertIsNone(reference())
 
     def test_a_replayed_tensor_survives_a_failed_call(self):
         def fail(module, args, out):
