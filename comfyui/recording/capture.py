@@ -112,7 +112,7 @@ class Capture:
                 if function := guards.identify_function(frame):
                     self._functions[function] = guards.snapshot_code([function])
             except Exception as e:  # it would be raised inside the model's code
-                self.stop(str(e))
+                self.stop(str(e) or type(e).__name__)
 
     def add_input(self, t: torch.Tensor, value: Value) -> None:
         """Notes the value that the recorder has made of a real tensor."""

@@ -199,6 +199,6 @@ def _capture(active: Recorder, run: Runner, module: Any, entry: _Entry, variant:
 def _logging_failure(module: Any) -> Iterator[None]:
     try:
         yield
-    except Unguardable as e:
+    except Exception as e:  # inspecting another pack's objects can raise any error
         log.debug("distorch: a %s is recorded in every step, because of %s", type(module).__name__, str(e))
         e.__traceback__ = None  # its frames would keep tensors alive, which makes them outputs of the graph

@@ -212,6 +212,10 @@ class Reuse(unittest.TestCase):
         gc.collect()
         self.assertIsNone(reference())
 
+    def test_an_attribute_that_cannot_be_inspected_prevents_only_the_replay(self):
+        dead = weakref.proxy(torch.nn.Tanh())
+        self.assertEqual(self.check(prepare=lambda m: vars(m.block).update(owner=dead)), 0)
+
     def test_a_replayed_tensor_survives_a_failed_call(self):
         def fail(module, args, out):
             kept.append(out)
