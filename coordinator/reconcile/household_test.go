@@ -66,7 +66,7 @@ func newHousehold(t *testing.T, pcs ...string) *household {
 	}
 	for _, name := range pcs {
 		n := h.cacheNode(name, 28e9, 11.9e9)
-		n.Replicas, n.EvictsPartly, n.Copies, n.BackgroundCopies = true, true, true, true
+		n.Replicas, n.EvictsPartly, n.Copies, n.BackgroundCopies, n.KeepsReplicas = true, true, true, true, true
 		n.Link.BytesPerSecond, n.Load, n.Disk = householdLink, householdDisk, householdDisk
 		d := &n.Devices[0]
 		d.HostToDevice, d.RecordingVersion, d.Peer, d.Rates = householdBus, 1, 0, nil

@@ -281,7 +281,7 @@ func (s *replicaSet) carryOver(spec *Spec) {
 	if p.evictedToRAM() != nil || p.Resumes != 0 { // the stages are unchanged
 		spec = spec.asPlanned(old)
 		for _, r := range stored.Replicas {
-			if s.lossReason(spec, old, r) == "" && s.yieldReason(spec, old, r) == "" {
+			if s.lossReason(spec, old, r) == "" && s.yieldReason(spec, old, r) == "" && s.node[r[0].Node].KeepsReplicas {
 				s.add(spec.Name, r)
 			}
 		}

@@ -182,6 +182,7 @@ type Node struct {
 	BackgroundCopies  bool     // it gets the files of cache entries in the background
 	FailedCopies      []string // ids of the files for which that has failed
 	KeepsGroupWeights bool     // it keeps its weights when it joins or leaves a sequence-parallel stage
+	KeepsReplicas     bool     // it keeps a replica loaded while the plan is evicted to RAM
 }
 
 // Model is a checkpoint that an agent announced.
