@@ -18,26 +18,28 @@ import (
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
-// The addresses and ids in the stored farm of 0.2.0-beta.2.
+// The addresses in the stored farms.
 const (
 	storedAPI    = "127.0.0.1:27912"
 	storedWorker = "127.0.0.1:27913"
-
-	finishedPrompt    = "74ceaa2b-aad8-4c44-87a8-15bd507f1ae3"
-	waitingWithUpload = "70c30387-0544-4a65-b1ae-34539449ffc5"
-	waitingPlain      = "e9351d72-ddf3-4de7-a234-db0d5d060480"
 )
 
-// TestReleasedFarmOpens starts this version on the data directory and on the backup of a released farm.
+// TestReleasedFarmOpens starts this version on the data directory and on the backup of each released farm.
 //
 // Each has an upload, a finished prompt, a finished batch of three, and a paused queue with two prompts.
 // The subtests run in turn, because they use the same ports.
 func TestReleasedFarmOpens(t *testing.T) {
 	t.Parallel()
+	checkReleasedFarm(t, "9163430", "74ceaa2b-aad8-4c44-87a8-15bd507f1ae3", "70c30387-0544-4a65-b1ae-34539449ffc5", "e9351d72-ddf3-4de7-a234-db0d5d060480")
+	checkReleasedFarm(t, "d4e30a8", "8ce34942-9c0e-4f55-b7da-0b170e47c573", "6c90f0c9-4778-4cb6-91d9-95802c27e928", "f978446f-7850-4640-8ad2-944a88d8d084")
+}
+
+// checkReleasedFarm opens the farm of one release. The other arguments are the ids of its prompts.
+func checkReleasedFarm(t *testing.T, release, finishedPrompt, waitingWithUpload, waitingPlain string) {
 	for _, source := range []string{"co", "farm.backup"} {
-		t.Run(source, func(t *testing.T) {
+		t.Run(source+" of "+release, func(t *testing.T) {
 			dir := t.TempDir()
-			unpack(t, filepath.Join("testdata", "released", "9163430-farm.tar.gz"), dir)
+			unpack(t, filepath.Join("testdata", "released", release+"-farm.tar.gz"), dir)
 			files := map[string][]byte{}
 			for _, name := range []string{"input/cat.png", "output/ComfyUI_00001_.png", "output/ComfyUI_00002_.png", "output/ComfyUI_00003_.png", "output/ComfyUI_00004_.png"} {
 				files[name] = readStored(t, dir, "co/comfy/files/"+name)
