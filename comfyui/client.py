@@ -11,6 +11,7 @@ costs time and nothing else.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import http.client
@@ -79,12 +80,14 @@ def keep_alive(sock):
     and gives up what it does not take.
     """
     if sys.platform in LOST_AFTER:
-        sock.setsockopt(socket.IPPROTO_TCP, *LOST_AFTER[sys.platform])
+        with contextlib.suppress(OSError):  # not every system has these options
+            sock.setsockopt(socket.IPPROTO_TCP, *LOST_AFTER[sys.platform])
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     idle = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))  # the latter on macOS
     for option, value in ((idle, 5), (getattr(socket, "TCP_KEEPINTVL", None), 1), (getattr(socket, "TCP_KEEPCNT", None), 3)):
         if option is not None:
-            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 class _Connection(http.client.HTTPConnection):
