@@ -13,6 +13,8 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/spf13/cobra"
+
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/service"
 	"github.com/distorch/distorch/placement/cluster"
@@ -22,6 +24,9 @@ import (
 // that the linker set, or empty.
 func Main(stamp string) int {
 	ignoreEnvironmentProxy()
+	if len(os.Args) > 1 {
+		cobra.MousetrapHelpText = "" // cobra would refuse to start from a shortcut or the Startup folder on Windows
+	}
 	version := buildVersion(stamp)
 	code, isService := service.Run(func(ctx context.Context, log io.Writer) int {
 		env := &cmdutil.Env{Stdin: strings.NewReader(""), Stdout: log, Stderr: log, Version: version}

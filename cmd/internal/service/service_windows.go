@@ -79,15 +79,19 @@ func Install(ctx context.Context, s Spec) (started bool, err error) {
 	return true, sv.Start()
 }
 
-// grant lets the service's account write its data directory, which nobody else but
-// administrators may read, and read the rest.
+// grant lets the service's account write its data directory, and read the rest. Administrators and the
+// installing user can also use that directory, so that the user's commands need no elevated terminal.
 func grant(ctx context.Context, s Spec) error {
+	user, err := windows.GetCurrentProcessToken().GetTokenUser()
+	if err != nil {
+		return fmt.Errorf("identify the installing user: %w", err)
+	}
 	full := ":(OI)(CI)F"
 	for _, dir := range []string{s.State, filepath.Dir(logPath())} {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return err
 		}
-		if err := icacls(ctx, dir, "/inheritance:r", "/grant:r", account+full, administrators+full, system+full); err != nil {
+		if err := icacls(ctx, dir, "/inheritance:r", "/grant:r", account+full, administrators+full, system+full, "*"+user.User.Sid.String()+full); err != nil {
 			return err
 		}
 	}
