@@ -199,6 +199,9 @@ func (c *Calibration) Check() error {
 				return fmt.Errorf("%s at %d elements has the rate %g per second", r.DType, r.Elements, x.PerSecond)
 			}
 		}
+		if bandwidth := max(r.Elementwise.PerSecond, r.Expand.PerSecond); bandwidth > maxBytesPerSecond {
+			return fmt.Errorf("%s at %d elements has the impossible rate of %g bytes per second", r.DType, r.Elements, bandwidth)
+		}
 		for _, kind := range kernels.FormatKinds() {
 			if err := (Rate{PerSecond: r.Dequantise.Of(kind)}).check(); err != nil {
 				return fmt.Errorf("dequantising %s to %s: %w", kind, r.DType, err)
@@ -207,6 +210,10 @@ func (c *Calibration) Check() error {
 	}
 	return errors.Join(c.Memory.All.check(), c.Memory.Copy.check(), c.Disk.Bytes.check())
 }
+
+// maxBytesPerSecond is above any memory's bandwidth. Releases up to 0.2.0-beta.3 saved such rates on Windows, when
+// a benchmark was shorter than the clock's step.
+const maxBytesPerSecond = 1e14
 
 // maxRates bounds what a file may hold.
 const maxRates = 256

@@ -119,6 +119,10 @@ func TestUnusable(t *testing.T) {
 	if _, err := dir.Save(&Calibration{Version: Version, Identity: id, Extent: Quick}); err == nil {
 		t.Error("a calibration without rates was kept")
 	}
+	impossible := measured(id, Quick, 1, 256)
+	if impossible.Rates[0].Elementwise.PerSecond = 2.6e15; impossible.Check() == nil {
+		t.Error("a calibration with 2.6e15 bytes/s passes its check")
+	}
 }
 
 func TestChange(t *testing.T) {

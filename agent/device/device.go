@@ -20,6 +20,8 @@ import (
 type Memory struct {
 	Total     tensor.Bytes // of the machine, or the control group's limit where that is lower
 	Available tensor.Bytes // without making the system swap, at this moment
+	// Uncommittable is free RAM beyond Available, which Windows cannot allocate because its page file is too small.
+	Uncommittable tensor.Bytes
 }
 
 // RAM reads the machine's memory and the control group's limit.

@@ -26,7 +26,7 @@ func ram() (Memory, error) {
 	if ok, _, err := proc.Call(uintptr(unsafe.Pointer(&m))); ok == 0 {
 		return Memory{}, fmt.Errorf("read this machine's memory: %w", err)
 	}
-	return Memory{Total: tensor.Bytes(m.totalPhys), Available: tensor.Bytes(m.availPhys)}, nil
+	return m.memory(readPageFiles(), freeOnDrive), nil
 }
 
 func peakResident() tensor.Bytes { return 0 }

@@ -29,6 +29,8 @@ type Options struct {
 	NVML func(ctx context.Context) NVMLReport
 	// Processes says whether to ask for what takes the cards' memory.
 	Processes bool
+	// Brief omits the CUDA version, instances and processes that each need another start of nvidia-smi.
+	Brief bool
 }
 
 const (

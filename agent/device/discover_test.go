@@ -204,3 +204,23 @@ func TestGFX(t *testing.T) {
 		}
 	}
 }
+
+func TestBriefDiscoveryOnlyQueriesGPUs(t *testing.T) {
+	files, _ := filepath.Glob(filepath.Join("testdata", "machines", "*"))
+	queries := 0
+	for _, file := range files {
+		o, _, _ := machine(t, file)
+		if run := o.Run; run != nil {
+			o.Brief, o.Run = true, func(ctx context.Context, name string, args ...string) ([]byte, error) {
+				if queries++; !strings.HasPrefix(args[0], "--query-gpu=") {
+					t.Errorf("%s: nvidia-smi was started with %v", file, args)
+				}
+				return run(ctx, name, args...)
+			}
+			Discover(t.Context(), o)
+		}
+	}
+	if queries == 0 {
+		t.Error("no machine has nvidia-smi")
+	}
+}

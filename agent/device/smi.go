@@ -62,6 +62,9 @@ func (d *discovery) smi(ctx context.Context) (NVMLReport, bool) {
 		r.Driver.Fault, r.Driver.Detail = FaultOther, err.Error()
 		return r, true
 	}
+	if d.Brief {
+		return r, true
+	}
 	// The head of every -q report has the newest CUDA that the driver runs.
 	if _, out, err := d.smiRun(ctx, "-q", "-d", "COMPUTE"); err == nil {
 		r.Driver.CUDA = cudaVersion(out)

@@ -84,6 +84,8 @@ type RAM struct {
 	Available tensor.Bytes `json:"available_bytes"`
 	Asked     tensor.Bytes `json:"asked_bytes,omitempty"`   // agent.memory
 	Reserve   tensor.Bytes `json:"reserve_bytes,omitempty"` // agent.reserve
+	// Uncommittable is free RAM beyond Available, which Windows cannot allocate because its page file is too small.
+	Uncommittable tensor.Bytes `json:"uncommittable_bytes,omitempty"`
 	// Running says that an agent holds its memory already: what is available is
 	// beside it.
 	Running bool   `json:"running,omitempty"`

@@ -39,6 +39,9 @@ func memory(f Facts) []Finding {
 		out.Severity, out.Text, out.Mend = Warning, r.Error, "agent.memory: 8GB, or what the machine has to spare"
 	case r.Asked > r.Total:
 		out.Severity, out.Mend = Broken, "agent.memory: "+short(r.Available/10*9)
+	case r.Uncommittable > r.Total/10:
+		out.Text += "; another " + bytesize.Memory(r.Uncommittable) + " is free but exceeds Windows' commit limit"
+		out.Severity, out.Mend = Warning, "enlarge the page file (SystemPropertiesPerformance, Advanced, Virtual memory), or free space on its disk"
 	case r.Running: // what is free is beside what the agent took
 	case r.Asked > r.Available:
 		out.Severity, out.Mend = Warning, "agent.memory: "+short(r.Available/10*9)+", or stop the programs that use the rest"

@@ -193,7 +193,7 @@ func memory(cfg Config) diagnose.RAM {
 	if err != nil {
 		r.Error = err.Error()
 	}
-	r.Total, r.Available = ram.Total, ram.Available
+	r.Total, r.Available, r.Uncommittable = ram.Total, ram.Available, ram.Uncommittable
 	return r
 }
 

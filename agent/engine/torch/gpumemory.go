@@ -77,7 +77,7 @@ func (s *session) memoryFrom(r reading) engine.DeviceMemory {
 // other programs.
 func listedFree(ctx context.Context, d engine.Device) int64 {
 	if d.Pages && d.Kind == "cuda" {
-		for _, g := range device.Discover(ctx, device.Options{}).GPUs {
+		for _, g := range device.Discover(ctx, device.Options{Brief: true}).GPUs {
 			if g.UUID == d.UUID && g.MemoryUsed+g.MemoryFree > 0 {
 				return int64(g.MemoryFree)
 			}
