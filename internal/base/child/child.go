@@ -18,6 +18,7 @@ import (
 	"io/fs"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"time"
 )
@@ -134,9 +135,11 @@ func (p *Process) AwaitFile(ctx context.Context, path string) ([]byte, error) {
 	tick := time.NewTicker(pollEvery)
 	defer tick.Stop()
 	for {
-		raw, err := os.ReadFile(path)
+		// On Windows, os.Open fails with a sharing violation until the writer's rename has returned. os.Root does not.
+		f, err := os.OpenInRoot(filepath.Dir(path), filepath.Base(path))
 		if err == nil {
-			return raw, nil
+			raw, err := io.ReadAll(f)
+			return raw, errors.Join(err, f.Close())
 		}
 		if !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
