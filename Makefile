@@ -222,6 +222,10 @@ chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every pha
 $(BIN)/distorch-chaos: # always asked, as above
 	$(GO) build -tags chaosclock -ldflags '-s -w -checklinkname=0 -X main.stamp=$(RELEASE)+chaos' -o $@ ./cmd/distorch
 
+.PHONY: test-windows
+test-windows: ## the Windows build under Wine, which it installs into STORE; WINDOWS_TESTS=short, all or a list of packages
+	sh test/windows/run.sh '$(STORE)' '$(or $(WINDOWS_TESTS),$(TESTS),all)' -p 4 -shuffle=$(SEED) -timeout=20m $(TESTFLAGS)
+
 # WEED=FILE names a SeaweedFS program that is installed already.
 WEED ?= $(CACHE)/seaweedfs/bin/weed
 test-s3: $(BIN)/distorch $(WEED) ## the blob store and three coordinators against a real S3 server on loopback

@@ -226,7 +226,7 @@ func TestRefused(t *testing.T) {
 	}
 	m := Model{URL: "file:///" + strings.TrimPrefix(filepath.ToSlash(source), "/"), Digest: sum([]byte("two")), Name: "b.gguf"}
 	_, err := Fetch(t.Context(), dir, m, nil)
-	if _, final := errors.AsType[*RefusedError](err); !final || !strings.Contains(err.Error(), m.URL+" gives a b.gguf with "+sum([]byte("one"))) {
+	if _, final := errors.AsType[*RefusedError](err); !final || !strings.Contains(err.Error(), shown(m.URL)+" gives a b.gguf with "+sum([]byte("one"))) {
 		t.Errorf("another digest: %v", err)
 	}
 	if exists(filepath.Join(dir, m.Name)) {
