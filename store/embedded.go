@@ -139,6 +139,9 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	keeper := &compactor{quota: cfg.QuotaBytes}
 	ecfg := etcdConfig(cfg, e.onFatal, e.requests, newGuard(cfg.Cluster, &running, e.requests), keeper.unary(running.Load))
 
+	if !etcdPurgesLogs {
+		ecfg.MaxWalFiles = 0 // see purgeLogs
+	}
 	if network.From(ctx) != nil {
 		ecfg.ListenClientUrls = nil // see serveClients
 	}
@@ -164,6 +167,7 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 		return nil, errors.Join(startError(cfg, err), lock.Close())
 	}
 	running.Store(e.etcd)
+	purgeLogs(cfg.Dir, embed.DefaultMaxWALs)
 	go e.closeRequestsOnStop()
 	if len(e.Members()) > 1 || e.peers != nil {
 		if err := e.openPeerPort(); err != nil {

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 
 	"go.etcd.io/etcd/client/pkg/v3/fileutil"
 )
@@ -37,4 +38,22 @@ func awaitUnlockedLogs(ctx context.Context, dir string) error {
 		}
 	}
 	return nil
+}
+
+// etcdPurgesLogs is false on Windows. etcd does not notice its own locks there, and would delete write-ahead logs
+// that its next start needs.
+const etcdPurgesLogs = runtime.GOOS != "windows"
+
+// purgeLogs deletes the oldest write-ahead logs of a running etcd, which locks those that it needs.
+// It does nothing where etcd purges them. The next start tries again after a failure.
+func purgeLogs(dir string, keep int) {
+	logs, err := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
+	if err != nil || etcdPurgesLogs {
+		return
+	}
+	for _, log := range logs[:max(0, len(logs)-keep)] {
+		if lock, err := Lock(log); err != nil || lock.Close() != nil || os.Remove(log) != nil {
+			return
+		}
+	}
 }
