@@ -112,6 +112,7 @@ func TestQueueReachesTheSumOfBothSpeeds(t *testing.T) {
 		"a replica does not wait for ComfyUI's encoder":        {"rtx4060-laptop", "rtx3070-laptop"},
 		"ComfyUI has no fused dequantisation either":           {"arc-a770", "rx7600xt"},
 		"staging buffers hold fp8 codes":                       {"rtx4070ti", "t4"},
+		"the parts share a GPU without evicting the model":     {"rtx4070-laptop", "rtx3070"},
 	} {
 		c := compare(t, model, household(t, "1gbps", pair...))
 		if share := 1 / c.Distorch.QueueImageSeconds / (speedAlone(t, model, pair[0]) + speedAlone(t, model, pair[1])); share < 0.9 {

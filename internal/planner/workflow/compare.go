@@ -134,15 +134,25 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 		}
 	}
 	out.Distorch.QueueImageSeconds, out.QueueDevices = q.forecast(q.replicas(p))
+	if len(kept) == 0 && len(out.QueueDevices) > 1 {
+		if shared, canShare := q.withSharedGPU(p); canShare {
+			out.useQueueIfFaster(shared.forecast(shared.replicas(p)))
+		}
+	}
 	if q.first.IsGroup {
 		q.first.IsReplicated = true
-		if seconds, devices := q.forecast(q.replicas(p)); seconds < out.Distorch.QueueImageSeconds {
-			out.Distorch.QueueImageSeconds, out.QueueDevices = seconds, devices
-		}
+		out.useQueueIfFaster(q.forecast(q.replicas(p)))
 	}
 	out.Distorch.LoadSeconds += q.first.Reload // a queue has replicas instead, which take turns
 	out.Distorch.ImageSeconds += q.first.Reload
 	return out
+}
+
+// useQueueIfFaster replaces the forecast of the queue if seconds is a shorter time per prompt.
+func (c *Comparison) useQueueIfFaster(seconds float64, devices []Device) {
+	if seconds < c.Distorch.QueueImageSeconds {
+		c.Distorch.QueueImageSeconds, c.QueueDevices = seconds, devices
+	}
 }
 
 // queue is a long queue of one ComfyUI. Each replica of the diffusion model samples whole prompts, while the text

@@ -28,6 +28,8 @@
 //   - In a queue, up to seven GPUs that one image does not use get a replica each, in the memory that the other parts
 //     leave. A second GPU of one PC needs the same numerics class. GPUs that share the tokens of one image become
 //     replicas if that is faster.
+//   - While replicas run, parts that would evict each other on one GPU share it by offloading, if the steps hide the
+//     diffusion model's transfers.
 //   - A replica loads from its own disk, and samples whole prompts. Encoding and decoding take time on their GPUs.
 //
 // # Margins of the placement
