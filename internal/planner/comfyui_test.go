@@ -130,7 +130,11 @@ func TestShortImagesKeepTheGainOfAQueue(t *testing.T) {
 }
 
 func TestVerdictNamesAQueuesGainThatCostsOneImageTooMuch(t *testing.T) {
-	for moved, pair := range map[string][]string{"only the diffusion model's loader": {"mi300x", "rtx5090"}, "all loaders but the text encoder's": {"rtx2080ti", "rtx2070"}} {
+	for moved, pair := range map[string][]string{
+		"only the diffusion model's loader":  {"mi300x", "rtx5090"},
+		"all loaders but the text encoder's": {"rtx2080ti", "rtx2080"},
+		"all loaders":                        {"rtx2080ti", "rtx2070"},
+	} {
 		want := regexp.MustCompile(`moving ` + moved + ` makes a queue \d+ % faster, but one image \d+ % slower`)
 		c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", pair...))
 		if t.Log(c.Text); !slices.Equal(c.Keep, workflow.Roles()) || !want.MatchString(c.Text) {

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
@@ -40,9 +41,18 @@ func (c Cluster) fileCopy(of *Comparison) *FileCopy {
 	if out.Nodes == nil || upload == 0 || of.isAllKept() {
 		return nil
 	}
-	const maxNamed = 3
 	slices.Sort(out.Nodes)
 	out.Seconds = max(out.Seconds, float64(len(out.Nodes))*float64(out.Bytes)/upload)
-	out.Text = fmt.Sprintf("%s can help after a one-time copy of %s (%s)%s", plaintext.ListAnd(out.Nodes, maxNamed), out.Bytes, placement.Seconds(out.Seconds), condition)
+	out.Text = fmt.Sprintf("%s can help after a one-time copy of %s (%s)%s", listNodes(out.Nodes), out.Bytes, placement.Seconds(out.Seconds), condition)
 	return out
+}
+
+// listNodes returns "a", "a and b" or "a, b, c and 2 more". names must not be empty.
+func listNodes(names []string) string {
+	const maxNamed = 3
+	parts := plaintext.First(names, maxNamed, strings.Clone)
+	if last := len(parts) - 1; last > 0 {
+		return strings.Join(parts[:last], ", ") + " and " + parts[last]
+	}
+	return parts[0]
 }
