@@ -54,7 +54,7 @@ func testFilesOfNoFamily(t *testing.T) {
 		"/v1/files/header?folder=vae&name=model":         `"name":"decoder.conv_in.weight"`,
 		"/v1/files/header?folder=controlnet&name=model":  "move it to one for controlnet",
 		"/v1/files/header?folder=controlnet&name=absent": "put it into ComfyUI's folder models/controlnet",
-		"/v1/files/header?folder=upscale_models&name=4x": "use the safetensors file of the same model, or convert it",
+		"/v1/files/header?folder=upscale_models&name=4x": "run `distorch models convert FILE`",
 		"/v1/files/tensor?id=" + id + "&name=absent":     "has no tensor",
 		"/v1/models": `{"models":[]}`,
 	} {
