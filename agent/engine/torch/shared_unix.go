@@ -60,6 +60,3 @@ func (s *shared) handed() error {
 }
 
 func (s *shared) close() error { return errors.Join(s.handed(), unix.Munmap(s.data)) }
-
-// disableThrottling is needed only on Windows.
-func disableThrottling(int) {}
