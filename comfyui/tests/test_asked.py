@@ -35,7 +35,7 @@ INHERITED = {
         pinned_memory_size match_multigpu_clones""",
     # move and patch weights, of which there are none here
     "weights": """model_patches_to model_patches_models model_patches_call_function load
-        partially_load partially_unload partially_unload_ram detach cleanup pin_weight_to_device unpin_weight
+        partially_unload partially_unload_ram detach cleanup pin_weight_to_device unpin_weight
         unpin_all_weights calculate_weight eject_model use_ejected pre_run prepare_state
         writable_models""",
     # register weight hooks, or are reached only through patch_hooks, which is overridden

@@ -149,6 +149,7 @@ class Dispatching(Case):
         self.queue = types.SimpleNamespace(queue=[], currently_running={}, mutex=threading.Lock())
         self.patch(mock.patch.object(self.module.Catalog, "classify", lambda self, name: CLASSES[name]))
         self.patch(mock.patch.multiple(self.module, Child=lambda *args: self.child, replicas=mock.Mock(), settings=mock.Mock()))
+        self.module.replicas.describe_copies.return_value = ""
         self.dispatcher = self.module.Dispatcher(self.queue, clock=lambda: 0.0)
         self.dispatcher._thread = self.dispatcher.stamper = self.dispatcher._survey = self.mock = mock.Mock()
         self.dispatcher._comparer = self.mock

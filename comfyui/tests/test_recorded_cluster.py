@@ -135,7 +135,7 @@ class RecordedOnCluster(unittest.TestCase):
             self.assert_step(first, 0)
         blocked = []
 
-        def end_the_first_run_when_blocked(_reason):
+        def end_the_first_run_when_blocked(*_):
             blocked.append(second.target.is_blocked)
             if second.target.is_blocked:
                 remote.end(self.cluster, run)

@@ -102,7 +102,7 @@ class Sampling(case.Connected):
         there.update(state="failed", message="out of memory")
         with unittest.mock.patch("comfyui.cluster.FAILED_SECONDS", 0.0), self.refused("is failed: out of memory"):
             self.sample(patcher, steps=1)
-        with unittest.mock.patch.object(patcher.remote.target, "_report", lambda why: there.update(state="ready")):
+        with unittest.mock.patch.object(patcher.remote.target, "_report", lambda *_: there.update(state="ready")):
             self.sample(patcher, steps=1)
         self.assertEqual(len(self.server.forwards), 1)
 
