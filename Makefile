@@ -125,7 +125,7 @@ quickstart: $(BIN)/distorch ## one picture on three agents, then on one; NETNS=1
 # A lock keeps another checkout from replacing them meanwhile.
 lock = $(if $(shell mkdir -p '$(STORE)/tests' && command -v flock),flock -o '$(STORE)/tests/$1.lock')
 testsum = GOGC=400 $(lock) $(GO) run ./internal/testing/testsum -binaries '$(STORE)/tests/$1' -vet=off -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m \
-	$(if $(short),-exec 'sh "$(CURDIR)/internal/testing/testsum/short.sh" $1')
+	$(if $(short),-exec 'sh "$(CURDIR)/internal/testing/testsum/short.sh"')
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
 # The slowest packages start first, so that no core is idle at the end.
@@ -147,6 +147,8 @@ test-all: ## every test: .ci/full
 NO_RACE := agent/engine bench cmd/internal/cli/plan coordinator/reconcile coordinator/runcore internal/house internal/planner model placement verify
 # The same holds for these tests of concurrent packages.
 NO_RACE_TESTS := PyTorch TestVerify TestSmallDevice TestMeasureLeavesNothing TestPlanChangeNeedsNoMore TestScripts/(plan|allocation|calibrate|compare|forecast)
+# The short form has the packages with the most concurrency.
+SHORT_RACE := ./transport ./store ./coordinator/endpoint ./coordinator/comfy/pool ./agent/weights
 
 # These packages are compiled without the detector's instrumentation, which slows a loop over
 # numbers tenfold. They compute on their arguments, mostly in assembly or in device memory, where
@@ -161,7 +163,7 @@ test-race: ## the concurrent packages again, under the race detector (needs a C 
 	@command -v $$($(GO) env CC) >/dev/null || { echo 'make test-race needs a C compiler: install gcc or clang' >&2; exit 2; }
 	CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" GORACE="atexit_sleep_ms=0 $$GORACE" \
 		$(call testsum,race) -race $(patsubst %,-gcflags=%=-race=false,$(UNINSTRUMENTED)) -p 2 -parallel 2 \
-		-skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) -- $(call packages-except,$(NO_RACE))
+		-skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) -- $(if $(short),$(SHORT_RACE),$(call packages-except,$(NO_RACE)))
 
 # The tests of agent/stage and verify run again with PyTorch in place of the native engine. These
 # choose their engine themselves, so that a second run would be the same as the first.
@@ -177,13 +179,13 @@ $(TORCH_SUITES) test-golden: export OMP_WAIT_POLICY := passive
 
 # Each has its own binaries, because make -j runs them at the same time.
 test-torch-engine:
-	$(call testsum,$(@:test-%=%)) $(TESTFLAGS) -- ./agent/engine/torch
+	$(call testsum,$@) $(TESTFLAGS) -- ./agent/engine/torch
 
 test-torch-named:
-	$(call testsum,$(@:test-%=%)) -run PyTorch $(TESTFLAGS) -- $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./internal ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
+	$(call testsum,$@) -run PyTorch $(TESTFLAGS) -- $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./coordinator ./internal ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
 
 test-torch-repeated:
-	DISTORCH_TEST_ENGINE=torch $(call testsum,$(@:test-%=%)) -skip '$(call any-of,$(NOT_REPEATED))' $(TESTFLAGS) -- ./agent/stage ./verify
+	DISTORCH_TEST_ENGINE=torch $(call testsum,$@) -skip '$(call any-of,$(NOT_REPEATED))' $(if $(short),-run TestGoldenCases) $(TESTFLAGS) -- $(if $(short),,./agent/stage) ./verify
 
 test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA device is needed
 	$(UCX)

@@ -16,15 +16,15 @@ import (
 func TestShortOmitsOnlyListedTests(t *testing.T) {
 	script, _ := filepath.Abs("short.sh")
 	t.Chdir(t.TempDir())
-	check := func(suite, flag, want string) {
+	check := func(flag, want string) {
 		t.Helper()
-		out, err := exec.Command("sh", script, suite, "echo", flag).Output()
+		out, err := exec.Command("sh", script, "echo", flag).Output()
 		if got := strings.TrimSpace(string(out)); err != nil || got != flag+want {
 			t.Errorf("got %q and %v, want %q", got, err, flag+want)
 		}
 	}
-	check("go", "-test.v", "")
-	os.WriteFile("long_tests.txt", []byte("# Comment\n\nTestA/b\nTestC race\n"), 0o644)
-	check("go", "-test.v", " -test.skip=^$|^TestA$/^b$")
-	check("race", "-test.skip=X", " -test.skip=X|^TestA$/^b$|^TestC$")
+	check("-test.v", "")
+	os.WriteFile("long_tests.txt", []byte("# Comment\n\nTestA/b\nTestC\n"), 0o644)
+	check("-test.v", " -test.skip=^$|^TestA$/^b$|^TestC$")
+	check("-test.skip=X", " -test.skip=X|^TestA$/^b$|^TestC$")
 }
