@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/daemon"
 	"github.com/distorch/distorch/cmd/internal/service"
 	"github.com/distorch/distorch/placement/cluster"
 )
@@ -51,6 +52,19 @@ func runUntilStopped(stop context.Context, env *cmdutil.Env, run func(context.Co
 	return run(ctx)
 }
 
+// awaitInterrupt returns the signal that cancels the command. A supervised daemon drains through any number of
+// SIGTERMs, because one for the process group also reaches it through its supervisor.
+func awaitInterrupt(signals <-chan os.Signal, env *cmdutil.Env, isSupervised bool) os.Signal {
+	if s := <-signals; s != syscall.SIGTERM || !env.RequestDrain() {
+		return s
+	}
+	for {
+		if s := <-signals; s != syscall.SIGTERM || !isSupervised {
+			return s
+		}
+	}
+}
+
 // runWithSignals runs the command line in a terminal. The first SIGINT or SIGTERM cancels the command
 // and the second ends the process. For a daemon, an earlier SIGTERM requests a drain.
 func runWithSignals(version string) int {
@@ -64,14 +78,7 @@ func runWithSignals(version string) int {
 	defer signal.Stop(signals)
 	env := &cmdutil.Env{Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr, Version: version}
 	go func() {
-		s, ok := <-signals
-		if s == syscall.SIGTERM && env.RequestDrain() {
-			s, ok = <-signals
-		}
-		if !ok {
-			return
-		}
-		cancel(cmdutil.InterruptedError{Signal: s})
+		cancel(cmdutil.InterruptedError{Signal: awaitInterrupt(signals, env, daemon.IsSupervised())})
 		if _, ok := <-signals; ok {
 			env.RemoveScratch()
 			os.Exit(cmdutil.ExitInterrupted)

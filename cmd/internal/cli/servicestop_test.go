@@ -5,6 +5,8 @@ package cli
 
 import (
 	"context"
+	"os"
+	"syscall"
 	"testing"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
@@ -29,5 +31,18 @@ func TestServiceStopDrains(t *testing.T) {
 			}
 			return 0
 		})
+	}
+}
+
+func TestSecondSIGTERMEndsOnlyAnUnsupervisedDrain(t *testing.T) {
+	for isSupervised, want := range map[bool]os.Signal{false: syscall.SIGTERM, true: os.Interrupt} {
+		env, signals := &cmdutil.Env{}, make(chan os.Signal, 3)
+		env.EnableDrain()
+		signals <- syscall.SIGTERM
+		signals <- syscall.SIGTERM
+		signals <- os.Interrupt
+		if got := awaitInterrupt(signals, env, isSupervised); got != want || env.DisableDrain() {
+			t.Errorf("supervised %v: cancelled by %v, want a drain and then %v", isSupervised, got, want)
+		}
 	}
 }

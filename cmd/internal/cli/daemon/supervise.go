@@ -31,10 +31,13 @@ const (
 	stableTime = time.Minute
 )
 
+// IsSupervised reports whether this process is the child of a daemon in a terminal.
+func IsSupervised() bool { return os.Getenv(supervisedVariable) != "" }
+
 // runSupervised calls serve. A daemon in a terminal has no service manager, so it runs the command in a child
 // process instead, and restarts that after a panic. joinFile may be empty.
 func runSupervised(cmd *cobra.Command, env *cmdutil.Env, joinFile string, serve func() error) error {
-	if os.Getenv(supervisedVariable) != "" {
+	if IsSupervised() {
 		return runAsChild(cmd, env, serve)
 	}
 	program, err := os.Executable()
