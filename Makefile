@@ -25,6 +25,9 @@ export GOWORK := off
 # With -trimpath everywhere, builds, tests, lint and packages share one build cache.
 export GOFLAGS := -buildvcs=false -trimpath
 
+# The compiler, the linker and the linters are faster with less garbage collection.
+build lint cross dist site check-generated test-windows: export GOGC := 300
+
 # The golden folders that this build answers for, a line for each family.
 GOLDEN_CASES := tables safetensors bad/safetensors bad/gguf bad/model
 GOLDEN_CASES += $(addprefix flux/,dev dev-no-guidance schnell dev-bf16 head128 head128-fp8 prefixed fp8-e4m3 fp8-e5m2 fp8-scaled kontext-offset kontext-index kontext-uxo fill control masked diffusers lora-kohya lora-peft lora-native lora-bfl-control lora-bf16 lora-unknown-key lora-wrong-rank sampling sampling-bf16 schedules)

@@ -24,7 +24,9 @@ part_seeds() { make --keep-going test-days chaos chaos-queue; }
 part_build() {
 	make build
 	local released=../shared/released/check # lists the released names that are gone
-	if [ -x "$released" ]; then "$released"; fi
+	if [ -x "$released" ]; then
+		CGO_ENABLED=0 GOFLAGS='-buildvcs=false -trimpath' "$released" # with make's flags, nothing is compiled again
+	fi
 }
 
 part_install() {
