@@ -120,22 +120,12 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	if err := awaitUnlockedLogs(ctx, cfg.Dir); err != nil {
 		return nil, errors.Join(err, lock.Close())
 	}
-	if err := checkIntegrity(cfg.Dir); err != nil {
-		_, lost := errors.AsType[*DamagedError](err)
-		switch {
-		case lost && rebuildDatabase(cfg.Dir): // first: where most are damaged at once, none has others to read from
-			cfg.Logger.Warn("rebuilding the cluster state from its write-ahead log", "error", err)
-		case lost && cfg.Join != nil && moveDamagedData(cfg.Dir) == nil:
-			cfg.Logger.Warn("restoring the cluster state from the other coordinators", "error", err)
-		default:
-			return nil, errors.Join(err, lock.Close())
-		}
+	if err := repairData(cfg); err != nil {
+		return nil, errors.Join(err, lock.Close())
 	}
 	e := &Embedded{cfg: cfg, fatal: make(chan error, 1), done: make(chan struct{}), lock: lock, requests: newRequestTracker()}
 	var running atomic.Pointer[embed.Etcd]
-	if cfg.QuotaBytes == 0 {
-		cfg.QuotaBytes = defaultQuota
-	}
+	cfg.QuotaBytes = cmp.Or(cfg.QuotaBytes, defaultQuota)
 	keeper := &compactor{quota: cfg.QuotaBytes}
 	ecfg := etcdConfig(cfg, e.onFatal, e.requests, newGuard(cfg.Cluster, &running, e.requests), keeper.unary(running.Load))
 
@@ -191,6 +181,21 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	}
 	go e.awaitEnd()
 	return e, nil
+}
+
+// repairData checks the data directory, and returns the damage that it cannot repair.
+func repairData(cfg EmbeddedConfig) error {
+	err := checkIntegrity(cfg.Dir)
+	_, isDamaged := errors.AsType[*DamagedError](err)
+	switch {
+	case isDamaged && rebuildDatabase(cfg.Dir): // first, because the other members may be damaged too
+		cfg.Logger.Warn("rebuilding the cluster state from its write-ahead log", "error", err)
+	case isDamaged && cfg.Join != nil && moveDamagedData(cfg.Dir) == nil:
+		cfg.Logger.Warn("restoring the cluster state from the other coordinators", "error", err)
+	default:
+		return err
+	}
+	return nil
 }
 
 // closeRequestsOnStop ends the open requests if etcd stops by itself, as a removed member does.

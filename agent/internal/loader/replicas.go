@@ -79,12 +79,12 @@ func (f *Reconciler) moveBetweenViews(want map[string]*pb.Plan) {
 		if h.serves(p) || h.staysInRAM(p) || p != nil && p.Relieves == h.Plan.Epoch {
 			continue
 		}
-		for i := len(h.Seats) - 1; i >= 0; i-- {
-			if f.hasDevice(p, h.Seats[i].Device) {
+		for i, seat := range slices.Backward(h.Seats) {
+			if f.hasDevice(p, seat.Device) {
 				continue
 			}
-			if to := f.findReceiver(want, h, h.Seats[i].Device); to != nil {
-				to.Stages, to.Seats = append(to.Stages, h.Stages[i]), append(to.Seats, h.Seats[i])
+			if to := f.findReceiver(want, h, seat.Device); to != nil {
+				to.Stages, to.Seats = append(to.Stages, h.Stages[i]), append(to.Seats, seat)
 				h.Stages, h.Seats = slices.Delete(h.Stages, i, i+1), slices.Delete(h.Seats, i, i+1)
 				h.retire()
 				to.retire()

@@ -23,7 +23,7 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 		HostMemory: r.GetHostMemoryBytes(), Donate: r.GetDonateBytes(), Disk: r.GetDiskBytesPerSecond(), HostBus: r.GetHostBusBytesPerSecond(),
 		BackgroundCopies: r.GetBackgroundCopies(), KeepsGroupWeights: r.GetKeepsGroupWeights(),
 		KeepsReplicas: r.GetKeepsGroupWeights(), // one release added both
-		Decode: r.GetDecodeBytesPerSecond(), Turns: r.GetTurns(), EvictsToRAM: r.GetEvictsToRam(), EvictsPartly: r.GetEvictsPartly(), Copies: r.GetCopies(), Replicas: r.GetReplicas(), Beside: r.GetBeside(), Members: r.GetMembers(), Sharing: r.GetSharing(), Pipelines: r.GetPipelines(), Ranks: r.GetRanks(), KV8: r.GetKv8(),
+		Decode:        r.GetDecodeBytesPerSecond(), Turns: r.GetTurns(), EvictsToRAM: r.GetEvictsToRam(), EvictsPartly: r.GetEvictsPartly(), Copies: r.GetCopies(), Replicas: r.GetReplicas(), Beside: r.GetBeside(), Members: r.GetMembers(), Sharing: r.GetSharing(), Pipelines: r.GetPipelines(), Ranks: r.GetRanks(), KV8: r.GetKv8(),
 	}
 	if r != nil && r.PinnedMemoryBytes != nil {
 		n.PageableRAM = n.HostMemory - min(n.HostMemory, r.GetPinnedMemoryBytes())
