@@ -26,7 +26,7 @@ run_parts() {
 	for name in "$@"; do
 		rm -f "$results/$name".*
 		printf '\n==> %s\n' "$name"
-		{ time (set -e; "part_$name") 2>&1; } 2>"$results/$name.time" | tee "$results/$name.log"
+		{ time { (set -e; "part_$name") 2>&1; }; } 2>"$results/$name.time" | tee "$results/$name.log"
 		case ${PIPESTATUS[0]} in
 		0) echo passed ;;
 		"$LEFT_OUT") echo "left out" ;;

@@ -51,6 +51,7 @@ func TestCIScripts(t *testing.T) {
 		want, absent string
 	}{
 		{"bash .ci/run", 0, "ran go short", "FAILED"},
+		{"cat .cache/ci/run/go.time", 0, "s (CPU:", "ran go"},
 		{"FAIL=go bash .ci/run", 1, "ran install", "ran go"},
 		{"FAIL=lint bash .ci/run", 1, "ran chart", "ran lint"},
 		{"FAIL=race bash .ci/full", 1, "ran windows all", "ran s3"},
