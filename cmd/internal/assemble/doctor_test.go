@@ -104,6 +104,10 @@ func checkCollect(t *testing.T, co *process, support pb.SupportClient, nodeB str
 	if res, err := support.Collect(t.Context(), &pb.CollectRequest{Node: nodeB}); !strings.Contains(res.GetSettings(), "agent.name: b\n") {
 		t.Errorf("node b: %v, %v", res, err)
 	}
+	eventually(t, "the coordinator to see its own record", func() bool {
+		_, err := support.Collect(t.Context(), &pb.CollectRequest{Coordinator: self.Self().ID})
+		return status.Code(err) != codes.NotFound
+	})
 	if res, err := support.Collect(t.Context(), &pb.CollectRequest{Coordinator: self.Self().ID}); !strings.Contains(res.GetSettings(), "agent.name:\n") {
 		t.Errorf("the coordinator: %v, %v", res, err)
 	}
