@@ -34,7 +34,7 @@ type Options struct {
 	Progress func(done, total int64)
 }
 
-// Hash reads a checkpoint whole, at the lowest priority that the system knows
+// Hash reads a checkpoint whole, at the lowest I/O priority that the system knows
 // unless the options say otherwise, and says as what it was read. A file that changes meanwhile is a
 // *checkpoint.ChangedError.
 func Hash(ctx context.Context, path string, o Options) (*Content, checkpoint.Stamp, error) {

@@ -10,12 +10,12 @@ import "golang.org/x/sys/unix"
 const (
 	ioprioWhoProcess = 1
 	ioprioIdle       = 3 << 13
-	lowest           = 19 // nice
 )
 
-// yield gives the calling thread the lowest priority. A system that does not let
-// it leaves it as it is.
+// yield gives the calling thread the lowest I/O priority, if the system allows that.
+//
+// Its CPU priority must stay. Go's runtime waits for every running thread at each garbage collection, so a starved
+// thread stops the whole agent on a busy PC, including its heartbeats.
 func yield() {
-	_ = unix.Setpriority(unix.PRIO_PROCESS, unix.Gettid(), lowest)
 	_, _, _ = unix.Syscall(unix.SYS_IOPRIO_SET, ioprioWhoProcess, 0, ioprioIdle)
 }
