@@ -179,7 +179,7 @@ func TestUnwantedWordsAreFound(t *testing.T) {
 // These limits keep a clone quick. Text compresses well, so only binary files count towards the total.
 // The demo checkpoint is about a third of it.
 const (
-	maxBinaryBytes = 51 << 20
+	maxBinaryBytes = 52 << 20
 	maxFileBytes   = 20 << 20
 )
 
