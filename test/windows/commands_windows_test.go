@@ -27,7 +27,7 @@ type machine struct {
 
 func newMachine(t *testing.T) machine {
 	if os.Getenv("DISTORCH_BIN") == "" {
-		t.Skip("DISTORCH_BIN does not name distorch.exe; `make test-windows` sets it")
+		t.Fatal("DISTORCH_BIN does not name distorch.exe; `make test-windows` sets it")
 	}
 	return machine{t, t.TempDir()}
 }
