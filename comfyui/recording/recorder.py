@@ -383,7 +383,8 @@ class Recorder(TorchDispatchMode):
             self._take_over(target)
             target = self._make_usable(target)
         value = target._value
-        is_fresh = type(value.source) is tuple and value.source[1].name == "empty_like.default" and not value.writers
+        made_by = value.source[1] if type(value.source) is tuple else None
+        is_fresh = isinstance(made_by, Call) and made_by.name == "empty_like.default" and not value.writers
         if is_fresh and type(source) is Remote and type(source._value.source) is Weight:
             # This is how ComfyUI's cast_to moves a weight. It is recorded as the cast that one device would make.
             cast = self.dispatch(aten.to.dtype, (source, target.dtype, False, True), None)._value

@@ -43,6 +43,7 @@ class Model(torch.nn.Module):
             out[0].mul_(3)
             out[2].add_(1)
             out = out[1]
+        out[:] += 1  # as a patch does after a block
         return (x + out) * options["activations_shape"].pop() + len(options["residuals"]) + (out is x)
 
 
