@@ -122,6 +122,24 @@ func TestContextGrowthIsNotAnotherProgram(t *testing.T) {
 	}
 }
 
+// An eviction frees one model's buffers and allocates the next model's at once, while the GPU may still work.
+func TestFreedMemoryCanBeAllocatedAtOnce(t *testing.T) {
+	pc := torchtest.NewPC(t, "linux rtx3060 held_mib=10000 mflops=21000000 memory_mbps=320000 copy_mbps=5")
+	s := openDevice(t, pc.Engine(torch.Config{Threads: 1}), "cuda:0")
+	_, _, limit := s.Account()
+	from, to := takeBuffer(t, s.HostBuffer, tensor.MiB), takeBuffer(t, s.Buffer, tensor.MiB)
+	takeBuffer(t, s.Buffer, limit*2/3).Free()
+	for range 3 {
+		large := takeBuffer(t, s.Buffer, limit*2/3)
+		s.Fetch(to, 0, from, 0, tensor.MiB)
+		large.Free()
+	}
+	pc.Set("held_mib=11500")
+	if _, err := s.Buffer(limit * 9 / 10); !errors.Is(err, engine.ErrNoMemory) {
+		t.Errorf("an allocation that does not fit after the pending frees: %v", err)
+	}
+}
+
 // Two GPUs in a Windows PC have a worker each, and share one budget for pinned RAM.
 func TestWindowsWithTwoGPUs(t *testing.T) {
 	pc := torchtest.NewPC(t, "windows rtx3090 rtx3060 cuda_sees_others=0 held_mib=0,8000")

@@ -42,6 +42,7 @@ func embedded() ([]Module, error) {
 	for _, name := range []string{ // Each module comes after those that it imports.
 		"driver",
 		"heap",
+		"frees",
 		"markers",
 		"kernels",
 		"stored",

@@ -35,6 +35,7 @@ import torch  # noqa: E402: the agent is told when this fails
 import attention  # noqa: E402
 import calls  # noqa: E402
 import emulation  # noqa: E402
+import frees  # noqa: E402
 import gpu_rules  # noqa: E402
 import driver  # noqa: E402
 import heap  # noqa: E402
@@ -245,6 +246,7 @@ class Session:
         self.passed, self.arena, self.closed = [0, 0], 0, False
         self.m, self.markers = device.streams, markers.Markers()
         self.mirror, self.empty = recorded.Mirror(), None
+        self.last_free = None  # frees end in order
         self.inbox = [queue.SimpleQueue(), queue.SimpleQueue()]
         if self.m:
             self.m.set_device(device.torch)
@@ -423,11 +425,10 @@ class Session:
             except Exception as err:  # noqa: BLE001: an error of the device itself
                 fault = fault or (cmd.get("e", 0), "lost", brief(err))
             if "free" in cmd:
-                owed = owed or not cmd["free"].host and cmd["free"].flat.numel() >= GIVEN_BACK
+                owed |= cmd["free"].pass_stream() >= GIVEN_BACK
             else:
                 self.report(cmd, fault, seconds)
                 self.recorded.pop(cmd["e"], None)
-            item = cmd = begin = end = None  # the buffer goes with its last mention
             if owed and self.outbox[q].empty():  # other programs wait for it, perhaps; the device stands still meanwhile
                 m.empty_cache()
                 owed = False
@@ -541,8 +542,7 @@ class Worker:
                     msg["fd"] = self.fds.popleft()
                 self.within(self.sessions.get(msg.get("s")), lambda msg=msg: self.answer(msg), self.checker if "recorded" in msg.get("segment", ()) else None)
             elif msg["op"] == "free":
-                buffer = self.buffers.get(msg["b"])
-                self.within(buffer and buffer.session, lambda b=msg["b"]: self.free(b))
+                self.within(getattr(self.buffers.get(msg["b"]), "session", None), lambda b=msg["b"]: self.free(b))
             elif msg["op"] == "gate" and msg["s"] in self.sessions:
                 self.sessions[msg["s"]].open_gate(msg)
             elif msg["op"] == "release" and (s := self.sessions.get(msg["s"])):
@@ -557,14 +557,23 @@ class Worker:
         else:
             do()
 
-    def answer(self, msg):
+    def answer(self, msg, after=()):
+        """Answers a question, once the frees in after have ended."""
+        for free in after:
+            free.done.wait()
+        pending = self.pending_frees() if msg["op"] == "alloc" and not after else []
         try:
             answer = getattr(self, "ask_" + msg["op"])(msg)
         except Exception as err:  # noqa: BLE001: the asker is told
             answer = failure(err)
+            if pending and msg["kind"] == "device" and answer["kind"] == "memory":  # This thread must keep opening gates.
+                return threading.Thread(target=inference(self.answer), args=(msg, pending), daemon=True).start()
         self.freezer.freeze_new_modules()
         if answer is not None:
             self.send({"op": "reply", "q": msg["q"], **answer})
+
+    def pending_frees(self):
+        return [s.last_free for s in list(self.sessions.values()) if s.last_free and not s.last_free.done.is_set()]
 
     def ask_ping(self, msg):
         self.trimmer.trim_if_idle()
@@ -672,7 +681,10 @@ class Worker:
         if buf:
             self.unbind(buf)
         if buf and buf.session.m and not buf.session.closed:
-            buf.session.submit({"free": buf})
+            s = buf.session
+            s.last_free = frees.PendingFree(buf, 0 if buf.host else buf.flat.numel(), len(s.stream))
+            del buf
+            s.submit({"free": s.last_free})
 
     def release(self, s, number):
         """Forgets a program, and its bindings to buffers."""
