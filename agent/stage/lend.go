@@ -25,23 +25,30 @@ var ErrNothingToLend = errors.New("no block can be offloaded")
 func (st *Stage) Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, err error) {
 	st.moveMu.Lock()
 	defer st.moveMu.Unlock()
+	chosen, freed, err := st.offloadBlocks(ctx, n)
+	st.lent = append(st.lent, chosen...)
+	return freed, err
+}
+
+// offloadBlocks does the work of Lend, and returns the launches that it has moved. The caller holds moveMu.
+func (st *Stage) offloadBlocks(ctx context.Context, n tensor.Bytes) (chosen []int, freed tensor.Bytes, err error) {
 	if st.session.Device().InRAM() {
-		return 0, fmt.Errorf("device %s computes in the node's RAM: %w", st.session.Device().ID, ErrNothingToLend)
+		return nil, 0, fmt.Errorf("device %s computes in the node's RAM: %w", st.session.Device().ID, ErrNothingToLend)
 	}
 	if st.idle {
-		return 0, fmt.Errorf("device %s: %w: another stage has it", st.session.Device().ID, ErrNothingToLend)
+		return nil, 0, fmt.Errorf("device %s: %w: another stage has it", st.session.Device().ID, ErrNothingToLend)
 	}
 	defer st.cfg.Keeper.GiveUp()()
 	was := st.placements()
 	chosen, now, freed := st.chooseToOffload(was, n)
 	if freed <= 0 {
-		return 0, fmt.Errorf("device %s: %w: the prefetch buffers would need as much memory", st.session.Device().ID, ErrNothingToLend)
+		return nil, 0, fmt.Errorf("device %s: %w: the prefetch buffers would need as much memory", st.session.Device().ID, ErrNothingToLend)
 	}
 	// Copying out leaves the blocks where they are: forwards go on meanwhile.
 	missing := slices.DeleteFunc(slices.Clone(chosen), func(i int) bool { return st.launches[i].ramCopy != nil })
 	copies, err := st.copyWeights(ctx, missing, st.session.HostBuffer)
 	if err != nil {
-		return 0, err
+		return nil, 0, err
 	}
 	err = st.pause(func() error {
 		st.swap(missing, now, copies)
@@ -49,10 +56,9 @@ func (st *Stage) Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, 
 		return nil
 	})
 	if err != nil {
-		return 0, err
+		return nil, 0, err
 	}
-	st.lent = append(st.lent, chosen...)
-	return freed, nil
+	return chosen, freed, nil
 }
 
 // Lendable returns the most memory that Lend can free now.

@@ -18,7 +18,7 @@ import (
 // returns the number of blocks. No stage may be loading.
 func (k *Keeper) Reclaim(ctx context.Context, session engine.Session) (blocks int, err error) {
 	for _, st := range k.stagesIn(session) {
-		if len(st.moved) == 0 {
+		if !st.hasDisplaced.Load() {
 			continue
 		}
 		n, stageErr := st.reclaim(ctx)
@@ -64,16 +64,14 @@ func (st *Stage) reclaim(ctx context.Context) (blocks int, err error) {
 	return 0, nil
 }
 
-// displaced returns the launches that Load moved from the device to RAM and that are still there.
+// displaced returns the launches that are in RAM although their plan has them on the device.
 // A stage that is idle or closed has no ring, and so none. The caller holds moveMu and mu.
 func (st *Stage) displaced() (launches []int) {
 	if st.staging.ring == nil {
 		return nil
 	}
 	for i := range st.launches {
-		l := &st.launches[i]
-		moved := slices.ContainsFunc(st.moved, func(m offload.Move) bool { return m.Block == l.Block && m.From.Kind == offload.Device })
-		if moved && l.rest.Kind == offload.RAM && !slices.Contains(st.lent, i) {
+		if l := &st.launches[i]; l.isDisplaced && l.rest.Kind == offload.RAM && !slices.Contains(st.lent, i) {
 			launches = append(launches, i)
 		}
 	}

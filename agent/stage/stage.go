@@ -150,6 +150,8 @@ type Stage struct {
 
 	uncopied  tensor.Bytes  // see LimitRAMCopies; guarded by moveMu
 	evictedAt atomic.Uint64 // orders the last evictions of the keeper's stages
+
+	hasDisplaced atomic.Bool // see launch.isDisplaced
 }
 
 // staging holds the prefetch ring and its buffers. It is empty if all blocks are resident.
@@ -193,6 +195,8 @@ type launch struct {
 	resident engine.Buffer
 	reader   offload.Reader
 	ramCopy  engine.Buffer // of resident weights, for when another stage has the device; may be nil
+
+	isDisplaced bool // it has left the device against its plan, for lack of memory
 }
 
 // Load reads the stage's weights from the checkpoint. Blocks that do not fit in their planned tier

@@ -63,13 +63,18 @@ func (st *Stage) assignTiers(ctx context.Context) error {
 		return err
 	}
 	st.evictPreviousRAMCopies(st.hasFreeRAM(needs(rests)) && st.room().Fits(needs(rests))) // evictions have taken RAM
+	if err := st.offloadNeighbours(ctx, rests); err != nil {
+		return err
+	}
 	settled, moved, err := offload.Settle(rests, st.movable(), st.room(), st.cfg.Fit, !st.session.Device().InRAM(), needs)
 	if err != nil {
 		return fmt.Errorf("blocks %d-%d on %s: %w", st.cfg.FirstBlock, st.cfg.FirstBlock+st.cfg.Blocks-1, st.session.Device().ID, err)
 	}
 	for i := range moved {
-		moved[i].Block = st.launches[moved[i].Block].Block
+		l := &st.launches[moved[i].Block]
+		moved[i].Block, l.isDisplaced = l.Block, moved[i].From.Kind == offload.Device
 	}
+	st.hasDisplaced.Store(len(moved) > 0)
 	st.moved, st.need = moved, st.needs(settled)
 	for i := range st.launches {
 		st.launches[i].rest = settled[i]
