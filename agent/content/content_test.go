@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -201,5 +202,35 @@ func TestDir(t *testing.T) {
 	}
 	if got, err := d.Load(stamp); got != nil || err != nil {
 		t.Errorf("another version: got %v, %v", got, err)
+	}
+}
+
+func TestInterruptedHashContinuesUnlessTheFileChanged(t *testing.T) {
+	for _, isChanged := range []bool{false, true} {
+		path := filepath.Join(t.TempDir(), "m.safetensors")
+		data, calls := file(t, path), 0
+		o := Options{Workers: 1, Partial: &Partial{}, Wait: func(context.Context) error {
+			if calls++; calls == 4 {
+				return context.Canceled
+			}
+			return nil
+		}}
+		if _, _, err := Hash(t.Context(), path, o); !errors.Is(err, context.Canceled) {
+			t.Fatalf("the first call ended with %v", err)
+		}
+		if isChanged {
+			data[1<<20]++
+			if err := errors.Join(os.WriteFile(path, data, 0o600), os.Chtimes(path, time.Time{}, time.Unix(1e9, 0))); err != nil {
+				t.Fatal(err)
+			}
+		}
+		want, _ := hash(t, path)
+		got, _, err := Hash(t.Context(), path, o)
+		if err != nil || got.ID != want.ID || got.Sums.ID() != want.Sums.ID() {
+			t.Fatalf("changed %v: the hashes differ from those of one pass: %v", isChanged, err)
+		}
+		if reads := calls - 1; !isChanged && reads != len(want.Sums.Pieces) {
+			t.Errorf("%d reads for %d pieces", reads, len(want.Sums.Pieces))
+		}
 	}
 }

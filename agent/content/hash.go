@@ -32,6 +32,15 @@ type Options struct {
 	// Progress is told how much is hashed, from one of several goroutines at a time;
 	// may be nil.
 	Progress func(done, total int64)
+	// Partial keeps the progress of an interrupted call for the next one. It may be nil.
+	Partial *Partial
+}
+
+// Partial holds the digests of the first pieces of one version of a checkpoint. The zero value has
+// none. Only one call of Hash may use it at a time.
+type Partial struct {
+	stamp   checkpoint.Stamp
+	digests []Digest
 }
 
 // Hash reads a checkpoint whole, at the lowest I/O priority that the system knows
@@ -53,11 +62,17 @@ func Hash(ctx context.Context, path string, o Options) (*Content, checkpoint.Sta
 		sizes[i] = stamp[i].Bytes
 	}
 	pieces = cover(pieces, sizes)
-	digests, err := hashPieces(ctx, f, pieces, o)
+	partial := cmp.Or(o.Partial, &Partial{})
+	if !partial.stamp.Equal(stamp) {
+		*partial = Partial{}
+	}
+	digests, err := hashPieces(ctx, f, pieces, partial.digests, o)
+	*partial = Partial{}
 	if changed := stamp.Check(); changed != nil {
 		return nil, nil, changed // which explains what else went wrong
 	}
 	if err != nil {
+		*partial = Partial{stamp, digests}
 		return nil, nil, err
 	}
 	c := combine(blocks, pieces, digests)
@@ -65,15 +80,18 @@ func Hash(ctx context.Context, path string, o Options) (*Content, checkpoint.Sta
 	return c, stamp, nil
 }
 
-func hashPieces(ctx context.Context, f checkpoint.File, pieces []piece, o Options) ([]Digest, error) {
-	q := &queue{file: f, pieces: pieces, wait: o.Wait}
+// hashPieces returns the digests of pieces, and reads only the pieces after the known digests. With
+// an error, it returns the digests so far.
+func hashPieces(ctx context.Context, f checkpoint.File, pieces []piece, known []Digest, o Options) ([]Digest, error) {
 	digests := make([]Digest, len(pieces))
-	var total, largest int64
-	for _, p := range pieces {
-		total, largest = total+p.size, max(largest, p.size)
+	q := &queue{file: f, pieces: pieces, wait: o.Wait, next: copy(digests, known)}
+	var done, total, largest int64
+	for i, p := range pieces {
+		if total, largest = total+p.size, max(largest, p.size); i < q.next {
+			done = total
+		}
 	}
 	var mu sync.Mutex
-	done := int64(0)
 	g, ctx := errgroup.WithContext(ctx)
 	for range min(cmp.Or(o.Workers, workers), len(pieces)) {
 		g.Go(func() error {
@@ -96,7 +114,8 @@ func hashPieces(ctx context.Context, f checkpoint.File, pieces []piece, o Option
 			}
 		})
 	}
-	return digests, g.Wait()
+	err := g.Wait()
+	return digests[:q.next], err
 }
 
 // queue hands out a file's pieces, one after another.

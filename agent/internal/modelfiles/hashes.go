@@ -59,8 +59,10 @@ type fileState struct {
 	damaged     error
 	rehashed    time.Time // when a peer's report last caused a rehash
 	onDemand    bool      // see catalog.Entry.HashOnDemand
-	isHashing   bool      // HashFiles has begun it
 	requested   bool      // a client has asked for the file's header
+	wasActive   bool      // its hashing began while a plan used it
+
+	partial content.Partial // owned by HashFiles
 }
 
 // markOf returns a short identifier of a file's version.
@@ -212,7 +214,7 @@ func (c *hashIndex) next() *fileState {
 	}
 	for _, s := range c.files {
 		needsHash := s.known == nil || s.sums == "" && !s.read // older releases stored no chunk checksums
-		if needsHash && s.problem == "" && !s.isHashing && (!s.onDemand || c.priorityOf(s).urgency > unused) && (best == nil || before(s, best) < 0) {
+		if needsHash && s.problem == "" && (!s.onDemand || c.priorityOf(s).urgency > unused) && (best == nil || before(s, best) < 0) {
 			best = s
 		}
 	}

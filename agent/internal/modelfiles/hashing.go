@@ -14,8 +14,8 @@ import (
 	"github.com/distorch/distorch/agent/weights"
 )
 
-// errNowActive ends the hashing of a file at the lowest priority when a plan begins to use it, or
-// another file without hashes. It starts again, because a thread cannot raise its priority.
+// errNowActive interrupts the hashing of a file when a plan begins to use it, or a more urgent file. It
+// continues later on new threads, whose priority matches the file's use.
 var errNowActive = errors.New("a plan uses a file without hashes")
 
 // HashFiles hashes every file once and announces the results. It also repairs damaged copies. It
@@ -39,10 +39,8 @@ func (m *Manager) HashFiles(ctx context.Context) error {
 // hashAndAnnounce hashes one file. A file in use is hashed at once, because other nodes can copy it
 // only afterwards, and because its load reads the same pages. Other files yield to stages.
 func (m *Manager) hashAndAnnounce(ctx context.Context, s *fileState) {
-	m.hashes.setHashing(s, true)
-	defer m.hashes.setHashing(s, false)
-	began, isActive := time.Now(), m.hashes.useOf(s.model).isActive()
-	o := content.Options{Wait: func(ctx context.Context) error { return m.awaitTurn(ctx, s, isActive) }}
+	began, isActive := time.Now(), m.hashes.beginHashing(s)
+	o := content.Options{Partial: &s.partial, Wait: func(ctx context.Context) error { return m.awaitTurn(ctx, s, isActive) }}
 	if isActive {
 		defer m.transfers.begin()()
 		o.Foreground, o.Workers = true, min(2, max(1, runtime.GOMAXPROCS(0)/2))
@@ -62,28 +60,20 @@ func (m *Manager) hashAndAnnounce(ctx context.Context, s *fileState) {
 	}
 }
 
-// awaitTurn returns when the next piece of a file may be read. A file in use keeps its progress while
-// more urgent files are hashed. Any other gives way completely, because it may be the next in use.
+// awaitTurn returns nil when the next piece of a file may be read, or errNowActive.
 func (m *Manager) awaitTurn(ctx context.Context, s *fileState, isActive bool) error {
 	delay := maxHashDelay
 	if isActive {
 		delay = 0
 	}
 	hasChanged, err := m.waitIdle(ctx, delay, m.hashes.wake)
-	for hasChanged && ctx.Err() == nil {
-		if !isActive && m.hashes.useOf(s.model).isActive() {
-			return errNowActive
-		}
-		other := m.hashes.next()
-		if other == nil || !m.hashes.isMoreUrgent(other, s) {
-			break
-		}
-		if !isActive {
-			return errNowActive
-		}
-		m.hashAndAnnounce(ctx, other)
+	if !hasChanged {
+		return err
 	}
-	return err
+	if other := m.hashes.next(); other != nil && m.hashes.isMoreUrgent(other, s) || !isActive && m.hashes.useOf(s.model).isActive() {
+		return errNowActive
+	}
+	return nil
 }
 
 // waitIdle blocks while hashing is paused, and for up to maxDelay while stages load or compute. The
@@ -117,10 +107,12 @@ func (m *Manager) waitIdle(ctx context.Context, maxDelay time.Duration, wake <-c
 	return false, context.Cause(ctx)
 }
 
-func (c *hashIndex) setHashing(s *fileState, isHashing bool) {
+// beginHashing reports whether a file is hashed as one in use. That lasts through interruptions.
+func (c *hashIndex) beginHashing(s *fileState) (isActive bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.isHashing = isHashing
+	s.wasActive = c.priorityOf(s).isActive()
+	return s.wasActive
 }
 
 // isMoreUrgent reports whether a should interrupt the hashing of b. Only a file in use does, because

@@ -98,17 +98,21 @@ func TestDiffusionModelIsHashedBeforeItsEncoder(t *testing.T) {
 		pieces, wasFirst := 0, false
 		m.cfg.Working = func() (bool, <-chan struct{}) { // called before each piece
 			if pieces++; pieces == 8 {
-				plans["d"] = &pb.Plan{Model: diffusion.Record.Id}
+				plans["d"], plans["e"].Eviction = &pb.Plan{Model: diffusion.Record.Id}, &pb.Eviction{}
 			}
 			m.SetPlans(plans)
 			wasFirst = wasFirst || pieces > 8 && m.hashes.version(diffusion.Path).Sums != ""
-			return false, nil
+			return pieces > 7, nil
 		}
 		m.hashes.update(m.Listing())
 		go m.HashFiles(t.Context())
 		synctest.Wait()
 		if !wasFirst || m.hashes.version(encoder.Path).Sums == "" {
 			t.Error("want both files hashed, the diffusion model first")
+		}
+		const needed, interruptions = 3 + 11, 2 // each header is a piece
+		if pieces > needed+interruptions*3 {    // each of up to three threads may see an interruption
+			t.Errorf("%d pieces were begun, although the files have %d", pieces, needed)
 		}
 	})
 }

@@ -25,7 +25,7 @@
 //
 // Files of up to 64 MB are hashed before the agent registers, up to 256 MB in total. A file that a
 // plan uses is hashed at once, on up to two threads. The others are hashed in the background, on Linux
-// with the lowest CPU and disk priority. That slows to one piece per second while a stage loads or
+// with the lowest disk priority. That slows to one piece per second while a stage loads or
 // computes. Of the files of no known family, the smallest 256 GiB are hashed in the background, and
 // the others when a client first uses them.
 //

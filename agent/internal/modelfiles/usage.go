@@ -96,5 +96,8 @@ func (c *hashIndex) priorityOf(s *fileState) fileUse {
 	if s.requested {
 		u.urgency = max(u.urgency, requested)
 	}
+	if s.wasActive { // an encoder is evicted before it is hashed, and other nodes still need it
+		u.urgency = max(u.urgency, activePart)
+	}
 	return u
 }
