@@ -95,6 +95,9 @@ type Reconciler struct {
 	loading    *pb.Plan            // nil between loads
 	cancelLoad context.CancelCauseFunc
 	isTakeover bool // the load keeps the blocks of its predecessor
+
+	converging    map[string]*pb.Plan // want at the start of the current pass
+	isPreemptible bool                // the load is that of an on-demand replica, and has no weights to lose
 }
 
 // NameOf returns the name under which a plan is reported. A deployment's next plan, which loads
@@ -123,7 +126,7 @@ func (f *Reconciler) Wake() {
 }
 
 // Update applies a change of the plans. It never waits for a load, and cancels one that is no
-// longer wanted.
+// longer wanted or that delays a request.
 func (f *Reconciler) Update(c store.Change[*pb.Plan]) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -145,6 +148,9 @@ func (f *Reconciler) Update(c store.Change[*pb.Plan]) {
 	}
 	if f.loading != nil && !samePlan(f.want[NameOf(f.loading)], f.loading) && !continuesReplica(f.want[NameOf(f.loading)], f.loading) {
 		f.abandonLoad()
+	}
+	if f.loading != nil && f.isPreemptible && f.hasNewAwaitedPlan() {
+		f.cancelLoad(errPreempted)
 	}
 	f.Wake()
 }
@@ -227,6 +233,7 @@ func samePlan(a, b *pb.Plan) bool {
 func (f *Reconciler) converge(ctx context.Context) {
 	f.mu.Lock()
 	want := maps.Clone(f.want)
+	f.converging = want
 	f.mu.Unlock()
 	f.promote(ctx, want)
 	f.moveBetweenViews(want)
@@ -234,21 +241,24 @@ func (f *Reconciler) converge(ctx context.Context) {
 	f.evictToRAM(ctx, want)
 	defer f.copyToRAM(ctx)
 	defer f.reportHeld()
-	for _, name := range slices.Sorted(maps.Keys(want)) {
+	for _, name := range orderLoads(want) {
 		p, before := want[name], f.loaded[name]
 		if before.serves(p) || len(OwnSeats(p, f.NodeID, f.Incarnation)) == 0 {
 			continue
 		}
 		lctx, done := f.beginLoad(ctx, p)
 		if lctx == nil {
-			continue // it changed already
+			continue // the next pass decides
 		}
 		h, began := &Deployment{Plan: p, before: before}, time.Now()
 		delete(f.loaded, name)
 		h.outgoing = f.retireReplaced(want)
 		err := f.loadWithRetry(lctx, h)
 		h.outgoing = nil
-		given := lctx.Err() != nil
+		cancelCause := context.Cause(lctx)
+		if err == nil && errors.Is(cancelCause, errPreempted) {
+			cancelCause = nil // it has finished, and may still be wanted
+		}
 		done()
 		if before != nil {
 			before.close()
@@ -261,10 +271,10 @@ func (f *Reconciler) converge(ctx context.Context) {
 		case ctx.Err() != nil:
 			h.close()
 			return
-		case given:
+		case cancelCause != nil:
 			h.close()
 			f.Withdraw(ctx, name) // with its progress
-			f.Log.Info("load cancelled", "deployment", p.Deployment, "epoch", p.Epoch, "reason", errPlanReplaced)
+			f.Log.Info("load cancelled", "deployment", p.Deployment, "epoch", p.Epoch, "reason", cancelCause)
 		case err != nil:
 			h.failed = true
 			f.loaded[name] = h
@@ -435,16 +445,17 @@ func (f *Reconciler) check(h *Deployment) error {
 }
 
 // beginLoad registers the load of a plan, so that Update can cancel it. ctx is nil if the plan is
-// no longer current.
+// no longer current, or must yield to a newer one.
 func (f *Reconciler) beginLoad(parent context.Context, p *pb.Plan) (ctx context.Context, done func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !samePlan(f.want[NameOf(p)], p) {
+	if !samePlan(f.want[NameOf(p)], p) || isReplicaView(p) && f.hasNewAwaitedPlan() {
 		return nil, nil
 	}
 	ctx, giveUp := context.WithCancelCause(parent)
 	before := f.loaded[NameOf(p)]
 	f.loading, f.cancelLoad, f.isTakeover = p, giveUp, before != nil && len(before.Seats) > 0 && f.keepsBlocks(p, before.Plan)
+	f.isPreemptible = isReplicaView(p) && (before == nil || len(before.Seats) == 0)
 	return ctx, func() {
 		f.mu.Lock()
 		defer f.mu.Unlock()

@@ -328,3 +328,29 @@ func TestReplicaKeepsLoadingWhileItsPlanIsEvictedAndResumed(t *testing.T) {
 		d.is(t, "free m@1", "forget m")
 	})
 }
+
+func TestPromptDoesNotWaitForTheLoadOfAReplica(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newShelf(t)
+		defer d.stop()
+		load := d.Load
+		d.room, d.Load = 4, func(ctx context.Context, h *Deployment) error {
+			d.stuck["m"] = NameOf(h.Plan) == "m~cuda:1"
+			return load(ctx, h)
+		}
+		put := func(epoch uint64) {
+			d.put(store.Entry[*pb.Plan]{Value: &pb.Plan{Deployment: "m", Epoch: epoch, Stages: []*pb.Stage{
+				{Node: "a", Incarnation: "i", Device: "cuda:0"},
+				{Node: "a", Incarnation: "i", Device: "cuda:1", Pipeline: 1, OnDemand: true, ReportedAs: "m~cuda:1"},
+			}}})
+		}
+		put(1)
+		d.is(t, "ready m@1", "stuck m@1")
+		d.put(plan("elsewhere", 1, false))
+		d.is(t)
+		d.put(plan("vae", 1, true))
+		d.is(t, "free m@1", "forget m~cuda:1", "ready vae@1", "stuck m@1")
+		put(2)
+		d.is(t, "free m@1", "forget m~cuda:1", "free m@1", "ready m@2", "stuck m@2")
+	})
+}

@@ -4,6 +4,7 @@
 package loader
 
 import (
+	"errors"
 	"maps"
 	"slices"
 
@@ -47,6 +48,36 @@ func continuesReplica(later, earlier *pb.Plan) bool {
 	}
 	a, b := earlier.Stages[n-1], later.Stages[n-1]
 	return a.OnDemand && b.OnDemand && a.Device == b.Device && a.Stored == b.Stored
+}
+
+// errPreempted cancels the load of a replica, which the next pass repeats. A node loads one plan at a
+// time, and no request waits for a replica.
+var errPreempted = errors.New("a request waits for another load")
+
+// isReplicaView reports whether this node's stages in a view belong to an on-demand replica.
+func isReplicaView(p *pb.Plan) bool { return len(p.Stages) > 0 && p.Stages[len(p.Stages)-1].OnDemand }
+
+// hasNewAwaitedPlan reports whether a plan that requests wait for has arrived during the current pass. It needs f.mu.
+func (f *Reconciler) hasNewAwaitedPlan() bool {
+	for name, p := range f.want {
+		if !p.Beside && !isReplicaView(p) && !samePlan(p, f.converging[name]) && len(OwnSeats(p, f.NodeID, f.Incarnation)) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// orderLoads returns the sorted names of views, with the on-demand replicas last.
+func orderLoads(want map[string]*pb.Plan) (names []string) {
+	var replicas []string
+	for _, name := range slices.Sorted(maps.Keys(want)) {
+		if isReplicaView(want[name]) {
+			replicas = append(replicas, name)
+		} else {
+			names = append(names, name)
+		}
+	}
+	return append(names, replicas...)
 }
 
 // deleteWanted removes all views of a deployment's plan, or of its next plan. It needs f.mu.
