@@ -41,12 +41,16 @@ def connect(line: str) -> dict:
 
 
 def compare(model: str) -> dict:
-    """Returns the parts of a model's workflow that are forecast to be faster in ComfyUI: none without a forecast."""
+    """Returns the parts of a model's workflow that are forecast to be faster in ComfyUI: none without a forecast.
+
+    file_copy is the text about the one-time copy, if a PC needs one.
+    """
     try:
         found = comparison.for_model(nodes.CLUSTER, model)
     except ClusterError:
         found = {}
-    return {"keep_in_comfyui": found.get("keep_in_comfyui") or []}
+    copy = {"file_copy": found["file_copy"]["text"]} if found.get("file_copy") else {}
+    return {"keep_in_comfyui": found.get("keep_in_comfyui") or [], **copy}
 
 
 def rewrite_for_quality(request: dict) -> dict:

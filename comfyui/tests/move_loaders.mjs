@@ -5,14 +5,14 @@
 
 import { readFileSync } from "node:fs";
 
-let { definitions, workflow, commands, fasterHere } = JSON.parse(readFileSync(0, "utf8"));
+let { definitions, workflow, commands, fasterHere, fileCopy } = JSON.parse(readFileSync(0, "utf8"));
 
 let extension, toast;
 globalThis.api = {
 	getNodeDefs: async () => definitions,
 	fetchApi: async (path) => {
 		const parts = fasterHere[new URLSearchParams(path.split("?")[1]).get("model")];
-		return parts ? Response.json({ keep_in_comfyui: parts }) : new Response("", { status: 404 });
+		return parts ? Response.json({ keep_in_comfyui: parts, file_copy: fileCopy }) : new Response("", { status: 404 });
 	},
 };
 globalThis.app = {

@@ -32,14 +32,14 @@ def node(number, kind, *values, **more):
     return {"id": number, "type": kind, "pos": [number, 7], "widgets_values": list(values), "inputs": [], **more}
 
 
-def run(workflow, *commands, faster_here=None):
+def run(workflow, *commands, faster_here=None, file_copy=None):
     """Returns the workflow and the message after each command."""
     files = [{"folder": folder, "name": name, "id": name} for folder, names in CLUSTER_FILES.items() for name in names]
     with mock.patch.object(nodes.CLUSTER, "listing", return_value=Listing([{"id": "m", "name": "dev.sft"}], files=files)):
         definitions = {name: {"input": c.INPUT_TYPES()} for name, c in NODE_CLASS_MAPPINGS.items() if "Load" in name}
     definitions.update({name: {"input": {"required": inputs}} for name, inputs in STOCK.items()})
     case = {"definitions": definitions, "workflow": {"links": [], **workflow}, "commands": commands}
-    case = json.dumps({**case, "fasterHere": faster_here or {}})
+    case = json.dumps({**case, "fasterHere": faster_here or {}, "fileCopy": file_copy})
     script = pathlib.Path(__file__).with_name("move_loaders.mjs")
     return json.loads(subprocess.check_output(["node", script], input=case, text=True))
 
@@ -81,6 +81,10 @@ class MoveLoaders(unittest.TestCase):
         self.assertEqual(kinds, ["DistorchLoadDiffusionModel", "DistorchLoadCLIP", "VAELoader"])
         self.assertIn("VAELoader (#3) stays: its VAE is forecast to be faster in ComfyUI.", advised["toast"]["detail"])
         self.assertEqual(forced["workflow"]["nodes"][2]["type"], "DistorchLoadVAE")
+
+    def test_the_one_time_copy_is_stated(self):
+        (moved,) = run(checkpoint_workflow(), THERE, faster_here={"all.sft": []}, file_copy="attic can help after a copy")
+        self.assertEqual(moved["toast"]["detail"], "all.sft: attic can help after a copy.")
 
     def test_a_checkpoint_leaves_its_faster_parts_in_comfyui(self):
         workflow = checkpoint_workflow()

@@ -85,5 +85,7 @@ class Sidebar(case.Connected):
         get = Client.get
         with mock.patch.object(Client, "get", lambda client, path, *args: answers.get(path) or get(client, path, *args)):
             self.assertEqual(page.compare("pony.sft"), {"keep_in_comfyui": ["text_encoder"]})
+            found["file_copy"] = {"text": "b can help after a copy"}
+            self.assertEqual(page.compare("pony.sft")["file_copy"], "b can help after a copy")
             answers.popitem()  # an older coordinator
             self.assertEqual(page.compare("pony.sft"), {"keep_in_comfyui": []})

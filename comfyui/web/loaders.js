@@ -283,8 +283,9 @@ function movedWorkflow(definitions, toCluster, fasterHere) {
 	return { workflow, results: results.filter(({ result }) => result) };
 }
 
-// Returns the parts that are forecast to be faster in ComfyUI with each of the workflow's diffusion models.
-async function partsFasterHere(definitions) {
+// Returns the parts that are forecast to be faster in ComfyUI with each of the workflow's diffusion models,
+// and a sentence about each one-time copy that the forecasts need.
+async function fetchForecast(definitions) {
 	const { workflow } = movedWorkflow(definitions, true, []); // it has the cluster's names of the files
 	const loaders = graphsOf(workflow)
 		.flatMap((graph) => graph.nodes)
@@ -293,13 +294,16 @@ async function partsFasterHere(definitions) {
 	const ask = async (model) => {
 		try {
 			const answer = await api.fetchApi(`/distorch/comparison?model=${encodeURIComponent(model)}`);
-			return answer.ok ? (await answer.json()).keep_in_comfyui : [];
+			return answer.ok ? await answer.json() : {};
 		} catch {
-			return []; // without a forecast, every loader moves
+			return {}; // without a forecast, every loader moves
 		}
 	};
 	const answers = await Promise.all(models.map(ask));
-	return (answers[0] ?? []).filter((part) => answers.every((parts) => parts.includes(part)));
+	return {
+		fasterHere: (answers[0]?.keep_in_comfyui ?? []).filter((part) => answers.every((a) => a.keep_in_comfyui?.includes(part))),
+		copies: answers.flatMap(({ file_copy }, i) => (file_copy ? [`${models[i]}: ${file_copy}.`] : [])),
+	};
 }
 
 // Returns a sentence about a node that stays, or that takes a part to the cluster which is faster here.
@@ -323,7 +327,7 @@ function describeResult({ node, name, result, kept }, fasterHere) {
 
 async function moveLoaders(toCluster, isForced = false) {
 	const definitions = await api.getNodeDefs();
-	const fasterHere = toCluster && !isForced ? await partsFasterHere(definitions) : [];
+	const { fasterHere = [], copies = [] } = toCluster && !isForced ? await fetchForecast(definitions) : {};
 	const { workflow, results } = movedWorkflow(definitions, toCluster, fasterHere);
 	const moved = results.filter(({ result }) => result === true).length;
 	if (moved > 0) {
@@ -334,6 +338,7 @@ async function moveLoaders(toCluster, isForced = false) {
 	if (results.some(({ result, kept }) => result.part || kept.length > 0)) {
 		lines.push(`"${MOVE_ALL}" ignores the forecast.`);
 	}
+	lines.push(...copies);
 	const hasProblem = results.some(({ result }) => typeof result === "string");
 	const summary = `Moved ${moved} ${moved === 1 ? "loader" : "loaders"} ${toCluster ? "to the cluster" : "back to this ComfyUI"}`;
 	app.extensionManager.toast.add({ severity: hasProblem ? "warn" : "success", summary, detail: lines.join("\n"), life: lines.length ? 30000 : 5000 });
