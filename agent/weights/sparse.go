@@ -14,6 +14,9 @@ const holeBytes = 64 << 10
 // writeSparse writes data at an offset, and skips the blocks that are zero in both data and the file.
 // The copy of a sparse file is then sparse too. isNew promises that the file's range is zero.
 func writeSparse(f *os.File, data []byte, offset int64, isNew bool) error {
+	if !isNew && isZero(data) && punchHole(f, offset, int64(len(data))) {
+		return nil // reading the holes of a resumed copy would fill the page cache with zeros
+	}
 	var old []byte
 	start := 0 // of the bytes that are neither written nor skipped
 	for at, end := 0, 0; at < len(data); at = end {
