@@ -82,6 +82,11 @@ func TestPromptStartsWhereItsFileIs(t *testing.T) {
 		{"although it evicts the encoder", "den", "", func(*household) {}},
 		{"without background copies", "den", "attic", func(h *household) { h.find("attic").BackgroundCopies, h.specs["klein"][0].ComfyUI = false, nil }},
 		{"after a failed copy", "den", "attic", func(h *household) { h.find("attic").FailedCopies = []string{"id-klein"} }},
+		{"only a cached copy exists", "den", "attic", func(h *household) {
+			for i := range h.snapshot.Holders {
+				h.snapshot.Holders[i].Cached = true
+			}
+		}},
 		{"a faster PC", "den", "", func(h *household) { h.speedUp("attic", 4) }},
 		{"the download is faster than one prompt", "attic", "", func(h *household) { h.speedUp("den", 0.01) }},
 		{"it does not fit", "attic", "", func(h *household) {

@@ -91,12 +91,21 @@ func (w *reconciler) awaitsCopy(spec *Spec, n *Node) bool {
 			if w.holderOf(f.id, n.ID) != nil {
 				continue
 			}
-			if lacksFile = true; slices.Contains(n.FailedCopies, f.id) {
+			if lacksFile = true; slices.Contains(n.FailedCopies, f.id) || !w.hasCopySource(f) {
 				return false
 			}
 		}
 	}
 	return lacksFile
+}
+
+// hasCopySource reports whether background copies of a file start once it is hashed. They need an original in a
+// model folder, so that a deleted file does not spread, and no other version of it.
+func (w *reconciler) hasCopySource(f file) bool {
+	return f.content == "" && slices.ContainsFunc(w.nodes, func(n Node) bool {
+		h := w.holderOf(f.id, n.ID)
+		return h != nil && !h.Cached
+	})
 }
 
 // futureHolders returns the records that nodes get by copying the files of a deployment.

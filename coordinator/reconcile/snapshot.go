@@ -219,6 +219,7 @@ type Holder struct {
 	Alike       int      // number of files with Content; 0 means 1
 	File        string   // a version that changes whenever the files change; empty: unknown
 	Sums        string   // identifies the checksums that other nodes need to download it; empty: they cannot
+	Cached      bool     // it is a copy from another node, in the file cache
 }
 
 // hasContent reports whether one of the node's files has the given content hash.

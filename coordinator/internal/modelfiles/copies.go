@@ -229,7 +229,7 @@ func Holders(st *store.State) []reconcile.Holder {
 		if originals.isOutdated(e.Value) {
 			continue // the node copies the new file
 		}
-		h := reconcile.Holder{Model: of.Of, Node: of.Node, Content: e.Value.GetContent(), File: e.Value.GetFile(), Sums: e.Value.GetSums()}
+		h := reconcile.Holder{Model: of.Of, Node: of.Node, Content: e.Value.GetContent(), File: e.Value.GetFile(), Sums: e.Value.GetSums(), Cached: e.Value.GetCached()}
 		for _, o := range e.Value.GetOthers() {
 			h.Others = append(h.Others, o.GetContent())
 		}
