@@ -34,5 +34,5 @@ func addOverheads(m *placement.Model, p *graph.Program) {
 	for i := range m.Runs {
 		m.Runs[i].Block.Issue = issue(p.Runs[i].Block)
 	}
-	m.MinStep = recording.RecordSeconds(total)
+	m.MinStep = recording.ReplaySeconds(total)
 }

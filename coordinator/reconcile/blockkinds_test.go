@@ -28,7 +28,7 @@ func TestRecordedTableCountsEachOperation(t *testing.T) {
 			for _, r := range m.Runs {
 				issue += float64(r.Count) * r.Block.Issue
 			}
-			if m.MinStep != recording.RecordSeconds(operations) || math.Abs(issue/recording.IssueSeconds(operations)-1) > 1e-9 {
+			if m.MinStep != recording.ReplaySeconds(operations) || math.Abs(issue/recording.IssueSeconds(operations)-1) > 1e-9 {
 				t.Errorf("form %d: %d operations take %g s to record and %g s to issue", form, operations, m.MinStep, issue)
 			}
 		}

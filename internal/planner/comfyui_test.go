@@ -238,7 +238,7 @@ func TestUNetsByName(t *testing.T) {
 	}
 	// On fast GPUs, a step cannot be shorter than the recording of both conditions, so SD 1.5 gains nothing for an image.
 	v := answer(t, question(t, "sd1.5", household(t, "1gbps", "rtx5090", "rtx5090"))).Verdict
-	if least := recording.RecordSeconds(2 * 1150); v.StepSeconds < least || v.Kinds[4].StepSeconds < least || v.Comparison.Speedup > 1 {
+	if least := recording.ReplaySeconds(2 * 1150); v.StepSeconds < least || v.Kinds[4].StepSeconds < least || v.Comparison.Speedup > 1 {
 		t.Errorf("a step takes %g s, and recording %g s; %+v, %+v", v.StepSeconds, least, v.Kinds, v.Comparison)
 	}
 }

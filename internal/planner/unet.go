@@ -158,7 +158,7 @@ func (u *UNet) Table(t whatif.Tables, size int) (placement.Model, int, error) {
 			c.Weights, c.Staging, c.Expansion = weights, c.Weights, c.Weights
 		}
 		m.Runs = append(m.Runs, placement.Run{Name: b.name, Count: 1, Boundary: scaled(b.boundary), Block: c})
-		m.MinStep += recording.RecordSeconds(b.operations)
+		m.MinStep += recording.ReplaySeconds(b.operations)
 	}
 	m.Runs = GroupBlocks(m.Runs, ClusterBlocks(m.Runs))
 	return m, max(1, int(inFlight)), nil
