@@ -29,6 +29,7 @@ ALLOWED = ["DistorchTestPaced", "DistorchTestLoadEncoder", "DistorchTestFamilyTe
 UNET = "unet.safetensors"  # a small SD 1.5, which has no hand-written graph
 SECOND_MODEL = "second_demo.safetensors"
 WAIT_SECONDS = 60
+CHILD_START_SECONDS = 300  # the pack's own limit
 NUMBERS = itertools.count()
 
 
@@ -149,7 +150,21 @@ class Base(unittest.TestCase):
         except TimeoutError as e:
             plans = [self.world.cluster.status(d["name"])["plan"] for d in self.world.cluster.deployments()]
             forecasts = [(stage["node"], stage["compute_seconds"]) for plan in plans for stage in plan["stages"]]
-            raise TimeoutError(f"{e}, with {len(self.children())} children and the forecasts {forecasts}") from None
+            raise TimeoutError(f"{e}, with the forecasts {forecasts}, {self.describe_state()}") from None
+
+    def wait_for_ready_children(self, count):
+        """A child imports ComfyUI at a low CPU priority, which takes a minute on a busy machine."""
+        try:
+            wait_for(f"{count} children to start", CHILD_START_SECONDS, lambda: self.count_ready_children() >= count, 0.2)
+        except TimeoutError as e:
+            raise TimeoutError(f"{e}, with {self.describe_state()}") from None
+
+    def count_ready_children(self):
+        log = self.comfy.process.log.read_bytes()
+        return sum(f"process {child.pid} is ready".encode() in log for child in self.children())
+
+    def describe_state(self):
+        return f"{self.count_ready_children()} of {len(self.children())} children ready, and the sidebar's status {self.status()}"
 
     def find_child(self, tag):
         lines = (self.input / "journal").read_text(encoding="utf-8").splitlines()
@@ -210,6 +225,7 @@ class QueueAhead(Base):
             g[g.sampler[0]]["inputs"]["steps"] = LONG_STEPS
         for prompts, wait in ((long, self.wait_for_machines), (usual, self.wait_for_results)):
             first, *_ = self.queue_behind_held(prompts)
+            self.wait_for_ready_children(count)
             wait(count)
             # For a few seconds, ComfyUI may still list the replicas of an earlier plan.
             self.world.cluster.wait_until(f"{count} replicas", lambda: self.has_replicas(count))
