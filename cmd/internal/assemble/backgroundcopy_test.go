@@ -273,6 +273,15 @@ func testBackgroundCopyWithFullCache(t *testing.T) {
 	r.expectContent(r.raw)
 }
 
+func TestPromptAfterFailedBackgroundCopy(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		r := newCopyRig(t, func(m *config.Models) { m.Cache = 1e6 })
+		r.prompt("demo")
+		r.expect("demo:failed")
+		r.prompt("demo")
+	})
+}
+
 func TestBackgroundCopiesCanBeOff(t *testing.T) { simulate(t, testBackgroundCopiesCanBeOff) }
 
 func testBackgroundCopiesCanBeOff(t *testing.T) {
