@@ -397,7 +397,7 @@ class Target:
                 if e.code != "busy":
                     raise
                 self.is_blocked = True
-                self._report("Waiting for another prompt that uses this model to finish", str(e))
+                self._report("Waiting for another prompt that uses this model to finish", str(e), _describe_time_left(e.details))
             else:
                 self.is_blocked = False
                 if self._is_ready(call, status):
@@ -421,17 +421,19 @@ class Target:
                 "conflict",
                 {"feasible": False} if state == "infeasible" else None,
             )
-        if state != "ready":
-            self._report(describe_wait(d), message if state == "waiting" else "")
+        if state == "waiting":
+            self._report(describe_wait({**d, "seconds_left": 0}), message, _describe_time_left(d))
+        elif state != "ready":
+            self._report(describe_wait(d))
         elif d.get("replaced") and not self.owned:
             log.warning("distorch: deployment %s: %s", self.part, message)
         self.notices += precision.slow_notices(d, self.owned)
         return state == "ready"
 
-    def _report(self, reason: str, detail: str = ""):
-        """Sets the text below the running node. The detail is only logged."""
-        if reason != self.waiting:
-            self.waiting = reason
+    def _report(self, reason: str, detail: str = "", time_left: str = ""):
+        """Sets the text below the running node. The detail is only logged, and time_left is only shown."""
+        before, self.waiting = self.waiting, reason + time_left
+        if not before.startswith(reason):
             log.info("distorch: %s", f"{reason} ({detail})" if detail else reason)
 
     def _spec(self, workload: dict, wanted: dict) -> dict:
@@ -502,7 +504,7 @@ def describe_wait(deployment: dict) -> str:
     if state in ("placing", "evicted"):
         return f"Choosing where to load {model}"
     if state == "waiting":
-        return f"Waiting for another prompt to finish, because {model} needs its memory"
+        return f"Waiting for another prompt to finish, because {model} needs its memory{_describe_time_left(deployment)}"
     if state == "failed":
         return f"Could not load {model}: {message}"
     if nodes := deployment.get("unready_nodes"):
@@ -519,9 +521,11 @@ def describe_loading(deployment: dict) -> str:
         return f"{text}: {deployment['loading_detail']}"
     if deployment.get("total_bytes"):
         text += f": {size(deployment.get('loaded_bytes', 0))} of {size(deployment['total_bytes'])}"
-    if deployment.get("seconds_left", 0) >= 1:
-        text += f", about {deployment['seconds_left']:.0f} s left"
-    return text
+    return text + _describe_time_left(deployment)
+
+
+def _describe_time_left(answer: dict) -> str:
+    return f", about {answer['seconds_left']:.0f} s left" if answer.get("seconds_left", 0) >= 1 else ""
 
 
 def _describe_model(deployment: dict) -> str:

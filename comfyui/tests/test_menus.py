@@ -79,6 +79,19 @@ class Loading(unittest.TestCase):
             client.get.return_value = {**deployment, **more}
             self.assertEqual(late.Lookout(client, target, 0).why(), expected)
 
+    def test_a_wait_for_another_prompt_counts_down_and_is_logged_once(self) -> None:
+        target, call, shown = cluster.Target(mock.Mock(), "studio-klein"), mock.Mock(), []
+        call.cancelled.wait.side_effect = lambda _: shown.append(target.waiting.rpartition(", ")[2])
+        busy = [cluster.ClusterError("a run is open", "busy", {"seconds_left": left}) for left in (9, 8)]
+        waiting = [{"name": "klein", "state": "waiting", "seconds_left": left} for left in (7, 6)]
+        target.cluster.deployment.side_effect = waiting
+        self.enterContext(mock.patch.object(cluster.Target, "owned", True))
+        self.enterContext(mock.patch.object(cluster.machine, "THIS"))
+        self.enterContext(mock.patch.object(target, "_acquire", side_effect=[*busy, *waiting, {"name": "klein", "state": "ready"}]))
+        with self.assertLogs("distorch", "INFO") as logs:
+            target._await({}, [], call, "run", {})
+        self.assertEqual((shown, len(logs.output)), ([f"about {left} s left" for left in (9, 8, 7, 6)], 2))
+
     def test_an_upload_is_named_by_its_part(self) -> None:
         recorded = {"part": "text_encoder", "files": [{"name": "t5.sft"}, {"name": "upload 15e3", "uploaded": True}]}
         for model, expected in (("upload 15e3", "the uploaded text encoder (studio-t5)"), ("t5.sft", "t5")):

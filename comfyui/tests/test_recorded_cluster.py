@@ -95,6 +95,24 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertLess(max(forwards), self.context.nbytes)
         self.assertEqual(sum(method == "PUT" and "/blobs/" in path for method, path, _ in sent), 1)  # the context
 
+    def test_bundled_inputs_are_bit_identical(self):
+        backend, run, gates = self.deployment(), remote.Run(), [noise(1, 16, 16, seed=100 + i) for i in range(40)]
+        self.addCleanup(remote.end, self.cluster, run)
+
+        def step(model, x):
+            return sum(gates, model(x, self.context))
+
+        forward = deployment.RecordedForward
+        with backend.running(run), unittest.mock.patch.object(forward, "_post", autospec=True, side_effect=forward._post) as post:
+            for seed in range(5):
+                x = noise(1, 4, 8, 8, seed=seed)
+                if seed == 3:
+                    gates[7].neg_()
+                got = recording.call(backend, step, self.model, x)
+                with torch.inference_mode():
+                    self.assertTrue(torch.equal(got, step(self.local, x)), f"step {seed}")
+        self.assertEqual(len({c.args[3].get("bundle") for c in post.call_args_list} - {None}), 2)
+
     def test_a_run_requests_its_deployment_with_its_demand(self):
         backend, run, client = self.deployment(), remote.Run(), self.cluster.client()
         self.addCleanup(remote.end, self.cluster, run)

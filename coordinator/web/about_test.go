@@ -17,7 +17,7 @@ func TestLimitsAsTold(t *testing.T) {
 	if err := json.Unmarshal(r.do("all", "GET", "/v1", nil).body, &about); err != nil {
 		t.Fatal(err)
 	}
-	if runs, forwards := about.Limits["runs"], about.Limits["forwards"]; runs != int64(r.server.cfg.Forwards.MaxRuns()) || forwards != 256 || len(about.Limits) != 7 {
+	if runs, forwards := about.Limits["runs"], about.Limits["forwards"]; runs != int64(r.server.cfg.Forwards.MaxRuns()) || forwards != 256 || about.Limits["bundled_inputs"] == 0 || len(about.Limits) != 8 {
 		t.Errorf("limits %v", about.Limits)
 	}
 }

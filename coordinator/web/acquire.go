@@ -6,6 +6,7 @@ package web
 import (
 	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"net/http"
 	"slices"
@@ -108,9 +109,11 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 	if err != nil {
 		return err
 	}
+	var entered []string
 	name, err := control.Acquire(r.Context(), coordinator.AcquireRequest{
 		Spec: spec, Demand: demand, Also: b.Also, Version: b.Version, File: b.File, Lock: &s.acquiring, Recordings: recordings,
 		Enter: func(deployments []string, change bool) error {
+			entered = deployments
 			run := endpoint.OpenRun{Client: c.Name, Deployment: deployments[0], Name: b.Run}
 			if err := s.turns.enter(run, runs.OpenRuns(deployments), change, time.Now()); err != nil || b.Run == "" {
 				return err
@@ -118,6 +121,9 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 			return runs.Begin(run)
 		},
 	})
+	if e, ok := errors.AsType[*Error](err); ok && e.Code == CodeBusy {
+		e.Details = map[string]any{"seconds_left": s.runSecondsLeft(r.Context(), entered)}
+	}
 	if err != nil {
 		return withFeasibility(err)
 	}

@@ -82,6 +82,17 @@ func (s *Server) activities(ctx context.Context) map[string]activity.Activity {
 	return all
 }
 
+// runSecondsLeft forecasts the time until the running samplings of deployments end. It is 0 if that is unknown.
+func (s *Server) runSecondsLeft(ctx context.Context, deployments []string) (seconds float64) {
+	all := s.activities(ctx)
+	for _, name := range deployments {
+		if a := all[name]; !a.EndsAt.IsZero() { // another coordinator's clock may differ
+			seconds = max(seconds, min(a.SecondsLeft, time.Until(a.EndsAt).Seconds()))
+		}
+	}
+	return seconds
+}
+
 // publishActivities is the source of the kind activity.
 func (s *Server) publishActivities(ctx context.Context, publish live.Publish) {
 	var changed func() <-chan struct{}

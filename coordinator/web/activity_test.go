@@ -69,6 +69,24 @@ func TestActivitiesOfAllCoordinators(t *testing.T) {
 	}
 }
 
+func TestWaitForAnotherRunHasItsRemainingTime(t *testing.T) {
+	theirs, _ := json.Marshal(map[string]activity.Activity{"theirs": {SecondsLeft: 30, EndsAt: time.Now().Add(time.Hour)}})
+	r := newRig(t, func(c *Config) {
+		c.Forwards = struct {
+			tracked
+			runRegistry
+		}{tracked{c.Forwards, activity.NewTracker(nil), map[string]*pb.Plan{"theirs": {}}}, c.Forwards.(runRegistry)}
+		c.Dashboard.PeerActivities = func(context.Context) [][]byte { return [][]byte{theirs} }
+	})
+	r.open["other\x00run"], r.specs["d"] = true, &pb.DeploymentSpec{Name: "d"}
+	r.plan.Eviction = &pb.Eviction{Waiting: true, BlockedBy: []string{"unknown", "theirs"}}
+	for _, body := range [][]byte{r.do("all", "POST", "/v1/deployments", acquiring("r", "m")).body, r.do("all", "GET", "/v1/deployments/d", nil).body} {
+		if !strings.Contains(string(body), `"seconds_left":30`) {
+			t.Errorf("no remaining time in %s", body)
+		}
+	}
+}
+
 // traceAnswers provokes the answers of GET /v1/deployments/{name}/trace.
 func (r *rig) traceAnswers() {
 	r.Helper()

@@ -268,7 +268,11 @@ func (s *Server) status(r *http.Request, name string, load bool) (deploymentView
 	if len(res.Deployments) != 1 {
 		return deploymentView{}, fail(CodeNotFound, "no deployment %.80q here", name)
 	}
-	return newDeploymentView(res.Deployments[0]), nil
+	v := newDeploymentView(res.Deployments[0])
+	if blockers := res.Deployments[0].GetPlan().GetEviction().GetBlockedBy(); len(blockers) > 0 {
+		v.SecondsLeft = s.runSecondsLeft(r.Context(), blockers)
+	}
+	return v, nil
 }
 
 type planView struct {

@@ -882,7 +882,8 @@ paths:
         A safetensors file with one U8 tensor for each input of the graph that is not kept,
         named by the input's index. `__metadata__` has graph (SHA-256 of a blob with the U8
         tensor graph) and kept (JSON that maps an input's index to the SHA-256 of a blob with
-        the U8 tensor data). It also has run, id, step, branch, deadline_ms, failover_numerics
+        the U8 tensor data). The optional bundle is the SHA-256 of a blob with further kept inputs,
+        as in the body. It also has run, id, step, branch, deadline_ms, failover_numerics
         and class, as in a forward. It is repeated and canceled as a forward is.
       requestBody:
         required: true
@@ -2356,7 +2357,7 @@ components:
             expires: {type: string, format: date-time}
         limits:
           type: object
-          required: [forward_bytes, blob_bytes, store_bytes, memory_bytes, forwards, runs, connections]
+          required: [forward_bytes, blob_bytes, store_bytes, memory_bytes, forwards, runs, connections, bundled_inputs]
           additionalProperties: false
           properties:
             forward_bytes: {type: integer, description: maximum size of a forward's body}
@@ -2366,6 +2367,7 @@ components:
             forwards: {type: integer, description: maximum concurrent forwards; one client may use half}
             runs: {type: integer, description: maximum open runs; the least recently used idle run is evicted}
             connections: {type: integer, description: maximum concurrent connections; one address may use a quarter}
+            bundled_inputs: {type: integer, description: maximum inputs in the bundle of a recorded forward}
     Node:
       type: object
       required: [name, id, node_name, node_id, address, state, devices, models]
@@ -2684,7 +2686,7 @@ components:
         loaded_bytes: {type: integer}
         total_bytes: {type: integer}
         loading_detail: {type: string, description: "for people: the failover or the download that it waits for"}
-        seconds_left: {type: number, description: "the forecast time until its weights are read; 0 if it reads none"}
+        seconds_left: {type: number, description: "the forecast time until its weights are read, or until the runs that it waits for end; 0 if unknown"}
         unready_nodes: {type: array, items: {type: string}, description: the nodes whose replicas a ready deployment runs without}
         second: {type: string, description: "of a pair: the deployment of its second model, which comes and goes with this one"}
         first: {type: string, description: "of a pair's second deployment: the first one"}

@@ -4,6 +4,7 @@
 package web
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/json"
 	"errors"
@@ -25,7 +26,7 @@ import (
 )
 
 const (
-	// maxRecordedInputs limits the tensors in the body of a recorded forward.
+	// maxRecordedInputs limits the tensors in the body of a recorded forward, and in its bundle.
 	maxRecordedInputs = 4096
 	// maxKeptBytes limits the sum of a forward's kept inputs, which reach the first stage in one gRPC
 	// message.
@@ -40,6 +41,7 @@ const (
 type recordedRequest struct {
 	graph  string         // digest of its blob
 	kept   map[int]string // digests of blobs, by input index
+	bundle string         // digest of a blob with several kept inputs; may be empty
 	inputs map[int][]byte // from the body, by input index
 
 	bound *recording.Bound // set by translateRecorded
@@ -66,19 +68,23 @@ func parseRecorded(body []byte, l Limits) (*forwardRequest, error) {
 	if r.kept, err = parseKept(b.metadata["kept"]); err != nil {
 		return nil, err
 	}
+	if r.bundle = b.metadata["bundle"]; r.bundle != "" && !isDigest(r.bundle) {
+		return nil, fail(CodeBadRequest, "metadata bundle %.80q: give the SHA-256 of a blob, 64 digits of lower-case hexadecimal", r.bundle)
+	}
+	delete(b.metadata, "bundle")
 	delete(b.metadata, "graph")
 	delete(b.metadata, "kept")
 	common := []string{"run", "id", "step", "branch", "deadline_ms", "failover_numerics", "class", "format"}
 	for key := range b.metadata {
 		if !slices.Contains(common, key) {
-			return nil, fail(CodeBadRequest, "metadata %.40q is not known; the keys are graph, kept, run, id, step, branch, deadline_ms, failover_numerics and class", key)
+			return nil, fail(CodeBadRequest, "metadata %.40q is not known; the keys are graph, kept, bundle, run, id, step, branch, deadline_ms, failover_numerics and class", key)
 		}
 	}
 	for _, t := range b.tensors {
-		i, err := strconv.Atoi(t.name)
+		i, err := parseInputIndex(t.name, t.dtype)
 		switch {
-		case err != nil || i < 0 || strconv.Itoa(i) != t.name || t.dtype != tensor.U8:
-			return nil, fail(CodeBadRequest, "tensor %.40q is %v; send each input as U8, named by its index", t.name, t.dtype)
+		case err != nil:
+			return nil, err
 		case r.kept[i] != "":
 			return nil, fail(CodeBadRequest, "input %d is both in the body and in metadata kept; send it only once", i)
 		}
@@ -86,6 +92,15 @@ func parseRecorded(body []byte, l Limits) (*forwardRequest, error) {
 	}
 	f := &forwardRequest{recorded: r, deadline: l.Deadline}
 	return f, f.metadata(b.metadata, l)
+}
+
+// parseInputIndex returns the index of the input that a tensor of the body or the bundle holds.
+func parseInputIndex(name string, dtype tensor.DType) (int, error) {
+	i, err := strconv.Atoi(name)
+	if err != nil || i < 0 || strconv.Itoa(i) != name || dtype != tensor.U8 {
+		return 0, fail(CodeBadRequest, "tensor %.40q is %v; send each input as U8, named by its index", name, dtype)
+	}
+	return i, nil
 }
 
 func parseKept(text string) (kept map[int]string, err error) {
@@ -105,12 +120,16 @@ func (s *Server) translateRecorded(d endpoint.Deployment, f *forwardRequest) (*e
 	r := f.recorded
 	g, err := s.readGraph(r.graph)
 	if e, ok := errors.AsType[*Error](err); ok && e.Code == CodeMissingBlobs {
-		return nil, missing(append(s.missingBlobs(r.kept), r.graph)...)
+		return nil, missing(append(s.missingBlobs(r), r.graph)...)
 	}
 	if err != nil {
 		return nil, err
 	}
-	recorded := &endpoint.Recording{Graph: g, Kept: slices.Sorted(maps.Keys(r.kept))}
+	kept, err := s.listKept(r)
+	if err != nil {
+		return nil, err
+	}
+	recorded := &endpoint.Recording{Graph: g, Kept: kept}
 	if r.bound, err = recorded.Bind(d); err != nil {
 		return nil, err
 	}
@@ -141,7 +160,7 @@ func (s *Server) translateRecorded(d endpoint.Deployment, f *forwardRequest) (*e
 func (r *recordedRequest) keptName(indices []int) string {
 	h := sha256.New()
 	for _, i := range indices {
-		_, _ = io.WriteString(h, r.kept[i]) // writing to a hash cannot fail
+		_, _ = io.WriteString(h, cmp.Or(r.kept[i], "bundle "+r.bundle)) // writing to a hash cannot fail
 	}
 	return fmt.Sprintf("recorded %x %d", h.Sum(nil), int64(graph.ConditioningLayout(r.bound.Program).Bytes))
 }
@@ -155,8 +174,12 @@ func opaqueTensors(l graph.Layout, packed []byte) (out []*pb.Tensor) {
 }
 
 // missingBlobs returns the distinct digests of kept inputs that the blob store lacks.
-func (s *Server) missingBlobs(kept map[int]string) []string {
-	return slices.DeleteFunc(slices.Compact(slices.Sorted(maps.Values(kept))), func(digest string) bool {
+func (s *Server) missingBlobs(r *recordedRequest) []string {
+	digests := slices.Compact(slices.Sorted(maps.Values(r.kept)))
+	if r.bundle != "" {
+		digests = append(digests, r.bundle)
+	}
+	return slices.DeleteFunc(digests, func(digest string) bool {
 		_, _, ok := s.blobs.Use(digest)
 		return ok
 	})
@@ -169,7 +192,7 @@ func (s *Server) readKept(r *recordedRequest) ([]*pb.Tensor, error) {
 		return nil, &Error{CodeTooLarge, fmt.Sprintf("the kept inputs have %d bytes; the limit is %d, so send some of them in the body", int64(layout.Bytes), maxKeptBytes),
 			map[string]any{"bytes": int64(layout.Bytes), "limit": maxKeptBytes}}
 	}
-	if lacking := s.missingBlobs(r.kept); len(lacking) > 0 {
+	if lacking := s.missingBlobs(r); len(lacking) > 0 {
 		return nil, missing(lacking...)
 	}
 	inputs, left := make([][]byte, r.bound.Inputs()), int64(maxKeptBytes)
@@ -180,6 +203,9 @@ func (s *Server) readKept(r *recordedRequest) ([]*pb.Tensor, error) {
 		}
 		inputs[i], left = data, left-int64(len(data))
 	}
+	if err := s.readBundle(r, inputs, left); err != nil {
+		return nil, err
+	}
 	packed, err := r.bound.PackKept(inputs)
 	if err != nil {
 		return nil, fail(CodeBadRequest, "%v", err)
@@ -187,9 +213,8 @@ func (s *Server) readKept(r *recordedRequest) ([]*pb.Tensor, error) {
 	return opaqueTensors(layout, packed), nil
 }
 
-// readBytesBlob returns the bytes of a blob that holds one U8 tensor with the given name. It reads
-// only the header of a blob whose tensor has more than limit bytes.
-func (s *Server) readBytesBlob(digest, name string, limit int64) ([]byte, error) {
+// openBlob opens a blob as a safetensors file, which the caller must close.
+func (s *Server) openBlob(digest string) (*safetensors.File, error) {
 	path, err := s.blobs.Path(digest)
 	if err != nil {
 		return nil, err
@@ -200,6 +225,16 @@ func (s *Server) readBytesBlob(digest, name string, limit int64) ([]byte, error)
 	}
 	if err != nil {
 		return nil, storeError(err)
+	}
+	return f, nil
+}
+
+// readBytesBlob returns the bytes of a blob that holds one U8 tensor with the given name. It reads
+// only the header of a blob whose tensor has more than limit bytes.
+func (s *Server) readBytesBlob(digest, name string, limit int64) ([]byte, error) {
+	f, err := s.openBlob(digest)
+	if err != nil {
+		return nil, err
 	}
 	defer f.Close() //nolint:errcheck // it is only read
 	t, ok := f.Lookup(name)

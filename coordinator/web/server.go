@@ -435,8 +435,9 @@ func (s *Server) about(w http.ResponseWriter, r *http.Request, c Client) error {
 		"client": map[string]any{"name": c.Name, "scopes": append([]coordinator.Scope{}, c.Scopes...), "expires": c.Expires.UTC().Format(time.RFC3339)},
 		"limits": struct {
 			Limits
-			Runs int `json:"runs"`
-		}{s.limits, s.cfg.Forwards.MaxRuns()},
+			Runs          int `json:"runs"`
+			BundledInputs int `json:"bundled_inputs"`
+		}{s.limits, s.cfg.Forwards.MaxRuns(), maxRecordedInputs},
 	})
 	return nil
 }

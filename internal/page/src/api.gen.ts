@@ -10,6 +10,8 @@ export type About = {
   limits: {
     /** maximum size of one blob */
     blob_bytes: number;
+    /** maximum inputs in the bundle of a recorded forward */
+    bundled_inputs: number;
     /** maximum concurrent connections; one address may use a quarter */
     connections: number;
     /** maximum size of a forward's body */
@@ -322,7 +324,7 @@ export type Deployment = {
   replaced?: boolean;
   /** of a pair: the deployment of its second model, which comes and goes with this one */
   second?: string;
-  /** the forecast time until its weights are read; 0 if it reads none */
+  /** the forecast time until its weights are read, or until the runs that it waits for end; 0 if unknown */
   seconds_left?: number;
   spec: Spec;
   state: "placing" | "loading" | "ready" | "failed" | "infeasible" | "evicted" | "waiting";
