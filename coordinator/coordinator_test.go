@@ -51,7 +51,7 @@ func testDeployUndeployRedeploy(t *testing.T) {
 		ready   bool
 		message string
 	}{
-		{pb.Observed_STATE_UNSPECIFIED, false, "waiting for its agent"},
+		{pb.Observed_STATE_UNSPECIFIED, false, "about to load the model"},
 		{pb.Observed_LOADING, false, "loading, 1.0 GB of 3.0 GB"},
 		{pb.Observed_READY, true, "ready"},
 	} {

@@ -56,7 +56,7 @@ func TestRecoveryWithNothingToRead(t *testing.T) {
 	}
 	p := sharedPlan(ids, "a", "b")
 	p.Cause = "node c lost"
-	if got, want := readiness.Recovery(st, p), "node c lost, the next plan starts on a, b"; got != want {
+	if got, want := readiness.Recovery(st, p), "node c lost, continuing on a, b"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 }

@@ -224,7 +224,7 @@ func (o *owner) answer(a runcore.Answer) {
 	o.reportRefusals(c.forward)
 	why := c.planMessage
 	if why == "" && a.Tries > 1 && c.lastErr != nil {
-		why = c.lastErr.Error()
+		why = describeDelay(c.lastErr)
 	}
 	for i, t := range f.timing {
 		if t == nil { // the session was lost after the output had arrived

@@ -101,6 +101,14 @@ func (f *Fault) Error() string {
 	return fmt.Sprintf("deployment %s: stage %d on node %s (%s): %s", f.Deployment, f.Stage, f.Node, f.Blocks, f.Reason)
 }
 
+// describeDelay returns, in a user's words, the error after which a forward was repeated.
+func describeDelay(err error) string {
+	if f, ok := errors.AsType[*Fault](err); ok {
+		return fmt.Sprintf("it was repeated, because node %s failed (%s)", f.Node, f.Reason)
+	}
+	return err.Error()
+}
+
 // driver returns the id of the other coordinator that drives the stage, or "".
 func (f *Fault) driver() string {
 	if f.cause.GetCode() != pb.ErrorCause_DRIVEN_BY_OTHER {

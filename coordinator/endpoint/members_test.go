@@ -40,3 +40,10 @@ func testLostMemberIsToldOnce(t *testing.T) {
 		}
 	}
 }
+
+func TestDelayNamesTheNodeInsteadOfTheStage(t *testing.T) {
+	got := describeDelay(&Fault{Deployment: "d", Stage: 1, Node: "attic", Blocks: "blocks 4-7", Reason: "out of memory"})
+	if want := "it was repeated, because node attic failed (out of memory)"; got != want {
+		t.Errorf("%q, want %q", got, want)
+	}
+}

@@ -33,7 +33,7 @@ func Recovery(st *store.State, p *pb.Plan) string {
 		case what == "" || seen[s.GetNode()]:
 			continue
 		case !here || !loads || st.Nodes[s.GetNode()].Value.GetIncarnation() != s.GetIncarnation():
-			parts = append(parts, fmt.Sprintf("stage %d on %s: %s", s.Index, s.GetNodeName(), what))
+			parts = append(parts, s.GetNodeName()+": "+what)
 			continue
 		}
 		seen[s.GetNode()] = true
@@ -58,7 +58,7 @@ func Recovery(st *store.State, p *pb.Plan) string {
 		left = max(left, rest*p.GetForecast().GetLoadSeconds())
 	}
 	if len(parts) == 1 {
-		parts = append(parts, "the next plan starts on "+clusterstate.ListSome(starting))
+		parts = append(parts, "continuing on "+clusterstate.ListSome(starting))
 	}
 	if left >= 1 {
 		parts = append(parts, fmt.Sprintf("about %.0f s", left))
@@ -72,7 +72,7 @@ func LoadingDetail(d *pb.DeploymentStatus) string {
 	if d.GetReady() {
 		return ""
 	}
-	if d.GetPlan().GetFormer() != nil || d.GetPlan().GetCause() != "" {
+	if d.GetPlan().GetCause() != "" {
 		return d.GetMessage()
 	}
 	for _, o := range d.GetObserved() {
@@ -191,7 +191,9 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 		if what == "" || IsLostMember(st, s) {
 			continue
 		}
-		missing = append(missing, fmt.Sprintf("stage %d on %s: %s", s.Index, s.GetNodeName(), what))
+		if text := s.GetNodeName() + ": " + what; !slices.Contains(missing, text) {
+			missing = append(missing, text)
+		}
 		if !slices.Contains(loading, s.GetPipeline()) {
 			loading = append(loading, s.GetPipeline())
 		}
@@ -260,7 +262,7 @@ func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
 		o = beside
 	}
 	if o.GetDeploymentId() != p.GetDeploymentId() || o.GetEpoch() != p.GetEpoch() || o.GetIncarnation() != s.GetIncarnation() {
-		return "waiting for its agent"
+		return "about to load the model"
 	}
 	switch o.GetState() {
 	case pb.Observed_READY:
@@ -273,7 +275,7 @@ func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
 	case pb.Observed_FAILED:
 		return "failed: " + clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage)
 	}
-	return "it freed its memory"
+	return "it has unloaded the model"
 }
 
 // IsLostMember reports whether a sequence-parallel stage runs without one of its members, because

@@ -53,3 +53,18 @@ func TestBackgroundCopies(t *testing.T) {
 		}
 	}
 }
+
+func TestWaitsNameNodesInsteadOfStages(t *testing.T) {
+	st := &store.State{Nodes: map[string]store.Entry[*pb.NodeRecord]{"a": {Value: &pb.NodeRecord{}}}}
+	den, attic := &pb.Stage{Node: "a", NodeName: "den"}, &pb.Stage{Node: "b", NodeName: "attic"}
+	for want, p := range map[string]*pb.Plan{
+		"den: about to load the model":                                            {Stages: []*pb.Stage{den, den}},
+		"node shed lost, continuing on den":                                       {Stages: []*pb.Stage{den}, Cause: "node shed lost"},
+		"node shed lost, attic: the node left the cluster; start its agent again": {Stages: []*pb.Stage{attic}, Cause: "node shed lost"},
+	} {
+		p.Epoch = 1
+		if _, got, _ := Check(st, &pb.DeploymentStatus{Plan: p}); got != want {
+			t.Errorf("%q, want %q", got, want)
+		}
+	}
+}
