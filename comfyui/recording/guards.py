@@ -23,6 +23,8 @@ from .tensors import Remote, root_of
 
 MAX_CODE_SNAPSHOTS = 1 << 11
 MAX_ARGUMENT_DEPTH = 8  # of nested containers, which may contain themselves
+# This option counts as an object that is not described, so that another number of steps keeps the replays.
+_SCHEDULE = "sample_sigmas"
 
 _EXACT_TYPES = frozenset((int, str, type(None), torch.dtype, torch.device))  # equal values are interchangeable
 SCALAR_TYPES = _EXACT_TYPES | {bool, float}
@@ -79,7 +81,8 @@ def describe_arguments(values: Iterable[Any], key: list[Any], tensors: list[Any]
             key.append(value.__code__)
         elif kind is dict:
             key.append((kind, *value))
-            describe_arguments(value.values(), key, tensors, depth + 1)
+            described = {**value, _SCHEDULE: None} if _SCHEDULE in value else value
+            describe_arguments(described.values(), key, tensors, depth + 1)
         elif kind in _SEQUENCE_TYPES:
             key.append((kind, len(value)))
             describe_arguments(value, key, tensors, depth + 1)
@@ -99,7 +102,9 @@ def check_objects_unused(values: Iterable[Any], code: CodeSnapshot) -> None:
     while todo:
         key, value = todo.pop()
         kind = type(value)
-        if kind is dict:
+        if key == _SCHEDULE:
+            keys.add(key)
+        elif kind is dict:
             todo += ((k if type(k) is str else key, v) for k, v in value.items())
         elif kind in _SEQUENCE_TYPES:
             todo += ((key, v) for v in value)

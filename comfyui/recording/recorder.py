@@ -22,7 +22,7 @@ from typing import Any, Protocol
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from . import calls, graph, reading, rewrites
+from . import calls, graph, masks, reading, rewrites
 from .calls import Call, TensorType
 from .graph import Graph, Input, Macro, Value, Weight
 from .refusal import Refused
@@ -51,6 +51,7 @@ LARGE_STATE_BYTES = 8 << 20  # state that returns to ComfyUI is logged from this
 _EMPTY = {id(op) for op in (aten.empty.memory_format, aten.empty_like.default, aten.new_empty.default)}
 _EMPTY |= {id(aten.empty_strided.default), id(aten.new_empty_strided.default)}
 _ZEROS = _EMPTY | {id(aten.zeros.default), id(aten.zeros_like.default), id(aten.new_zeros.default)}
+_FILLS = {id(getattr(aten, name).default) for name in ("ones", "ones_like", "new_ones", "full", "full_like", "new_full")}
 
 _positions = itertools.count()
 chosen: dict[tuple, Any] = {}  # the result of rewrites.choose, by the key that scan builds
@@ -115,10 +116,11 @@ def _hide_from_compiler(function: Callable) -> bool:
 class _Storage:
     """What a recorder knows about a real storage since it was last written."""
 
-    __slots__ = ("origin", "is_zero", "inputs")
+    __slots__ = ("origin", "is_zero", "is_mask", "inputs")
 
-    def __init__(self, origin: int, is_zero: bool):
+    def __init__(self, origin: int, is_zero: bool, is_mask: bool):
         self.origin, self.is_zero = origin, is_zero
+        self.is_mask = is_mask  # it began as a constant; planes of other data may be equal in only some steps
         self.inputs: dict[tuple[TensorType, int], Value] = {}  # by type and offset
 
 
@@ -409,11 +411,12 @@ class Recorder(TorchDispatchMode):
             return out
         if op._schema.is_mutable:
             for t in calls.written_tensors(op, args, kwargs):
-                self.note(t)
+                before = self._storages.get(t.untyped_storage()) if t.layout is torch.strided else None
+                self.note(t, is_mask=before is not None and before.is_mask)
         elif type(out) is torch.Tensor and not op.is_view:
             if id(op) in _EMPTY:
                 out.zero_()  # otherwise an input would contain accidental bytes
-            self.note(out, id(op) in _ZEROS)
+            self.note(out, id(op) in _ZEROS, id(op) in _FILLS)
         return out
 
     def _compute_on_computed(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -432,13 +435,13 @@ class Recorder(TorchDispatchMode):
         read = functools.partial(self.read, reason=op.__name__)
         return self._compute_here(op, map_tensors(read, args), map_tensors(read, kwargs))
 
-    def note(self, t: torch.Tensor, is_zero: bool = False) -> _Storage | None:
+    def note(self, t: torch.Tensor, is_zero: bool = False, is_mask: bool = False) -> _Storage | None:
         """Counts an event: a real storage has new bytes. Equal calls have equal events, in the same order."""
         if t.layout is not torch.strided:
             return None
         storage = t.untyped_storage()
         self._events += 1
-        known = self._storages[storage] = _Storage(self._events, is_zero)
+        known = self._storages[storage] = _Storage(self._events, is_zero, is_mask)
         if self.observe is not None and self.capture:
             self.capture.call_unwatched(self.observe, self._events, storage)
         elif self.observe is not None:
@@ -459,6 +462,10 @@ class Recorder(TorchDispatchMode):
             return value
         if known is not None and known.is_zero and _holds_zeros(t):
             value = self._make_zeros(of)
+        elif known is not None and known.is_mask and not self.capture and (plane := masks.find_repeated_plane(t)) is not None:
+            given = wrap(self._find_or_copy_input(plane), type_of(plane))
+            whole = self.dispatch(aten.repeat.default, (given, [*t.shape[:-2], 1, 1]), None)
+            value = self.dispatch(aten.as_strided.default, (whole, of.layout.shape, of.layout.strides, 0), None)._value
         else:
             place = of.layout._replace(offset=offset)
             with calls.unrecorded():

@@ -190,6 +190,17 @@ class Recording(Case):
         self.assert_like_local(lambda w: torch.cat([torch.zeros(4096, 8), w]) + torch.zeros(8, 4104).t())
         self.assertEqual(self.backend.graphs[0].inputs, [])
 
+    def test_a_mask_of_equal_planes_is_sent_once(self):
+        def masked(w, last):
+            mask = torch.ones(2, 512, 64, 8)
+            mask[..., 3:5, 2:4] = 0.0
+            mask[1, 511, 4, 3] = last
+            return mask * w[0]
+
+        for last, planes in ((0.0, 1), (-0.0, 1024), (0.5, 1024)):
+            self.assert_like_local(lambda w, last=last: masked(w, last))
+            self.assertEqual([given.data.numel() for given in self.backend.graphs[-1].inputs], [planes * 64 * 8 * 4])
+
     def test_a_kernel_may_fill_an_empty_tensor_by_its_address(self):
         def fills(w):
             out, values = torch.empty(2, 8), noise(8)

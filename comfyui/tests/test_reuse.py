@@ -37,6 +37,7 @@ class Model(torch.nn.Module):
     def forward(self, step):
         options = {"sigmas": torch.tensor([8.0 - step]), "sigma": torch.tensor(8.0 - step), "residuals": [2, 3]}
         options.update(self.options, schedule=types.SimpleNamespace(step=step), indices=torch.tensor([step]))
+        options["sample_sigmas"] = torch.arange(1.0 + step)
         x = self.first(noise(self.rows, 8, seed=step))
         out = self.block(x, noise(1, 8, seed=step + 10), options=options)
         if isinstance(out, tuple):
@@ -124,7 +125,7 @@ class Reuse(unittest.TestCase):
         for block in (
             *("ComparesSigma", "ListsSigma", "ConvertsSigma", "ExportsSigma", "PassesSigmaAsNumber", "ReadsActivation"),
             *("ReadsObject", "DrawsNoise", "DrawsNumber", "KeepsActivation", "ConsumesOption", "SplitsAtIndices"),
-            *("CountsInModule", "CountsInClass", "CountsInGlobal", "CountsInList", "CountsInClosure"),
+            *("CountsInModule", "CountsInClass", "CountsInGlobal", "CountsInList", "CountsInClosure", "CountsSteps"),
         ):
             with self.subTest(block):
                 self.assertEqual(self.check(block), 0)

@@ -99,6 +99,11 @@ class ReadsObject(Block):
         return h * options["schedule"].step
 
 
+class CountsSteps(Block):
+    def finish(self, x, h, options):
+        return h * len(options["sample_sigmas"])
+
+
 class DrawsNoise(Block):
     def finish(self, x, h, options):
         return h + torch.randn_like(h)
