@@ -137,6 +137,18 @@ func TestSecondPCJoinsAGuidedVideo(t *testing.T) {
 	}
 }
 
+func TestEarlierModelsDoNotMakeAWorkflowEvictItself(t *testing.T) {
+	t.Parallel()
+	h := newHousehold(t, "den")
+	h.run(h.addTemplate("klein"), 1, true)
+	w := h.addTemplate("sdxl")
+	h.run(w, 2, true)
+	before := h.plan(w.model).Epoch
+	if h.run(w, 2, false); h.plan(w.model).Epoch != before {
+		t.Errorf("the model fits beside its VAE, but got %d new plans: %s", h.plan(w.model).Epoch-before, h.locations())
+	}
+}
+
 func TestEvictionLeavesOtherReplicasLoaded(t *testing.T) {
 	t.Parallel()
 	h, w := newKleinHousehold(t)

@@ -237,7 +237,7 @@ func (w *reconciler) evictForPlan(target *entry, running bool) *Eviction {
 	wait := w.enqueue(target, busy, running)
 	if wait == nil {
 		w.keepInRAM(evicted, reason)
-		if more := w.withIdleNeighbours(others, evicted); len(more) > len(evicted) {
+		if more := w.withIdleNeighbours(others, evicted, w.workflowOf(spec)); len(more) > len(evicted) {
 			w.keepInRAM(more, reason)
 		}
 		return nil

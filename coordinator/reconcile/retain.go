@@ -195,16 +195,21 @@ func (e *entry) retainsWeights() bool {
 
 // withIdleNeighbours returns the evicted entries together with the idle ones on the GPUs that lose weights
 // in this step, in the order of all. Releasing their working memory transfers nothing, and lets more weights
-// stay.
-func (w *reconciler) withIdleNeighbours(all, evicted []*entry) []*entry {
+// stay. That does not hold for the weights of a model outside the current workflow, if RAM takes them: the
+// workflow's parts would evict each other in every prompt. current may be nil.
+func (w *reconciler) withIdleNeighbours(all, evicted []*entry, current []*Spec) []*entry {
 	short := map[[2]string]bool{} // by node and device
 	for _, e := range evicted {
 		if !w.evictsPartly(e) {
 			continue
 		}
+		isEarlier := current != nil && !slices.Contains(current, e.specs[0])
 		for i, spec := range e.specs {
 			now := w.plan(spec.Name).evictedToRAM()
 			for k, s := range e.loadedPlan(i).Stages {
+				if isEarlier && now != nil && now.Stages[k].ramCopyBytes() >= now.Stages[k].neededRAM() {
+					continue
+				}
 				if had := e.weightsOnGPU(i, k); now == nil && had > 0 || now != nil && now.Stages[k].Retained < had {
 					short[[2]string{s.Node, s.Device}] = true
 				}
