@@ -54,6 +54,7 @@ type eveningHome struct {
 	edits   templateEdits // of the latest prompt
 	dir     string        // has the data of each process, the stand-ins and ComfyUI's base directory
 	files   string        // has all model files, including those that no PC has yet
+	mounted string        // the second PC's folder of copies, or ""
 }
 
 // startHome starts a coordinator. The caller adds agents and ComfyUI, and calls close, also after an error.
@@ -96,6 +97,11 @@ func (h *eveningHome) addPC(ctx context.Context, name string) error {
 	}
 	host := len(h.agents)
 	h.agents = append(h.agents, name)
+	if host > 0 {
+		if err := h.mountCopies(ctx, filepath.Join(h.dir, name, "weights")); err != nil {
+			return err
+		}
+	}
 	// All stand-ins are equal, so only the first one is calibrated.
 	shared, own := filepath.Join(h.options.dir, "calibration"), filepath.Join(h.dir, name, "calibration")
 	_, missing := os.Stat(shared)
@@ -109,6 +115,18 @@ func (h *eveningHome) addPC(ctx context.Context, name string) error {
 		return err
 	}
 	return os.CopyFS(shared, os.DirFS(own))
+}
+
+// mountCopies makes a folder a tmpfs like sparseFolder, with the nominal size of a disk.
+func (h *eveningHome) mountCopies(ctx context.Context, dir string) error {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	if out, err := exec.CommandContext(ctx, "mount", "-t", "tmpfs", "-o", "size=500g,mode=0700", "copies", dir).CombinedOutput(); err != nil {
+		return fmt.Errorf("mount a tmpfs on %s: %w\n%s", dir, err, out)
+	}
+	h.mounted = dir
+	return nil
 }
 
 // connectComfyUI starts ComfyUI on the first PC, and reads the defaults of the node pack's loaders.
@@ -153,7 +171,11 @@ func (h *eveningHome) addModel(ctx context.Context, m eveningModel) error {
 
 // close keeps the logs if -logs asks for that, ends all processes and deletes the home's folder.
 func (h *eveningHome) close() error {
-	return errors.Join(h.keepLogs(), h.stop(), os.RemoveAll(h.dir))
+	err := errors.Join(h.keepLogs(), h.stop())
+	if h.mounted != "" {
+		err = errors.Join(err, exec.CommandContext(context.Background(), "umount", "--lazy", h.mounted).Run())
+	}
+	return errors.Join(err, os.RemoveAll(h.dir))
 }
 
 func (h *eveningHome) keepLogs() error {
