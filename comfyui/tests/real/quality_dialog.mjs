@@ -20,7 +20,7 @@ try {
   );
   await page.request.post(`${url}/api/settings`, { data: { "Comfy.TutorialCompleted": true } });
   await page.goto(url);
-  await page.locator(".distorch-tab-button").waitFor();
+  await page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]").waitFor();
   await page.waitForFunction(() => window.app?.extensionManager.workflow.activeWorkflow);
   await page.evaluate((nodes) => window.app.loadApiJson(nodes, "demo"), prompt);
   const errors = [];

@@ -26,7 +26,7 @@ try {
   );
   await page.request.post(`${url}/api/settings`, { data: { "Comfy.TutorialCompleted": true } });
   await page.goto(url);
-  const opener = page.locator(".distorch-tab-button");
+  const opener = page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]");
   const tab = page.locator(".distorch-tab");
   await opener.waitFor();
   assert.equal(answers.length, 0, "a closed tab polls");
