@@ -10,15 +10,21 @@ import collections
 import contextlib
 import functools
 import linecache
+import operator
 import sys
+from collections.abc import Callable
 from typing import Any
 
 UNKNOWN = object()  # the value of a name that the source computes, or assigns more than once
 
-_LITERAL_NODES = (
-    *(ast.Constant, ast.Tuple, ast.List, ast.Dict, ast.Set, ast.Load),
-    *(ast.BinOp, ast.UnaryOp, ast.operator, ast.unaryop),
-)
+_CONTAINERS: dict[type, Callable[..., Any]] = {ast.Tuple: tuple, ast.List: list, ast.Set: set}
+_OPERATORS: dict[type, Callable[..., Any]] = {
+    ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Div: operator.truediv,
+    ast.FloorDiv: operator.floordiv, ast.Mod: operator.mod, ast.Pow: operator.pow,
+    ast.LShift: operator.lshift, ast.RShift: operator.rshift,
+    ast.BitOr: operator.or_, ast.BitAnd: operator.and_, ast.BitXor: operator.xor,
+    ast.UAdd: operator.pos, ast.USub: operator.neg, ast.Invert: operator.invert, ast.Not: operator.not_,
+}
 
 
 def find_literal(owner: Any, name: str) -> Any:
@@ -61,7 +67,23 @@ def _read_file(file: str) -> dict[str, Any]:
 
 def _evaluate(node: ast.expr) -> Any:
     """Returns the value of an expression without names and calls. An empty container is a cache, not a constant."""
-    if not all(isinstance(part, _LITERAL_NODES) for part in ast.walk(node)):
+    try:
+        value = _compute(node)
+    except (ArithmeticError, KeyError, TypeError, ValueError):
         return UNKNOWN
-    value = eval(compile(ast.Expression(node), "<constant>", "eval"), {})
     return UNKNOWN if value in ([], {}) else value
+
+
+def _compute(node: ast.expr | None) -> Any:
+    """Extends ast.literal_eval by arithmetic, such as 2**30 or 1 / 3."""
+    if isinstance(node, ast.Constant):
+        return node.value
+    if isinstance(node, ast.UnaryOp):
+        return _OPERATORS[type(node.op)](_compute(node.operand))
+    if isinstance(node, ast.BinOp):
+        return _OPERATORS[type(node.op)](_compute(node.left), _compute(node.right))
+    if isinstance(node, (ast.Tuple, ast.List, ast.Set)):
+        return _CONTAINERS[type(node)](map(_compute, node.elts))
+    if isinstance(node, ast.Dict):
+        return dict(zip(map(_compute, node.keys), map(_compute, node.values)))
+    raise ValueError("the expression is not a constant")
