@@ -329,12 +329,15 @@ lint: provide-go-lint lint-python lint-page ## golangci-lint, ruff, mypy, tsc, B
 
 # Python files that are older than these checks are exempt. That list may only shrink.
 CHECKED_PYTHON = $(filter-out $(shell cat tools/lint/python-exempt.txt),$(shell git ls-files --cached --others --exclude-standard '*.py'))
-TYPED_PYTHON = $(filter-out comfyui/tests/%,$(CHECKED_PYTHON))
+TYPED_PYTHON = $(filter-out comfyui/tests/%,$(CHECKED_PYTHON)) comfyui/tests/type_mistakes.py
 PYLINT := $(CACHE)/python-lint
 
-lint-python: provide-python-lint ## ruff on Python files and their tests, mypy on the source alone
+# mypy's cache is valid in every checkout, because PyTorch has its path in STORE and all other paths are relative.
+lint-python: provide-python-lint provide-venv ## ruff on Python files and their tests, mypy on the source alone
 	$(PYLINT)/bin/ruff check --no-cache --config tools/lint/ruff.toml $(CHECKED_PYTHON)
-	$(if $(TYPED_PYTHON),$(PYLINT)/bin/python -m mypy --cache-dir $(PYLINT)/mypy-cache --config-file tools/lint/mypy.ini $(TYPED_PYTHON))
+	$(PYLINT)/bin/python -B comfyui/tests/signatures.py stubs .cache/stubs
+	$(call lock,mypy) "$$(readlink $(PYLINT))/bin/python" -m mypy --python-executable "$$(readlink $(CACHE)/venv)/bin/python" \
+		--cache-dir $(PYLINT)/mypy-torch-cache --config-file tools/lint/mypy.ini $(TYPED_PYTHON)
 
 PAGE_TOOLS := $(CACHE)/page/node_modules/.bin
 

@@ -3,6 +3,7 @@
 
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
+from . import boundary  # first, because other modules read private names while they are imported
 from . import console, heap, input_copies, interrupt, loaders, lookahead, page, quality_prompt, quality_report, quality_timer, run_on_cluster
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload

@@ -20,6 +20,8 @@ from comfy.patcher_extension import WrappersMP
 
 from . import easycache, forms, hook_conditions, interrupt, known_code, recording, refuse, replicas, rows
 from .errors import shown
+from .recording.deployment import Deployment
+from .remote import RemoteModel, Run
 
 log = logging.getLogger("distorch")
 
@@ -71,12 +73,13 @@ def compute(executor: Any, model: Any, conds: list[Any], x_in: Any, timestep: An
         return _compute_recorded(state, model, run, conds, x_in, timestep, model_options, parts)
     if state.is_causal:  # a forward must run where its cache is, so it gains nothing from a replica or a thread
         return run(conds, model_options)
-    if state.remote is not None and state.remote.run is not None:
+    assert state.remote is not None, "a model without a hand-written form is always recorded"
+    if state.remote.run is not None:
         _announce(state.remote.run, x_in.shape[0] * sum(map(bool, conds)), x_in.shape[0], model_options)
     return _compute_hand_written(state.remote, model, run, conds, x_in, model_options)
 
 
-def _may_split(run: Any, model: Any, conds: list[Any], options: Options) -> bool:
+def _may_split(run: Run | None, model: Any, conds: list[Any], options: Options) -> bool:
     """Returns whether only known code would see the parts of a step. Otherwise the run names the unknown code."""
     unknown = known_code.find_in_step(model, conds, options)
     if unknown and run is not None:
@@ -84,7 +87,7 @@ def _may_split(run: Any, model: Any, conds: list[Any], options: Options) -> bool
     return not unknown
 
 
-def _announce(run: Any, forwards: int, batch: int, options: Options) -> None:
+def _announce(run: Run, forwards: int, batch: int, options: Options) -> None:
     """Gives a run the number of independent forwards of each step, for which its deployment may gain replicas.
 
     With patches or context windows, the rows may be parts of one image. They then stay in one numerics class.
@@ -94,7 +97,7 @@ def _announce(run: Any, forwards: int, batch: int, options: Options) -> None:
     run.routing.expect(replicas.Demand(forwards, forwards * max(steps, 1), images > 1), images)
 
 
-def _compute_hand_written(remote: Any, model: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, options: Options) -> Any:
+def _compute_hand_written(remote: RemoteModel, model: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, options: Options) -> Any:
     """The rows of a batch are separate forwards anyway. This overlaps conditions that ComfyUI cannot batch.
 
     With EasyCache each starts after the previous one has passed the cache, because the first decides for all.
@@ -116,10 +119,11 @@ def _compute_hand_written(remote: Any, model: Any, run: Callable[..., Any], cond
 
 
 def _compute_recorded(
-    state: forms.Forms, model: Any, run: Any, conds: list[Any], x_in: Any, timestep: Any, options: Options, parts: list[_Part]
+    state: forms.Forms, model: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, timestep: Any, options: Options, parts: list[_Part]
 ) -> Any:
     """Records a graph for each part, or one for everything if there are no parts. The ControlNets are in the graphs."""
-    deployment: Any = state.deployment
+    deployment = state.deployment
+    assert deployment is not None, "the recorded form has a deployment"
     if state.is_first_step and not state.is_modified and not known_code.find_in_step(model, conds, {}):
         batches = [p for p in parts if not p.row] or [_Part(0, None, conds)]  # all rows have the same graph
         restore_keyframes = hook_conditions.save_keyframes(conds)
@@ -217,7 +221,7 @@ class _Announcer:
     Unlike recording.trace, it lets a VAE on the cluster compute the hint that a ControlNet then keeps.
     """
 
-    def __init__(self, deployment: Any) -> None:
+    def __init__(self, deployment: Deployment) -> None:
         self._deployment = deployment
         self.attach = getattr(deployment, "attach", contextlib.nullcontext)
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import comfy.model_management
 
+from . import boundary
 from .errors import ClusterError
 
 log = logging.getLogger("distorch")
@@ -42,6 +43,8 @@ _lenders: Lenders | None = None
 def enable(lenders: Lenders) -> None:
     """Borrows from the lenders for every model that ComfyUI loads, until disable is called."""
     global _lenders
+    if not boundary.is_on(boundary.Feature.BORROWING):
+        return
     _lenders = lenders
     load = comfy.model_management.load_models_gpu
     if getattr(load, "distorch_borrows", False):

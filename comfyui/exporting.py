@@ -9,7 +9,6 @@ import contextlib
 import functools
 from typing import Any
 
-import comfy.model_patcher
 import torch
 
 from . import recording
@@ -55,7 +54,7 @@ def download(value: Any, meter: Meter | None = None) -> Any:
 def install() -> None:
     """Wraps the functions that may get remote tensors from any node. Real tensors pass through."""
     override("safetensors.torch", "save_file", lambda: True, _save_file)
-    override_method(comfy.model_patcher.ModelPatcher, "add_patches", lambda: True, _add_patches)
+    override_method("comfy.model_patcher", "ModelPatcher.add_patches", lambda: True, _add_patches)
 
 
 def _count_bytes(value: Any) -> int:

@@ -187,7 +187,7 @@ def _apply_dtype(module: torch.nn.Module, convert: Method, *args: Any, **kwargs:
                 for name, t in tensors.items():
                     if t is not None and t.is_floating_point() and t.dtype != dtype:
                         is_parameter = tensors is layer._parameters
-                        tensors[name] = torch.nn.Parameter(t.to(dtype), False) if is_parameter else t.to(dtype)
+                        tensors[name] = torch.nn.Parameter(t.to(dtype), False) if is_parameter else t.to(dtype)  # type: ignore[assignment]
     return module
 
 

@@ -22,6 +22,8 @@ from typing import Any
 
 import folder_paths
 
+from . import boundary
+
 FOLDER = "distorch-inputs"
 DELETED = ".deleted"  # ends the name of a folder that is being deleted
 NAMED_COPY = re.compile(FOLDER + r"[/-]([0-9a-f]{16})[/-]")
@@ -33,7 +35,7 @@ MAX_AGE_SECONDS = 24 * 3600
 def install() -> None:
     """Registers on_prompt with ComfyUI's server, if there is one."""
     server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
-    if server is not None and hasattr(server, "add_on_prompt_handler"):
+    if server is not None and boundary.is_on(boundary.Feature.INPUT_COPIES):
         server.add_on_prompt_handler(on_prompt)
 
 

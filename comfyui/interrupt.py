@@ -15,6 +15,8 @@ from typing import Any
 
 import comfy.model_management
 
+from . import boundary
+
 POLL_SECONDS = 0.1  # for deadlines, and for a flag that was set in another way
 
 _lock = threading.Lock()
@@ -23,6 +25,8 @@ _signal: concurrent.futures.Future[None] = concurrent.futures.Future()  # comple
 
 def install() -> None:
     """Makes ComfyUI's interrupt_current_processing call wake."""
+    if not boundary.is_on(boundary.Feature.INTERRUPT):
+        return
     original = comfy.model_management.interrupt_current_processing
 
     @functools.wraps(original)

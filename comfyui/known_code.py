@@ -20,9 +20,10 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import entries, forms, provenance, refuse
+from . import boundary, entries, forms, provenance, refuse
 
 OWN_WRAPPER = "distorch"  # the key of batching.compute
+UNKNOWN_SAMPLING = "the changed sampling code of this ComfyUI"
 STEP_CALLBACKS = ("on_prepare_state", "on_apply_hooks")  # a patcher runs them in every call of calc_cond_batch
 STEP_METHODS = ("prepare_state", "apply_hooks", "prepare_hook_patches_current_keyframe")  # likewise
 IGNORED_METHODS = frozenset(("__init__", "memory_required"))  # they compute no part of a result
@@ -57,11 +58,12 @@ def find_in_step(model: Any, conds: list[Any], options: dict[str, Any]) -> str:
 
     Forms.is_modified and batching.has_patches cover the inside of that model.
     """
+    if not boundary.is_on(boundary.Feature.SPLIT_STEPS):
+        return UNKNOWN_SAMPLING
     for function in _list_step_functions(model.current_patcher, options):
         if not is_known(function):
             return describe(function)
-    calculate = getattr(comfy.samplers, "_calc_cond_batch", comfy.samplers.calc_cond_batch)
-    if found := find_in_calls([calculate], list_step_objects(model, conds)):
+    if found := find_in_calls([comfy.samplers._calc_cond_batch], list_step_objects(model, conds)):
         return found
     run = getattr(forms.of(model), "recorded_run", None)
     modules = (v for control in _list_controls(conds) for v in vars(control).values() if isinstance(v, torch.nn.Module))

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -58,10 +57,8 @@ def sample_or_fall_back(guider: Any, sample: Callable[[], Any]) -> Any:
 @functools.cache
 def _install() -> None:
     for module, name, methods in WHOLE_MODELS:
-        owner: Any = getattr(sys.modules.get(module), name, None)
         for method in methods:
-            if hasattr(owner, method):
-                override_method(owner, method, recording.is_recording, _run_locally)
+            override_method(module, f"{name}.{method}", recording.is_recording, _run_locally)
 
 
 def _run_locally(original: Callable[..., Any], model: Any, /, *args: Any, **kwargs: Any) -> Any:

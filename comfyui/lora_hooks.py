@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import collections
 import threading
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import lora, lora_shapes
+
+if TYPE_CHECKING:
+    from .remote import RemoteModel
 
 MAX_LORAS = 16  # of a deployment
 
@@ -17,7 +20,7 @@ MAX_LORAS = 16  # of a deployment
 class HookLoras:
     """The registered hooks of a patcher as LoRAs. If reasons is not empty, only a recorded graph can apply them."""
 
-    def __init__(self, remote: Any, keys: dict[str, str], hook_patches: dict[Any, Any], fixed: list[lora.LoRA]) -> None:
+    def __init__(self, remote: RemoteModel, keys: dict[str, str], hook_patches: dict[Any, Any], fixed: list[lora.LoRA]) -> None:
         """keys maps ComfyUI's names of the weights to the checkpoint's. fixed are the LoRAs that are no hooks."""
         self.reasons: list[str] = []
         self._thread = threading.local()  # conditions with different hooks are in flight together

@@ -13,11 +13,14 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from . import inside, lora
+
+if TYPE_CHECKING:
+    from .remote import RemoteModel
 
 log = logging.getLogger("distorch")
 
@@ -26,12 +29,12 @@ HAS_SUBMODULES = "ComfyUI does not patch a parameter of a module that has submod
 Shape = tuple[int, ...]
 
 
-def current(remote: Any, loras: Sequence[lora.LoRA]) -> dict[str, Shape]:
+def current(remote: RemoteModel, loras: Sequence[lora.LoRA]) -> dict[str, Shape]:
     """Returns the weights' shapes after these LoRAs, by the keys that patches have."""
     return {lora.PREFIX + name: shape for name, shape in {**remote.shapes, **_widened(remote, loras)}.items()}
 
 
-def _widened(remote: Any, loras: Sequence[lora.LoRA]) -> dict[str, Shape]:
+def _widened(remote: RemoteModel, loras: Sequence[lora.LoRA]) -> dict[str, Shape]:
     """Returns the shapes that LoRAs pad weights to, by ComfyUI's names of the weights."""
     shapes = {p.key: p.reshape for r in loras for p in r.patches if p.reshape}
     return {name: shapes[key] for name, key in remote.names.items() if key in shapes}
@@ -105,7 +108,7 @@ def _product_size(up: torch.Tensor, down: torch.Tensor) -> int:
     return up.shape[0] * math.prod(down.shape[1:])
 
 
-def widened_concat_cond(remote: Any, loras: Sequence[lora.LoRA]) -> Callable[..., Any]:
+def widened_concat_cond(remote: RemoteModel, loras: Sequence[lora.LoRA]) -> Callable[..., Any]:
     """Returns a replacement for the BaseModel's concat_cond that sees the widened weights.
 
     All clones of a MODEL share its modules, so the weights are swapped only during the call.
@@ -114,6 +117,7 @@ def widened_concat_cond(remote: Any, loras: Sequence[lora.LoRA]) -> Callable[...
 
     def concat_cond(**kwargs: Any) -> Any:
         model, originals = remote.owner(), []
+        assert model is not None, "only the model calls its concat_cond"
         try:
             for name, shape in shapes.items():
                 path, _, attribute = name.rpartition(".")

@@ -117,7 +117,7 @@ class Merger:
                 for index, patch in enumerate(patcher.patches[key]):
                     files[index][key] = patch[1]
         brought = {index: self._bring(values) for index, values in files.items()}
-        merged = {}
+        merged: dict[str, torch.Tensor] = {}
         for key, weight in weights.items():
             patches = [(p[0], brought.get(i, {}).get(key, p[1]), *p[2:]) for i, p in enumerate(patcher.patches[key])]
             merged[key] = torch.nn.Parameter(_merge(key, weight, patches), requires_grad=False)

@@ -43,6 +43,11 @@ def connect_vae(vae: Any, deployment: Deployment) -> None:
     vae.first_stage_model.comfy_has_chunked_io = False
     _wrap_methods(vae.first_stage_model, functools.partial(_run_or_tile, deployment))
     loops.connect(vae.patcher.model, deployment)
+    _subclass_vae(vae, deployment)
+
+
+def _subclass_vae(vae: Any, deployment: Deployment) -> None:
+    """Gives a VAE the methods that size its batches and tiles for the cluster, and send them ahead."""
     stock = type(vae)
 
     @shown
@@ -58,7 +63,13 @@ def connect_vae(vae: Any, deployment: Deployment) -> None:
     def tiled(name: str) -> Runner:
         return lambda self, *args, **kwargs: loops.run_passes(self, getattr(stock, name), *args, **kwargs)
 
-    methods = {"decode": decode, "encode": encode}
+    def clone(self: Any, *args: Any, **kwargs: Any) -> Any:
+        twin = stock.clone(self, *args, **kwargs)
+        if not isinstance(twin, type(self)):  # ComfyUI's method returns its own class
+            _subclass_vae(twin, deployment)
+        return twin
+
+    methods = {"decode": decode, "encode": encode, **({"clone": clone} if hasattr(stock, "clone") else {})}
     vae.__class__ = type(stock.__name__, (stock,), {**methods, **{name: tiled(name) for name in loops.TILED_METHODS}})
 
 

@@ -12,7 +12,7 @@ import torch
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from . import batching, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
+from . import batching, boundary, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
 from . import causal, hook_conditions, local_layers, progress, speed, versions
 from .base_patcher import ClusterPatcher
 from .deferred import windows
@@ -342,6 +342,7 @@ def least(conditions: dict) -> dict:
 
 def build(model, remote: RemoteModel | None, deployment, obstacle: str = "") -> RemotePatcher:
     """Returns the MODEL for a BaseModel whose weights have no memory. The other arguments are those of Forms."""
+    boundary.require(boundary.Feature.MODELS)
     forms.Forms(model, remote, deployment, obstacle)
     windows.install()
     model.device = None  # left to the patcher

@@ -20,11 +20,14 @@ import time
 import urllib.parse
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .client import Call
 from .errors import ClusterError
 from .wire import Malformed
+
+if TYPE_CHECKING:
+    from .cluster import Cluster, Target
 
 log = logging.getLogger("distorch")
 
@@ -103,7 +106,7 @@ class _Deployment:
             expected = wanted.expected + (self._missed if wanted.any_class else self._single)
         return f"?ready={wanted.ready}&expected={expected}&any_class={str(wanted.any_class).lower()}"
 
-    def send(self, cluster: Any, wanted: Demand, interval: float) -> None:
+    def send(self, cluster: Cluster, wanted: Demand, interval: float) -> None:
         """Sends a demand in the background, unless an equal one was sent within interval seconds."""
         with self._lock:
             now, self._single = time.monotonic(), 0 if wanted.any_class else self._single
@@ -114,7 +117,7 @@ class _Deployment:
             body = wanted._replace(expected=max(0, wanted.expected) + self._missed)._asdict()
         threading.Thread(target=self.fetch, args=(cluster, body), name="distorch-replicas", daemon=True).start()
 
-    def fetch(self, cluster: Any, body: dict[str, Any] | None = None) -> None:
+    def fetch(self, cluster: Cluster, body: dict[str, Any] | None = None) -> None:
         """Updates the list. It is empty after an error, such as that of an older coordinator."""
         try:
             client = cluster.client()
@@ -207,7 +210,7 @@ class _Process:
 _process = _Process()
 
 
-def _deployment_of(target: Any) -> _Deployment:
+def _deployment_of(target: Target) -> _Deployment:
     with _process.lock:
         known = _process.deployments.setdefault(target.cluster, {})
         if target.part not in known:
@@ -215,7 +218,7 @@ def _deployment_of(target: Any) -> _Deployment:
         return known[target.part]
 
 
-def demand(target: Any, ready: int, expected: int, *, any_class: bool, interval: float = REPEAT_SECONDS) -> None:
+def demand(target: Target, ready: int, expected: int, *, any_class: bool, interval: float = REPEAT_SECONDS) -> None:
     """Reports independent work for a Target, without blocking. The coordinator forgets it after 10 s.
 
     Set any_class only for whole prompts and batch rows, never for parts of one image.
@@ -224,7 +227,7 @@ def demand(target: Any, ready: int, expected: int, *, any_class: bool, interval:
         _deployment_of(target).send(target.cluster, Demand(ready, expected, any_class), interval)
 
 
-def list_replicas(target: Any, *, refresh: bool = False) -> list[Replica]:
+def list_replicas(target: Target, *, refresh: bool = False) -> list[Replica]:
     """Returns the replicas of a Target as of the latest demand, or with refresh as of now.
 
     Unbound runs use the numerics class of the first one. The list is empty if the coordinator is too old.
@@ -240,7 +243,7 @@ def describe_copies() -> str:
     return next(filter(None, (_deployment_of(target).copy_progress for target in last_sampling_targets())), "")
 
 
-def count_ready(target: Any) -> int:
+def count_ready(target: Target) -> int:
     """Returns the number of replicas that take unbound forwards, which is at least 1."""
     listed = list_replicas(target)
     return max(1, sum(r.is_ready and r.numerics == listed[0].numerics for r in listed))
@@ -315,7 +318,7 @@ class Routing:
             if self._demand is None or wanted.ready >= self._demand.ready:
                 self._demand = wanted
 
-    def query(self, target: Any) -> str:
+    def query(self, target: Target) -> str:
         """Returns the query with which a run that has not begun requests its deployment. A bound run has none.
 
         By it, the coordinator chooses between devices that share each forward and a replica on each of them.
@@ -324,7 +327,7 @@ class Routing:
             return ""
         return _deployment_of(target).query(max(self._demand, _process.queue_demand or self._demand))
 
-    def route(self, target: Any, row: int) -> dict[str, str]:
+    def route(self, target: Target, row: int) -> dict[str, str]:
         """Returns the HTTP headers of a forward, and reports the run's demand. The deployment must be placed."""
         binding = _process.binding
         with self._lock:
@@ -340,7 +343,7 @@ class Routing:
                 return {}
         return {HEADER: urllib.parse.quote(node), **({HEADER_ONLY: "1"} if is_strict else {})}
 
-    def _node_of_row(self, target: Any, row: int) -> str:
+    def _node_of_row(self, target: Target, row: int) -> str:
         """The rows are assigned once, so that each stays in its class for all steps. The caller holds the lock."""
         if target.part not in self._assigned:
             is_divisible = self._rows > 1 and target.owned
@@ -349,7 +352,7 @@ class Routing:
         return assigned[row] if row < len(assigned) == self._rows else ""
 
     @contextlib.contextmanager
-    def measuring(self, target: Any, repeat: Repeat) -> Iterator[None]:
+    def measuring(self, target: Target, repeat: Repeat) -> Iterator[None]:
         """Surrounds a forward of a batch, and repeats it on an unmeasured replica of another class.
 
         The run does not wait for this trial, and discards its output. The end of the run cancels it.
@@ -363,7 +366,7 @@ class Routing:
             call.cancel()
             raise
 
-    def _begin_trial(self, target: Any) -> str:
+    def _begin_trial(self, target: Target) -> str:
         """Returns the replica to try now, or "". The run's first answer fixes its class, so it must not be a trial's."""
         with self._lock:
             if self._is_in_trial or not self._has_answer or not self._assigned.get(target.part):
@@ -376,7 +379,7 @@ class Routing:
                     return r.node
         return ""
 
-    def _run_trial(self, target: Any, node: str, repeat: Repeat, call: Call) -> None:
+    def _run_trial(self, target: Target, node: str, repeat: Repeat, call: Call) -> None:
         try:
             metadata, size = repeat({HEADER: urllib.parse.quote(node), HEADER_ONLY: "1"}, TRIAL_BRANCH, call)
             if stages := _stages_of(metadata):
@@ -387,7 +390,7 @@ class Routing:
             with self._lock:
                 self._is_in_trial = False
 
-    def record(self, target: Any, row: int, headers: dict[str, str], metadata: Metadata, size: int) -> None:
+    def record(self, target: Target, row: int, headers: dict[str, str], metadata: Metadata, size: int) -> None:
         """Records the answer to a forward that had these headers. size is the number of its output's bytes."""
         stages = _stages_of(metadata)
         if not stages:
@@ -415,12 +418,12 @@ class Routing:
         return [*lines, copies] if copies else lines
 
 
-def _are_replicas_ready(target: Any) -> bool:
+def _are_replicas_ready(target: Target) -> bool:
     listed = list_replicas(target)
     return len(listed) > 1 and all(r.is_ready for r in listed)
 
 
-def _list_for_rows(target: Any) -> list[Replica]:
+def _list_for_rows(target: Target) -> list[Replica]:
     """Returns the replicas for assign_rows. A batch waits for a new list only if it may bind rows to another class."""
     return list_replicas(target, refresh=len({r.numerics for r in list_replicas(target)}) != 1)
 
@@ -432,7 +435,7 @@ def _describe_rows(rows: set[int], node: str, numerics: str, is_lost: bool) -> s
     return f"{images} ran on {node} (numerics class {numerics}); to repeat that, set run_on to {node} in the loader"
 
 
-def _preferred_node(target: Any, binding: _Binding) -> str:
+def _preferred_node(target: Target, binding: _Binding) -> str:
     """Returns the PC that the process's binding chooses for a text encoder or VAE, or ""."""
     listed = list_replicas(target) if binding.includes_parts else []
     is_there = any(r.node == binding.node and r.is_ready and r.numerics == listed[0].numerics for r in listed)

@@ -19,7 +19,7 @@ import comfy.model_patcher
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import entries, loaders, nodes, patcher, precision, refuse, speed, stale, uploads
+from . import boundary, entries, loaders, nodes, patcher, precision, refuse, speed, stale, uploads
 from .errors import ClusterError, NeedsLocalModel, shown
 from .module_copies import FP8_DTYPES, ChooseDtype, Copies
 from .part_patcher import PartPatcher
@@ -71,6 +71,7 @@ class RunOnCluster:
     def run(self, model: Any = None, clip: Any = None, vae: Any = None, **inputs: Any) -> tuple[Any, ...]:
         if model is None and clip is None and vae is None:
             raise ClusterError(f"{TITLE} has no input: connect a MODEL, a CLIP or a VAE", "bad_request")
+        boundary.require(boundary.Feature.MODELS, boundary.Feature.RECORDING, boundary.Feature.RUN_ON_CLUSTER)
         results = []
         with torch.inference_mode():
             for given, move in ((model, _move_model), (clip, _move_clip), (vae, _move_vae)):
@@ -151,7 +152,7 @@ def _move_clip(source: Any, inputs: Inputs) -> Any:
 def _move_vae(source: Any, inputs: Inputs) -> Any:
     if getattr(source, "first_stage_model", True) is None:
         return source  # a checkpoint without a VAE, which ComfyUI reports when it is used
-    stored = getattr(source, "vae_dtype", None)
+    stored: Any = getattr(source, "vae_dtype", None)
     dtype = _read_dtype(inputs) or stored
 
     def choose_dtype(module: torch.nn.Module, t: torch.Tensor) -> torch.dtype:
@@ -173,7 +174,7 @@ def _move_part(source: Any, label: str, attribute: str, choose_dtype: ChooseDtyp
         raise _refuse(label, f"its class {type(source).__name__} does not keep its model as {attribute}")
     copies, result = Copies(label), copy.copy(source)
     vars(result).update({name: copy.copy(value) for name, value in vars(source).items() if type(value) is dict})
-    module = vars(result)[attribute] = copies.copy(original)
+    module = vars(result)[attribute] = copies.copy(source.patcher.model)
     deployment, _ = _deploy(source.patcher, copies, original, choose_dtype, loader.PART, loaders.placement(inputs))
     for name, method in vars(module).items():
         if entries.is_replaced(module, name):  # it starts no recording, and may have captured the original

@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from . import comparison, connection, lookahead, outcome
+from . import boundary, comparison, connection, lookahead, outcome
 from .client import Client
 from .cluster import Cluster, lacks_route, seconds
 from .errors import ClusterError
@@ -42,6 +42,8 @@ def describe(cluster: Cluster) -> dict[str, Any]:
         machine["local"] = is_local(machine)
     content = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["lookahead"] = lookahead.status()
+    if boundary.notices:
+        content["turned_off"] = [f"{notice[0].upper()}{notice[1:]}.".replace("`", "") for notice in boundary.notices.values()]
     if image := cluster.last_image:
         content["image"] = _describe_image(image)
         content["comparison"] = _describe_comparison(client, image, machines)

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from . import connection
+from . import boundary, connection
 from .errors import ClusterError
 
 log = logging.getLogger("distorch")
@@ -28,7 +28,7 @@ def follow_queue(queue: Any, free: Callable[[dict[str, bool]], None]) -> None:
     The call is made on the execution thread, so the next prompt starts after the memory is free.
     """
     get_flags = getattr(queue, "get_flags", None)
-    if get_flags is None:
+    if get_flags is None or not boundary.is_on(boundary.Feature.UNLOAD):  # a child of lookahead has no flags
         return
 
     def get_flags_and_free(reset: bool = True) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import math
 import sys
 import threading
 from typing import Any, Callable
@@ -29,6 +30,8 @@ DEPENDENT_ROWS = {
     "comfy.ldm.modules.temporal_ae": ("decode",),  # the batch is time
     "comfy.ldm.lightricks.vae.na_diffusion_decoder": ("decode",),  # each call seeds its own noise
 }
+# With one of these attributes of a VAE's model, the free memory also decides whether and how ComfyUI tiles a decode.
+TILING_ATTRIBUTES = ("comfy_decode_estimate_is_reliable", "preferred_decode_tile")
 
 
 class _TooManyRows(Exception):
@@ -41,6 +44,7 @@ class _Attempt:
 
     deployment: Deployment
     memory: int  # bytes that ComfyUI sees as free. With 0, each call has one row.
+    may_restart: bool = False  # with less memory, if the rows of a call fit nowhere
     max_rows: int = sys.maxsize  # a call with more is known to fit nowhere
     rows: int = 0  # of the largest call so far
 
@@ -71,7 +75,7 @@ def run(deployment: Deployment, vae: Any, stock: type, name: str, batch: Any, /,
     try:
         if rows > 1 and not (is_stock and _has_independent_rows(vae, name, method)):
             return _run_together(deployment, lambda: method(vae, batch, *args, **kwargs), rows)
-        _thread.attempt = _Attempt(deployment, 0)
+        _thread.attempt = _Attempt(deployment, _choose_row_memory(deployment, vae, batch) if name == "decode" else 0)
         if rows > 1:
             return loops.run_batch(vae, method, batch, *args, **kwargs)
         return method(vae, batch, *args, **kwargs)
@@ -82,7 +86,9 @@ def run(deployment: Deployment, vae: Any, stock: type, name: str, batch: Any, /,
 def note_call(deployment: Deployment, args: tuple[Any, ...], fits: bool = True) -> None:
     """Counts the rows of a model call. If they fit nowhere together, it restarts the batch with fewer."""
     attempt = _find_attempt(deployment)
-    if attempt is None or not attempt.memory or not args or not torch.is_tensor(args[0]) or not args[0].dim():
+    if attempt is None or not (attempt.may_restart and attempt.memory):
+        return
+    if not args or not torch.is_tensor(args[0]) or not args[0].dim():
         return
     rows = len(args[0])
     if not fits:
@@ -97,11 +103,22 @@ def _find_attempt(deployment: Deployment) -> _Attempt | None:
     return attempt if attempt is not None and attempt.deployment is deployment else None
 
 
+def _choose_row_memory(deployment: Deployment, vae: Any, latent: Any) -> int:
+    """Returns free bytes with which ComfyUI decodes one row in each call, and tiles only a row that does not fit."""
+    if not any(getattr(vae.first_stage_model, name, None) for name in TILING_ATTRIBUTES):
+        return 0  # only the number of rows depends on it, so the cluster need not be asked
+    memory = largest_memory(deployment)
+    if latent.shape[0] == 1:
+        return memory
+    shape = latent[:, :, 0].shape if vae.latent_dim == 2 and latent.ndim == 5 else latent.shape
+    return min(memory, math.ceil(vae.memory_used_decode(shape, vae.vae_dtype)))
+
+
 def _run_together(deployment: Deployment, loop: Callable[[], Any], rows: int) -> Any:
     """Halves the reported memory until the calls fit."""
     if prefetch.is_rehearsing():
         raise prefetch.EndOfProbe
-    attempt = _thread.attempt = _Attempt(deployment, largest_memory(deployment))
+    attempt = _thread.attempt = _Attempt(deployment, largest_memory(deployment), may_restart=True)
     while True:
         try:
             result = loop()

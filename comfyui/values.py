@@ -198,7 +198,7 @@ class _Encoder:
     def encode_tensor(self, tensor: torch.Tensor) -> list[Any]:
         """Keeps the order of the dimensions in memory, because it selects kernels and so affects rounding."""
         if id(tensor) not in self.tensors:
-            order = sorted(range(tensor.dim()), key=lambda d: -tensor.stride(d))
+            order = sorted(range(tensor.dim()), key=lambda d: -tensor.stride()[d])
             if tensor.is_contiguous() or 0 in tensor.stride():
                 order.sort()
             block = tensor.detach().permute(order)

@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import functools
-import re
 import sys
+
+from .boundary.entry import parse_version
 
 # The oldest and the newest release that tests/real has run in. Later patch releases count as tested.
 OLDEST = (0, 3, 64)
@@ -16,7 +17,7 @@ NEWEST = (0, 33)
 
 def describe_untested(version: object) -> str | None:
     """Returns the notice for a version such as "0.45.1", or None if the pack is tested with it."""
-    numbers = tuple(int(n) for n in re.findall(r"\d+", str(version))[:3])
+    numbers = parse_version(version)
     if numbers >= OLDEST and numbers[:2] <= NEWEST:
         return None
     oldest, newest = (".".join(map(str, v)) for v in (OLDEST, NEWEST))

@@ -69,7 +69,7 @@ def with_rounded_weights(model: nn.Module, round_weight: Callable[[torch.Tensor]
 
 def with_coded_state(model: nn.Module, bits: int) -> nn.Module:
     model = deepcopy(model)
-    blocks, codec = find_blocks(model), STATE_CODEC["Codec"](model.config.hidden_size, bits, model.device)
+    blocks, codec = find_blocks(model), STATE_CODEC["Codec"](model.config.hidden_size, bits, model.device)  # type: ignore[union-attr]
     copy = normalised = torch.empty(0)
 
     def update_copy(block: nn.Module, args: tuple[torch.Tensor, ...]) -> None:

@@ -23,7 +23,7 @@ from comfy.patcher_extension import CallbacksMP, WrappersMP
 from .. import cluster, forms, known_code, remote
 from ..known_code import OWN_WRAPPER, is_comfyui_code
 from ..recording import deferral
-from ..recording.deployment import Branch, RecordedForward
+from ..recording.deployment import Branch, Deployment, RecordedForward
 from . import arguments, pacing
 
 MIN_BATCHES = 2  # in flight if memory allows, however many forwards each has
@@ -106,8 +106,7 @@ class _Batch:
 class Queue:
     """Independent batches, in order. Subclasses intercept the model calls, which may come from batching's threads."""
 
-    def __init__(self, owner: Any, run: remote.Run):
-        """owner is the RemoteModel or Deployment."""
+    def __init__(self, owner: remote.RemoteModel | Deployment, run: remote.Run):
         self._owner, self.run = owner, run
         self._waiting: collections.deque[_Batch] = collections.deque()
         self._started: collections.deque[_Batch] = collections.deque()
@@ -188,6 +187,8 @@ class Queue:
 class _HandWrittenQueue(Queue):
     """The real pass builds the rows again, and gets an answer only for identical ones."""
 
+    _owner: remote.RemoteModel
+
     def _rehearse(self, *args: Any) -> Any:
         call = _HandWrittenCall(self._owner, *args)
         self._add_call(call)
@@ -225,10 +226,10 @@ def begin(state: forms.Forms, model: Any, conds: list[Any], options: Options) ->
     if run is None or [key for key, listed in outer.items() if listed] != [OWN_WRAPPER]:
         return None
     if state.is_recording:
-        return _RecordedQueue(state.deployment, run)
-    if _is_patched_outside(model, options, wrappers) or known_code.find_in_step(model, conds, options):
+        return _RecordedQueue(state.deployment, run) if state.deployment else None
+    if known_code.find_in_step(model, conds, options) or _is_patched_outside(model, options, wrappers):
         return None
-    return _HandWrittenQueue(state.remote, run)
+    return _HandWrittenQueue(state.remote, run) if state.remote else None
 
 
 def find_run(state: forms.Forms) -> remote.Run | None:
@@ -244,7 +245,7 @@ def _is_patched_outside(model: Any, options: Options, wrappers: dict[str, Any]) 
         "model_function_wrapper" in options
         or any(has_entries(wrappers.get(kind)) for kind in (WrappersMP.APPLY_MODEL, WrappersMP.DIFFUSION_MODEL))
         or has_entries(model.current_patcher.callbacks.get(CallbacksMP.ON_PREPARE_STATE))
-        or not all(is_comfyui_code(getattr(owner, name)) for owner, name in places if hasattr(owner, name))
+        or not all(is_comfyui_code(getattr(owner, name)) for owner, name in places)
     )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import logging
 import sys
 import weakref
 from collections.abc import Callable
@@ -15,12 +16,14 @@ from typing import Any
 
 import torch
 
-from .. import known_code
+from .. import boundary, known_code
 from ..known_code import is_comfyui_code
 from ..recording.deployment import Deployment
 from ..recording.overrides import override
 from . import prefetch
 from .prefetch import Probe
+
+log = logging.getLogger("distorch")
 
 # ComfyUI's nodes that are rehearsed for each item of a list, and the input that holds their model.
 LIST_NODES = {
@@ -38,16 +41,21 @@ _deployments: weakref.WeakKeyDictionary[torch.nn.Module, Deployment] = weakref.W
 
 def connect(module: torch.nn.Module, deployment: Deployment) -> None:
     """Enables prefetching for the module of a VAE or an upscale model, whose calls go through prefetch.call."""
-    _install()
-    _deployments[module] = deployment
+    if boundary.is_on(boundary.Feature.TILES):
+        _install()
+        _deployments[module] = deployment
 
 
 @functools.cache
 def _install() -> None:
     override("comfy.utils", "tiled_scale_multidim", lambda: True, _scale_tiled)
-    execution = sys.modules.get("execution")
-    if execution is not None and inspect.iscoroutinefunction(inspect.unwrap(execution.get_output_data)):
+    execution = sys.modules.get("execution")  # a script has none
+    if execution is None or not boundary.is_on(boundary.Feature.LISTS):
+        return
+    if inspect.iscoroutinefunction(inspect.unwrap(execution.get_output_data)):
         override("execution", "get_output_data", lambda: True, _execute_node)
+    else:
+        log.warning("distorch: %s is off: another pack has replaced execution.get_output_data", boundary.Feature.LISTS.value)
 
 
 def _find_deployment(owner: Any) -> Deployment | None:

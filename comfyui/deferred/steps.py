@@ -18,7 +18,7 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import batching, easycache, forms, known_code, refuse
+from .. import batching, boundary, easycache, forms, known_code, refuse
 from ..errors import shown
 from ..known_code import is_comfyui_code
 from ..step_pairs import PAIR, Point
@@ -44,8 +44,7 @@ class Evaluator:
         self._model = denoiser.inner_model.inner_model
         state = forms.of(self._model)
         run = batches.find_run(state) if state else None
-        self._state: Any = state
-        self._run: Any = run
+        self._state, self._run = state, run
         self._obstacle = _find_obstacle(state, denoiser, options) if state and run else "a local MODEL"
         notice = f"parallel steps run in sequence because of {self._obstacle}: they change the image and save no time"
         if run is None:
@@ -60,11 +59,11 @@ class Evaluator:
     @shown
     def evaluate(self, points: list[Point], extra_args: dict[str, Any]) -> list[torch.Tensor]:
         """Returns the denoised latent of each point."""
-        if not self._obstacle:
+        if self._run and not self._obstacle:
             self._run.expect(1, self._calls_left)  # from the first step, during which a replica can load
         self._calls_left -= len(points)
         queue = None
-        if not self._obstacle and len(points) > 1:
+        if self._state and not self._obstacle and len(points) > 1:
             conds = list(self._denoiser.inner_model.conds.values())
             queue = batches.begin(self._state, self._model, conds, extra_args["model_options"])
         if queue is None:
@@ -111,6 +110,8 @@ def _find_obstacle(state: forms.Forms, denoiser: Any, options: Options) -> str:
     guider = denoiser.inner_model
     conditions = [condition for listed in guider.conds.values() for condition in listed or []]
     hooks = [hook for condition in conditions for hook in refuse.list_hooks(condition)]
+    if not boundary.is_on(boundary.Feature.SPLIT_STEPS):
+        return known_code.UNKNOWN_SAMPLING
     if easycache.KEY in options["transformer_options"]:
         return "EasyCache or LazyCache"
     if "context_handler" in options:

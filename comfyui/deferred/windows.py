@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import importlib
 import inspect
 import logging
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from .. import forms, known_code, recording
+from .. import boundary, forms, known_code, recording
 from ..errors import shown
 from ..known_code import is_comfyui_code
 from ..recording.overrides import override_method
@@ -28,10 +27,10 @@ ARGUMENTS = 6  # of the handler's execute: calc_cond_batch, model, conditions, l
 
 @functools.cache
 def install() -> None:
-    """Wraps ComfyUI's handler of context windows, if it has one. Local models pass through."""
-    with contextlib.suppress(ModuleNotFoundError):
-        handler = importlib.import_module("comfy.context_windows").IndexListContextHandler
-        override_method(handler, "execute", lambda: not recording.is_recording(), _execute)
+    """Wraps ComfyUI's handler of context windows. Local models pass through."""
+    if boundary.is_on(boundary.Feature.WINDOWS):
+        method = "IndexListContextHandler.execute"
+        override_method("comfy.context_windows", method, lambda: not recording.is_recording(), _execute)
 
 
 def _execute(original: Callable, handler: Any, *args: Any, **kwargs: Any) -> Any:

@@ -24,6 +24,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from .. import boundary
 from .process import CHILD_VARIABLE
 
 log = logging.getLogger("distorch")
@@ -39,6 +40,8 @@ def install() -> None:
     global _read_status
     server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
     if getattr(server, "prompt_queue", None) is None or os.environ.get(CHILD_VARIABLE):
+        return
+    if not boundary.is_on(boundary.Feature.LOOKAHEAD):
         return
     # The cache got this method together with cache providers.
     if not hasattr(getattr(sys.modules.get("comfy_execution.caching"), "BasicCache", None), "set_local"):

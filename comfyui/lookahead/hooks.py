@@ -62,7 +62,7 @@ class Hooks:
             queue_updated()
             self.dispatcher.wake()
 
-        executor.execute, executor.add_message = execute_with_turn, add_message_and_begin
+        executor.execute, executor.add_message = execute_with_turn, add_message_and_begin  # type: ignore[method-assign, assignment]
         self._server.queue_updated = queue_updated_and_wake
 
     @contextlib.contextmanager

@@ -9,12 +9,15 @@ import dataclasses
 import itertools
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import fingerprints
 from .channel import Message
 from .forecast import Pace
 from .graph import Plan
+
+if TYPE_CHECKING:
+    from .process import Child
 
 log = logging.getLogger("distorch")
 
@@ -68,7 +71,7 @@ class Job:
 
 @dataclasses.dataclass(eq=False)
 class _Slot:
-    child: Any  # a process.Child
+    child: Child
     deadline: float | None  # at which the child is killed
     is_ready: bool = False
     is_warm: bool = False  # it has been given the loaders of a workflow

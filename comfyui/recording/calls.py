@@ -20,7 +20,7 @@ from .refusal import Refused
 META = torch.device("meta")
 CPU = torch.device("cpu")
 NAMED_TYPES = (torch.dtype, torch.memory_format, torch.layout)
-NAMED = {str(v)[len("torch.") :]: v for v in vars(torch).values() if isinstance(v, NAMED_TYPES)}
+NAMED: dict[str, Any] = {str(v)[len("torch.") :]: v for v in vars(torch).values() if isinstance(v, NAMED_TYPES)}
 
 
 class Layout(NamedTuple):
@@ -66,7 +66,7 @@ def tensor_type(layout: Layout, device: torch.device) -> TensorType:
 
 
 def layout_of(t: torch.Tensor) -> Layout:
-    return Layout(str(t.dtype)[len("torch.") :], tuple(t.shape), t.stride(), t.storage_offset())
+    return Layout(str(t.dtype)[len("torch.") :], tuple(t.shape), t.stride(), t.storage_offset())  # type: ignore[arg-type]  # never symbolic
 
 
 def contiguous_layout(shape: Sequence[int], dtype: torch.dtype) -> Layout:

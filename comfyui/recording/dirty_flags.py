@@ -17,6 +17,7 @@ from collections.abc import Hashable, Iterable, Iterator
 
 import torch
 
+from .. import boundary
 from .calls import CPU
 
 READ_ONLY = "_comfy_tensor_mmap_refs"  # an attribute of the storages in DynamicVRAM's read-only mapping of a file
@@ -88,6 +89,8 @@ def reading(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
 @functools.cache
 def _is_supported() -> bool:
     """Returns whether this PyTorch's private functions behave as described above."""
+    if not boundary.is_on(boundary.Feature.DIRTY_FLAGS):
+        return False
     try:
         for access in (torch.Tensor.neg_, torch.Tensor.data_ptr, torch.from_dlpack, torch.Tensor.numpy):
             t = torch.zeros(2, dtype=torch.float32, device=CPU)

@@ -98,7 +98,7 @@ def check_objects_unused(values: Iterable[Any], code: CodeSnapshot) -> None:
     Such an object is out of reach only in a dictionary, such as transformer_options, under a key that it never names.
     """
     todo: list[tuple[str | None, Any]] = [(None, value) for value in values]
-    keys = set()
+    keys: set[str | None] = set()
     while todo:
         key, value = todo.pop()
         kind = type(value)

@@ -20,10 +20,9 @@ import threading
 from collections.abc import Iterator, Sequence
 from typing import Any, Callable
 
-import comfy.model_patcher
 import torch
 
-from .. import provenance, recording
+from .. import boundary, provenance, recording
 from ..cluster import Cluster
 from . import dtypes, reuse
 from .headers import File, Reader, path
@@ -62,6 +61,7 @@ _install_lock = threading.Lock()
 
 def install() -> None:
     """Installs the replacements once. A model that loading() did not build needs them before it is recorded."""
+    boundary.require(boundary.Feature.MODELS, boundary.Feature.RECORDING)
     with _install_lock:
         _install()
 
@@ -115,7 +115,7 @@ class _Load(torch.overrides.TorchFunctionMode):
         self.cluster, self.dtype, self.allocate, self.wanted = cluster, dtype, allocate, wanted
         self.reader = Reader(cluster, dtype or torch.bfloat16)
         self.modules: dict[int, torch.nn.Module] = {}  # all that have parameters
-        self.replaced: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}  # old and new parameter, by the old one's id
+        self.replaced: dict[int, tuple[torch.Tensor, torch.nn.Parameter]] = {}  # old and new parameter, by the old one's id
         self.joining: torch.Tensor | None = None  # any weight of the file, while a loader joins weights in place
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -167,8 +167,8 @@ def _override_files() -> None:
     override("comfy.utils", "load_torch_file", _is_loading, _read_file)
     override("comfy.model_detection", "convert_diffusers_mmdit", _is_loading, _join_weights)
     override("comfy.diffusers_convert", "cat_tensors", _is_loading, lambda _, tensors: torch.cat(tensors))
-    override_method(torch.nn.Module, "register_parameter", _is_loading, _register_parameter)
-    override_method(torch.nn.Module, "_load_from_state_dict", _is_loading, _assign_weights)
+    override_method("torch.nn.modules.module", "Module.register_parameter", _is_loading, _register_parameter)
+    override_method("torch.nn.modules.module", "Module._load_from_state_dict", _is_loading, _assign_weights)
 
 
 def _find_file(original: Any, folder_name: str, filename: str) -> File:
@@ -222,12 +222,12 @@ def _assign_weights(
     original(module, state_dict, prefix, {**metadata, "assign_to_params_buffers": True}, *args)
     for name, old in parameters.items():
         if old is not None and module._parameters[name] is not old:
-            new = given[name] if getattr(given[name], "shape", None) == old.shape else module._parameters[name]
-            module._parameters[name] = torch.nn.Parameter(_convert(new, old.dtype), requires_grad=False)
-            load.replaced[id(old)] = old, module._parameters[name]
-    for name, old in buffers.items():
-        if old is not None and module._buffers[name] is not old:
-            module._buffers[name] = _convert(module._buffers[name], old.dtype)
+            new: Any = given[name] if getattr(given[name], "shape", None) == old.shape else module._parameters[name]
+            module._parameters[name] = new = torch.nn.Parameter(_convert(new, old.dtype), requires_grad=False)
+            load.replaced[id(old)] = old, new
+    for name, buffer in buffers.items():
+        if buffer is not None and (loaded := module._buffers[name]) is not None and loaded is not buffer:
+            module._buffers[name] = _convert(loaded, buffer.dtype)
 
 
 def _convert(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
@@ -240,7 +240,7 @@ def _override_devices() -> None:
     override(MANAGEMENT, "intermediate_device", _is_loading_or_recording, returning(CPU))
     override(MANAGEMENT, "load_models_gpu", _is_loading, returning(None))
     override(MANAGEMENT, "get_total_memory", lambda: bool(_thread.memory) or recording.is_recording(), _total_memory)
-    override_method(comfy.model_patcher.ModelPatcher, "__init__", _is_loading, _create_patcher)
+    override_method("comfy.model_patcher", "ModelPatcher.__init__", _is_loading, _create_patcher)
     # With dynamic VRAM, layers are built without parameters, and conversions copy a weight before they change it.
     override_flag(
         "comfy.memory_management",

@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import functools
 import importlib
+import operator
 import sys
 from typing import Any, Callable
+
+from .. import boundary
 
 Predicate = Callable[[], bool]
 
@@ -16,8 +19,8 @@ Predicate = Callable[[], bool]
 def override(module: str, name: str, applies: Predicate, replacement: Callable[..., Any]) -> None:
     """Makes module.name call replacement(original, *args, **kwargs) while applies() is true.
 
-    Modules that imported the function by its name are changed too. A function that this version of ComfyUI lacks is
-    skipped.
+    Modules that imported the function by its name are changed too. The name must be in boundary/table.py, and the
+    caller has checked that its feature is on.
     """
     original = _find(module, name)
     if original is None:
@@ -29,9 +32,12 @@ def override(module: str, name: str, applies: Predicate, replacement: Callable[.
             names[name] = switch
 
 
-def override_method(owner: type, name: str, applies: Predicate, replacement: Callable[..., Any]) -> None:
-    """Does the same as override for a method. The replacement receives self after the original."""
-    setattr(owner, name, _switch(getattr(owner, name), applies, replacement))
+def override_method(module: str, path: str, applies: Predicate, replacement: Callable[..., Any]) -> None:
+    """Does the same as override for the path "Class.method". The replacement receives self after the original."""
+    original = _find(module, path)
+    if original is not None:
+        owner, name = path.split(".")
+        setattr(getattr(sys.modules[module], owner), name, _switch(original, applies, replacement))
 
 
 def override_flag(module: str, name: str, value: Callable[[bool], bool]) -> None:
@@ -57,11 +63,15 @@ class _Flag:
         return repr(bool(self))
 
 
-def _find(module: str, name: str) -> Any:
+def _find(module: str, path: str) -> Any:
+    """Returns None only if the table says that this version of ComfyUI has nothing to replace."""
+    may_be_missing = boundary.may_be_missing(f"{module}.{path}")
     try:
-        return getattr(importlib.import_module(module), name, None)
-    except ModuleNotFoundError:
-        return None
+        return operator.attrgetter(path)(importlib.import_module(module))
+    except (ModuleNotFoundError, AttributeError):
+        if may_be_missing:
+            return None
+        raise
 
 
 def _switch(original: Callable[..., Any], applies: Predicate, replacement: Callable[..., Any]) -> Callable[..., Any]:

@@ -17,11 +17,12 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from numbers import Number
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from .. import boundary
 from . import calls, graph, masks, reading, rewrites
 from .calls import Call, TensorType
 from .graph import Graph, Input, Macro, Value, Weight
@@ -38,6 +39,11 @@ from .tensors import (
     type_of,
     wrap,
 )
+
+if TYPE_CHECKING:
+    from .capture import Capture
+    from .pack_weights import Finder
+    from .reuse import ModuleCache
 
 log = logging.getLogger("distorch")
 aten = torch.ops.aten
@@ -97,7 +103,7 @@ def remember(key: tuple, call: Any) -> None:
 
 def _holds_zeros(t: torch.Tensor) -> bool:
     """Returns whether a tensor's bytes are zero. Triton kernels and NumPy write without the dispatcher seeing it."""
-    span = calls.Layout("uint8", (type_of(t).layout.bytes,), (1,), t.storage_offset() * t.itemsize)
+    span = calls.Layout("uint8", (type_of(t).layout.bytes,), (1,), int(t.storage_offset()) * t.itemsize)
     with calls.unrecorded():
         return t.is_meta or not span.view(t.untyped_storage()).any()
 
@@ -168,9 +174,9 @@ class Recorder(TorchDispatchMode):
         self.depth = -1  # the length of PyTorch's stack of dispatch modes while this one is on top
         self.has_returned, self.has_ended = threading.Event(), threading.Event()  # the function, and the whole call
         self.observe: Callable[[int, torch.UntypedStorage], None] | None = None  # is told of every event
-        self.pack_weights: Any = None  # a pack_weights.Finder, which turns the real weights of other packs into weights of the graph
-        self.module_cache: Any = None  # a reuse.ModuleCache
-        self.capture: Any = None  # the running capture.Capture, which is told of every use of a real tensor
+        self.pack_weights: Finder | None = None  # turns the real weights of other packs into weights of the graph
+        self.module_cache: ModuleCache | None = None
+        self.capture: Capture | None = None  # the running one, which is told of every use of a real tensor
         self._events = 0
         self._first_position = next(_positions)
         self._made: list[weakref.ref] = []  # Remotes; the live ones are the outputs of the graph
@@ -183,7 +189,7 @@ class Recorder(TorchDispatchMode):
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         """Returns whether PyTorch has to wrap __torch_dispatch__, which would take a sixth of the recording time."""
-        return not _hide_from_compiler(cls.__torch_dispatch__)
+        return not (boundary.is_on(boundary.Feature.FAST_DISPATCH) and _hide_from_compiler(cls.__torch_dispatch__))
 
     def enter(self, function: Callable, /, *args: Any, **kwargs: Any) -> Any:
         """Calls a function with its operations sent to this recorder."""
@@ -340,12 +346,12 @@ class Recorder(TorchDispatchMode):
         Returns its results, and a macro with which the next call does not have to run the function.
         """
         args, kwargs = map_tensors(self._make_remote, (args, kwargs))
-        values = [t._value for t in calls.tensors_in([args, list(kwargs.values())])]
+        values = [t._value for t in calls.tensors_in([args, list(kwargs.values())])]  # type: ignore[attr-defined]  # all are remote
         if macro is None or all((v.base or v).owner is None for v in values):
             since = next(_positions)
             results = calls.tensors_in(self.enter(function, *args, **kwargs))
             is_remote = all(type(t) is Remote for t in results)
-            return results, graph.make_macro(values, [t._value for t in results], since) if is_remote else None
+            return results, graph.make_macro(values, [t._value for t in results], since) if is_remote else None  # type: ignore[attr-defined]
         for call, numbers in macro.steps:
             given = [values[i] for i in numbers]
             op = (next(_positions), call, given)
@@ -384,7 +390,7 @@ class Recorder(TorchDispatchMode):
                 return target.copy_(self.read(source, "copy_"))
             self._take_over(target)
             target = self._make_usable(target)
-        value = target._value
+        value = target._value  # type: ignore[attr-defined]  # it is remote now
         made_by = value.source[1] if type(value.source) is tuple else None
         is_fresh = isinstance(made_by, Call) and made_by.name == "empty_like.default" and not value.writers
         if is_fresh and type(source) is Remote and type(source._value.source) is Weight:
@@ -456,15 +462,15 @@ class Recorder(TorchDispatchMode):
         return value
 
     def _find_or_copy_input(self, t: torch.Tensor) -> Value:
-        of, offset, storage = type_of(t), t.storage_offset(), t.untyped_storage()
+        of, offset, storage = type_of(t), int(t.storage_offset()), t.untyped_storage()
         known = None if self is OUTSIDE else self._storages.get(storage) or self.note(t)
         if known is not None and (value := known.inputs.get((of, offset))):
             return value
         if known is not None and known.is_zero and _holds_zeros(t):
             value = self._make_zeros(of)
         elif known is not None and known.is_mask and not self.capture and (plane := masks.find_repeated_plane(t)) is not None:
-            given = wrap(self._find_or_copy_input(plane), type_of(plane))
-            whole = self.dispatch(aten.repeat.default, (given, [*t.shape[:-2], 1, 1]), None)
+            single = wrap(self._find_or_copy_input(plane), type_of(plane))
+            whole = self.dispatch(aten.repeat.default, (single, [*t.shape[:-2], 1, 1]), None)
             value = self.dispatch(aten.as_strided.default, (whole, of.layout.shape, of.layout.strides, 0), None)._value
         else:
             place = of.layout._replace(offset=offset)

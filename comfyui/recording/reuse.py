@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 
+from .. import boundary
 from . import guards
 from .capture import Capture, Replay
 from .graph import GraphCache
@@ -36,7 +37,7 @@ MIN_USEFUL_REPLAYS = 2  # of a capture, which reset the backoff
 
 Runner = Callable[..., Any]
 
-_call_module = torch.nn.Module._call_impl
+_call_module: Any = getattr(torch.nn.Module, "_call_impl", None)  # without it, the feature is off
 _lock = threading.Lock()  # guards _recorders and the replacement of _call_impl
 _recorders: set[Recorder] = set()  # that use a cache now
 
@@ -95,6 +96,9 @@ class ModuleCache:
     @contextlib.contextmanager
     def attach(self, active: Recorder) -> Iterator[None]:
         """Surrounds the Python of one recorded call, and sends its calls of modules through this cache."""
+        if not boundary.is_on(boundary.Feature.REUSE):
+            yield
+            return
         modules: Any = torch.nn.Module
         with _lock:
             _recorders.add(active)

@@ -31,12 +31,12 @@ class Remote(torch.Tensor):
     """
 
     __slots__ = ("_value", "_type")
-    __torch_function__ = torch._C._disabled_torch_function_impl
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
     _value: Value
     _type: TensorType
 
     @classmethod
-    def __torch_dispatch__(cls, op: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(cls, op: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         with torch.inference_mode():
             return recorder.current().dispatch(op, args, kwargs)
 
@@ -46,7 +46,7 @@ class Remote(torch.Tensor):
             of = calls.tensor_type(calls.layout_of(other), other.device)
             with torch.inference_mode():
                 other = wrap(Value(of, None, owner=other.untyped_storage()), of)
-        torch.Tensor.data.__set__(self, other)
+        torch.Tensor.data.__set__(self, other)  # type: ignore[attr-defined]
         self._value, self._type = other._value, other._type
 
     data = property(torch.Tensor.detach, _become)
@@ -59,20 +59,20 @@ class Remote(torch.Tensor):
             raise Refused(ADDRESS)
         return real_tensor(self).data_ptr()
 
-    def __deepcopy__(self, memo: dict) -> Remote:
+    def __deepcopy__(self, memo: dict) -> torch.Tensor:
         with torch.inference_mode():
             twin = self.detach() if type(root_of(self).source) is Weight else self.clone()
         twin.__dict__.update(copy.deepcopy(self.__dict__, memo))
         return twin
 
-    def __repr__(self, **_: Any) -> str:
+    def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         return f"Remote({list(self.shape)}, {self.dtype})"
 
 
 class WrittenScalar(torch.Tensor):
     """A real tensor of one element that a Remote was written into. torch.tensor([it]) must not read its old value."""
 
-    __torch_function__ = torch._C._disabled_torch_function_impl
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
 
 def _reading(name: str) -> Callable:

@@ -112,6 +112,21 @@ class Parts(unittest.TestCase):
         self.assertEqual(self.cluster.in_flight, [1, 2, 3] + [4] * 9)
         self.assertEqual([forward.of for forward in self.cluster.sent], self.cluster.ended * 12)
 
+    def test_a_clone_sends_its_batch_ahead(self):
+        self.assert_like_local(lambda vae: [vae.clone().clone().decode(noise(3, 3, 4))])
+        self.assertEqual(self.cluster.in_flight, [1, 2, 3])
+
+    def test_a_reliable_estimate_tiles_only_rows_that_do_not_fit(self):
+        vae = self.load()
+        vae.first_stage_model.comfy_decode_estimate_is_reliable = True
+        vae.decode_tiled_ = lambda samples: vae.patcher.get_free_memory(None)  # which sizes the tiles
+        for rows in (1, 3):
+            latent, vae.bytes_per_row = noise(rows, 3, 8), 1 << 20
+            want = image_vae.VAE(Decoder(WEIGHT, mix)).decode(latent)
+            torch.testing.assert_close(vae.decode(latent), want, rtol=0, atol=0)
+            vae.bytes_per_row = 2 << 30
+            self.assertEqual(vae.decode(latent), 1 << 30)
+
     def test_batches_and_lists_are_in_flight_together(self):
         latents = [noise(2, 3, 4 + i, seed=i) for i in range(3)]
         for run in (

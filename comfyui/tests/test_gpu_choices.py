@@ -49,6 +49,7 @@ class Kernels(unittest.TestCase):
         comfy.attention_pytorch = comfy.optimized_attention = lambda preferred_attention=None: preferred_attention
         comfy.optimized_attention_for_device = lambda: comfy.attention_pytorch
         comfy._fp16_linear_wanted = comfy.malloc_graph_enabled = comfy.make_prefetch_queue = lambda: True
+        comfy.optimized_attention_masked, comfy.NVIDIA_MEMORY_CONV_BUG_WORKAROUND = comfy.optimized_attention, False
         modules = dict.fromkeys((loading.ATTENTION, "comfy.ops", "comfy.model_prefetch"), comfy)
         with mock.patch.dict(sys.modules, modules), mock.patch("comfyui.provenance.changes_formula", return_value=False):
             loading._override_kernels()

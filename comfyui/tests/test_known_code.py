@@ -78,7 +78,7 @@ class RowsAndConditions(test_recorded.WithBothForms):
             "condition": lambda m, c: watching(samplers.Held, "can_concat"),
             "sampling": lambda m, c: watching(model_base.ModelSamplingFlux, "timestep"),
             "model's helper": lambda m, c: watching(model_base.Flux, "dtype"),
-            "calc_cond_batch": lambda m, c: watching(samplers, "calc_cond_batch"),
+            "calc_cond_batch": lambda m, c: watching(samplers, "_calc_cond_batch"),
             "its helper": lambda m, c: watching(samplers, "join"),
             "callback": lambda m, c: m.add_callback_with_key(CallbacksMP.ON_PREPARE_STATE, None, hook),
             "patcher": lambda m, c: watching(ModelPatcher, "apply_hooks"),

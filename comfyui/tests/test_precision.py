@@ -27,12 +27,11 @@ class Precision(case.Connected):
         super().setUp()
         self.specs: list[dict[str, Any]] = []
         self.knows_precision = True
-        self.attention = types.SimpleNamespace(attention_pytorch=test_speed.attention_pytorch)
+        self.attention = sys.modules["comfy.ldm.modules.attention"]
+        self.enterContext(mock.patch.dict(vars(self.attention), attention_pytorch=test_speed.attention_pytorch))
         self.args = types.SimpleNamespace(fast=[])
-        modules = {"comfy.ldm.modules.attention": self.attention, "comfy.cli_args": types.SimpleNamespace(args=self.args)}
-        for name, module in modules.items():
-            self.addCleanup(sys.modules.pop, name)
-            sys.modules[name] = module  # type: ignore[assignment]
+        self.addCleanup(sys.modules.pop, "comfy.cli_args")
+        sys.modules["comfy.cli_args"] = types.SimpleNamespace(args=self.args)  # type: ignore[assignment]
         client = self.cluster.client()
         self.send = client.send
         self.enterContext(mock.patch.object(client, "send", self.answer))

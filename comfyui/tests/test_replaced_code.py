@@ -335,7 +335,7 @@ class Parts(unittest.TestCase):
 
     def test_an_override_of_this_pack_keeps_images_apart(self):
         with mock.patch.object(image_vae.VAE, "decode", image_vae.VAE.decode):
-            overrides.override_method(image_vae.VAE, "decode", recording.is_recording, None)
+            image_vae.VAE.decode = overrides._switch(image_vae.VAE.decode, recording.is_recording, None)
             self.load().decode(self.x)
         self.assertEqual(max(self.cluster.in_flight), 4)
 

@@ -89,9 +89,8 @@ def compile_with_wrapper(model: Any, target: Any) -> None:
 class Kernels(case.Connected):
     def setUp(self) -> None:
         super().setUp()
-        self.attention = types.SimpleNamespace(attention_pytorch=attention_pytorch)
-        sys.modules["comfy.ldm.modules.attention"] = self.attention  # type: ignore[assignment]
-        self.addCleanup(sys.modules.pop, "comfy.ldm.modules.attention")
+        self.attention = sys.modules["comfy.ldm.modules.attention"]
+        self.enterContext(mock.patch.dict(vars(self.attention), attention_pytorch=attention_pytorch))
         self.server.told["class"] = "native/1/bf16"
 
     def sample_with_notices(self, model: Any) -> tuple[torch.Tensor, list[str]]:

@@ -18,7 +18,7 @@ import { app } from "../../scripts/app.js";
  * @typedef {{ note: string, prompts: Prompt[] }} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
  * @typedef {{ image?: LastImage, comparison?: Comparison, lookahead?: Lookahead }} Work
- * @typedef {Work & { problem?: Problem, machines?: Machine[], models?: Model[] }} Content
+ * @typedef {Work & { problem?: Problem, turned_off?: string[], machines?: Machine[], models?: Model[] }} Content
  */
 
 const POLL_MILLISECONDS = 2000;
@@ -269,7 +269,8 @@ function mount(container) {
     button.hidden = !loaded.some((model) => model.cached);
     if (!button.hidden) result.replaceChildren();
     problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
-    queue.replaceChildren(...drawQueue(content.lookahead));
+    const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
+    queue.replaceChildren(...notices, ...drawQueue(content.lookahead));
     image.replaceChildren(...drawImage(content.image));
     comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
     models.replaceChildren(...drawModels(loaded));

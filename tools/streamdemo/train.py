@@ -191,7 +191,7 @@ class Model(nn.Module):
         self.blocks = nn.ModuleList(Block() for _ in range(BLOCKS))
         self.head = nn.ModuleDict({"head": nn.Linear(HIDDEN, 4 * CHANNELS)})
         self.head.modulation = nn.Parameter(torch.zeros(1, 2, HIDDEN))
-        nn.init.normal_(self.text_embedding[0].weight, std=2)
+        nn.init.normal_(self.text_embedding.get_parameter("0.weight"), std=2)
         nn.init.normal_(self.patch_embedding.bias)
 
     def forward(self, x: Tensor, sigma: Tensor, words: Tensor, cells: Tensor, history: Tensor) -> Tensor:
@@ -202,8 +202,8 @@ class Model(nn.Module):
         x, projected = self.patch_embedding(x.mT.flatten(-2)), self.time_projection(time)
         for block in self.blocks:
             x = block(x, projected, text, cells, history)
-        shift, scale = self.head.modulation[0]
-        return self.head.head(modulate(x, shift + time, scale + time)).unflatten(-1, (4, CHANNELS))
+        shift, scale = self.head.get_parameter("modulation")[0]
+        return self.head["head"](modulate(x, shift + time, scale + time)).unflatten(-1, (4, CHANNELS))
 
     def losses(self, progress: float) -> Tensor:
         # All 16 tokens of a frame are alike, so most of the training uses a few.
@@ -240,7 +240,7 @@ class MemoryBlock(nn.Module):
     def __init__(self, n: int) -> None:
         super().__init__()
         self.conv = nn.Sequential(conv(2 * n, n), nn.ReLU(), conv(n, n), nn.ReLU(), conv(n, n))
-        self.conv[0].weight.data[:, n:] = 0
+        self.conv.get_parameter("0.weight").data[:, n:] = 0
 
     def forward(self, x: Tensor) -> Tensor:
         previous = torch.cat([0 * x[:1], x[:-1]]).detach()
@@ -302,7 +302,7 @@ class Muon(torch.optim.Optimizer):
     """Nesterov momentum, orthogonalised by Newton-Schulz iterations. Each group holds weights of one shape."""
 
     @torch.no_grad()
-    def step(self) -> None:
+    def step(self) -> None:  # type: ignore[override]  # it takes no closure
         for group in self.param_groups:
             weights = group["params"]
             grad = torch.stack([0 * w if w.grad is None else w.grad for w in weights]).flatten(2)

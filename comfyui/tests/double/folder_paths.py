@@ -14,11 +14,11 @@ def get_output_directory():
     return os.path.join(get_user_directory(), "output")
 
 
-def get_save_image_path(prefix, folder, width=0, height=0):
-    subfolder, name = os.path.split(prefix)
-    path = os.path.join(folder, subfolder)
+def get_save_image_path(filename_prefix, output_dir, width=0, height=0):
+    subfolder, name = os.path.split(filename_prefix)
+    path = os.path.join(output_dir, subfolder)
     os.makedirs(path, exist_ok=True)
-    return path, name, 1 + len([f for f in os.listdir(path) if f.startswith(name + "_")]), subfolder, prefix
+    return path, name, 1 + len([f for f in os.listdir(path) if f.startswith(name + "_")]), subfolder, filename_prefix
 
 
 def get_filename_list(folder_name):

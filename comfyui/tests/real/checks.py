@@ -15,6 +15,7 @@ import time
 import unittest
 
 import asked
+import boundary
 import causal_video
 import day
 import differential
@@ -660,6 +661,7 @@ ORDER = {
     Workflows: 10,
     Borrowing: 10,
     queue_ahead.QueueAhead: 260,
+    boundary.Boundary: 5,
     Lost: 20,
     Day: 120,
     farm.Farm: 70,
@@ -706,7 +708,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
-        quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world
+        boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world
         sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = simulated_gpu.SimulatedGPU.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:

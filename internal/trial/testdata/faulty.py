@@ -115,6 +115,6 @@ def main(config: dict[str, Any]) -> None:
         event.at, event.stream = now, stream
 
     worker.Worker.do = do
-    torch.cuda.Event.record = record
-    torch.cuda.Event.synchronize = lambda self: None
+    torch.cuda.Event.record = record  # type: ignore[method-assign, assignment]
+    torch.cuda.Event.synchronize = lambda self: None  # type: ignore[method-assign]
     worker.main(config)

@@ -159,7 +159,7 @@ def parse_layout(encoded: Any) -> Layout:
 
 
 def layout_of(tensor: torch.Tensor) -> Layout:
-    return Layout(tensor.dtype, tuple(tensor.shape), tensor.stride(), tensor.storage_offset())
+    return Layout(tensor.dtype, tuple(tensor.shape), tensor.stride(), tensor.storage_offset())  # type: ignore[arg-type]  # never symbolic
 
 
 def decode(value: Any, kind: str, operands: list[Layout], is_item: bool = False) -> Any:

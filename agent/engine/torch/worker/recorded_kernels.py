@@ -87,7 +87,7 @@ def choose_linear(call: Call, block: Any, weight: int | None) -> Kernel | None:
     def run(*tensors: Any) -> Tensor:
         if not result.elements:
             return zeros(result, block.device.torch)
-        b = None if bias is None else tensors[bias.number]
+        b: Any = None if bias is None else tensors[bias.number]
         out = multiply(tensors[x.number].reshape(-1, columns), tensors[w.number], b if is_plain else None)
         return out.reshape(result.shape) if is_plain else out.reshape(result.shape).add_(b)
 

@@ -58,7 +58,7 @@ class ModelSamplingFlux:
         return sigma
 
 
-class Flux(torch.nn.Module):
+class BaseModel(torch.nn.Module):
     def __init__(self, config, shapes, device):
         super().__init__()
         assert str(device) == "meta", "the weights of a remote MODEL would be allocated"
@@ -99,7 +99,13 @@ class Flux(torch.nn.Module):
     def extra_conds(self, **cond):
         return self.conditions(cond)
 
-    def apply_model(self, x, sigma, transformer_options, control=None, **conditions):
+    def concat_cond(self, **cond):
+        return None
+
+    def apply_model(self, *args, **kwargs):
+        return self._apply_model(*args, **kwargs)
+
+    def _apply_model(self, x, sigma, transformer_options, control=None, **conditions):
         t = self.model_sampling.timestep(sigma).float()
         out = self.diffusion_model(
             x.to(self.dtype()),
@@ -110,6 +116,10 @@ class Flux(torch.nn.Module):
             **conditions,
         )
         return x - out.float() * sigma.reshape(-1, *[1] * (x.dim() - 1))
+
+
+class Flux(BaseModel):
+    pass
 
 
 class QwenImage21Model(DiffusionModel):

@@ -3,6 +3,8 @@
 
 """Double: FLUX's configuration; the widths are those that older ComfyUIs take for granted."""
 
+import torch
+
 from . import latent_formats, model_base
 
 
@@ -21,7 +23,8 @@ class Config:
         return model_base.Flux(self, {k: v.shape for k, v in self.process_unet_state_dict(state_dict).items()}, device)
 
 
-def model_config_from_unet(state_dict, prefix):
+def model_config_from_unet(state_dict, unet_key_prefix):
+    prefix = unet_key_prefix
     if prefix + "double_blocks.0.img_attn.norm.key_norm.scale" not in state_dict:
         return None
     return Config(
@@ -37,3 +40,7 @@ def model_config_from_unet(state_dict, prefix):
             "guidance_embed": prefix + "guidance_in.in_layer.weight" in state_dict,
         }
     )
+
+
+def convert_diffusers_mmdit(state_dict, output_prefix=""):
+    return {output_prefix + key: torch.empty(t.shape).copy_(t) for key, t in state_dict.items()}

@@ -7,6 +7,8 @@ import threading
 
 import torch
 
+from . import LocalOnly
+
 
 class InterruptProcessingException(BaseException):
     pass
@@ -47,7 +49,7 @@ def loaded_models():
     return []
 
 
-def get_free_memory(device=None):
+def get_free_memory(dev=None):
     return free_bytes
 
 
@@ -55,7 +57,7 @@ def soft_empty_cache():
     pass
 
 
-def get_total_memory(device=None):
+def get_total_memory(dev=None, torch_total_too=False):
     return 24 * 10**9
 
 
@@ -69,3 +71,67 @@ def load_models_gpu(models, memory_required=0, force_full_load=False):
 
 def vae_dtype(device=None, allowed_dtypes=()):
     return torch.float16
+
+
+def intermediate_device():
+    return torch.device("cpu")
+
+
+def unet_inital_load_device(parameters, dtype):
+    raise LocalOnly
+
+
+def text_encoder_device():
+    raise LocalOnly
+
+
+def text_encoder_offload_device():
+    raise LocalOnly
+
+
+def text_encoder_initial_device(load_device, offload_device, model_size=0):
+    raise LocalOnly
+
+
+def vae_device():
+    raise LocalOnly
+
+
+def vae_offload_device():
+    raise LocalOnly
+
+
+def unet_dtype(device=None, model_params=0, supported_dtypes=(), weight_dtype=None):
+    raise LocalOnly
+
+
+def unet_manual_cast(weight_dtype, inference_device, supported_dtypes=()):
+    raise LocalOnly
+
+
+def text_encoder_dtype(device=None):
+    raise LocalOnly
+
+
+def supports_fp8_compute(device=None):
+    raise LocalOnly
+
+
+def supports_nvfp4_compute(device=None):
+    raise LocalOnly
+
+
+def supports_mxfp8_compute(device=None):
+    raise LocalOnly
+
+
+def force_channels_last():
+    raise LocalOnly
+
+
+def xformers_enabled_vae():
+    raise LocalOnly
+
+
+def pytorch_attention_enabled_vae():
+    raise LocalOnly

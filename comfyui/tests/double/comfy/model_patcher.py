@@ -9,7 +9,10 @@ import contextlib
 import copy
 import uuid
 
+from . import LocalOnly
 from .patcher_extension import CallbacksMP
+
+MODULE_STATE = ("_v", "_v_signature", "_v_block", "_pin_state", "_pins")
 
 
 class ModelPatcher:
@@ -23,7 +26,7 @@ class ModelPatcher:
             {},
             {},
         )
-        self.forced_hooks = None
+        self.forced_hooks = self.cached_patcher_init = None
         self.current_hooks, self.is_injected, self.force_cast_weights = None, False, False
         if self.model.device is None:
             self.model.device = offload_device
@@ -43,6 +46,7 @@ class ModelPatcher:
             weight_inplace_update=self.weight_inplace_update,
             fast_disk=self.fast_disk,
         )
+        n.attachments = dict(self.attachments)
         n.callbacks = {k: v[:] for k, v in self.callbacks.items()}
         n.patches = {k: v[:] for k, v in self.patches.items()}
         n.patches_uuid = self.patches_uuid
@@ -106,7 +110,7 @@ class ModelPatcher:
     def set_model_optimized_attention(self, optimized_attention):
         self.model_options["transformer_options"]["optimized_attention_override"] = optimized_attention
 
-    def patch_model(self):
+    def patch_model(self, device_to=None, lowvram_model_memory=0, load_weights=True):
         self.inject_model()
         return self.model
 
@@ -115,7 +119,7 @@ class ModelPatcher:
             injection.inject(self)
             self.is_injected = True
 
-    def unpatch_model(self, unpatch_weights=True):
+    def unpatch_model(self, device_to=None, unpatch_weights=True):
         for injection in [i for listed in self.injections.values() for i in listed if self.is_injected]:
             injection.eject(self)
         self.is_injected = False
@@ -142,7 +146,7 @@ class ModelPatcher:
     def _load_list(self):
         return list(self.model.parameters())
 
-    def load(self):
+    def load(self, device_to=None, full_load=False):
         assert self.size == 1 and not self._load_list()
         self.unpatch_model()
         self.patch_model()
@@ -173,3 +177,30 @@ class ModelPatcher:
         self.model.current_patcher = None
         for callback in self.callbacks.get(CallbacksMP.ON_CLEANUP, []):
             callback(self)
+
+    def partially_load(self, device_to, extra_memory=0):
+        raise LocalOnly
+
+    def patch_weight_to_device(self, key, device_to=None, inplace_update=False):
+        raise LocalOnly
+
+    def deepclone_multigpu(self, new_load_device=None):
+        raise LocalOnly
+
+    def patch_hooks(self, hooks):
+        raise LocalOnly
+
+    def unpatch_hooks(self, whitelist_keys_set=None):
+        raise LocalOnly
+
+    def get_key_patches(self, filter_prefix=None):
+        raise LocalOnly
+
+    def model_state_dict(self, filter_prefix=None):
+        raise LocalOnly
+
+    def model_state_dict_for_saving(self, model=None, prefix=""):
+        raise LocalOnly
+
+    def state_dict_for_saving(self, clip_state_dict=None):
+        raise LocalOnly

@@ -114,18 +114,19 @@ class Guider:
     def denoised(self, model, x, sigma, options):
         conds = [self.conds["positive"], self.conds["negative"] if self.cfg != 1 else None]
         arguments, handler = (model, conds, x, sigma, options), options.get("context_handler")
-        cond, uncond = handler.execute(calc_with_wrappers, *arguments) if handler else calc_with_wrappers(*arguments)
+        cond, uncond = handler.execute(_calc_cond_batch_outer, *arguments) if handler else _calc_cond_batch_outer(*arguments)
         return cond if self.cfg == 1 else uncond + (cond - uncond) * self.cfg
 
 
-def calc_with_wrappers(model, conds, x, sigma, options):
-    return wrapped(calc_cond_batch, WrappersMP.CALC_COND_BATCH, options)(model, conds, x, sigma, options)
+def _calc_cond_batch_outer(model, conds, x, sigma, options):
+    return wrapped(_calc_cond_batch, WrappersMP.CALC_COND_BATCH, options)(model, conds, x, sigma, options)
 
 
-def calc_cond_batch(model, conds, x, sigma, options):
+def _calc_cond_batch(model, conds, x_in, timestep, model_options):
     """The prediction of each list of conditions; those of equal shapes are one batch, the
     negative first.
     """
+    x, sigma, options = x_in, timestep, model_options
     out = [torch.zeros_like(x) for _ in conds]
     todo = [(c, i) for i, listed in enumerate(conds) for c in listed or []]
     for hooks in filter(None, (c.get("hooks") for c, _ in todo)):

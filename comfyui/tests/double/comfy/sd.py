@@ -5,7 +5,7 @@
 
 import torch
 
-from . import model_management, model_patcher
+from . import LocalOnly, model_management, model_patcher
 
 
 class VAE:
@@ -16,5 +16,31 @@ class VAE:
         self.patcher = model_patcher.ModelPatcher(self.first_stage_model, device, device)
         self.first_stage_model.load_state_dict(sd)
 
-    def decode(self, samples):
-        return self.first_stage_model(samples)
+    def decode(self, samples_in):
+        return self.first_stage_model(samples_in)
+
+    def encode(self, pixel_samples):
+        raise LocalOnly
+
+    def decode_tiled(self, samples):
+        raise LocalOnly
+
+    def encode_tiled(self, pixel_samples):
+        raise LocalOnly
+
+    def decode_tiled_(self, samples):
+        raise LocalOnly
+
+    def encode_tiled_(self, pixel_samples):
+        raise LocalOnly
+
+    def clone(self):
+        raise LocalOnly
+
+
+class CLIP:
+    def encode_from_tokens(self, tokens):
+        raise LocalOnly
+
+    def encode_from_tokens_scheduled(self, tokens):
+        raise LocalOnly

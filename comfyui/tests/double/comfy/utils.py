@@ -5,6 +5,8 @@
 
 import torch
 
+STORAGE_STATE = ("_comfy_tensor_mmap_refs",)
+
 
 def load_torch_file(ckpt, safe_load=False, device=None, return_metadata=False):
     raise AssertionError(f"{ckpt} was opened as a local file")

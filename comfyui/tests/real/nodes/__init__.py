@@ -19,7 +19,7 @@ import comfy.supported_models
 import comfy.utils
 import torch
 
-from . import causal, changes, families, loans, outputs, paced, random_files
+from . import causal, changes, families, loans, outputs, paced, random_files, table
 
 DEMO = os.environ["DISTORCH_TEST_DEMO"]
 CHECKPOINT = os.path.join(DEMO, "demo.safetensors")
@@ -181,3 +181,4 @@ NODE_CLASS_MAPPINGS = {
     **causal.NODES, **changes.NODES, **loans.NODES, **outputs.NODES, **paced.NODES,
 }
 random_files.install()
+table.install()

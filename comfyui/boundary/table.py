@@ -1,0 +1,232 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Every name of ComfyUI and its libraries that the pack replaces, overrides, or uses although it is private.
+
+Each group has the dependent feature, the kind of use, the reason, the owner and the declarations:
+
+    f(a, b=)         a function. b is optional, and self is omitted.
+    f(a, ..., c=)    the pack ignores or passes on the parameters after a, and uses c by its name
+    x                a value, a class or a built-in function
+    .x               an attribute of instances, which the owner's source file must mention
+    x since 0.8      the oldest release that is known to have it. Without this, all supported releases have it.
+    x optional       any version may lack it, and the pack then has nothing to do
+
+docs/contributing/comfyui-boundary.md describes the checks, and how to add a name.
+"""
+
+from .entry import Feature, Use, declare
+
+_MANAGEMENT = "comfy.model_management"
+_PATCHER = "comfy.model_patcher:ModelPatcher"
+_MODULE = "torch.nn.modules.module:Module"
+_LOAD_MODELS = "load_models_gpu(models, memory_required=, ...)"
+_GET_OUTPUT_DATA = "async get_output_data(prompt_id, unique_id, obj, input_data_all, ...)"
+_HEADERS = "loaders read the cluster's headers instead of local files"
+_JOINED = "joined weights are recorded instead of allocated"
+_LOCAL_GPU = "the kernels and allocators of ComfyUI's own GPU must not enter a graph"
+_WHOLE_MODEL = "a whole local model stays in ComfyUI during a recorded sampling"
+_DOWNLOADS = "remote weights are downloaded before they leave the pack"
+_KNOWN_CODE = "a step is split only if no other pack has replaced it"
+_MEMORY_STATE = "a copied module must not share the state of ComfyUI's memory manager"
+_RECORDER = "the recorder is a dispatch mode over tensors without memory"
+
+# fmt: off
+_PATCHERS = [
+    *declare(Feature.MODELS, Use.OVERRIDDEN, "ComfyUI must not load, patch or pin weights that are on the cluster", _PATCHER,
+        "_load_list(...)", "load(device_to=, ..., full_load=)", "partially_load(device_to, ...)", "clone(...)",
+        "patch_model(device_to=, lowvram_model_memory=, load_weights=, ...)", "unpatch_model(device_to=, unpatch_weights=)",
+        "patch_weight_to_device(key, device_to=, inplace_update=)", "is_dynamic() since 0.12",
+        "get_free_memory(device) since 0.12", "deepclone_multigpu(...) since 0.23", ".size", ".cached_patcher_init since 0.15.1"),
+    *declare(Feature.MODELS, Use.OVERRIDDEN, "patches and hooks become LoRAs, kernel choices or recorded merges", _PATCHER,
+        "add_patches(patches, strength_patch=, strength_model=)", "add_object_patch(name, obj)",
+        "add_wrapper_with_key(wrapper_type, key, wrapper)", "set_model_compute_dtype(dtype)",
+        "set_model_optimized_attention(optimized_attention) since 0.32",
+        "set_injections(key, injections)", "remove_injections(key)", "inject_model()",
+        "add_hook_patches(hook, patches, ...)", "prepare_hook_patches_current_keyframe(...)", "apply_hooks(hooks, ...)",
+        "patch_hooks(hooks)", "unpatch_hooks(whitelist_keys_set=)"),
+    *declare(Feature.MODELS, Use.OVERRIDDEN, _DOWNLOADS, _PATCHER,
+        "get_key_patches(filter_prefix=)", "model_state_dict(filter_prefix=)",
+        "model_state_dict_for_saving(model=, prefix=) since 0.22", "state_dict_for_saving(...) since 0.12"),
+    *declare(Feature.MODELS, Use.OVERRIDDEN, "they would use local weights or reserve local memory", "comfy.model_base:BaseModel",
+        "extra_conds(...)", "concat_cond(...)", "memory_required(...)", "state_dict_for_saving(...)"),
+    *declare(Feature.MODELS, Use.OVERRIDDEN, "Module.to converts remote weights, but must not move them", _MODULE,
+        "_apply(fn, ...)"),
+    *declare(Feature.MODELS, Use.READ, "the pack swaps weights, and finds the changes of other packs", _MODULE,
+        "._parameters", "._buffers", "._modules", "._forward_hooks", "._forward_pre_hooks"),
+    *declare(Feature.MODELS, Use.READ, "a global hook changes every model", "torch.nn.modules.module",
+        "_global_forward_hooks", "_global_forward_pre_hooks"),
+]
+
+_LOADING = [
+    *declare(Feature.RECORDING, Use.REPLACED, _HEADERS, "folder_paths", "get_full_path_or_raise(folder_name, filename)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _HEADERS, "comfy.utils",
+        "load_torch_file(ckpt, safe_load=, device=, return_metadata=)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _JOINED, "comfy.model_detection", "convert_diffusers_mmdit(state_dict, ...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _JOINED, "comfy.diffusers_convert", "cat_tensors(tensors)"),
+    *declare(Feature.RECORDING, Use.REPLACED, "parameters get no memory, and are assigned instead of copied", _MODULE,
+        "register_parameter(name, param)", "_load_from_state_dict(state_dict, prefix, local_metadata, ...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, "to ComfyUI, a model of the cluster is on the CPU", _MANAGEMENT,
+        "get_torch_device()", "intermediate_device()", "unet_offload_device()", "unet_inital_load_device(...)",
+        "text_encoder_device()", "text_encoder_offload_device()", "text_encoder_initial_device(...)",
+        "vae_device()", "vae_offload_device()", _LOAD_MODELS),
+    *declare(Feature.RECORDING, Use.REPLACED, "tiles and chunks are sized for the cluster's devices", _MANAGEMENT,
+        "get_total_memory(dev=, torch_total_too=)"),
+    *declare(Feature.RECORDING, Use.REPLACED, "a model of the cluster has a size of one byte", _PATCHER,
+        "__init__(model, load_device, offload_device, size=, ...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, "dynamic VRAM builds layers without parameters", "comfy.memory_management",
+        "aimdo_enabled since 0.15"),
+    *declare(Feature.RECORDING, Use.REPLACED, "the cluster's GPUs decide the data types", _MANAGEMENT,
+        "unet_dtype(device=, model_params=, supported_dtypes=, weight_dtype=)", "unet_manual_cast(weight_dtype, ...)",
+        "vae_dtype(device=, allowed_dtypes=)", "text_encoder_dtype(device=)",
+        "supports_fp8_compute(device=)", "supports_nvfp4_compute(device=) since 0.8", "supports_mxfp8_compute(device=) since 0.18"),
+    *declare(Feature.RECORDING, Use.REPLACED, _LOCAL_GPU, _MANAGEMENT,
+        "force_channels_last()", "xformers_enabled_vae()", "pytorch_attention_enabled_vae()"),
+    *declare(Feature.RECORDING, Use.REPLACED, _LOCAL_GPU, "comfy.ops",
+        "pick_operations(weight_dtype, compute_dtype, ...)", "NVIDIA_MEMORY_CONV_BUG_WORKAROUND since 0.3.66",
+        "_fp16_linear_wanted(...) since 0.42"),
+    *declare(Feature.RECORDING, Use.REPLACED, _LOCAL_GPU, "comfy.model_prefetch",
+        "make_prefetch_queue(...) since 0.21", "malloc_graph_enabled(...) since 0.42"),
+    *declare(Feature.RECORDING, Use.REPLACED, _LOCAL_GPU, "comfy.ldm.modules.attention",
+        "optimized_attention(...)", "optimized_attention_masked(...)", "optimized_attention_for_device(...)"),
+]
+
+_PARTS = [
+    *declare(Feature.RECORDING, Use.REPLACED, _WHOLE_MODEL, "comfy.sd:VAE",
+        "encode(pixel_samples, ...)", "decode(samples_in, ...)", "encode_tiled(...)", "decode_tiled(...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _WHOLE_MODEL, "comfy.sd:CLIP",
+        "encode_from_tokens(...)", "encode_from_tokens_scheduled(...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _WHOLE_MODEL, "comfy.clip_vision:ClipVisionModel", "encode_image(...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _WHOLE_MODEL, "comfy.controlnet:T2IAdapter", "get_control(...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _WHOLE_MODEL, "comfy.model_base:BaseModel", "apply_model(...)"),
+    *declare(Feature.RECORDING, Use.OVERRIDDEN, "a clone would get ComfyUI's own class", "comfy.sd:VAE",
+        "clone(...) optional"),
+    *declare(Feature.RECORDING, Use.OVERRIDDEN, "a Control-LoRA needs a MODEL of the cluster", "comfy.controlnet:ControlLora",
+        "copy()", "pre_run(model, ...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _DOWNLOADS, "safetensors.torch", "save_file(tensors, ...)"),
+    *declare(Feature.RECORDING, Use.REPLACED, _DOWNLOADS, _PATCHER, "add_patches(patches, ...)"),
+]
+
+_RECORDING = [
+    # The pack reads the names of Feature.PACK while it is imported.
+    *declare(Feature.PACK, Use.READ, _RECORDER, "torch.utils._python_dispatch", "TorchDispatchMode"),
+    *declare(Feature.PACK, Use.READ, _RECORDER, "torch:Tensor", "_make_wrapper_subclass"),
+    *declare(Feature.PACK, Use.READ, _RECORDER, "torch._C",
+        "DispatchKey", "_disabled_torch_function_impl", "_len_torch_dispatch_stack", "_is_torch_function_mode_enabled"),
+    *declare(Feature.MODELS, Use.READ, "the pack's own operations bypass all modes", "torch._C",
+        "DisableTorchFunction", "_push_on_torch_dispatch_stack", "_pop_torch_dispatch_stack"),
+    *declare(Feature.RECORDING, Use.READ, _RECORDER, "torch._C",
+        "_dispatch_keys", "_dispatch_has_kernel_for_dispatch_key", "_set_throw_on_mutable_data_ptr since 2.16"),
+    *declare(Feature.RECORDING, Use.READ, "operations are described and decomposed", "torch:ops.aten.add.Tensor",
+        "_schema", "_op_dk"),
+    *declare(Feature.RECORDING, Use.READ, "these operations are rewritten", "torch:ops.aten",
+        "_to_copy", "_conj", "_pin_memory", "_has_compatible_shallow_copy_type"),
+    *declare(Feature.RECORDING, Use.READ, "views are found by their storage", "torch:UntypedStorage", "_cdata"),
+    *declare(Feature.RECORDING, Use.READ, "a result gets the strides of the real kernel", "torch._prims_common",
+        "suggest_memory_format(x)"),
+    *declare(Feature.RECORDING, Use.READ, "it marks a remote tensor as a parameter", "torch.nn.parameter", "._is_param"),
+    *declare(Feature.REUSE, Use.REPLACED, "a module's call is replayed from an earlier step", _MODULE, "_call_impl(...)"),
+    *declare(Feature.REUSE, Use.READ, "autocast changes a module's operations", "torch._C", "_is_any_autocast_enabled"),
+    *declare(Feature.REUSE, Use.READ, "Module.compile changes a module's call", _MODULE, "_compiled_call_impl"),
+    *declare(Feature.FAST_DISPATCH, Use.OVERRIDDEN, "PyTorch's wrapper around each operation is slow",
+        "torch.utils._python_dispatch:TorchDispatchMode", "_should_skip_dynamo() since 2.16"),
+    *declare(Feature.FAST_DISPATCH, Use.READ, "torch.compile must still skip the recorder", "torch._C:_dynamo.eval_frame",
+        "set_code_exec_strategy since 2.16", "_FrameAction since 2.16", "_FrameExecStrategy since 2.16"),
+    *declare(Feature.COMPILED_MODELS, Use.READ, "the cluster runs the uncompiled code", "torch._dynamo.eval_frame",
+        "._orig_mod", "._torchdynamo_orig_callable", "._is_torch_compile since 2.16"),
+]
+
+_LOCAL_WEIGHTS = [
+    *declare(Feature.DIRTY_FLAGS, Use.READ, "it sets the copy-on-write mark", "torch", "_lazy_clone"),
+    *declare(Feature.DIRTY_FLAGS, Use.READ, "a write removes the copy-on-write mark", "torch._C", "_is_cow_tensor"),
+    *declare(Feature.DIRTY_FLAGS, Use.READ, "it marks a read-only mapping of a file", "comfy.utils",
+        "._comfy_tensor_mmap_refs since 0.18"),
+    *declare(Feature.RUN_ON_CLUSTER, Use.REPLACED, "ComfyUI loads and unloads the original modules", _MANAGEMENT,
+        _LOAD_MODELS, "free_memory(memory_required, device, ...)"),
+    *declare(Feature.RUN_ON_CLUSTER, Use.READ, _MEMORY_STATE, "comfy.model_patcher",
+        "._v since 0.12", "._v_signature since 0.12", "._v_block since 0.33", "._pin_state since 0.23", "._pins since 0.30"),
+    *declare(Feature.RUN_ON_CLUSTER, Use.READ, _MEMORY_STATE, "comfy.ops",
+        "._v_weight since 0.14", "._v_bias since 0.14", "._prefetch since 0.21"),
+    *declare(Feature.RUN_ON_CLUSTER, Use.READ, _MEMORY_STATE, "comfy.pinned_memory", "._pin optional"),
+    *declare(Feature.RUN_ON_CLUSTER, Use.READ, "a quantised weight is uploaded with its scale", "comfy_kitchen.tensor.base",
+        "._qdata", "._params", "._layout_cls"),
+    *declare(Feature.RUN_ON_CLUSTER, Use.READ, "these buffers are not weights", _MODULE, "._non_persistent_buffers_set"),
+]
+
+_SHORTCUTS = [
+    *declare(Feature.SPLIT_STEPS, Use.READ, _KNOWN_CODE, "comfy.samplers",
+        "_calc_cond_batch(model, conds, x_in, timestep, model_options)", "_calc_cond_batch_outer(...)"),
+    *declare(Feature.SPLIT_STEPS, Use.READ, _KNOWN_CODE, "comfy.model_base:BaseModel", "apply_model(...)", "_apply_model(...)"),
+    *declare(Feature.SPLIT_STEPS, Use.READ, _KNOWN_CODE, _PATCHER, "prepare_state(...)"),
+    *declare(Feature.TILES, Use.REPLACED, "a rehearsal lists the tiles", "comfy.utils",
+        "tiled_scale_multidim(samples, function, ..., output_device=, pbar=)"),
+    *declare(Feature.TILES, Use.OVERRIDDEN, "their three passes overlap", "comfy.sd:VAE",
+        "decode_tiled_(...)", "encode_tiled_(...)"),
+    *declare(Feature.LISTS, Use.REPLACED, "a rehearsal lists the items", "execution", _GET_OUTPUT_DATA),
+    *declare(Feature.WINDOWS, Use.REPLACED, "a rehearsal lists the windows", "comfy.context_windows:IndexListContextHandler",
+        "execute(calc_cond_batch, model, conds, x_in, timestep, model_options)"),
+    *declare(Feature.WINDOWS, Use.READ, "the remaining steps are the demand for replicas",
+        "comfy.context_windows:IndexListContextHandler", "._step"),
+]
+
+_SERVER = [
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "results enter the cache when their prompt begins", "execution:PromptExecutor",
+        "execute(prompt, prompt_id, extra_data=, execute_outputs=)", "add_message(event, ...)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a prompt's local inputs are computed ahead", "execution", _GET_OUTPUT_DATA),
+    *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "a new prompt wakes the dispatcher", "server:PromptServer", "queue_updated()"),
+    *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "they report the running sampler", "comfy_execution.progress:ProgressHandler",
+        "start_handler(node_id, state, prompt_id)", "update_handler(node_id, value, max_value, ...)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "it changes with every node, and is not a patch",
+        "comfy_execution.graph_utils:GraphBuilder", "_default_prefix_root"),
+    *declare(Feature.UNLOAD, Use.OVERRIDDEN, "the flags carry the user's request", "execution:PromptQueue", "get_flags(reset=)"),
+    *declare(Feature.INPUT_COPIES, Use.READ, "each prompt marks its copies as used", "server:PromptServer",
+        "add_on_prompt_handler(handler)"),
+    *declare(Feature.BORROWING, Use.REPLACED, "it receives the working memory of a local model", _MANAGEMENT, _LOAD_MODELS),
+    *declare(Feature.INTERRUPT, Use.REPLACED, "it also wakes the threads that wait for forwards", _MANAGEMENT,
+        "interrupt_current_processing(value=)"),
+]
+
+# The public names that the pack only reads or calls. The type check and the tests use them.
+_PUBLIC = {
+    "comfy.conds": ("CONDConstant",),
+    "comfy.lora": ("calculate_weight(patches, weight, key, ..., original_weights=)",),
+    "comfy.model_detection": ("model_config_from_unet(state_dict, unet_key_prefix, ...)",),
+    _MANAGEMENT: (
+        "InterruptProcessingException", "OOM_EXCEPTION", "current_loaded_models", "extra_reserved_memory()",
+        "get_free_memory(dev=)", "loaded_models()", "soft_empty_cache()", "throw_exception_if_processing_interrupted()"),
+    _PATCHER: (
+        ".model", ".load_device", ".patches", ".patches_uuid", ".attachments", ".injections", ".hook_patches",
+        ".current_hooks", ".forced_hooks", ".offload_device"),
+    "comfy.nested_tensor": ("NestedTensor since 0.3.67",),
+    "comfy.ops": ("disable_weight_init", "manual_cast"),
+    "comfy.patcher_extension": ("WrapperExecutor",),
+    "comfy.patcher_extension:CallbacksMP": ("ON_PREPARE_STATE",),
+    "comfy.patcher_extension:WrappersMP": ("APPLY_MODEL", "CALC_COND_BATCH", "DIFFUSION_MODEL", "OUTER_SAMPLE", "SAMPLER_SAMPLE"),
+    "comfy.samplers": ("SAMPLER_NAMES", "sampler_object(name)", "calc_cond_batch(...)", "sampling_function(...)"),
+    "comfy.sd": (
+        "CLIPType", "load_clip(ckpt_paths, embedding_directory=, clip_type=, model_options=)", "load_diffusion_model(unet_path)",
+        "load_checkpoint_guess_config(ckpt_path, output_vae=, output_clip=, ...)", ".comfy_has_chunked_io since 0.18",
+        ".comfy_decode_estimate_is_reliable since 0.42", ".preferred_decode_tile since 0.42"),
+    "comfy.utils": ("PROGRESS_BAR_HOOK", "set_progress_bar_enabled(enabled)", "set_progress_bar_global_hook(function)"),
+    "comfy_execution.caching:BasicCache": ("set_local(node_id, value) since 0.18",),
+    "comfy_execution.graph": ("DynamicPrompt", "ExecutionBlocker"),
+    "comfy_execution.progress": ("get_progress_state()", "add_progress_handler(handler)"),
+    "comfy_execution.progress:ProgressHandler": ("__init__(name)",),
+    "execution": (
+        "CacheEntry since 0.3.68", "CacheType", "IsChangedCache", "get_input_data(inputs, class_def, unique_id, ...)",
+        "async validate_inputs(prompt_id, prompt, item, validated)"),
+    "execution:PromptExecutor": ("__init__(server, ...)", "reset()", ".caches", ".success", ".status_messages"),
+    "folder_paths": (
+        "folder_names_and_paths", "annotated_filepath(name)", "get_filename_list(folder_name)", "get_folder_paths(folder_name)",
+        "get_full_path(folder_name, filename)", "get_save_image_path(filename_prefix, output_dir, ...)",
+        "get_input_directory()", "get_output_directory()", "get_temp_directory()", "get_user_directory()"),
+    "nodes": (
+        "NODE_CLASS_MAPPINGS", "CLIPLoader", "DualCLIPLoader", "VAELoader", "interrupt_processing(value=)",
+        "async init_public_apis()", "async load_custom_node(module_path, ignore=, module_parent=)"),
+}
+# fmt: on
+
+ENTRIES = (
+    *(_PATCHERS + _LOADING + _PARTS + _RECORDING + _LOCAL_WEIGHTS + _SHORTCUTS + _SERVER),
+    *(entry for owner, names in _PUBLIC.items() for entry in declare(None, Use.READ, "it is public", owner, *names)),
+)

@@ -1,0 +1,19 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Mistakes that mypy must find. It reports an unused ignore comment if it misses one. This file never runs."""
+
+import comfy.model_management
+import torch
+
+from comfyui.forms import Forms
+from comfyui.recording.recorder import Recorder
+
+
+def make_mistakes(state: Forms, recorder: Recorder) -> None:
+    torch.zeros_lik(torch.ones(1))  # type: ignore[attr-defined]
+    comfy.model_management.get_torch_devise()  # type: ignore[attr-defined]
+    comfy.model_management.vae_dtype(allowed=[])  # type: ignore[call-arg]
+    assert state.recorded_run and recorder.capture
+    state.recorded_run.notfy([])  # type: ignore[attr-defined]
+    recorder.capture.stopp("")  # type: ignore[attr-defined]
