@@ -4,7 +4,6 @@
 package agent
 
 import (
-	"os"
 	"sync"
 	"time"
 
@@ -27,12 +26,12 @@ type idleFiles struct {
 
 type idleFile struct {
 	checkpoint.File
-	info os.FileInfo // from before the file was opened
+	stamp checkpoint.Stamp // from before the file was opened
 }
 
 // open returns a model's file for the caller alone, who must pass it to release.
 func (c *idleFiles) open(model, path string) (*idleFile, error) {
-	info, err := os.Stat(path)
+	stamp, err := checkpoint.StampOf(path)
 	if err != nil {
 		return nil, err
 	}
@@ -41,8 +40,8 @@ func (c *idleFiles) open(model, path string) (*idleFile, error) {
 	delete(c.files, model)
 	c.mu.Unlock()
 	if idle != nil {
-		if os.SameFile(idle.info, info) && idle.info.Size() == info.Size() && idle.info.ModTime().Equal(info.ModTime()) {
-			return &idleFile{idle.File, info}, nil // a new value, which the earlier timer does not close
+		if idle.stamp.Equal(stamp) {
+			return &idleFile{idle.File, stamp}, nil // a new value, which the earlier timer does not close
 		}
 		_ = idle.Close() // it was only read
 	}
@@ -50,7 +49,7 @@ func (c *idleFiles) open(model, path string) (*idleFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &idleFile{f, info}, nil
+	return &idleFile{f, stamp}, nil
 }
 
 // release closes a file, at the latest after idleFileTimeout, unless open takes it again.

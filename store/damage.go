@@ -19,6 +19,9 @@ import (
 	"go.etcd.io/bbolt"
 	"go.etcd.io/etcd/server/v3/storage/wal"
 	"go.etcd.io/etcd/server/v3/storage/wal/walpb"
+
+	"github.com/distorch/distorch/internal/base/dirlist"
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 // DamagedError says that an embedded server's data cannot be read.
@@ -39,8 +42,7 @@ const boltTimeout = 5 * time.Second
 // rebuildDatabase has etcd rebuild the database from its write-ahead log, if the log is complete. After some
 // ten thousand writes the log starts at a snapshot instead.
 func rebuildDatabase(dir string) bool {
-	snapshots, err := filepath.Glob(filepath.Join(dir, "member", "snap", "*.snap"))
-	if err != nil || len(snapshots) > 0 {
+	if len(dirlist.Find(filepath.Join(dir, "member", "snap"), "", ".snap")) > 0 {
 		return false
 	}
 	logs := filepath.Join(dir, "member", "wal")
@@ -51,19 +53,24 @@ func rebuildDatabase(dir string) bool {
 		return false
 	}
 	db := filepath.Join(dir, "member", "snap", "db")
-	return os.Rename(db, db+".damaged") == nil
+	return wholefile.Rename(db, db+".damaged") == nil
 }
 
 // moveDamagedData renames a damaged data directory, so that it is kept but not used.
 func moveDamagedData(dir string) error {
-	return os.Rename(dir, dir+".damaged-"+time.Now().UTC().Format("20060102-150405"))
+	return wholefile.Rename(dir, dir+".damaged-"+time.Now().UTC().Format("20060102-150405"))
 }
 
 const firstLog = "0000000000000000-0000000000000000.wal"
 
+// listLogs returns the paths of a member's write-ahead logs, the oldest first.
+func listLogs(dir string) []string {
+	return dirlist.Find(filepath.Join(dir, "member", "wal"), "", ".wal")
+}
+
 // checkIntegrity reads all files that etcd would read later, when damage would end or block the process.
 func checkIntegrity(dir string) error {
-	logs, logsErr := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
+	logs := listLogs(dir)
 	path := filepath.Join(dir, "member", "snap", "db")
 	for _, file := range append(slices.Clone(logs), path) { // after a start under sudo nothing is damaged
 		f, err := os.OpenFile(file, os.O_RDWR, 0)
@@ -84,7 +91,7 @@ func checkIntegrity(dir string) error {
 	if err != nil {
 		return &DamagedError{dir, fmt.Errorf("%s: %w", path, err)}
 	}
-	if logsErr == nil && len(logs) == 0 && applied > 0 {
+	if len(logs) == 0 && applied > 0 {
 		return &DamagedError{dir, fmt.Errorf("its log is missing in %s", filepath.Join(dir, "member", "wal"))}
 	}
 	return nil

@@ -7,7 +7,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"path/filepath"
 	"runtime"
 
 	"go.etcd.io/etcd/client/pkg/v3/fileutil"
@@ -19,11 +18,7 @@ import (
 func awaitUnlockedLogs(ctx context.Context, dir string) error {
 	ctx, cancel := context.WithTimeout(ctx, boltTimeout)
 	defer cancel()
-	logs, err := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
-	if err != nil {
-		logs = nil // dir is not a valid pattern
-	}
-	for _, log := range logs {
+	for _, log := range listLogs(dir) {
 		unlocked := make(chan struct{})
 		go func() {
 			defer close(unlocked)
@@ -47,10 +42,10 @@ const etcdPurgesLogs = runtime.GOOS != "windows"
 // purgeLogs deletes the oldest write-ahead logs of a running etcd, which locks those that it needs.
 // It does nothing where etcd purges them. The next start tries again after a failure.
 func purgeLogs(dir string, keep int) {
-	logs, err := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
-	if err != nil || etcdPurgesLogs {
+	if etcdPurgesLogs {
 		return
 	}
+	logs := listLogs(dir)
 	for _, log := range logs[:max(0, len(logs)-keep)] {
 		if lock, err := Lock(log); err != nil || lock.Close() != nil || os.Remove(log) != nil {
 			return

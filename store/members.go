@@ -10,7 +10,6 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -93,10 +92,7 @@ func (e *Embedded) Member() Member {
 }
 
 // hasMemberLog reports whether a directory holds a member's write-ahead log.
-func hasMemberLog(dir string) bool {
-	logs, err := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
-	return err == nil && len(logs) > 0
-}
+func hasMemberLog(dir string) bool { return len(listLogs(dir)) > 0 }
 
 // peerTLS returns the TLS settings between members. They verify the fixed name identity.EtcdHost
 // instead of an address, because a member's address may change.

@@ -13,6 +13,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/server/v3/etcdserver"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/membership"
 	etcderrors "go.etcd.io/etcd/server/v3/etcdserver/errors"
 	"golang.org/x/sync/errgroup"
@@ -225,5 +227,30 @@ func TestAllDamaged(t *testing.T) {
 	}
 	if e, err := Get(t.Context(), b.at(t, all[1]), nameKey("x")); err != nil || e.Value.GetValue() != "1" {
 		t.Errorf("got %v, %v", e.Value, err)
+	}
+}
+
+// A member that joins after many writes receives a snapshot, which replaces its open database.
+func TestLateMemberJoinsFromSnapshot(t *testing.T) {
+	t.Parallel()
+	b := newBench(t)
+	var writers errgroup.Group
+	writers.SetLimit(100)
+	for range etcdserver.DefaultSnapshotCatchUpEntries + 500 {
+		writers.Go(func() error {
+			_, err := b.etcd.etcd.Server.Put(t.Context(), &etcdserverpb.PutRequest{Key: []byte("key")})
+			return err
+		})
+	}
+	if err := writers.Wait(); err != nil {
+		t.Fatal(err)
+	}
+	dir := filepath.Join(t.TempDir(), "[late]") // not a pattern
+	late := b.joined(t, "late", dir, b.etcd)
+	if got, want := late.etcd.Server.KV().Rev(), b.etcd.etcd.Server.KV().Rev(); got != want {
+		t.Errorf("the new member has revision %d, want %d", got, want)
+	}
+	if !hasMemberLog(dir) {
+		t.Errorf("found no write-ahead log in %s", dir)
 	}
 }

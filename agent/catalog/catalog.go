@@ -18,6 +18,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/fileid"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/families"
@@ -69,7 +70,8 @@ func StampOf(path string) (Stamp, error) {
 // stampOf is StampOf of a file whose first part was looked at. With an error it
 // is the stamp of the parts that are there.
 func stampOf(path string, first fs.FileInfo) (Stamp, error) {
-	s := Stamp{first.Size(), first.ModTime(), inode(first)}
+	inode, _ := fileid.Read(path, first)
+	s := Stamp{first.Size(), first.ModTime(), inode}
 	var missing error
 	for i, part := range checkpoint.Parts(path) {
 		if i == 0 {

@@ -15,6 +15,3 @@ import (
 type folderID struct{ path string }
 
 func folderOf(path string, _ fs.FileInfo) folderID { return folderID{strings.ToLower(path)} }
-
-// inode is 0: the number of a file takes opening it.
-func inode(fs.FileInfo) uint64 { return 0 }

@@ -22,11 +22,3 @@ func folderOf(path string, info fs.FileInfo) folderID {
 	}
 	return folderID{path: path}
 }
-
-// inode is the file's number on its disk; 0 where the system does not tell.
-func inode(info fs.FileInfo) uint64 {
-	if s, ok := info.Sys().(*syscall.Stat_t); ok {
-		return s.Ino
-	}
-	return 0
-}

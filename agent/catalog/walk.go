@@ -125,7 +125,8 @@ func (w *walk) below(dir, real string, links []link) ([]link, error) {
 				w.beside(path)
 				continue
 			}
-			if info, err := e.Info(); err == nil {
+			// On Windows, e.Info is the directory entry, which is stale for an open file or a hard link.
+			if info, err := os.Lstat(path); err == nil {
 				w.files = append(w.files, file{path, false, info})
 			}
 		case e.Type()&(fs.ModeSymlink|fs.ModeIrregular) != 0: // Windows has junctions beside links

@@ -84,7 +84,7 @@ func (f *fetching) run(ctx context.Context) (came bool, err error) {
 	if err := f.bring(ctx); err != nil {
 		return false, err
 	}
-	if err := os.Rename(f.file+partEnding, f.file); err != nil {
+	if err := wholefile.Rename(f.file+partEnding, f.file); err != nil {
 		return false, err
 	}
 	return true, f.settle()

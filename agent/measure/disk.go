@@ -25,10 +25,12 @@ type Disk struct {
 // chunk is what is read at once, as a stage loads.
 const chunk = 4 << 20
 
-// File reads at most the first most bytes of a file, in parts that are taken
-// out of the system's cache first where the system lets us.
+// sector is the largest sector size of disks, in bytes.
+const sector = 4096
+
+// File measures the read rate of the first most bytes of a file. It bypasses the file cache on Linux and Windows.
 func File(ctx context.Context, path string, most int64) (Disk, error) {
-	f, err := os.Open(path)
+	f, err := os.OpenFile(path, os.O_RDONLY|uncachedFlag, 0)
 	if err != nil {
 		return Disk{}, err
 	}
@@ -51,7 +53,8 @@ func File(ctx context.Context, path string, most int64) (Disk, error) {
 		}
 		watch, n := stopwatch.Start(), int64(0)
 		for n < part && at+n < most {
-			k, err := f.ReadAt(buf[:min(chunk, most-at-n)], at+n)
+			// Uncached reads need whole sectors and an aligned buffer. Go aligns large allocations to pages.
+			k, err := f.Read(buf[:min(chunk, (most-at-n+sector-1)/sector*sector)])
 			n += int64(k)
 			if err != nil && !errors.Is(err, io.EOF) {
 				return d, err

@@ -10,6 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+const uncachedFlag = 0 // evict empties the cache instead
+
 // evict asks the system to forget the file's first bytes and says whether it
 // did: a read that must not wait finds nothing then (preadv2(2), RWF_NOWAIT).
 func evict(f *os.File, n int64) bool {

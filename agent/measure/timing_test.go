@@ -9,6 +9,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"runtime"
 	"testing"
 	"time"
 )
@@ -61,7 +62,7 @@ func TestRAM(t *testing.T) {
 func TestDisk(t *testing.T) {
 	dir := t.TempDir()
 	d, err := Folder(t.Context(), dir)
-	if err != nil || d.PerSecond < 1e5 || d.Uncertainty < 0 {
+	if err != nil || d.PerSecond < 1e5 || d.Uncertainty < 0 || runtime.GOOS == "windows" && !d.Cold {
 		t.Errorf("%+v, %v", d, err)
 	}
 	t.Logf("%+v", d)

@@ -9,6 +9,8 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 // DamagedError reports a cached copy that no longer matches the downloaded bytes.
@@ -66,7 +68,7 @@ func (x *cacheEntry) unpublish() error {
 	x.disk.Lock()
 	defer x.disk.Unlock()
 	for i := range x.names { // the first one makes it a checkpoint
-		if err := os.Rename(x.finalPath(i), x.partialPath(i)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err := wholefile.Rename(x.finalPath(i), x.partialPath(i)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}

@@ -421,7 +421,7 @@ func (x *cacheEntry) publish() error {
 		if slices.Contains(x.whole, i) {
 			continue
 		}
-		if err := os.Rename(x.path(i), x.finalPath(i)); err != nil {
+		if err := wholefile.Rename(x.path(i), x.finalPath(i)); err != nil {
 			return err
 		}
 		x.whole = append(x.whole, i)

@@ -9,6 +9,8 @@ import (
 	"io/fs"
 	"os"
 	"slices"
+
+	"github.com/distorch/distorch/internal/base/fileid"
 )
 
 // Stamp tells a checkpoint on disk from what it was, without reading it.
@@ -39,7 +41,7 @@ func StampOf(path string) (Stamp, error) {
 			return nil, err
 		}
 		out[i] = FileStamp{Path: p, Bytes: info.Size(), Modified: info.ModTime().UnixNano()}
-		out[i].Inode, out[i].Changed = identity(info)
+		out[i].Inode, out[i].Changed = fileid.Read(p, info)
 	}
 	return out, nil
 }
@@ -77,7 +79,7 @@ func (s Stamp) Check() error {
 		if err != nil {
 			return err
 		}
-		inode, _ := identity(info)
+		inode, _ := fileid.Read(was.Path, info)
 		switch {
 		case inode != was.Inode:
 			return &ChangedError{was.Path, "it was replaced by another file"}

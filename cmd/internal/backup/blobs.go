@@ -18,6 +18,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/blobs"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/transport/identity"
@@ -236,7 +237,7 @@ func (s *Staged) adoptBlobs(to identity.Dir) error {
 		if err != nil || exists(target) {
 			return err
 		}
-		if err := os.Rename(filepath.Join(s.Dir.Path(), name), target); err != nil || !entry.IsDir() {
+		if err := wholefile.Rename(filepath.Join(s.Dir.Path(), name), target); err != nil || !entry.IsDir() {
 			return err
 		}
 		return fs.SkipDir

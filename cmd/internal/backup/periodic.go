@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/machine"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/dirlist"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -63,13 +64,10 @@ func (p Periodic) save(ctx context.Context) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	for _, pattern := range []string{filepath.Join(p.Dir.Path(), ".snapshot-*"), filepath.Join(dir, ".state-*")} { // left by a power cut
-		left, _ := filepath.Glob(pattern) //nolint:errcheck // the patterns are right
-		for _, f := range left {
-			if info, err := os.Stat(f); err == nil && time.Since(info.ModTime()) > backupInterval { // no backup is still writing it
-				err = os.Remove(f)
-				p.Log.Debug("removing the remains of an interrupted backup", "path", f, "error", err)
-			}
+	for _, f := range append(dirlist.Find(p.Dir.Path(), ".snapshot-", ""), dirlist.Find(dir, ".state-", "")...) { // left by a power cut
+		if info, err := os.Stat(f); err == nil && time.Since(info.ModTime()) > backupInterval { // no backup is still writing it
+			err = os.Remove(f)
+			p.Log.Debug("removing the remains of an interrupted backup", "path", f, "error", err)
 		}
 	}
 	err = wholefile.Write(path, wholefile.Private, func(w io.Writer) error {
@@ -94,10 +92,7 @@ func listPeriodic(dir string) []string {
 		at   time.Time
 	}
 	var out []file
-	paths, err := filepath.Glob(filepath.Join(dir, "state-*"+periodicSuffix))
-	if err != nil {
-		return nil // the pattern is right
-	}
+	paths := dirlist.Find(dir, "state-", periodicSuffix)
 	for _, p := range paths {
 		if info, err := os.Stat(p); err == nil {
 			out = append(out, file{p, info.ModTime()})

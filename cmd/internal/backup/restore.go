@@ -19,6 +19,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -195,7 +196,7 @@ func (s *Staged) Adopt(to identity.Dir, now time.Time) (kept string, err error) 
 		if err := os.MkdirAll(filepath.Dir(filepath.Join(aside, name)), 0o700); err != nil {
 			return kept, err
 		}
-		if err := os.Rename(from, filepath.Join(aside, name)); err != nil {
+		if err := wholefile.Rename(from, filepath.Join(aside, name)); err != nil {
 			return kept, err
 		}
 	}
@@ -207,7 +208,7 @@ func (s *Staged) Adopt(to identity.Dir, now time.Time) (kept string, err error) 
 		if !exists(from) {
 			continue
 		}
-		if err := os.Rename(from, filepath.Join(to.Path(), name)); err != nil {
+		if err := wholefile.Rename(from, filepath.Join(to.Path(), name)); err != nil {
 			return kept, err
 		}
 	}

@@ -119,7 +119,7 @@ func SavePeers(dir identity.Dir, c identity.Cluster) error {
 // SetEtcdAside renames the data of a removed etcd member, so that the next start does not use it.
 func SetEtcdAside(dir identity.Dir) error {
 	old := filepath.Join(dir.Path(), "etcd")
-	err := os.Rename(old, old+".removed-"+time.Now().UTC().Format("20060102-150405"))
+	err := wholefile.Rename(old, old+".removed-"+time.Now().UTC().Format("20060102-150405"))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

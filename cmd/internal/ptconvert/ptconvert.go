@@ -16,6 +16,8 @@ import (
 	"os"
 	"os/exec"
 	"strings"
+
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 //go:embed convert.py
@@ -75,7 +77,7 @@ func Convert(ctx context.Context, pythons []string, r Request) (*Result, error) 
 			return nil, err
 		}
 		result.Path = path
-		return result, os.Rename(r.Output, path)
+		return result, wholefile.Rename(r.Output, path)
 	}
 	return nil, &Error{KindPython, strings.Join(reasons, "; ") + "; update PyTorch, or name another Python with --python"}
 }

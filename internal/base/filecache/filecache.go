@@ -7,7 +7,7 @@
 // The cache stores no index. A new process finds the files by their names and orders them by their
 // modification times.
 //
-// Any package may import it. It imports only the standard library.
+// Any package may import it.
 package filecache
 
 import (
@@ -24,6 +24,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 // ErrFull means that a file does not fit even after all evictable files were removed.
@@ -256,7 +258,7 @@ func (c *Cache) add(name string, reserve int64, create func(dir string) (temp, d
 	c.bytes -= reserve
 	if temp != "" {
 		if err == nil {
-			err = os.Rename(temp, c.Path(name))
+			err = wholefile.Rename(temp, c.Path(name))
 		}
 		_ = os.Remove(temp) // already gone after a rename
 	}

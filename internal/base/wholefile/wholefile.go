@@ -4,7 +4,7 @@
 // Package wholefile writes files atomically. A reader never sees a partial file, and a crash or a full disk
 // leaves the old file in place.
 //
-// Any package may import it. It imports only the standard library.
+// Any package may import it.
 package wholefile
 
 import (
@@ -32,7 +32,7 @@ func Write(path string, mode fs.FileMode, fill func(io.Writer) error) error {
 		err = f.Sync()
 	}
 	if err = errors.Join(err, f.Close()); err == nil {
-		err = os.Rename(f.Name(), path)
+		err = Rename(f.Name(), path)
 	}
 	if err != nil {
 		return errors.Join(err, os.Remove(f.Name()))

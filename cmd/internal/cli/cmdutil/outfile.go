@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 
 	"github.com/distorch/distorch/agent/examine"
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -73,7 +74,7 @@ func (o *OutFile) Commit(content []byte) error {
 	}
 	err = errors.Join(err, o.temp.Close())
 	if err == nil {
-		err = os.Rename(o.temp.Name(), o.Path)
+		err = wholefile.Rename(o.temp.Name(), o.Path)
 	}
 	if err != nil {
 		return fmt.Errorf("write %s: %w", o.Path, errors.Join(err, os.Remove(o.temp.Name())))

@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
 	"github.com/distorch/distorch/internal/base/comfyinstall"
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 // packName is what the node pack is called in custom_nodes.
@@ -126,7 +127,7 @@ func installPack(source fs.FS, comfyUI string) (string, error) {
 		err = os.RemoveAll(target)
 	}
 	if err == nil {
-		err = os.Rename(part, target)
+		err = wholefile.Rename(part, target)
 	}
 	if err != nil {
 		return "", errors.Join(fmt.Errorf("install the node pack into %s: %w", dir, err), os.RemoveAll(part))

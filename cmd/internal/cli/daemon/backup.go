@@ -22,6 +22,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/base/dirlist"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -329,13 +330,10 @@ func nextBackupPath(dir string, now time.Time) (string, error) {
 
 // pruneBackups deletes the oldest backups until last remain. It always keeps newest, even if the
 // clock went backwards.
-func pruneBackups(newest string, last int) error {
-	all, err := filepath.Glob(filepath.Join(filepath.Dir(newest), fmt.Sprintf(backupNameFormat, "*")))
-	if err != nil {
-		return err
-	}
+func pruneBackups(newest string, last int) (err error) {
+	prefix, suffix, _ := strings.Cut(backupNameFormat, "%s")
+	all := dirlist.Find(filepath.Dir(newest), prefix, suffix)
 	all = slices.DeleteFunc(all, func(path string) bool { return path == newest })
-	slices.Sort(all)
 	for _, old := range all[:max(0, len(all)+1-last)] {
 		err = errors.Join(err, os.Remove(old))
 	}

@@ -331,11 +331,11 @@ func moveDir(from, to string) error {
 		return err
 	}
 	if err := os.Remove(to); err != nil && !errors.Is(err, fs.ErrNotExist) { // it is empty or belongs to no cluster
-		if err := os.Rename(to, to+time.Now().UTC().Format(".before-20060102-150405")); err != nil {
+		if err := wholefile.Rename(to, to+time.Now().UTC().Format(".before-20060102-150405")); err != nil {
 			return err
 		}
 	}
-	if os.Rename(from, to) == nil {
+	if wholefile.Rename(from, to) == nil {
 		return nil
 	}
 	if err := copyTree(from, to); err != nil {

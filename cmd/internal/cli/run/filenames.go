@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/sampler"
+	"github.com/distorch/distorch/internal/base/dirlist"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -145,7 +146,7 @@ func unusedName(base, end string) string {
 	name := base + end
 	for n := 2; ; n++ {
 		_, err := os.Lstat(name)
-		claimed, _ := filepath.Glob(filepath.Join(filepath.Dir(name), "."+filepath.Base(name)+".*.part")) //nolint:errcheck // nobody claims what is no pattern
+		claimed := dirlist.Find(filepath.Dir(name), "."+filepath.Base(name)+".", ".part")
 		if errors.Is(err, fs.ErrNotExist) && len(claimed) == 0 || n > 1e6 {
 			return name
 		}
