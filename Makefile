@@ -73,7 +73,7 @@ help: ## list the targets
 build: $(BIN)/distorch ## build bin/distorch
 
 $(BIN)/distorch: # always asked: go build knows best what is up to date
-	$(GO) build -ldflags '$(LDFLAGS)' -o $@ ./cmd/distorch
+	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/distorch
 
 PREFIX ?= $(HOME)/.local
 install: $(BIN)/distorch ## copy bin/distorch to ~/.local/bin, or to PREFIX/bin
@@ -132,7 +132,7 @@ testsum = GOGC=400 $(lock) $(GO) run ./internal/testing/testsum -binaries '$(STO
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
 # The slowest packages start first, so that no core is idle at the end.
-SLOWEST := cmd/internal/assemble cmd/internal/cli/plan placement cmd/distorch verify agent/stage internal/planner coordinator/reconcile transport
+SLOWEST := cmd/internal/assemble cmd/internal/cli/plan placement cmd/distorch verify agent/stage internal/house internal/planner coordinator/reconcile transport
 packages-except = $$($(GO) list $(PKG) | grep -vE '^github.com/distorch/distorch/($(call any-of,$1))(/|$$)' | \
 	sed -E 's%^github.com/distorch/distorch/($(call any-of,$(SLOWEST)))$$%!&%' | LC_ALL=C sort | tr -d '!')
 
@@ -196,6 +196,10 @@ test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA d
 
 test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py $(if $(short),--short)
+
+.PHONY: test-large
+test-large: $(BIN)/distorch provide-venv ## two results of 1.3 GB through the node pack and a real cluster (Linux, 10 GB of RAM)
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py large_result
 
 # helm brings Kubernetes' client, so it has a module of its own. The first time compiles
 # both, for a minute or two; what tools/kube compiled is taken with the same versions.
@@ -319,7 +323,7 @@ $(CACHE)/comfy-clients/.done:
 	$(CACHE)/comfy-clients/venv/bin/pip install --disable-pip-version-check --quiet websocket-client==1.9.2 comfy-cli==1.23.0
 	@touch $@
 
-lint: provide-go-lint lint-python lint-page ## golangci-lint, ruff, mypy, tsc, Biome, and no function that nothing calls; the first time builds it (two minutes)
+lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruff, mypy, tsc, Biome, actionlint, and no function that nothing calls; the first time builds it (two minutes)
 	$(LINT) run ./...
 	@if command -v $$($(GO) env CC) >/dev/null; then echo 'with cgo:'; CGO_ENABLED=1 $(LINT) run ./agent/device/...; fi
 	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
@@ -345,6 +349,11 @@ lint-page: provide-page ## strict TypeScript and Biome on the web page and its t
 	$(PAGE_TOOLS)/tsc -p internal/page
 	$(PAGE_TOOLS)/tsc -p comfyui/tests/types
 	$(PAGE_TOOLS)/biome check --error-on-warnings
+
+# shellcheck and pyflakes are off, because they are not pinned.
+.PHONY: lint-workflows
+lint-workflows: provide-actionlint ## actionlint on the hosted workflows
+	$(CACHE)/actionlint/actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
 
 PAGE_TESTS ?= $(or $(TESTS),all)
 test-page: $(BIN)/distorch site chromium ## the dashboard and the hardware guide in Chromium, on real clusters
@@ -394,7 +403,7 @@ bench-quality: $(BIN)/distorch ## errors of the coded state and the step-paralle
 bench-venv: python-packages
 python-packages: provide-venv ## install PyTorch and the other Python packages of tests and benchmarks (5.4 GB)
 
-PROVIDED := $(addprefix provide-,venv comfyui-venv python-lint go-lint page)
+PROVIDED := $(addprefix provide-,venv comfyui-venv python-lint go-lint actionlint page)
 .PHONY: $(PROVIDED)
 $(PROVIDED):
 	@GO='$(GO)' sh tools/provide.sh '$(STORE)' $(@:provide-%=%)

@@ -9,8 +9,8 @@
 
 LEFT_OUT=77 # the exit code of a part that lacks an input
 scratch=$(mktemp -d)
-background=""
-trap '[ -z "$background" ] || kill -- "-$background" 2>/dev/null; rm -rf "$scratch"' EXIT
+background=()
+trap 'for group in "${background[@]}"; do kill -- "-$group" 2>/dev/null; done; rm -rf "$scratch"' EXIT
 trap 'exit 130' INT TERM
 
 # leave_out REASON ends a part that cannot run here.
@@ -35,23 +35,23 @@ run_parts() {
 	done
 }
 
-# start_parts NAME... runs parts in the background, at the lowest priority.
+# start_parts NICENESS NAME... runs parts in order, in the background.
 start_parts() {
 	set -m # gives them a process group of their own
 	(
 		set +m
-		renice -n 19 -p "$BASHPID" >/dev/null
-		run_parts "$@"
-	) </dev/null >"$scratch/background.log" 2>&1 &
+		[ "$1" = 0 ] || renice -n "$1" -p "$BASHPID" >/dev/null
+		run_parts "${@:2}"
+	) </dev/null >"$scratch/background-$2.log" 2>&1 &
 	set +m
-	background=$!
+	background+=($!)
 }
 
 # finish_parts waits for the background parts and prints their output.
 finish_parts() {
-	wait "$background"
-	background=""
-	cat "$scratch/background.log"
+	wait "${background[@]}"
+	background=()
+	cat "$scratch"/background-*.log
 }
 
 result_of() { cat "$results/$1.result" 2>/dev/null || echo "NOT RUN"; }

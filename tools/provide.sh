@@ -9,13 +9,13 @@
 set -eu
 store=$1 name=$2 go=${GO:-go}
 
-require() {
-	command -v "$1" >/dev/null || { echo "cannot install .cache/$name: install $2 first" >&2; exit 2; }
-}
+missing() { echo "cannot install .cache/$name: install $1 first" >&2; exit 2; }
+require() { command -v "$1" >/dev/null || missing "$2"; }
 
 case $name in
 venv | python-lint)
-	require python3 'Python 3.11 or newer'
+	python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
+		missing 'Python 3.11 or newer (on Debian and Ubuntu also python3-venv)'
 	pins=tools/python/requirements.txt
 	[ "$name" = venv ] || pins=tools/lint/requirements.txt
 	describe() { python3 --version && cat "$pins"; }
@@ -34,12 +34,17 @@ go-lint)
 	describe() { "$go" version && cat tools/lint/go.mod; }
 	install() { "$go" -C tools/lint build -o "$dir/" github.com/golangci/golangci-lint/v2/cmd/golangci-lint; }
 	;;
+actionlint)
+	describe() { cat tools/actionlint/go.mod; }
+	install() { "$go" -C tools/actionlint build -o "$dir/" github.com/rhysd/actionlint/cmd/actionlint; }
+	;;
 *)
-	echo "there is no tool $name: choose venv, python-lint, comfyui-venv, page or go-lint" >&2
+	echo "there is no tool $name: choose venv, python-lint, comfyui-venv, page, go-lint or actionlint" >&2
 	exit 2
 	;;
 esac
 
+require git git
 mkdir -p "$store" .cache
 dir=$(cd "$store" && pwd)/$name-$(describe | git hash-object --stdin | cut -c1-12)
 if command -v flock >/dev/null; then # macOS lacks it

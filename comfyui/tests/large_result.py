@@ -3,8 +3,7 @@
 
 """Measures resident memory while two decoded videos of 1.3 GB pass through a real cluster at once.
 
-It needs Linux and 10 GB of RAM, so it is not part of the suite. Run it with
-`DISTORCH_BIN=bin/distorch .cache/venv/bin/python comfyui/tests/run.py large_result`.
+It needs Linux and 10 GB of RAM, so it has its own target, `make test-large`.
 """
 
 import concurrent.futures

@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -54,6 +55,10 @@ func TestCIScripts(t *testing.T) {
 		{"cat .cache/ci/run/go.time", 0, "s (CPU:", "ran go"},
 		{"FAIL=go bash .ci/run", 1, "ran install", "ran go"},
 		{"FAIL=lint bash .ci/run", 1, "ran chart", "ran lint"},
+		{"FAIL=pack bash .ci/run", 1, "ran chaos", "ran pack"},
+		{"bash .ci/run pack", 0, "ran pack short", "ran go"},
+		{"FAIL=go bash .ci/run go pack", 1, "ran pack", "ran go"},
+		{"bash .ci/run go typo", 2, "there is no part typo", "ran go"},
 		{"FAIL=race bash .ci/full", 1, "ran windows all", "ran s3"},
 		{"bash .ci/full --resume", 0, "ran race", "ran windows"},
 		{"echo 1 >new && bash .ci/full --resume s3 go", 0, "ran go", "ran race"},
@@ -63,6 +68,21 @@ func TestCIScripts(t *testing.T) {
 		out, code := run(step.command)
 		if code != step.code || !strings.Contains(out, step.want) || strings.Contains(out, step.absent) {
 			t.Errorf("%s: got code %d, want %d with %q and without %q:\n%s", step.command, code, step.code, step.want, step.absent, out)
+		}
+	}
+}
+
+func TestWorkflowRunsEveryPart(t *testing.T) {
+	matrix := regexp.MustCompile(`parts: \[.*\]`).FindString(contents(t, ".github/workflows/ci.yml"))
+	hosted := word.FindAllString(matrix, -1)
+	out, _ := newCheckout(t)("bash .ci/run")
+	parts := regexp.MustCompile(`(?m)^(\w+) +passed`).FindAllStringSubmatch(out, -1)
+	if len(parts) == 0 {
+		t.Fatal(out)
+	}
+	for _, part := range parts {
+		if !slices.Contains(hosted, part[1]) {
+			t.Errorf("add the part %s of .ci/run to .github/workflows/ci.yml", part[1])
 		}
 	}
 }

@@ -85,7 +85,7 @@ func TestDependencies(t *testing.T) {
 			t.Errorf("go.mod requires %s and nothing imports it; run go mod tidy", m)
 		}
 	}
-	for _, file := range []string{"tools/go.mod", "tools/lint/go.mod", "tools/chart/go.mod"} {
+	for _, file := range []string{"tools/go.mod", "tools/lint/go.mod", "tools/actionlint/go.mod", "tools/chart/go.mod"} {
 		direct, indirect, tools := required(t, file)
 		want = append(want, direct...)
 		for _, tool := range tools {

@@ -132,7 +132,7 @@ func sources(t *testing.T, visit func(name string, info fs.FileInfo)) {
 			return err
 		}
 		if d.IsDir() {
-			hidden := strings.HasPrefix(d.Name(), ".") && name != "." && name != ".ci"
+			hidden := strings.HasPrefix(d.Name(), ".") && name != "." && name != ".ci" && name != ".github"
 			if hidden || name == "bin" || name == "dist" || name == "out" || d.Name() == "__pycache__" {
 				return fs.SkipDir
 			}

@@ -78,7 +78,8 @@ def prepare(venv: pathlib.Path, torch: pathlib.Path, comfyui: pathlib.Path) -> p
     mark = venv / f".done-{hashlib.sha256(chr(10).join(wanted).encode()).hexdigest()[:16]}"
     if not mark.exists():
         print(f"installing what {comfyui}/requirements.txt asks for into {venv}", flush=True)
-        subprocess.run([str(python), "-m", "pip", "install", "--disable-pip-version-check", "--quiet", *wanted], check=True)
+        pinned = next(theirs.glob("torch-*.dist-info")).stem.replace("-", "==")  # a newer torchvision would replace it
+        subprocess.run([str(python), "-m", "pip", "install", "--disable-pip-version-check", "--quiet", pinned, *wanted], check=True)
         stand_in = site / "torchaudio"
         stand_in.mkdir(exist_ok=True)
         (stand_in / "__init__.py").write_text(TORCHAUDIO, encoding="utf-8")

@@ -1,0 +1,41 @@
+# This workflow has not run yet. make lint checks it with actionlint.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
+
+  draft:
+    needs: test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: go.mod
+          cache: false
+      - run: make dist
+      - name: Check the version
+        run: |
+          if [ "v$(cat dist/VERSION)" != "$GITHUB_REF_NAME" ]; then
+            echo "the tag $GITHUB_REF_NAME builds version $(cat dist/VERSION): correct the tag or the file VERSION"
+            exit 1
+          fi
+      - name: Create a draft release
+        run: |
+          find dist -maxdepth 1 -type f -exec gh release create "$GITHUB_REF_NAME" --draft --verify-tag \
+            --notes "See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)." {} +
+        env:
+          GH_TOKEN: ${{ github.token }}
