@@ -14,6 +14,7 @@ import (
 	"net"
 	"net/url"
 	"os"
+	"path/filepath"
 	"runtime"
 	"strings"
 	"sync"
@@ -30,6 +31,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/dirlist"
 	"github.com/distorch/distorch/internal/base/network"
 )
 
@@ -103,6 +105,20 @@ type Embedded struct {
 // must have a certificate of the cluster, and an agent's writes its own keys
 // only. Close it, or let Run do so.
 func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
+	e, err := startEmbedded(ctx, cfg)
+	if err != nil && ctx.Err() == nil && hasBlockedSnapshot(cfg.Dir) {
+		return startEmbedded(ctx, cfg)
+	}
+	return e, err
+}
+
+// hasBlockedSnapshot reports whether etcd has received a snapshot that only its next start can apply. A running
+// etcd renames the snapshot over its open database. Windows refuses that, and etcd ends.
+func hasBlockedSnapshot(dir string) bool {
+	return runtime.GOOS == "windows" && len(dirlist.Find(filepath.Join(dir, "member", "snap"), "", ".snap.db")) > 0
+}
+
+func startEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -127,7 +143,7 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	var running atomic.Pointer[embed.Etcd]
 	cfg.QuotaBytes = cmp.Or(cfg.QuotaBytes, defaultQuota)
 	keeper := &compactor{quota: cfg.QuotaBytes}
-	ecfg := etcdConfig(cfg, e.onFatal, e.requests, newGuard(cfg.Cluster, &running, e.requests), keeper.unary(running.Load))
+	ecfg := etcdConfig(cfg, e.newFatalHook(&running), e.requests, newGuard(cfg.Cluster, &running, e.requests), keeper.unary(running.Load))
 
 	if !etcdPurgesLogs {
 		ecfg.MaxWalFiles = 0 // see purgeLogs
@@ -422,6 +438,16 @@ func diskError(err error) error {
 	return err
 }
 
+// newFatalHook returns the function that a goroutine of etcd calls before it ends with a fatal error.
+func (e *Embedded) newFatalHook(running *atomic.Pointer[embed.Etcd]) func(string) {
+	return func(message string) {
+		e.onFatal(message)
+		if etcd := running.Load(); etcd != nil && hasBlockedSnapshot(e.cfg.Dir) {
+			<-etcd.Server.StoppingNotify() // etcd's scheduler would panic if this goroutine ended earlier
+		}
+	}
+}
+
 func (e *Embedded) onFatal(message string) {
 	select {
 	case e.fatal <- errors.New(message):
@@ -452,6 +478,11 @@ func (e *Embedded) close(waitLimit time.Duration) error {
 			e.requests.close()
 			if e.clients != nil {
 				e.clients.Stop()
+			}
+			select {
+			case <-e.etcd.Server.ReadyNotify():
+			default:
+				e.etcd.Server.HardStop() // Close would wait until the server is ready
 			}
 			e.etcd.Close()
 			e.closePeerPort()
