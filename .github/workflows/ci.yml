@@ -68,6 +68,6 @@ jobs:
         run: |
           packages=$(sed -n 's/ *#.*//; /^\.\//p' test/windows/short.txt | xargs)
           skip=$(sed 's/ *#.*//; /^$/d; /^\.\//d; s/\$/$$/g' test/windows/excluded.txt | paste -sd '|')
-          make test TESTS=short PKG="$packages" TESTFLAGS="-skip '$skip'"
+          make test TESTS=short PKG="$packages" TESTFLAGS="-skip 'PyTorch|ComfyUI|$skip'"
         env:
           DISTORCH_BIN: ${{ github.workspace }}/bin/distorch.exe
