@@ -234,21 +234,31 @@ func TestAllDamaged(t *testing.T) {
 func TestLateMemberJoinsFromSnapshot(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
+	write := func() error {
+		_, err := b.etcd.etcd.Server.Put(t.Context(), &etcdserverpb.PutRequest{Key: []byte("key")})
+		return err
+	}
 	var writers errgroup.Group
 	writers.SetLimit(100)
 	for range etcdserver.DefaultSnapshotCatchUpEntries + 500 {
-		writers.Go(func() error {
-			_, err := b.etcd.etcd.Server.Put(t.Context(), &etcdserverpb.PutRequest{Key: []byte("key")})
-			return err
-		})
+		writers.Go(write)
 	}
 	if err := writers.Wait(); err != nil {
 		t.Fatal(err)
 	}
+	want := b.etcd.etcd.Server.KV().Rev()
+	// After a snapshot, etcd refuses its own proposals until it has applied one more entry.
+	writers.Go(func() error {
+		for backoff.Sleep(t.Context(), 10*pollInterval) {
+			write()
+		}
+		return nil
+	})
+	t.Cleanup(func() { writers.Wait() })
 	dir := filepath.Join(t.TempDir(), "[late]") // not a pattern
 	late := b.joined(t, "late", dir, b.etcd)
-	if got, want := late.etcd.Server.KV().Rev(), b.etcd.etcd.Server.KV().Rev(); got != want {
-		t.Errorf("the new member has revision %d, want %d", got, want)
+	if got := late.etcd.Server.KV().Rev(); got < want {
+		t.Errorf("the new member has revision %d, want at least %d", got, want)
 	}
 	if !hasMemberLog(dir) {
 		t.Errorf("found no write-ahead log in %s", dir)
