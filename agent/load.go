@@ -95,11 +95,6 @@ func (a *Agent) loadStage(
 	if c := s.Compute; c != "" && c != computeInt8 {
 		return nil, fmt.Errorf("this agent does not support the compute mode %q; update it", c)
 	}
-	end, err := a.serve.Turn(ctx, p, s.Device)
-	if err != nil {
-		return nil, u.fault(err)
-	}
-	defer end()
 	cfg := stage.Config{
 		Session: session, Checkpoint: model.Checkpoint, Program: model.Program, Recorded: model.Table,
 		FirstBlock: int(s.FirstBlock), Blocks: int(s.Blocks), Head: s.Head, Tail: s.Tail,
@@ -109,6 +104,11 @@ func (a *Agent) loadStage(
 		Turns: p.Pair != "", Aside: s.Aside, KeepRAMCopies: s.RamCopy || s.Aside,
 		Previous: from.Previous, Outgoing: from.Outgoing, Progress: report, Log: a.log,
 	}
+	end, err := a.takeTurn(ctx, p, s, &cfg)
+	if err != nil {
+		return nil, u.fault(err)
+	}
+	defer end()
 	if len(s.Members)+len(s.Ranks) > 0 {
 		for _, st := range from.Outgoing { // a shared stage allocates before stage.Load can evict
 			if st.Retire(); len(s.Ranks) > 0 || st.RunsIn(session) {
@@ -138,6 +138,24 @@ func (a *Agent) loadStage(
 		return nil, err
 	}
 	return h, nil
+}
+
+// takeTurn acquires a device for a load, until end is called. For the second model of a pair, it leaves that
+// to cfg.TakeDevice, so that the first model can compute during the load.
+func (a *Agent) takeTurn(ctx context.Context, p *pb.Plan, s store.Seat, cfg *stage.Config) (end func(), err error) {
+	if len(s.Members)+len(s.Ranks) > 0 || !a.serve.AlternatesWithFirst(p, s.Device) {
+		return a.serve.Turn(ctx, p, s.Device)
+	}
+	var release func()
+	cfg.TakeDevice = func() (err error) {
+		release, err = a.serve.Turn(ctx, p, s.Device)
+		return err
+	}
+	return func() {
+		if release != nil {
+			release()
+		}
+	}, nil
 }
 
 // reserveOf returns the memory that a stage must leave free in a device's account.

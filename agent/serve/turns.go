@@ -77,6 +77,18 @@ func (s *Server) Turn(ctx context.Context, p *pb.Plan, device string) (end func(
 	}, nil
 }
 
+// AlternatesWithFirst reports whether a plan is that of a pair's second model, and takes turns on a device
+// with a stage of the first model that is being served.
+func (s *Server) AlternatesWithFirst(p *pb.Plan, device string) bool {
+	x := s.pairOf(p, device)
+	if x == nil || p.Deployment != p.Pair {
+		return false
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return slices.ContainsFunc(x.stages, func(o *pairStage) bool { return o.first && (o.byTurns || p.ByTurns) })
+}
+
 // hold takes the turn until release is called.
 func (p *pair) hold(byTurns func() bool) (release func(), alone bool) {
 	for {

@@ -151,6 +151,9 @@ func (st *Stage) EvictOthers(ctx context.Context, free tensor.Bytes) error {
 		return nil
 	}
 	st.moveMu.Lock()
+	if st.isUnsettled {
+		free = max(free, st.cfg.Reserve)
+	}
 	need := st.missingBytes() + free
 	st.moveMu.Unlock() // two stages may resume at the same time
 	return st.cfg.Keeper.evictIdle(ctx, st.session, st, need+st.cfg.Keeper.pending(st))
@@ -159,6 +162,9 @@ func (st *Stage) EvictOthers(ctx context.Context, free tensor.Bytes) error {
 // missingBytes returns the device memory that an idle stage allocates when it resumes. The caller holds
 // moveMu.
 func (st *Stage) missingBytes() tensor.Bytes {
+	if st.isUnsettled { // it has had no workspace yet
+		return st.need.Device
+	}
 	return st.onDevice(st.placements()) - st.residentBytes() + st.work.memory.Bytes
 }
 

@@ -57,8 +57,10 @@ func (st *Stage) fill(ctx context.Context, shared overlaps) (err error) {
 		return err
 	}
 	f.makeRoomFor(offload.Need{Device: buffers.Staging, Host: buffers.Bounce + buffers.Reading})
-	if err := st.allocateStaging(rests); err != nil {
-		return fmt.Errorf("allocate staging buffers: %w", err)
+	if !st.idle {
+		if err := st.allocateStaging(rests); err != nil {
+			return fmt.Errorf("allocate staging buffers: %w", err)
+		}
 	}
 	if err := f.allocateReadBuffers(rests); err != nil {
 		return err
@@ -67,14 +69,22 @@ func (st *Stage) fill(ctx context.Context, shared overlaps) (err error) {
 	if err := f.claim(ctx); err != nil {
 		return err
 	}
+	return f.loadLaunches(ctx)
+}
+
+// loadLaunches loads the weights that are still missing, and reports the progress.
+func (f *filler) loadLaunches(ctx context.Context) error {
+	st := f.Stage
 	var done, total tensor.Bytes
 	for i := range st.launches {
-		total += st.launches[i].file.bytes
+		if l := &st.launches[i]; !st.isLeftInFile(l) {
+			total += l.file.bytes
+		}
 	}
 	f.prefetch()
 	for i := range st.launches {
 		l := &st.launches[i]
-		if len(l.weights) == 0 {
+		if len(l.weights) == 0 || st.isLeftInFile(l) {
 			continue
 		}
 		if l.resident == nil {

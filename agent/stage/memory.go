@@ -41,6 +41,9 @@ func (st *Stage) allocate() error {
 		st.work.scratchBytes = max(st.work.scratchBytes, p.Scratch())
 		st.work.arenaBytes = max(st.work.arenaBytes, p.Segment().Arena)
 	}
+	if st.idle {
+		return nil
+	}
 	return st.allocateWork()
 }
 
@@ -146,4 +149,8 @@ func (st *Stage) needs(rests []offload.Rest) offload.Need {
 }
 
 // Need returns the stage's predicted peak memory.
-func (st *Stage) Need() offload.Need { return st.need }
+func (st *Stage) Need() offload.Need {
+	st.tiersMu.Lock()
+	defer st.tiersMu.Unlock()
+	return st.need
+}

@@ -84,6 +84,9 @@ type Config struct {
 	// Turns says that Yield and Resume will be called, Aside that weights go to the
 	// node's RAM in between.
 	Turns, Aside bool
+	// TakeDevice is set if another stage has the device and takes turns with this one. Load calls it
+	// if it needs the device. Otherwise it returns an idle stage, as after Yield. It requires Turns.
+	TakeDevice func() error
 	// Reserve is left free of the device's account.
 	Reserve tensor.Bytes
 	// Beside is memory that the owner allocates right after the load. The blocks leave it free.
@@ -120,6 +123,7 @@ type Stage struct {
 	launches []launch
 	need     offload.Need // predicted
 	moved    []offload.Move
+	tiersMu  sync.Mutex // guards need and moved for readers without moveMu
 	claims   []offload.Claim
 
 	quantise   engine.Buffer // through which blocks on disk are quantised, one at a time
@@ -148,8 +152,9 @@ type Stage struct {
 
 	moveMu longlock.RWMutex // serialises operations that move weights between device and RAM
 
-	uncopied  tensor.Bytes  // see LimitRAMCopies; guarded by moveMu
-	evictedAt atomic.Uint64 // orders the last evictions of the keeper's stages
+	uncopied    tensor.Bytes  // see LimitRAMCopies; guarded by moveMu
+	isUnsettled bool          // it was loaded idle, and has not had the device yet; guarded by moveMu
+	evictedAt   atomic.Uint64 // orders the last evictions of the keeper's stages
 
 	hasDisplaced atomic.Bool // see launch.isDisplaced
 }
@@ -248,10 +253,14 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	}
 	st.cfg.Stored = cfg.Stored && !st.packsInPlannedMemory()
 	shared := st.findOverlaps()
-	if err := st.assignTiers(ctx); err != nil {
+	if err := st.chooseLoad(ctx); err != nil {
 		return nil, err
 	}
-	if err := st.fill(ctx, shared); err != nil {
+	fill := st.fill
+	if st.idle {
+		fill = st.fillIdle
+	}
+	if err := fill(ctx, shared); err != nil {
 		return nil, err
 	}
 	if err := st.allocate(); err != nil {
@@ -266,6 +275,9 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 		st.cfg.Checkpoint.File = st.file // the caller closes the other one
 	}
 	st.cfg.Keeper.add(st)
+	if st.Idle() {
+		return st, nil
+	}
 	return st, st.openRing(0)
 }
 

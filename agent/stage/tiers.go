@@ -70,19 +70,26 @@ func (st *Stage) assignTiers(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("blocks %d-%d on %s: %w", st.cfg.FirstBlock, st.cfg.FirstBlock+st.cfg.Blocks-1, st.session.Device().ID, err)
 	}
+	st.setTiers(settled, moved)
+	return nil
+}
+
+// setTiers applies and logs the result of offload.Settle.
+func (st *Stage) setTiers(settled []offload.Rest, moved []offload.Move) {
 	for i := range moved {
 		l := &st.launches[moved[i].Block]
 		moved[i].Block, l.isDisplaced = l.Block, moved[i].From.Kind == offload.Device
 	}
-	st.hasDisplaced.Store(len(moved) > 0)
-	st.moved, st.need = moved, st.needs(settled)
+	st.tiersMu.Lock()
+	st.moved, st.need = append(st.moved, moved...), st.needs(settled)
+	st.hasDisplaced.Store(len(st.moved) > 0)
+	st.tiersMu.Unlock()
 	for i := range st.launches {
 		st.launches[i].rest = settled[i]
 	}
 	if len(moved) > 0 {
 		st.cfg.Log.Warn("memory is short, so blocks are offloaded to a slower tier than planned", "device", string(st.session.Device().ID), "moved", offload.Describe(moved))
 	}
-	return nil
 }
 
 // evictRetained evicts the weights that idle stages retain on the stage's device and on its donors, until
@@ -104,7 +111,11 @@ func (st *Stage) evictRetained(ctx context.Context, need offload.Need) error {
 }
 
 // Moved lists the blocks that are in a slower tier than configured because memory was short.
-func (st *Stage) Moved() []offload.Move { return st.moved }
+func (st *Stage) Moved() []offload.Move {
+	st.tiersMu.Lock()
+	defer st.tiersMu.Unlock()
+	return st.moved
+}
 
 // movable are the launches that are blocks.
 func (st *Stage) movable() []bool {

@@ -138,6 +138,11 @@ func (st *Stage) Resume(ctx context.Context, free tensor.Bytes) (took time.Durat
 			err = fmt.Errorf("take device %s back: %w", st.session.Device().ID, err)
 		}
 	}()
+	if st.isUnsettled {
+		if err := st.settleTiers(ctx); err != nil {
+			return 0, err
+		}
+	}
 	if free > 0 && !st.session.Device().InRAM() {
 		if err := st.makeRoom(ctx, free); err != nil {
 			return 0, err
@@ -163,7 +168,7 @@ func (st *Stage) activate() error {
 	if err := st.openRing(0); err != nil {
 		return err
 	}
-	st.idle, st.next = false, 0
+	st.idle, st.isUnsettled, st.next = false, false, 0
 	return nil
 }
 
@@ -224,6 +229,7 @@ func (st *Stage) refill(ctx context.Context) error {
 			}
 			read = true
 			if err := f.loadLaunch(ctx, i, l); err != nil {
+				l.freeWeights() // the next attempt would take a partly read block in RAM for complete
 				return errors.Join(fmt.Errorf("load %s: %w", l.name(), err), wait())
 			}
 			continue
