@@ -342,6 +342,7 @@ class Target:
         self.part = name  # the deployment of this model, when it is placed
         self.notices: list[str] = []  # about the precision of the deployment, when it is ready
         self.demand_query = ""  # describes the work of a run that is about to begin: see replicas.Routing.query
+        self.lora_digests: list[str] | None = None  # of the next hand-written forward
         self.waiting = ""  # why the deployment is not ready, while ready() waits for it
         self.is_blocked = False  # ready() waits for another run to end
 
@@ -441,6 +442,13 @@ class Target:
         other = {"with": self.pair["with"]["id"]} if self.pair else {}
         return {"model": self.model["id"], "workload": workload, **wanted, **other}
 
+    def _build_query(self) -> str:
+        """Returns the query of a request for a deployment. Older coordinators ignore its LoRAs, and add them later."""
+        if self.lora_digests is None:
+            return self.demand_query
+        key = "second_loras" if self.pair and self.pair["second"] else "loras"
+        return f"{self.demand_query}{'&' if self.demand_query else '?'}{key}={','.join(self.lora_digests)}"
+
     def _acquire(self, need, earlier, call, run, wanted) -> dict:
         """Returns a deployment of the model that takes the request."""
         in_flight = {"in_flight": self.workload.get("in_flight", 2)}
@@ -455,7 +463,7 @@ class Target:
 
         def request(spec: dict) -> dict:
             client = self.cluster.client()
-            return client.send("POST", "/v1/deployments" + self.demand_query, {**body, "spec": spec}, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
+            return client.send("POST", "/v1/deployments" + self._build_query(), {**body, "spec": spec}, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
 
         try:
             found, knows_precision = precision.send(request, self._spec({**need, **in_flight}, wanted))

@@ -16,10 +16,9 @@ import weakref
 
 import torch
 
-from . import wire
-from .client import digest
 from .errors import ClusterError
 from .recording import is_remote
+from .uploads import WeightFile
 
 PREFIX = "diffusion_model."
 SUPPORTED = "without recorded graphs, only LoRA, LoHa, LoKr, DoRA and plain differences are supported"
@@ -74,7 +73,7 @@ class LoRA:
         replacements = LoRA([p for p in self.patches if p.kind == "set"], 1.0)
         return [r for r in (scaled, replacements) if r.patches]
 
-    def bytes(self) -> bytearray:
+    def to_file(self) -> WeightFile:
         entries, tensors = [], {}
         for i, p in enumerate(self.patches):
             names = [f"{i}.{part}" for part in p.tensors]
@@ -91,7 +90,7 @@ class LoRA:
                 }
             )
         text = json.dumps(entries, sort_keys=True, separators=(",", ":"))
-        return wire.pack(tensors, {"distorch_lora": text})
+        return WeightFile(tensors, {"distorch_lora": text})
 
 
 class Digests:
@@ -111,7 +110,7 @@ class Digests:
                 return value
         while len(self._known) >= self.LIMIT:
             self._known.pop(next(iter(self._known)))
-        value = digest(lora.bytes())
+        value = lora.to_file().digest
         self._known[key] = (value, [weakref.ref(t) for t in tensors])
         return value
 

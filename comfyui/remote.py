@@ -26,7 +26,7 @@ from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
 from . import easycache, inputs, inside, interrupt, late, lora, outcome, precision, refuse, released, replicas, speed, wire
-from . import entries, provenance
+from . import entries, provenance, uploads
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable
 
@@ -536,14 +536,15 @@ class Forward(Request):
         return super().named(e)
 
     def _prepare(self) -> str:
+        for d, r in self.loras:  # first, so that the model loads with them
+            uploads.send_lora(self.client, d, r.to_file, self.call)
+        self.target.lora_digests = list(dict.fromkeys(d for d, _ in self.loras))
         self.target.demand_query = "" if self.of.forwards else self.of.routing.query(self.target)
         name = self.target.ready(self.model.need(self.row, self.of.least), self.call, self.of.id, self.of.wanted)
         self.of.notify(self.target.notices)
         self.conditioning, held = self.model.conditioning(self.row) if self.row.conditions else ("", {})
         if self.conditioning:
             self.client.blob(self.conditioning, lambda: wire.pack(held), self.call)
-        for d, r in self.loras:
-            self.client.blob(d, r.bytes, self.call)
         return name
 
     def _recover(self, e: ClusterError) -> bool:

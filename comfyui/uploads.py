@@ -14,7 +14,7 @@ import hashlib
 import re
 import threading
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 
 import torch
@@ -47,9 +47,9 @@ class Changed(ClusterError):
 class WeightFile:
     """A safetensors file that exists only as its tensors."""
 
-    def __init__(self, tensors: dict[str, torch.Tensor]):
-        self.tensors = tensors
-        self._header, self.size = wire.encode_header(tensors, METADATA)
+    def __init__(self, tensors: dict[str, torch.Tensor], metadata: dict[str, str] = METADATA):
+        self.tensors, self.metadata = tensors, metadata
+        self._header, self.size = wire.encode_header(tensors, metadata)
         self.known_digest = ""  # empty until the file is hashed
 
     @property
@@ -104,10 +104,29 @@ def send(client: Client, files: Iterable[WeightFile], call: Call | None = None) 
     if call is None:
         run_interruptibly(lambda own: send(client, distinct, own))
         return
-    while not client.uploading.acquire(timeout=interrupt.POLL_SECONDS):  # branches of a step need the same files
+    with _uploading(client, call):
+        _Upload(client, distinct, call).run()
+
+
+def send_lora(client: Client, digest: str, make_file: Callable[[], WeightFile], call: Call) -> None:
+    """Uploads a LoRA as a blob, unless the coordinator has it."""
+    if client.has_blob(digest):
+        return
+    with _uploading(client, call):
+        if not client.has_blob(digest) and not client.probe_blob(digest, call):
+            file = make_file()
+            file.known_digest = digest
+            _Upload(client, [file], call, "a LoRA").put_blobs()
+        client.remember_blobs([digest])
+
+
+@contextlib.contextmanager
+def _uploading(client: Client, call: Call) -> Iterator[None]:
+    """Waits until no other upload runs. The branches of a step need the same files."""
+    while not client.uploading.acquire(timeout=interrupt.POLL_SECONDS):
         call.check()
     try:
-        _Upload(client, distinct, call).run()
+        yield
     finally:
         client.uploading.release()
 
@@ -115,10 +134,10 @@ def send(client: Client, files: Iterable[WeightFile], call: Call | None = None) 
 class _Upload:
     """One call of send, with its reservation on the coordinator."""
 
-    def __init__(self, client: Client, files: list[WeightFile], call: Call):
+    def __init__(self, client: Client, files: list[WeightFile], call: Call, subject: str = "weights"):
         self.client, self.files, self.call = client, files, call
         self.route = f"/v1/uploads/{uuid.uuid4().hex}"
-        self.meter = Meter("sending weights to the cluster", sum(f.size for f in files))
+        self.meter = Meter(f"sending {subject} to the cluster", sum(f.size for f in files))
         self.hashes: list[Future[str]] = []  # of the files
         self.sending: dict[Future[None], Call] = {}  # the requests in flight
         self.meter_lock = threading.Lock()
@@ -134,6 +153,12 @@ class _Upload:
                 with contextlib.suppress(ClusterError):
                     self.client.call("DELETE", self.route, timeout=END_SECONDS)
         self.client.remember_blobs([f.digest for f in self.files])
+
+    def put_blobs(self) -> None:
+        """Sends all files as blobs, without a reservation."""
+        with self.meter:
+            for file in self.files:
+                self._put(f"/v1/blobs/{file.digest}", file, self.call)
 
     def _send_with_retries(self) -> None:
         for attempts_left in reversed(range(MAX_ATTEMPTS)):
@@ -210,7 +235,7 @@ class _Upload:
         try:
             self.client.call("PUT", route, iterate_body, headers, BLOB_SECONDS, PATIENCE_SECONDS, call)
         except ClusterError as e:
-            if e.code == "bad_request" and WeightFile(file.tensors).hash(call) != file.digest:
+            if e.code == "bad_request" and WeightFile(file.tensors, file.metadata).hash(call) != file.digest:
                 raise Changed(
                     f"a node changed {min(file.tensors)} or a weight beside it before its upload had ended; "
                     "load the model again",

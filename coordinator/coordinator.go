@@ -197,6 +197,9 @@ func (c *Coordinator) State(ctx context.Context) (*store.State, <-chan struct{},
 	return c.reader.waitForState(ctx)
 }
 
+// ReadState returns a state that has all earlier writes. That of State may lag behind them.
+func (c *Coordinator) ReadState(ctx context.Context) (*store.State, error) { return c.reader.read(ctx) }
+
 // Blame reports a node or link that stopped forwards. Plans exclude it for a while. Blame
 // returns at once.
 func (c *Coordinator) Blame(b endpoint.Blame) {

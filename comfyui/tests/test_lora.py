@@ -6,6 +6,7 @@ import hashlib
 import json
 import types
 import unittest
+import unittest.mock
 
 import torch
 
@@ -41,6 +42,11 @@ def other_function(weight):
 def pair(seed, rows=3 * H, rank=2):
     g = torch.Generator().manual_seed(seed)
     return torch.randn(rows, rank, generator=g), torch.randn(rank, H, generator=g)
+
+
+def pack(found):
+    file = found.to_file()
+    return wire.pack(file.tensors, file.metadata)
 
 
 class Patches(case.Connected):
@@ -136,7 +142,7 @@ class Patches(case.Connected):
             ),
         ):
             with self.subTest(kind):
-                tensors, metadata = wire.unpack(lora.read({QKV: value}, {QKV: "k"}, 1).bytes())
+                tensors, metadata = wire.unpack(pack(lora.read({QKV: value}, {QKV: "k"}, 1)))
                 (entry,) = json.loads(metadata["distorch_lora"])
                 self.assertEqual((entry["type"], entry["alpha"]), (kind, 2.0))
                 self.assertEqual(entry["tensors"], [f"0.{n}" for n in want])
@@ -160,10 +166,21 @@ class Patches(case.Connected):
             (third[0]["digest"], third[0]["strength"], len(self.server.blobs)), (one[0]["digest"], 0.9, before)
         )
 
+    def test_one_upload_precedes_the_deployment(self):
+        patcher, client = self.load().clone(), self.cluster.client()
+        patcher.add_patches({QKV: LoRAAdapter(*pair(1))}, 1.0)
+        with unittest.mock.patch.object(client, "call", wraps=client.call) as call:
+            digest = self.blobs(patcher)[0][0]["digest"]
+            self.sample(patcher, steps=2)
+        requests = [c.args for c in call.call_args_list if digest in c.args[1]]
+        self.assertEqual([r[0] for r in requests], ["HEAD", "PUT", "POST", "POST"])
+        self.assertTrue(callable(requests[1][2]), "the file is not streamed")
+        self.assertRegex(requests[2][1], f"^/v1/deployments.*[?&]loras={digest}$")
+
     def test_digest_is_of_the_content(self):
         up, down = pair(1)
-        file = lora.read({QKV: LoRAAdapter(up, down)}, {QKV: "k"}, 1).bytes()
-        again = lora.read({QKV: LoRAAdapter(up.clone(), down.clone())}, {QKV: "k"}, 2).bytes()
+        file = pack(lora.read({QKV: LoRAAdapter(up, down)}, {QKV: "k"}, 1))
+        again = pack(lora.read({QKV: LoRAAdapter(up.clone(), down.clone())}, {QKV: "k"}, 2))
         self.assertEqual(hashlib.sha256(file).hexdigest(), hashlib.sha256(again).hexdigest())
         digests = lora.Digests()
         self.assertEqual(

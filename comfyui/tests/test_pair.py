@@ -50,6 +50,14 @@ class Pairs(case.Connected):
             with unittest.mock.patch.object(self.cluster.client(), "send", lambda *_, checked=checked: checked):
                 self.assertEqual(self.load("wan_high_noise.safetensors").remote.target.pair["with"]["id"], low)
 
+    def test_each_model_names_its_own_loras(self):
+        client = self.cluster.client()
+        with unittest.mock.patch.object(client, "call", wraps=client.call) as call:
+            for name in ("wan_high_noise.safetensors", "wan_low_noise.safetensors"):
+                self.sample(self.load(name), steps=1)
+        paths = [c.args[1] for c in call.call_args_list if c.args[1].startswith("/v1/deployments?")]
+        self.assertEqual([path.replace("?", "&").split("&")[-1] for path in paths], ["loras=", "second_loras="])
+
     def test_alone_where_it_is_placed_by_hand(self):
         self.sample(self.load("wan_low_noise.safetensors", vram=1.0), steps=1)
         self.assertEqual(self.forwards(), ["studio-wan-low-noise"])

@@ -180,8 +180,8 @@ class Sampling(case.Connected):
             self.bindings()
             self.bindings()
         queries = [c.args[1].partition("?")[2] for c in send.call_args_list if c.args[1].startswith("/v1/deployments?")]
-        self.assertEqual(queries[0], "ready=2&expected=6&any_class=true")
-        first, second = (int(re.fullmatch(r"ready=1&expected=(\d+)&any_class=false", q)[1]) for q in queries[1:])
+        self.assertEqual(queries[0], "ready=2&expected=6&any_class=true&loras=")
+        first, second = (int(re.fullmatch(r"ready=1&expected=(\d+)&any_class=false&loras=", q)[1]) for q in queries[1:])
         self.assertEqual(second, first + 3)  # earlier single images count too
 
     def test_an_older_coordinator_computes_the_batch(self) -> None:

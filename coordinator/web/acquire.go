@@ -109,6 +109,10 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 	if err != nil {
 		return err
 	}
+	loras, err := readRunLoRAs(r.URL.Query())
+	if err != nil {
+		return err
+	}
 	var entered []string
 	name, err := control.Acquire(r.Context(), coordinator.AcquireRequest{
 		Spec: spec, Demand: demand, Also: b.Also, Version: b.Version, File: b.File, Lock: &s.acquiring, Recordings: recordings,
@@ -127,6 +131,7 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 	if err != nil {
 		return withFeasibility(err)
 	}
+	s.prepareLoRAs(r.Context(), name, loras)
 	v, err := s.status(r, name, true)
 	if err != nil {
 		return err

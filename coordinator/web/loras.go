@@ -5,7 +5,9 @@ package web
 
 import (
 	"context"
+	"net/url"
 	"slices"
+	"strings"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -92,4 +94,38 @@ func (s *Server) trimLoRAs(ctx context.Context, p *pb.Plan, f *forwardRequest) (
 		return false, nil
 	}
 	return true, cache.Trim(ctx, p.GetDeployment(), own)
+}
+
+// loraPreparer is the optional part of LoRAs that sets them before a deployment loads.
+type loraPreparer interface {
+	Prepare(ctx context.Context, deployment string, isSecond bool, digests []string, file func(digest string) (path string, err error))
+}
+
+// runLoRAs are the LoRAs that a run will use on one model of a deployment.
+type runLoRAs struct {
+	isSecond bool
+	digests  []string
+}
+
+// readRunLoRAs returns the LoRAs in the query of a request for a deployment.
+func readRunLoRAs(q url.Values) (all []runLoRAs, err error) {
+	for i, key := range []string{"loras", "second_loras"} {
+		listed := strings.FieldsFunc(q.Get(key), func(r rune) bool { return r == ',' })
+		if len(listed) > maxLoRAs || slices.ContainsFunc(listed, func(d string) bool { return !isDigest(d) }) {
+			return nil, fail(CodeBadRequest, "%s=%.80s: give the SHA-256 of at most %d LoRAs, separated by commas", key, q.Get(key), maxLoRAs)
+		}
+		if q.Has(key) {
+			all = append(all, runLoRAs{i > 0, listed})
+		}
+	}
+	return all, nil
+}
+
+// prepareLoRAs has a deployment load with a run's LoRAs. It must precede the claim that starts the load.
+func (s *Server) prepareLoRAs(ctx context.Context, deployment string, all []runLoRAs) {
+	if preparer, ok := s.cfg.LoRAs.(loraPreparer); ok {
+		for _, l := range all {
+			preparer.Prepare(ctx, deployment, l.isSecond, l.digests, s.blobs.Path)
+		}
+	}
 }

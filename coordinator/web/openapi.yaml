@@ -642,6 +642,8 @@ paths:
         - {name: ready, in: query, schema: {type: integer, minimum: 0}}
         - {name: expected, in: query, schema: {type: integer, minimum: 0}}
         - {name: any_class, in: query, schema: {type: boolean}}
+        - {name: loras, in: query, description: "The digests of the run's uploaded LoRAs, separated by commas. A deployment that has to be placed loads with them.", schema: {type: string}}
+        - {name: second_loras, in: query, description: The same for the second model of a pair., schema: {type: string}}
       requestBody:
         required: true
         content:
