@@ -14,7 +14,7 @@ import (
 // secondConfig returns the configuration of a pair's second model, and the counter of its reads.
 func secondConfig(t *testing.T, b *box) (stage.Config, *source) {
 	file, cfg := newSource(b.raw), b.config(b.tier(offload.RAM, 1, 1))
-	cfg.Checkpoint.File, cfg.Stored, cfg.Turns = parse(t, file), true, true
+	cfg.Checkpoint, cfg.Stored, cfg.Turns = part(b.device, parse(t, file), b.program, 0, 5).Checkpoint, true, true
 	cfg.TakeDevice = func() error {
 		t.Error("the load takes the device")
 		return nil

@@ -124,7 +124,7 @@ func testLoadedPairIsPlannedAgain(t *testing.T) {
 	if _, err := c.control.Deploy(t.Context(), &pb.DeployRequest{Spec: spec}); err != nil {
 		t.Fatal(err)
 	}
-	sample(5)
+	eventually(t, "both models", func() bool { return c.status("wan").Ready && c.status("wan.low").Ready })
 }
 
 func TestUploadedLoRAIsCopiedBetweenPrompts(t *testing.T) {
