@@ -167,7 +167,7 @@ class Patches(case.Connected):
         )
 
     def test_one_upload_precedes_the_deployment(self):
-        patcher, client = self.load().clone(), self.cluster.client()
+        patcher, client = self.load("tiny").clone(), self.cluster.client()
         patcher.add_patches({QKV: LoRAAdapter(*pair(1))}, 1.0)
         with unittest.mock.patch.object(client, "call", wraps=client.call) as call:
             digest = self.blobs(patcher)[0][0]["digest"]
