@@ -99,6 +99,8 @@ func (w *reconciler) effectTurn(e Effect) int {
 		return 1 + slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == e.Deployment })
 	case old != nil && len(old.Stages) > 0:
 		return 1 + len(w.specs)
+	case e.Plan.Pair == e.Deployment: // agents load plans as they arrive, and a pair's first model is needed first
+		return 3 + len(w.specs)
 	}
 	return 2 + len(w.specs)
 }

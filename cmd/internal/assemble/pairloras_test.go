@@ -7,11 +7,13 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -28,13 +30,50 @@ import (
 type pairClient struct {
 	*day
 	control pb.ControlClient
+	loads   *loadLog
+}
+
+// loadLog collects the loads of weights from a JSON log.
+type loadLog struct {
+	mu  sync.Mutex
+	all []loggedLoad
+}
+
+type loggedLoad struct {
+	Msg, Deployment string
+	Epoch           uint64
+}
+
+func (l *loadLog) Write(line []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	var e loggedLoad
+	if json.Unmarshal(line, &e) == nil && e.Msg == "weights loaded" {
+		l.all = append(l.all, e)
+	}
+	return len(line), nil
+}
+
+// find returns the positions of a deployment's loads after an epoch, among all loads.
+func (l *loadLog) find(deployment string, after uint64) (positions []int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for i, e := range l.all {
+		if e.Deployment == deployment && e.Epoch > after {
+			positions = append(positions, i)
+		}
+	}
+	return positions
 }
 
 func newPairClient(t *testing.T) pairClient {
-	r := newCacheRig(t, func(c *config.Config) {
-		c.Models.Dirs, c.Agent.Devices[0].Memory = []string{writeDayModels(t)}, 1<<20+1.5e6
-	})
-	return pairClient{&day{webClient: newWebClient(t, r.conn, "comfy")}, pb.NewControlClient(r.conn)}
+	loads := &loadLog{}
+	log := slog.New(slog.NewMultiHandler(slog.NewTextHandler(t.Output(), nil), slog.NewJSONHandler(loads, nil)))
+	conn, cfg := operator(t, startCoordinator(t, testConfig(t.TempDir()), func(c *Coordinator) { c.Log = log })), testConfig(t.TempDir())
+	cfg.Models.Dirs = []string{writeDayModels(t)}
+	cfg.Agent.Devices = []config.Device{{Name: "sim:0", Memory: 1<<20 + 1.5e6, H2D: 4e8}, {Name: "cpu", Off: true}}
+	startAgentWith(t, "den", token(t, conn), cfg, func(a *Agent) { a.Config.Agent.Engine, a.Log = "native", log })
+	return pairClient{&day{webClient: newWebClient(t, conn, "comfy")}, pb.NewControlClient(conn), loads}
 }
 
 func pairSpec(frames int64) map[string]any {
@@ -78,8 +117,9 @@ func TestPairLoadsWithItsLoRAs(t *testing.T) { simulate(t, testPairLoadsWithItsL
 
 func testPairLoadsWithItsLoRAs(t *testing.T) {
 	c := newPairClient(t)
-	if p := c.sampleWithLoRA("wan", "loras", 1, 1); p.Epoch != 1 {
-		t.Errorf("the first video needed %d plans", p.Epoch)
+	c.sampleWithLoRA("wan", "loras", 1, 1)
+	if at := c.loads.find("wan", 0); !slices.Equal(at, []int{0}) {
+		t.Errorf("the first model has the loads %v, want only the first", at)
 	}
 	if p := c.sampleWithLoRA("wan.low", "second_loras", 2, 1); !p.ByTurns {
 		t.Error("the models do not take turns")
@@ -91,8 +131,9 @@ func testPairLoadsWithItsLoRAs(t *testing.T) {
 	}{{"wan", "loras", 3}, {"wan", "loras", 1}, {"wan.low", "second_loras", 4}} {
 		c.json("POST", "/v1/free", map[string]bool{"free_memory": true})
 		unloaded := c.status(next.name).Plan.Epoch
-		if p := c.sampleWithLoRA(next.name, next.key, next.seed, 1); p.Epoch != unloaded+1 || len(p.Loras) != 1 {
-			t.Errorf("%+v after an unload: %d plans, %d LoRAs", next, p.Epoch-unloaded, len(p.Loras))
+		p := c.sampleWithLoRA(next.name, next.key, next.seed, 1)
+		if n := len(c.loads.find(next.name, unloaded)); n != 1 || len(p.Loras) != 1 {
+			t.Errorf("%+v after an unload: %d loads, %d LoRAs", next, n, len(p.Loras))
 		}
 	}
 	c.sampleWithLoRA("wan.low", "second_loras", 2, 1)
