@@ -281,6 +281,9 @@ func place(path, base string) string {
 		}
 	}
 	if path = home.Expand(path); !filepath.IsAbs(path) {
+		if path != "" && os.IsPathSeparator(path[0]) { // on Windows, ComfyUI looks for \models on the drive of base
+			base = filepath.VolumeName(base)
+		}
 		path = filepath.Join(base, path)
 	}
 	return filepath.Clean(path)

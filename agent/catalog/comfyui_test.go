@@ -5,6 +5,7 @@ package catalog
 
 import (
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -16,7 +17,11 @@ func TestExtraModelPaths(t *testing.T) {
 	t.Setenv("HOME", "/home/anna")
 	t.Setenv("USERPROFILE", "/home/anna")
 	t.Setenv("DISK", "/data")
-	const file = "/opt/ComfyUI/extra_model_paths.yaml"
+	ownDrive, driveD := "", "/mnt/d"
+	if runtime.GOOS == "windows" {
+		ownDrive, driveD = "E:", "D:"
+	}
+	file := ownDrive + "/opt/ComfyUI/extra_model_paths.yaml"
 	for name, tc := range map[string]struct {
 		text string
 		want []string
@@ -42,7 +47,7 @@ comfyui:
 		"an absolute path below one": {"a:\n  base_path: /x\n  loras: /y/l\n", []string{"/y/l"}},
 		"back-slashes":               {"a:\n  base_path: /x\n  loras: models\\Lora\n", []string{"/x/models/Lora"}},
 		"home, with back-slashes":    {"a:\n  base_path: ~\\AI\n  loras: l\\x\n", []string{"/home/anna/AI/l/x"}},
-		"a drive":                    {"a:\n  base_path: D:\\AI\\models\n  loras: 'loras\\flux'\n", []string{"/mnt/d/AI/models/loras/flux"}},
+		"a drive":                    {"a:\n  base_path: D:\\AI\\models\n  loras: 'loras\\flux'\n", []string{driveD + "/AI/models/loras/flux"}},
 		"a key twice":                {"a:\n  base_path: /x\n  loras: old\n  loras: new\n", []string{"/x/new"}},
 		"a list":                     {"a:\n  base_path: /x\n  loras:\n    - one\n    - two\n", []string{"/x/one", "/x/two"}},
 		"a byte order mark":          {"\ufeffa:\r\n  base_path: /x\r\n  loras: l\r\n", []string{"/x/l"}},
@@ -55,8 +60,8 @@ comfyui:
 		}
 		var paths []string
 		for _, f := range got {
-			paths = append(paths, filepath.ToSlash(f.Path))
-			if f.From != file || !f.Optional {
+			paths = append(paths, strings.TrimPrefix(filepath.ToSlash(f.Path), ownDrive))
+			if !filepath.IsAbs(f.Path) || f.From != file || !f.Optional {
 				t.Errorf("%s: %+v", name, f)
 			}
 		}
