@@ -151,6 +151,7 @@ func (d *Dir) Take(digest, from string) (path string, release func(), err error)
 	}
 	defer d.cache.Pin(digest + suffix)()
 	if d.cache.Link(digest+suffix, from, info.Size()) == nil {
+		_ = f.Close() // Use removes a link to wrong content, which Windows refuses while the file is open
 		return d.Use(digest)
 	}
 	return d.Put(digest, info.Size(), func(w io.Writer) error {
