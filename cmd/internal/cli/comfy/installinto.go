@@ -61,6 +61,10 @@ func installInto(dir string) (string, error) {
 		name += ".exe"
 	}
 	path := filepath.Join(dir, name)
+	source, sourceErr := program.Stat()
+	if target, err := os.Lstat(path); err == nil && sourceErr == nil && os.SameFile(source, target) {
+		return path, nil // Windows cannot replace a running program
+	}
 	if err = os.MkdirAll(dir, 0o755); err == nil {
 		err = wholefile.Write(path, 0o755, func(w io.Writer) error {
 			_, err := io.Copy(w, program)
