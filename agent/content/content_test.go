@@ -9,6 +9,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"runtime"
 	"testing"
 	"time"
 
@@ -119,6 +120,11 @@ func TestHashChanges(t *testing.T) {
 		"cut":        func(_ *testing.T, path string, _ []byte) error { return os.Truncate(path, 1<<20) },
 		"replaced": func(t *testing.T, path string, b []byte) error {
 			other := filepath.Join(t.TempDir(), "other")
+			if runtime.GOOS == "windows" { // an open file can be moved there, but not overwritten
+				if err := os.Rename(path, path+".old"); err != nil {
+					return err
+				}
+			}
 			return errors.Join(os.WriteFile(other, b, 0o600), os.Rename(other, path))
 		},
 		"taken away": func(_ *testing.T, path string, _ []byte) error { return os.Remove(path) },

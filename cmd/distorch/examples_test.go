@@ -92,6 +92,7 @@ func exampleArgs(t *testing.T, line string) (args []string) {
 func TestHelp(t *testing.T) {
 	t.Setenv("HOME", "/home/me") // the default of --data-dir is one word, which cannot wrap
 	t.Setenv("XDG_DATA_HOME", "")
+	t.Setenv("USERPROFILE", `C:\Users\me`)
 	for _, cmd := range allCommands(newRoot()) {
 		name := cmd.CommandPath()
 		if len(exampleLines(cmd)) == 0 || !strings.HasPrefix(cmd.Example, "# ") {
@@ -173,7 +174,7 @@ func TestExamples(t *testing.T) {
 
 func runExample(t *testing.T, line string, args []string) {
 	home := t.TempDir()
-	writeExampleFiles(t, home)
+	writeExampleFiles(t, home, line)
 	ctx, cancel := context.WithCancel(t.Context())
 	f, done, err := startFake(ctx, filepath.Join(home, ".fake"))
 	if err != nil {
@@ -201,8 +202,8 @@ func runExample(t *testing.T, line string, args []string) {
 	}
 }
 
-// writeExampleFiles creates the files that examples name.
-func writeExampleFiles(t *testing.T, home string) {
+// writeExampleFiles creates the files that an example names.
+func writeExampleFiles(t *testing.T, home, line string) {
 	t.Helper()
 	err := errors.Join(
 		os.MkdirAll(filepath.Join(home, "ComfyUI", "custom_nodes"), 0o700),
@@ -210,7 +211,6 @@ func writeExampleFiles(t *testing.T, home string) {
 	)
 	for name, source := range map[string]string{
 		"flux1-dev.safetensors": "demo/demo.safetensors",
-		"model":                 "model",
 		"offload.csv":           "placement/forecast/testdata/distorch-published-flux-q8.csv",
 		"new.png":               "comfyui/icon.png",
 		"old.png":               "comfyui/icon.png",
@@ -218,8 +218,13 @@ func writeExampleFiles(t *testing.T, home string) {
 		"b.latent":              "comfyui/words.safetensors",
 		"home.yaml":             "examples/clusters/home-two-pcs-10gbe.yaml",
 	} {
-		path, absErr := filepath.Abs(filepath.Join("..", "..", source))
-		err = errors.Join(err, absErr, os.Symlink(path, filepath.Join(home, name)))
+		if strings.Contains(line, name) { // a copy, because symbolic links need a privilege on Windows
+			content, readErr := os.ReadFile(filepath.Join("..", "..", source))
+			err = errors.Join(err, readErr, os.WriteFile(filepath.Join(home, name), content, 0o600))
+		}
+	}
+	if golden := "model/arch/testdata/golden/flux/dev"; strings.Contains(line, golden) {
+		err = errors.Join(err, os.CopyFS(filepath.Join(home, golden), os.DirFS(filepath.Join("..", "..", golden))))
 	}
 	if err != nil {
 		t.Fatal(err)

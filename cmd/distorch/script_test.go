@@ -11,9 +11,12 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -38,6 +41,7 @@ type fakeKey struct{}
 //	exits CODE ARGS...   runs distorch and checks its exit code
 //	assignment FILE      compares the assignment in the JSON on stdout, "DEVICE FIRST BLOCKS" a line
 //	forwarding           waits until a forward of the deployment "slow" has begun
+//	overwrite FILE N S   writes the string S at the offset N
 //	runs BEGUN OPEN      checks how many runs were begun and how many are not ended
 func TestScripts(t *testing.T) {
 	t.Parallel()
@@ -81,12 +85,14 @@ func TestScripts(t *testing.T) {
 			}
 			e.Vars = append(e.Vars, "OTHER="+other, "NODE="+node, "DISTORCH_DATA_DIR="+f.dataDir, "DISTORCH_CLIENT_COORDINATOR="+f.address, "DEMO="+demo, "BAD="+bad, "GGUF="+gguf, "FOREIGN="+foreign)
 			e.Vars = append(e.Vars, "GOGC=400") // hundreds of short processes would mostly collect garbage
+			e.Vars = append(e.Vars, errorPatterns()...)
 			return writeConditioning(e.WorkDir)
 		},
 		Cmds: map[string]func(ts *testscript.TestScript, neg bool, args []string){
 			"exits":      exits,
 			"assignment": assignment,
 			"forwarding": forwarding,
+			"overwrite":  overwrite,
 			"runs":       checkRuns,
 		},
 	})
@@ -166,6 +172,23 @@ func exits(ts *testscript.TestScript, neg bool, args []string) {
 	if !slices.Contains(strings.Split(args[0], ","), strconv.Itoa(code)) { // one, or one of a few
 		ts.Fatalf("distorch %v: exit code %d, want %s", args[1:], code, args[0])
 	}
+}
+
+func overwrite(ts *testscript.TestScript, _ bool, args []string) {
+	offset, err := strconv.Atoi(args[1])
+	ts.Check(err)
+	content := []byte(ts.ReadFile(args[0]))
+	copy(content[offset:], args[2])
+	ts.Check(os.WriteFile(ts.MkAbs(args[0]), content, 0o600))
+}
+
+// errorPatterns returns variables with regular expressions for this system's error messages.
+func errorPatterns() []string {
+	notFound, notAFolder := regexp.QuoteMeta(syscall.ENOENT.Error()), regexp.QuoteMeta(syscall.ENOTDIR.Error())
+	if runtime.GOOS == "windows" { // a missing parent folder has the second code
+		notFound = "(" + notFound + "|" + notAFolder + ")"
+	}
+	return []string{"NOT_FOUND=" + notFound, "NOT_A_FOLDER=" + notAFolder}
 }
 
 func assignment(ts *testscript.TestScript, _ bool, args []string) {

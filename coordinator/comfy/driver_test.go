@@ -96,6 +96,7 @@ func (f *scriptedFarm) restart() {
 	if err != nil {
 		f.t.Fatal(err)
 	}
+	f.t.Cleanup(func() { s.user.Close() })
 	b.server, f.server = s, s
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup

@@ -34,6 +34,7 @@ func FuzzPrompt(f *testing.F) {
 		if err != nil {
 			f.Fatal(err)
 		}
+		f.Cleanup(func() { s.user.Close() })
 		servers = append(servers, s)
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
@@ -82,6 +83,7 @@ func FuzzFrames(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+	f.Cleanup(func() { s.user.Close() })
 	f.Fuzz(func(t *testing.T, kind string, data, binaryFrame []byte) {
 		e := &entry{id: "p", number: jsontext.Value("0"), client: "c", hasClient: true}
 		k := newSocket("c", func() {})

@@ -7,6 +7,8 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"runtime"
+	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -15,12 +17,20 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 )
 
+// nativeName converts the Unix path of a Python program to this system's. Other paths stay the same.
+func nativeName(path string) string {
+	if runtime.GOOS != "windows" || path[0] == '/' || filepath.Ext(path) != "" || !strings.HasPrefix(filepath.Base(path), "py") {
+		return path
+	}
+	return strings.Replace(path, "/bin/", "/Scripts/", 1) + ".exe"
+}
+
 // tree makes files below a new folder.
 func tree(t *testing.T, files ...string) string {
 	t.Helper()
 	root := t.TempDir()
 	for _, f := range files {
-		path := filepath.Join(root, filepath.FromSlash(f))
+		path := filepath.Join(root, filepath.FromSlash(nativeName(f)))
 		if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 			t.Fatal(err)
 		}
@@ -35,7 +45,7 @@ func tree(t *testing.T, files ...string) string {
 func isolate(t *testing.T, root string) {
 	t.Helper()
 	t.Setenv("PATH", filepath.Join(root, "WindowsApps")+string(filepath.ListSeparator)+filepath.Join(root, "bin"))
-	for _, name := range []string{"HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"} {
+	for _, name := range []string{"HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "USERPROFILE", "APPDATA", "LOCALAPPDATA"} {
 		t.Setenv(name, filepath.Join(root, "home"))
 	}
 }
@@ -117,6 +127,9 @@ func TestFind(t *testing.T) {
 					c.Python = filepath.ToSlash(rel)
 				}
 				got = append(got, c.Python)
+			}
+			for i, path := range tc.want {
+				tc.want[i] = nativeName(path)
 			}
 			if diff := cmp.Diff(tc.want, got); diff != "" {
 				t.Error(diff)

@@ -9,7 +9,9 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -57,10 +59,14 @@ func runCoordinator(t *testing.T, cfg *config.Config) error {
 
 func TestPortsThatAreTaken(t *testing.T) {
 	port := listen(t).Addr().String()
+	inUse := syscall.EADDRINUSE
+	if runtime.GOOS == "windows" {
+		inUse = 10048 // WSAEADDRINUSE
+	}
 	t.Run("coordinator", func(t *testing.T) {
 		cfg := testConfig(t.TempDir())
 		cfg.Coordinator.Listen = port
-		expectError(t, runCoordinator(t, cfg), port, "address already in use", "choose another with --listen")
+		expectError(t, runCoordinator(t, cfg), port, inUse.Error(), "choose another with --listen")
 		// Nothing is lost: with another port the same directory serves.
 		cfg.Coordinator.Listen = "127.0.0.1:0"
 		startCoordinator(t, cfg)
@@ -68,7 +74,7 @@ func TestPortsThatAreTaken(t *testing.T) {
 	t.Run("etcd", func(t *testing.T) {
 		cfg := testConfig(t.TempDir())
 		cfg.Coordinator.Etcd.ClientListen = port
-		expectError(t, runCoordinator(t, cfg), port, "address already in use", "--etcd-listen")
+		expectError(t, runCoordinator(t, cfg), port, inUse.Error(), "--etcd-listen")
 	})
 }
 

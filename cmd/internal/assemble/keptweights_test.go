@@ -8,9 +8,22 @@ import (
 	"path/filepath"
 	"testing"
 
+	"google.golang.org/grpc"
+
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
+
+// deploySplit deploys the demo model with the given kind of split.
+func deploySplit(t testing.TB, conn *grpc.ClientConn, split string) {
+	t.Helper()
+	_, err := pb.NewControlClient(conn).Deploy(t.Context(), &pb.DeployRequest{Spec: &pb.DeploymentSpec{
+		Name: "demo", Model: "demo.safetensors", Workload: &pb.Workload{Dims: demoDims, InFlight: 2}, Split: split,
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
 
 // startTwoAgentsWithLoRAs returns a coordinator, and the model file that its agents share.
 func startTwoAgentsWithLoRAs(t *testing.T) (*process, string) {

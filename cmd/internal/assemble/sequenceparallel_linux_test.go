@@ -13,8 +13,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
@@ -25,17 +23,6 @@ import (
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
-
-// deploySplit has the demo cut in a way.
-func deploySplit(t testing.TB, conn *grpc.ClientConn, split string) {
-	t.Helper()
-	_, err := pb.NewControlClient(conn).Deploy(t.Context(), &pb.DeployRequest{Spec: &pb.DeploymentSpec{
-		Name: "demo", Model: "demo.safetensors", Workload: &pb.Workload{Dims: demoDims, InFlight: 2}, Split: split,
-	}})
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // Two agents that share the tokens give the picture of one.
 func TestTokensOverTwoAgents(t *testing.T) { simulate(t, testTokensOverTwoAgents) }

@@ -4,6 +4,7 @@
 package config
 
 import (
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -33,10 +34,10 @@ func TestDataDir(t *testing.T) {
 	} {
 		s := environment{
 			system: "linux", getenv: func(key string) string { return c.env[key] }, home: c.home, root: c.root, tempDir: lost, service: service,
-			exists: func(path string) bool { return slices.Contains(c.files, path) },
+			exists: func(path string) bool { return slices.Contains(c.files, filepath.ToSlash(path)) },
 		}
 		got := s.dataDir()
-		if got != c.want {
+		if filepath.ToSlash(got) != c.want {
 			t.Errorf("%s: %s, want %s", name, got, c.want)
 		}
 		err := s.checkState(got)
@@ -45,7 +46,7 @@ func TestDataDir(t *testing.T) {
 		}
 	}
 	for system, want := range map[string]string{"darwin": "/Users/anna/Library/Application Support/distorch", "linux": "/Users/anna/.local/share/distorch"} {
-		if got := OwnDir(system, "/Users/anna"); got != want {
+		if got := OwnDir(system, "/Users/anna"); filepath.ToSlash(got) != want {
 			t.Errorf("%s: %s, want %s", system, got, want)
 		}
 	}

@@ -17,6 +17,9 @@ func TestOwnAPIIsNoWorker(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	done := make(chan error)
+	go func() { done <- s.RunQueue(t.Context(), func() {}) }() // it closes the server's folder
+	t.Cleanup(func() { <-done })
 	front := httptest.NewServer(s.Handler())
 	defer front.Close()
 	if _, err := Probe(t.Context(), front.URL); !errors.Is(err, loopguard.ErrOwnAPI) {

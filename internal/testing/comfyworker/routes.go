@@ -327,7 +327,9 @@ func (w *Worker) upload(rw http.ResponseWriter, r *http.Request) {
 			content = append(slices.Clone(w.files[key(o.Type, o.Subfolder, o.Filename)]), "+mask"...)
 		}
 	}
-	name := header.Filename
+	// header.Filename depends on the system: on Windows, it omits what looks like a drive.
+	_, disposition, _ := mime.ParseMediaType(header.Header.Get("Content-Disposition"))
+	name := path.Base(disposition["filename"])
 	stem, ext := name, ""
 	if i := strings.LastIndexByte(name, '.'); i > 0 {
 		stem, ext = name[:i], name[i:]

@@ -25,7 +25,7 @@ import (
 func desktopHome(t *testing.T, more map[string]string) string {
 	t.Helper()
 	home := t.TempDir()
-	for _, name := range []string{"HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"} {
+	for _, name := range []string{"HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "USERPROFILE", "APPDATA"} {
 		t.Setenv(name, home)
 	}
 	for _, files := range []map[string]string{{
@@ -38,7 +38,7 @@ func desktopHome(t *testing.T, more map[string]string) string {
 			if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 				t.Fatal(err)
 			}
-			if err := os.WriteFile(path, []byte(strings.ReplaceAll(text, "HOME", home)), 0o700); err != nil {
+			if err := os.WriteFile(path, []byte(strings.ReplaceAll(text, "HOME", filepath.ToSlash(home))), 0o700); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -64,7 +64,7 @@ func TestDesktopIsFoundWithoutAFlag(t *testing.T) {
 	home := desktopHome(t, map[string]string{"app/ComfyUI/extra_model_paths.yaml": "[damaged"})
 	for flag, want := range map[string]bool{"--": true, "--comfyui=" + home + "/app": true, "--comfyui=": false, "--models=" + home: false} {
 		cfg := loadWithModelFlags(t, flag)
-		if got := slices.Contains(assemble.Folders(cfg).Paths(), home+"/shared/diffusion_models"); got != want {
+		if got := slices.Contains(assemble.Folders(cfg).Paths(), filepath.Join(home, "shared", "diffusion_models")); got != want {
 			t.Errorf("%s: has the shared models: %v", flag, got)
 		}
 		// A damaged file stops the agent only if the user named that ComfyUI.

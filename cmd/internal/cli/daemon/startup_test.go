@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -39,6 +40,10 @@ func TestAfterJoiningFitsATerminal(t *testing.T) {
 // TestNext: what is to be typed next fits what there is and a terminal, and the program
 // takes it.
 func TestNext(t *testing.T) {
+	quoted := "'sub/Flux 1 (dev)'"
+	if runtime.GOOS == "windows" {
+		quoted = `"sub/Flux 1 (dev)"`
+	}
 	for name, tc := range map[string]struct {
 		clusterSummary
 		want []string
@@ -46,7 +51,7 @@ func TestNext(t *testing.T) {
 		"models": {clusterSummary{coordinator: "127.0.0.1:7801", nodes: []string{"a"}, models: []string{"flux1-dev", "b", "c", "d", "e"}, ip: "192.168.1.10"}, []string{
 			"Models: flux1-dev, b, c, and 2 more.", "distorch deploy flux1-dev --model flux1-dev --wait", "  --address 192.168.1.10", "token create --client comfyui",
 		}},
-		"odd name":    {clusterSummary{coordinator: "127.0.0.1:7801", models: []string{"sub/Flux 1 (dev)"}}, []string{"deploy Flux-1--dev --model 'sub/Flux 1 (dev)'"}},
+		"odd name":    {clusterSummary{coordinator: "127.0.0.1:7801", models: []string{"sub/Flux 1 (dev)"}}, []string{"deploy Flux-1--dev --model " + quoted}},
 		"deployments": {clusterSummary{coordinator: "192.168.1.10:7801", models: []string{"x"}, deployments: []string{"flux"}}, []string{"Deployed: flux.", "distorch status", "distorch agent --join-file token.txt --comfyui ~/ComfyUI"}},
 		"no folder":   {clusterSummary{coordinator: "localhost:7801", nodes: []string{"a"}}, []string{"--models DIR, or --comfyui DIR", "distorch run distorch_demo --prompt", "--address IP"}},
 		"no model":    {clusterSummary{coordinator: "[::1]:7801", nodes: []string{"a"}, folders: true, comfyUI: "/opt/ui"}, []string{"put .safetensors", "distorch comfy install /opt/ui"}},
