@@ -5,6 +5,7 @@ package windows
 
 import (
 	"context"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -21,30 +22,31 @@ const linuxDigest = "c4e842e6ea0098812aec5cd482e88a9e4c8f8ea1425292c026502ebe1b7
 
 // machine runs commands on one data directory.
 type machine struct {
-	t   *testing.T
-	dir string
+	t     *testing.T
+	dir   string
+	env   []string  // further variables
+	stdin io.Reader // nil for none
 }
 
 func newMachine(t *testing.T) machine {
 	if os.Getenv("DISTORCH_BIN") == "" {
 		t.Fatal("DISTORCH_BIN does not name distorch.exe; `make test-windows` sets it")
 	}
-	return machine{t, t.TempDir()}
+	return machine{t: t, dir: t.TempDir()}
 }
 
-func (m machine) command(args ...string) *exec.Cmd {
-	ctx, cancel := context.WithTimeout(m.t.Context(), 5*time.Minute)
-	m.t.Cleanup(cancel)
+func (m machine) command(ctx context.Context, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, os.Getenv("DISTORCH_BIN"), args...)
-	cmd.Dir = m.dir
+	cmd.Dir, cmd.Stdin = m.dir, m.stdin
 	cmd.Env = append(os.Environ(), cluster.FixedRates, "DISTORCH_DATA_DIR="+filepath.Join(m.dir, "data"))
+	cmd.Env = append(cmd.Env, m.env...)
 	return cmd
 }
 
 // expect runs a command, and checks its exit code and a part of its output.
 func (m machine) expect(code int, text string, args ...string) {
 	m.t.Helper()
-	cmd := m.command(args...)
+	cmd := m.command(withDeadline(m.t), args...)
 	out, err := cmd.CombinedOutput()
 	if cmd.ProcessState.ExitCode() != code || !strings.Contains(string(out), text) {
 		m.t.Fatalf("distorch %v: %v, want exit code %d and %q in:\n%s", args, err, code, text, out)
@@ -55,20 +57,77 @@ func (m machine) expect(code int, text string, args ...string) {
 func (m machine) start(args ...string) *child.Process {
 	m.t.Helper()
 	ready := filepath.Join(m.t.TempDir(), "ready")
-	p, err := child.Start(args[0], m.command(append(args, "--ready-file", ready)...), ready+".log", nil)
-	if err != nil {
-		m.t.Fatal(err)
+	p := startProcess(m.t, args[0], m.command(m.t.Context(), append(args, "--ready-file", ready)...))
+	awaitReady(m.t, p, ready)
+	return p
+}
+
+func awaitReady(t *testing.T, p *child.Process, file string) {
+	t.Helper()
+	await(withDeadline(t), t, p, "its start", func() bool {
+		_, err := os.Stat(file)
+		return err == nil
+	})
+}
+
+// await polls while a process runs. It does so seldom, because system calls are slow under Wine.
+func await(ctx context.Context, t *testing.T, p *child.Process, subject string, isDone func() bool) {
+	t.Helper()
+	poll := time.Tick(250 * time.Millisecond)
+	for !isDone() {
+		check(t, p.Exit())
+		select {
+		case <-poll:
+		case <-ctx.Done():
+			t.Fatalf("%s did not finish %s", p.Name, subject)
+		}
 	}
-	m.t.Cleanup(func() {
+}
+
+// startProcess runs a program until the test ends. A failed test shows the end of its output.
+func startProcess(t *testing.T, name string, cmd *exec.Cmd) *child.Process {
+	t.Helper()
+	p, err := child.Start(name, cmd, filepath.Join(t.TempDir(), "log"), nil)
+	check(t, err)
+	t.Cleanup(func() {
 		p.Kill()
-		if m.t.Failed() {
-			m.t.Log(strings.Join(p.Tail(40), "\n"))
+		if t.Failed() {
+			t.Logf("%s:\n%s", name, strings.Join(p.Tail(40), "\n"))
 		}
 	})
-	if _, err := p.AwaitFile(m.t.Context(), ready); err != nil {
-		m.t.Fatal(err)
-	}
 	return p
+}
+
+// withDeadline returns the context of one step of a test.
+func withDeadline(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// upCommand returns the arguments that start the node "first" on free ports.
+func upCommand(t *testing.T, flags ...string) []string {
+	up := []string{"up", "--name", "first", "--no-mdns", "--threads", "1"}
+	for _, flag := range []string{"--listen", "--etcd-listen", "--agent-listen"} {
+		address, err := cluster.FreeAddress(t.Context())
+		check(t, err)
+		up = append(up, flag, address)
+	}
+	return append(up, flags...)
+}
+
+// joinCommand returns the arguments with which the node "second" joins this machine's cluster.
+func (m machine) joinCommand() []string {
+	token := filepath.Join(m.dir, "token")
+	m.expect(0, "", "token", "create", "--out", token)
+	return []string{"agent", "--name", "second", "--threads", "1", "--listen", "127.0.0.1:0", "--join-file", token}
 }
 
 func TestQuickstart(t *testing.T) {
@@ -105,18 +164,9 @@ func TestClusterLifecycle(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	up := []string{"up", "--name", "first", "--no-mdns", "--threads", "1", "--models", models}
-	for _, flag := range []string{"--listen", "--etcd-listen", "--agent-listen"} {
-		address, err := cluster.FreeAddress(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		up = append(up, flag, address)
-	}
+	up := upCommand(t, "--models", models)
 	coordinator := first.start(up...)
-	token := filepath.Join(second.dir, "token")
-	first.expect(0, "", "token", "create", "--out", token)
-	join := []string{"agent", "--name", "second", "--threads", "1", "--listen", "127.0.0.1:0", "--join-file", token}
+	join := first.joinCommand()
 	agent := second.start(join...)
 
 	// The second agent has no files, so it copies its blocks from the first.

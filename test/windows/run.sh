@@ -2,16 +2,59 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: Apache-2.0
 
-# run.sh STORE short|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
-# STORE keeps Wine and the test binaries. `make test-windows` calls it in the root of the repository.
+# run.sh STORE short|go|torch|comfyui|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
+# STORE keeps Wine, Python and the test binaries. `make test-windows` calls it in the root of the repository.
 set -eu
 here=$PWD/test/windows
-export WINE_DIR="$1/wine"
-binaries=$1/tests/windows
+store=$1
 selection=$2
 shift 2
+export WINE_DIR="$store/wine"
+binaries=$store/tests/windows
+
+if [ "$selection" = all ]; then
+	failed=
+	for part in go torch ${COMFYUI_DIR:+comfyui}; do
+		sh "$0" "$store" "$part" "$@" || failed="$failed $part"
+	done
+	[ -n "${COMFYUI_DIR:-}" ] || echo 'The part comfyui did not run, because COMFYUI_DIR is not set.'
+	[ -z "$failed" ] || { echo "failed under Wine:$failed" >&2; exit 1; }
+	exit
+fi
 
 entries() { sed 's/ *#.*//; /^$/d' "$here/$1"; }
+
+# portable_packages prints the packages of PKG that have tests for Windows, except the excluded ones.
+portable_packages() {
+	# shellcheck disable=SC2086 # a list of words
+	go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ${PKG:-./...} |
+		sed "s|^$(go list -m)|.|" | grep -vxF "$(entries excluded.txt)"
+}
+
+# provide_python DIR REQUIREMENTS installs a Python, unless DIR has it already.
+provide_python() {
+	pins=$(echo "$2" | cat - "$here/install-python.sh" | cksum)
+	[ "$pins" != "$(cat "$1/installed" 2>/dev/null)" ] || return 0
+	rm -rf "$1"
+	sh "$here/install-python.sh" "$1" "$2"
+	echo "$pins" >"$1/installed"
+}
+
+# provide_comfyui DIR arranges a copy of COMFYUI_DIR as a portable build, without the user's files.
+provide_comfyui() {
+	[ -f "${COMFYUI_DIR:-}/main.py" ] || { echo "COMFYUI_DIR='${COMFYUI_DIR:-}' has no main.py: set it to a checkout of ComfyUI" >&2; exit 2; }
+	# The test needs neither the web page nor OpenGL. ComfyUI pins its own comfy-kitchen.
+	provide_python "$1/python_embeded" "$(
+		grep -viE '^(comfyui[-_]|comfy-angle|pyopengl)' "$COMFYUI_DIR/requirements.txt"
+		grep -v '^comfy-kitchen' tools/python/requirements.txt
+	)"
+	rm -rf "$1/ComfyUI/custom_nodes"
+	mkdir -p "$1/ComfyUI/custom_nodes"
+	find "$1/ComfyUI" ! -type d ! -name '*.pyc' -delete # bytecode is slow to write under Wine
+	find "$COMFYUI_DIR/" -mindepth 1 -maxdepth 1 -printf '%f\n' |
+		grep -vxE '\..*|venv|models|custom_nodes|user|input|output|temp|extra_model_paths.yaml' |
+		tar -C "$COMFYUI_DIR" -c -T - | tar -C "$1/ComfyUI" -x
+}
 
 mkdir -p "$WINE_DIR" "$binaries"
 exec 9>"$WINE_DIR/lock"
@@ -26,16 +69,50 @@ fi
 go build -o "$binaries/testsum" ./internal/testing/testsum
 export GOOS=windows GOARCH=amd64 CGO_ENABLED=0
 go build -ldflags '-s -w' -o "$WINE_DIR/distorch.exe" ./cmd/distorch
-case $selection in
-short) packages=$(entries short.txt) ;;
-all) packages=$(go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... |
-	sed "s|^$(go list -m)|.|" | grep -vxF "$(entries excluded.txt)") ;;
-*) packages=$selection ;;
-esac
-# shellcheck disable=SC2086 # a list of words
-go list -deps -test $packages >/dev/null # downloads modules, which the namespace below cannot
 
-[ "$(id -u)" = 0 ] || as_root=--map-root-user
-# shellcheck disable=SC2086
-unshare --net ${as_root:-} sh "$here/wine.sh" --boot "$binaries/testsum" -binaries "$binaries" -exec "sh '$here/wine.sh'" \
-	-vet=off -count=1 -skip "$(entries excluded.txt | grep -v '^\./' | paste -sd '|')" "$@" -- $packages 9>&-
+# run_tests PACKAGES [TEST FLAGS] omits the excluded tests and those that match $skip. It sets $status if one fails.
+run_tests() {
+	packages=$1
+	shift
+	# shellcheck disable=SC2086 # a list of words
+	go list -deps -test $packages >/dev/null # downloads modules, which the namespace below cannot
+	[ "$(id -u)" = 0 ] || as_root=--map-root-user
+	wrapper="sh '$here/wine.sh'"
+	[ "${TESTS:-}" != short ] || wrapper="sh '$PWD/internal/testing/testsum/short.sh' $wrapper"
+	# shellcheck disable=SC2086
+	unshare --net ${as_root:-} sh "$here/wine.sh" --boot "$binaries/testsum" -binaries "$binaries" -exec "$wrapper" -vet=off -count=1 \
+		-skip "$skip|$(entries excluded.txt | grep -v '^\./' | paste -sd '|')" "$@" -- $packages 9>&- || status=1
+}
+
+status=0
+engine=./agent/engine/torch
+portable='^TestPortableComfyUI$'
+skip="PyTorch|$portable"
+case $selection in
+short) run_tests "$(entries short.txt)" "$@" ;;
+go) run_tests "$(portable_packages | grep -vx $engine)" "$@" ;;
+torch)
+	provide_python "$WINE_DIR/python" "$(cat tools/python/requirements.txt)"
+	export WINE_PYTHON="Z:$WINE_DIR/python/python.exe"
+	skip=$portable
+	selected=$(portable_packages)
+	named=$(for package in $selected; do
+		if [ "$package" != $engine ] && grep -q '^func Test.*PyTorch' "$package"/*_test.go; then echo "$package"; fi
+	done)
+	if echo "$selected" | grep -qx $engine; then
+		run_tests $engine "$@"
+	elif [ -z "$named" ]; then
+		echo "PKG=${PKG:-} has no tests that need PyTorch"
+	fi
+	[ -z "$named" ] || run_tests "$named" -run PyTorch "$@"
+	;;
+comfyui)
+	profile="$WINE_DIR/Comfy Üser" # not Wine's own profile, where the other tests would find this ComfyUI
+	provide_comfyui "$profile/Downloads/ComfyUI_windows_portable"
+	export WINE_COMFYUI_PROFILE="Z:$profile"
+	skip=PyTorch
+	run_tests ./test/windows -run "$portable" "$@"
+	;;
+*) run_tests "$selection" "$@" ;;
+esac
+exit $status

@@ -9,9 +9,14 @@ bin=$WINE_DIR/root/usr/lib/wine
 user='Test Üser' # so that every temporary path has a space and an umlaut
 
 # The environment starts empty, because Wine crashes if TMPDIR is set. The disabled DLLs would need a display.
+# Python uses Microsoft's C runtime beside it, because Wine's lacks functions that NumPy calls.
+# Intel's OpenMP ends with error 179 if it asks Wine for the CPU topology.
+runtime=ucrtbase,msvcp140,msvcp140_1,msvcp140_2,msvcp140_atomic_wait,vcruntime140,vcruntime140_1,vcomp140
 isolated() {
 	env -i PATH=/usr/bin:/bin HOME="$WINE_DIR" USER="$user" LANG=C.UTF-8 WINEPREFIX="$WINE_DIR/prefix" WINEDEBUG=-all \
-		WINEDLLOVERRIDES='mscoree,mshtml,winemenubuilder.exe,winedbg.exe,winewayland.drv,winex11.drv=' \
+		WINEDLLOVERRIDES="mscoree,mshtml,winemenubuilder.exe,winedbg.exe,winewayland.drv,winex11.drv=;$runtime=n,b" \
+		KMP_AFFINITY=disabled OMP_WAIT_POLICY=passive \
+		${WINE_PYTHON:+"DISTORCH_TEST_PYTHON=$WINE_PYTHON"} ${WINE_COMFYUI_PROFILE:+"COMFYUI_PROFILE=$WINE_COMFYUI_PROFILE"} \
 		GOGC=400 RAPID_SEED="${RAPID_SEED:-1}" DISTORCH_BIN="Z:$WINE_DIR/distorch.exe" "$@"
 }
 

@@ -1,0 +1,249 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package windows
+
+import (
+	"bytes"
+	"encoding/binary"
+	"encoding/json"
+	"image/png"
+	"io"
+	"math"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sys/windows"
+
+	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/base/child"
+)
+
+// Neither name fits ASCII, and the second does not fit Python's code page.
+const (
+	modelName = `Größe 1\shapes.safetensors`
+	loraName  = `风格\style.safetensors`
+)
+
+// TestPortableComfyUI follows the tutorial for two PCs. It writes into the portable build below COMFYUI_PROFILE.
+func TestPortableComfyUI(t *testing.T) {
+	profile := filepath.FromSlash(os.Getenv("COMFYUI_PROFILE"))
+	if profile == "" {
+		t.Fatal("no portable ComfyUI: `make test-windows WINDOWS_TESTS=comfyui COMFYUI_DIR=DIR` creates one")
+	}
+	dir := filepath.Join(profile, "Downloads", "ComfyUI_windows_portable", "ComfyUI")
+	python := filepath.Join(dir, "..", "python_embeded", "python.exe") //nolint:misspell // ComfyUI's spelling
+	writeModels(t, dir)
+
+	// The first PC must find ComfyUI, its models and its Python. The second has no model files.
+	first, second := newMachine(t), newMachine(t)
+	first.env = []string{"DISTORCH_AGENT_ENGINE=torch", "USERPROFILE=" + profile}
+	second.env = []string{"DISTORCH_AGENT_ENGINE=torch", "DISTORCH_AGENT_TORCH_PYTHON=" + python}
+	first.expect(0, filepath.Join(dir, "custom_nodes"), "comfy", "install")
+	first.start(upCommand(t)...)
+	join := first.joinCommand()
+	agent := second.start(join...)
+	first.expect(0, "", "token", "create", "--client", "studio", "--out", createParent(t, dir, "user", "distorch.txt"))
+	comfy := startComfyUI(t, python, dir)
+	comfy.awaitStart()
+
+	demo := comfy.demoPrompt()
+	requireRedOnBlue(t, comfy.run(demo))
+	first.expect(0, "", "deploy", "split", "--model", "shapes.safetensors", "--workload", "128x128,tokens=5", "--pin", "first=3", "--pin", "second=3", "--wait")
+	demo["1"].Inputs["model"] = "split (deployment)"
+	requireRedOnBlue(t, comfy.run(demo))
+
+	// sample returns the latent of ComfyUI's own MODEL, or of its recording on the second PC.
+	sample := func(model string, loraStrength float64) []byte {
+		p := comfy.demoPrompt()
+		p["local"] = node{"UNETLoader", inputs{"unet_name": modelName, "weight_dtype": "default"}}
+		p["cluster"] = node{"DistorchRunOnCluster", inputs{"model": link("local"), "run_on": "second"}}
+		p["1"] = node{"LoraLoaderModelOnly", inputs{"model": link(model), "lora_name": loraName, "strength_model": loraStrength}}
+		p["8"] = node{"SaveLatent", inputs{"samples": link("6"), "filename_prefix": "latent"}}
+		return comfy.run(p)
+	}
+	compare := func(loraStrength float64) []byte {
+		want := sample("local", loraStrength)
+		if !bytes.Equal(sample("cluster", loraStrength), want) {
+			t.Errorf("LoRA strength %v: the cluster's latent differs from ComfyUI's", loraStrength)
+		}
+		return want
+	}
+	if bytes.Equal(compare(0), compare(1)) {
+		t.Error("the LoRA has no effect")
+	}
+	requireDeploymentOn(first, "second")
+
+	check(t, agent.Kill())
+	second.start(join...)
+	compare(0.5)
+}
+
+// requireDeploymentOn checks that a deployment which excludes other nodes has its only stage on the named one.
+func requireDeploymentOn(m machine, name string) {
+	out, err := m.command(withDeadline(m.t), "status", "-o", "json").Output()
+	check(m.t, err)
+	var deployments []struct {
+		Spec struct{ Excludes []string }
+		Plan struct{ Stages []struct{ Node string } }
+	}
+	check(m.t, json.Unmarshal(out, &deployments))
+	for _, d := range deployments {
+		if stages := d.Plan.Stages; len(d.Spec.Excludes) > 0 && len(stages) == 1 && stages[0].Node == name {
+			return
+		}
+	}
+	m.t.Errorf("no deployment runs only on %s: %+v", name, deployments)
+}
+
+func requireRedOnBlue(t *testing.T, file []byte) {
+	t.Helper()
+	image, err := png.Decode(bytes.NewReader(file))
+	check(t, err)
+	var red, blue int
+	size := image.Bounds().Size()
+	for i := range size.X * size.Y {
+		switch r, g, b, _ := image.At(i%size.X, i/size.X).RGBA(); {
+		case r > g+b:
+			red++
+		case b > r+g:
+			blue++
+		}
+	}
+	if all := size.X * size.Y; red < all/20 || blue < all/3 || red+blue < all*8/10 {
+		t.Errorf("want a red circle on blue, but of %d pixels %d are red and %d blue", all, red, blue)
+	}
+}
+
+// createParent joins the elements of a path, and creates its folder.
+func createParent(t *testing.T, elements ...string) string {
+	path := filepath.Join(elements...)
+	check(t, os.MkdirAll(filepath.Dir(path), 0o700))
+	return path
+}
+
+// writeModels puts the demo model and a LoRA for its first and last block into a ComfyUI.
+func writeModels(t *testing.T, dir string) {
+	model, err := os.ReadFile(filepath.Join("..", "..", "demo", "demo.safetensors"))
+	check(t, err)
+	check(t, os.WriteFile(createParent(t, dir, "models", "diffusion_models", modelName), model, 0o600))
+	check(t, os.WriteFile(createParent(t, dir, "models", "loras", loraName), encodeLoRA(), 0o600))
+}
+
+// encodeLoRA returns a safetensors file with a LoRA of rank 1.
+func encodeLoRA() []byte {
+	var data []byte
+	tensors := map[string]any{}
+	add := func(name string, rows, columns int) {
+		start := len(data)
+		for i := range rows * columns {
+			data = binary.LittleEndian.AppendUint32(data, math.Float32bits(float32(i%7-3)/64))
+		}
+		tensors["lora_unet_"+name+".weight"] = map[string]any{"dtype": "F32", "shape": []int{rows, columns}, "data_offsets": []int{start, len(data)}}
+	}
+	const width = 256
+	add("double_blocks_0_img_attn_proj.lora_up", width, 1)
+	add("double_blocks_0_img_attn_proj.lora_down", 1, width)
+	add("single_blocks_3_linear2.lora_up", width, 1)
+	add("single_blocks_3_linear2.lora_down", 1, 5*width)
+	header, _ := json.Marshal(tensors)
+	header = append(header, bytes.Repeat([]byte(" "), 8-len(header)%8)...) // aligns the data
+	return slices.Concat(binary.LittleEndian.AppendUint64(nil, uint64(len(header))), header, data)
+}
+
+type (
+	inputs map[string]any
+	prompt map[string]node
+	node   struct {
+		Class  string `json:"class_type"`
+		Inputs inputs `json:"inputs"`
+	}
+)
+
+func link(id string) []any { return []any{id, 0} }
+
+// comfyUI is a running ComfyUI.
+type comfyUI struct {
+	t        *testing.T
+	process  *child.Process
+	dir, url string
+}
+
+func startComfyUI(t *testing.T, python, dir string) comfyUI {
+	address, err := cluster.FreeAddress(t.Context())
+	check(t, err)
+	host, port, err := net.SplitHostPort(address)
+	check(t, err)
+	cmd := exec.Command(python, "-s", filepath.Join(dir, "main.py"), "--cpu", "--listen", host, "--port", port,
+		"--disable-api-nodes", "--disable-metadata", "--use-pytorch-cross-attention", "--front-end-root", t.TempDir())
+	cmd.Dir = filepath.Dir(dir)
+	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "MKL_CBWR=AUTO,STRICT", "MKL_DYNAMIC=FALSE") // the workers' rounding
+	cmd.SysProcAttr = &syscall.SysProcAttr{CreationFlags: windows.CREATE_NO_WINDOW}                  // its own console
+	return comfyUI{t, startProcess(t, "ComfyUI", cmd), dir, "http://" + address}
+}
+
+// awaitStart has no deadline but the test's, because a first start writes the bytecode of thousands of modules.
+func (c comfyUI) awaitStart() {
+	await(c.t.Context(), c.t, c.process, "its start", func() bool {
+		response, err := http.Get(c.url + "/queue")
+		return err == nil && response.Body.Close() == nil
+	})
+}
+
+// request decodes the response into result, and also returns it.
+func (c comfyUI) request(method, path string, body []byte, result any) []byte {
+	c.t.Helper()
+	request, err := http.NewRequestWithContext(withDeadline(c.t), method, c.url+path, bytes.NewReader(body))
+	check(c.t, err)
+	response, err := http.DefaultClient.Do(request)
+	check(c.t, err)
+	defer response.Body.Close()
+	raw, err := io.ReadAll(response.Body)
+	check(c.t, err)
+	if response.StatusCode != http.StatusOK {
+		c.t.Fatalf("%s %s: %s: %s", method, path, response.Status, raw)
+	}
+	check(c.t, json.Unmarshal(raw, result))
+	return raw
+}
+
+// demoPrompt returns the pack's demo with fewer steps. Node 1 loads the model, 6 samples and 8 saves.
+func (c comfyUI) demoPrompt() (p prompt) {
+	raw, err := os.ReadFile(filepath.Join("..", "..", "comfyui", "example_workflows", "api", "distorch_demo.json"))
+	check(c.t, err)
+	check(c.t, json.Unmarshal(raw, &p))
+	p["6"].Inputs["steps"] = 8
+	return p
+}
+
+// run executes a prompt, and returns the file that its node 8 saved.
+func (c comfyUI) run(p prompt) []byte {
+	c.t.Helper()
+	body, err := json.Marshal(map[string]prompt{"prompt": p})
+	check(c.t, err)
+	var queued struct {
+		ID string `json:"prompt_id"`
+	}
+	c.request(http.MethodPost, "/prompt", body, &queued)
+	var history map[string]struct {
+		Outputs map[string]struct{ Images, Latents []struct{ Filename string } }
+	}
+	await(withDeadline(c.t), c.t, c.process, "a prompt", func() bool {
+		body = c.request(http.MethodGet, "/history/"+queued.ID, nil, &history)
+		return len(history) > 0
+	})
+	saved := history[queued.ID].Outputs["8"]
+	files := append(saved.Images, saved.Latents...)
+	if len(files) != 1 {
+		c.t.Fatalf("the prompt saved %d files, want 1: %s", len(files), body)
+	}
+	content, err := os.ReadFile(filepath.Join(c.dir, "output", files[0].Filename))
+	check(c.t, err)
+	return content
+}
