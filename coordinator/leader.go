@@ -128,8 +128,8 @@ func (ld *leaderLoop) lead(ctx context.Context, l *store.Leadership) {
 		}
 		retry = nil
 		st := ld.state.Latest()
-		if st == nil {
-			continue
+		if st == nil || ld.writer.isAheadOf(l, st) {
+			continue // With only one of its two new plans, a pair would look broken. The next state wakes the loop.
 		}
 		pending := len(ld.presence.pending(st, time.Now())) > 0 // checked first, because reconciling may outlast the wait
 		err := ld.reconcile(ctx, l, st)

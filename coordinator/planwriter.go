@@ -6,6 +6,7 @@ package coordinator
 import (
 	"context"
 	"log/slog"
+	"sync"
 
 	"google.golang.org/protobuf/proto"
 
@@ -24,6 +25,25 @@ import (
 type planWriter struct {
 	events event.Sink
 	log    *slog.Logger
+
+	mu       sync.Mutex
+	term     *store.Leadership // in which revision was written
+	revision int64             // of the newest plan
+}
+
+// isAheadOf reports whether a state lacks a plan that was written in this term.
+func (w *planWriter) isAheadOf(l *store.Leadership, st *store.State) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.term == l && w.revision > st.Revision
+}
+
+func (w *planWriter) recordRevision(l *store.Leadership, revision int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.term != l || revision > w.revision {
+		w.term, w.revision = l, revision
+	}
 }
 
 func (w *planWriter) apply(ctx context.Context, l *store.Leadership, st *store.State, e reconcile.Effect) error {
@@ -53,6 +73,7 @@ func (w *planWriter) apply(ctx context.Context, l *store.Leadership, st *store.S
 	if err != nil {
 		return err
 	}
+	w.recordRevision(l, written.Revision)
 	w.events.Emit(planChanged(written.Value, e))
 	return nil
 }

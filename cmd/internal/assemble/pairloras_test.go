@@ -129,9 +129,13 @@ func testPairLoadsWithItsLoRAs(t *testing.T) {
 		name, key string
 		seed      uint64
 	}{{"wan", "loras", 3}, {"wan", "loras", 1}, {"wan.low", "second_loras", 4}} {
+		before := c.status(next.name).Plan.Epoch
 		c.json("POST", "/v1/free", map[string]bool{"free_memory": true})
 		unloaded := c.status(next.name).Plan.Epoch
 		p := c.sampleWithLoRA(next.name, next.key, next.seed, 1)
+		if p.Epoch != before+2 {
+			t.Errorf("%+v: an unload and a load needed %d plans", next, p.Epoch-before)
+		}
 		if n := len(c.loads.find(next.name, unloaded)); n != 1 || len(p.Loras) != 1 {
 			t.Errorf("%+v after an unload: %d loads, %d LoRAs", next, n, len(p.Loras))
 		}
