@@ -157,6 +157,9 @@ class RecordedForward(remote.Request):
             self.target.remember(self.graph)
             self.target.forget()
             return True
+        if e.code == "bad_request" and self.bundle is not None and not self._read_limit("bundled_inputs"):
+            self.target.takes_bundles = False  # the run has failed over to an older coordinator
+            return True
         return super()._recover(e)
 
     def _ask(self, name: str) -> list[torch.Tensor]:
