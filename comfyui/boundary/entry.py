@@ -104,6 +104,8 @@ def list_parameters(signature: str) -> list[str]:
 def _is_compatible(declared: str, found: str) -> bool:
     """Returns whether a function takes every call that its declaration allows. New optional parameters are accepted."""
     wanted, actual = list_parameters(declared), list_parameters(found)
+    if len(actual) == 2 and all(a.startswith("*") for a in actual):  # a decorator hides the parameters
+        wanted = []
     count = wanted.index("...") if "..." in wanted else len(wanted)
     if declared.startswith("async") != found.startswith("async") or len(actual) < count:
         return False

@@ -106,7 +106,7 @@ class Table(unittest.TestCase):
     def test_parameters(self):
         for declared, accepted, refused in (
             ("(a, b=)", ["(a=, b=)", "(a, b=, c=, *more)"], ["(a)", "(a, b)", "(b=, a=)", "(a, c=)", "async (a, b=)"]),
-            ("(a)", ["(a)"], ["(a, b)", "(*args)"]),
+            ("(a)", ["(a)", "(*args, *kwargs)"], ["(a, b)", "(*args)", "async (*args, *kwargs)"]),
             ("(a, ..., c=)", ["(a, b, c=)"], ["(a, b)", "(b, a, c=)"]),
         ):
             (entry,) = declare(None, Use.READ, "", "module", f"f{declared}")
