@@ -4,6 +4,7 @@
 """What tests share: a fake cluster, connected."""
 
 import os
+import threading
 import unittest
 import unittest.mock
 
@@ -25,6 +26,13 @@ SHORT_LIMITS = (
 )
 
 
+def join_threads(name: str) -> None:
+    """Waits for the pack's running background threads of a name."""
+    for thread in threading.enumerate():
+        if thread.name == name and thread.is_alive():
+            thread.join(HANG_SECONDS)
+
+
 class Connected(unittest.TestCase):
     """A test on a fake cluster with one deployment, called there."""
 
@@ -44,6 +52,7 @@ class Connected(unittest.TestCase):
         self.connect(self.server.line())
         self.cluster = nodes.CLUSTER = nodes.Cluster()
         self.addCleanup(self.close_client)
+        self.addCleanup(join_threads, "distorch-replicas")  # a late one would connect to the next test's server
         mm.interrupted.clear()
         mm.freed.clear()
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import collections
 import json
 import re
-import threading
 import types
 import unittest
 from typing import Any
@@ -91,14 +90,23 @@ class Sampling(case.Connected):
         """Samples a first batch. Each step waits for the trial that it has started."""
 
         def await_trial(*_: Any) -> None:
-            for thread in threading.enumerate():
-                if thread.name == "distorch-trial":
-                    thread.join(WAIT_SECONDS)
+            case.join_threads("distorch-trial")
 
         self.assertEqual(self.bindings(batch=2, callback=await_trial), [[""] * 3] * 2)
         self.assertEqual(self.trials, [(replicas.TRIAL_BRANCH, "b!")] * replicas.TRIALS)
 
+    def order_demands(self) -> None:
+        """Makes demands arrive in order. Each has its own thread, so a repetition can overtake the first."""
+        send = replicas.demand
+
+        def send_and_wait(*args: Any, **kwargs: Any) -> None:
+            send(*args, **kwargs)
+            case.join_threads("distorch-replicas")
+
+        self.enterContext(mock.patch.object(replicas, "demand", send_and_wait))
+
     def test_rows_stay_in_their_class_and_are_named(self) -> None:
+        self.order_demands()
         self.measure_replicas()
         self.assertEqual(self.server.demands.get(timeout=WAIT_SECONDS), {"ready": 2, "expected": 6, "any_class": True})
         with self.assertLogs("distorch", "INFO") as logs:
@@ -110,6 +118,7 @@ class Sampling(case.Connected):
         self.assertEqual(len(self.trials), replicas.TRIALS)
 
     def test_the_conditions_of_one_image_stay_in_one_class(self) -> None:
+        self.order_demands()
         self.assertEqual(self.bindings(cfg=2.0), [[""] * 3] * 2)
         self.assertEqual(self.server.demands.get(timeout=WAIT_SECONDS), {"ready": 2, "expected": 6, "any_class": False})
 
