@@ -116,7 +116,7 @@ class Reuse(unittest.TestCase):
         return sum(count > 1 for count in self.replays)
 
     def test_a_pure_block_is_replayed_from_its_third_call(self):
-        for block in ("Block", "WritesArgument", "ReturnsArgument", "ReturnsViews", "ScalesBySigma"):
+        for block in ("Block", "WritesArgument", "ReturnsArgument", "ReturnsViews", "ScalesBySigma", "UsesContainers"):
             with self.subTest(block):
                 self.assertEqual(self.check(block), STEPS - 2)
         self.assertIs(torch.nn.Module._call_impl, reuse._call_module)

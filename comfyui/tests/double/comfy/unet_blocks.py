@@ -54,6 +54,24 @@ class ReturnsViews(Block):
         return h[:1], h[:, 2:3], x[1:], None
 
 
+class Container:
+    """Newer ComfyUIs pass the inputs of attention in such objects, so that it can free them early."""
+
+    __slots__ = ("tensor",)
+
+    def __init__(self, tensor):
+        self.tensor = tensor
+
+    def take(self):
+        tensor, self.tensor = self.tensor, None
+        return tensor
+
+
+class UsesContainers(Block):
+    def finish(self, x, h, options):
+        return torch.add(*(container.take() for container in (Container(x), Container(h))))
+
+
 class ComparesSigma(Block):
     def finish(self, x, h, options):
         return h if options["sigmas"][0] > 4 else x
