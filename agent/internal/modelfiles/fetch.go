@@ -33,12 +33,9 @@ func (m *Manager) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[
 		p.Copy = c
 		return stream.Send(p)
 	}
-	switch {
-	case req.GetBackground() && req.GetContent() == "" && len(e.Value.GetPackedPatches()) > 0 && m.cfg.Uploads != nil:
-		err = m.fetchUpload(ctx, want.ID, report)
-	case req.GetBackground():
+	if req.GetBackground() {
 		p.Path, err = m.fetchInBackground(ctx, want, e.Value.GetFileBytes(), req.GetKeep(), report)
-	default:
+	} else {
 		p.Path, err = m.fetch(ctx, want, nil, report)
 	}
 	if errors.Is(err, errCopyDeleted) {
@@ -98,26 +95,6 @@ func (m *Manager) fetch(ctx context.Context, want Ref, background *weights.Backg
 	}
 	m.log.Info("model copied from other nodes", "model", want.Name, "path", own.Path, "bytes", last.CopiedBytes)
 	return naming.Printable(own.Path), nil
-}
-
-// fetchUpload downloads a client's LoRA from a coordinator. It calls report as a heartbeat.
-func (m *Manager) fetchUpload(ctx context.Context, digest string, report func(*pb.WeightsCopy) error) error {
-	done := make(chan error, 1)
-	go func() {
-		_, release, err := m.cfg.Uploads.File(ctx, digest)
-		if err == nil {
-			release()
-		}
-		done <- err
-	}()
-	for {
-		select {
-		case err := <-done:
-			return err
-		case <-time.After(progressInterval):
-			_ = report(nil) // after an error, ctx ends with the call
-		}
-	}
 }
 
 // FetchByName copies a model from other nodes to this node's disk, unless it is already there,

@@ -4,21 +4,15 @@
 package assemble
 
 import (
-	"bytes"
 	"encoding/json"
 	"fmt"
 	"log/slog"
 	"net/http"
-	"os"
-	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/safetensors"
@@ -170,35 +164,4 @@ func testLoadedPairIsPlannedAgain(t *testing.T) {
 		t.Fatal(err)
 	}
 	eventually(t, "both models", func() bool { return c.status("wan").Ready && c.status("wan.low").Ready })
-}
-
-func TestUploadedLoRAIsCopiedBetweenPrompts(t *testing.T) {
-	simulate(t, testUploadedLoRAIsCopiedBetweenPrompts)
-}
-
-func testUploadedLoRAIsCopiedBetweenPrompts(t *testing.T) {
-	r := newCopyRig(t, nil)
-	r.prompt("demo")
-	r.expect("demo:complete")
-	file, err := safetensors.Parse(bytes.NewReader(r.raw))
-	if err != nil {
-		t.Fatal(err)
-	}
-	bias, _ := file.Lookup("img_in.bias")
-	patches := map[string]string{lora.PatchesKey: `[{"key":"img_in.bias","type":"diff","tensors":["diff"]}]`}
-	digest := (&day{webClient: r.client}).upload(patches, randomTensor("diff", 1, bias.Shape...))
-	isCopied := func() bool {
-		_, err := os.Stat(filepath.Join(r.atticDir, "patches", "fetched", digest+".safetensors"))
-		return err == nil
-	}
-	cond, step := request(t, "large red circle on blue")
-	metadata := map[string]string{"run": "styled", "loras": fmt.Sprintf(`[{"digest":%q,"strength":1}]`, digest)}
-	if _, _, err := r.client.forward("demo", tensor.F32, metadata, slices.Concat(cond, step)...); err != nil {
-		t.Fatal(err)
-	}
-	if backoff.Sleep(t.Context(), 10*time.Second); isCopied() {
-		t.Error("the LoRA was copied during a run")
-	}
-	r.client.json("DELETE", "/v1/runs/styled", nil)
-	eventually(t, "the LoRA on attic", isCopied)
 }

@@ -54,7 +54,6 @@ type Copier struct {
 	uses    map[string]entryUse // by cache entry
 	held    map[copyplan.Transfer]int64
 	jobs    map[copyplan.Transfer]*job
-	uploads uploadCopies
 	reports chan report
 	calls   sync.WaitGroup
 }
@@ -95,7 +94,7 @@ func (c *Copier) Run(ctx context.Context) {
 		c.reconcile(ctx, st)
 		c.writeRecords(ctx, st)
 		var tick <-chan time.Time
-		if len(c.jobs)+len(st.Copies) > 0 || c.uploads.isDelayed() {
+		if len(c.jobs)+len(st.Copies) > 0 {
 			tick = time.After(recordInterval)
 		}
 		select {
@@ -129,7 +128,6 @@ func (c *Copier) reconcile(ctx context.Context, st *store.State) {
 // buildInput records the uses and holders of a state, and returns the input of the decision.
 func (c *Copier) buildInput(st *store.State) copyplan.Input {
 	c.observeUses(st)
-	c.uploads.observe(st)
 	in := copyplan.Input{
 		Models: c.models(st), Files: map[string]copyplan.File{}, Held: c.held,
 		Running: map[copyplan.Transfer]bool{}, Delayed: map[copyplan.Transfer]int{},
@@ -137,9 +135,6 @@ func (c *Copier) buildInput(st *store.State) copyplan.Input {
 	for _, m := range in.Models {
 		for _, id := range m.Files {
 			in.Files[id] = describeFile(st, id)
-			if c.uploads.has(id) {
-				in.Files[id] = copyplan.File{Holders: c.uploads.holders[id], Sources: []string{uploadSource}}
-			}
 			for _, node := range in.Files[id].Holders {
 				c.held[copyplan.Transfer{File: id, Node: node}] = st.Revision
 			}
@@ -212,9 +207,6 @@ func (c *Copier) applyReport(st *store.State, r report) {
 	j.cancel()
 	previous := j.record
 	j.cancel, j.record, j.retryAt = nil, nil, time.Now().Add(j.retry.Next())
-	if r.err == nil && c.uploads.has(j.File) {
-		c.uploads.holders[j.File] = append(c.uploads.holders[j.File], j.Node)
-	}
 	if status.Code(r.err) == codes.Aborted { // an operator has deleted it
 		c.held[j.Transfer] = st.Revision
 	} else if r.err != nil {
@@ -233,9 +225,7 @@ func (c *Copier) writeRecords(ctx context.Context, st *store.State) {
 		wanted[key] = nil
 	}
 	for t, j := range c.jobs {
-		if !c.uploads.has(t.File) { // plans do not wait for uploads
-			wanted[store.NodeOf{Of: t.File, Node: t.Node}] = j.record
-		}
+		wanted[store.NodeOf{Of: t.File, Node: t.Node}] = j.record
 	}
 	for key, record := range wanted {
 		if proto.Equal(record, st.Copies[key].Value) {

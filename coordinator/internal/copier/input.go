@@ -58,7 +58,6 @@ func (c *Copier) models(st *store.State) (out []copyplan.Model) {
 			}
 		}
 		out = append(out, m)
-		out = append(out, c.uploads.extend(m, spec, st.Specs[spec.GetSecond()].Value)...)
 	}
 	return out
 }
