@@ -33,7 +33,7 @@ func (c *Coordinator) Replicas(ctx context.Context, deployment string, demand *p
 
 // CopyProgress describes the unfinished background copies of a deployment's model for users, or returns "".
 func (c *Coordinator) CopyProgress(deployment string) string {
-	st := c.state.Latest()
+	st := c.reader.latest()
 	if st == nil {
 		return ""
 	}
@@ -159,7 +159,7 @@ func (c *Coordinator) Forget(ctx context.Context, id string, revision int64) err
 
 // PlansByModel returns the newest plans by model id, sorted by deployment. They must not be modified.
 func (c *Coordinator) PlansByModel() map[string][]*pb.Plan {
-	st := c.state.Latest()
+	st := c.reader.latest()
 	if st == nil {
 		return nil
 	}
@@ -190,7 +190,7 @@ func (c *Coordinator) RecordSpec(ctx context.Context, spec *pb.DeploymentSpec, r
 
 // RunsRecordedModels reports whether a registered node has a device that computes recorded graphs.
 func (c *Coordinator) RunsRecordedModels() bool {
-	st := c.state.Latest()
+	st := c.reader.latest()
 	if st == nil {
 		return false
 	}

@@ -42,7 +42,7 @@ func (c *modelCatalog) files(folder string) ([]File, error) {
 		}
 		kinds = []string{kind}
 	}
-	st := c.state.Latest()
+	st := c.reader.latest()
 	if st == nil {
 		return nil, nil
 	}
@@ -87,7 +87,7 @@ func (c *modelCatalog) scanAndRead(ctx context.Context, name string) (*store.Sta
 	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, nil, toStatus(err)
 	}
-	scanned := cmp.Or(c.state.Latest(), &store.State{})
+	scanned := cmp.Or(c.reader.latest(), &store.State{})
 	unused := c.nodeFiles.scanFolders(ctx, scanned, []string{name})
 	st, err := c.reader.read(ctx)
 	isSame := func(a, b store.Entry[*pb.NodeRecord]) bool { return a.Value.GetAddress() == b.Value.GetAddress() }

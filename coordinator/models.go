@@ -12,7 +12,6 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
@@ -36,14 +35,13 @@ type ModelFile struct {
 type modelCatalog struct {
 	reader    *stateReader
 	nodeFiles *nodeFiles
-	state     *clusterstate.Follower
 	graphs    *convert.ModelCache
 	indexer   *modelfiles.Indexer
 }
 
 // modelFiles implements [Coordinator.ModelFiles].
 func (c *modelCatalog) modelFiles() []ModelFile {
-	st := c.state.Latest()
+	st := c.reader.latest()
 	if st == nil {
 		return nil
 	}

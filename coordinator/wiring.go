@@ -42,7 +42,7 @@ func newCoordinator(cfg Config, state *clusterstate.Follower, cache *modelcache.
 		graphs: graphs, tables: c.tables, indexer: indexer, monitor: c.monitor, cache: c.cache,
 	}
 	c.nodeFiles = &nodeFiles{reader: c.reader, agents: c.agents, log: cfg.Log}
-	c.catalog = &modelCatalog{reader: c.reader, nodeFiles: c.nodeFiles, state: c.state, graphs: graphs, indexer: indexer}
+	c.catalog = &modelCatalog{reader: c.reader, nodeFiles: c.nodeFiles, graphs: graphs, indexer: indexer}
 	c.proposer = &proposer{
 		reader: c.reader, snapshots: c.snapshots, nodeFiles: c.nodeFiles, store: cfg.Store, agents: c.agents,
 		tables: c.tables, indexer: indexer,

@@ -98,9 +98,6 @@ func testDecoderIsOfferedOnlyAsAVAE(t *testing.T) {
 	startAgentWith(t, "a", token(t, conn), cfg)
 	web := newWebClient(t, conn, "comfy")
 	web.json("GET", "/v1/files/header?folder=vae&name=model.safetensors", nil)
-	eventually(t, "the lists, which follow the store, have the file", func() bool {
-		return strings.Contains(fmt.Sprint(web.json("GET", "/v1/files?folder=vae", nil)), "model.safetensors")
-	})
 	for path, want := range map[string]bool{"files?folder=vae": true, "files?folder=diffusion_models": false, "files?folder=checkpoints": false, "models": false} {
 		if list := fmt.Sprint(web.json("GET", "/v1/"+path, nil)); strings.Contains(list, "model.safetensors") != want {
 			t.Errorf("GET /v1/%s: %s", path, list)
