@@ -4,6 +4,7 @@
 package main
 
 import (
+	"os"
 	"path/filepath"
 	"testing"
 
@@ -23,6 +24,9 @@ func TestConvertWithPyTorch(t *testing.T) {
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){"exits": exits},
 		Setup: func(e *testscript.Env) error {
 			e.Vars = append(e.Vars, "PYTHON="+python, "SCRIPT="+script, "DISTORCH_DATA_DIR="+e.WorkDir)
+			if affinity, ok := os.LookupEnv("KMP_AFFINITY"); ok { // PyTorch needs it under Wine
+				e.Setenv("KMP_AFFINITY", affinity)
+			}
 			return nil
 		},
 	})
