@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"syscall"
 	"testing"
@@ -105,7 +106,11 @@ func (f *fullDisk) Write(p []byte) (int, error) {
 	f.left -= n
 	n, err := f.File.Write(p[:n])
 	if err == nil && n < len(p) {
-		err = &os.PathError{Op: "write", Path: f.Name(), Err: syscall.ENOSPC}
+		code := syscall.ENOSPC
+		if runtime.GOOS == "windows" {
+			code = 112 // ERROR_DISK_FULL
+		}
+		err = &os.PathError{Op: "write", Path: f.Name(), Err: code}
 	}
 	return n, err
 }
