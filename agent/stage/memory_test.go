@@ -9,6 +9,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -294,6 +295,11 @@ func TestFileChangesUnderBlocks(t *testing.T) {
 		"cut": func(_ *testing.T, path string, raw []byte) error { return os.Truncate(path, int64(len(raw)/2)) },
 		"replaced": func(t *testing.T, path string, raw []byte) error {
 			other := filepath.Join(t.TempDir(), "other")
+			if runtime.GOOS == "windows" { // an open file can be renamed there, but not renamed over
+				if err := os.Rename(path, path+".old"); err != nil {
+					return err
+				}
+			}
 			return errors.Join(os.WriteFile(other, raw, 0o600), os.Rename(other, path))
 		},
 	} {

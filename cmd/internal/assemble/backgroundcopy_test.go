@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -215,7 +216,9 @@ func testFileIsDeletedDuringBackgroundCopy(t *testing.T) {
 	r := newCopyRig(t, nil)
 	r.prompt("demo")
 	r.expect("demo:copying")
-	if err := os.Remove(r.path); err != nil {
+	// The file is moved first, because Wine keeps the name of a deleted file until the file is closed.
+	moved := filepath.Join(t.TempDir(), "deleted")
+	if err := errors.Join(os.Rename(r.path, moved), os.Remove(moved)); err != nil {
 		t.Fatal(err)
 	}
 	r.expect("demo:partial")
