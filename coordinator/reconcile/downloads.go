@@ -165,6 +165,9 @@ func (w *reconciler) downloadedContent(file string) (content string) {
 // noDownloadReason returns why a node that lacks a file of the model is not used, or the zero reason
 // if the download is not the reason.
 func (w *reconciler) noDownloadReason(in *inputs, n *Node) (r placement.Reason) {
+	if slices.Contains(in.copying, n.ID) && slices.Contains(w.localStartOf(in.spec).stalled, n.ID) {
+		return placement.Reason{Kind: placement.ReasonNoFile, Detail: "its background copy of the files has failed or cannot start; `distorch models copies` shows failures, and `distorch models fetch` copies a file"}
+	}
 	if slices.Contains(in.copying, n.ID) {
 		return placement.Reason{Kind: placement.ReasonNoFile, Detail: "it can help when its background copy of the files is complete; `distorch models copies` shows the progress"}
 	}

@@ -88,6 +88,10 @@ func TestPromptStartsWhereItsFileIs(t *testing.T) {
 			}
 		}},
 		{"a faster PC", "den", "", func(h *household) { h.speedUp("attic", 4) }},
+		{"a faster PC whose copy has failed", "den", "attic", func(h *household) {
+			h.speedUp("attic", 4)
+			h.find("attic").FailedCopies = []string{"id-klein"}
+		}},
 		{"the download is faster than one prompt", "attic", "", func(h *household) { h.speedUp("den", 0.01) }},
 		{"it does not fit", "attic", "", func(h *household) {
 			h.find("den").Devices[0].Allocatable = 1e8

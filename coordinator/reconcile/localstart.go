@@ -14,6 +14,9 @@ import (
 // the background. The zero value lets every node download the weights while it loads them.
 type localStart struct {
 	copying []string // ids of the nodes that are not used until their copies are complete
+	// stalled lists the copying nodes whose copy has failed or cannot start. They may download the weights for a
+	// replica, because no prompt waits for one.
+	stalled []string
 	// faster lists the copying nodes that would speed up a step in a way that a replica cannot. The plan records
 	// them as absent, so that it is made again between two prompts.
 	faster []Barred
@@ -35,8 +38,13 @@ func (w *reconciler) localStartOf(spec *Spec) localStart {
 // It assumes an empty cache, because an eviction is faster than a download.
 func (w *reconciler) decideLocalStart(spec *Spec) (start localStart) {
 	for i := range w.nodes {
-		if n := &w.nodes[i]; w.awaitsCopy(spec, n) {
+		n := &w.nodes[i]
+		awaited := w.awaitedFiles(spec, n)
+		if len(awaited) > 0 {
 			start.copying = append(start.copying, n.ID)
+		}
+		if slices.ContainsFunc(awaited, func(f file) bool { return slices.Contains(n.FailedCopies, f.id) || !w.hasCopySource(f) }) {
+			start.stalled = append(start.stalled, n.ID)
 		}
 	}
 	if start.copying == nil {
@@ -78,25 +86,26 @@ func (s *Spec) forcesGroup() bool {
 	return s.split() != placement.SplitAuto && s.split() != placement.SplitLayers
 }
 
-// awaitsCopy reports whether a node lacks a file of a cache entry that it gets in the background. It is false for a
+// closedToReplicas returns the ids of the nodes whose copies are under way.
+func (s localStart) closedToReplicas() []string {
+	return slices.DeleteFunc(slices.Clone(s.copying), func(id string) bool { return slices.Contains(s.stalled, id) })
+}
+
+// awaitedFiles returns the files of a cache entry that a node with background copies lacks. It returns none for a
 // node that has the entry loaded, so that a new LoRA does not unload the weights there.
-func (w *reconciler) awaitsCopy(spec *Spec, n *Node) bool {
+func (w *reconciler) awaitedFiles(spec *Spec, n *Node) (lacking []file) {
 	now := w.stored[spec.Name]
 	if p := loadedPlan(spec, now.beforeEviction()); !n.BackgroundCopies || p != nil && p.withReplicas(now.Replicas...).usesNode(n.ID) {
-		return false
+		return nil
 	}
-	lacksFile := false
 	for _, s := range append(w.entryOf(spec).specs, spec) {
 		for _, f := range w.filesOf(s) {
-			if w.holderOf(f.id, n.ID) != nil {
-				continue
-			}
-			if lacksFile = true; slices.Contains(n.FailedCopies, f.id) || !w.hasCopySource(f) {
-				return false
+			if w.holderOf(f.id, n.ID) == nil {
+				lacking = append(lacking, f)
 			}
 		}
 	}
-	return lacksFile
+	return lacking
 }
 
 // hasCopySource reports whether background copies of a file start once it is hashed. They need an original in a

@@ -385,6 +385,7 @@ func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *
 		return nil
 	}
 	partner := s.partnerPlan(spec)
+	in.copying = s.localStartOf(spec).closedToReplicas()
 	in.part = &partPlacement{only: []workflow.Device{{Node: n.label(), ID: device}}, isStored: p.Stages[0].Stored && s.workflowOf(spec) != nil}
 	in.isTrial, in.onePipeline, in.layersOnly, in.beside, in.alternates = true, true, true, true, p.ByTurns || partner != nil && partner.ByTurns
 	if _, _, err := s.placeWithinMemory(&out, in); err != nil {
