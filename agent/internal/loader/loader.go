@@ -98,6 +98,7 @@ type Reconciler struct {
 
 	converging    map[string]*pb.Plan // want at the start of the current pass
 	isPreemptible bool                // the load is that of an on-demand replica, and has no weights to lose
+	preemptions   map[string]int      // of each replica's unfinished load, by name
 }
 
 // NameOf returns the name under which a plan is reported. A deployment's next plan, which loads
@@ -114,7 +115,7 @@ var errPlanReplaced = errors.New("the plan was replaced while it was being loade
 
 // New returns a Reconciler without plans.
 func New(cfg Config) *Reconciler {
-	return &Reconciler{Config: cfg, loaded: map[string]*Deployment{}, want: map[string]*pb.Plan{}, wake: make(chan struct{}, 1)}
+	return &Reconciler{Config: cfg, loaded: map[string]*Deployment{}, want: map[string]*pb.Plan{}, preemptions: map[string]int{}, wake: make(chan struct{}, 1)}
 }
 
 // Wake makes Run reconcile again. It does not block.
@@ -151,6 +152,8 @@ func (f *Reconciler) Update(c store.Change[*pb.Plan]) {
 	}
 	if f.loading != nil && f.isPreemptible && f.hasNewAwaitedPlan() {
 		f.cancelLoad(errPreempted)
+		f.isPreemptible = false
+		f.preemptions[NameOf(f.loading)]++
 	}
 	f.Wake()
 }
@@ -455,11 +458,14 @@ func (f *Reconciler) beginLoad(parent context.Context, p *pb.Plan) (ctx context.
 	ctx, giveUp := context.WithCancelCause(parent)
 	before := f.loaded[NameOf(p)]
 	f.loading, f.cancelLoad, f.isTakeover = p, giveUp, before != nil && len(before.Seats) > 0 && f.keepsBlocks(p, before.Plan)
-	f.isPreemptible = isReplicaView(p) && (before == nil || len(before.Seats) == 0)
+	f.isPreemptible = isReplicaView(p) && (before == nil || len(before.Seats) == 0) && f.preemptions[NameOf(p)] < maxPreemptions
 	return ctx, func() {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		f.loading, f.cancelLoad = nil, nil
+		if !errors.Is(context.Cause(ctx), errPreempted) {
+			delete(f.preemptions, NameOf(p))
+		}
 		giveUp(nil)
 	}
 }

@@ -352,5 +352,7 @@ func TestPromptDoesNotWaitForTheLoadOfAReplica(t *testing.T) {
 		d.is(t, "free m@1", "forget m~cuda:1", "ready vae@1", "stuck m@1")
 		put(2)
 		d.is(t, "free m@1", "forget m~cuda:1", "free m@1", "ready m@2", "stuck m@2")
+		put(3)
+		d.is(t) // the third load is not cancelled
 	})
 }

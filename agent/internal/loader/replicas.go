@@ -54,6 +54,10 @@ func continuesReplica(later, earlier *pb.Plan) bool {
 // time, and no request waits for a replica.
 var errPreempted = errors.New("a request waits for another load")
 
+// maxPreemptions limits how often the load of one replica is cancelled in a row. It would otherwise never
+// end beside models that evict each other in every prompt.
+const maxPreemptions = 2
+
 // isReplicaView reports whether this node's stages in a view belong to an on-demand replica.
 func isReplicaView(p *pb.Plan) bool { return len(p.Stages) > 0 && p.Stages[len(p.Stages)-1].OnDemand }
 
