@@ -16,7 +16,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
+	"github.com/distorch/distorch/internal/base/oserror"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/go-json-experiment/json/jsontext"
 )
@@ -214,7 +216,7 @@ func (w *Writer) Abort() error {
 }
 
 func (w *Writer) fail(err error) error {
-	if diskFull(err) {
+	if oserror.Is(err, syscall.ENOSPC, syscall.EDQUOT) {
 		return &DiskFullError{Path: w.path, Needed: w.needed, Err: err}
 	}
 	return fmt.Errorf("write %s: %w", w.path, err)
