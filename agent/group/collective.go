@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -150,20 +151,18 @@ func (x *forward) receive(ctx context.Context, item uint64, of func(member int) 
 // watchIdle returns a function that reports how long the device has been idle.
 func (x *forward) watchIdle(ctx context.Context) func() time.Duration {
 	if x.inline != nil {
-		began := time.Now()
-		return func() time.Duration { return time.Since(began) }
+		return stopwatch.Start().Elapsed
 	}
-	var since atomic.Pointer[time.Time]
+	var since atomic.Pointer[stopwatch.Stopwatch]
 	last := x.last.Event()
 	x.watch.Go(func() {
 		if x.member.session.Wait(ctx, last) == nil {
-			now := time.Now()
-			since.Store(&now)
+			since.Store(new(stopwatch.Start()))
 		}
 	})
 	return func() time.Duration {
 		if at := since.Load(); at != nil {
-			return time.Since(*at)
+			return at.Elapsed()
 		}
 		return 0
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
@@ -67,7 +68,7 @@ type computedKeys struct {
 // Do computes this member's share of a forward. The leader has the output in its stage's
 // region when it returns. After an error nothing runs any more.
 func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
-	began := time.Now()
+	began := stopwatch.Start()
 	if err := f.check(r.sized.Tokens, r.member.cfg.Heads); err != nil {
 		return res, err
 	}
@@ -82,7 +83,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 		if err != nil {
 			st.Drain()
 		}
-		res.Compute = time.Since(began)
+		res.Compute = began.Elapsed()
 	}()
 	own := f.Shares[f.Rank]
 	if !r.sized.Allows(own) {

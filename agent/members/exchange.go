@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/group"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/transport"
 )
 
@@ -219,8 +220,8 @@ func (x *exchange) HasArrived(item uint64, n int64) bool {
 
 // Await implements group.Exchange.
 func (x *exchange) Await(ctx context.Context, item uint64, n int64) error {
-	began := time.Now()
-	defer func() { x.waited += time.Since(began) }()
+	began := stopwatch.Start()
+	defer func() { x.waited += began.Elapsed() }()
 	if x.timeout > 0 {
 		var end context.CancelFunc
 		ctx, end = context.WithTimeoutCause(ctx, x.timeout-x.waited, errSlowLink)

@@ -7,10 +7,10 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"time"
 
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/rowtest"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -113,12 +113,12 @@ func (r *groupRun) tryRebalance(ctx context.Context, stands partition, here []bo
 	if !g.trials.due(now, then) {
 		return stands
 	}
-	began := time.Now()
+	began := stopwatch.Start()
 	err := r.Alike(ctx, d.parts)
 	if ctx.Err() != nil {
 		return stands
 	}
-	g.trials.ended(w, time.Since(began).Seconds(), err == nil)
+	g.trials.ended(w, began.Elapsed().Seconds(), err == nil)
 	if err != nil {
 		g.server.log.Info("keeping the current token partition", "deployment", g.plan.Deployment, "reason", err)
 		return stands

@@ -7,11 +7,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/columns"
@@ -150,13 +150,13 @@ func (r *Run) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
 }
 
 func (x *forward) do(ctx context.Context) (res stage.Result, err error) {
-	r, f, began := x.Run, &x.f, time.Now()
+	r, f, began := x.Run, &x.f, stopwatch.Start()
 	res.Share = 1
 	defer func() {
 		if err != nil {
 			x.drain()
 		}
-		res.Compute = time.Since(began)
+		res.Compute = began.Elapsed()
 	}()
 	if err := x.begin(); err != nil {
 		return res, err

@@ -14,6 +14,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/offload"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -278,13 +279,13 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	if !st.rewind() {
 		return res, errIdle
 	}
-	began := time.Now()
+	began := stopwatch.Start()
 	if st.work.states != nil {
 		res, err = r.forwardWithState(ctx, f)
 	} else {
 		res, err = r.forwardWithStepCache(ctx, f)
 	}
-	res.Compute = time.Since(began)
+	res.Compute = began.Elapsed()
 	return res, err
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/offload"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -130,7 +131,7 @@ func (st *Stage) Resume(ctx context.Context, free tensor.Bytes) (took time.Durat
 	if !st.idle {
 		return 0, nil
 	}
-	began, retained := time.Now(), st.residentBytes()
+	began, retained := stopwatch.Start(), st.residentBytes()
 	defer st.cfg.Keeper.GiveUp()()
 	defer func() {
 		if err != nil {
@@ -158,7 +159,7 @@ func (st *Stage) Resume(ctx context.Context, free tensor.Bytes) (took time.Durat
 		return 0, err
 	}
 	st.countRAMCopies()
-	return time.Since(began), nil
+	return began.Elapsed(), nil
 }
 
 // activate lets forwards run again. After an error the stage is still idle.
