@@ -5,9 +5,9 @@ package offload
 
 import (
 	"context"
-	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 )
 
 // block is what use n is of. It needs mu.
@@ -127,7 +127,7 @@ func (r *Ring) watchCopies() {
 		r.mu.Unlock()
 		err := r.session.Wait(context.Background(), it.event)
 		r.mu.Lock()
-		it.passed = time.Now()
+		it.passed = new(stopwatch.Start())
 		if err == nil {
 			r.traffic[it.block.Kind].Streamed += it.block.Bytes
 		}
@@ -153,15 +153,16 @@ func (r *Ring) watchUses() {
 		r.uses = r.uses[1:]
 		r.mu.Unlock()
 		_ = r.session.Wait(context.Background(), u.before) // its error is the forward's
-		idle := time.Now()
+		idle := stopwatch.Start()
 		r.mu.Lock()
 		t := &r.traffic[u.item.block.Kind]
 		t.Uses++
-		if u.item.passed.IsZero() {
-			for u.item.passed.IsZero() {
+		if u.item.passed == nil {
+			for u.item.passed == nil {
 				r.cond.Wait()
 			}
-			t.Stall += max(u.item.passed.Sub(idle), 0)
+			sinceCopy := u.item.passed.Elapsed()
+			t.Stall += max(idle.Elapsed()-sinceCopy, 0)
 		} else {
 			t.Hits++
 		}

@@ -8,9 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/base/stopwatch"
 )
 
 // errClosed is the error of a ring that was closed.
@@ -74,10 +74,10 @@ type item struct {
 	issued bool
 	event  engine.Event
 	err    error
-	passed time.Time // when the copy had ended; zero before
-	unused bool      // no forward waits for it any more
-	held   bool      // Hold has recorded its use
-	early  bool      // its read began before the forward that needs it
+	passed *stopwatch.Stopwatch // started when the copy had ended; nil before
+	unused bool                 // no forward waits for it any more
+	held   bool                 // Hold has recorded its use
+	early  bool                 // its read began before the forward that needs it
 }
 
 // use is a use whose waiting is measured: compute was idle from when before had
