@@ -269,9 +269,14 @@ func testReplicasOnDemand(t *testing.T) {
 	phase(t, "a lost replica leaves the plan when the run has ended", func(t *testing.T) {
 		r.client.json("DELETE", "/v1/runs/batch", nil)
 		await(t, r.conn, "two stages", func(s *pb.DeploymentStatus) bool { return len(s.Plan.Stages) == 2 && len(s.Loading) == 0 })
-		if got := r.forward(2, onC); got.node != "c" || got.out != r.want {
-			t.Errorf("the renumbered replica: status %d from node %q", got.status, got.node)
-		}
+		// The endpoint learns of the new plan by a watch. Until then, a forward falls back to the first replica.
+		eventually(t, "a forward on the renumbered replica", func() bool {
+			got := r.forward(2, onC)
+			if got.out != r.want {
+				t.Errorf("status %d from node %q, with another output", got.status, got.node)
+			}
+			return got.node == "c"
+		})
 	})
 }
 
