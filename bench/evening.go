@@ -128,12 +128,12 @@ func (m eveningModel) measure(ctx context.Context, o *options, r *report) (err e
 			results[i], err = b.runHome(ctx, fmt.Sprintf("%s-%dpc", m.name, pcs), o.binary, pcs, scenes)
 		}
 	}
-	reference := releasedCosts()
+	reference, took := releasedCosts(), time.Since(begin)
 	if err == nil && o.baseline != "" {
 		reference, err = b.measureBaseline(ctx, scenes)
 	}
 	b.reportFigures(results[0], results[1], reference)
-	b.reportRun(time.Since(begin), results[:])
+	b.reportRun(took, results[:])
 	return err
 }
 
@@ -212,7 +212,9 @@ func (b *eveningBench) awaitCopy(ctx context.Context, h *eveningHome) (isFetched
 		for _, file := range b.model.diffusion {
 			_, unhashed := h.cluster.Command(ctx, "models", "verify", file.name())
 			_, uncopied := h.cluster.Command(ctx, "models", "fetch", h.agents[1], file.name())
-			err = errors.Join(err, unhashed, uncopied)
+			if !h.hasCopies([]modelFile{file}) { // 0.2.0-beta.3 copies a checkpoint, and then reports a failure
+				err = errors.Join(err, unhashed, uncopied)
+			}
 		}
 	}
 	backoff.Sleep(ctx, 2*monitorInterval) // for the monitor to see the copy
