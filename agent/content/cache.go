@@ -62,7 +62,7 @@ func (d Dir) sumsPath(checkpoint string) string {
 
 // loadSums are those kept of a content; nil where there are none to use.
 func (d Dir) loadSums(checkpoint, id string) *Sums {
-	b, err := os.ReadFile(d.sumsPath(checkpoint))
+	b, err := wholefile.Read(d.sumsPath(checkpoint))
 	var k keptSums
 	if err != nil || json.Unmarshal(b, &k) != nil || k.Version != Version || k.ID != id {
 		return nil

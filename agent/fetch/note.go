@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 
@@ -44,7 +43,7 @@ func Noted(path string) (n Note, file string, ok bool) {
 	if !ok {
 		return n, "", false
 	}
-	text, err := os.ReadFile(path)
+	text, err := wholefile.Read(path)
 	return n, file, err == nil && json.Unmarshal(text, &n) == nil
 }
 

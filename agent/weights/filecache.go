@@ -202,7 +202,7 @@ func (x *cacheEntry) finalPath(i int) string { return filepath.Join(x.dir, filep
 
 // readManifest returns a copy's manifest, or false if it has none.
 func readManifest(dir string) (n manifest, ok bool) {
-	b, err := os.ReadFile(filepath.Join(dir, manifestName))
+	b, err := wholefile.Read(filepath.Join(dir, manifestName))
 	return n, err == nil && json.Unmarshal(b, &n) == nil
 }
 

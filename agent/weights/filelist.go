@@ -6,7 +6,6 @@ package weights
 import (
 	"encoding/json"
 	"io"
-	"os"
 	"path/filepath"
 	"strings"
 
@@ -28,7 +27,7 @@ type fileList struct {
 
 // readFileList returns the cached file list for a checksum id or its prefix, or nil.
 func (s *Shelf) readFileList(id string) (names []string, sums *content.Sums, known *content.Content) {
-	b, err := os.ReadFile(filepath.Join(s.folder(id), fileListName))
+	b, err := wholefile.Read(filepath.Join(s.folder(id), fileListName))
 	var x fileList
 	if err != nil || json.Unmarshal(b, &x) != nil {
 		return nil, nil, nil

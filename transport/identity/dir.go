@@ -333,7 +333,7 @@ func (d Dir) readCertificate(name string) (*x509.Certificate, error) {
 
 func (d Dir) read(name string, secret bool) ([]byte, error) {
 	path := d.file(name)
-	f, err := os.Open(path)
+	f, err := wholefile.Open(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%s: %w", path, ErrNotJoined)
 	}

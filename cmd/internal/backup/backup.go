@@ -24,6 +24,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -124,7 +125,7 @@ func addState(t *tar.Writer, dir identity.Dir, about About, snapshot string) err
 		return err
 	}
 	for _, name := range identity.MemberFiles() {
-		raw, err := os.ReadFile(filepath.Join(dir.Path(), name))
+		raw, err := wholefile.Read(filepath.Join(dir.Path(), name))
 		if errors.Is(err, fs.ErrNotExist) {
 			continue
 		}

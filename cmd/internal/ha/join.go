@@ -77,7 +77,7 @@ func Join(ctx context.Context, dir identity.Dir, token string, again bool) error
 // theirs.
 func loadPeers(dir identity.Dir, cluster string) (identity.Cluster, error) {
 	var c identity.Cluster
-	raw, err := os.ReadFile(filepath.Join(dir.Path(), backup.OthersFile))
+	raw, err := wholefile.Read(filepath.Join(dir.Path(), backup.OthersFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return c, nil
 	}

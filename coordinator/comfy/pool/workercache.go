@@ -76,7 +76,7 @@ func (m *workerCache) save(k cachedWorker, objectInfo []byte) error {
 
 // load is nil without an error where nothing was kept.
 func (m *workerCache) load() (k cachedWorker, objectInfo []byte, err error) {
-	raw, err := os.ReadFile(m.file())
+	raw, err := wholefile.Read(m.file())
 	if errors.Is(err, fs.ErrNotExist) {
 		return k, nil, nil
 	}

@@ -18,9 +18,10 @@ import (
 	"io/fs"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
 // Process is a running or ended child process.
@@ -135,11 +136,9 @@ func (p *Process) AwaitFile(ctx context.Context, path string) ([]byte, error) {
 	tick := time.NewTicker(pollEvery)
 	defer tick.Stop()
 	for {
-		// On Windows, os.Open fails with a sharing violation until the writer's rename has returned. os.Root does not.
-		f, err := os.OpenInRoot(filepath.Dir(path), filepath.Base(path))
+		raw, err := wholefile.Read(path)
 		if err == nil {
-			raw, err := io.ReadAll(f)
-			return raw, errors.Join(err, f.Close())
+			return raw, nil
 		}
 		if !errors.Is(err, fs.ErrNotExist) {
 			return nil, err

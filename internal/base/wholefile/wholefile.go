@@ -47,3 +47,13 @@ func Bytes(path string, mode fs.FileMode, content []byte) error {
 		return err
 	})
 }
+
+// Read is os.ReadFile for a file that Write may be replacing.
+func Read(path string) ([]byte, error) {
+	f, err := Open(path)
+	if err != nil {
+		return nil, err
+	}
+	content, err := io.ReadAll(f)
+	return content, errors.Join(err, f.Close())
+}

@@ -50,7 +50,7 @@ func addHealthFlag(flags *pflag.FlagSet) {
 // readHealthRecord returns the health address and process id recorded in a data directory.
 func readHealthRecord(dir string) (healthRecord, error) {
 	var r healthRecord
-	raw, err := os.ReadFile(filepath.Join(dir, healthFile))
+	raw, err := wholefile.Read(filepath.Join(dir, healthFile))
 	if err != nil {
 		return r, err
 	}

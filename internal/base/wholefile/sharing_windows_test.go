@@ -8,6 +8,8 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+
+	"golang.org/x/sys/windows"
 )
 
 func TestRenameWaitsForReaders(t *testing.T) {
@@ -31,4 +33,24 @@ func TestRenameWaitsForReaders(t *testing.T) {
 	if err := retryRename(from, to, func(uint32) { t.Error("waited for a missing file") }); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("a missing file: got %v", err)
 	}
+}
+
+func TestOpenWaitsForARename(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "file")
+	if err := Bytes(path, Private, []byte("new")); err != nil {
+		t.Fatal(err)
+	}
+	// A rename holds such a handle.
+	renaming, err := windows.CreateFile(windows.StringToUTF16Ptr(path), windows.DELETE, windows.FILE_SHARE_READ, nil, windows.OPEN_EXISTING, 0, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := retryOpen(path, func(uint32) {}); !errors.Is(err, windows.ERROR_SHARING_VIOLATION) {
+		t.Errorf("the rename never ends: got %v", err)
+	}
+	f, err := retryOpen(path, func(uint32) { _ = windows.CloseHandle(renaming) })
+	if err != nil {
+		t.Fatalf("the rename ends meanwhile: %v", err)
+	}
+	f.Close()
 }
