@@ -20,7 +20,7 @@ import (
 	"github.com/distorch/distorch/transport/address"
 )
 
-// completionTimeout is how long a shell waits for names of the cluster.
+// completionTimeout is how long a shell waits for names of the cluster, unless the command line has --timeout.
 const completionTimeout = time.Second
 
 const completionHelp = `Prints a shell script that completes commands, flags and their values. It also
@@ -186,7 +186,13 @@ func publishedWith(asked cobra.CompletionFunc) cobra.CompletionFunc {
 // fromCoordinator completes names that it requests from the coordinator.
 func fromCoordinator(env *cmdutil.Env, names source) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
-		ctx, cancel := context.WithTimeout(cmd.Context(), completionTimeout)
+		timeout := completionTimeout
+		if f := cmd.Flag("timeout"); f != nil && f.Changed {
+			if given, err := time.ParseDuration(f.Value.String()); err == nil && given > 0 {
+				timeout = given
+			}
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), timeout)
 		defer cancel()
 		cmd.SetContext(ctx)
 		// Log lines would be mixed into the completions.
