@@ -89,7 +89,8 @@ func (m eveningModel) computeResults(ctx context.Context, o *options, files, sid
 	if err != nil {
 		return nil, err
 	}
-	g := h.writer.template(m, templateEdits{pixels: equalityPixels, steps: 1, dtype: "f32"})
+	// With a LoRA, ComfyUI keeps two copies of the U-Net, which have 20 GB in f32.
+	g := h.writer.template(m, templateEdits{pixels: equalityPixels, steps: 1, dtype: "f32", isPlainUNet: true})
 	g.add("SaveLatent", nodeInputs{"samples": g.add("ConditioningToLatent", nodeInputs{"conditioning": g.positive}), "filename_prefix": "conditioning"})
 	g.add("SaveLatent", nodeInputs{"samples": g.latent, "filename_prefix": "latent"})
 	if err := h.comfy.follow(ctx, &promptTimeline{}, []promptGraph{g.promptGraph}); err != nil {

@@ -71,6 +71,7 @@ type templateEdits struct {
 	pixels, steps int
 	strength      float64 // of SDXL's LoRA
 	isPatched     bool    // SDXL gets FreeU
+	isPlainUNet   bool    // SDXL's LoRA changes only the text encoders
 	dtype         string  // of the diffusion model on the cluster
 }
 
@@ -117,6 +118,9 @@ func (g *templateGraph) addLoaders() (vae []any) {
 			"lora_name": m.loras[0].name(), "strength_model": cmp.Or(g.strength, 1), "strength_clip": 1,
 		})
 		g.diffusion, g.clip = [][]any{lora}, []any{lora[0], 1}
+		if g.isPlainUNet {
+			g.diffusion[0] = checkpoint
+		}
 		return []any{checkpoint[0], 2}
 	}
 	for _, file := range m.diffusion {
