@@ -25,7 +25,8 @@ const completionTimeout = time.Second
 
 const completionHelp = `Prints a shell script that completes commands, flags and their values. It also
 completes the names of deployments, nodes and models if the coordinator responds
-within a second. Install it with the line for your shell:
+within a second, or within a --timeout that you have typed. Install it with the
+line for your shell:
 
   distorch completion bash > ~/.local/share/bash-completion/completions/distorch
   distorch completion zsh > "${fpath[1]}/_distorch"
