@@ -185,24 +185,32 @@ class StateSnapshot(Snapshot):
         super().__init__()
         self.weights: set[Value] = set()
         self._objects: list[Any] = []
+        self._empty: list[Any] = []  # containers, such as those of hooks. Testing their truth is faster than len.
+        # Dictionaries by the keys that are read. One itemgetter for a group is faster than one call for each entry.
+        self._groups: dict[tuple[Any, ...], list[Any]] = collections.defaultdict(list)
         # Each sampling wraps the weights in new tensors, so their values are compared instead.
         self._weight_mappings: list[Any] = []
         self._weight_keys: list[Any] = []
         self._writable: list[Value] = []  # the roots of merged weights
         self._add(module)
         self.classes = set(map(type, self._objects))
+        self._getters = list(itertools.starmap(operator.itemgetter, self._groups))
         self._seal()
+
+    def is_current(self) -> bool:
+        return not any(self._empty) and super().is_current()
 
     def _read(self) -> Iterator[Any]:
         weights = _flatten(map(_value_and_type_of, map(operator.getitem, self._weight_mappings, self._weight_keys)))
         objects, writers = self._objects, map(_writers_of, self._writable)
-        return itertools.chain(super()._read(), map(type, objects), map(vars, objects), weights, writers)
+        grouped = _flatten(_flatten(map(map, self._getters, self._groups.values())))
+        return itertools.chain(super()._read(), grouped, map(type, objects), map(vars, objects), weights, writers)
 
     def _add(self, value: Any) -> None:
         kind = type(value)
         if kind in _CONTAINER_TYPES:
             if not value:
-                self._sized.append(value)
+                self._empty.append(value)
             elif self._is_new(id(value)):
                 self._add_container(value)
         elif kind is tuple or kind is torch.Size:
@@ -232,15 +240,20 @@ class StateSnapshot(Snapshot):
 
     def _add_dictionary(self, mapping: dict[Any, Any], ignored: frozenset[str]) -> None:
         self._sized.append(mapping)
+        keys = []
         # Submodules come last in this order, so that a whole model with an unguardable attribute is refused quickly.
         for key in itertools.filterfalse(ignored.__contains__, reversed(mapping)):
             kind = type(mapping[key])
             if kind is Remote:
                 self._add_weight(mapping, key)
                 continue
-            self._add_entry(mapping, key)
+            keys.append(key)
             if kind not in SCALAR_TYPES:
                 self._add(mapping[key])
+        if len(keys) > 1:
+            self._groups[tuple(keys)].append(mapping)
+        elif keys:  # an itemgetter of one key returns no tuple
+            self._add_entry(mapping, keys[0])
 
     def _add_weight(self, mapping: Any, key: Any) -> None:
         root = root_of(mapping[key])

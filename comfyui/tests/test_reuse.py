@@ -19,7 +19,7 @@ from local_backend import LocalBackend
 from test_recorder import noise
 
 from comfyui import recording
-from comfyui.recording import capture, recorder, reuse
+from comfyui.recording import capture, guards, recorder, reuse
 
 STEPS = 8
 CHANGED_STEPS = (3, 4, 5)
@@ -176,6 +176,21 @@ class Reuse(unittest.TestCase):
                 changed = self.sample("Block", "local", change)
                 self.assertFalse(torch.equal(changed[3], unchanged[3]), "the change has no effect")
                 self.assertGreater(self.check(change=change), 0)
+
+    def test_a_snapshot_covers_single_entries_grouped_entries_and_empty_containers(self):
+        for name, change in {
+            "only entry beside a weight": lambda layer: layer._parameters.update(bias=layer.weight),
+            "equal value of another type": lambda layer: vars(layer).update(in_features=8.0),
+            "renamed attribute": lambda layer: vars(layer).update(other=vars(layer).pop("in_features")),
+            "empty container": lambda layer: layer._buffers.update(scale=None),
+        }.items():
+            with self.subTest(name):
+                block = self.build("Block", "reused")[0].block
+                block.to_k.bias = None
+                state = guards.StateSnapshot(block)
+                self.assertTrue(state.is_current())
+                change(block.to_k)
+                self.assertFalse(state.is_current())
 
     def test_a_write_into_a_merged_weight_applies_at_once(self):
         def merge(model):
