@@ -73,3 +73,24 @@ func (st *Stage) displace(ctx context.Context, n tensor.Bytes) (tensor.Bytes, er
 	}
 	return freed, err
 }
+
+// evictRAMCopies frees copies in RAM of stages that take turns, until the planned layout fits into RAM. Such a stage
+// then reads the block once per turn, whereas a block of this stage on disk would be read in every forward.
+func (st *Stage) evictRAMCopies(need offload.Need) {
+	fits := func() bool { return st.room().Fits(offload.Need{Host: need.Host}) }
+	for _, n := range st.cfg.Keeper.stagesIn(st.session) {
+		if n.cfg.Turns && !fits() {
+			n.freeRAMCopiesUntil(fits)
+		}
+	}
+}
+
+// freeRAMCopiesUntil frees copies in RAM, from the first launch on, until a condition holds.
+func (st *Stage) freeRAMCopiesUntil(isEnough func() bool) {
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
+	for end := 1; end <= len(st.launches) && !isEnough(); end++ {
+		st.freeRAMCopies(end)
+	}
+	st.countRAMCopies()
+}

@@ -63,6 +63,7 @@ func (st *Stage) assignTiers(ctx context.Context) error {
 		return err
 	}
 	st.evictPreviousRAMCopies(st.hasFreeRAM(needs(rests)) && st.room().Fits(needs(rests))) // evictions have taken RAM
+	st.evictRAMCopies(needs(rests))
 	if err := st.offloadNeighbours(ctx, rests); err != nil {
 		return err
 	}

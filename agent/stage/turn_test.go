@@ -313,3 +313,33 @@ func TestAskedWhileTurnsChange(t *testing.T) {
 		x.end()
 	}
 }
+
+// The plans of a pair arrive one after the other, so the first loads while the second still has its copies in RAM.
+func TestLoadEvictsRAMCopiesOfTheOtherModel(t *testing.T) {
+	want := reference(t)
+	loadPair := func(host tensor.Bytes) (b *box, waiting, loaded turner) {
+		b = newBox(t, 0, 0, host)
+		keeper, cfg, other := &stage.Keeper{}, b.config(), b.config(b.tier(offload.RAM, 1, 4))
+		cfg.Aside, cfg.Keeper, other.Keeper = true, keeper, keeper
+		waiting = takesTurns(t, b.device, cfg)
+		if err := waiting.Yield(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		return b, waiting, takesTurns(t, b.device, other)
+	}
+	b, waiting, loaded := loadPair(0)
+	_, peak, _ := b.host.Use()
+	copies := waiting.Aside()
+	waiting.end()
+	loaded.end()
+
+	_, waiting, loaded = loadPair(peak - copies/2)
+	defer waiting.end()
+	defer loaded.end()
+	if kept := waiting.Aside(); len(loaded.Moved()) > 0 || kept == 0 || kept >= copies {
+		t.Errorf("the load moved %v, and %v of %v stayed copied", loaded.Moved(), kept, copies)
+	}
+	if !bytes.Equal(loaded.do(t), want) || loaded.Yield(t.Context()) != nil || !bytes.Equal(waiting.resume(t).do(t), want) {
+		t.Error("an output differs, or the device was not released")
+	}
+}
