@@ -475,7 +475,7 @@ func (w logWriter) Write(p []byte) (int, error) {
 	switch {
 	case bytes.Contains(p, []byte("Refuting a dead message")), bytes.Contains(p, []byte("Refuting an alive message")):
 		// Other members remember this member's previous process. Every restart causes this message.
-	case bytes.Contains(p, []byte(net.ErrClosed.Error())), bytes.Contains(p, []byte("Failed to send")):
+	case bytes.Contains(p, []byte(net.ErrClosed.Error())), bytes.Contains(p, []byte("Failed to send")), bytes.Contains(p, []byte("Push/Pull with")):
 		// This member or its peer is stopping. A peer that has failed is reported as an Event.
 	case bytes.Contains(p, []byte("[ERR]")):
 		level = slog.LevelError
