@@ -383,6 +383,7 @@ func TestRestartAndStopLogNoWarning(t *testing.T) {
 		"[WARN] memberlist: Refuting an alive message for 'n-1' (127.0.0.1:7800) meta:([1 0 106])":    true,
 		"[ERR] memberlist: Failed to send gossip to 127.0.0.1:7800: use of closed network connection": true,
 		"[ERR] memberlist: Failed to send ping: dial tcp 127.0.0.1:7800: connection refused":          true,
+		"[ERR] memberlist: Push/Pull with n-a failed: connection refused":                             true,
 		"[ERR] memberlist: Decrypt packet failed: no installed keys could decrypt the message":        false,
 	} {
 		var b bytes.Buffer
