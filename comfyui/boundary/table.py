@@ -52,6 +52,8 @@ _PATCHERS = [
         "extra_conds(...)", "concat_cond(...)", "memory_required(...)", "state_dict_for_saving(...)"),
     *declare(Feature.MODELS, Use.OVERRIDDEN, "Module.to converts remote weights, but must not move them", _MODULE,
         "_apply(fn, ...)"),
+    *declare(Feature.MODELS, Use.OVERRIDDEN, "a model's class reports that another pack assigns __class__", _MODULE,
+        "__setattr__(name, value)"),
     *declare(Feature.MODELS, Use.READ, "the pack swaps weights, and finds the changes of other packs", _MODULE,
         "._parameters", "._buffers", "._modules", "._forward_hooks", "._forward_pre_hooks"),
     *declare(Feature.MODELS, Use.READ, "a global hook changes every model", "torch.nn.modules.module",

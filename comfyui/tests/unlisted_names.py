@@ -14,6 +14,7 @@ import signatures
 
 ENTRIES = signatures.load("table").ENTRIES
 PACKAGES = {entry.package for entry in ENTRIES}
+LAYER = "torch.nn.modules.module.Module"
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 NOT_OF_LIBRARIES = {
     *("_replace", "_asdict", "_fields", "_exit", "_getframe", "_handle", "_weakrefset"),  # Python's own
@@ -102,14 +103,20 @@ def find_replaced(pack):
             is_function = type(value) is types.FunctionType
             file = value.__code__.co_filename if is_function else ""
             is_source = file.startswith(folder + os.sep) and not file.startswith(os.path.join(folder, "tests"))
+            if is_source and name == "__setattr__" and is_layer_subclass(scope):
+                continue  # see find_overridden
             if is_source or type(value) is pack.recording.overrides._Flag:
                 found.setdefault(id(value), set()).add(f"{prefix}.{name}")
     return {name for names in found.values() for name in names & list_names("REPLACED") or names}
 
 
+def is_layer_subclass(scope):
+    return isinstance(scope, type) and any(f"{base.__module__}.{base.__name__}" == LAYER for base in scope.__mro__[1:])
+
+
 def find_overridden(pack):
     """Returns the libraries' methods that the pack's classes override. Those of PyTorch count only if private."""
-    found = set()
+    found = {f"{LAYER}.__setattr__"}  # entries.py overrides it in the class of each model that it meets
     for _, cls in _list_scopes(lambda name: name.startswith(f"{pack.__name__}.")):
         for base in getattr(cls, "__mro__", ()):
             if (package := base.__module__.partition(".")[0]) in PACKAGES:
