@@ -205,3 +205,19 @@ func TestPairIsOutdatedOnlyAfterTheCopyToAnAbsentPC(t *testing.T) {
 		t.Error("the pair is not planned again after the copy")
 	}
 }
+
+// A queue can use the second PC only if it has both models of the pair.
+func TestPairKeepsBothReplicasBesideItsEncoder(t *testing.T) {
+	t.Parallel()
+	for _, ram := range []uint64{20e9, 24e9, 32e9} {
+		h := newHousehold(t, "den", "attic")
+		h.find("den").HostMemory, h.find("attic").HostMemory = ram, ram
+		w := h.addTemplate("wan")
+		h.run(w, 1, true)
+		h.advance(600)
+		h.run(w, 4, true)
+		if high, low := h.replicaNodes("wan"), h.replicaNodes("wan.low"); high != "attic" || low != "attic" {
+			t.Errorf("%d bytes of RAM: replicas on %q and %q", ram, high, low)
+		}
+	}
+}

@@ -111,7 +111,7 @@ func (w *reconciler) forecastIdleStage(out *Plan, in *inputs, s *Stage, f *Footp
 		}
 		want := uint64(f.HostIdle(true))
 		if !w.partnerPlan(in.spec).computesOn(s.Node, s.Device) {
-			want *= 2
+			want = 2*want + s.Forecast.HostPeakBytes // the other model needs RAM for its offloaded blocks too
 		}
 		s.Aside = want <= freeBytes
 		if s.Aside && d.HostToDevice > 0 {
