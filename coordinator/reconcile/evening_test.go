@@ -209,15 +209,17 @@ func TestPairIsOutdatedOnlyAfterTheCopyToAnAbsentPC(t *testing.T) {
 // A queue can use the second PC only if it has both models of the pair.
 func TestPairKeepsBothReplicasBesideItsEncoder(t *testing.T) {
 	t.Parallel()
-	for _, ram := range []uint64{20e9, 24e9, 32e9} {
+	for _, pc := range []struct{ ram, gpu uint64 }{{20e9, 11.9e9}, {24e9, 11.9e9}, {24e9, 9e9}, {32e9, 11.9e9}} {
 		h := newHousehold(t, "den", "attic")
-		h.find("den").HostMemory, h.find("attic").HostMemory = ram, ram
+		for _, n := range []*Node{h.find("den"), h.find("attic")} {
+			n.HostMemory, n.Devices[0].Allocatable = pc.ram, pc.gpu
+		}
 		w := h.addTemplate("wan")
 		h.run(w, 1, true)
 		h.advance(600)
 		h.run(w, 4, true)
 		if high, low := h.replicaNodes("wan"), h.replicaNodes("wan.low"); high != "attic" || low != "attic" {
-			t.Errorf("%d bytes of RAM: replicas on %q and %q", ram, high, low)
+			t.Errorf("%+v: replicas on %q and %q", pc, high, low)
 		}
 	}
 }

@@ -391,7 +391,10 @@ func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *
 	if _, _, err := s.placeWithinMemory(&out, in); err != nil {
 		return nil
 	}
-	s.leaveMemoryForParts(&out, in, p)
+	whole := out
+	if s.leaveMemoryForParts(&out, in, p); !s.hasMemoryFor(spec, out.Stages) { // the smaller plan needs more RAM
+		out = whole
+	}
 	// Agents check the files against the contents that p names.
 	if !slices.Equal(out.nodes(), []string{n.ID}) || out.Stages[0].Device != device || s.staleCopyCause(spec, Replica(out.Stages).asPlan(p)) != (cause{}) {
 		return nil
