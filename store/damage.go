@@ -52,6 +52,9 @@ func rebuildDatabase(dir string) bool {
 	if _, err := wal.Verify(nil, logs, &walpb.Snapshot{}); err != nil {
 		return false
 	}
+	if checkLogsWhole(dir, listLogs(dir)) != nil {
+		return false
+	}
 	db := filepath.Join(dir, "member", "snap", "db")
 	return wholefile.Rename(db, db+".damaged") == nil
 }
@@ -85,7 +88,7 @@ func checkIntegrity(dir string) error {
 		return &DamagedError{dir, fmt.Errorf("%s: it has no valid write-ahead log header", logs[0])}
 	}
 	if info, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
-		return nil // etcd makes it from its log
+		return checkLogsWhole(dir, logs) // etcd makes the database from its log
 	}
 	applied, err := readThrough(path)
 	if err != nil {
@@ -93,6 +96,26 @@ func checkIntegrity(dir string) error {
 	}
 	if len(logs) == 0 && applied > 0 {
 		return &DamagedError{dir, fmt.Errorf("its log is missing in %s", filepath.Join(dir, "member", "wal"))}
+	}
+	scan, err := scanLogs(logs)
+	if err != nil {
+		return fmt.Errorf("start etcd in %s: %w", dir, err)
+	}
+	if scan.lastIndex < applied { // etcd would number new writes as applied ones, and skip them
+		return &DamagedError{dir, fmt.Errorf("%w: it can be read up to entry %d, and the database has applied %d", errLogDamaged, scan.lastIndex, applied)}
+	}
+	return nil
+}
+
+// errLogDamaged marks damage of the log, from which the database must not be rebuilt.
+var errLogDamaged = errors.New("the write-ahead log is damaged")
+
+// checkLogsWhole returns a *DamagedError if a database that is made from the logs would lack writes.
+func checkLogsWhole(dir string, logs []string) error {
+	for _, log := range logs {
+		if !isLogWhole(log) {
+			return &DamagedError{dir, fmt.Errorf("%w: %s has records after an unreadable one", errLogDamaged, log)}
+		}
 	}
 	return nil
 }

@@ -5,6 +5,7 @@ package store
 
 import (
 	"bytes"
+	"encoding/binary"
 	"errors"
 	"os"
 	"path/filepath"
@@ -25,6 +26,10 @@ func TestDamage(t *testing.T) {
 		t.Fatal(err)
 	}
 	whole := b.config(true).Dir
+	// etcd preallocates 64 MB of zeros, which every case would copy.
+	if err := os.Truncate(filepath.Join(whole, "member", "wal", firstLog), 1<<20); err != nil {
+		t.Fatal(err)
+	}
 	change := func(t *testing.T, path string, f func([]byte) []byte) {
 		t.Helper()
 		raw, err := os.ReadFile(path)
@@ -67,13 +72,31 @@ func TestDamage(t *testing.T) {
 				change(t, path, func(raw []byte) []byte { noise(raw[:8192]); return raw })
 			}
 		}, true},
-		{"the middle of the log", func(t *testing.T, _, log string) {
-			change(t, log, func(raw []byte) []byte {
-				end := len(bytes.TrimRight(raw, "\x00"))
-				noise(raw[end/2 : end/2+40])
-				return raw
-			})
+		{"a record in the middle of the log", func(t *testing.T, _, log string) {
+			change(t, log, func(raw []byte) []byte { noise(middleRecord(raw)[8:16]); return raw })
 		}, true},
+		{"a length in the middle of the log", func(t *testing.T, _, log string) {
+			change(t, log, func(raw []byte) []byte { noise(middleRecord(raw)[:8]); return raw })
+		}, true},
+		{"zeros in the middle of the log", func(t *testing.T, _, log string) {
+			change(t, log, func(raw []byte) []byte { clear(middleRecord(raw)[:40]); return raw })
+		}, true},
+		{"the second half of the log", func(t *testing.T, _, log string) {
+			change(t, log, func(raw []byte) []byte { clear(middleRecord(raw)); return raw })
+		}, true},
+		{"the database and a length in the log", func(t *testing.T, db, log string) {
+			change(t, db, func(raw []byte) []byte { noise(raw[:8192]); return raw })
+			change(t, log, func(raw []byte) []byte { noise(middleRecord(raw)[:8]); return raw })
+		}, true},
+		{"an empty database and zeros in the log", func(t *testing.T, db, log string) {
+			change(t, db, func([]byte) []byte { return nil })
+			change(t, log, func(raw []byte) []byte { clear(middleRecord(raw)[:40]); return raw })
+		}, true},
+		{"an interrupted write", func(t *testing.T, _, log string) { change(t, log, appendPartialRecord) }, false},
+		{"the database and an interrupted write", func(t *testing.T, db, log string) {
+			change(t, db, func(raw []byte) []byte { noise(raw[:8192]); return raw })
+			change(t, log, appendPartialRecord)
+		}, false},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			cfg := b.config(true)
@@ -84,6 +107,13 @@ func TestDamage(t *testing.T) {
 			member := filepath.Join(cfg.Dir, "member")
 			tc.damage(t, filepath.Join(member, "snap", "db"), filepath.Join(member, "wal", firstLog))
 			e, err := StartEmbedded(t.Context(), cfg)
+			if err == nil {
+				defer func() {
+					if err := e.Close(); err != nil {
+						t.Error(err)
+					}
+				}()
+			}
 			if _, lost := errors.AsType[*DamagedError](err); lost != tc.lost || err != nil && !lost {
 				t.Fatalf("got %v", err)
 			}
@@ -94,9 +124,34 @@ func TestDamage(t *testing.T) {
 			if _, err := Get(t.Context(), b.coordinator(t), SpecKey("demo")); err != nil {
 				t.Error(err)
 			}
-			if err := e.Close(); err != nil {
-				t.Error(err)
-			}
 		})
 	}
+}
+
+// recordOffsets returns where each record of a write-ahead log starts, and then where the last one ends.
+func recordOffsets(log []byte) []int {
+	offsets := []int{0}
+	for at := 0; ; {
+		length := int(binary.LittleEndian.Uint32(log[at:]))
+		if length == 0 {
+			return offsets
+		}
+		at += 8 + (length+7)&^7
+		offsets = append(offsets, at)
+	}
+}
+
+// middleRecord returns the log from the length field of its middle record on.
+func middleRecord(log []byte) []byte {
+	offsets := recordOffsets(log)
+	return log[offsets[len(offsets)/2]:]
+}
+
+// appendPartialRecord writes the first 100 bytes of a record of 2,000, as a power cut leaves it.
+func appendPartialRecord(log []byte) []byte {
+	offsets := recordOffsets(log)
+	end := log[offsets[len(offsets)-1]:]
+	binary.LittleEndian.PutUint64(end, 2000)
+	copy(end[8:], bytes.Repeat([]byte{0xaa}, 100))
+	return log
 }

@@ -204,7 +204,7 @@ func repairData(cfg EmbeddedConfig) error {
 	err := checkIntegrity(cfg.Dir)
 	_, isDamaged := errors.AsType[*DamagedError](err)
 	switch {
-	case isDamaged && rebuildDatabase(cfg.Dir): // first, because the other members may be damaged too
+	case isDamaged && !errors.Is(err, errLogDamaged) && rebuildDatabase(cfg.Dir): // first, because the other members may be damaged too
 		cfg.Logger.Warn("rebuilding the cluster state from its write-ahead log", "error", err)
 	case isDamaged && cfg.Join != nil && moveDamagedData(cfg.Dir) == nil:
 		cfg.Logger.Warn("restoring the cluster state from the other coordinators", "error", err)
