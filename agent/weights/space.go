@@ -84,15 +84,18 @@ func (s *Shelf) List() (out []Cached) {
 	for _, e := range all {
 		c := Cached{Model: e.id(), Name: filepath.Base(e.dir), DiskBytes: e.bytes, Used: e.used}
 		s.mu.Lock()
-		c.IsOpen = s.open[e.dir] != nil
+		x := s.open[e.dir] // it knows of pieces that its manifest does not list yet
 		s.mu.Unlock()
+		c.IsOpen = x != nil
 		if names, sums, _ := s.readFileList(filepath.Base(e.dir)); names != nil {
-			x := s.newEntry(e.dir, e.model, names, sums, nil)
-			x.loadManifest()
+			if x == nil {
+				x = s.newEntry(e.dir, e.model, names, sums, nil)
+				x.loadManifest()
+			}
 			_, err := os.Stat(x.finalPath(0))
 			c.Name, c.TotalBytes, c.IsComplete = names[0], sums.Bytes(), err == nil
 			for i, p := range sums.Pieces {
-				if c.IsComplete || x.there[i] {
+				if c.IsComplete || x.has(i) {
 					c.CopiedBytes += p.Size
 				}
 			}

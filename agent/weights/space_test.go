@@ -30,6 +30,15 @@ func TestMakeSpaceEvictsOnlyIfTheCopyThenFits(t *testing.T) {
 	}
 }
 
+func TestListCountsPiecesOfOpenCopy(t *testing.T) {
+	s := &Shelf{Dir: t.TempDir(), Limit: 1 << 30}
+	x := shelve(t, s, "m", bytes.Repeat([]byte("m"), 3<<20), 0, 1)
+	defer end(t, x)
+	if c := s.List()[0]; !c.IsOpen || c.CopiedBytes != 2<<20 {
+		t.Errorf("with two of three pieces, the copy is %+v", c)
+	}
+}
+
 func TestDiskFillsDuringBackgroundCopy(t *testing.T) {
 	path := files(t, t.TempDir())
 	known, _, err := content.Hash(t.Context(), path, content.Options{})
