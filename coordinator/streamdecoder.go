@@ -72,7 +72,7 @@ func checkDecoderNames(paths []string, hyperParameters map[string]string) (isWAN
 	for _, path := range paths {
 		name := naming.Base(path)
 		has := func(word string) bool { return strings.Contains(strings.ToLower(name), word) }
-		const mismatch = "decoder %s has the name of %s, but the dtype or metadata of %s; use the published file, or set its metadata key latent_space to %q"
+		const mismatch = "decoder %s is named as a %s decoder, but its dtype or metadata is that of a %s decoder, so the colours could be wrong; use the published file, or set its metadata key latent_space to %q"
 		switch {
 		case has("lighttaew") && !takesVAELatents:
 			return false, invalid(mismatch, name, "lighttaew", "taew", "vae")

@@ -215,7 +215,7 @@ func (w *reconciler) planAgain(spec *Spec, former, now *Plan, why obstacle) *Pla
 	if !allowed || p.Forecast.Step*(1+gain) > step || sameLayout(&p, now) {
 		return nil
 	}
-	p.Cause = "nodes are back: " + formatStep(p.Forecast.Step) + " per step instead of " + formatStep(step)
+	p.Cause = "a faster plan is available: " + formatStep(p.Forecast.Step) + " per step instead of " + formatStep(step)
 	if !why.outdated {
 		p.setFormer(former)
 	}

@@ -79,7 +79,7 @@ func Convert(ctx context.Context, pythons []string, r Request) (*Result, error) 
 		result.Path = path
 		return result, wholefile.Rename(r.Output, path)
 	}
-	return nil, &Error{KindPython, strings.Join(reasons, "; ") + "; update PyTorch, or name another Python with --python"}
+	return nil, &Error{KindPython, strings.Join(reasons, "; ") + "; name ComfyUI's Python with --python, or install or update PyTorch"}
 }
 
 func checkAbsent(path string) error {

@@ -70,7 +70,7 @@ distorch models convert lora.pt --out longlive_lora.safetensors`,
 		if err != nil {
 			return conversionError(fmt.Errorf("convert %s: %w", r.Input, err))
 		}
-		return env.Print(*format, result, func(w io.Writer) error { return writeConverted(w, result) })
+		return env.Print(*format, result, func(w io.Writer) error { return writeConverted(w, result, *isCausal) })
 	}
 	return cmd
 }
@@ -106,9 +106,12 @@ func conversionError(err error) error {
 	return cmdutil.WithExitCode(cmp.Or(codes[e.Kind], cmdutil.ExitFailure), errors.New(output.Clean(err.Error())))
 }
 
-func writeConverted(w io.Writer, r *ptconvert.Result) error {
+func writeConverted(w io.Writer, r *ptconvert.Result, isCausal bool) error {
 	p := &cmdutil.Printer{W: w}
 	p.Line("wrote %s: %d tensors from %s, %s", r.Path, r.Tensors, cmp.Or(r.Key, "the whole file"), output.Bytes(r.Bytes))
+	if isCausal {
+		p.Line("its metadata marks it as a causal WAN")
+	}
 	if len(r.Omitted) > 0 {
 		p.Line("left out: %.500s", output.Clean(strings.Join(r.Omitted, ", ")))
 	}
