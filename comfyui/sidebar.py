@@ -22,6 +22,13 @@ TIMEOUT_SECONDS = 10
 
 def describe(cluster: Cluster) -> dict[str, Any]:
     """Returns the tab's content. Its state is ready, no_connection, old_coordinator or error."""
+    content = _describe_cluster(cluster)
+    if boundary.notices:
+        content["turned_off"] = [f"{notice[0].upper()}{notice[1:]}.".replace("`", "") for notice in boundary.notices.values()]
+    return content
+
+
+def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     if not connection.given():
         return _problem(
             "no_connection",
@@ -42,8 +49,6 @@ def describe(cluster: Cluster) -> dict[str, Any]:
         machine["local"] = is_local(machine)
     content = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["lookahead"] = lookahead.status()
-    if boundary.notices:
-        content["turned_off"] = [f"{notice[0].upper()}{notice[1:]}.".replace("`", "") for notice in boundary.notices.values()]
     if image := cluster.last_image:
         content["image"] = _describe_image(image)
         content["comparison"] = _describe_comparison(client, image, machines)

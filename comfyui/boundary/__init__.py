@@ -23,7 +23,7 @@ def check() -> None:
     """Fills and logs the notices. Raises ImportError if the rest of the pack cannot be imported."""
     mismatches: dict[Feature, list[str]] = {}
     for entry in ENTRIES:
-        if entry.feature and inspection.is_expected(entry) and (found := entry.compare(inspection.find_signature(entry))):
+        if entry.feature and (found := inspection.find_mismatch(entry)):
             mismatches.setdefault(entry.feature, []).append(f"{found} in {' '.join(inspection.find_library(entry))}")
     for feature, causes in mismatches.items():
         notices[feature] = (

@@ -37,6 +37,15 @@ def is_expected(entry: Entry) -> bool:
     return entry.is_expected(parse_version(find_library(entry)[1]))
 
 
+def find_mismatch(entry: Entry) -> str:
+    """Describes how this process differs from an entry, or returns "". An optional name must match if it exists."""
+    if is_expected(entry):
+        return entry.compare(find_signature(entry))
+    if entry.is_optional and entry.signature and (found := find_signature(entry)) is not None:
+        return entry.compare(found)
+    return ""
+
+
 def find_signature(entry: Entry) -> str | None:
     """Returns the argument of Entry.compare."""
     try:

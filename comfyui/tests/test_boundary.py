@@ -122,6 +122,11 @@ class Table(unittest.TestCase):
         with mock.patch.object(comfy.utils, "load_torch_file", of_comfyui), checked() as log:
             self.assertRegex(log, r"load_torch_file takes \(path\) instead of \(ckpt, .* in ComfyUI 0.33.0; update")
 
+    def test_an_optional_name_must_match_if_it_exists(self):
+        for declaration, is_on in (("absent(a) optional", True), ("load_torch_file(other) optional", False)):
+            with self.subTest(declaration), checked(declare(Feature.TILES, Use.READ, "", "comfy.utils", declaration)):
+                self.assertEqual(boundary.is_on(Feature.TILES), is_on)
+
     def test_a_name_is_required_from_its_version_on(self):
         replace = functools.partial(overrides.override, "comfy.ops", "_fp16_linear_wanted", bool, None)
         with mock.patch.dict(vars(comfy.ops)):
@@ -195,7 +200,7 @@ class TurnedOff(case.Connected):
             self.assertTrue(torch.equal(self.sample(model), want))
 
     def test_run_on_cluster_is_refused_by_name(self):
-        with without("comfy.model_management.free_memory"), self.refused("Run on Cluster", "free_memory is missing"):
+        with without("comfy.model_management.free_memory"), self.refused("Run on the cluster", "free_memory is missing"):
             run_on_cluster.RunOnCluster().run(model=object())
 
     def test_a_step_stays_together(self):
@@ -208,7 +213,12 @@ class TurnedOff(case.Connected):
     def test_the_sidebar_names_the_feature(self):
         with without("comfy.utils.tiled_scale_multidim"), mock.patch.object(self.cluster.client(), "get", return_value={}):
             (text,) = sidebar.describe(self.cluster)["turned_off"]
-        self.assertRegex(text, "^Sending tiles .* comfy.utils.tiled_scale_multidim is missing")
+        self.assertRegex(text, "^Sending tiles, batches and lists .* comfy.utils.tiled_scale_multidim is missing")
+
+    def test_the_sidebar_names_it_without_a_cluster(self):
+        with without("comfy.utils.tiled_scale_multidim"), mock.patch("comfyui.connection.given", return_value=False):
+            content = sidebar.describe(self.cluster)
+        self.assertEqual((content["state"], len(content["turned_off"])), ("no_connection", 1))
 
     def test_nothing_is_replaced_for_it(self):
         queue, handler = execution.PromptQueue(), context_windows.IndexListContextHandler

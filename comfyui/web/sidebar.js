@@ -270,7 +270,8 @@ function mount(container) {
     if (!button.hidden) result.replaceChildren();
     problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
     const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
-    queue.replaceChildren(...notices, ...drawQueue(content.lookahead));
+    queue.replaceChildren(...drawQueue(content.lookahead));
+    (content.problem ? problem : queue).prepend(...notices);
     image.replaceChildren(...drawImage(content.image));
     comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
     models.replaceChildren(...drawModels(loaded));
