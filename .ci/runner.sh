@@ -19,6 +19,11 @@ leave_out() {
 	exit "$LEFT_OUT"
 }
 
+# require_parts makes such a part fail instead, because the user has asked for it.
+require_parts() {
+	leave_out() { echo "$1" && exit 1; }
+}
+
 # run_parts NAME... runs parts in order. Do not call it in a condition, where bash ignores set -e.
 run_parts() {
 	local name TIMEFORMAT='%0R s (CPU: %0U s user, %0S s system)'
@@ -58,18 +63,18 @@ result_of() { cat "$results/$1.result" 2>/dev/null || echo "NOT RUN"; }
 
 # summarise NAME... prints the parts' results. It fails unless each one passed or was left out.
 summarise() {
-	local name result detail passed=0 failed=0
+	local name result detail passed=0 failed=0 left_out=0
 	printf '\n==> results after %d s; the logs are in %s\n' "$SECONDS" "$results"
 	for name in "$@"; do
 		result=$(result_of "$name")
 		detail=$(cat "$results/$name.time" 2>/dev/null)
 		case $result in
 		passed) passed=$((passed + 1)) ;;
-		"left out") detail=$(tail -n 1 "$results/$name.log") ;;
+		"left out") detail=$(tail -n 1 "$results/$name.log") left_out=$((left_out + 1)) ;;
 		*) failed=$((failed + 1)) ;;
 		esac
 		printf '%-11s %-9s %s\n' "$name" "$result" "$detail"
 	done
-	echo "parts: $passed passed, $failed failed"
+	echo "parts: $passed passed, $failed failed, $left_out left out"
 	[ "$failed" = 0 ]
 }
