@@ -116,6 +116,22 @@ void fabric_stop(fabric *f)
 	ucp_worker_signal(f->worker);
 }
 
+void fabric_drain(fabric *f, int timeout_ms)
+{
+	ucp_request_param_t param = {0};
+	ucs_status_ptr_t request = ucp_worker_flush_nbx(f->worker, &param);
+	if (!UCS_PTR_IS_PTR(request)) {
+		return;
+	}
+	for (int waited_ms = 0; waited_ms < timeout_ms && ucp_request_check_status(request) == UCS_INPROGRESS;) {
+		if (ucp_worker_progress(f->worker) == 0) {
+			poll(NULL, 0, 1);
+			waited_ms++;
+		}
+	}
+	ucp_request_free(request);
+}
+
 ucs_status_t fabric_map(fabric *f, size_t bytes, memory *m)
 {
 	ucp_mem_map_params_t params = {

@@ -71,10 +71,15 @@ func (f *Fabric) run() {
 	close(f.ended)
 }
 
+// drainMilliseconds limits how long Close waits for unsent messages. UCX 1.13 aborts the process if a worker is
+// destroyed before it has answered a peer's connection request.
+const drainMilliseconds = 1000
+
 // Close ends the fabric and its memory. Every Way is ended by then.
 func (f *Fabric) Close() error {
 	f.stop()
 	<-f.ended
+	C.fabric_drain(f.c, drainMilliseconds)
 	for _, m := range f.memories {
 		C.fabric_unmap(f.c, m)
 		C.free(unsafe.Pointer(m))

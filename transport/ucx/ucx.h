@@ -37,6 +37,9 @@ void fabric_close(fabric *f);
 ucs_status_t fabric_run(fabric *f);
 void fabric_stop(fabric *f);
 
+// fabric_drain sends the pending messages of a stopped fabric. It gives up after timeout_ms without progress.
+void fabric_drain(fabric *f, int timeout_ms);
+
 ucs_status_t fabric_map(fabric *f, size_t bytes, memory *m);
 void fabric_unmap(fabric *f, memory *m);
 
