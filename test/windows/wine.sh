@@ -21,7 +21,11 @@ isolated() {
 }
 
 if [ "$1" != --boot ]; then
-	isolated "$bin/wine64" "$@"
+	# Wine starts its shared desktop process on demand, with the standard error of one program. go test would
+	# wait for that pipe until all other programs have ended, so the errors go through a file.
+	errors=$(mktemp)
+	trap 'cat "$errors" >&2; rm -f "$errors"' EXIT
+	isolated "$bin/wine64" "$@" 2>"$errors"
 	exit
 fi
 shift
