@@ -62,7 +62,9 @@ func TestCIScripts(t *testing.T) {
 		{"FAIL=race bash .ci/full", 1, "ran windows all", "ran s3"},
 		{"bash .ci/full --resume", 0, "ran race", "ran windows"},
 		{"echo 1 >new && bash .ci/full --resume s3 go", 0, "ran go", "ran race"},
-		{"bash .ci/full comfyui", 1, "no ComfyUI", "left out"},
+		{"bash .ci/full comfyui", 1, "1 failed, 0 left out", "ran comfyui"},
+		{"bash .ci/run comfyui", 1, "1 failed, 0 left out", "ran comfyui"},
+		{"bash .ci/run go; bash .ci/run --help; cat .cache/ci/run/go.result", 0, "usage: .ci/run", "No such file"},
 		{"bash .ci/full go typo", 2, "there is no part typo", "ran go"},
 	} {
 		out, code := run(step.command)
