@@ -4,7 +4,7 @@
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
 from . import boundary  # first, because other modules read private names while they are imported
-from . import console, heap, input_copies, interrupt, loaders, lookahead, page, quality_prompt, quality_report, quality_timer, run_on_cluster
+from . import cfg_split, console, heap, input_copies, interrupt, loaders, lookahead, page, quality_prompt, quality_report, quality_timer, run_on_cluster
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .parallel_steps import ParallelSteps, StepParallelSampler
@@ -51,6 +51,7 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     **{name: title for name, (_, title) in loaders.NODES.items()},
 }
 
+cfg_split.install()
 console.escape_unencodable_characters()
 input_copies.install()
 interrupt.install()

@@ -32,6 +32,7 @@ class Feature(enum.Enum):
     LOOKAHEAD = "sampling queued prompts ahead"
     BORROWING = "borrowing GPU memory from the agent"
     INTERRUPT = "reacting to Cancel without a delay"
+    CFG_SPLIT = "passing a MODEL of the cluster through MultiGPU CFG Split"
     UNLOAD = "passing Unload Models on to the cluster"
     INPUT_COPIES = "deleting a farm's unused copies of input files"
 

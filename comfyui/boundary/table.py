@@ -184,6 +184,8 @@ _SERVER = [
     *declare(Feature.INPUT_COPIES, Use.READ, "each prompt marks its copies as used", "server:PromptServer",
         "add_on_prompt_handler(handler)"),
     *declare(Feature.BORROWING, Use.REPLACED, "it receives the working memory of a local model", _MANAGEMENT, _LOAD_MODELS),
+    *declare(Feature.CFG_SPLIT, Use.REPLACED, "it would copy a MODEL of the cluster to each local GPU", "comfy.multigpu",
+        "create_multigpu_deepclones(model, ...) since 0.23"),
     *declare(Feature.INTERRUPT, Use.REPLACED, "it also wakes the threads that wait for forwards", _MANAGEMENT,
         "interrupt_current_processing(value=)"),
 ]

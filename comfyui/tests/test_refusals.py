@@ -5,12 +5,13 @@
 import copy
 import gc
 import weakref
+from unittest import mock
 
 import torch
 
 import case
 import server
-from comfy import model_sampling
+from comfy import model_sampling, multigpu
 from comfy.hooks import Hook, HookGroup
 from comfy.patcher_extension import WrappersMP
 
@@ -46,6 +47,12 @@ class AtTheNode(case.Connected):
         ):
             with self.subTest(name), self.refused(name):
                 call(self.load().clone())
+
+    def test_cfg_split_copies_only_a_local_model(self):
+        model, local = self.load(), mock.Mock()
+        self.assertIs(multigpu.create_multigpu_deepclones(model, 2, reuse_loaded=True).model, model.model)
+        multigpu.create_multigpu_deepclones(local, 2)
+        local.deepclone_multigpu.assert_called_once()
 
     def test_fine(self):
         patcher = self.load().clone(disable_dynamic=True)
