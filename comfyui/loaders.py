@@ -57,6 +57,7 @@ class Loader:
         control_net_name: str = "",
         model_name: str = "",
         name: str = "",
+        text_encoder: str = "",
         vae_name: str = "",
     ) -> bool:
         return True  # ComfyUI skips its check of the named inputs, whose menus may be out of date; load checks them
@@ -124,10 +125,10 @@ def placement(inputs: dict[str, Any]) -> dict[str, Any]:
     return nodes.wanted("default", inputs.get("virtual_vram_gb", 0), inputs.get("allocation", ""))
 
 
-def create_deployment(part: str, file: dict[str, Any], wanted: dict[str, Any]) -> Deployment:
+def create_deployment(part: str, file: dict[str, Any], wanted: dict[str, Any], prefix: str = "") -> Deployment:
     """Returns the backend of one part. The cluster places it at its first use, when the graph is known."""
     client = (nodes.CLUSTER.client().get("/v1").get("client") or {}).get("name", "comfyui")
-    name = deployment_name(client, f"{part}-{os.path.splitext(os.path.basename(file['name']))[0]}")
+    name = deployment_name(client, f"{prefix}{part}-{os.path.splitext(os.path.basename(file['name']))[0]}")
     if part in FLOAT32_PARTS:
         wanted = {**wanted, "dtype": "f32"}
     return Deployment(Target(nodes.CLUSTER, name, {"id": file["id"], "name": file["name"]}, wanted), part)
@@ -272,6 +273,54 @@ class LoadUpscaleModel(Loader):
         return (upscaler,)
 
 
+class LoadLatentUpscaleModel(Loader):
+    DESCRIPTION = "Loads LTX's or HunyuanVideo 1.5's latent upscale model on a distorch cluster."
+    RETURN_TYPES = ("LATENT_UPSCALE_MODEL",)
+    STOCK, FOLDER, INPUT, PART = "LatentUpscaleModelLoader", "latent_upscale_models", "model_name", "upscale_model"
+    connect = staticmethod(parts.connect_latent_upscaler)
+
+
+class LoadLTXAudioVAE(Loader):
+    DESCRIPTION = "Loads the audio VAE of an LTX-2 checkpoint on one device of a distorch cluster."
+    RETURN_TYPES = ("VAE",)
+    STOCK, FOLDER, INPUT, PART = "LTXVAudioVAELoader", "checkpoints", "ckpt_name", "vae"
+    connect = staticmethod(parts.connect_vae)
+
+    def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any], dtype: Any = None) -> None:
+        """The deployment gets a name of its own, because the checkpoint also has a video VAE."""
+        self.connect(loaded, create_deployment(self.PART, files[0].header, wanted, "audio-"))
+
+
+class _Checkpoints(Loader):
+    FOLDER, INPUT = "checkpoints", "ckpt_name"
+
+
+class LoadLTXTextEncoder(Loader):
+    DESCRIPTION = "Loads LTX-2's text encoder on a distorch cluster: a Gemma, and the projection in a checkpoint."
+    RETURN_TYPES = ("CLIP",)
+    FOLDER, INPUT, PART = "text_encoders", "text_encoder", "text_encoder"
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        inputs = super().INPUT_TYPES()
+        inputs["required"][_Checkpoints.INPUT] = _Checkpoints.menu()
+        return inputs
+
+    @classmethod
+    def IS_CHANGED(cls, **inputs: Any) -> str | float:
+        own, other = super().IS_CHANGED(**inputs), _Checkpoints.IS_CHANGED(**inputs)
+        return f"{own} {other}" if isinstance(own, str) and isinstance(other, str) else float("nan")
+
+    def find_files(self, inputs: dict[str, Any]) -> list[loading.File]:
+        return [*super().find_files(inputs), *_Checkpoints().find_files(inputs)]
+
+    def build(self, files: list[loading.File], inputs: dict[str, Any]) -> Any:
+        return LoadCLIP().build(files, {"type": "ltxv"})
+
+    def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any], dtype: Any = None) -> None:
+        LoadCLIP().attach(loaded, files, wanted, dtype)
+
+
 class LoadCheckpoint(Loader):
     DESCRIPTION = "Loads a checkpoint's diffusion model, text encoder and VAE on a distorch cluster."
     RETURN_TYPES = ("MODEL", "CLIP", "VAE")
@@ -283,7 +332,7 @@ class LoadCheckpoint(Loader):
         inputs["optional"].update(precision.inputs())
         for output, label in (("clip", "text encoder"), ("vae", "VAE")):
             tooltip = f"Places the {label} by hand, as allocation does for the diffusion model."
-            inputs["optional"][f"{output}_allocation"] = ("STRING", {"default": "", "tooltip": tooltip})
+            inputs["optional"][f"{output}_allocation"] = ("STRING", {"default": "", "advanced": True, "tooltip": tooltip})
         inputs["optional"].update(nodes.replica_inputs())
         inputs["optional"].update(coded_state.inputs())
         return inputs
@@ -317,6 +366,9 @@ NODES = {
     "DistorchLoadCLIP": (LoadCLIP, "Load CLIP (distorch)"),
     "DistorchLoadCLIPVision": (LoadCLIPVision, "Load CLIP Vision (distorch)"),
     "DistorchLoadControlNet": (LoadControlNet, "Load ControlNet Model (distorch)"),
+    "DistorchLoadLatentUpscaleModel": (LoadLatentUpscaleModel, "Load Latent Upscale Model (distorch)"),
+    "DistorchLoadLTXAudioVAE": (LoadLTXAudioVAE, "Load LTXV Audio VAE (distorch)"),
+    "DistorchLoadLTXTextEncoder": (LoadLTXTextEncoder, "Load LTXV Audio Text Encoder (distorch)"),
     "DistorchLoadModelPatch": (LoadModelPatch, "Load Model Patch (distorch)"),
     "DistorchLoadUpscaleModel": (LoadUpscaleModel, "Load Upscale Model (distorch)"),
     "DistorchLoadVAE": (LoadVAE, "Load VAE (distorch)"),

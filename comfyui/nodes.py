@@ -45,6 +45,7 @@ def placement_inputs() -> dict:
             list(DTYPES),
             {
                 "default": "default",
+                "advanced": True,
                 "tooltip": "The data type to compute in. The default is the model's own, or what ComfyUI would choose for it. It applies to a model, not to an existing deployment.",
             },
         ),
@@ -55,6 +56,7 @@ def placement_inputs() -> dict:
                 "min": 0.0,
                 "max": 1024.0,
                 "step": 0.1,
+                "advanced": True,
                 "tooltip": "How many GB of the model to offload from the GPU to other memory. With 0, distorch decides.",
             },
         ),
@@ -62,6 +64,7 @@ def placement_inputs() -> dict:
             "STRING",
             {
                 "default": "",
+                "advanced": True,
                 "tooltip": "Places the model by hand. For example, den/cuda:0,6gb;den/cpu,* keeps 6 GB on the GPU of the PC den and the rest in its RAM. If empty, distorch decides.",
             },
         ),

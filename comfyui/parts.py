@@ -85,6 +85,12 @@ def connect_upscaler(upscaler: Any, deployment: Deployment) -> None:
     loops.connect(upscaler.patcher.model, deployment)
 
 
+def connect_latent_upscaler(upscaler: Any, deployment: Deployment) -> None:
+    patcher = getattr(upscaler, "patcher", upscaler)  # LTX's upscaler is a patcher, and HunyuanVideo's has one
+    _adopt(patcher, deployment)
+    _wrap_methods(patcher.model, functools.partial(_run, deployment))
+
+
 def connect_controlnet(control: Any, deployment: Deployment) -> None:
     """A ControlNet joins the graph of a MODEL of the cluster, unless it was placed by hand."""
     is_placed = _is_placed(deployment)

@@ -479,7 +479,7 @@ paths:
         - name: folder
           in: query
           description: ComfyUI's kind of folder. Without it, each file is listed once for each of its kinds.
-          schema: {type: string, enum: [diffusion_models, checkpoints, text_encoders, vae, clip_vision, controlnet, model_patches, upscale_models, loras]}
+          schema: {type: string, enum: [diffusion_models, checkpoints, text_encoders, vae, clip_vision, controlnet, model_patches, upscale_models, latent_upscale_models, loras]}
       responses:
         "200":
           description: The files, sorted by name.

@@ -33,7 +33,7 @@ func SearchOrder(name string) int32 {
 
 // Kinds returns the kinds by ComfyUI's current names.
 func Kinds() []string {
-	return []string{"diffusion_models", "checkpoints", "text_encoders", "vae", "clip_vision", "controlnet", "model_patches", "upscale_models", LoRAs}
+	return []string{"diffusion_models", "checkpoints", "text_encoders", "vae", "clip_vision", "controlnet", "model_patches", "upscale_models", "latent_upscale_models", LoRAs}
 }
 
 // Names returns all folder names that agents scan in a ComfyUI installation: the kinds, their legacy
@@ -41,7 +41,8 @@ func Kinds() []string {
 func Names() []string {
 	return []string{
 		"diffusion_models", "unet", "unet_gguf", "checkpoints", "diffusers", LoRAs,
-		"text_encoders", "clip", "clip_gguf", "vae", "clip_vision", "controlnet", "t2i_adapter", "model_patches", "upscale_models", VAEApprox,
+		"text_encoders", "clip", "clip_gguf", "vae", "clip_vision", "controlnet", "t2i_adapter", "model_patches", "upscale_models",
+		"latent_upscale_models", VAEApprox,
 	}
 }
 

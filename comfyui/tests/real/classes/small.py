@@ -58,7 +58,7 @@ def _limit(name, value, limits: dict):
 
 @functools.cache
 def load_extra_nodes():
-    for name in ("upscale_model", "model_patch", "sd3"):
+    for name in ("upscale_model", "model_patch", "sd3", "hunyuan", "lt_audio", "lt_upsampler"):
         asyncio.run(nodes.load_custom_node(f"{nodes.__file__.rpartition('nodes.py')[0]}comfy_extras/nodes_{name}.py"))
 
 
