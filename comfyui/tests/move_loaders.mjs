@@ -3,7 +3,10 @@
 
 // Runs the commands of web/loaders.js in a double of ComfyUI's page. test_move_loaders.py sends the case on standard input.
 
-import { readFileSync } from "node:fs";
+import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { pathToFileURL } from "node:url";
 
 let { definitions, workflow, commands, fasterHere, fileCopy } = JSON.parse(readFileSync(0, "utf8"));
 
@@ -21,8 +24,18 @@ globalThis.app = {
 	loadGraphData: async (loaded) => (workflow = loaded),
 	extensionManager: { toast: { add: (shown) => (toast = shown) } },
 };
-const source = readFileSync(new URL("../web/loaders.js", import.meta.url), "utf8").replace(/^import .*$/gm, "");
-await import(`data:text/javascript,${encodeURIComponent(source)}`);
+globalThis.fetch = async (url) => new Response(readFileSync(url));
+
+// The folders are arranged as ComfyUI serves them.
+const site = mkdtempSync(join(tmpdir(), "distorch-test-page-"));
+process.on("exit", () => rmSync(site, { recursive: true }));
+cpSync(new URL("../web", import.meta.url), join(site, "extensions", "distorch"), { recursive: true });
+mkdirSync(join(site, "scripts"));
+for (const name of ["api", "app"]) {
+	writeFileSync(join(site, "scripts", `${name}.js`), `export const ${name} = globalThis.${name};`);
+}
+writeFileSync(join(site, "package.json"), '{"type": "module"}');
+await import(pathToFileURL(join(site, "extensions", "distorch", "loaders.js")));
 
 const results = [];
 for (const id of commands) {

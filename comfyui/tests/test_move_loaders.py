@@ -24,6 +24,18 @@ STOCK = {
     "DualCLIPLoader": {"clip_name1": CLIPS, "clip_name2": CLIPS, "type": ["COMBO", {"options": ["sdxl", "flux"]}]},
     "CheckpointLoaderSimple": {"ckpt_name": [["all.sft"]]},
     "VAELoader": {"vae_name": [["ae.sft", "local.sft"]]},
+    "LTXAVTextEncoderLoader": {"text_encoder": CLIPS, "ckpt_name": [["all.sft"]], "device": [["default", "cpu"]]},
+    "DiffControlNetLoader": {"model": ["MODEL"], "control_net_name": [["diff.sft"]]},
+    "DiffusionModelLoaderKJ": {
+        "model_name": [["dev.sft"]],
+        "weight_dtype": [["default", "bf16"]],
+        "compute_dtype": [["default", "fp16", "bf16"]],
+        "patch_cublaslinear": ["BOOLEAN", {"default": False}],
+        "sage_attention": [["disabled", "auto"], {"default": False}],
+        "newer_setting": ["INT", {"default": 1}],
+        "extra_state_dict": ["STRING", {"forceInput": True}],
+    },
+    "Checkpoint Loader with Name (Image Saver)": {"ckpt_name": [["all.sft"]]},
     "VAELoaderMultiGPU": {"vae_name": [["ae.sft"]], "device": [["cuda:0", "cuda:1"]]},
 }
 
@@ -71,7 +83,10 @@ class MoveLoaders(unittest.TestCase):
         self.assertEqual(clip["widgets_values"][:5], ["l.sft", "t5/xxl.sft", "(none)", "(none)", "flux"])
         self.assertEqual((vae["type"], vae["widgets_values"]), ("DistorchLoadVAE", ["ae.sft", "default", 0, ""]))
         self.assertEqual(there["toast"]["summary"], "Moved 3 loaders to the cluster")
-        self.assertEqual(there["toast"]["detail"], "UNETLoader (#1) now loads dev.sft instead of flux/dev.sft.")
+        self.assertEqual(there["toast"]["detail"].splitlines(), [
+            "UNETLoader (#1) moved. It now loads dev.sft instead of flux/dev.sft. It no longer uses weight_dtype fp8_e4m3fn.",
+            "VAELoaderMultiGPU (#3) moved. It no longer uses device cuda:1.",
+        ])  # fmt: skip
         self.assertEqual(summary(back["workflow"]), summary(workflow))
 
     def test_a_part_that_is_faster_in_comfyui_stays(self):
@@ -146,7 +161,9 @@ class MoveLoaders(unittest.TestCase):
             (THERE, node(1, "UNETLoader", "self_forcing.pt"), "distorch models convert"),
             (THERE, node(1, "VAELoader", "taesdxl"), "taesdxl needs ComfyUI's own loader"),
             (THERE, node(1, "StyleModelLoader", "redux.sft"), "distorch has no such loader"),
-            (THERE, node(1, "UnetLoaderGGUF", "dev.sft"), "its node pack is not installed"),
+            (THERE, node(1, "GGUFLoaderKJ", "dev.sft", "vace.gguf"), "it merges vace.gguf into the model"),
+            (THERE, node(1, "VaeGGUF", "pig.gguf"), "reads pig.gguf in a way of its own"),
+            (THERE, node(1, "DiffusionModelLoaderKJ", "dev.sft", inputs=[{"name": "extra_state_dict", "link": 1}]), "extra_state_dict"),
             (BACK, node(1, "DistorchLoadVAE", "remote.sft"), "ComfyUI's VAELoader lists no file remote.sft"),
             (BACK, node(1, "DistorchLoadVAE", "ae.sft", inputs=[{"name": "allocation", "link": 1}]), "input allocation"),
         ]
@@ -154,3 +171,117 @@ class MoveLoaders(unittest.TestCase):
             (result,) = run({"nodes": [loader]}, command)
             self.assertIn(reason, result["toast"]["detail"])
             self.assertEqual(result["workflow"]["nodes"], [loader])
+
+
+def connect(graph, origin, target, kind, name="clip", origin_slot=0):
+    """Adds a link between two nodes. In a subgraph, -10 stands for its inputs and -20 for its outputs."""
+    number = len(graph.setdefault("links", [])) + 1
+    by_id = {n["id"]: n for n in graph["nodes"]}
+    inputs = by_id.get(target, {"inputs": []})["inputs"]
+    link = dict(id=number, origin_id=origin, origin_slot=origin_slot, target_id=target, target_slot=len(inputs), type=kind)
+    graph["links"].append(link if "id" in graph else list(link.values()))
+    inputs.append({"name": name, "type": kind, "link": number})
+    outputs = by_id.get(origin, {}).setdefault("outputs", [])
+    outputs += [{"links": []} for _ in range(origin_slot + 1 - len(outputs))]
+    outputs[origin_slot]["links"].append(number)
+
+
+def types_of(result):
+    return [n["type"] for n in result["workflow"]["nodes"]]
+
+
+class GeneratedText(unittest.TestCase):
+    def move(self, *nodes, links=(), **more):
+        graph = {"nodes": [node(1, "CLIPLoader", "l.sft", "wan"), *nodes], **more}
+        for link in links:
+            connect(graph, *link)
+        return run(graph, ALL)[0]
+
+    def assert_stays(self, result):
+        self.assertIn("CLIPLoader (#1) stays: its text encoder generates text", result["toast"]["detail"])
+        self.assertEqual((types_of(result)[0], result["toast"]["severity"]), ("CLIPLoader", "success"))
+
+    def test_through_a_lora_and_a_switch(self):
+        others = node(2, "LoraLoader"), node(3, "Switch"), node(4, "TextGenerateLTX2Prompt", mode=4)
+        self.assert_stays(self.move(*others, links=[(1, 2, "CLIP"), (2, 3, "*"), (3, 2, "*"), (3, 4, "CLIP")]))
+
+    def test_through_set_and_get(self):
+        others = node(2, "SetNode", "te"), node(3, "GetNode", "te"), node(4, "TextGenerate")
+        self.assert_stays(self.move(*others, links=[(1, 2, "CLIP"), (3, 4, "CLIP")]))
+
+    def test_out_of_one_subgraph_and_into_another(self):
+        through = {"id": "through", "inputs": [{"name": "clip"}], "nodes": [node(5, "LoraLoader")]}
+        enhancer = {"id": "enhancer", "inputs": [{"name": "clip"}], "nodes": [node(6, "TextGenerate")]}
+        for graph, origin, target in ((through, -10, 5), (through, 5, -20), (enhancer, -10, 6)):
+            connect(graph, origin, target, "CLIP")
+        links = [(1, 2, "CLIP"), (2, 3, "CLIP")]
+        self.assert_stays(self.move(node(2, "through"), node(3, "enhancer"), links=links, definitions={"subgraphs": [through, enhancer]}))
+
+    def test_to_an_input_that_is_connected_later(self):
+        self.assert_stays(self.move(node(2, "TextGenerate", inputs=[{"name": "clip", "type": "CLIP", "link": None}])))
+
+    def test_another_encoder_moves(self):
+        others = node(2, "Render"), node(3, "CLIPLoader", "l.sft", "wan"), node(4, "TextGenerate")
+        result = self.move(*others, links=[(1, 2, "CLIP"), (2, 4, "IMAGE", "image"), (3, 4, "CLIP")])
+        self.assertEqual(types_of(result), ["DistorchLoadCLIP", "Render", "CLIPLoader", "TextGenerate"])
+
+
+class OtherPacks(unittest.TestCase):
+    def test_the_table_names_inputs_of_the_pack(self):
+        table = json.loads((pathlib.Path(nodes.__file__).parent / "web" / "loaders.json").read_text(encoding="utf-8"))
+        for name, loader in table["loaders"].items():
+            with self.subTest(name), mock.patch.object(nodes.CLUSTER, "listing", return_value=Listing()):
+                self.assertLessEqual(set(loader["files"]), set(loader["widgets"]))
+                if loader["to"]:
+                    inputs = NODE_CLASS_MAPPINGS[loader["to"]].INPUT_TYPES()
+                    self.assertLessEqual(set(loader["files"].values()), {*inputs["required"], *inputs["optional"]})
+
+    def test_settings_are_kept_or_named(self):
+        workflow = {"nodes": [node(1, "DiffusionModelLoaderKJ", "dev.sft", "default", "fp16", False, "auto", 2)]}
+        there, back = run(workflow, THERE, BACK)
+        self.assertEqual(there["workflow"]["nodes"][0]["widgets_values"][:2], ["dev.sft", "f16"])
+        self.assertTrue(there["toast"]["detail"].endswith("moved. It no longer uses sage_attention auto, newer_setting 2."))
+        self.assertEqual((summary(back["workflow"]), back["toast"]["detail"]), (summary(workflow), ""))
+
+    def test_an_encoder_of_two_folders(self):
+        workflow = {"nodes": [node(1, "LTXAVTextEncoderLoader", "l.sft", "all.sft", "cpu")]}
+        there, back = run(workflow, THERE, BACK)
+        self.assertEqual(summary(there["workflow"]), [(1, "DistorchLoadLTXTextEncoder", [1, 7], ["l.sft", "all.sft", "default", 0, ""])])
+        self.assertEqual(summary(back["workflow"]), summary(workflow))
+
+    def test_the_output_with_the_name_becomes_a_node(self):
+        workflow = {"nodes": [node(1, "Checkpoint Loader with Name (Image Saver)", "all.sft"), node(2, "Saver")]}
+        connect(workflow, 1, 2, "STRING", "modelname", origin_slot=3)
+        there, back = run(workflow, THERE, BACK)
+        loader, _, text = there["workflow"]["nodes"]
+        self.assertEqual((len(loader["outputs"]), text["type"], text["widgets_values"]), (3, "PrimitiveString", ["all.sft"]))
+        self.assertEqual(there["workflow"]["links"], [[1, 3, 0, 2, 0, "STRING"]])
+        self.assertEqual((summary(back["workflow"]), back["workflow"]["links"]), (summary(workflow), workflow["links"]))
+
+    def test_multigpu_without_its_pack(self):
+        settings = "cuda:0", 4, "cuda:1", "cpu", 0, "cpu", "cuda:1", "", "", True, True
+        loaders = [
+            node(1, "CheckpointLoaderAdvancedDisTorch2MultiGPU", "all.sft", *settings),
+            node(2, "DualCLIPLoaderGGUFDisTorchMultiGPU", "l.sft", "t5/xxl.sft", "flux", "cpu", 0, False, ""),
+        ]
+        there, back = run({"nodes": loaders}, THERE, BACK)
+        self.assertEqual(types_of(there), ["DistorchLoadCheckpoint", "DistorchLoadCLIP"])
+        self.assertEqual(there["workflow"]["nodes"][1]["widgets_values"][4], "flux")
+        lost = "unet_compute_device cuda:0, unet_virtual_vram_gb 4, unet_donor_device cuda:1, clip_compute_device cpu, vae_device cuda:1."
+        self.assertIn(lost, there["toast"]["detail"])
+        self.assertEqual(types_of(back), ["CheckpointLoaderSimple", "DualCLIPLoader"])
+
+    def test_a_missing_loader_that_stays_becomes_the_plain_one(self):
+        workflow = {"nodes": [node(1, "UNETLoaderMultiGPU", "absent.sft", "fp8_e4m3fn", "cuda:1"), node(2, "DiffControlNetLoaderMultiGPU", "diff.sft", "cpu")]}
+        connect(workflow, 1, 2, "MODEL", "model")
+        (result,) = run(workflow, THERE)
+        self.assertEqual(summary(result["workflow"]), [(1, "UNETLoader", [1, 7], ["absent.sft", "fp8_e4m3fn"]), (2, "DiffControlNetLoader", [2, 7], ["diff.sft"])])
+        self.assertEqual(result["workflow"]["nodes"][1]["inputs"][0]["name"], "model")
+        self.assertIn("stays as ComfyUI's UNETLoader: the cluster has no file absent.sft. It no longer uses device cuda:1.", result["toast"]["detail"])
+
+    def test_a_device_selector_is_disconnected(self):
+        workflow = {"nodes": [node(1, "VAELoaderMultiGPU", "ae.sft", "cuda:0"), node(2, "DeviceSelectorMultiGPU", "cuda:1")]}
+        connect(workflow, 2, 1, "COMBO", "device")
+        (result,) = run(workflow, THERE)
+        self.assertEqual((types_of(result), result["workflow"]["links"]), (["DistorchLoadVAE"], []))
+        self.assertIn("Its input device is no longer connected.", result["toast"]["detail"])

@@ -23,6 +23,7 @@ import farm
 import input_rules
 import like_comfyui
 import lora_files
+import moved_workflow
 import overlap
 import patches
 import quality_dialog
@@ -643,6 +644,7 @@ class EveryClass(Check):
 # The classes of checks in order, each with its approximate seconds on one core.
 ORDER = {
     sidebar_tab.SidebarTab: 40,
+    moved_workflow.MovedWorkflow: 30,
     quality_dialog.QualityDialog: 40,
     Equality: 120,
     HalfPrecision: 50,
@@ -709,6 +711,7 @@ def run(a) -> int:
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world
+        moved_workflow.MovedWorkflow.world = world
         sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = simulated_gpu.SimulatedGPU.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:
