@@ -90,7 +90,7 @@ func checkIntegrity(dir string) error {
 	if info, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
 		return checkLogsWhole(dir, logs) // etcd makes the database from its log
 	}
-	applied, err := readThrough(path)
+	applied, members, err := readThrough(path)
 	if err != nil {
 		return &DamagedError{dir, fmt.Errorf("%s: %w", path, err)}
 	}
@@ -101,10 +101,14 @@ func checkIntegrity(dir string) error {
 	if err != nil {
 		return fmt.Errorf("start etcd in %s: %w", dir, err)
 	}
-	if scan.lastIndex < applied { // etcd would number new writes as applied ones, and skip them
-		return &DamagedError{dir, fmt.Errorf("%w: it can be read up to entry %d, and the database has applied %d", errLogDamaged, scan.lastIndex, applied)}
+	switch {
+	case scan.lastIndex >= applied:
+		return nil
+	case members > 1: // a follower may apply entries before it logs them, and its leader sends them again
+		return checkLogsWhole(dir, logs)
 	}
-	return nil
+	// etcd would number new writes as applied ones, and skip them.
+	return &DamagedError{dir, fmt.Errorf("%w: it can be read up to entry %d, and the database has applied %d", errLogDamaged, scan.lastIndex, applied)}
 }
 
 // errLogDamaged marks damage of the log, from which the database must not be rebuilt.
@@ -150,10 +154,13 @@ func viewDatabase(path string, read func(*bbolt.Tx) error) (err error) {
 	return db.View(read)
 }
 
-// readThrough reads every record of a database and returns how many entries of the
-// log are in it.
-func readThrough(path string) (applied uint64, err error) {
+// readThrough reads every record of a database. It returns the index of the last applied log entry, and the
+// number of etcd's members.
+func readThrough(path string) (applied uint64, members int, err error) {
 	err = viewDatabase(path, func(tx *bbolt.Tx) error {
+		if bucket := tx.Bucket([]byte("members")); bucket != nil {
+			members = bucket.Stats().KeyN
+		}
 		if meta := tx.Bucket([]byte("meta")); meta != nil {
 			if v := meta.Get([]byte("consistent_index")); len(v) == 8 {
 				applied = binary.BigEndian.Uint64(v)
@@ -163,7 +170,7 @@ func readThrough(path string) (applied uint64, err error) {
 			return b.ForEach(func(_, _ []byte) error { return nil })
 		})
 	})
-	return applied, err
+	return applied, members, err
 }
 
 // isDamageError reports whether etcd failed to start because of its files. The error may be only a message of

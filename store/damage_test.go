@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"testing"
 
+	"go.etcd.io/bbolt"
+
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -125,6 +127,33 @@ func TestDamage(t *testing.T) {
 				t.Error(err)
 			}
 		})
+	}
+}
+
+func TestDatabaseOfFollowerMayBeAheadOfItsLog(t *testing.T) {
+	t.Parallel()
+	b := newBench(t)
+	if err := b.etcd.Close(); err != nil {
+		t.Fatal(err)
+	}
+	dir := b.config(true).Dir
+	put := func(bucket, key string, value []byte) {
+		db, err := bbolt.Open(filepath.Join(dir, "member", "snap", "db"), 0o600, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = db.Update(func(tx *bbolt.Tx) error { return tx.Bucket([]byte(bucket)).Put([]byte(key), value) })
+		if err := errors.Join(err, db.Close()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	put("meta", "consistent_index", binary.BigEndian.AppendUint64(nil, 1000))
+	if err := checkIntegrity(dir); !errors.Is(err, errLogDamaged) {
+		t.Errorf("the only member: got %v", err)
+	}
+	put("members", "2", []byte("{}"))
+	if err := checkIntegrity(dir); err != nil {
+		t.Errorf("one of two members: got %v", err)
 	}
 }
 
