@@ -66,7 +66,7 @@ distorch:
 {{- range $i, $_ := .agent.models }}
 models{{ $i }}:
   base_path: /models/{{ $i }}
-  {{- range list "checkpoints" "clip_vision" "controlnet" "embeddings" "loras" "style_models" "upscale_models" "vae" "vae_approx" "audio_encoders" "model_patches" }}
+  {{- range list "checkpoints" "clip_vision" "controlnet" "embeddings" "loras" "style_models" "upscale_models" "vae" "vae_approx" "audio_encoders" "model_patches" "latent_upscale_models" }}
   {{ . }}: {{ . }}
   {{- end }}
   text_encoders: |
