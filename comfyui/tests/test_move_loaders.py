@@ -153,6 +153,18 @@ class MoveLoaders(unittest.TestCase):
         self.assertEqual(moved["nodes"][0]["widgets_values"], [3, "dev.sft"])
         self.assertEqual(moved["definitions"]["subgraphs"][0]["nodes"][0]["type"], "DistorchLoadDiffusionModel")
 
+    def test_a_shared_input_of_a_subgraph_keeps_its_value(self):
+        for loader, name, value, kind in (
+            ("CLIPLoader", "clip_name", "t5\\xxl.sft", "DistorchLoadCLIP"),
+            ("UNETLoader", "unet_name", "flux/dev.sft", "UNETLoader"),  # the cluster calls it dev.sft
+        ):
+            inner = {"id": "sub", "inputs": [{"name": "file"}], "nodes": [node(2, loader), node(3, "Other")]}
+            connect(inner, -10, 2, "COMBO", name)
+            connect(inner, -10, 3, "COMBO", name)
+            instance = node(1, "sub", value, widgets_values_named={"file": value})
+            moved = run({"nodes": [instance], "definitions": {"subgraphs": [inner]}}, THERE)[0]["workflow"]
+            self.assertEqual((moved["nodes"], moved["definitions"]["subgraphs"][0]["nodes"][0]["type"]), ([instance], kind))
+
     def test_reasons_for_loaders_that_stay(self):
         cases = [
             (THERE, node(1, "VAELoader", "local.sft", title="Mine"), "Mine (#1) stays: the cluster has no file local.sft."),
@@ -218,7 +230,14 @@ class GeneratedText(unittest.TestCase):
         self.assert_stays(self.move(node(2, "through"), node(3, "enhancer"), links=links, definitions={"subgraphs": [through, enhancer]}))
 
     def test_to_an_input_that_is_connected_later(self):
-        self.assert_stays(self.move(node(2, "TextGenerate", inputs=[{"name": "clip", "type": "CLIP", "link": None}])))
+        generator = node(2, "TextGenerate", inputs=[{"name": "clip", "type": "CLIP", "link": None}])
+        self.assert_stays(self.move(generator, node(3, "Anything Everywhere")))
+        self.assertEqual(types_of(self.move(generator))[0], "DistorchLoadCLIP")
+
+    def test_an_encoder_that_has_moved_already_is_named(self):
+        workflow = {"nodes": [node(1, "DistorchLoadCLIP", "l.sft"), node(2, "TextGenerate")]}
+        connect(workflow, 1, 2, "CLIP")
+        self.assertIn("cannot generate text. Move the loaders back", run(workflow, THERE)[0]["toast"]["detail"])
 
     def test_another_encoder_moves(self):
         others = node(2, "Render"), node(3, "CLIPLoader", "l.sft", "wan"), node(4, "TextGenerate")
@@ -278,6 +297,10 @@ class OtherPacks(unittest.TestCase):
         self.assertEqual(summary(result["workflow"]), [(1, "UNETLoader", [1, 7], ["absent.sft", "fp8_e4m3fn"]), (2, "DiffControlNetLoader", [2, 7], ["diff.sft"])])
         self.assertEqual(result["workflow"]["nodes"][1]["inputs"][0]["name"], "model")
         self.assertIn("stays as ComfyUI's UNETLoader: the cluster has no file absent.sft. It no longer uses device cuda:1.", result["toast"]["detail"])
+
+    def test_the_plain_loader_gets_the_settings_of_a_missing_one(self):
+        _, back = run({"nodes": [node(1, "UNETLoaderMultiGPU", "flux/dev.sft", "fp8_e4m3fn", "cuda:1")]}, THERE, BACK)
+        self.assertEqual(summary(back["workflow"]), [(1, "UNETLoader", [1, 7], ["flux/dev.sft", "fp8_e4m3fn"])])
 
     def test_a_device_selector_is_disconnected(self):
         workflow = {"nodes": [node(1, "VAELoaderMultiGPU", "ae.sft", "cuda:0"), node(2, "DeviceSelectorMultiGPU", "cuda:1")]}

@@ -93,10 +93,12 @@ function targetsOf(node, values, { table, toCluster }) {
 }
 
 // Returns the widget values of the new node and the new names of inputs, or why this class cannot take the node's place.
-function planMove(node, values, connected, target, { definitions, toCluster }) {
+function planMove(node, values, connected, target, { definitions, table, toCluster }) {
 	const widgets = widgetsOf(definitions[target.type]);
 	const before = node.properties?.[BEFORE];
-	const kept = before?.type === target.type ? before.values : {};
+	const isOffered = ([name, value]) => widgets.find((w) => w.name === name)?.choices?.includes(value);
+	const isPlainForm = before && findLoader(table, before.type)?.plain === target.type;
+	const kept = before?.type === target.type ? before.values : isPlainForm ? Object.fromEntries(Object.entries(before.values).filter(isOffered)) : {};
 	const next = Object.fromEntries(widgets.map(({ name, initial }) => [name, (!CLIP_NAME.test(name) ? kept[name] : undefined) ?? initial]));
 	const choices = (name) => widgets.find((w) => w.name === name)?.choices ?? [];
 	const names = Object.fromEntries(target.files);
@@ -210,12 +212,14 @@ function joinName(node, slot, graph) {
 	}
 }
 
-// Returns the values that a subgraph's instances give a node's inputs, as [input's name, instance, widget's name].
+// Returns the values that a subgraph's instances give a node's inputs, as [input's name, instance, widget's name,
+// whether other nodes get that value too].
 function instanceValues(node, graph, instances) {
 	return (node.inputs ?? []).flatMap((input) => {
 		const link = graph.links.find((l) => l.id === input.link && l.origin_id === SUBGRAPH_INPUTS);
 		const widget = link && graph.inputs?.[link.origin_slot]?.name;
-		return instances.filter((n) => widget in (n.widgets_values_named ?? {})).map((n) => [input.name, n, widget]);
+		const isShared = link && graph.links.some((l) => l !== link && l.origin_id === SUBGRAPH_INPUTS && l.origin_slot === link.origin_slot);
+		return instances.filter((n) => widget in (n.widgets_values_named ?? {})).map((n) => [input.name, n, widget, isShared]);
 	});
 }
 
@@ -262,6 +266,10 @@ function replaceNode(node, values, given, targets, graph, context) {
 	if (loader?.name_output && connected.includes(file) && node.outputs?.[loader.name_output]?.links?.length) {
 		return { why: `its input ${file} is connected, and other nodes use that name` };
 	}
+	const changed = given.find(([name, , , isShared]) => isShared && slashed(plan.next[plan.names[name]]) !== slashed(values[name]));
+	if (changed) {
+		return { why: `other nodes share its input ${changed[0]}, which would change to ${plan.next[plan.names[changed[0]]]}` };
+	}
 	const defaults = Object.fromEntries((definitions[node.type] ? widgetsOf(definitions[node.type]) : []).map((w) => [w.name, w.initial]));
 	const lost = listLostSettings(values, { ...defaults, ...loader?.widgets }, [...plan.carried, ...devices.map((i) => i.name)]);
 	const notes = lost.length ? [`It no longer uses ${lost.join(", ")}.`] : [];
@@ -273,7 +281,10 @@ function replaceNode(node, values, given, targets, graph, context) {
 		joinName(node, nextLoader.name_output, graph);
 	}
 	applyMove(node, graph, promoted, values, plan.type, plan);
-	for (const [name, instance, widget] of given) {
+	for (const [name, instance, widget, isShared] of given) {
+		if (isShared && context.toCluster) {
+			continue; // a loader that stays needs ComfyUI's spelling, which the cluster accepts too
+		}
 		instance.widgets_values_named[widget] = plan.next[plan.names[name]];
 		instance.widgets_values[Object.keys(instance.widgets_values_named).indexOf(widget)] = plan.next[plan.names[name]];
 	}
@@ -292,6 +303,9 @@ function moveNode(node, graph, context) {
 	const given = instanceValues(node, graph, graphs.flatMap((g) => g.nodes).filter((n) => n.type === graph.id));
 	given.forEach(([name, instance, widget]) => (values[name] = instance.widgets_values_named[widget]));
 	const targets = targetsOf(node, values, context);
+	if (toCluster && PARTS[node.type]?.includes("text_encoder") && context.generatesText(node)) {
+		return { why: "it is on the cluster, which cannot generate text. Move the loaders back, and then to the cluster again", isProblem: true };
+	}
 	if (targets.length === 0 && !(toCluster && /Loader/.test(node.type) && !/lora/i.test(node.type))) {
 		return undefined;
 	}

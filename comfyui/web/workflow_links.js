@@ -104,7 +104,8 @@ export function traceTextGeneration(graphs) {
 
   const generators = all.filter(({ node }) => TEXT_GENERATOR.test(node.type));
   for (const { graph, node } of generators) visit(graph, node);
-  // Packs such as Use Everywhere connect a free input only when the prompt is queued.
+  // The pack Use Everywhere connects a free input only when the prompt is queued.
+  const hasBroadcast = all.some(({ node }) => /Anything Everywhere/.test(node.type));
   const hasFreeInput = generators.some(({ node }) => node.inputs?.some((i) => i.type === "CLIP" && i.link == null));
-  return (node) => hasFreeInput || reached.has(node);
+  return (node) => (hasBroadcast && hasFreeInput) || reached.has(node);
 }
