@@ -58,6 +58,20 @@ func TestVideoWithAKillAtEachForward(t *testing.T) {
 	}
 }
 
+// The coordinator's watch may not have delivered the new nodes yet. That happens in about one of six rounds.
+func TestVideoStartsOnNodesThatHaveJustJoined(t *testing.T) {
+	for round := range 16 {
+		t.Run(fmt.Sprint(round), func(t *testing.T) {
+			simulate(t, func(t *testing.T) {
+				v := newVideoRig(t, "a", "b").record(smallVideo(&pb.StreamSpec{Frames: 1}))
+				if len(v.status.Machines) != 2 {
+					t.Errorf("the stream ran on %v, and its plan on both nodes", v.status.Machines)
+				}
+			})
+		})
+	}
+}
+
 func TestVideoUsesANodeThatReturns(t *testing.T) {
 	for name, c := range map[string]struct {
 		spec *pb.StreamSpec

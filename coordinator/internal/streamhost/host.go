@@ -142,7 +142,7 @@ func (h *Host) startBorrowed(ctx context.Context) error {
 		return err
 	}
 	model.part = streamplan.Part{Role: "sampling"}
-	decoder, err := h.deploy(ctx, h.Decoder, streamplan.Part{Role: "decoding", Caches: 1}, nil)
+	decoder, err := h.deploy(ctx, h.pool.State.Latest(), h.Decoder, streamplan.Part{Role: "decoding", Caches: 1}, nil)
 	if err != nil {
 		return err
 	}
@@ -162,7 +162,8 @@ func (p *Pool) addBorrowed(id string, n int) int {
 
 // deploy writes the spec of a part and waits for its plan. If s is not nil, its deployment gets a new
 // generation, so that agents keep the weights. A part without nodes may use all.
-func (h *Host) deploy(ctx context.Context, base *pb.DeploymentSpec, part streamplan.Part, s *site) (_ *site, err error) {
+// st is the state from which the part was planned. The follower may lack some of its nodes.
+func (h *Host) deploy(ctx context.Context, st *store.State, base *pb.DeploymentSpec, part streamplan.Part, s *site) (_ *site, err error) {
 	spec := proto.CloneOf(base)
 	var id [16]byte
 	_, _ = rand.Read(id[:]) // never fails
@@ -173,7 +174,7 @@ func (h *Host) deploy(ctx context.Context, base *pb.DeploymentSpec, part streamp
 	}
 	spec.Client, spec.Rebalance = modelcache.StreamClient, reconcile.RebalanceNever
 	spec.Workload.Dims[causal.Caches], spec.Workload.InFlight = int64(part.Caches), uint32(min(part.Caches, 2))
-	for id := range h.pool.State.Latest().Nodes {
+	for id := range st.Nodes {
 		if len(part.NodeIDs) > 0 && !slices.Contains(part.NodeIDs, id) {
 			spec.Excludes = append(spec.Excludes, id)
 		}

@@ -252,7 +252,7 @@ func (h *Host) apply(ctx context.Context, st *store.State, plan *streamplan.Plan
 	l, base := streamer.Layout{ForecastFPS: plan.FPS, Notes: plan.Notes}, h.Decoder
 	for i, s := range reused {
 		if s == nil || !s.runs(st, parts[i]) {
-			if s, err = h.deploy(ctx, base, parts[i], s); err != nil {
+			if s, err = h.deploy(ctx, st, base, parts[i], s); err != nil {
 				return err
 			}
 		}
