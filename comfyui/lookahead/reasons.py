@@ -16,7 +16,7 @@ GAPS = {"write": "write files", "connection": "open connections", "program": "st
 
 
 @dataclasses.dataclass(frozen=True)
-class State:
+class Conditions:
     is_enabled: bool = True
     has_own_models: bool = False  # the running prompt keeps ComfyUI's loaders
     has_same_weights: bool = True  # the next prompt keeps the LoRAs and ControlNets of a recorded model
@@ -30,24 +30,24 @@ class State:
     copy_progress: str = ""  # see replicas.describe_copies
 
 
-def explain(state: State, machines: Machines) -> str:
+def explain(found: Conditions, machines: Machines) -> str:
     """Returns the first reason that applies."""
     reasons = (
-        (not state.is_enabled, 'the setting "Sample queued prompts on idle PCs" is off'),
-        (not state.has_same_weights, "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"),
-        (not state.has_same_models, "the next prompt must load another diffusion model. Queue the prompts of one model together"),
-        (not state.has_new_samplers, "the queued prompts repeat the running sampler"),
+        (not found.is_enabled, 'the setting "Sample queued prompts on idle PCs" is off'),
+        (not found.has_same_weights, "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"),
+        (not found.has_same_models, "the next prompt must load another diffusion model. Queue the prompts of one model together"),
+        (not found.has_new_samplers, "the queued prompts repeat the running sampler"),
         (not machines.spare_count, "the cluster has no second PC that can run the model"),
-        (not machines.home and not state.has_own_models, "the model has not made its first step yet"),
+        (not machines.home and not found.has_own_models, "the model has not made its first step yet"),
         (not machines.replica_count and not machines.has_idle, "the PCs share each step instead"),
-        (not machines.replica_count and bool(state.copy_progress), state.copy_progress),
+        (not machines.replica_count and bool(found.copy_progress), found.copy_progress),
         (not machines.replica_count, "no other PC has the model. One loads it if it has the file and the memory"),
         (not machines.seconds, "the other PC is loading the model"),
-        (not state.has_child and bool(state.shortage), state.shortage),
-        (not state.has_child, "the process that samples ahead is starting"),
-        (not state.has_inputs, "ComfyUI encodes the queued texts before its next sampler"),
-        (not state.has_forecast, "the first steps of this workflow are being timed"),
-        (state.has_slow_replay, "ComfyUI needs as long to run this workflow with finished steps as to compute them"),
+        (not found.has_child and bool(found.shortage), found.shortage),
+        (not found.has_child, "the process that samples ahead is starting"),
+        (not found.has_inputs, "ComfyUI encodes the queued texts before its next sampler"),
+        (not found.has_forecast, "the first steps of this workflow are being timed"),
+        (found.has_slow_replay, "ComfyUI needs as long to run this workflow with finished steps as to compute them"),
     )
     reason = next((text for applies, text in reasons if applies), "ComfyUI is forecast to finish the queued prompts sooner itself")
     return f"Nothing is sampled ahead: {reason}."

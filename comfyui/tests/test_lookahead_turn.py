@@ -196,20 +196,22 @@ class Planning(Case):
         super().setUp()
         self.module, self.child, self.now = self.load("dispatcher"), FakeChild(), 0.0
         self.queue = types.SimpleNamespace(queue=[], currently_running={}, mutex=threading.Lock())
-        self.patch(mock.patch.multiple(self.module.Catalog, classify=staticmethod(CATALOG.classify), measure_models=staticmethod(CATALOG.measure_models)))
+        self.patch(mock.patch.multiple(self.module.catalog.Catalog, classify=staticmethod(CATALOG.classify), measure_models=staticmethod(CATALOG.measure_models)))
         self.patch(mock.patch.multiple(self.module, replicas=mock.Mock(), settings=mock.Mock(), files=mock.Mock()))
         self.patch(mock.patch.object(self.module.Dispatcher, "_start_child", lambda _: self.child))
         self.patch(mock.patch.object(self.module.catalog.nodes, "NODE_CLASS_MAPPINGS", {}, create=True))
-        self.module.replicas.describe_copies.return_value, self.module.files.read_revisions.return_value = "", {}
+        self.patch(mock.patch.object(replicas, "describe_copies", str))
+        self.module.files.read_revisions.return_value = {}
         self.configure()
         self.dispatcher = self.module.Dispatcher(self.queue, clock=lambda: self.now)
+        self.state = self.dispatcher._state
         self.dispatcher._thread = self.dispatcher._survey = self.survey = mock.Mock(household=machines.Household(("attic", "den"), ("attic",)))
         self.machines = machines.Machines(("den",), 1.0, {"attic": 1.0}, {}, 1, 1)
         self.machines_by_models = {}
         self.survey.read = lambda now, demands: {models: self.machines_by_models.get(models, self.machines) for models in demands}
 
     def configure(self, **settings):
-        self.module.settings.read.return_value = self.module.Settings(**self.SETTINGS, **settings)
+        self.module.settings.read.return_value = self.load("settings").Settings(**self.SETTINGS, **settings)
 
     def prompt(self, seed, **changes):
         return prompt(**{"sampler": sampler(seed=seed), **changes})
@@ -223,8 +225,8 @@ class Planning(Case):
         return running
 
     def begin_next(self):
-        if self.dispatcher.running:
-            self.dispatcher.end(self.dispatcher.running, is_success=True)
+        if self.state.running:
+            self.dispatcher.end(self.state.running, is_success=True)
         _, name, nodes, *_ = self.queue.queue.pop(0)
         running = self.begin(nodes, name)
         self.dispatcher._plan()
@@ -267,7 +269,7 @@ class Dispatching(Planning):
         self.start([self.prompt(1)])
         self.assertEqual(self.dispatcher._plan(), machines.NODES_SECONDS)
         self.queue.queue = []
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher.end(self.state.running, is_success=True)
         self.assertIsNone(self.dispatcher._plan())
 
     def alternate(self, other_machines):
@@ -277,7 +279,7 @@ class Dispatching(Planning):
         self.machines_by_models[plan(**other).models] = other_machines
         self.dispatcher.end(self.begin(self.prompt(9, **other)), is_success=True)
         self.start([self.prompt(seed, **(other if seed % 2 else {})) for seed in range(1, 6)])
-        self.dispatcher.record_step(self.dispatcher.running, "sampler", 1, 40, [])
+        self.dispatcher.record_step(self.state.running, "sampler", 1, 40, [])
         self.dispatcher._plan()
         self.receive("ready")
 
@@ -306,7 +308,7 @@ class Dispatching(Planning):
         first, *queued = (self.prompt(i, lora=lora, sampler=sampler(seed=i, model=["lora", 0])) for i, lora in enumerate(loras))
         self.queue.queue = [(i, str(i), prompt, {}, ["save"]) for i, prompt in enumerate(queued, 1)]
         self.begin(first)
-        self.dispatcher._workflows.latest.samplers[frozenset(["model"])] = [target]
+        self.state.workflows.latest.samplers[frozenset(["model"])] = [target]
         self.dispatcher._plan()
         self.receive("ready")
 
@@ -327,7 +329,7 @@ class Dispatching(Planning):
         self.start([self.prompt(1)])
         self.receive("end", error="attic is unreachable")
         self.queue.queue = []
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher.end(self.state.running, is_success=True)
         self.dispatcher._plan()
         self.assertIn("unreachable", self.dispatcher.status()["note"])
         self.begin(self.prompt(2))
@@ -358,7 +360,7 @@ class Dispatching(Planning):
         routing, target = replicas.Routing(), mock.Mock(part="flux")
         routing.expect(replicas.Demand(1, 4, False))
         self.assertEqual(routing.query(target), "?ready=3&expected=8&any_class=true")
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher.end(self.state.running, is_success=True)
         self.assertEqual(routing.query(target), "?ready=1&expected=4&any_class=false")
 
     def test_earlier_queues_count_towards_a_replica(self):
@@ -368,7 +370,7 @@ class Dispatching(Planning):
         self.start([self.prompt(1)])
         self.dispatcher.begin_sampling()
         replicas.Routing().record(target, 0, {}, answer, 4)
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher.end(self.state.running, is_success=True)
         replicas.Routing().record(target, 0, {}, answer, 4)  # outside a queue
         self.assertIn("expected=9", replicas._deployment_of(target).query(replicas.Demand(2, 8, True)))
 
@@ -377,23 +379,23 @@ class Dispatching(Planning):
         self.machines = dataclasses.replace(self.machines, seconds={"attic": 0.8})
         self.start([self.prompt(1)])
         self.queue.queue = []
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher.end(self.state.running, is_success=True)
         self.receive("end")
         self.queue.queue = [(2, "2", self.prompt(2), {}, ["save"])]
         self.dispatcher._plan()
-        self.assertEqual((self.dispatcher._jobs, self.dispatcher._pool.idle_count), ({}, 1))
+        self.assertEqual((self.state.jobs, self.state.pool.idle_count), ({}, 1))
 
     def test_only_a_queue_starts_a_child(self):
         self.start([])
-        self.dispatcher.record_step(self.dispatcher.running, "sampler", 1, 4, [])
+        self.dispatcher.record_step(self.state.running, "sampler", 1, 4, [])
         self.dispatcher._plan()
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher.end(self.state.running, is_success=True)
         self.queue.queue = [(1, "1", self.prompt(1), {}, ["save"])]  # a single prompt passes through the queue
         self.dispatcher._plan()
-        self.assertEqual(len(self.dispatcher._pool), 0)
+        self.assertEqual(len(self.state.pool), 0)
         self.machines = machines.Machines(spare_count=1)  # the model is still loading
         self.start([self.prompt(1)])
-        self.assertEqual(len(self.dispatcher._pool), 1)
+        self.assertEqual(len(self.state.pool), 1)
 
     def test_sidebar_gives_the_reason(self):
         self.start([self.prompt(1, model=node("DistorchLoadDiffusionModel", model="wan"))])
@@ -444,17 +446,17 @@ class Dispatching(Planning):
         self.enqueue([self.prompt(1, **changes(0)), self.prompt(2, **changes(2))])
         self.begin(self.prompt(0, **changes(0)))
         self.dispatcher._plan()
-        self.assertEqual([item.is_refused for item in self.dispatcher._window], [False, True])
+        self.assertEqual([item.is_refused for item in self.state.window], [False, True])
         self.assertIn("node words (OtherWildcards) must run before a model in ComfyUI", self.dispatcher.status()["note"])
 
     def test_no_job_starts_while_the_answers_are_at_their_limit(self):
         self.patch(mock.patch.object(answers, "MAX_BYTES", 4))
         self.start([self.prompt(seed) for seed in range(1, 201)])
         for job in range(8):
-            self.dispatcher._keep(list(self.dispatcher._jobs.values())[-1], str(job), b"12"[: 2 * self.dispatcher._pool.is_busy], 0, 0, 0)
+            self.dispatcher._keep(list(self.state.jobs.values())[-1], str(job), b"12"[: 2 * self.state.pool.is_busy], 0, 0, 0)
             self.receive("end")
         self.assertEqual(len(self.started()), 2)
-        jobs, self.queue.queue = list(self.dispatcher._jobs.values()), []
+        jobs, self.queue.queue = list(self.state.jobs.values()), []
         self.dispatcher._plan()
         self.assertEqual([job.answers.size for job in jobs], [0, 0])
 
@@ -474,7 +476,7 @@ class Dispatching(Planning):
 
     def test_no_job_if_a_replay_saves_no_time(self):
         for _ in range(2):
-            self.dispatcher._forecast.record_after(plan(), 3.9)
+            self.state.forecast.record_after(plan(), 3.9)
         self.start([self.prompt(seed) for seed in range(1, 9)])
         self.assertEqual(self.started(), [])
         self.assertIn("needs as long", self.dispatcher.status()["note"])
@@ -482,7 +484,7 @@ class Dispatching(Planning):
     def test_too_little_ram_for_a_child(self):
         self.psutil.virtual_memory.return_value.available = 1 << 30
         self.start([self.prompt(1), self.prompt(2)])
-        self.assertEqual(len(self.dispatcher._pool), 0)
+        self.assertEqual(len(self.state.pool), 0)
         self.assertIn("needs 1.5 GiB of free RAM, and this PC has 1.0 GiB", self.dispatcher.status()["note"])
 
     def test_children_count_in_the_reserve_of_the_gpu(self):
@@ -491,7 +493,7 @@ class Dispatching(Planning):
         self.patch(mock.patch.multiple(management, **gpu))
         self.patch(mock.patch.object(memory, "has_dynamic_vram", lambda: False))
         self.start([self.prompt(1), self.prompt(2)])
-        self.assertEqual((len(self.dispatcher._pool), management.EXTRA_RESERVED_VRAM), (0, 5 + memory.CONTEXT_BYTES + memory.WORKING_BYTES))
+        self.assertEqual((len(self.state.pool), management.EXTRA_RESERVED_VRAM), (0, 5 + memory.CONTEXT_BYTES + memory.WORKING_BYTES))
         self.assertIn("GPU is too full", self.dispatcher.status()["note"])
         self.psutil.virtual_memory.return_value.available = 1 << 30
         self.dispatcher._plan()
@@ -527,7 +529,7 @@ class Switching(Planning):
         for value in steps:
             self.now += seconds
             if here:
-                self.dispatcher.record_step(self.dispatcher.running, "sampler", value, 4, [])
+                self.dispatcher.record_step(self.state.running, "sampler", value, 4, [])
             if there:
                 self.receive("progress", node="sampler", value=value, total=4)
             self.dispatcher._plan()
@@ -536,14 +538,14 @@ class Switching(Planning):
         """Runs one prompt alone, and lets the other PC repeat it."""
         self.begin(self.prompt(99, **changes))
         self.step(range(1, 5))
-        self.assertEqual(len(self.dispatcher._pool), 0, "a single prompt shares its CPU with no child")
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.assertEqual(len(self.state.pool), 0, "a single prompt shares its CPU with no child")
+        self.dispatcher.end(self.state.running, is_success=True)
         self.dispatcher._plan()
         self.receive("ready")
         self.assertIn("attic is copying", self.dispatcher.status()["note"])
         self.step(range(1, 5), seconds, here=False, there=True)
         self.receive("end")
-        self.assertEqual((self.dispatcher.status()["warm_pcs"], self.dispatcher._jobs), (["attic"], {}))
+        self.assertEqual((self.dispatcher.status()["warm_pcs"], self.state.jobs), (["attic"], {}))
 
     def test_job_has_the_clusters_loaders_for_one_pc(self):
         self.warm_up()
@@ -556,7 +558,7 @@ class Switching(Planning):
         self.start([self.prompt(seed) for seed in (1, 2, 3)])
         self.assertEqual(self.child.sent[-1]["original"], self.prompt(3))
         self.assertEqual([self.begin_next().replay for _ in range(3)], [None] * 3)
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher.end(self.state.running, is_success=True)
         self.dispatcher._plan()
         self.assertEqual([message["type"] for message in self.child.sent], ["job"])
 
@@ -581,28 +583,28 @@ class Switching(Planning):
         self.psutil.virtual_memory.return_value.available = 1 << 30
         self.survey.household = machines.Household(("annex", "attic", "den"), ("annex", "attic"))
         self.start([self.prompt(seed) for seed in range(1, 9)])
-        self.assertEqual([job.machine for job in self.dispatcher._jobs.values()], ["attic"])
+        self.assertEqual([job.machine for job in self.state.jobs.values()], ["attic"])
 
     def test_late_job_ends_with_its_first_step(self):
         self.warm_up()
         self.start([self.prompt(seed) for seed in range(1, 8)])
         self.step(range(1, 5))
         key = self.begin_next().item.plan.key
-        self.assertIn(key, self.dispatcher._jobs)
+        self.assertIn(key, self.state.jobs)
         self.step([1], there=True)
-        self.assertNotIn(key, self.dispatcher._jobs)
+        self.assertNotIn(key, self.state.jobs)
 
     def test_only_a_slow_pc_returns_a_prompt_that_missed(self):
         for seconds in (1, 5):
             self.setUp()
             self.warm_up(seconds)
             self.start([self.prompt(seed) for seed in range(1, 12)])
-            self.assertEqual(list(map(self.dispatcher.is_sooner_here, self.dispatcher._jobs.values())), [seconds == 5])
+            self.assertEqual(list(map(self.dispatcher.is_sooner_here, self.state.jobs.values())), [seconds == 5])
 
     def test_loading_in_a_warm_up_delays_no_later_job(self):
         self.begin(self.prompt(99))
         self.step(range(1, 5))
-        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.dispatcher.end(self.state.running, is_success=True)
         self.dispatcher._plan()
         self.receive("ready")
         self.step(range(1, 5), here=False, there=True)
@@ -617,7 +619,7 @@ class Switching(Planning):
 
         self.warm_up(5, **changes(99))
         self.start([self.prompt(seed, **changes(seed)) for seed in range(1, 12)])
-        self.assertEqual(list(map(self.dispatcher.is_sooner_here, self.dispatcher._jobs.values())), [False])
+        self.assertEqual(list(map(self.dispatcher.is_sooner_here, self.state.jobs.values())), [False])
 
     def test_encoder_that_the_cluster_refuses_stays_in_comfyui(self):
         running = self.begin(self.prompt(99))
@@ -648,15 +650,15 @@ class Switching(Planning):
         self.survey.household, self.now = both, 60.0
         self.dispatcher._plan()
         self.receive("ready")
-        self.assertEqual([job.is_loading for job in self.dispatcher._jobs.values()], [True])
+        self.assertEqual([job.is_loading for job in self.state.jobs.values()], [True])
 
     def test_next_image_is_not_prepared_if_a_replay_saves_no_time(self):
         self.configure(prepares_next=True)
         self.warm_up()
         for _ in range(2):
-            self.dispatcher._forecast.record_after(plan_of(self.prompt(1)), 6.0)
+            self.state.forecast.record_after(plan_of(self.prompt(1)), 6.0)
         self.expect(1)
-        self.assertEqual(self.dispatcher._jobs, {})
+        self.assertEqual(self.state.jobs, {})
 
     def test_child_ends_while_a_prepared_image_waits(self):
         self.configure(prepares_next=True)
@@ -665,7 +667,7 @@ class Switching(Planning):
         self.step(range(1, 5), here=False, there=True)
         self.receive("end")
         self.now += 3600
-        self.assertEqual((self.dispatcher._plan(), len(self.dispatcher._pool)), (self.module.IDLE_SECONDS, 0))
+        self.assertEqual((self.dispatcher._plan(), len(self.state.pool)), (self.module.IDLE_SECONDS, 0))
         self.assertIsNotNone(self.begin(self.prompt(1)).job)
 
     def expect(self, seed):
@@ -675,7 +677,7 @@ class Switching(Planning):
     def test_next_image_is_prepared_only_with_its_setting(self):
         self.warm_up()
         self.expect(1)
-        self.assertEqual(self.dispatcher._jobs, {})
+        self.assertEqual(self.state.jobs, {})
         self.configure(prepares_next=True)
         self.expect(1)
         self.assertEqual([entry["is_next"] for entry in self.dispatcher.status()["prompts"]], [True])
@@ -693,7 +695,7 @@ class Switching(Planning):
                     self.receive("end", error="interrupted")
                 self.step(range(1, 5), there=True)
                 self.receive("end")
-            self.dispatcher.end(self.dispatcher.running, is_success=True)
+            self.dispatcher.end(self.state.running, is_success=True)
             self.dispatcher._plan()
         self.assertEqual(served, [False, True] * 3)
 
