@@ -14,6 +14,8 @@ from .pool import Job, Purpose
 from .queued import Queued, Running
 from .state import State
 
+MIN_TRIAL_PROMPTS = 3  # that wait; a slower PC is normally idle during the last ones
+
 
 class Start(NamedTuple):
     item: Queued
@@ -26,8 +28,10 @@ def choose_starts(state: State) -> list[Start]:
     if state.workflows.latest.is_blocked or sum(job.answers.size for job in state.jobs.values()) >= answers.MAX_BYTES:
         return []
     planned = make_schedule(state, needs_inputs=True) if state.list_spare() else schedule.Schedule([], [])
+    assigned = {a.machine for a in planned.assignments}
     for job in (state.jobs[state.window[index].plan.key] for index in planned.too_late):
-        state.drop(job)
+        if job.purpose is not Purpose.TRIAL or job.machine in assigned:
+            state.drop(job)
     due = {a.machine: state.window[a.index] for a in reversed(planned.assignments) if not a.start_in}
     for job in [job for job in state.jobs.values() if not job.is_done and job.machine in due and state.is_guess(job)]:
         state.drop(job)
@@ -42,7 +46,7 @@ def choose_starts(state: State) -> list[Start]:
 
 
 def _choose_other_work(state: State, machine: str, taken: list[Queued]) -> Start | None:
-    """A PC that may lack the files gets the prompt with the latest turn. Otherwise it prepares the next image."""
+    """A PC that may lack the files, or seems too slow, gets the prompt with the latest turn. Otherwise it prepares the next image."""
     sampled = state.latest.plan.sampler_digests if state.latest else set()
 
     def is_free(item: Queued) -> bool:
@@ -54,12 +58,23 @@ def _choose_other_work(state: State, machine: str, taken: list[Queued]) -> Start
             return False  # it would take the child of a PC that can sample now
         return state.latest is not None and item.plan.models == state.latest.plan.models and not state.switch.is_warm(item.plan, machine)
 
-    for item in reversed(state.list_waiting()):
+    waiting = state.list_waiting()
+    for item in reversed(waiting):
         if needs_warm_up(item) and is_free(item):
             return Start(item, machine, Purpose.WARM_UP)
+    if len(waiting) >= MIN_TRIAL_PROMPTS and _needs_trial(state, waiting[-1].plan, machine) and is_free(waiting[-1]):
+        return Start(waiting[-1], machine, Purpose.TRIAL)
     if state.guess is None or not is_free(state.guess) or _could_share_running(state) or state.has_slow_replay(state.guess.plan):
         return None
     return Start(state.guess, machine, Purpose.GUESS if state.switch.is_warm(state.guess.plan, machine) else Purpose.WARM_UP)
+
+
+def _needs_trial(state: State, found: Plan, machine: str) -> bool:
+    """Only a job measures a PC, so one slow job, as during a copy or a game, would otherwise prevent all further ones."""
+    forecast = state.forecast
+    if found.mode is not Mode.OTHER_PCS or state.shortage or state.has_slow_replay(found) or forecast.has_recent_trial(found, machine):
+        return False
+    return state.switch.is_warm(found, machine) and forecast.seconds(found, machine) > schedule.SLOW * forecast.seconds(found, HERE)
 
 
 def make_schedule(state: State, needs_inputs: bool) -> schedule.Schedule:

@@ -338,6 +338,8 @@ class Dispatcher:
             epoch = [self._epoch, *sorted(set(job.revisions.values()))] if found.mode is Mode.OTHER_PCS else self._epoch
             if is_free and not is_running and state.pool.start(job, {**request, "epoch": epoch}, inputs):
                 state.jobs[found.key] = job
+                if purpose is Purpose.TRIAL:
+                    state.forecast.record_trial(state.clock(), found, machine)
 
     def _start_child(self) -> Child:
         try:

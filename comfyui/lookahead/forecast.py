@@ -94,15 +94,23 @@ class Forecast:
         self._latest_forwards: dict[frozenset[str], float] = {}  # seconds in ComfyUI, by Plan.models: the estimate for a new kind
         self._forward_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
         self._slowdowns: dict[tuple[frozenset[str], str], _Measurement] = {}  # by Plan.models and PC
+        self._trials: dict[tuple[frozenset[str], str], float] = {}  # the start of the latest one, with the same keys
 
     def set_machines(self, now: float, forward_seconds: Mapping[frozenset[str], Mapping[str, float]]) -> None:
         """Sets the cluster's forecast of a forward for HERE and for each PC, by Plan.models."""
         self._forward_seconds = forward_seconds
         self._latest_forwards = dict(list(self._latest_forwards.items())[-MAX_KINDS:])
         self._slowdowns = {key: seen for key, seen in self._slowdowns.items() if now - seen.time < SLOWDOWN_SECONDS}
+        self._trials = {key: start for key, start in self._trials.items() if now - start < SLOWDOWN_SECONDS}
 
     def forget_speed(self, models: frozenset[str], machine: str) -> None:
         self._slowdowns.pop((models, machine), None)
+
+    def record_trial(self, now: float, plan: Plan, machine: str) -> None:
+        self._trials[plan.models, machine] = now
+
+    def has_recent_trial(self, plan: Plan, machine: str) -> bool:
+        return (plan.models, machine) in self._trials
 
     def record_pace(self, plan: Plan, machine: str, pace: Pace) -> None:
         """Learns from the steps that a prompt has made so far."""

@@ -36,6 +36,7 @@ class Purpose(enum.Enum):
     QUEUED = enum.auto()
     WARM_UP = enum.auto()  # its PC may first have to copy and load the files, so it continues without its prompt
     GUESS = enum.auto()  # of the prompt that Run would queue next
+    TRIAL = enum.auto()  # it is forecast to be late, and measures its PC again
 
 
 @dataclasses.dataclass(eq=False)

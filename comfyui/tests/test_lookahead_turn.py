@@ -613,6 +613,32 @@ class Switching(Planning):
         self.start([self.prompt(1), self.prompt(2)])
         self.assertEqual(self.started(), ["1"])
 
+    def test_pc_that_was_slow_once_is_measured_again(self):
+        self.warm_up(seconds=20)
+        self.start([self.prompt(seed) for seed in range(1, 8)])
+        self.assertEqual(self.started(), ["7"])
+        self.step(range(1, 5), there=True)
+        self.receive("end")
+        self.assertEqual(self.started(), ["2", "7"])
+
+    def test_one_slow_decoding_does_not_exclude_a_pc(self):
+        self.warm_up()
+        self.start([self.prompt(seed) for seed in range(1, 8)])
+        for seconds in (600, 0):
+            self.step(range(1, 5), here=False, there=True)
+            self.now += seconds
+            self.receive("end")
+        self.assertEqual(self.started(), ["1", "3", "7"])
+
+    def test_slow_pc_gets_one_trial_in_ten_minutes(self):
+        self.warm_up(seconds=20)
+        self.start([self.prompt(seed) for seed in range(1, 8)])
+        self.step(range(1, 3), 20, here=False, there=True)
+        self.assertEqual([self.begin_next().replay for _ in range(7)], [None] * 7)
+        self.receive("end", error="interrupted")
+        self.start([self.prompt(seed) for seed in range(11, 18)])
+        self.assertEqual(self.started(), [])
+
     def test_miss_never_repeats_an_unknown_node(self):
         def changes(seed):
             return {"lora": node("OtherStack", model=["model", 0]), "sampler": sampler(seed=seed, model=["lora", 0])}
