@@ -56,6 +56,7 @@ class Job:
     error: str = ""
     failed_node: str = ""
     has_cluster_error: bool = False  # in its latest forward
+    has_outage: bool = False  # that error says nothing about the model
     is_done: bool = False
 
     @property

@@ -244,6 +244,8 @@ class State:
                 self.fail(job, "was lost with its PC")
                 self.setbacks.forget_machine(job.machine)
                 self.switch.forget_idle_warm_up(job.plan, job.machine)
+        if self.switch.forget_refusals(self.household.others):
+            self._plan_again()
 
     def list_spare(self) -> set[str]:
         """Returns the PCs that have the models of a waiting prompt, and that the running prompt does not use itself."""

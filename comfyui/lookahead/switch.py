@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import logging
+from collections.abc import Container
 
 from . import graph, schedule
 from .forecast import Forecast
@@ -43,7 +44,7 @@ class Switch:
     def __init__(self) -> None:
         self._workflows: collections.OrderedDict[frozenset[str], _Workflow] = collections.OrderedDict()
         self._clean_classes: set[str] = set()  # that a confined child has run to their end
-        self.refused_loaders: set[str] = set()  # see plan.make_plan
+        self.refused_loaders: dict[str, str] = {}  # the PC that refused each; see plan.make_plan
 
     def _find(self, plan: Plan) -> _Workflow:
         found = self._workflows.setdefault(plan.files, _Workflow())
@@ -83,14 +84,20 @@ class Switch:
     def keep_refused_encoders(self, job: Job) -> bool:
         """Leaves a text encoder in ComfyUI if a PC's first job has failed to encode a text. Returns whether there is one."""
         plan = job.plan
-        if job.failed_node not in plan.list_conditionings() or job.machine in self._find(plan).complete:
+        if job.has_outage or job.failed_node not in plan.list_conditionings() or job.machine in self._find(plan).complete:
             return False
         before = graph.ancestors(plan.child_prompt, [job.failed_node])
         loaders = [plan.moves[node].node for node in before if node in plan.moves and set(plan.classes[node].outputs) == {"CLIP"}]
-        self.refused_loaders.update(map(graph.digest, loaders))
+        self.refused_loaders.update(dict.fromkeys(map(graph.digest, loaders), job.machine))
         if loaders:
             self.forget_idle_warm_up(plan, job.machine)
         return bool(loaders)
+
+    def forget_refusals(self, present: Container[str]) -> bool:
+        """Forgets those of absent PCs, and returns whether there were any. A model also fits nowhere if its PC has just left."""
+        before = self.refused_loaders
+        self.refused_loaders = {loader: machine for loader, machine in before.items() if machine in present}
+        return self.refused_loaders != before
 
     def record_late(self, job: Job) -> None:
         """Lets a job that has made no step by its turn continue as a warm-up, because its PC probably loads a model."""

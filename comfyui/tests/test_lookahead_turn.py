@@ -659,6 +659,15 @@ class Switching(Planning):
         self.receive("end", error="it fits nowhere", failed_node="text")
         self.assertEqual(set(self.child.sent[-1]["prompt"]), {"model", "vae", "text", "sampler", "decode"})
         self.assertIn("encodes this workflow's texts for attic, because it fits nowhere", self.dispatcher.status()["note"])
+        self.survey.household = machines.Household(("den",))
+        self.dispatcher._plan()
+        self.assertIn("clip", self.state.latest.plan.moves, "the loss of the PC may have caused the refusal")
+
+    def test_outage_during_the_first_text_is_no_refusal(self):
+        self.start([self.prompt(1)])
+        self.dispatcher._keep(*self.state.jobs.values(), "text", self.module.ClusterError("any text", "unavailable"), None, 0, 0)
+        self.receive("end", error="any text", failed_node="text")
+        self.assertIn("clip", self.state.latest.plan.moves)
 
     def test_sidebar_names_the_pcs_before_the_first_prompt(self):
         self.survey.read = mock.Mock(return_value={})
