@@ -56,6 +56,12 @@ class Dispatcher:
         """Outputs by the digests of their nodes. Reading them needs no lock."""
         return self._state.held
 
+    def start(self) -> None:
+        """Starts planning, or plans again. Call it only after ComfyUI has imported its packs."""
+        with self.lock:
+            self._start_planning()
+        self.wake()
+
     def wake(self) -> None:
         self._wake.set()
 
@@ -70,9 +76,8 @@ class Dispatcher:
             self._state.setbacks.report(note)
 
     def status(self) -> dict[str, Any]:
-        self.wake()  # the next answer has the PCs that have joined or left
+        self.start()  # the next answer has the PCs that have joined or left
         with self.lock:
-            self._start_planning()
             return overview.describe(self._state)
 
     # The following methods are for the running prompt.
@@ -279,13 +284,17 @@ class Dispatcher:
     def _resize_pool(self) -> None:
         """A child needs seconds of CPU time to start, so a single prompt starts none while it runs.
 
-        It does not wait for a replica. The child of a lost PC stays until the queue ends, because the PC may return.
+        With Use my other PCs, the first one starts with ComfyUI, so that the first queue need not wait for it.
+        A child does not wait for a replica. The child of a lost PC stays until the queue ends, because the PC may return.
         """
         state = self._state
-        machines, items = state.machines, [*state.list_waiting(), *state.list_open_guess()]
+        is_before_first = state.latest is None and state.settings.uses_other_pcs
+        machines, items = state.household.machines if is_before_first else state.machines, [*state.list_waiting(), *state.list_open_guess()]
+        is_early = is_before_first and state.running is None and not state.pool.has_started
         has_work = any(map(state.is_eligible, items)) or any(map(state.needs_idle_warm_up, state.household.others))
-        wanted = min(machines.spare_count, max(1, machines.replica_count)) if has_work else 0
+        wanted = min(machines.spare_count, max(1, machines.replica_count)) if has_work else min(machines.spare_count, int(is_early))
         allowed = max(min(MAX_CHILDREN, machines.spare_count), len(state.pool) if state.window else 0) if state.settings.samples_ahead else 0
+        wanted = min(wanted, allowed)
         state.shortage = self._budget.find_shortage() if wanted > len(state.pool) else ""
         state.pool.resize(state.clock(), min(wanted, len(state.pool) + (not state.shortage)), allowed)
         children = len(state.pool) if state.shortage and self._budget.find_ram_shortage() else max(wanted, len(state.pool))

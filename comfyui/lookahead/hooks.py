@@ -75,6 +75,11 @@ class Hooks:
             queue_updated()
             self.dispatcher.wake()
 
+        async def start_planning(_: Any) -> None:
+            self.dispatcher.start()
+
+        if not self._server.app.frozen:  # it is if this pack is reloaded while ComfyUI runs
+            self._server.app.on_startup.append(start_planning)
         cache_keys.show_original_prompts()
         cache_keys.install()
         executor.execute, executor.add_message = execute_with_turn, add_message_and_begin  # type: ignore[method-assign, assignment]

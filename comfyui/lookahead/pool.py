@@ -100,6 +100,7 @@ class Pool:
         self._start_child, self._on_broken_pack = start_child, on_broken_pack
         self._slots: list[_Slot] = []
         self._ids = itertools.count(1)
+        self.has_started = False  # any child
         self._failures, self._next_start = 0, 0.0
 
     def __len__(self) -> int:
@@ -128,6 +129,7 @@ class Pool:
         while len(self._slots) < min(min_children, max_children) and now >= self._next_start:
             try:
                 self._slots.append(_Slot(self._start_child(), now, now + START_SECONDS))
+                self.has_started = True
             except OSError as e:
                 self._back_off(now, str(e))
                 return

@@ -639,6 +639,25 @@ class Switching(Planning):
         self.start([self.prompt(seed) for seed in range(11, 18)])
         self.assertEqual(self.started(), [])
 
+    def test_first_child_starts_before_the_first_prompt(self):
+        self.dispatcher._plan()
+        self.receive("ready")
+        self.enqueue([self.prompt(1), self.prompt(2)])
+        self.begin(self.prompt(0))
+        self.dispatcher._plan()
+        self.assertEqual(self.child.sent[-1]["original"], self.prompt(2))
+
+    def test_unused_first_child_ends_and_is_not_replaced(self):
+        self.dispatcher._plan()
+        self.receive("ready")
+        self.now += 3600
+        self.assertEqual([self.dispatcher._plan(), self.dispatcher._plan(), len(self.state.pool), self.child.is_stopped], [None, None, 0, True])
+
+    def test_no_child_starts_without_another_pc(self):
+        self.survey.household = machines.Household(("den",))
+        self.dispatcher._plan()
+        self.assertEqual(len(self.state.pool), 0)
+
     def test_miss_never_repeats_an_unknown_node(self):
         def changes(seed):
             return {"lora": node("OtherStack", model=["model", 0]), "sampler": sampler(seed=seed, model=["lora", 0])}
