@@ -57,6 +57,7 @@ type eveningHome struct {
 	dir     string        // has the data of each process, the stand-ins and ComfyUI's base directory
 	files   string        // has all model files, including those that no PC has yet
 	mounted string        // the second PC's folder of copies, or ""
+	line    string        // ComfyUI's connection line
 }
 
 // startHome starts a coordinator. The caller adds agents and ComfyUI, and calls close, also after an error.
@@ -137,12 +138,24 @@ func (h *eveningHome) connectComfyUI(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	h.comfy, err = launchComfyUI(ctx, h.options, h.cluster.Network.Hosts()[0], "8188", h.inComfyUI(""), strings.TrimSpace(string(line)))
-	if err != nil {
+	h.line = strings.TrimSpace(string(line))
+	if err := h.launchComfyUI(ctx); err != nil {
 		return err
 	}
 	h.writer.moved, err = h.comfy.readLoaderDefaults(ctx)
 	return err
+}
+
+func (h *eveningHome) launchComfyUI(ctx context.Context) (err error) {
+	h.comfy, err = launchComfyUI(ctx, h.options, h.cluster.Network.Hosts()[0], "8188", h.inComfyUI(""), h.line)
+	return err
+}
+
+func (h *eveningHome) restartComfyUI(ctx context.Context) error {
+	if err := h.comfy.stop(); err != nil {
+		return err
+	}
+	return h.launchComfyUI(ctx)
 }
 
 // linkFiles puts files into ComfyUI's folders, unless they are there.

@@ -19,6 +19,9 @@ const (
 	// baselineQueueSeconds limits a queue of ComfyUI alone. Its time for queueLength prompts is extrapolated.
 	baselineQueueSeconds = 40
 	singlePrompts        = 3
+	restarts             = 5
+	// pageLoad is the time from ComfyUI's first answer to the first press of Run.
+	pageLoad = 10 * time.Second
 	// firstText gives all texts a number of three digits, and so an equal number of tokens.
 	firstText = 100
 )
@@ -31,6 +34,7 @@ const (
 	localScene                        // single prompts, which stay on the first PC
 	preparedScene                     // single prompts without pauses, with "Prepare the next image"
 	preparedAndPause                  // the same, with a pause as long as one image before each
+	restartScene                      // a queue after a restart of ComfyUI, which has no loaded model and no measurement
 )
 
 // unchangedScene is one action of a user whose workflow has ComfyUI's own loaders.
@@ -52,8 +56,11 @@ func unchangedScenes() []unchangedScene {
 		{name: "local-on", title: "a local prompt, cluster on", kind: localScene, prompts: singlePrompts, hasNewTexts: true},
 		{name: "prepare-presses", title: "prepared, 8 presses without pauses", kind: preparedScene, prompts: queueLength},
 		{name: "prepare-pause", title: "prepared, after a pause", kind: preparedAndPause, prompts: 1 + singlePrompts},
-		{name: "local-off", title: "a local prompt, cluster stopped", kind: localScene, prompts: singlePrompts, hasNewTexts: true, isClusterStopped: true},
 	}
+	for i := 1; i <= restarts; i++ {
+		all = append(all, unchangedScene{name: fmt.Sprint("restart-", i), title: fmt.Sprint("Run × 8 after restart ", i), kind: restartScene, prompts: queueLength})
+	}
+	all = append(all, unchangedScene{name: "local-off", title: "a local prompt, cluster stopped", kind: localScene, prompts: singlePrompts, hasNewTexts: true, isClusterStopped: true})
 	for i := range all {
 		all[i].firstSeed = 2 * queueLength * i
 	}
@@ -85,7 +92,7 @@ func unchangedSections() (all []section) {
 }
 
 // selectScenes returns the first scene and those that -parts selects. Without -parts, only the fastest model has single
-// prompts, because they take long and a fixed delay matters most there.
+// prompts and restarts, because they take long and a fixed delay matters most there.
 func (m eveningModel) selectScenes(o *options) ([]unchangedScene, error) {
 	var names []string
 	scenes := slices.DeleteFunc(unchangedScenes(), func(s unchangedScene) bool {
@@ -148,6 +155,8 @@ func (b *eveningBench) runAlone(ctx context.Context, scenes []unchangedScene) (_
 	var singles *unchangedResult // the reference of both prepared scenes
 	for _, s := range scenes {
 		switch {
+		case s.kind == restartScene:
+			continue
 		case s.kind == queueScene:
 			s.prompts = min(max(int(baselineQueueSeconds/results["first"].localSeconds), 2), queueLength)
 		case s.isPrepared() && singles != nil:
@@ -178,7 +187,7 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedSce
 		return nil, err
 	}
 	b.note("ComfyUI with the node pack and two PCs: started in %.0f s", time.Since(begin).Seconds())
-	defer func() { b.reportChildren(h.comfy.readLog()) }()
+	defer func() { b.reportChild(h.readLog()) }()
 	results = unchangedResults{}
 	for i, s := range scenes {
 		if i == 1 {
@@ -188,6 +197,12 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedSce
 		}
 		if err := h.comfy.call(ctx, "/settings/distorch.prepareNext", s.isPrepared(), nil); err != nil {
 			return results, err
+		}
+		if s.kind == restartScene {
+			if err := h.restartComfyUI(ctx); err != nil {
+				return results, err
+			}
+			backoff.Sleep(ctx, pageLoad)
 		}
 		if s.isClusterStopped {
 			if err := h.cluster.StopProcesses(); err != nil {
@@ -236,7 +251,7 @@ func (b *eveningBench) runUnchangedScene(ctx context.Context, h *eveningHome, s 
 		prompts = append(prompts, promptWriter{}.template(b.model, s.edits(i)).promptGraph)
 	}
 	perPress := 1
-	if s.kind == queueScene {
+	if s.kind == queueScene || s.kind == restartScene {
 		perPress = s.prompts
 	}
 	result, before := &unchangedResult{}, h.readCounters()

@@ -41,7 +41,7 @@ func TestSelectScenes(t *testing.T) {
 		model       eveningModel
 		parts, want string
 	}{
-		{klein, "", "first run8-equal run8-new local-on prepare-presses prepare-pause local-off"},
+		{klein, "", "first run8-equal run8-new local-on prepare-presses prepare-pause restart-1 restart-2 restart-3 restart-4 restart-5 local-off"},
 		{ltxModel(), "", "first run8-equal run8-new"},
 		{ltxModel(), "local", "first local-on local-off"},
 		{klein, "warm", ""},
@@ -87,7 +87,7 @@ func TestUnchangedFigures(t *testing.T) {
 	if err := b.reportUnchanged(alone, both); err != nil {
 		t.Fatal(err)
 	}
-	b.reportChildren("[INFO] distorch: process 7 is ready to sample queued prompts after 12.5 s, with 1.2 GB of RAM\n")
+	b.reportChild("[INFO] distorch: process 7 is ready to sample queued prompts after 12.5 s, with 1.2 GB of RAM\n")
 	rows := strings.Join(b.rows, "\n")
 	for _, want := range []string{
 		"new texts: gain | 1.455 | ≥ 1.65 (missed) | 64.0 s (from 2 prompts) and 44.0 s",

@@ -36,13 +36,15 @@ func (r *unchangedResult) extrapolate(count int) float64 {
 func (b *eveningBench) reportUnchanged(alone, both unchangedResults) (err error) {
 	for _, s := range unchangedScenes() {
 		without, with := alone[s.name], both[s.name]
-		if without == nil || with == nil {
+		if with == nil || without == nil && s.kind != restartScene {
 			continue
 		}
 		switch s.kind {
 		case firstScene:
 		case queueScene:
 			b.reportQueue(s, without, with)
+		case restartScene:
+			b.row(s.title+": prompts served", fmt.Sprint(with.served), verdict("≥ 3", with.served >= 3), "of %d, in %.1f s", s.prompts, with.seconds())
 		case localScene:
 			err = errors.Join(err, b.reportLocal(s, without, with))
 		case preparedScene:
@@ -88,10 +90,10 @@ func (b *eveningBench) reportLocal(s unchangedScene, without, with *unchangedRes
 	return nil
 }
 
-// reportChildren reports the start time and the RAM of each child process in ComfyUI's log.
-func (b *eveningBench) reportChildren(log string) {
+// reportChild reports the start time and the RAM of the first child process in ComfyUI's log.
+func (b *eveningBench) reportChild(log string) {
 	ready := regexp.MustCompile(`process \d+ is ready to sample.* after ([\d.]+) s, with (.+?) of RAM`)
-	for _, child := range ready.FindAllStringSubmatch(log, -1) {
+	for _, child := range ready.FindAllStringSubmatch(log, 1) {
 		b.row("the start of a child process", child[1]+" s", "", "with %s of RAM", child[2])
 	}
 }

@@ -59,13 +59,12 @@ func listPacks(dir string) (packs []string, err error) {
 }
 
 // startAlone ends the coordinator, removes distorch's node pack and starts ComfyUI.
-func (h *eveningHome) startAlone(ctx context.Context, m eveningModel) (err error) {
+func (h *eveningHome) startAlone(ctx context.Context, m eveningModel) error {
 	nodes := h.inComfyUI("custom_nodes")
 	if err := errors.Join(h.cluster.StopProcesses(), os.RemoveAll(nodes), os.Mkdir(nodes, 0o700), h.addCustomNodes(), h.linkFiles(m.files()...)); err != nil {
 		return err
 	}
-	h.comfy, err = launchComfyUI(ctx, h.options, h.cluster.Network.Hosts()[0], "8188", h.inComfyUI(""), "")
-	return err
+	return h.launchComfyUI(ctx)
 }
 
 // startWithOtherPC starts both agents and ComfyUI, and turns on "Use my other PCs".
@@ -99,8 +98,8 @@ func (c *comfyUI) readLookahead(ctx context.Context) (lookaheadStatus, error) {
 	return sidebar.Lookahead, err
 }
 
-func (c *comfyUI) readLog() string {
-	text, _ := os.ReadFile(filepath.Join(c.base, "log.txt")) // it exists since the process was launched
+func (h *eveningHome) readLog() string {
+	text, _ := os.ReadFile(h.inComfyUI("log.txt")) // it exists since the process was launched
 	return string(text)
 }
 
@@ -140,7 +139,7 @@ func parseCounters(comfyLog, standInLog string) (c unchangedCounters) {
 
 func (h *eveningHome) readCounters() unchangedCounters {
 	text, _ := os.ReadFile(h.inComfyUI("local-gpu.txt")) // it is missing until the first load
-	c := parseCounters(h.comfy.readLog(), string(text))
+	c := parseCounters(h.readLog(), string(text))
 	c.comfyUI, _ = splitCPUSeconds(h.comfy.process)
 	for i, name := range h.agents {
 		c.agentSeconds[i], _ = h.readGPUSeconds(name)
