@@ -6,11 +6,13 @@
 The coordinator's ComfyUI API puts the cluster's model in the place of a file that a
 client names. It goes by paths and sizes, which fine-tunes may have in common; the
 content decides, by the id that agents give a file: BLAKE3 of its header and of the
-beginning of each tensor. numpy computes it, as ComfyUI of 2025 has no package for it.
+beginning of each tensor. ComfyUI of 2025 has no package for it, so numpy computes it there.
 """
 
 from __future__ import annotations
 
+import contextlib
+import importlib
 import json
 import math
 import os
@@ -134,6 +136,8 @@ def _sized(b: bytes) -> bytes:
 
 def blake3(data: bytes) -> str:
     """The hash in hexadecimal, many chunks at once."""
+    with contextlib.suppress(ImportError):  # numpy needs seconds for a checkpoint
+        return importlib.import_module("blake3").blake3(data).hexdigest()
     whole = max(0, len(data) - 1) // CHUNK  # chunks before the last
     words = np.frombuffer(data, "<u4", whole * CHUNK // 4).reshape(whole, CHUNK // BLOCK, 16)
     full = [_chunks(words[at : at + TOGETHER], at) for at in range(0, whole, TOGETHER)]

@@ -4,8 +4,10 @@
 """The hash that names a file's content; test_cluster.py holds the id against the agents'."""
 
 import os
+import sys
 import tempfile
 import unittest
+from unittest import mock
 
 from comfyui import same
 
@@ -27,6 +29,12 @@ class Same(unittest.TestCase):
         data = bytes(range(251)) * 20_000
         for n, want in HASHES.items():
             self.assertEqual(same.blake3(data[:n])[:32], want, n)
+
+    def test_blake3_uses_the_package_of_comfyui(self):
+        package = mock.Mock()
+        with mock.patch.dict(sys.modules, blake3=package):
+            self.assertIs(same.blake3(b"abc"), package.blake3.return_value.hexdigest.return_value)
+        package.blake3.assert_called_once_with(b"abc")
 
     def test_gguf(self):
         """Of ten tensor types; `distorch models inspect` says the same."""
