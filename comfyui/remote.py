@@ -211,7 +211,7 @@ class RemoteModel:
         raw = self.run.raw_texts if self.run is not None else []
         if not raw or not torch.is_tensor(text):
             return []
-        is_raw = all(any(torch.equal(row, known.to(row)) for t in raw for known in t) for row in text)
+        is_raw = all(any(same_tensors({0: row}, {0: known.to(row)}) for t in raw for known in t) for row in text)
         return [] if is_raw else ["a node that changes the prepared text"]
 
     def forward(self, x=None, timestep=None, context=None, control=None, transformer_options=None, **conditions):
