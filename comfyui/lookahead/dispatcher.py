@@ -21,7 +21,7 @@ import folder_paths
 
 from .. import nodes, replicas
 from ..errors import ClusterError, Unreachable
-from . import catalog, choices, files, memory, overview, queued, schedule, settings
+from . import catalog, choices, files, memory, overview, payload, queued, schedule, settings
 from .answers import Answers, RecentParts
 from .channel import Message
 from .forecast import HERE, Pace
@@ -49,6 +49,7 @@ class Dispatcher:
         self._state, self._wake = State(queue, clock, self._start_child), threading.Event()
         self._thread: threading.Thread | None = None
         self._survey, self._budget, self._parts = Survey(), memory.Budget(), RecentParts()
+        self._payloads = payload.Cache()  # replaced when the outputs may have changed, or are no longer held
         self._epoch = 0  # a child drops its cache when this changes
 
     @property
@@ -144,6 +145,7 @@ class Dispatcher:
         with self.lock:
             if is_wrong:
                 self._epoch += 1  # the child may have cached a file that was replaced
+                self._payloads = payload.Cache()
                 state.setbacks.count_miss(job)
                 for other in [other for other in state.jobs.values() if other.plan.kind == job.plan.kind]:
                     state.drop(other)
@@ -275,6 +277,8 @@ class Dispatcher:
         with self.lock:
             if (latest := state.latest) is not None and latest.plan.targets and latest.plan.mode is Mode.EXPLICIT:
                 state.pool.warm_up(state.clock(), lambda: {**queued.make_loading_request(latest), "epoch": self._epoch})
+            if not state.held:
+                self._payloads = payload.Cache()
             if state.pool.is_busy or state.window and state.machines.spare_count:
                 return BUSY_SECONDS
             if state.window or state.list_open_guess() or state.running:  # a PC may join or leave while no event comes
@@ -335,7 +339,8 @@ class Dispatcher:
             job.revisions = files.read_revisions(job.cut.prompt)
             if found.moves:
                 files.check_copies(job.cut.prompt)
-            request, inputs = queued.make_request(item, job, {node: held[found.digests[node]].outputs for node in job.cut.sent})
+            sent = {node: held[found.digests[node]].outputs for node in job.cut.sent}
+            request, inputs = queued.make_request(item, job, sent, self._payloads)
         except (ClusterError, OSError, TypeError, ValueError) as e:
             with self.lock:
                 state.fail(job, f"cannot start: {e}")

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 
 import comfy.model_management
@@ -44,9 +45,14 @@ class Budget:
         self.child_ram_bytes = USUAL_RAM_BYTES
         self._reserved_bytes = self._headroom_bytes = 0
 
+    @functools.cached_property
+    def _has_gpu(self) -> bool:
+        """ComfyUI-MultiGPU replaces this function by one that searches for modules in each call."""
+        return bool(comfy.model_management.get_torch_device().type != "cpu")
+
     def reserve(self, starting: int, children: int, job_bytes: int) -> None:
         """Applies from ComfyUI's next load of a model. The context of a child that has started is no longer free memory."""
-        if comfy.model_management.get_torch_device().type != "cpu":
+        if self._has_gpu:
             wanted = starting * CONTEXT_BYTES + children * job_bytes
             comfy.model_management.EXTRA_RESERVED_VRAM += wanted - self._reserved_bytes
             self._reserved_bytes = wanted

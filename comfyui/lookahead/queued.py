@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import dataclasses
-import hashlib
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +37,7 @@ class Queued:
     outputs: Sequence[str] = ()
     is_refused: bool = False  # a job for it failed, or could not be made
     unavailable: set[str] = dataclasses.field(default_factory=set)  # those of Plan.inputs that ComfyUI cannot compute early
+    _cut: tuple[tuple[set[str], set[str]], Cut] | None = None  # the latest one, with its held and unavailable nodes
 
     @property
     def run_on(self) -> str:
@@ -51,7 +51,10 @@ class Queued:
             found = held.get(self.plan.digests[node])
             return found is not None and found.sockets is not None and self.plan.shareable[node] <= found.sockets
 
-        return self.plan.cut(is_held, self.unavailable)
+        key, known = (set(filter(is_held, self.plan.shareable)), set(self.unavailable)), self._cut
+        if known is None or known[0] != key:  # each plan asks for every prompt, and takes the interpreter from the sampler
+            known = self._cut = key, self.plan.cut(key[0].__contains__, key[1])
+        return known[1]
 
     def list_impossible_inputs(self, held: Mapping[str, Held], latest: Plan) -> list[tuple[str, str]]:
         """Returns the inputs that ComfyUI could compute early only by running a node with side effects, and that node."""
@@ -95,14 +98,14 @@ def find_run_on(extra_data: dict[str, Any]) -> str:
     return name if isinstance(name, str) else ""
 
 
-def make_request(item: Queued, job: Job, sent: Mapping[str, list[Any]]) -> tuple[Message, dict[str, bytes]]:
+def make_request(item: Queued, job: Job, sent: Mapping[str, list[Any]], payloads: payload.Cache) -> tuple[Message, dict[str, bytes]]:
     """Returns a job's request, and the outputs of its sent nodes by the digests of their content."""
     found, prompt, inputs = item.plan, dict(job.cut.prompt), {}
     for node, outputs in sent.items():
         used: list[list[Any]] = [values if socket in found.shareable[node] else [] for socket, values in enumerate(outputs)]
-        data = payload.encode(used, f"the output of {graph.describe_node(item.prompt, node)}")
-        digest = hashlib.sha256(data).hexdigest()
+        digest, data = payloads.encode(used, f"the output of {graph.describe_node(item.prompt, node)}")
         prompt[node], inputs[digest] = graph.with_inputs(prompt[node], {"digest": digest}), data
+    payloads.keep_only(inputs)
     for node in found.moves.keys() & plan.find_cluster_loaders(prompt).keys():
         prompt[node] = substitution.place_loader(prompt[node], found.mode, job.excludes)
     takes_models = [node for node, value in prompt.items() if not found.objects.isdisjoint(graph.links(value).values())]

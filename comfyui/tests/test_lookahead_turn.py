@@ -425,6 +425,15 @@ class Dispatching(Planning):
         self.dispatcher._plan()
         self.assertEqual((self.started(), set(self.child.sent[-1]["prompt"])), (["1"], {"model", "vae", "text", "sampler", "decode"}))
 
+    def test_unchanged_text_is_serialised_once(self):
+        payload, text, other = self.load("payload"), torch.ones(1), torch.zeros(1)
+        cache = payload.Cache()
+        first = cache.encode([[text]], "")
+        self.assertIs(cache.encode([[text]], "")[1], first[1])
+        self.assertEqual(payload.decode(cache.encode([[other]], "")[1]), [[other]])
+        cache.keep_only(())
+        self.assertIsNot(cache.encode([[text]], "")[1], first[1])
+
     def test_job_does_not_wait_for_a_text_of_a_disabled_branch(self):
         def make(seed):
             switch = node("OtherSwitch", choice="a", a=["text", 0], b=["other", 0])
