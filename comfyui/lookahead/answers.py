@@ -6,15 +6,21 @@
 from __future__ import annotations
 
 import dataclasses
+import io
 import os
 import tempfile
 import threading
 import zlib
-from typing import IO
+from collections.abc import Callable
+from typing import IO, TypeVar
 
 MAX_RAM_BYTES = 16 << 20  # of one job
 MAX_BYTES = 4 << 30  # of one job; no job starts while all jobs together have as much
 MAX_RECENT_BYTES = 128 << 20
+CHUNK_BYTES = 512 << 10  # are verified while they are in the CPU's cache
+
+T = TypeVar("T")
+Reader = Callable[[Callable[[memoryview], object], int], T]  # such as wire.read
 
 
 class Full(OSError):
@@ -30,6 +36,27 @@ class Answer:
     size: int
     checksum: int
     place: bytes | int  # the body, or its offset in the file
+
+
+def _read_bytes(body: bytes, read: Reader[T]) -> T:
+    return read(io.BytesIO(body).readinto, len(body))
+
+
+def _read_verified(file: IO[bytes], answer: Answer, read: Reader[T]) -> T:
+    """Reads a body without a second copy in memory, because a decoded video has gigabytes. Raises OSError if it has changed."""
+    checksum = size = 0
+
+    def fill(view: memoryview) -> None:
+        nonlocal checksum, size
+        for at in range(0, len(view), CHUNK_BYTES):
+            chunk = view[at : at + CHUNK_BYTES]
+            size += file.readinto(chunk)  # type: ignore[attr-defined]
+            checksum = zlib.crc32(chunk, checksum)
+
+    result = read(fill, answer.size)
+    if (size, checksum) != (answer.size, answer.checksum):
+        raise OSError("an answer has changed on the disk")
+    return result
 
 
 class RecentParts:
@@ -92,24 +119,22 @@ class Answers:
         self._file.flush()
         return offset
 
-    def find(self, key: str) -> tuple[Answer, bytes] | None:
-        """Returns an answer and its body. One that cannot be read, or has changed on the disk, counts as missing."""
+    def find(self, key: str, read: Reader[T]) -> tuple[Answer, T] | None:
+        """Returns an answer and what read makes of its body. One that has changed on the disk counts as missing."""
         with self._lock:
             answer = self._answers.get(key)
             if answer is None:
                 earlier = self._recent.find((*self._revisions, key))
-                return None if earlier is None else (Answer(-1, None, 0.0, 0.0, len(earlier), 0, earlier), earlier)
+                return None if earlier is None else (Answer(-1, None, 0.0, 0.0, len(earlier), 0, earlier), _read_bytes(earlier, read))
             self._latest_used = max(self._latest_used, answer.number)
-            body = answer.place if isinstance(answer.place, bytes) else self._read(answer.place, answer.size)
-        return (answer, body) if len(body) == answer.size and zlib.crc32(body) == answer.checksum else None
-
-    def _read(self, offset: int, size: int) -> bytes:
-        assert self._file is not None
-        try:
-            self._file.seek(offset)
-            return self._file.read(size)
-        except OSError:
-            return b""
+            if isinstance(answer.place, bytes):
+                return answer, _read_bytes(answer.place, read)
+            assert self._file is not None
+            try:
+                self._file.seek(answer.place)
+                return answer, _read_verified(self._file, answer, read)
+            except (OSError, ValueError, RuntimeError):  # read gets a damaged header before the checksum is known
+                return None
 
     def has_passed(self, branch: int | None) -> bool:
         """Returns whether the child is beyond a forward that has no answer, so that waiting for one is useless.

@@ -24,6 +24,8 @@ from .pool import Job
 
 log = logging.getLogger("distorch")
 
+Body = tuple[dict[str, torch.Tensor], dict[str, str]]  # tensors and metadata
+
 
 class Owner(Protocol):
     def await_answer(self, job: Job) -> bool:
@@ -73,19 +75,19 @@ class Replay:
             request.of.node = job.machine  # so that the image has one numerics class
         return self._send(request, send)
 
-    def _await(self, job: Job, request: Request, key: str) -> tuple[Answer, bytes] | None:
-        if found := job.answers.find(key):
+    def _await(self, job: Job, request: Request, key: str) -> tuple[Answer, Body] | None:
+        if found := job.answers.find(key, wire.read):
             return found
         with self._timing_wait():
             request.target.waiting = f"Waiting for {job.machine}, which samples this prompt ahead"
             try:
                 while not job.answers.has_passed(_find_branch(request)) and self._owner.await_answer(job):
                     request.call.check()
-                    if found := job.answers.find(key):
+                    if found := job.answers.find(key, wire.read):
                         return found
             finally:
                 request.target.waiting = ""
-        return job.answers.find(key)
+        return job.answers.find(key, wire.read)
 
     @contextlib.contextmanager
     def _timing_wait(self) -> Iterator[None]:
@@ -100,9 +102,9 @@ class Replay:
                 self._waiting -= 1
                 self.waited_seconds += 0 if self._waiting else time.monotonic() - self._waiting_since
 
-    def _use(self, job: Job, request: Request, answer: Answer, body: bytes) -> list[torch.Tensor] | None:
+    def _use(self, job: Job, request: Request, answer: Answer, body: Body) -> list[torch.Tensor] | None:
         """Returns None if the request's settings forbid the answer's PC or numerics class."""
-        tensors, metadata = wire.unpack(body)
+        tensors, metadata = body
         if request.of.routing.is_sampling:
             numerics, wanted = metadata.get("replica_class", ""), request.wanted
             usual = next((replica.numerics for replica in replicas.list_replicas(request.target)), None)

@@ -199,9 +199,14 @@ class Replays(case.Connected):
             self.assertEqual(self.cluster.client().connection.token, "")
 
 
+def read_all(fill, length):
+    fill(memoryview(body := bytearray(length)))
+    return body
+
+
 class Stores(unittest.TestCase):
     def setUp(self):
-        self.enterContext(mock.patch.multiple(answers, MAX_RAM_BYTES=10, MAX_BYTES=40, MAX_RECENT_BYTES=40))
+        self.enterContext(mock.patch.multiple(answers, MAX_RAM_BYTES=10, MAX_BYTES=40, MAX_RECENT_BYTES=40, CHUNK_BYTES=4))
         self.folder = self.enterContext(tempfile.TemporaryDirectory())
         self.answers = Answers(self.folder)
         self.addCleanup(self.answers.close)
@@ -212,25 +217,25 @@ class Stores(unittest.TestCase):
 
     def test_answers_spill_to_disk_and_are_bounded(self):
         self.add(*"abcd")
-        self.assertEqual([self.answers.find(key)[1] for key in "dacb"], [key.encode() * 10 for key in "dacb"])
+        self.assertEqual([self.answers.find(key, read_all)[1] for key in "dacb"], [key.encode() * 10 for key in "dacb"])
         self.assertEqual(os.fstat(self.answers._file.fileno()).st_size, 30)
         with self.assertRaises(answers.Full):
             self.add("e")
         self.answers.close()
-        self.assertEqual((self.answers.find("b"), os.listdir(self.folder)), (None, []))
+        self.assertEqual((self.answers.find("b", read_all), os.listdir(self.folder)), (None, []))
 
     def test_damaged_answer_is_a_miss(self):
         self.add(*"abc")
         self.answers._file.seek(3)
         self.answers._file.write(b"x")
         self.answers._file.truncate(15)
-        self.assertEqual([self.answers.find(key) is None for key in "abc"], [False, True, True])
+        self.assertEqual([self.answers.find(key, read_all) is None for key in "abc"], [False, True, True])
 
     def test_child_has_passed_a_forward_after_two_later_answers_of_its_branch(self):
         self.add("a", "b")
         self.add("c", branch=1)
         self.assertEqual([self.answers.has_passed(branch) for branch in (0, 1, None)], [True, False, True])
-        self.answers.find("a")
+        self.answers.find("a", read_all)
         self.assertFalse(self.answers.has_passed(0))
 
     def test_later_job_finds_a_text_of_the_same_files(self):
@@ -240,7 +245,7 @@ class Stores(unittest.TestCase):
         self.add("s", to=first)
         first.close()
         same, replaced = Answers(None, recent, copy.copy(revisions)), Answers(None, recent, {"clip": "second"})
-        self.assertEqual((same.find("t")[1], same.find("s"), replaced.find("t")), (b"t" * 10, None, None))
+        self.assertEqual((same.find("t", read_all)[1], same.find("s", read_all), replaced.find("t", read_all)), (b"t" * 10, None, None))
         for key in "uvwx":
             recent.add((key,), b"0" * 10)
-        self.assertIsNone(same.find("t"))
+        self.assertIsNone(same.find("t", read_all))
