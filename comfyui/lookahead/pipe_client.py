@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import io
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -18,9 +19,16 @@ from ..client import Call, Client
 from ..connection import Connection
 from ..errors import ClusterError, Unreachable
 from ..forward_cache import Send
+from ..recording.deployment import RecordedForward
 from ..remote import Request
 from .channel import MAX_PAYLOAD_BYTES, Message
-from .relay import BRANCH_HEADER, KEY_HEADER
+from .relay import BRANCH_HEADER, KEY_HEADER, WITHHOLD_HEADER
+
+MAX_FINAL_NODES = 256  # that are remembered
+
+
+class Withheld(Exception):
+    """Ends a final node, because ComfyUI has stored the answer to its only forward."""
 
 
 class PipeClient(Client):
@@ -47,6 +55,8 @@ class PipeClient(Client):
         reply, answer = self._ask_parent({**request, "timeout": timeout, "patience": patience}, data, call or Call())
         if "error" in reply:
             raise (Unreachable if reply["is_unreachable"] else ClusterError)(*reply["error"])
+        if WITHHOLD_HEADER in (headers or {}):
+            raise Withheld
         return read(io.BytesIO(answer).readinto, len(answer)) if read else bytearray(answer)
 
     def _ask_parent(self, request: Message, data: bytes, call: Call) -> tuple[Message, bytes]:
@@ -73,7 +83,33 @@ class Naming:
 
     is_replaying = False
 
+    def __init__(self) -> None:
+        self._single_graphs: dict[str, str] = {}  # by final node: the digest of the only graph of its latest whole run
+        self._expected = ""  # that digest, for the running node
+        self._graphs: list[str] | None = None  # of the running node, if it is final
+
+    @contextlib.contextmanager
+    def running_final_node(self, name: str) -> Iterator[None]:
+        """Surrounds a node whose outputs the job does not need, such as a decoder.
+
+        If the node made one forward before, it ends with that forward. A child would otherwise need three times a video's
+        size in RAM, and delay its next job. If the node had further forwards this time, ComfyUI sends them at its turn.
+        """
+        graphs: list[str] = []
+        self._expected, self._graphs = self._single_graphs.pop(name, ""), graphs
+        try:
+            with contextlib.suppress(Withheld):
+                yield
+        finally:
+            self._graphs = None
+        if len(graphs) == 1:
+            self._single_graphs = dict([*self._single_graphs.items(), (name, graphs[0])][-MAX_FINAL_NODES:])
+
     def run(self, request: Request, send: Send) -> list[torch.Tensor]:
         branch = {BRANCH_HEADER: str(request.branch)} if request.of.routing.is_sampling else {}
         request.own_headers = {KEY_HEADER: request.identify(), **branch}
+        if (graphs := self._graphs) is not None:
+            graphs.append(request.graph.digest if isinstance(request, RecordedForward) else "")
+            if self._expected and graphs == [self._expected]:
+                request.own_headers[WITHHOLD_HEADER] = "1"
         return send()

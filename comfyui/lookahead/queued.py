@@ -109,10 +109,13 @@ def make_request(item: Queued, job: Job, sent: Mapping[str, list[Any]], payloads
     for node in found.moves.keys() & plan.find_cluster_loaders(prompt).keys():
         prompt[node] = substitution.place_loader(prompt[node], found.mode, job.excludes)
     takes_models = [node for node, value in prompt.items() if not found.objects.isdisjoint(graph.links(value).values())]
+    sources = {source for value in prompt.values() for source, _ in graph.links(value).values()}
+    final = (node for node in job.cut.targets if node not in sources and node not in found.loaders and found.classes[node].is_pure)
     request = {
         **_make_bare_request(item, prompt, job.cut.targets),
         "machine": "" if found.mode is Mode.OTHER_PCS else job.machine,
         "sampled": sorted(found.sampled & prompt.keys()),
+        "final": {node: f"{found.kind} {node}" for node in final},
         "saving": [node for node in prompt if found.classes[node].is_output and node not in takes_models],
         "unexpandable": takes_models if found.moves else [],
     }
@@ -136,6 +139,7 @@ def _make_bare_request(item: Queued, prompt: Prompt, targets: list[str]) -> Mess
         "gpu_bytes": memory.count_gpu_bytes(item.plan.own_model_bytes),
         "machine": "",
         "sampled": [],
+        "final": {},
         "saving": [],
         "unexpandable": [],
     }

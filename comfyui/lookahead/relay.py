@@ -17,6 +17,7 @@ from .channel import Message
 
 KEY_HEADER = "Distorch-Answer-Key"  # the digest of a forward's request. It stays in ComfyUI.
 BRANCH_HEADER = "Distorch-Answer-Branch"  # set for the forwards of a sampling
+WITHHOLD_HEADER = "Distorch-Answer-Withheld"  # set if the child does not need the answer
 # What loading a model and computing a forward need. A node in a child must not queue work, or free memory.
 ALLOWED = re.compile(
     r"(GET|HEAD) /v1(/(models|deployments|files|nodes|blobs)(/[^/]+){0,2})?"
@@ -49,6 +50,7 @@ class Relay:
     def _serve(self, request: Message, body: bytes, call: Call, keep: Keep) -> None:
         headers = dict(request["headers"])
         key, branch, begin = headers.pop(KEY_HEADER, ""), headers.pop(BRANCH_HEADER, None), time.perf_counter()
+        is_withheld = bool(headers.pop(WITHHOLD_HEADER, ""))
         answer: bytes | ClusterError
         try:
             answer = self._send(request, body, headers, call)
@@ -64,7 +66,7 @@ class Relay:
         if isinstance(answer, ClusterError):
             reply["error"] = [str(answer), answer.code, answer.details]
             reply["is_unreachable"], answer = isinstance(answer, Unreachable), b""
-        self._reply(reply, answer)
+        self._reply(reply, b"" if is_withheld else answer)
 
     def _send(self, request: Message, body: bytes, headers: dict[str, str], call: Call) -> bytes:
         route = f"{request['method']} {request['path'].partition('?')[0]}"

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import queue
@@ -46,12 +47,25 @@ class Worker:
         limits = {"lru": 0, "ram": 0, "ram_inactive": 0}
         self._executor = execution.PromptExecutor(self._server, execution.CacheType.CLASSIC, limits)
         nodes.NODE_CLASS_MAPPINGS.update({plan.INPUT_NODE: stand_ins.Input, plan.ABSENT_ENCODER_NODE: stand_ins.AbsentEncoderLoader})
-        forward_cache.handler, sharing.Sharing.is_enabled = Naming(), False
+        forward_cache.handler = naming = Naming()
+        sharing.Sharing.is_enabled = False
+        self._shorten_final_nodes(naming)
         cache_keys.show_original_prompts()
         self._redirect_saving()
         comfy.utils.set_progress_bar_enabled(False)
         comfy.utils.set_progress_bar_global_hook(self._on_progress)
         logging.disable(logging.WARNING)  # the parent reads only the last line, if this process ends
+
+    def _shorten_final_nodes(self, naming: Naming) -> None:
+        original = execution.get_output_data
+
+        async def get_output_data(prompt_id: str, unique_id: str, *args: Any, **kwargs: Any) -> Any:
+            name = self._job["final"].get(unique_id)
+            with naming.running_final_node(name) if name else contextlib.nullcontext():
+                return await original(prompt_id, unique_id, *args, **kwargs)
+            return [], {}, False, False
+
+        execution.get_output_data = get_output_data
 
     def _redirect_saving(self) -> None:
         """Has ComfyUI's own output nodes save into the scratch folder, because a sampler may need what they pass on."""

@@ -103,6 +103,39 @@ class Digests(unittest.TestCase):
         self.assertEqual(self.forward(causal._ReplayingForward, None).identify(), "")
 
 
+class FinalNodes(unittest.TestCase):
+    def setUp(self):
+        self.cluster, self.kept, self.naming = mock.Mock(**{"call.return_value": b"video"}), [], pipe_client.Naming()
+        self.enterContext(mock.patch("ssl.SSLContext"))
+        self.client = pipe_client.PipeClient("", lambda message, data: parent.start(message, data, lambda _, body, *__: self.kept.append(body)))
+        self.addCleanup(self.client.close)
+        self.reply = mock.Mock(wraps=self.client.receive)
+        parent = relay.Relay(lambda: self.cluster, self.reply)
+
+    def forward(self, digest):
+        request = mock.Mock(deployment.RecordedForward, graph=mock.Mock(digest=digest), of=remote.Run())
+        return self.naming.run(request, lambda: self.client.call("POST", "/v1/deployments/vae/recorded", headers=request.own_headers))
+
+    def decode(self, *digests):
+        """Returns whether the node ran to its end."""
+        with self.naming.running_final_node("decode"):
+            return [self.forward(digest) for digest in digests] == [b"video"] * len(digests)
+        return False
+
+    def test_only_comfyui_gets_the_answer_of_a_known_decoder(self):
+        self.assertEqual([self.decode("whole") for _ in range(3)], [True, False, False])
+        self.assertEqual((self.kept, self.reply.call_args.args[1], self.cluster.call.call_args.args[3]), ([b"video"] * 3, b"", {}))
+        self.assertEqual(self.forward("whole"), b"video", "another node needs its answer")
+
+    def test_tiles_and_new_sizes_run_to_their_end(self):
+        self.assertTrue(all(self.decode(*digests) for digests in (["small"], ["large"], ["tile"] * 2, ["tile"] * 2)))
+
+    def test_decoder_still_gets_errors(self):
+        self.decode("whole")
+        self.cluster.call.side_effect = ClusterError("it does not fit", "out_of_memory")
+        self.assertRaises(ClusterError, self.decode, "whole")
+
+
 class Replays(case.Connected):
     def setUp(self):
         super().setUp()

@@ -562,6 +562,7 @@ class Switching(Planning):
         request = self.child.sent[-1]
         self.assertEqual((self.started(), request["original"]), (["1"], self.prompt(1)))
         self.assertEqual({request["prompt"][name]["inputs"]["excludes"] for name in ("model", "clip", "vae")}, {"den"})
+        self.assertEqual(list(request["final"]), ["decode"])
 
     def test_cold_pc_gets_the_last_prompt_and_keeps_loading_without_it(self):
         self.start([self.prompt(seed) for seed in (1, 2, 3)])
