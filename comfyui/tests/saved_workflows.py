@@ -147,7 +147,7 @@ class Graph:
 
 
 def sockets(node):
-    return node.get("inputs") or []
+    return [{"type": "*", **socket} for socket in node.get("inputs") or []]
 
 
 def properties(node):
@@ -223,18 +223,20 @@ def read_widgets(node, info):
     """Returns a node's widget values by name, and the names of those that change with each Run."""
     kind, saved = node["type"], node.get("widgets_values_named") or node.get("widgets_values") or []
     items = list(saved.items() if isinstance(saved, dict) else enumerate(saved if isinstance(saved, list) else [saved]))
+    shown = [s["name"] for s in sockets(node) if "widget" in s]
     entries = []  # [name or position, value, control_after_generate]
     for key, value in items:
         follows_number = entries and type(entries[-1][1]) in (int, float) and not entries[-1][2]
         if value in CONTROLS and (follows_number or (entries and str(key).startswith("control_after"))):
             entries[-1][2] = value
+        elif value is None and follows_number and len(items) == len(shown) + 1 and "seed" in shown[len(entries) - 1]:
+            entries[-1][2] = "fixed"  # Efficiency Nodes replace the control with a button, which has no value
         elif key not in ("upload", "videopreview"):
             entries.append([key, value, None])
     values, changing = {}, set()
     if kind == "Power Lora Loader (rgthree)":
         loras = [value for _, value, _ in entries if isinstance(value, dict) and "lora" in value]
         return {f"lora_{i}": lora for i, lora in enumerate(loras, 1)}, changing
-    shown = [s["name"] for s in sockets(node) if "widget" in s]
     if info:
         declared = list_widgets(info["input"], values)
     elif loader := find_loader_widgets(kind):
