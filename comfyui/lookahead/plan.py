@@ -230,9 +230,7 @@ class _Planner:
         self.digests[node] = graph.digest([value["class_type"], {**value["inputs"], **linked}])
         self.taken[node] = frozenset().union(*(self.find_models(*link) for link in sources.values()))
         self.sizes[node] = 0 if self.is_on_cluster(node) else self.catalog.measure_models(value)
-        # A node that only packs or unpacks a pipe has the same types as a sampler with a MODEL or a pipe among its outputs.
-        only_passes = "MODEL" in outputs and not any(re.search("steps|seed|sigmas", name) for name in value["inputs"])
-        if self.find_diffusion_loaders(node) and outputs & {"LATENT", "IMAGE"} and not only_passes:
+        if self.find_diffusion_loaders(node) and outputs & {"LATENT", "IMAGE"} and not _is_bundle(value, outputs):
             self.samplers.append(node)
         if self.samplers[-1:] == [node] or any(source in self.sampled for source, _ in sources.values()):
             self.sampled.add(node)
@@ -384,6 +382,16 @@ def replace_loader(prompt: Prompt, node: str, found: dict[str, Move]) -> Node:
     sources = links(prompt[node]).items()
     names = {name: found[source].name for name, (source, socket) in sources if source in found and found[source].name_output == socket}
     return graph.with_inputs(prompt[node], names)
+
+
+def _is_bundle(node: Node, outputs: set[str]) -> bool:
+    """Returns whether a node with a sampler's types only packs or unpacks a pipe.
+
+    A pipe may carry a seed, as rgthree's Context does. Unlike a sampler, that node has no setting of its own.
+    """
+    passes_numbers = "INT" in outputs and all(map(graph.is_link, node["inputs"].values()))
+    sampling_inputs = "sigmas" if passes_numbers else "steps|seed|sigmas"
+    return "MODEL" in outputs and not any(re.search(sampling_inputs, name) for name in node["inputs"])
 
 
 def _enables_parallel_steps(node: Node) -> bool:

@@ -44,6 +44,7 @@ CLASSES = {
     "OtherCycler": NodeClass(("MODEL",), may_change=True),
     "OtherWildcards": NodeClass(("STRING",)),
     "OtherPipe": NodeClass(("PIPE", "MODEL", "LATENT")),
+    "OtherContext": NodeClass(("PIPE", "MODEL", "LATENT", "INT")),
     "OtherDetailer": NodeClass(("IMAGE",)),
     "OtherLoop": NodeClass(("FLOW_CONTROL", "INT")),
     "Service": NodeClass(("IMAGE",), obstacle="calls a web service"),

@@ -67,6 +67,14 @@ class Plans(unittest.TestCase):
         )
         self.assertEqual((set(found.loaders), found.targets[-1], found.inputs), ({"sampler", "detailer"}, "detailer", {}))
 
+    def test_pipe_with_a_seed_is_no_sampler(self):
+        def plan_with(**settings):
+            context = node("OtherContext", model=["model", 0], seed=["seed", 0], **settings)
+            return plan_of(unchanged(seed=node("PrimitiveInt", value=1), context=context, sampler=sampler(model=["context", 1])))
+
+        self.assertEqual((plan_with().targets, list(plan_with().loaders)), (("sampler", "decode"), ["sampler"]))
+        self.assertIn("passes its model on", plan_with(steps=4).obstacle)
+
     def test_api_node_never_runs_ahead(self):
         before = {"paid": node("Service"), "encode": node("VAEEncode", pixels=["paid", 0], vae=["vae", 0])}
         found = plan(**before, sampler=sampler(latent_image=["encode", 0]))

@@ -413,3 +413,14 @@ class OtherPCs(Base):
         self.world.connect(self.comfy, "")
         self.addCleanup(self.world.connect, self.comfy, self.world.line)
         self.assert_like_comfyui(self.queue([self.prompt(13, habit=habit)]))
+
+    def test_c_pipe_with_a_seed(self):
+        def habit(g, inputs):
+            for is_first in (True, False):
+                latent = inputs["latent_image"] if is_first else g.add("KSampler", **inputs)
+                pipe, _ = g.add("HabitContext", model=inputs["model"], latent=latent, seed=g.add("HabitSeed", seed=inputs["seed"]))
+                inputs.update(model=[pipe, 0], latent_image=[pipe, 1], seed=[pipe, 2], denoise=1.0 if is_first else 0.5)
+
+        runs, ahead = self.serve(habit)
+        self.assert_like_comfyui(runs)
+        self.assertEqual({self.journal("replay", "comfyui").count(run.graph.tag) for run in ahead}, {2})

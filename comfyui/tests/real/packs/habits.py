@@ -107,3 +107,8 @@ def HabitLateChange(sigmas: SIGMAS):
     changed = sigmas.clone()
     changed[len(sigmas) // 2 :] *= 0.9 if os.environ.get("DISTORCH_LOOKAHEAD_CHILD") else 1
     return (changed,)
+
+
+@node("MODEL", "LATENT", "INT")
+def HabitContext(model: MODEL, latent: LATENT, seed: INT):
+    return model, latent, seed
