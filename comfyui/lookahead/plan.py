@@ -34,6 +34,7 @@ RESULT_TYPES = {"LATENT", "IMAGE", "AUDIO", "VIDEO"}
 MERGING_CLASSES = re.compile("lora|merge", re.IGNORECASE)  # matches the nodes that change the weights of a MODEL
 COUNTERS = re.compile("seed|index")  # the names of inputs that change with each prompt and not its duration
 LOOP_TYPE = re.compile("FLOW_CONTROL|LIST_CONTROL|LOOP")  # links the beginning of a loop to its end
+CHAINING_CLASSES = re.compile("shark.*sampler", re.IGNORECASE)  # RES4LYF's samplers, whose LATENT holds their model
 MAX_OWN_MODEL_BYTES = 1 << 30  # of the files that one node loads in a child, where they take memory from ComfyUI's GPU
 DEFAULT_STEPS = 20
 
@@ -331,6 +332,16 @@ class _Planner:
 
         return list(map(describe, self.order))
 
+    def find_fallback_obstacle(self) -> str:
+        """Names a node that would keep the cluster's model after the loss of a PC, or returns ""."""
+        for node in self.order:
+            name, outputs = graph.describe_node(self.prompt, node), self.classes[node].outputs
+            if any(map(LOOP_TYPE.search, outputs)):
+                return f"{name} begins a loop"
+            if "LATENT" in outputs and node not in self.samplers and CHAINING_CLASSES.search(self.prompt[node]["class_type"]):
+                return f"{name} takes its model from a latent"
+        return ""
+
     def plan(self) -> Plan:
         samplers = [node for node in self.samplers if node in self.order]
         obstacle = next((self.blocked[node] for node in samplers if node in self.blocked and node in self.needed), "")
@@ -342,8 +353,8 @@ class _Planner:
         targets = list(filter(self.is_target, self.order))
         if pinned := [loader for loader in diffusion if self.prompt[loader]["inputs"].get("run_on")]:
             targets, obstacle = [], f"{graph.describe_node(self.prompt, pinned[0])} chooses a PC in run_on"
-        if loops := [node for node in self.order if self.moves and any(map(LOOP_TYPE.search, self.classes[node].outputs))]:
-            targets, obstacle = [], f"{graph.describe_node(self.prompt, loops[0])} begins a loop, which cannot return to ComfyUI's models"
+        if self.moves and (reason := self.find_fallback_obstacle()):
+            targets, obstacle = [], f"{reason}, which cannot return to ComfyUI's models"
         nodes = {node: self.make_child_node(node) for node in self.order}
         child_prompt = {node: nodes[node] for node in ancestors(nodes, targets)}
         loaders = {node: found for node, found in loaders.items() if node in child_prompt and node not in self.blocked} or loaders

@@ -47,6 +47,7 @@ CLASSES = {
     "OtherContext": NodeClass(("PIPE", "MODEL", "LATENT", "INT")),
     "OtherDetailer": NodeClass(("IMAGE",)),
     "OtherLoop": NodeClass(("FLOW_CONTROL", "INT")),
+    "SharkChainsampler_Beta": NodeClass(("LATENT",)),
     "Service": NodeClass(("IMAGE",), obstacle="calls a web service"),
     "Save": NodeClass((), is_output=True),
 }

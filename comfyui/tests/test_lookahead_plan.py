@@ -204,6 +204,13 @@ class Substitutions(unittest.TestCase):
             found = plan_of(unchanged(**changes))
             self.assertEqual((found.targets, text in found.obstacle, plan(**changes).obstacle), ((), True, ""))
 
+    def test_sampler_that_takes_its_model_from_a_latent_keeps_comfyui_loaders(self):
+        def plan_with(**inputs):
+            return plan_of(unchanged(**second_stage(second=node("SharkChainsampler_Beta", latent_image=["sampler", 0], **inputs))))
+
+        self.assertEqual((plan_with().targets, plan_with(model=["model", 0]).targets), ((), ("sampler", "second")))
+        self.assertIn("takes its model from a latent", plan_with().obstacle)
+
     def test_node_that_the_child_did_not_run_gets_comfyui_models(self):
         def substitute(name, **options):
             chain = {"patch": node(name, model=["model", 0]), "sampler": sampler(model=["patch", 0])}
