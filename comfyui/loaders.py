@@ -8,13 +8,14 @@ from __future__ import annotations
 import os
 from typing import Any
 
+import comfy.model_management
 import comfy.sd
 import comfy.utils
 import folder_paths
 import nodes as comfy_nodes
 
 from . import coded_state, diffusion, exclusion, mmproj, nodes, parts, precision, revisions, same
-from .cluster import NOTHING, Target, deployment_name
+from .cluster import NOTHING, Target, deployment_name, memory_size
 from .errors import ClusterError, NeedsLocalModel, shown
 from .recording import encoder_dtypes, headers, loading
 from .recording.deployment import Deployment
@@ -22,6 +23,8 @@ from .recording.deployment import Deployment
 NO_FILE = "(none)"
 NO_FILES = "(no files)"
 FLOAT32_PARTS = ("text_encoder", "clip_vision")  # ComfyUI computes them in float32, whatever their weights are
+PICKLE_EXTENSIONS = (".ckpt", ".pt", ".pt2", ".pth", ".bin", ".pkl")
+SPARE_RAM_BYTES = 1 << 30  # that must remain available beside an uploaded ControlNet
 CLIP_NAMES = ("clip_name1", "clip_name2", "clip_name3", "clip_name4")
 
 
@@ -213,7 +216,39 @@ class LoadCLIPVision(Loader):
     connect = staticmethod(parts.connect_clip_vision)
 
 
-class LoadControlNet(Loader):
+class UploadingLoader(Loader):
+    """Also offers the files that only this ComfyUI has."""
+
+    @staticmethod
+    def can_upload(name: str) -> bool:
+        return True
+
+    @classmethod
+    def menu(cls, *more: str) -> tuple[list[str], dict[str, Any]]:
+        names = filter(cls.can_upload, folder_paths.get_filename_list(cls.FOLDER))
+        return super().menu(*more, *(name.replace("\\", "/") for name in names))
+
+    @classmethod
+    def revision(cls, name: str) -> str:
+        local = cls.find_local_file(name)
+        return str((os.path.getsize(local), os.path.getmtime(local))) if local else super().revision(name)
+
+    @classmethod
+    def find_local_file(cls, name: str) -> str | None:
+        """Returns the path of a file that this ComfyUI has and the cluster lacks under this name."""
+        name = name.replace("\\", "/")
+        local = folder_paths.get_full_path(cls.FOLDER, name) if cls.can_upload(name) else None
+        try:
+            if local and loading.path(nodes.CLUSTER, cls.FOLDER, name).header["name"] != name:
+                return local
+        except ClusterError as e:
+            if e.code not in ("not_found", "bad_request"):
+                raise
+            return local
+        return None
+
+
+class LoadControlNet(UploadingLoader):
     DESCRIPTION = (
         "Loads a ControlNet on a distorch cluster. It is placed together with a MODEL of the cluster, "
         "unless virtual VRAM or an allocation gives it a placement of its own."
@@ -221,6 +256,20 @@ class LoadControlNet(Loader):
     RETURN_TYPES = ("CONTROL_NET",)
     STOCK, FOLDER, INPUT, PART = "ControlNetLoader", "controlnet", "control_net_name", "controlnet"
     connect = staticmethod(parts.connect_controlnet)
+
+    @staticmethod
+    def can_upload(name: str) -> bool:
+        """Agents read the other formats themselves, which takes none of this PC's RAM."""
+        return name.lower().endswith(PICKLE_EXTENSIONS)
+
+    def find_files(self, inputs: dict[str, Any]) -> list[loading.File]:
+        name = inputs.get(self.INPUT) or ""
+        if not (local := self.find_local_file(name)):
+            return super().find_files(inputs)
+        needed = os.path.getsize(local) + SPARE_RAM_BYTES
+        if comfy.model_management.get_free_memory(loading.CPU) < needed:
+            raise NeedsLocalModel(f'uploading {name} needs {memory_size(needed)} of free RAM; convert it with "distorch models convert"')
+        return [headers.bring(name, comfy.utils.load_torch_file(local, safe_load=True))]
 
 
 class LoadModelPatch(Loader):
@@ -234,34 +283,11 @@ class LoadModelPatch(Loader):
     connect = staticmethod(parts.connect_model_patch)
 
 
-class LoadUpscaleModel(Loader):
+class LoadUpscaleModel(UploadingLoader):
     DESCRIPTION = "Loads an upscale model on a distorch cluster. A file that only this ComfyUI has is uploaded."
     RETURN_TYPES = ("UPSCALE_MODEL",)
     STOCK, FOLDER, INPUT, PART = "UpscaleModelLoader", "upscale_models", "model_name", "upscale_model"
     HAS_DTYPE = False
-
-    @classmethod
-    def menu(cls, *more: str) -> tuple[list[str], dict[str, Any]]:
-        return super().menu(*more, *(name.replace("\\", "/") for name in folder_paths.get_filename_list(cls.FOLDER)))
-
-    @classmethod
-    def revision(cls, name: str) -> str:
-        local = cls.find_local_file(name)
-        return str((os.path.getsize(local), os.path.getmtime(local))) if local else super().revision(name)
-
-    @classmethod
-    def find_local_file(cls, name: str) -> str | None:
-        """Returns the path of a file that this ComfyUI has and the cluster lacks under this name."""
-        name = name.replace("\\", "/")
-        local = folder_paths.get_full_path(cls.FOLDER, name)
-        try:
-            if local and loading.path(nodes.CLUSTER, cls.FOLDER, name).header["name"] != name:
-                return local
-        except ClusterError as e:
-            if e.code not in ("not_found", "bad_request"):
-                raise
-            return local
-        return None
 
     @shown
     def load(self, **inputs: Any) -> tuple[Any, ...]:

@@ -21,7 +21,7 @@ TABLE_FILE = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file
 MODEL_LOADER = "DistorchLoadDiffusionModel"
 DIFFUSION_LOADERS = (MODEL_LOADER, "DistorchLoadCheckpoint")
 EXTENSIONS = (".safetensors", ".sft", ".gguf")  # agents read no pickle files
-UPLOADING_LOADER = "DistorchLoadUpscaleModel"  # it takes any file that ComfyUI can read
+UPLOADING_LOADERS = ("DistorchLoadControlNet", "DistorchLoadUpscaleModel")  # they read pickle files in ComfyUI
 DTYPES = {"fp16": "f16", "bf16": "bf16", "fp32": "f32"}
 
 
@@ -88,7 +88,7 @@ def _find_obstacle(values: dict[str, Any], entry: dict[str, Any]) -> str:
     if (extra := entry.get("extra_weights")) and values.get(extra) != entry["widgets"][extra]:
         return f"merges {values.get(extra)} into the model"
     for file in (values[name] for name in entry["files"]):
-        if not file.lower().endswith(EXTENSIONS) and entry["to"] != UPLOADING_LOADER:
+        if not file.lower().endswith(EXTENSIONS) and entry["to"] not in UPLOADING_LOADERS:
             return f"loads {file}, which is no safetensors or GGUF file"
         if entry.get("converts_gguf") and file.lower().endswith(".gguf"):
             return f"converts the tensors of {file} differently from the cluster"

@@ -8,6 +8,8 @@ from __future__ import annotations
 import base64
 import json
 import math
+import pathlib
+import tempfile
 import threading
 import unittest
 import urllib.parse
@@ -20,7 +22,7 @@ from local_backend import LocalBackend
 
 from comfyui import loaders, mmproj, nodes, recording, wire
 from comfyui.cluster import Listing
-from comfyui.errors import ClusterError
+from comfyui.errors import ClusterError, NeedsLocalModel
 from comfyui.recording import deployment, encoder_dtypes, loading
 
 WIDTH = 256  # a square weight of this width is not allocated
@@ -71,6 +73,41 @@ class Tied(torch.nn.Module):
         self.second.weight = self.first.weight
         self.register_buffer("mean", torch.zeros(WIDTH))
         self.register_buffer("table", torch.arange(4096.0))
+
+
+class PickledControlNets(unittest.TestCase):
+    def setUp(self):
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        self.path, self.free_ram = pathlib.Path(folder.name, "tile.pth"), mock.Mock(return_value=2 << 30)
+        self.path.write_bytes(b"1")
+        paths = mock.Mock(get_full_path=lambda *_: str(self.path), get_filename_list=lambda _: ["tile.pth", "b.safetensors"])
+        for patcher in (
+            mock.patch.object(nodes, "CLUSTER", FakeCluster({})),
+            mock.patch.object(loaders, "folder_paths", paths),
+            mock.patch.object(comfy.utils, "load_torch_file", return_value={"w": torch.ones(8, 8)}),
+            mock.patch.object(comfy.model_management, "get_free_memory", self.free_ram),
+        ):
+            patcher.start()
+            self.addCleanup(patcher.stop)
+
+    def find(self, name):
+        return loaders.LoadControlNet().find_files({"control_net_name": name, "compare_files": True})[0]
+
+    def test_only_pickle_files_are_uploaded(self):
+        self.assertEqual(loaders.LoadControlNet.menu()[0], ["tile.pth"])
+        self.assertTrue(recording.is_remote(self.find("tile.pth").tensors["w"]))
+        self.assertRaisesRegex(ClusterError, "has no file", self.find, "b.safetensors")
+
+    def test_replaced_file_has_another_revision(self):
+        before = loaders.LoadControlNet.revision("tile.pth")
+        self.path.write_bytes(b"22")
+        self.assertNotEqual(loaders.LoadControlNet.revision("tile.pth"), before)
+
+    def test_file_is_not_read_with_too_little_ram(self):
+        self.free_ram.return_value = 1 << 30
+        self.assertRaisesRegex(NeedsLocalModel, "tile.pth needs .* of free RAM", self.find, "tile.pth")
+        comfy.utils.load_torch_file.assert_not_called()
 
 
 class Loading(unittest.TestCase):

@@ -147,6 +147,9 @@ class Moves(unittest.TestCase):
         found = self.move(node("UNETLoaderDisTorch2MultiGPU", unet_name="a.sft", compute_device=["name", 0], virtual_vram_gb=4.0))
         self.assertEqual((found.node["class_type"], found.dropped), (moves.MODEL_LOADER, ()))
 
+    def test_pickled_controlnet_moves(self):
+        self.assertEqual(self.move(node("ControlNetLoader", control_net_name="tile.pth")).node["class_type"], "DistorchLoadControlNet")
+
     def test_loader_that_stays_is_named(self):
         for file, text in (("large.ckpt", "loads large.ckpt, which is no safetensors"), (["name", 0], "gets its input unet_name from another node")):
             found = plan_of(unchanged(model=node("UNETLoader", unet_name=file), name=node("OtherWildcards")))

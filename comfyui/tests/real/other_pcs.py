@@ -424,3 +424,34 @@ class OtherPCs(Base):
         runs, ahead = self.serve(habit)
         self.assert_like_comfyui(runs)
         self.assertEqual({self.journal("replay", "comfyui").count(run.graph.tag) for run in ahead}, {2})
+
+    def test_c_pickled_controlnet(self):
+        models = self.comfy.base / "models"
+        unet, controlnet = models / "diffusion_models" / "controlled.safetensors", models / "controlnet" / "tile.pth"
+        controlnet.parent.mkdir(exist_ok=True)
+        g = Graph()
+        g.add("WriteSmallUNet", unet=str(unet), controlnet=str(controlnet))
+        self.comfy.run(g)
+        os.link(unet, self.world.folder / "models" / unet.name)
+        self.agents.callback((self.world.folder / "models" / unet.name).unlink)
+
+        def habit(g, inputs, strength=1.0):
+            model = g.add("UNETLoader", unet_name=unet.name, weight_dtype="default")
+            text = g.add("DistorchTestFamilyText", family="unet", seed=1, extra="")
+            controlled = g.add(
+                "ControlNetApply", conditioning=text, control_net=g.add("ControlNetLoader", control_net_name=controlnet.name),
+                image=g.add("EmptyImage", width=128, height=128, batch_size=1, color=255), strength=strength,
+            )  # fmt: skip
+            model = g.add("DistorchTestPaced", model=model, tag=f"unet-{g.tag}", milliseconds=5 * MILLISECONDS)
+            changes = {"model": model, "positive": controlled, "negative": text, "latent_image": [text[0], 1], "steps": 4}
+            g.controlled = g.save(g.add("KSampler", **{**inputs, **changes}), f"unet-{g.tag}")
+
+        self.image(*self.queue([self.prompt(0, habit=habit)]))
+        self.wait_until_warm()
+        runs, (served, *_) = self.serve(habit, count=1)
+        self.release()
+        self.image(runs[-1])
+        self.assertEqual([f"unet-{served.graph.tag}" in self.journal(event, "comfyui") for event in ("replay", "end", "local")], [True, False, False])
+        alone = self.run_alone([served.graph.recipe, {**served.graph.recipe, "habit": lambda g, inputs: habit(g, inputs, 0.0)}])
+        found, expected, uncontrolled = (self.comfy.finish(run).latent(self.comfy, run.graph.controlled) for run in (served, *alone))
+        self.assertLess(distance(found, expected), min(ROUNDING, distance(uncontrolled, expected) / 4))
