@@ -6,6 +6,7 @@
     coverage_of_workflows.py COMFYUI_DIR OBJECT_INFO_FILE FOLDER
 
 FOLDER is the target into which the templates' package was installed, or has one folder of workflows for each author.
+public_workflows.txt lists the workflows of the published figure.
 The last line is the share: of the templates' runs, or of the workflows.
 """
 
