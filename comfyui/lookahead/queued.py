@@ -56,11 +56,14 @@ class Queued:
             known = self._cut = key, self.plan.cut(key[0].__contains__, key[1])
         return known[1]
 
-    def list_impossible_inputs(self, held: Mapping[str, Held], latest: Plan) -> list[tuple[str, str]]:
-        """Returns the inputs that ComfyUI could compute early only by running a node with side effects, and that node."""
+    def list_impossible_inputs(self, held: Mapping[str, Held], earlier: set[str]) -> list[tuple[str, str]]:
+        """Returns the inputs that ComfyUI could compute early only by running a node with side effects, and that node.
+
+        earlier has the digests of the nodes that ComfyUI runs for the prompts before this one.
+        """
         if not self.plan.inputs:
             return []
-        known, digests, found = {*latest.digests.values(), *held}, self.plan.digests, []
+        known, digests, found = {*earlier, *held}, self.plan.digests, []
         for node in self.cut(held).missing:
             # Only a lazy node can tell which of its inputs would run.
             changed = graph.ancestors(self.prompt, [node], lambda n: digests[n] in known or self.plan.classes[n].is_lazy)

@@ -177,9 +177,13 @@ class State:
         return not item.plan.inputs or not item.cut(self.held).missing
 
     def report_obstacle(self) -> None:
-        for item in filter(self.is_eligible, self.list_waiting() if self.machines.spare_count else ()):
-            for node, reason in item.list_impossible_inputs(self.held, self.latest.plan if self.latest else Plan()):
-                self.give_up_input(item, node, reason)
+        earlier = set(self.latest.plan.digests.values() if self.latest else ())
+        waiting = self.list_waiting()
+        for item in self.window if self.machines.spare_count else ():
+            if item in waiting and self.is_eligible(item):
+                for node, reason in item.list_impossible_inputs(self.held, earlier):
+                    self.give_up_input(item, node, reason)
+            earlier.update(item.plan.digests.values())
         obstructed = [item.plan for item in self.list_waiting() if item.plan.obstacle]
         skipped = [item.plan for item in self.items.values() if item.plan.is_empty and item.plan.obstacle]
         if obstructed and self.machines.spare_count:

@@ -458,6 +458,13 @@ class Dispatching(Planning):
         self.assertEqual([item.is_refused for item in self.state.window], [False, True])
         self.assertIn("node words (OtherWildcards) must run before a model in ComfyUI", self.dispatcher.status()["note"])
 
+    def test_unchanged_unknown_node_holds_back_only_its_first_prompt(self):
+        stack = {"clip": node("CLIPLoader"), "lora": node("OtherStack", model=["model", 0], clip=["clip", 0])}
+        self.enqueue([self.prompt(seed, **stack, text=node("CLIPTextEncode", clip=["lora", 1])) for seed in (1, 2, 3)])
+        self.begin(self.prompt(0))
+        self.dispatcher._plan()
+        self.assertEqual([item.is_refused for item in self.state.window], [True, False, False])
+
     def test_no_job_starts_while_the_answers_are_at_their_limit(self):
         self.patch(mock.patch.object(answers, "MAX_BYTES", 4))
         self.start([self.prompt(seed) for seed in range(1, 201)])
