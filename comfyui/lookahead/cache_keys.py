@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import execution
 from comfy_execution.caching import CacheKeySetInputSignature
 from comfy_execution.graph import DynamicPrompt
 
-from .graph import Rewritten
+from .graph import Prompt, Rewritten
 
 
 def show_original_prompts() -> None:
@@ -27,8 +28,8 @@ def show_original_prompts() -> None:
     DynamicPrompt.get_original_prompt = get_original_prompt  # type: ignore[method-assign]
 
 
-def install() -> None:
-    """Gives the nodes of a rewritten prompt the keys that it names."""
+def install(choose_key: Callable[[Prompt, str, Any], Any]) -> None:
+    """Gives the nodes of a rewritten prompt the keys that it names. choose_key may replace a node's key in the user's prompt."""
     stock = CacheKeySetInputSignature.get_node_signature
 
     @functools.wraps(stock)
@@ -39,8 +40,9 @@ def install() -> None:
         if isinstance(prompt, Rewritten) and node_id in prompt.keyed_as:
             original = DynamicPrompt(prompt.original)
             keys = type(self)(original, (), _OriginalChanges(prompt, self.is_changed_cache))
-            return await stock(keys, original, prompt.keyed_as[node_id])
-        return await stock(self, dynprompt, node_id)
+            node = prompt.keyed_as[node_id]
+            return choose_key(prompt.original, node, await stock(keys, original, node))
+        return choose_key(prompt, node_id, await stock(self, dynprompt, node_id))
 
     CacheKeySetInputSignature.get_node_signature = get_node_signature  # type: ignore[method-assign]
 

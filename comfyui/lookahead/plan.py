@@ -14,7 +14,7 @@ import collections
 import dataclasses
 import enum
 import re
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from . import graph, moves
@@ -393,6 +393,17 @@ def replace_loader(prompt: Prompt, node: str, found: dict[str, Move]) -> Node:
     sources = links(prompt[node]).items()
     names = {name: found[source].name for name, (source, socket) in sources if source in found and found[source].name_output == socket}
     return graph.with_inputs(prompt[node], names)
+
+
+def gives_model(prompt: Prompt, node: str, types: Sequence[str]) -> bool:
+    """Returns whether another node may get a model from a node with these output types."""
+    for value in prompt.values():
+        sources = links(value) if "inputs" in value else {}  # ComfyUI validates only the nodes that an output needs
+        kinds = {types[socket] if 0 <= socket < len(types) else "*" for source, socket in sources.values() if source == node}
+        is_chained = "LATENT" in kinds and sources.keys().isdisjoint(("model", "guider")) and CHAINING_CLASSES.search(value["class_type"])
+        if is_chained or kinds - DATA_TYPES - LIGHT_TYPES:
+            return True
+    return False
 
 
 def _is_bundle(node: Node, outputs: set[str]) -> bool:

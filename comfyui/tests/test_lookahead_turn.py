@@ -180,6 +180,19 @@ class Nodes(Case):
         self.assertIn("KSampler(LoraLoader(UNETLoader(large.safetensors, default), OtherWildcards())", result)
         self.assertEqual([self.ran.count(name) for name in ("OtherWildcards", "CLIPTextEncode", "UNETLoader")], [1, 1, 1])
 
+    def test_clusters_model_never_reaches_a_later_prompt_through_the_cache(self):
+        nodes, substituter, cache = unchanged(), self.load("substituter").Substituter(), mock.Mock(**{"cache_key_set.get_data_key": str.upper})
+        found = plan_of(nodes)
+        found.classes["sampler"] = dataclasses.replace(found.classes["sampler"], outputs=("LATENT", "MODEL"))
+        made = substitution.substitute(nodes, found, substitution.Placement("attic", (), frozenset(found.child_prompt)), (), 0)
+        substituter.record(found, made, False, cache)
+        for added, is_cached in (
+            (node("KSampler", model=["model", 0], latent=["sampler", 0]), True),
+            (node("KSampler", model=["sampler", 1]), False),
+            (node("ClownsharkChainsampler_Beta", latent_image=["sampler", 0]), False),
+        ):
+            self.assertEqual(substituter.choose_key({**nodes, "added": added}, "sampler", "SAMPLER") == "SAMPLER", is_cached, added)
+
     def test_refused_loader_is_replaced_by_the_users(self):
         with self.assertLogs("distorch", "WARNING"):
             result, _ = self.run_substituted("DistorchLoadDiffusionModel")

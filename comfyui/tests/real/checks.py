@@ -665,7 +665,7 @@ ORDER = {
     Workflows: 10,
     Borrowing: 10,
     queue_ahead.QueueAhead: 260,
-    other_pcs.OtherPCs: 200,
+    other_pcs.OtherPCs: 260,
     templates.Templates: 30,
     boundary.Boundary: 5,
     Lost: 20,

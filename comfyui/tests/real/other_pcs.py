@@ -306,6 +306,21 @@ class OtherPCs(Base):
         self.image(again)
         self.assertIn(g.sampler[0], again.first("execution_cached")[2]["nodes"])
 
+    def test_g_model_of_a_served_sampler_is_connected_later(self):
+        def habit(g, inputs):
+            g.inputs = inputs
+            return g.add("HabitPassingSampler", model=inputs["model"], text=inputs["positive"], latent=inputs["latent_image"], seed=inputs["seed"])
+
+        first, g = self.prompt(99), self.prompt(1, habit=habit)
+        (self.input / f"hold-{first.tag}").touch()
+        _, served = self.queue([first, g])
+        self.wait_for_results()
+        self.release()
+        self.assertTrue(self.is_served(served))
+        g = copy.deepcopy(g)
+        g.latent = g.save(g.add("KSampler", **{**g.inputs, "model": [g.sampler[0], 1]}), f"{g.tag}-second")
+        self.assertTrue(torch.equal(self.latent(*self.queue([g])), self.latent(*self.run_alone([{"seed": 1}]))))
+
     def prepare_next(self, seed):
         g = self.prompt(seed)
         self.assertEqual(self.comfy.post("/distorch/next", {"prompt": g}), {"accepted": True})

@@ -57,6 +57,11 @@ def HabitDetailer(model: MODEL, text: CONDITIONING, latent: LATENT, log: STRING)
     return nodes.common_ksampler(model, 5, 4, 1.0, "euler", "simple", text, text, {"samples": latent["samples"].flip(-1)}, denoise=0.5)
 
 
+@node("LATENT", "MODEL")
+def HabitPassingSampler(model: MODEL, text: CONDITIONING, latent: LATENT, seed: INT):
+    return *nodes.common_ksampler(model, seed, 8, 1.0, "euler", "simple", text, text, latent), model
+
+
 @node("INT")
 def HabitUnseeded(seed: INT):
     drawn = random.SystemRandom().randrange(1 << 40)
