@@ -5,8 +5,15 @@ package main
 
 const ltxFrameRate = 25
 
-// ltxModel returns LTX-2 with a quarter of its blocks, at their published widths. All 48 would take minutes longer to
-// copy. Its scenes have no form with moved loaders.
+// wholeLTXModel returns LTX-2 at its published size, which a GPU of 12 GB must offload.
+func wholeLTXModel() eveningModel {
+	m := ltxModel()
+	m.name, m.title, m.diffusion = "whole-ltx-2", "LTX-2 in two stages", []modelFile{"checkpoints/ltx-2-19b-fp8"}
+	return m
+}
+
+// ltxModel returns LTX-2 with a quarter of its blocks, at their published widths. That is as much work for ComfyUI's
+// CPU as the whole model on a much faster GPU. Its scenes have no form with moved loaders.
 func ltxModel() eveningModel {
 	return eveningModel{
 		name: "ltx-2", title: "LTX-2 in two stages (12 of its 48 blocks)", pixels: 640, frames: 49, sample: (*templateGraph).sampleLTX,

@@ -82,7 +82,7 @@ func (s unchangedScene) edits(i int) templateEdits {
 }
 
 func unchangedSections() (all []section) {
-	for _, m := range append(eveningModels(), ltxModel()) {
+	for _, m := range append(eveningModels(), ltxModel(), wholeLTXModel()) {
 		if m.name == "sdxl" {
 			m.title += " and FreeU"
 		}

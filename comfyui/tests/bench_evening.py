@@ -264,11 +264,11 @@ def build_gemma() -> Tensors:
     return {**tensors, "spiece_model": build_tokeniser(), METADATA: metadata}
 
 
-def build_ltx() -> Tensors:
-    """Returns LTX-2's checkpoint with 12 of its 48 blocks. Both VAEs have the default sizes of ComfyUI's classes."""
+def build_ltx(blocks: int) -> Tensors:
+    """Returns LTX-2's checkpoint with that many of its 48 blocks. Both VAEs have the default sizes of ComfyUI's classes."""
     ltx = comfy.ldm.lightricks
     transformer = dict(
-        num_layers=12, rope_type="split", frequencies_precision="float64", causal_temporal_positioning=True,
+        num_layers=blocks, rope_type="split", frequencies_precision="float64", causal_temporal_positioning=True,
         use_middle_indices_grid=True, av_ca_timestep_scale_multiplier=1000.0,
     )  # fmt: skip
     tensors = list_tensors(ltx.av_model.LTXAVModel(**transformer, **EMPTY), "model.diffusion_model.", BF16)
@@ -298,7 +298,8 @@ def build_ltx_upscaler() -> Tensors:
 
 
 BUILDERS = {
-    "checkpoints/ltx-2-12-blocks-fp8": build_ltx,
+    "checkpoints/ltx-2-12-blocks-fp8": lambda: build_ltx(12),
+    "checkpoints/ltx-2-19b-fp8": lambda: build_ltx(48),
     "checkpoints/sd_xl_base_1.0": build_sdxl,
     "diffusion_models/flux-2-klein-4b-fp8": build_klein,
     "diffusion_models/wan2.2_t2v_high_noise_14B_fp8_scaled": build_wan,
