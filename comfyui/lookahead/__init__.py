@@ -14,7 +14,7 @@ only the prompts that another PC has sampled get the cluster's loaders.
 
 graph, moves, plan, substitution, forecast and schedule decide without ComfyUI. dispatcher owns the lock, the planning
 thread and the state, which includes pool, workflows, switch and setbacks. choices decides about its jobs, and overview
-describes it. hooks, turn, substituter, cache_keys, local and fallback run on ComfyUI's execution thread.
+describes it. hooks, turn, substituter, served, cache_keys, local and fallback run on ComfyUI's execution thread.
 relay stores answers, and replay finds them. child, worker, pipe_client and stand_ins run in a child.
 """
 

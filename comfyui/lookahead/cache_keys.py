@@ -13,7 +13,7 @@ import execution
 from comfy_execution.caching import CacheKeySetInputSignature
 from comfy_execution.graph import DynamicPrompt
 
-from .graph import Prompt, Rewritten
+from .graph import Rewritten
 
 
 def show_original_prompts() -> None:
@@ -28,7 +28,7 @@ def show_original_prompts() -> None:
     DynamicPrompt.get_original_prompt = get_original_prompt  # type: ignore[method-assign]
 
 
-def install(choose_key: Callable[[Prompt, str, Any], Any]) -> None:
+def install(choose_key: Callable[[str, Any], Any]) -> None:
     """Gives the nodes of a rewritten prompt the keys that it names. choose_key may replace a node's key in the user's prompt."""
     stock = CacheKeySetInputSignature.get_node_signature
 
@@ -41,8 +41,8 @@ def install(choose_key: Callable[[Prompt, str, Any], Any]) -> None:
             original = DynamicPrompt(prompt.original)
             keys = type(self)(original, (), _OriginalChanges(prompt, self.is_changed_cache))
             node = prompt.keyed_as[node_id]
-            return choose_key(prompt.original, node, await stock(keys, original, node))
-        return choose_key(prompt, node_id, await stock(self, dynprompt, node_id))
+            return choose_key(node, await stock(keys, original, node))
+        return choose_key(node_id, await stock(self, dynprompt, node_id))
 
     CacheKeySetInputSignature.get_node_signature = get_node_signature  # type: ignore[method-assign]
 

@@ -81,7 +81,7 @@ class Hooks:
         if not self._server.app.frozen:  # it is if this pack is reloaded while ComfyUI runs
             self._server.app.on_startup.append(start_planning)
         cache_keys.show_original_prompts()
-        cache_keys.install(lambda *args: self._substituter.choose_key(*args))
+        cache_keys.install(lambda *args: self._substituter.served.choose_key(*args))
         executor.execute, executor.add_message = execute_with_turn, add_message_and_begin  # type: ignore[method-assign, assignment]
         execution.get_output_data, self._server.queue_updated = get_output_data_in_turn, queue_updated_and_wake
 

@@ -14,7 +14,7 @@ import collections
 import dataclasses
 import enum
 import re
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable
 from typing import Any, NamedTuple, Protocol
 
 from . import graph, moves
@@ -80,6 +80,7 @@ class Plan:
     digests: dict[str, str] = dataclasses.field(default_factory=dict)
     classes: dict[str, NodeClass] = dataclasses.field(default_factory=dict)
     objects: frozenset[Link] = frozenset()  # the outputs that hold a model
+    unused_objects: frozenset[Link] = frozenset()  # the same for the unconnected outputs of sampled nodes
     sampled: frozenset[str] = frozenset()  # samplers and their descendants
     moves: dict[str, Move] = dataclasses.field(default_factory=dict)  # the loaders that are replaced
     loaders: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)  # by sampler: those of its diffusion models
@@ -338,7 +339,7 @@ class _Planner:
             name, outputs = graph.describe_node(self.prompt, node), self.classes[node].outputs
             if any(map(LOOP_TYPE.search, outputs)):
                 return f"{name} begins a loop"
-            if "LATENT" in outputs and node not in self.samplers and CHAINING_CLASSES.search(self.prompt[node]["class_type"]):
+            if is_chained(self.prompt[node]):
                 return f"{name} takes its model from a latent"
         return ""
 
@@ -361,11 +362,13 @@ class _Planner:
         files = frozenset(self.digests[loader] for loader in diffusion)
         conditions = 1 if self.find_number(self.order, "cfg", 1) == 1 else 2
         outputs = ((node, socket) for node, sockets in list(self.sockets.items()) for socket in sockets)
+        unused = ((node, socket) for node in self.sampled for socket in set(range(len(self.classes[node].outputs))) - self.sockets[node])
         return Plan(
             mode=self.mode,
             digests=self.digests,
             classes=self.classes,
             objects=frozenset(link for link in outputs if self.find_models(*link)),
+            unused_objects=frozenset(link for link in unused if self.find_models(*link)),
             sampled=frozenset(self.sampled),
             moves=self.moves,
             loaders=loaders,
@@ -395,15 +398,11 @@ def replace_loader(prompt: Prompt, node: str, found: dict[str, Move]) -> Node:
     return graph.with_inputs(prompt[node], names)
 
 
-def gives_model(prompt: Prompt, node: str, types: Sequence[str]) -> bool:
-    """Returns whether another node may get a model from a node with these output types."""
-    for value in prompt.values():
-        sources = links(value) if "inputs" in value else {}  # ComfyUI validates only the nodes that an output needs
-        kinds = {types[socket] if 0 <= socket < len(types) else "*" for source, socket in sources.values() if source == node}
-        is_chained = "LATENT" in kinds and sources.keys().isdisjoint(("model", "guider")) and CHAINING_CLASSES.search(value["class_type"])
-        if is_chained or kinds - DATA_TYPES - LIGHT_TYPES:
-            return True
-    return False
+def is_chained(node: Node) -> bool:
+    """Returns whether a sampler takes its model or its ControlNets from its latent."""
+    names = links(node).keys()
+    has_own = "guider" in names or {"model", "positive"} <= names
+    return "latent_image" in names and not has_own and bool(CHAINING_CLASSES.search(node["class_type"]))
 
 
 def _is_bundle(node: Node, outputs: set[str]) -> bool:

@@ -9,26 +9,26 @@ from typing import Any
 
 from . import substitution
 from .graph import Prompt, Rewritten
-from .plan import Plan, gives_model
+from .plan import Plan
 from .queued import Queued
+from .served import Served
 from .substitution import Placement, Substitution
-
-MAX_SERVED_KEYS = 1024
 
 
 class Substituter:
     def __init__(self) -> None:
+        self.served = Served()
         self._generation = 0  # rises when outputs of ComfyUI's own models were cached under the keys of the cluster's
         self._cached: set[str] = set()  # the digests of the nodes whose outputs with ComfyUI's loaders are cached
         self._files: frozenset[str] = frozenset()  # Plan.files of the latest prompt with a sampler
         self._keys: dict[str, list[Any]] = {}  # by PC: the keys of the models and texts of its latest prompt with these files
-        self._served: dict[Any, tuple[str, ...]] = {}  # by key: the output types of the samplers and later nodes that used the cluster
 
     def substitute(self, item: Queued, placement: Placement) -> Substitution:
         return substitution.substitute(item.prompt, item.plan, placement, self._cached, self._generation)
 
     def make_prompt(self, item: Queued, found: Substitution | None) -> Prompt:
         """Returns the prompt that ComfyUI runs. It is the user's own object if nothing is replaced or kept."""
+        self.served.begin(item.prompt, item.outputs)
         if item.plan.files != self._files or not item.plan.moves:
             self._files, self._keys = item.plan.files, {}
         used = found.placement.machine if found else None
@@ -38,18 +38,11 @@ class Substituter:
         nodes = {**(found.nodes if found else item.prompt), **dict.fromkeys(keys, substitution.STUB)}
         return Rewritten(nodes, item.prompt, found.keyed_as if found else {}, keys)
 
-    def choose_key(self, prompt: Prompt, node: str, key: Any) -> Any:
-        """Has a served sampler run again once the user connects an output that holds the cluster's model."""
-        types = self._served.get(key) if self._served else None
-        return (key, "with ComfyUI's models") if types and gives_model(prompt, node, types) else key
-
     def record(self, plan: Plan, found: Substitution | None, has_fallen_back: bool, cache: Any) -> None:
         """Notes what the prompt that has ended left in ComfyUI's cache."""
         names = {node: found.copies.get(node) if found and node in found.separate else node for node in plan.digests}
         self._cached = {plan.digests[node] for node, name in names.items() if name and cache.get_local(name) is not None}
-        served = found.moved - found.separate if found else ()
-        added = [(cache.cache_key_set.get_data_key(node), plan.classes[node].outputs) for node in served]
-        self._served = dict([*self._served.items(), *added][-MAX_SERVED_KEYS:])
+        self.served.record(plan, found.moved - found.separate if found else (), lambda node: cache.cache_key_set.get_data_key(node))
         if has_fallen_back:
             self._generation, self._keys = self._generation + 1, {}
         elif found is not None and found.placement.machine:

@@ -93,6 +93,8 @@ class Turn(progress.ProgressHandler):
     def begin(self) -> None:
         """Is called when ComfyUI has made its progress registry, and has computed the keys of its cache."""
         progress.add_progress_handler(self)
+        if note := self._substituter.served.describe_repetition(self._cache.get_local):
+            self._dispatcher.report(note)
         self._offer_outputs()
 
     def end(self) -> None:

@@ -213,7 +213,8 @@ class Substitutions(unittest.TestCase):
         def plan_with(**inputs):
             return plan_of(unchanged(**second_stage(second=node("SharkChainsampler_Beta", latent_image=["sampler", 0], **inputs))))
 
-        self.assertEqual((plan_with().targets, plan_with(model=["model", 0]).targets), ((), ("sampler", "second")))
+        self.assertEqual((plan_with().targets, plan_with(model=["model", 0], positive=["text", 0]).targets), ((), ("sampler", "second")))
+        self.assertEqual(plan_with(model=["model", 0]).targets, (), "its conditioning may hold a ControlNet")
         self.assertIn("takes its model from a latent", plan_with().obstacle)
 
     def test_node_that_the_child_did_not_run_gets_comfyui_models(self):

@@ -180,24 +180,37 @@ class Nodes(Case):
         self.assertIn("KSampler(LoraLoader(UNETLoader(large.safetensors, default), OtherWildcards())", result)
         self.assertEqual([self.ran.count(name) for name in ("OtherWildcards", "CLIPTextEncode", "UNETLoader")], [1, 1, 1])
 
-    def test_clusters_model_never_reaches_a_later_prompt_through_the_cache(self):
-        nodes, substituter, cache = unchanged(), self.load("substituter").Substituter(), mock.Mock(**{"cache_key_set.get_data_key": str.upper})
-        found = plan_of(nodes)
-        found.classes["sampler"] = dataclasses.replace(found.classes["sampler"], outputs=("LATENT", "MODEL"))
-        made = substitution.substitute(nodes, found, substitution.Placement("attic", (), frozenset(found.child_prompt)), (), 0)
-        substituter.record(found, made, False, cache)
-        for added, is_cached in (
-            (node("KSampler", model=["model", 0], latent=["sampler", 0]), True),
-            (node("KSampler", model=["sampler", 1]), False),
-            (node("ClownsharkChainsampler_Beta", latent_image=["sampler", 0]), False),
-        ):
-            self.assertEqual(substituter.choose_key({**nodes, "added": added}, "sampler", "SAMPLER") == "SAMPLER", is_cached, added)
-
     def test_refused_loader_is_replaced_by_the_users(self):
         with self.assertLogs("distorch", "WARNING"):
             result, _ = self.run_substituted("DistorchLoadDiffusionModel")
         self.assertIn("LoraLoader(UNETLoader(", result)
         self.assertEqual((self.ran.count("LoraLoader"), self.ran.count("KSampler")), (1, 1))
+
+
+class ServedOutputs(Case):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(mock.patch.dict(CLASSES, SharkSampler=dataclasses.replace(CLASSES["KSampler"], outputs=("LATENT", "MODEL"))))
+        self.nodes, self.served = unchanged(sampler={**sampler(), "class_type": "SharkSampler"}), self.load("served").Served()
+        self.served.begin(self.nodes, ["save"])
+        self.served.record(plan_of(self.nodes), {"sampler", "decode"}, str)
+
+    def list_repeated(self, outputs=("save", "added"), **added):
+        self.served.begin(nodes := {**self.nodes, **added}, outputs)
+        return [name for name in nodes if self.served.choose_key(name, name) != name]
+
+    def test_sampler_runs_again_once_its_model_is_needed(self):
+        self.assertEqual(self.list_repeated(added=node("KSampler", model=["model", 0], latent_image=["sampler", 0])), [])
+        self.assertEqual(self.list_repeated(["save"], added=node("KSampler", model=["sampler", 1])), [])
+        self.assertEqual(self.list_repeated(added=node("KSampler", model=["sampler", 1])), ["sampler"])
+        self.assertIn("(SharkSampler) runs again", self.served.describe_repetition(lambda _: False))
+        self.assertEqual(self.served.describe_repetition(lambda _: True), "")
+
+    def test_model_in_a_latent_is_followed_through_later_prompts(self):
+        larger = node("LatentUpscale", samples=["sampler", 0])
+        self.assertEqual(self.list_repeated(["larger"], larger=larger), [])
+        self.served.record(self.load("plan").Plan(), (), str)
+        self.assertEqual(self.list_repeated(larger=larger, added=node("SharkChainsampler", latent_image=["larger", 0])), ["sampler", "larger"])
 
 
 class Planning(Case):

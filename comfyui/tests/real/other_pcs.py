@@ -320,6 +320,7 @@ class OtherPCs(Base):
         g = copy.deepcopy(g)
         g.latent = g.save(g.add("KSampler", **{**g.inputs, "model": [g.sampler[0], 1]}), f"{g.tag}-second")
         self.assertTrue(torch.equal(self.latent(*self.queue([g])), self.latent(*self.run_alone([{"seed": 1}]))))
+        self.assertIn("(HabitPassingSampler) runs again in ComfyUI", self.log())
 
     def prepare_next(self, seed):
         g = self.prompt(seed)
