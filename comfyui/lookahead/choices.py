@@ -38,14 +38,14 @@ def choose_starts(state: State) -> list[Start]:
     starts: list[Start] = []
     for machine in state.list_idle():
         taken = [start.item for start in starts] + list(due.values())
-        start = Start(due[machine], machine) if machine in due else _choose_other_work(state, machine, taken)
+        start = Start(due[machine], machine) if machine in due else _choose_other_work(state, machine, taken, planned)
         starts += filter(None, [start])
     if not starts and state.latest is not None and not state.has_job(state.latest):
         starts = [Start(state.latest, pc, Purpose.WARM_UP) for pc in state.household.others if state.needs_idle_warm_up(pc)][:1]
     return sorted(starts, key=lambda start: start.purpose is not Purpose.QUEUED)[: state.pool.idle_count]
 
 
-def _choose_other_work(state: State, machine: str, taken: list[Queued]) -> Start | None:
+def _choose_other_work(state: State, machine: str, taken: list[Queued], planned: schedule.Schedule) -> Start | None:
     """A PC that may lack the files, or seems too slow, gets the prompt with the latest turn. Otherwise it prepares the next image."""
     sampled = state.latest.plan.sampler_digests if state.latest else set()
 
@@ -58,23 +58,29 @@ def _choose_other_work(state: State, machine: str, taken: list[Queued]) -> Start
             return False  # it would take the child of a PC that can sample now
         return state.latest is not None and item.plan.models == state.latest.plan.models and not state.switch.is_warm(item.plan, machine)
 
-    waiting = state.list_waiting()
-    for item in reversed(waiting):
+    for item in reversed(state.list_waiting()):
         if needs_warm_up(item) and is_free(item):
             return Start(item, machine, Purpose.WARM_UP)
-    if len(waiting) >= MIN_TRIAL_PROMPTS and _needs_trial(state, waiting[-1].plan, machine) and is_free(waiting[-1]):
-        return Start(waiting[-1], machine, Purpose.TRIAL)
+    if (trial := _find_trial(state, machine, planned)) and is_free(trial):
+        return Start(trial, machine, Purpose.TRIAL)
     if state.guess is None or not is_free(state.guess) or _could_share_running(state) or state.has_slow_replay(state.guess.plan):
         return None
     return Start(state.guess, machine, Purpose.GUESS if state.switch.is_warm(state.guess.plan, machine) else Purpose.WARM_UP)
 
 
-def _needs_trial(state: State, found: Plan, machine: str) -> bool:
-    """Only a job measures a PC, so one slow job, as during a copy or a game, would otherwise prevent all further ones."""
-    forecast = state.forecast
-    if found.mode is not Mode.OTHER_PCS or state.shortage or state.has_slow_replay(found) or forecast.has_recent_trial(found, machine):
-        return False
-    return state.switch.is_warm(found, machine) and forecast.seconds(found, machine) > schedule.SLOW * forecast.seconds(found, HERE)
+def _find_trial(state: State, machine: str, planned: schedule.Schedule) -> Queued | None:
+    """Returns the last prompt that no other PC will take, if an idle PC should be measured again.
+
+    Only a job measures a PC, so one slow job, as during a copy or a game, would otherwise prevent all further ones.
+    """
+    waiting, assigned = state.list_waiting(), [state.window[a.index] for a in planned.assignments]
+    item = next((item for item in reversed(waiting) if item not in assigned and not state.has_job(item) and state.is_eligible(item)), None)
+    if item is None or len(waiting) < MIN_TRIAL_PROMPTS or item.plan.mode is not Mode.OTHER_PCS or state.shortage:
+        return None
+    found, forecast = item.plan, state.forecast
+    if state.has_slow_replay(found) or forecast.has_recent_trial(found, machine) or not state.switch.is_warm(found, machine):
+        return None
+    return item if forecast.seconds(found, machine) > schedule.SLOW * forecast.seconds(found, HERE) else None
 
 
 def make_schedule(state: State, needs_inputs: bool) -> schedule.Schedule:
@@ -176,10 +182,12 @@ def find_missing_inputs(state: State) -> list[Queued]:
     if not any(item.plan.inputs for item in state.window) or not state.pool.ready_count:
         return []
     before = (1 - schedule.TOLERANCE) * _forecast_first_turn(state)
-    items = [state.window[a.index] for a in make_schedule(state, needs_inputs=False).assignments if a.start_in < before]
-    idle = state.list_idle()
+    planned, idle = make_schedule(state, needs_inputs=False), state.list_idle()
+    items = [state.window[a.index] for a in planned.assignments if a.start_in < before]
+    items += filter(None, (_find_trial(state, pc, planned) for pc in idle if all(a.machine != pc for a in planned.assignments)))
     if not before:  # nothing is measured yet
         items += list(filter(state.is_eligible, state.window))[: len(idle)]
     if any(not state.switch.is_warm(state.window[-1].plan, pc) for pc in idle):
         items.append(state.window[-1])
-    return [item for item in items if item.cut(state.held).missing]
+    running = set(state.latest.plan.digests.values() if state.latest else ())  # a later prompt may make further inputs possible
+    return [item for item in items if item.cut(state.held).missing and not item.list_impossible_inputs(state.held, running)]

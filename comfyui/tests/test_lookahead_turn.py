@@ -490,6 +490,8 @@ class Dispatching(Planning):
         self.begin(self.prompt(0))
         self.dispatcher._plan()
         self.assertEqual([item.is_refused for item in self.state.window], [True, False, False])
+        self.receive("ready")
+        self.assertEqual(self.dispatcher.find_missing_inputs(), [], "a failed attempt would refuse them")
 
     def test_no_job_starts_while_the_answers_are_at_their_limit(self):
         self.patch(mock.patch.object(answers, "MAX_BYTES", 4))
@@ -700,6 +702,20 @@ class Switching(Planning):
         self.survey.household = machines.Household(("den",))
         self.dispatcher._plan()
         self.assertEqual(len(self.state.pool), 0)
+
+    def test_trial_takes_no_prompt_from_another_pc(self):
+        self.warm_up(seconds=20)
+        self.survey.household = machines.Household(("attic", "cellar", "den"), ("attic", "cellar"))
+        self.state.switch._find(self.state.latest.plan).warm.add("cellar")
+        self.start([self.prompt(seed) for seed in range(1, 8)])
+        choices = self.load("choices")
+        self.assertEqual(choices._find_trial(self.state, "attic", choices.make_schedule(self.state, True)).id, "6")
+
+    def test_comfyui_encodes_the_text_of_a_trial(self):
+        self.warm_up(seconds=20)
+        local = {"clip": node("CLIPLoader", clip_name="encoder.pt")}
+        self.start([self.prompt(seed, **local, text=node("CLIPTextEncode", clip=["clip", 0], text=str(seed))) for seed in range(1, 8)])
+        self.assertEqual([item.id for item in self.dispatcher.find_missing_inputs()], ["7"])
 
     def test_miss_never_repeats_an_unknown_node(self):
         def changes(seed):
