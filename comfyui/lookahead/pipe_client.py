@@ -78,6 +78,12 @@ class PipeClient(Client):
             waiting.set_result((reply, data))
 
 
+def _describe_sizes(value: Any) -> Any:
+    if isinstance(value, (dict, list, tuple)):
+        return [_describe_sizes(item) for item in (value.values() if isinstance(value, dict) else value)]
+    return value.shape if isinstance(value, torch.Tensor) else None
+
+
 class Naming:
     """The forward_cache.Handler of a child. It gives each forward the key under which ComfyUI keeps its answer."""
 
@@ -89,13 +95,14 @@ class Naming:
         self._graphs: list[str] | None = None  # of the running node, if it is final
 
     @contextlib.contextmanager
-    def running_final_node(self, name: str) -> Iterator[None]:
+    def running_final_node(self, name: str, inputs: dict[str, Any]) -> Iterator[None]:
         """Surrounds a node whose outputs the job does not need, such as a decoder.
 
         If the node made one forward before, it ends with that forward. A child would otherwise need three times a video's
         size in RAM, and delay its next job. If the node had further forwards this time, ComfyUI sends them at its turn.
         """
         graphs: list[str] = []
+        name += repr(_describe_sizes(inputs))  # a longer list or batch has more forwards
         self._expected, self._graphs = self._single_graphs.pop(name, ""), graphs
         try:
             with contextlib.suppress(Withheld):

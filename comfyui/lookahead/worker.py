@@ -59,10 +59,10 @@ class Worker:
     def _shorten_final_nodes(self, naming: Naming) -> None:
         original = execution.get_output_data
 
-        async def get_output_data(prompt_id: str, unique_id: str, *args: Any, **kwargs: Any) -> Any:
+        async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
             name = self._job["final"].get(unique_id)
-            with naming.running_final_node(name) if name else contextlib.nullcontext():
-                return await original(prompt_id, unique_id, *args, **kwargs)
+            with naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext():
+                return await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
             return [], {}, False, False
 
         execution.get_output_data = get_output_data

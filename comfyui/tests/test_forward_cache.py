@@ -116,9 +116,9 @@ class FinalNodes(unittest.TestCase):
         request = mock.Mock(deployment.RecordedForward, graph=mock.Mock(digest=digest), of=remote.Run())
         return self.naming.run(request, lambda: self.client.call("POST", "/v1/deployments/vae/recorded", headers=request.own_headers))
 
-    def decode(self, *digests):
+    def decode(self, *digests, rows=1, count=1):
         """Returns whether the node ran to its end."""
-        with self.naming.running_final_node("decode"):
+        with self.naming.running_final_node("decode", {"samples": [{"samples": torch.zeros(rows)}] * count}):
             return [self.forward(digest) for digest in digests] == [b"video"] * len(digests)
         return False
 
@@ -129,6 +129,9 @@ class FinalNodes(unittest.TestCase):
 
     def test_tiles_and_new_sizes_run_to_their_end(self):
         self.assertTrue(all(self.decode(*digests) for digests in (["small"], ["large"], ["tile"] * 2, ["tile"] * 2)))
+
+    def test_longer_batch_or_list_runs_to_its_end(self):
+        self.assertEqual([self.decode("whole"), self.decode("whole", "whole", rows=2), self.decode("whole", "whole", count=2)], [True] * 3)
 
     def test_decoder_still_gets_errors(self):
         self.decode("whole")

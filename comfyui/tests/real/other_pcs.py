@@ -152,6 +152,8 @@ class OtherPCs(Base):
         self.assertIn(ahead[1].graph.loader[0], ahead[1].first("execution_cached")[2]["nodes"])
         nodes = {node for d in self.world.cluster.deployments() for node in self.world.cluster.plan_nodes(d["name"])}
         self.assertEqual(nodes, {ATTIC})
+        self.assertNotIn("not sampled ahead whole", self.log())
+        self.assertGreaterEqual(self.log().count("computed ahead"), len(ahead), "each decoding is a hit")
         self.assertIn(f"press Run on {ATTIC}", ahead[0].texts[-1])
         (repeated,) = self.queue([self.prompt(**ahead[0].graph.recipe)], extra_data={"distorch_run_on": ATTIC})
         self.assertEqual(self.image(repeated)[0], self.image(ahead[0])[0])
