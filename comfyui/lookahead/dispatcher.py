@@ -20,7 +20,7 @@ from typing import Any
 import folder_paths
 
 from .. import nodes, replicas
-from ..errors import ClusterError, Unreachable
+from ..errors import ClusterError
 from . import catalog, choices, files, memory, overview, payload, queued, schedule, settings
 from .answers import Answers, RecentParts
 from .channel import Message
@@ -32,6 +32,7 @@ from .plan import Mode
 from .pool import Job, Purpose, backoff_seconds
 from .process import Child
 from .queued import Queued, Running
+from .relay import is_outage
 from .replay import Replay
 from .state import State
 
@@ -40,7 +41,6 @@ log = logging.getLogger("distorch")
 MAX_CHILDREN = 7
 BUSY_SECONDS, IDLE_SECONDS = 0.25, 30.0  # between two plans without an event, with and without work
 INTERRUPT_SECONDS = 0.02  # between two checks for an interrupt while ComfyUI waits for an answer
-OUTAGE_CODES = ("unavailable", "deadline")
 
 
 class Dispatcher:
@@ -396,7 +396,7 @@ class Dispatcher:
             error = f"cannot be stored: {e}"
         with self.lock:
             job.pace.last_report, job.has_cluster_error = self._state.clock(), isinstance(answer, ClusterError)
-            job.has_outage = isinstance(answer, Unreachable) or isinstance(answer, ClusterError) and answer.code in OUTAGE_CODES
+            job.has_outage = is_outage(answer)
             if error:
                 self._state.fail(job, error)
             self.lock.notify_all()

@@ -26,8 +26,13 @@ ALLOWED = re.compile(
     r"|DELETE /v1/(runs|uploads)/\w+"
 )
 
-# Gets a forward's key, its answer or error, its branch, and the times of its request and its answer.
+# Gets a forward's key, its answer or error, its branch, and the times of its request and its answer. It also gets the
+# outages of other requests, without a key.
 Keep = Callable[[str, bytes | ClusterError, int | None, float, float], None]
+
+
+def is_outage(answer: bytes | ClusterError) -> bool:
+    return isinstance(answer, Unreachable) or isinstance(answer, ClusterError) and answer.code in ("unavailable", "deadline")
 
 
 class Relay:
@@ -60,7 +65,7 @@ class Relay:
             answer = ClusterError(f"ComfyUI cannot pass on a request ({e!r})", "internal")
         finally:
             del self._calls[request["call"]]
-        if key and not call.cancelled.is_set():
+        if (key or is_outage(answer)) and not call.cancelled.is_set():
             keep(key, answer, None if branch is None else int(branch), begin, time.perf_counter())
         reply: dict[str, Any] = {"type": "reply", "call": request["call"]}
         if isinstance(answer, ClusterError):

@@ -248,7 +248,7 @@ class State:
                 self.fail(job, "was lost with its PC")
                 self.setbacks.forget_machine(job.machine)
                 self.switch.forget_idle_warm_up(job.plan, job.machine)
-        if self.switch.forget_refusals(self.household.others):
+        if not self.jobs and self.switch.forget_refusals(self.household.others):  # new plans would drop all jobs
             self._plan_again()
 
     def list_spare(self) -> set[str]:

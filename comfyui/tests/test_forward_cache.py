@@ -133,6 +133,12 @@ class FinalNodes(unittest.TestCase):
     def test_longer_batch_or_list_runs_to_its_end(self):
         self.assertEqual([self.decode("whole"), self.decode("whole", "whole", rows=2), self.decode("whole", "whole", count=2)], [True] * 3)
 
+    def test_outage_before_a_forward_is_reported(self):
+        for code in ("not_found", "unavailable"):
+            self.cluster.call.side_effect = ClusterError("any text", code)
+            self.assertRaises(ClusterError, self.client.call, "HEAD", "/v1/blobs/abc")
+        self.assertEqual([error.code for error in self.kept], ["unavailable"])
+
     def test_decoder_still_gets_errors(self):
         self.decode("whole")
         self.cluster.call.side_effect = ClusterError("it does not fit", "out_of_memory")
