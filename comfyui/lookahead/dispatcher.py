@@ -283,7 +283,11 @@ class Dispatcher:
                 return BUSY_SECONDS
             if state.window or state.list_open_guess() or state.running:  # a PC may join or leave while no event comes
                 return NODES_SECONDS
-            return IDLE_SECONDS if state.pool or state.latest and state.latest.plan.moves else None
+            return IDLE_SECONDS if state.pool or state.latest and state.latest.plan.moves or self._wants_early_child() else None
+
+    def _wants_early_child(self) -> bool:
+        state = self._state
+        return state.latest is None and state.settings.uses_other_pcs and not state.pool.has_started and settings.has_cache()
 
     def _resize_pool(self) -> None:
         """A child needs seconds of CPU time to start, so a single prompt starts none while it runs.
@@ -294,7 +298,7 @@ class Dispatcher:
         state = self._state
         is_before_first = state.latest is None and state.settings.uses_other_pcs
         machines, items = state.household.machines if is_before_first else state.machines, [*state.list_waiting(), *state.list_open_guess()]
-        is_early = is_before_first and state.running is None and not state.pool.has_started
+        is_early = state.running is None and self._wants_early_child()
         has_work = any(map(state.is_eligible, items)) or any(map(state.needs_idle_warm_up, state.household.others))
         wanted = min(machines.spare_count, max(1, machines.replica_count)) if has_work else min(machines.spare_count, int(is_early))
         allowed = max(min(MAX_CHILDREN, machines.spare_count), len(state.pool) if state.window else 0) if state.settings.samples_ahead else 0

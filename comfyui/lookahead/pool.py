@@ -100,7 +100,7 @@ class Pool:
         self._start_child, self._on_broken_pack = start_child, on_broken_pack
         self._slots: list[_Slot] = []
         self._ids = itertools.count(1)
-        self.has_started = False  # any child
+        self.has_started = False  # a child, unless a pack has ended the latest one
         self._failures, self._next_start = 0, 0.0
 
     def __len__(self) -> int:
@@ -193,6 +193,7 @@ class Pool:
     def _lose(self, now: float, slot: _Slot, reason: str, verb: str) -> None:
         self._remove(slot, "its process ended")
         if slot.importing:
+            self.has_started = False
             self._on_broken_pack(slot.importing, f"{verb} when the process that samples ahead imports it")
         self._back_off(now, f"{reason}, while it imported {slot.importing}" if slot.importing else reason)
 

@@ -48,6 +48,11 @@ def read(previous: Settings = Settings()) -> Settings:
     )
 
 
+def has_cache() -> bool:
+    """Returns False if ComfyUI runs with --cache-none, where nothing is sampled ahead."""
+    return not sys.modules["comfy.cli_args"].args.cache_none
+
+
 def _read_list() -> frozenset[str]:
     try:
         with open(os.path.join(folder_paths.get_user_directory(), LIST_FILE), "rb") as file:

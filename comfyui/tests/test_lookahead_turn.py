@@ -228,6 +228,7 @@ class Planning(Case):
         self.patch(mock.patch.object(self.module.catalog.nodes, "NODE_CLASS_MAPPINGS", {}, create=True))
         self.patch(mock.patch.object(replicas, "describe_copies", str))
         self.module.files.read_revisions.return_value = {}
+        self.module.settings.has_cache.return_value = True
         self.configure()
         self.dispatcher = self.module.Dispatcher(self.queue, clock=lambda: self.now)
         self.state = self.dispatcher._state
@@ -700,8 +701,26 @@ class Switching(Planning):
 
     def test_no_child_starts_without_another_pc(self):
         self.survey.household = machines.Household(("den",))
+        self.assertEqual((self.dispatcher._plan(), len(self.state.pool)), (self.module.IDLE_SECONDS, 0))
+
+    def test_no_child_starts_without_comfyuis_cache(self):
+        self.module.settings.has_cache.return_value = False
+        self.assertEqual((self.dispatcher._plan(), len(self.state.pool)), (None, 0))
+
+    def test_first_child_starts_again_without_a_pack_that_crashed_it(self):
         self.dispatcher._plan()
-        self.assertEqual(len(self.state.pool), 0)
+        self.receive("importing", pack="other")
+        with self.assertLogs("distorch", "WARNING"):
+            self.receive("exit", text="")
+        self.assertEqual(len(self.state.pool), 1)
+
+    def test_planning_begins_when_the_server_starts(self):
+        server, hooks = mock.Mock(app=types.SimpleNamespace(frozen=False, on_startup=[])), self.load("hooks")
+        with mock.patch.object(hooks, "Dispatcher") as dispatcher:
+            hooks.Hooks(server).install()
+        dispatcher().start.assert_not_called()
+        asyncio.run(server.app.on_startup[0](server.app))
+        dispatcher().start.assert_called_once_with()
 
     def test_trial_takes_no_prompt_from_another_pc(self):
         self.warm_up(seconds=20)
