@@ -33,7 +33,8 @@ def torch_agent(cluster: Cluster, name: str = "torch"):
     finally:
         for deployment in {d["name"] for d in cluster.deployments()} - known:
             cluster.command("undeploy", deployment)
-        cluster.agents.pop(name).stop()
+        if name in cluster.agents:  # a check may have killed it
+            cluster.agents.pop(name).stop()
 
 
 class Patches(unittest.TestCase):
