@@ -5,6 +5,7 @@
 
 A prompt has three phases: the head before its first step (loading and encoding), the steps, and the tail after them
 (decoding and saving). The speed of a PC is taken from the steps alone, because the other phases may include loading.
+A step means one of the first sampler. Those of later samplers are multiples of it, because they often have more pixels.
 """
 
 from __future__ import annotations
@@ -20,8 +21,14 @@ from .plan import Plan
 HERE = ""  # in place of a PC's name: ComfyUI itself, with its own model or the first replica
 MAX_KINDS = 64
 SAMPLES = 3  # of a phase; the shortest counts
+TIMED_STEPS = 9  # the latest ones of a sampler; their median counts
 SLOWDOWN_SECONDS = 600.0  # how long a PC's measured speed is trusted, so that a PC that was busy gets work again
 GRACE_SECONDS = 0.5  # added to twice the expected time between two reports before a child counts as hung
+
+
+class _Sampler(NamedTuple):
+    seconds: float  # of a step
+    steps: int
 
 
 class Pace:
@@ -30,7 +37,7 @@ class Pace:
     def __init__(self, now: float) -> None:
         self.start = self.last_report = self.first_step = self.last_step = now
         self._progress: dict[str, tuple[float, float]] = {}  # steps done and in all, by sampler
-        self._gaps: collections.deque[float] = collections.deque(maxlen=9)
+        self._gaps: dict[str, collections.deque[float]] = {}  # between steps, by sampler
         self.longest_pause = 0.0  # between the last step of one sampler and the first of the next
 
     @property
@@ -43,7 +50,14 @@ class Pace:
 
     @property
     def step_seconds(self) -> float | None:
-        return statistics.median_low(self._gaps) if self._gaps else None
+        """The time of a step of the first sampler that has been timed."""
+        return next((found.seconds for found in self.time_samplers().values()), None)
+
+    def time_samplers(self) -> dict[str, _Sampler]:
+        return {name: _Sampler(statistics.median_low(gaps), int(self._progress[name][1])) for name, gaps in self._gaps.items()}
+
+    def count_done(self, sampler: str) -> int:
+        return int(self._progress.get(sampler, (0, 0))[0])
 
     def count_steps(self, plan: Plan, expected: int | None = None) -> int:
         """Returns the steps of all samplers. It is exact once each of them has reported."""
@@ -59,7 +73,7 @@ class Pace:
         elif previous is None or value < previous[0]:  # a detailer samples once for each face
             self.longest_pause = max(self.longest_pause, now - self.last_step)
         if previous is not None and value > previous[0]:
-            self._gaps.append((now - self.last_step) / (value - previous[0]))
+            self._gaps.setdefault(sampler, collections.deque(maxlen=TIMED_STEPS)).append((now - self.last_step) / (value - previous[0]))
         self._progress[sampler] = value, total
         self.last_report = self.last_step = now
 
@@ -71,6 +85,29 @@ class _Kind:
     step_seconds: float | None = None  # in ComfyUI
     steps: int | None = None
     phases: dict[str, collections.deque[float]] = dataclasses.field(default_factory=dict)
+    samplers: dict[str, dict[str, _Sampler]] = dataclasses.field(default_factory=dict)  # by PC: of its latest prompt with several
+
+    def weigh_samplers(self, machine: str) -> dict[str, tuple[float, int]]:
+        """Returns each sampler's step as a multiple of the first one's, and its number of steps."""
+        known = self.samplers.get(machine) or self.samplers.get(HERE, {})
+        first = next((found.seconds for found in known.values()), 0.0)
+        return {name: (found.seconds / first, found.steps) for name, found in known.items()}
+
+    def measure_step(self, machine: str, pace: Pace) -> float | None:
+        """Returns the time of a step, even if the first sampler was cached in this prompt."""
+        weights = self.weigh_samplers(machine)
+        return next((found.seconds / weights.get(name, (1.0, 0))[0] for name, found in pace.time_samplers().items()), None)
+
+    def weigh_remaining_steps(self, machine: str, pace: Pace) -> tuple[float, float]:
+        """Returns the weight of the next step, and by how much the weights of the steps after it exceed their number."""
+        left: list[tuple[float, int]] = []
+        for name, (weight, steps) in self.weigh_samplers(machine).items():
+            if done := pace.count_done(name):
+                left = []  # the earlier samplers have ended, or were cached
+            if done < steps:
+                left.append((weight, steps - done))
+        upcoming = left[0][0] if left else 1.0
+        return upcoming, sum((weight - 1) * steps for weight, steps in left) - (upcoming - 1)
 
     def add(self, phase: str, seconds: float) -> None:
         self.phases.setdefault(phase, collections.deque(maxlen=SAMPLES)).append(max(0.0, seconds))
@@ -114,8 +151,10 @@ class Forecast:
 
     def record_pace(self, plan: Plan, machine: str, pace: Pace) -> None:
         """Learns from the steps that a prompt has made so far."""
-        kind, seconds = self._kind(plan), pace.step_seconds
-        if seconds is None:
+        kind, timed = self._kind(plan), pace.time_samplers()
+        if len(timed) >= max(2, len(kind.samplers.get(machine, ()))) and all(found.seconds for found in timed.values()):
+            kind.samplers[machine] = timed
+        if (seconds := kind.measure_step(machine, pace)) is None:
             return
         if machine == HERE:
             kind.step_seconds, self._latest_forwards[plan.models] = seconds, seconds / max(1, plan.forwards_per_step)
@@ -158,12 +197,12 @@ class Forecast:
         until_report = max(0.0, self._gap(plan, machine, pace) - (now - (pace.last_step if pace.done else pace.start)))
         if pace.done >= steps:
             return until_report
-        later_steps = steps - pace.done - 1
+        later_steps = max(0.0, steps - pace.done - 1 + self._kind(plan).weigh_remaining_steps(machine, pace)[1])
         return until_report + later_steps * self._step(plan, machine, pace) + self._phase(plan, machine, "tail")
 
     def is_stalled(self, now: float, plan: Plan, machine: str, pace: Pace) -> bool:
         """Returns whether the next report of a prompt is overdue."""
-        gap = max(self._gap(plan, machine, pace), plan.steps_at_once * self._step(plan, machine, pace))
+        gap = max(self._gap(plan, machine, pace), plan.steps_at_once * self._next_step(plan, machine, pace))
         return now - pace.last_report > 2 * gap + GRACE_SECONDS
 
     def _gap(self, plan: Plan, machine: str, pace: Pace) -> float:
@@ -173,7 +212,10 @@ class Forecast:
         if pace.done >= pace.count_steps(plan, self._kind(plan).steps):
             return self._phase(plan, machine, "tail")
         pause = self._phase(plan, machine, "pause") if pace.is_between_samplers else 0.0
-        return max(pause, self._step(plan, machine, pace))
+        return max(pause, self._next_step(plan, machine, pace))
+
+    def _next_step(self, plan: Plan, machine: str, pace: Pace) -> float:
+        return self._kind(plan).weigh_remaining_steps(machine, pace)[0] * self._step(plan, machine, pace)
 
     def _phase(self, plan: Plan, machine: str, name: str) -> float:
         kind, min_samples = self._kind(plan), 2 if name == "head" else 1  # the first head includes loading the model
@@ -184,7 +226,7 @@ class Forecast:
     def _step(self, plan: Plan, machine: str, pace: Pace) -> float:
         forward = self._latest_forwards.get(plan.models) or self._forward(plan, HERE)
         here = self._kind(plan).step_seconds or plan.forwards_per_step * forward
-        return pace.step_seconds or here * self._slowdown(plan, machine)
+        return self._kind(plan).measure_step(machine, pace) or here * self._slowdown(plan, machine)
 
     def _forward(self, plan: Plan, machine: str) -> float:
         return self._forward_seconds.get(plan.models, {}).get(machine, 0.0)

@@ -135,6 +135,28 @@ class Forecasts(unittest.TestCase):
         pace.record_step(1, "sampler", 1, 2)
         self.assertEqual(self.forecast.remaining(1, found, HERE, pace), 3.0)
 
+    def sample_two_sizes(self, machine, steps):
+        """Runs these of four steps of 1 s and two of 5 s."""
+        self.plan, pace = plan(second=sampler(latent_image=["sampler", 0]), decode=node("VAEDecode", samples=["second", 0])), Pace(0.0)
+        for report in [*((i, "sampler", i, 4) for i in range(1, 5)), (9, "second", 1, 2), (14, "second", 2, 2)][steps]:
+            pace.record_step(*report)
+            self.forecast.record_pace(self.plan, machine, pace)
+        return pace
+
+    def test_larger_second_stage_is_forecast_and_is_no_stall(self):
+        pace = self.sample_two_sizes(HERE, slice(6))
+        self.forecast.record_end(14, self.plan, HERE, pace)
+        self.assertEqual([self.forecast.seconds(self.plan, pc) for pc in (HERE, "new")], [14.0, 14.0])
+        for steps, now in ((2, 2), (4, 4), (5, 9)):
+            pace = self.sample_two_sizes("attic", slice(steps))
+            self.assertEqual(self.forecast.remaining(now, self.plan, "attic", pace), 14 - now)
+        self.assertEqual([self.forecast.is_stalled(at, self.plan, "attic", pace) for at in (14, 20)], [False, True])
+
+    def test_pc_that_runs_only_the_second_stage_is_not_slow(self):
+        self.sample_two_sizes(HERE, slice(6))
+        self.sample_two_sizes("attic", slice(4, 6))
+        self.assertEqual(self.forecast.find_slowdown(self.plan, "attic"), 1.0)
+
     def test_first_replay_does_not_count(self):
         self.forecast.record_after(self.plan, 30.0)
         self.assertEqual(self.forecast.seconds_after(self.plan), 0.0)
