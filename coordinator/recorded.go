@@ -162,7 +162,10 @@ func (ac *acquirer) placeRecorded(ctx context.Context, a *acquisition, candidate
 	if err != nil {
 		return "", &InvalidError{err}
 	}
-	i := slices.IndexFunc(candidates, func(s *pb.DeploymentSpec) bool { return s.Model == blocktables.MainFile(table) })
+	i := slices.IndexFunc(candidates, func(s *pb.DeploymentSpec) bool {
+		// One file may hold two models of a part, such as the video and audio VAEs of LTX-2.
+		return s.Model == blocktables.MainFile(table) && (s.Name == a.want.Name || table.SharesWeights(ac.tables.Get(s.Recorded).Table))
+	})
 	if i >= 0 {
 		shared := candidates[i]
 		a.share(shared)

@@ -27,6 +27,9 @@ import (
 
 var chainFile, loraDigest = strings.Repeat("a", 64), strings.Repeat("c", 64)
 
+// secondPrefix begins the names of a second model in chainFile.
+const secondPrefix = "audio."
+
 // recordedCluster has one node with PyTorch, which holds the file of recordedtest's model.
 type recordedCluster struct {
 	*cluster
@@ -36,6 +39,7 @@ type recordedCluster struct {
 	refusal   error      // the error that Enter returns
 	demand    *pb.Demand // of each request
 	objective string
+	prefix    string // of the weights' names in each graph: empty or secondPrefix
 }
 
 func newRecordedCluster(t *testing.T, memory float64) *recordedCluster {
@@ -47,7 +51,9 @@ func newRecordedCluster(t *testing.T, memory float64) *recordedCluster {
 	c.co.cfg.FileHeader = func(context.Context, string, string, *pb.FileHeaderRequest) (*pb.FileHeaderResponse, error) {
 		h := &pb.FileHeaderResponse{}
 		for _, w := range recordedtest.Weights() {
-			h.Tensors = append(h.Tensors, &pb.FileTensor{Name: w.Name, Dtype: w.DType.String(), Shape: w.Shape})
+			for _, name := range []string{w.Name, secondPrefix + w.Name} {
+				h.Tensors = append(h.Tensors, &pb.FileTensor{Name: name, Dtype: w.DType.String(), Shape: w.Shape})
+			}
 		}
 		return h, nil
 	}
@@ -66,7 +72,7 @@ func (c *recordedCluster) acquire(client, part string, g recordedtest.Chain) (st
 	if g.File == "" {
 		g.File = chainFile
 	}
-	graph, err := recording.Parse(g.JSON(c))
+	graph, err := recording.Parse([]byte(strings.ReplaceAll(string(g.JSON(c)), "blocks.", c.prefix+"blocks.")))
 	if err != nil {
 		c.Fatal(err)
 	}
@@ -232,6 +238,24 @@ func testLargeTableShrinks(t *testing.T) {
 		}
 		if got := c.placed(name).Spec.Generation; got != 2 {
 			t.Errorf("the tile got generation %d, want 2", got)
+		}
+	}
+}
+
+func TestTwoModelsOfOneFileStayLoaded(t *testing.T) { simulate(t, testTwoModelsOfOneFileStayLoaded) }
+
+func testTwoModelsOfOneFileStayLoaded(t *testing.T) {
+	c := newRecordedCluster(t, 1e9)
+	for range 2 {
+		for _, m := range []struct{ name, prefix string }{{"video", ""}, {"audio", secondPrefix}} {
+			c.prefix = m.prefix
+			name, err := c.acquire(m.name, "vae", recordedtest.Chain{Rows: 8})
+			if err != nil {
+				t.Fatal(err)
+			}
+			if epoch := c.placed(name).Plan.Epoch; name != m.name+"-vae" || epoch != 1 {
+				t.Errorf("the %s VAE has epoch %d of deployment %s", m.name, epoch, name)
+			}
 		}
 	}
 }

@@ -181,6 +181,19 @@ func (t *tableJSON) name(w int) string {
 	return WeightName(t.Files[t.Weights[w].File], t.Weights[w].Tensor)
 }
 
+// SharesWeights reports whether another table, which may be nil, has one of this table's weights.
+func (t *Table) SharesWeights(other *Table) bool {
+	if other == nil {
+		return false
+	}
+	for name := range t.byName {
+		if _, ok := other.byName[name]; ok {
+			return true
+		}
+	}
+	return false
+}
+
 // Source returns the file and the tensor of a weight. Both are empty if the table lacks it.
 func (t *Table) Source(name string) (file, tensorName string) {
 	i, ok := t.byName[name]
