@@ -70,7 +70,7 @@ def assign(first_turn: float, queue: Sequence[Entry], free_in: Mapping[str, floa
     for index, entry in enumerate(queue):
         ready = entry.ready_in
         if ready is None:
-            is_last = len(queue) - index <= len(free)
+            is_last = sum(later.ready_in is None for later in queue[index:]) <= len(free)
             ends = [(free[pc] + seconds, pc) for pc, seconds in entry.seconds_on.items() if pc in free]
             timely = [(end, pc) for end, pc in ends if end <= turn + _allowed_wait(entry, pc, is_last)]
             if timely and entry.seconds_saved >= MIN_SAVED_SECONDS:

@@ -63,6 +63,10 @@ class Schedules(unittest.TestCase):
 
         self.assertEqual([takes(1.3, turn=0.5), takes(1.3, turn=0.3), takes(2.0, turn=1.5)], [True, False, False])
 
+    def test_queue_ends_before_a_prompt_that_was_sampled_in_a_warm_up(self):
+        queue = [schedule.Entry(1.0, 0.0, {"attic": 1.3}), schedule.Entry(1.0, 0.0, {}, ready_in=0.0)]
+        self.assertEqual(schedule.assign(1.0, queue, {"attic": 0.0}).assignments, [schedule.Assignment(0, "attic", 0.0)])
+
     def test_half_speed_adds_half(self):
         self.assertLess(simulate(12, {"attic": 2.0})[-1], 12 / 1.5 / 0.95)
 
