@@ -112,7 +112,7 @@ test("the demo's disc turns with the prompt, and goes on after its agent is kill
   await page.getByRole("button", { name: "Stop" }).click();
   await page.getByRole("dialog").getByRole("button", { name: "Stop" }).click();
   await page.getByText("The stream ended at frame").waitFor();
-  assert.ok(await field.isDisabled());
+  await until("the prompt to be disabled", () => field.isDisabled());
   assert.doesNotMatch(await cluster.command("deployments"), /disc/);
 
   cluster.startStream("--name", "disc", "--prompt", "green up"); // the open page follows the name
