@@ -23,6 +23,7 @@ from world import DEMO, STEPS, Sampling, World
 FILE = "demo-int8.safetensors"
 GROUP = 256
 SEEDS = range(9)
+SIZE = 64  # pixels
 
 Latents = dict[int, list[torch.Tensor]]  # by the number of steps, one for each seed
 
@@ -40,12 +41,17 @@ def write_int8(path: pathlib.Path) -> None:
 
 
 def sample(comfy: ComfyUI, loader: str, **inputs: Any) -> Latents:
-    """Samples every seed with one step and with all steps."""
-    g = Graph()
-    model = g.add(loader, **inputs)
-    saved = {n: [g.save(Sampling(seed=seed, steps=n).add(g, model), "int8") for seed in SEEDS] for n in (1, STEPS)}
-    run = comfy.run(g)
-    return {n: [run.latent(comfy, node) for node in nodes] for n, nodes in saved.items()}
+    """Samples every seed with one step and with all steps.
+
+    Each is a prompt of its own, because PyTorch's int8 product is about twelve times as slow as f32 on a CPU without VNNI.
+    """
+
+    def run(how: Sampling) -> torch.Tensor:
+        g = Graph()
+        saved = g.save(how.add(g, g.add(loader, **inputs)), "int8")
+        return comfy.run(g).latent(comfy, saved)
+
+    return {n: [run(Sampling(seed=seed, steps=n, width=SIZE, height=SIZE)) for seed in SEEDS] for n in (1, STEPS)}
 
 
 class LikeComfyUI(unittest.TestCase):
