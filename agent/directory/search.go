@@ -8,12 +8,16 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 const (
+	// searchDelay precedes each search during a connection attempt. A cluster at its known address answers sooner.
+	searchDelay            = 2 * time.Second
 	connectionCheckTimeout = 2 * time.Second
 	// warnAfterSearches is the number of failed searches before a warning. A restart takes fewer.
 	warnAfterSearches = 3
@@ -42,6 +46,35 @@ func (k *Keeper) Find(ctx context.Context) error {
 	last := cmp.Or(known.Coordinators...)
 	_, port, _ := net.SplitHostPort(last)
 	return fmt.Errorf("no coordinator of this cluster answers at %s, and %s; start `distorch up` on its machine, or, if it runs at a new IP address, restart this agent with --coordinator IP:%s", last, result, cmp.Or(port, "PORT"))
+}
+
+// FindDuring calls connect, which reports its success, and searches for the cluster while that takes long. If
+// the cluster has moved, it cancels connect and calls it once more. It returns the error of the last search.
+func (k *Keeper) FindDuring(ctx context.Context, connect func(context.Context) bool) (lost error) {
+	before, _ := k.cfg.Dir.Cluster() // connect reports an unreadable file
+	searchCtx, stopSearch := context.WithCancel(ctx)
+	defer stopSearch()
+	attempt, stopAttempt := context.WithCancel(ctx)
+	var hasMoved bool
+	var searching sync.WaitGroup
+	searching.Go(func() {
+		for !hasMoved && backoff.Sleep(attempt, searchDelay) {
+			lost = k.Find(searchCtx)
+			now, err := k.cfg.Dir.Cluster()
+			hasMoved = err == nil && !slices.Equal(now.Etcd, before.Etcd)
+		}
+		stopAttempt()
+	})
+	isConnected := connect(attempt)
+	stopAttempt()
+	if isConnected {
+		stopSearch()
+	}
+	searching.Wait()
+	if isConnected || hasMoved && connect(ctx) {
+		return nil
+	}
+	return lost
 }
 
 // watchConnection searches for the cluster whenever etcd does not answer, until ctx ends. It warns once

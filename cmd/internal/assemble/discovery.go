@@ -18,10 +18,9 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// awaitStore connects an agent to etcd. It searches for the cluster between attempts, because the
+// awaitStore connects an agent to etcd. It searches for the cluster meanwhile, because the
 // coordinator may have moved while this machine was off.
 func (a Agent) awaitStore(ctx context.Context, creds *identity.Credentials) (*store.Store, error) {
-	keeper := a.addressKeeper(creds, nil)
 	open := func(ctx context.Context) (*store.Store, error) {
 		cluster, err := a.Dir.Cluster()
 		if err != nil {
@@ -33,14 +32,16 @@ func (a Agent) awaitStore(ctx context.Context, creds *identity.Credentials) (*st
 		})
 	}
 	return ha.AwaitStore(ctx, a.Log, func(ctx context.Context) (*store.Store, error) {
-		st, err := open(ctx)
-		if !errors.Is(err, store.ErrUnavailable) || a.clusterSearch() == nil {
-			return st, err
+		var st *store.Store
+		var err error
+		lost := a.addressKeeper(creds, nil).FindDuring(ctx, func(ctx context.Context) bool {
+			st, err = open(ctx)
+			return err == nil
+		})
+		if lost != nil && errors.Is(err, store.ErrUnavailable) {
+			err = fmt.Errorf("%w; %w", err, lost)
 		}
-		if lost := keeper.Find(ctx); lost != nil {
-			return nil, fmt.Errorf("%w; %w", err, lost)
-		}
-		return open(ctx)
+		return st, err
 	})
 }
 

@@ -99,6 +99,15 @@ func testAgentFindsOnlyItsCluster(t *testing.T) {
 		t.Errorf("another cluster changed the addresses to %v, %v", now, err)
 	}
 	cfg.Client.Coordinator = co.address
+	begin := time.Now()
+	st, err := a.awaitStore(testContext(t), creds)
+	if err != nil {
+		t.Fatal(err)
+	}
+	st.Close()
+	if waited := time.Since(begin); waited > 3*time.Second { // of virtual time
+		t.Errorf("the agent waited %v for the old address", waited)
+	}
 	startAgentWith(t, "attic", "", cfg)
 	if now, err := a.Dir.Cluster(); err != nil || now.Coordinators[0] != co.address {
 		t.Errorf("the agent saved %v, %v", now, err)
