@@ -275,7 +275,7 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 		Transport: func() *transport.Host { return a.node.Host() },
 		Working:   func() (bool, <-chan struct{}) { return a.serve.Working() },
 		IsBusy:    func() bool { isIdle, _ := a.serve.Idle(); return !isIdle },
-		OnCopy:    func() { a.serve.Open()() }, // cancels a running recalibration
+		OnCopy:    func() { a.serve.Occupy()() }, // cancels a running recalibration
 		OnAdded: func(ctx context.Context, n int) {
 			a.publish(ctx, func(r *pb.NodeRecord) { r.FilesCame += uint64(n) })
 		},

@@ -45,9 +45,9 @@ func (a *Agent) readOtherPrograms(ctx context.Context) {
 
 // newRunProbe returns a function that reports whether a run or a load has been open since its previous call.
 func (a *Agent) newRunProbe() func() bool {
-	_, seen := a.serve.CountRuns()
+	_, seen := a.serve.CountRunsAndLoads()
 	return func() bool {
-		open, ended := a.serve.CountRuns()
+		open, ended := a.serve.CountRunsAndLoads()
 		hasRun := open > 0 || ended != seen
 		seen = ended
 		return hasRun

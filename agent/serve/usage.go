@@ -30,6 +30,7 @@ type usage struct {
 	mu      sync.Mutex
 	open    int
 	ended   int // runs and loads
+	runs    struct{ open, ended int }
 	paused  bool
 	lending bool // device memory is lent to another program
 	all     busy // of what uses every device
@@ -45,16 +46,18 @@ type busy struct {
 	begun   uint64
 }
 
-// enter counts a run or a load that begins.
-func (u *usage) enter() { u.add(1) }
+// enter counts a run that begins.
+func (u *usage) enter() { u.add(1, 0) }
 
-func (u *usage) leave() { u.add(-1) }
+func (u *usage) leave() { u.add(-1, 0) }
 
-func (u *usage) add(n int) {
+func (u *usage) add(runs, loads int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.open += n
-	u.ended += max(0, -n)
+	u.open += runs + loads
+	u.ended += max(0, -runs-loads)
+	u.runs.open += runs
+	u.runs.ended += max(0, -runs)
 	u.signalChange()
 }
 
@@ -152,8 +155,15 @@ func (s *Server) SetPaused(isPaused bool) {
 	}
 }
 
-// CountRuns returns the number of runs and loads that are open, and of those that have ended.
+// CountRuns returns the number of runs that are open, and of those that have ended.
 func (s *Server) CountRuns() (open, ended int) {
+	s.usage.mu.Lock()
+	defer s.usage.mu.Unlock()
+	return s.usage.runs.open, s.usage.runs.ended
+}
+
+// CountRunsAndLoads is like CountRuns, and includes the calls of Occupy.
+func (s *Server) CountRunsAndLoads() (open, ended int) {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()
 	return s.usage.open, s.usage.ended
@@ -163,12 +173,13 @@ func (s *Server) CountRuns() (open, ended int) {
 // work has ended.
 func (s *Server) Working() (bool, <-chan struct{}) { return s.usage.busy() }
 
-// Occupy counts as an open run and a computation on all devices until release is called.
+// Occupy counts as an open load and a computation on all devices until release is called.
 func (s *Server) Occupy() (release func()) {
-	leave, end := s.Open(), s.usage.work(nil)
+	s.usage.add(0, 1)
+	end := s.usage.work(nil)
 	return func() {
 		end()
-		leave()
+		s.usage.add(0, -1)
 	}
 }
 

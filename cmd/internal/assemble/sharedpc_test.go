@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/pausefile"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -29,6 +30,7 @@ type sharedPC struct {
 	config         *config.Config
 	session        atomic.Pointer[sharedSession] // of the stages
 	isBusy, isFull atomic.Bool                   // A full GPU is slow.
+	isStalled      atomic.Bool                   // Loads do not finish.
 	hasOtherClass  bool
 }
 
@@ -63,6 +65,14 @@ func (s *sharedSession) Wait(ctx context.Context, e engine.Event) error {
 		backoff.Sleep(ctx, 100*time.Millisecond)
 	}
 	return s.Session.Wait(ctx, e)
+}
+
+func (s *sharedSession) Compile(ctx context.Context, segment *graph.Segment) (engine.Program, error) {
+	if s.pc.isStalled.Load() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	return s.Session.Compile(ctx, segment)
 }
 
 func (pc *sharedPC) configure(a *Agent) {
@@ -234,6 +244,19 @@ func TestPauseForAGame(t *testing.T) {
 		r.expectAfter(5*time.Second, "gpu_busy", true)
 		r.client.json("PUT", "/v1/client/machine", map[string]any{"nodes": []string{"attic"}})
 		r.expectAfter(10*time.Second, "", true)
+	})
+}
+
+func TestGameDoesNotWaitForALoad(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		r := newHomeRig(t)
+		r.endImage()
+		r.attic.isStalled.Store(true)
+		r.client.json("PUT", "/v1/deployments/other", map[string]any{"model": "demo", "dtype": "bf16", "workload": map[string]int{"width": 32, "height": 32, "text_tokens": 5}})
+		r.attic.isBusy.Store(true) // by the load
+		r.expectAfter(8*time.Second, "", false)
+		r.attic.isFull.Store(true)
+		r.expectAfter(5*time.Second, "gpu_busy", true)
 	})
 }
 
