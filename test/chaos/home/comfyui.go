@@ -11,8 +11,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -31,7 +29,7 @@ const (
 // comfyUI is the real ComfyUI on den.
 type comfyUI struct {
 	process    *cluster.Process
-	client     http.Client
+	den        *pc
 	base       string
 	template   []byte
 	ids        []string // of all queued prompts
@@ -41,7 +39,7 @@ type comfyUI struct {
 
 // start starts ComfyUI, and makes the reference images.
 func (c *comfyUI) start(ctx context.Context, den *pc, checkout string) error {
-	c.base, c.client = filepath.Join(den.dir, "comfyui"), http.Client{Transport: &http.Transport{DialContext: den.host.Dial}, Timeout: time.Minute}
+	c.den, c.base = den, filepath.Join(den.dir, "comfyui")
 	line, err := den.run(ctx, den.binary, "token", "create", "--client", "comfyui")
 	if err != nil {
 		return err
@@ -67,18 +65,9 @@ func (c *comfyUI) start(ctx context.Context, den *pc, checkout string) error {
 }
 
 func (c *comfyUI) call(ctx context.Context, method, path string, body []byte, answer any) error {
-	request, err := http.NewRequestWithContext(ctx, method, "http://127.0.0.1:8188"+path, bytes.NewReader(body))
+	data, err := c.den.request(ctx, method, "http://127.0.0.1:8188"+path, body)
 	if err != nil {
 		return err
-	}
-	response, err := c.client.Do(request)
-	if err != nil {
-		return err
-	}
-	defer response.Body.Close()
-	data, err := io.ReadAll(response.Body)
-	if err != nil || response.StatusCode != http.StatusOK {
-		return errors.Join(err, fmt.Errorf("%s %s: %s: %s", method, path, response.Status, data))
 	}
 	return json.Unmarshal(data, answer)
 }

@@ -45,7 +45,7 @@ func (h *household) choosePC(random *rand.Rand) *pc {
 	return p
 }
 
-// restartCoordinator stops or kills den's process, and starts it without its address.
+// restartCoordinator stops or kills den's process, and starts it without its flags.
 func (h *household) restartCoordinator(ctx context.Context, random *rand.Rand) error {
 	if err := []func() error{h.den.process.Stop, h.den.process.Kill}[random.IntN(2)](); err != nil {
 		return err

@@ -6,13 +6,17 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -60,13 +64,32 @@ func (p *pc) run(ctx context.Context, program string, args ...string) (string, e
 	return stdout.String(), nil
 }
 
+// request returns the body of a successful HTTP request from the PC.
+func (p *pc) request(ctx context.Context, method, url string, body []byte) ([]byte, error) {
+	request, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	client := http.Client{Transport: &http.Transport{DialContext: p.host.Dial, DisableKeepAlives: true}, Timeout: time.Minute}
+	response, err := client.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	data, err := io.ReadAll(response.Body)
+	if err != nil || response.StatusCode != http.StatusOK {
+		return nil, errors.Join(err, fmt.Errorf("%s %s: %s: %s", method, url, response.Status, data))
+	}
+	return data, nil
+}
+
 // start starts distorch, and waits until it is ready. Only the first start needs flags.
 func (p *pc) start(ctx context.Context, flags ...string) (err error) {
 	ready := filepath.Join(p.dir, "ready")
 	if err := os.RemoveAll(ready); err != nil {
 		return err
 	}
-	args := slices.Concat(p.args, flags, []string{"--name", p.name, "--threads", "1", "--memory", "1GB", "--device", "cpu off", "--ready-file", ready})
+	args := slices.Concat(p.args, flags, []string{"--ready-file", ready})
 	if p.process, err = cluster.Launch(p.host, p.name, p.dir+".log", p.prepare(context.WithoutCancel(ctx), p.binary, args...)); err != nil {
 		return err
 	}
@@ -121,7 +144,8 @@ func (h *household) start(ctx context.Context) (err error) {
 	if h.network, err = netns.New(netns.Options{Hosts: 2}); err != nil {
 		return err
 	}
-	h.den, h.attic = &pc{name: "den", args: []string{"up"}}, &pc{name: "attic", args: []string{"agent"}}
+	limits := []string{"--threads", "1", "--memory", "1GB", "--device", "cpu off"}
+	h.den, h.attic = &pc{name: "den", args: []string{"up"}}, &pc{name: "attic", args: append([]string{"agent", "--name", "attic"}, limits...)}
 	for i, p := range []*pc{h.den, h.attic} {
 		p.dir, p.binary, p.python, p.host = filepath.Join(h.dir, p.name), h.binary, h.python, h.network.Hosts()[i]
 		// The speed makes a prompt last long enough to be sampled ahead, and leaves the CPU mostly idle.
@@ -129,7 +153,7 @@ func (h *household) start(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if err := h.den.start(ctx, "--address", h.den.host.Addr().String()); err != nil {
+	if err := h.den.start(ctx, append([]string{"--name", "den", "--address", h.den.host.Addr().String()}, limits...)...); err != nil {
 		return err
 	}
 	token := filepath.Join(h.dir, "attic.token")
@@ -183,14 +207,24 @@ func (h *household) awaitTogether(ctx context.Context) error {
 	})
 }
 
-// awaitHelp waits until attic computes, and a prompt finishes after that.
+// readAtticComputeTimes returns the lines of the coordinator's metrics with attic's time in forwards.
+func (h *household) readAtticComputeTimes(ctx context.Context) ([]string, error) {
+	metrics, err := h.den.request(ctx, "GET", "http://127.0.0.1:7803/metrics", nil)
+	return regexp.MustCompile(`distorch_(stage|member)_seconds.*node="attic",part="compute".*`).FindAllString(string(metrics), -1), err
+}
+
+// awaitHelp waits until attic has computed a forward, and a prompt finishes after that.
 func (h *household) awaitHelp(ctx context.Context) error {
-	begin := time.Now()
-	err := await(ctx, "work on attic", time.Second/2, func() error {
-		if err := h.comfy.fillQueue(ctx, minQueued); err != nil || h.attic.readLastWork().After(begin) {
-			return err
+	before, err := h.readAtticComputeTimes(ctx)
+	if err != nil {
+		return err
+	}
+	err = await(ctx, "work on attic", time.Second/2, func() error {
+		now, err := h.readAtticComputeTimes(ctx)
+		if err == nil && !slices.ContainsFunc(now, func(line string) bool { return !slices.Contains(before, line) }) {
+			err = errors.New("it has computed no forward")
 		}
-		return errors.New("its GPU is idle")
+		return errors.Join(err, h.comfy.fillQueue(ctx, minQueued))
 	})
 	if err != nil {
 		return err
