@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/planner/statecost"
 	"github.com/distorch/distorch/model/arch/ltx2"
 	"github.com/distorch/distorch/model/graph"
@@ -79,18 +80,20 @@ func placedAssignment(s *placement.Stage, member int) placement.Stage {
 
 // lostMember returns why a member other than the first, or the donor of its blocks, is unavailable. It
 // returns the zero cause if all are available. A sequence-parallel stage continues without that member,
-// because the others have all weights.
-func (w *reconciler) lostMember(p *Plan) cause {
+// because the others have all weights. A changed address takes precedence, because it requires a new plan.
+func (w *reconciler) lostMember(p *Plan) (first cause) {
 	for i := range p.Stages {
 		s := &p.Stages[i]
 		for k := 1; k < len(s.Members); k++ {
 			t := s.memberAssignment(k)
-			if c := w.staleAssignment(p, &t); c != (cause{}) {
+			if c := w.staleAssignment(p, &t); c.class == event.CauseMoved {
 				return c
+			} else if first == (cause{}) {
+				first = c
 			}
 		}
 	}
-	return cause{}
+	return first
 }
 
 // split returns the kind of parallelism that the search may use. Unless the spec names one, a manual

@@ -296,3 +296,22 @@ func TestPlanFollowsAMembersNewAddress(t *testing.T) {
 		t.Errorf("members %+v after %s", m, show(effects))
 	}
 }
+
+func TestLostMemberDoesNotHideANewAddress(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	for _, name := range []string{"a", "b", "c"} {
+		c.node(name, 60e9).Members = true
+	}
+	spec := fluxSpec(Spec{Split: "tokens"})
+	spec.Name = "d"
+	c.deploy(spec)
+	c.step(t)
+	before := c.plan("d").Stages[0].Members
+	c.drop(before[1].Name)
+	c.find(before[2].Name).Address = "moved:7800"
+	effects := c.step(t)
+	if m := c.plan("d").Stages[0].Members; len(m) != 2 || m[1].Address != "moved:7800" {
+		t.Errorf("members %+v after %s", m, show(effects))
+	}
+}
