@@ -14,6 +14,7 @@ import (
 	"os"
 	"path/filepath"
 	"syscall"
+	"time"
 
 	"github.com/spf13/pflag"
 
@@ -22,6 +23,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/health"
 	"github.com/distorch/distorch/cmd/internal/metrics"
 	"github.com/distorch/distorch/cmd/internal/service"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/oserror"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
@@ -82,6 +84,18 @@ func lockComponents(dir identity.Dir, parts ...string) (locks []io.Closer, err e
 	return locks, nil
 }
 
+// awaitLocks is lockComponents with retries for 1 s. The commands doctor, pause and resume test for a running
+// agent by taking its lock for a moment.
+func awaitLocks(ctx context.Context, dir identity.Dir, parts ...string) ([]io.Closer, error) {
+	const retries, interval = 20, 50 * time.Millisecond
+	for i := 0; ; i++ {
+		locks, err := lockComponents(dir, parts...)
+		if _, isInUse := errors.AsType[*inUseError](err); !isInUse || i == retries || !backoff.Sleep(ctx, interval) {
+			return locks, err
+		}
+	}
+}
+
 // locksUnsupported reports whether err means that the disk is read-only, full or without file
 // locks. An agent can still run there, because it only reads its identity.
 func locksUnsupported(err error) bool {
@@ -131,7 +145,7 @@ func openProcess(ctx context.Context, env *cmdutil.Env, cfg *config.Config, log 
 		return nil, err
 	}
 	r := &process{dir: dir, log: log, metrics: metrics.New(env.Version), stop: func() {}, done: make(chan struct{})}
-	if r.locks, err = lockComponents(dir, parts...); err != nil {
+	if r.locks, err = awaitLocks(ctx, dir, parts...); err != nil {
 		return nil, err
 	}
 	if err := r.listen(ctx, cfg, env.Version, parts); err != nil {
