@@ -29,6 +29,10 @@ type ModelFile struct {
 	ID               string
 	Paths            []string // of the file, on the nodes that have it
 	Bytes            int64
+	// Names are the file's whole paths below its model folders, sorted.
+	Names []string
+	// MayHaveNamesake is true while a node has unlisted files. Any name but Names may then mean one of those.
+	MayHaveNamesake bool
 }
 
 // modelCatalog lists and finds the model files of all nodes.
@@ -46,18 +50,22 @@ func (c *modelCatalog) modelFiles() []ModelFile {
 		return nil
 	}
 	var out []ModelFile
-	originals := c.indexer.Index(st).Originals
+	originals, hasUnlisted := c.indexer.Index(st).Originals, len(partlyListedNodes(st)) > 0
 	for id, e := range st.Models {
 		if checkKind(e.Value, kindModel) != nil || e.Value.GetArchitecture() == taehv.Name || originals.Successor(id, e.Value.GetName()) != "" {
 			continue
 		}
-		m := ModelFile{File: e.Value.GetName(), ID: id, Bytes: int64(e.Value.GetFileBytes())}
+		m := ModelFile{File: e.Value.GetName(), ID: id, Bytes: int64(e.Value.GetFileBytes()), MayHaveNamesake: hasUnlisted}
 		for of, holder := range st.Holders {
 			if of.Of == id && holder.Value.GetPath() != "" {
 				m.Paths = append(m.Paths, modelfiles.Paths(st, holder.Value)...)
+				for _, n := range holder.Value.GetNames() {
+					m.Names = append(m.Names, n.GetName())
+				}
 			}
 		}
 		slices.Sort(m.Paths)
+		slices.Sort(m.Names)
 		for name, spec := range st.Specs {
 			if _, planned := st.Plans[name]; planned && spec.Value.GetModel() == id && spec.Value.GetClient() == "" && spec.Value.GetRecorded() == nil && (m.Deployment == "" || name < m.Deployment) {
 				m.Deployment = name

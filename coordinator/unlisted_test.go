@@ -4,8 +4,11 @@
 package coordinator
 
 import (
+	"slices"
 	"testing"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -22,6 +25,21 @@ func TestSimilarFileIsRefusedAfterFailedScan(t *testing.T) {
 			if err := refuseSimilarFiles(st, []string{"den"}, ref); (err != nil) != (isSimilar && holder.HasUnlisted) {
 				t.Errorf("%q, unlisted files %v: %v", ref, holder.HasUnlisted, err)
 			}
+		}
+	}
+}
+
+func TestModelFilesReportUnlistedFiles(t *testing.T) {
+	holder := &pb.HolderRecord{Model: "id", Node: "den", Path: "/srv/old/a.sft", Names: []*pb.FileName{{Name: "old/a.sft"}}}
+	c := modelCatalog{reader: &stateReader{state: &clusterstate.Follower{}}, indexer: &modelfiles.Indexer{}}
+	c.reader.lastRead.Store(&store.State{
+		Nodes:   map[string]store.Entry[*pb.NodeRecord]{"den": {Value: &pb.NodeRecord{Name: "den"}}},
+		Models:  map[string]store.Entry[*pb.ModelRecord]{"id": {Value: &pb.ModelRecord{Id: "id", Name: "a.sft", Architecture: "flux"}}},
+		Holders: map[store.NodeOf]store.Entry[*pb.HolderRecord]{{Of: "id", Node: "den"}: {Value: holder}},
+	})
+	for _, holder.HasUnlisted = range []bool{false, true} {
+		if got := c.modelFiles(); len(got) != 1 || got[0].MayHaveNamesake != holder.HasUnlisted || !slices.Equal(got[0].Names, []string{"old/a.sft"}) {
+			t.Errorf("unlisted files %v: %+v", holder.HasUnlisted, got)
 		}
 	}
 }

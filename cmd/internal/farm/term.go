@@ -182,7 +182,7 @@ func (f *Farm) models() (out []pool.Model) {
 	}
 	plans := co.PlansByModel()
 	for _, m := range co.ModelFiles() {
-		model := pool.Model{ID: m.ID, File: m.File, Deployment: m.Deployment, Paths: m.Paths, Bytes: m.Bytes}
+		model := pool.Model{ID: m.ID, File: m.File, Deployment: m.Deployment, Paths: m.Paths, Bytes: m.Bytes, Names: m.Names, MayHaveNamesake: m.MayHaveNamesake}
 		model.StepSeconds, model.Devices = describePlans(plans[m.ID], m.Deployment)
 		out = append(out, model)
 	}

@@ -19,11 +19,21 @@ type Model struct {
 	// StepSeconds is the planner's forecast for one step. It is 0 if the model has no plan.
 	StepSeconds float64
 	Devices     []Device // on which its plans compute
+	// Names are the file's whole paths below its model folders.
+	Names []string
+	// MayHaveNamesake is true while a node has unlisted files. Any name but Names may then mean one of those.
+	MayHaveNamesake bool
+}
+
+// mayMeanUnlisted reports whether a name that matches the model may be the exact name of an unlisted file.
+func (m Model) mayMeanUnlisted(name string) bool {
+	name = slashed(name)
+	return m.MayHaveNamesake && !slices.Contains(m.Names, name) && !strings.HasPrefix(name, m.ID+"/")
 }
 
 func (m Model) equal(o Model) bool {
 	return m.ID == o.ID && m.File == o.File && m.Deployment == o.Deployment && m.Bytes == o.Bytes && slices.Equal(m.Paths, o.Paths) &&
-		m.StepSeconds == o.StepSeconds && slices.Equal(m.Devices, o.Devices)
+		m.StepSeconds == o.StepSeconds && slices.Equal(m.Devices, o.Devices) && slices.Equal(m.Names, o.Names) && m.MayHaveNamesake == o.MayHaveNamesake
 }
 
 func compareModels(a, b Model) int {

@@ -120,6 +120,26 @@ func TestModelsOfOneName(t *testing.T) {
 	}
 }
 
+func TestShortNameMayMeanAnUnlistedFile(t *testing.T) {
+	const short, whole, deployment = "a.safetensors", "old/a.safetensors", "d (deployment)"
+	for _, hasUnlisted := range []bool{false, true} {
+		w := packed(t, comfyworker.Config{Files: usual()}, deployment, whole, short) // The real loader accepts any name.
+		p := clustered(t, []Model{{ID: "id", File: short, Deployment: "d", Paths: []string{"/srv/" + whole}, Names: []string{whole}, MayHaveNamesake: hasUnlisted}}, w)
+		for _, name := range []string{short, whole} {
+			want := deployment
+			if hasUnlisted && name == short {
+				want = short
+			}
+			if _, _, err := ran(t, p, prompted(t, "p", named(name))); err != nil {
+				t.Fatal(err)
+			}
+			if got := sentTo(t, w)["4"].Inputs["model"]; got != want {
+				t.Errorf("%s, unlisted files %v: the worker got %v, want %s", name, hasUnlisted, got, want)
+			}
+		}
+	}
+}
+
 // TestSlashesOfEachWorker: a workflow from Windows runs on Linux, and back.
 func TestSlashesOfEachWorker(t *testing.T) {
 	files := usual()

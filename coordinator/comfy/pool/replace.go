@@ -296,6 +296,9 @@ func (p *Pool) loaderInputs(ours *ourLoader, model offered, l loader, given *obj
 	if chosen == "" {
 		return nil, false
 	}
+	if name := given.Text(l.input); model.mayMeanUnlisted(name) {
+		chosen, deployed = name, false // The loader has the nodes search all their files for it.
+	}
 	allocation, virtual := "", 0.0
 	if !deployed {
 		allocation, virtual = l.settings(given)
