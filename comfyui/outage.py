@@ -71,10 +71,21 @@ def _find_prompt() -> tuple[dict[str, Any], str] | None:
     return running[0][2], str(running[0][3].get("client_id") or "")
 
 
+def _list_loader_inputs(prompt: dict[str, Any]) -> list[dict[str, Any]]:
+    return [node.get("inputs", {}) for node in prompt.values() if str(node.get("class_type")).startswith("DistorchLoad")]
+
+
 def _has_local_files(prompt: dict[str, Any]) -> bool:
     """Returns whether the farm has put each distorch loader in place of a file that this worker has."""
-    loaders = [node for node in prompt.values() if str(node.get("class_type")).startswith("DistorchLoad")]
-    return bool(loaders) and all(node.get("inputs", {}).get("instead_of") for node in loaders)
+    loaders = _list_loader_inputs(prompt)
+    return bool(loaders) and all(inputs.get("instead_of") for inputs in loaders)
+
+
+def _may_farm_retry(prompt: dict[str, Any]) -> bool:
+    """Returns whether the farm may run a failed prompt again, with automatic placement or with this worker's files."""
+    loaders = _list_loader_inputs(prompt)
+    has_placement = any(inputs.get(name) for inputs in loaders for name in ("allocation", "clip_allocation", "virtual_vram_gb"))
+    return has_placement or (bool(loaders) and all(inputs.get("instead_of") or inputs.get("compare_files") for inputs in loaders))
 
 
 def _run_cancellably(work: Callable[[Call], T], call: Call | None) -> T:
@@ -154,7 +165,8 @@ class Waiter:
         gives_back = is_farm and isinstance(error, Unreachable)
         if is_farm and not gives_back:
             error.needs_local_model = error.needs_local_model or error.code == PAUSED
-            if error.code != PAUSED or _has_local_files(prompt):  # any other worker would meet the same pause
+            has_fallback = _has_local_files(prompt) if error.code == PAUSED else _may_farm_retry(prompt)
+            if has_fallback:  # otherwise it waits here, because any other worker would need the same PC
                 return False
         if not (limit := PATIENCE_SECONDS if gives_back else read_limit_seconds()):
             return False

@@ -158,6 +158,19 @@ class Waiting(case.Connected):
         inputs.clear()
         self.assert_right(self.sample(self.load()))
 
+    def test_worker_of_a_farm_waits_for_a_lost_pc_unless_the_farm_may_retry(self):
+        self.extra["client_id"], self.server.absent = FARM, [absent()]
+        self.running[0][2]["1"] = loader = {"class_type": "DistorchLoadDiffusionModel"}
+        self.refuse_forwards(300, 409, "conflict", "5 GB short", {"feasible": False})
+        for inputs in ({"instead_of": "diffusion_models/tiny.safetensors"}, {"compare_files": True}, {"allocation": "cuda:1,*"}):
+            loader["inputs"] = inputs
+            with self.assertRaises(RuntimeError) as raised:
+                self.sample(self.load())
+            self.assertEqual((type(raised.exception).__name__, self.now), ("DistorchNotPlaced", 0))
+        loader["inputs"] = {name: spec[1].get("default") for name, spec in nodes.placement_inputs().items() if len(spec) > 1}
+        self.assert_right(self.sample(self.load()))
+        self.assertIn("Waiting for attic, for up to 30 min: 5 GB short", self.texts)
+
     def test_sleep_does_not_use_up_the_limit(self):
         self.down_until = 8 * 3600 + 60
         self.on_pause = lambda: setattr(self, "now", max(self.now, 8 * 3600))
