@@ -186,7 +186,7 @@ func (a *Agent) addProblems(ctx context.Context, out *pb.DiagnoseResponse, peers
 		}
 		for _, p := range problems.List(n, time.Now()) {
 			failedDial := slices.IndexFunc(out.Findings, func(f *pb.Finding) bool {
-				return f.Severity == pb.Finding_BROKEN && f.Subject == self.GetName()+" to "+p.Subject
+				return f.Severity == pb.Finding_BROKEN && isPortProblem(f) && f.Subject == diagnose.DialSubject(self.GetName(), p.Subject)
 			})
 			switch {
 			case failedDial >= 0:

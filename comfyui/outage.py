@@ -114,13 +114,13 @@ class Waiter:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._texts: dict[int, str] = {}  # by waiting thread
+        self._waits: dict[int, tuple[str, str]] = {}  # the subject and the text, by waiting thread
         self._settled_at = -math.inf
         self._is_disabled = False
 
     def describe(self) -> str:
         """Returns what the prompt waits for, or ""."""
-        return next(iter(list(self._texts.values())), "")
+        return next((text for _, text in list(self._waits.values())), "")
 
     def record_outage(self) -> None:
         self._settled_at = self._clock() + SETTLE_SECONDS
@@ -215,13 +215,13 @@ class Waiter:
     def _show(self, subject: str, error: ClusterError, seconds_left: float) -> None:
         left = f", for up to {math.ceil(seconds_left / 60)} min" if math.isfinite(seconds_left) else ""
         text = f"Waiting for {subject}{left}: {error}"
-        if not self.describe().startswith(f"Waiting for {subject}"):
+        if subject not in dict(list(self._waits.values())):
             log.warning("distorch: %s", text)
-        self._texts[threading.get_ident()] = text
+        self._waits[threading.get_ident()] = subject, text
         late.show(self.describe())  # each time, because a page may have been reloaded
 
     def _clear(self) -> None:
-        if self._texts.pop(threading.get_ident(), None) is not None:
+        if self._waits.pop(threading.get_ident(), None) is not None:
             late.show(self.describe())
 
 

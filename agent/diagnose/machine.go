@@ -208,9 +208,12 @@ func ports(f Facts) []Finding {
 	return out
 }
 
+// DialSubject returns the Subject of the CheckPort finding about a connection between two nodes.
+func DialSubject(from, to string) string { return from + " to " + to }
+
 // reach is what dialling a peer came to, for a node at an address.
 func reach(from, address string, p Peer) Finding {
-	out := Finding{Severity: Broken, Check: CheckPort, Subject: from + " to " + p.Name}
+	out := Finding{Severity: Broken, Check: CheckPort, Subject: DialSubject(from, p.Name)}
 	host, port := splitAddress(p.Address)
 	switch p.Failure {
 	case "":

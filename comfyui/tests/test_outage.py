@@ -108,6 +108,15 @@ class Waiting(case.Connected):
         with mock.patch.dict(os.environ, {outage.VARIABLE: "0"}):
             self.assertEqual(outage.read_limit_seconds(), 0)
 
+    def test_limit_may_be_infinite(self):
+        self.set_minutes("inf")
+        self.down_until = 20
+        self.load()
+        self.assertRegex(self.texts[0], "^Waiting for the cluster: ")
+
+    def test_client_id_is_that_of_the_farm(self):
+        self.assertEqual(outage.FARM_CLIENT.pattern, CAUSES["client"])
+
     def test_interrupt_ends_the_wait(self):
         model = self.load()
         self.sample(model)

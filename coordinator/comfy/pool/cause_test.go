@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -78,6 +79,17 @@ func TestWorkerWithoutClusterGivesItsPromptBack(t *testing.T) {
 	_, _, err := ran(t, clustered(t, []Model{{File: "flux.safetensors"}}, w), prompted(t, "p", basic))
 	if !errors.Is(err, comfy.ErrWorkerLost) || !strings.Contains(err.Error(), "other words") {
 		t.Errorf("the run ended with %v", err)
+	}
+}
+
+func TestPackRecognisesTheClientID(t *testing.T) {
+	var pack struct{ Client string }
+	raw, _ := os.ReadFile("../../../comfyui/tests/testdata/causes.json")
+	if err := json.Unmarshal(raw, &pack); err != nil {
+		t.Fatal(err)
+	}
+	if id := newClientID(); !regexp.MustCompile("^" + pack.Client + "$").MatchString(id) {
+		t.Errorf("%s does not match %s", id, pack.Client)
 	}
 }
 

@@ -231,7 +231,7 @@ func (p *Pool) follow(ctx context.Context, g *errgroup.Group, all []Registration
 		wctx, stop := context.WithCancel(ctx)
 		w := &worker{
 			pool: p, registration: r.open(), closing: r.Closing, stop: stop, log: p.log.With("worker", r.Name),
-			api: api{base: r.URL, http: p.http}, client: "distorch-" + strings.ToLower(rand.Text()), // comfyui/outage.py knows this form
+			api: api{base: r.URL, http: p.http}, client: newClientID(),
 			refresh: make(chan struct{}, 1), own: newOwnFiles(),
 		}
 		p.workers[name] = w
@@ -400,3 +400,7 @@ func (c *Config) runsRecordedModels() bool {
 	}
 	return c.Records != nil && c.Records()
 }
+
+// newClientID returns the id under which the farm submits prompts to a worker. Its form must not change,
+// because comfyui/outage.py recognises the farms of all releases by it.
+func newClientID() string { return "distorch-" + strings.ToLower(rand.Text()) }
