@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 import folder_paths
 
+from . import user_settings
 from .errors import NEW_LINE, ClusterError
 
 PREFIX = "distorch1."
@@ -44,7 +45,7 @@ def _words() -> tuple[tuple[str, str], ...]:
     """What stands in the places before the file, and what they are called."""
     return (
         (f"the environment variable {VARIABLE}", os.environ.get(VARIABLE, "").strip()),
-        ("ComfyUI's setting distorch › Connection", _setting(folder_paths.get_user_directory()).strip()),
+        ("ComfyUI's setting distorch › Connection", _setting().strip()),
     )
 
 
@@ -65,9 +66,8 @@ def given() -> bool:
 
 def list_secret_files() -> list[str]:
     """Returns the files that hold a connection line, or may do so."""
-    user = folder_paths.get_user_directory()
     named = [text for _, text in _words() if text and PREFIX not in text]
-    return [_file(), *named, *([_settings_file(user)] if PREFIX in _setting(user) else [])]
+    return [_file(), *named, *([user_settings.find_file()] if PREFIX in _setting() else [])]
 
 
 def save(line: str):
@@ -122,16 +122,8 @@ def _decode(raw: bytes) -> str:
     return raw.decode("utf-8-sig")
 
 
-def _settings_file(user: str) -> str:
-    return os.path.join(user, "default", "comfy.settings.json")
-
-
-def _setting(user: str) -> str:
-    try:
-        with open(_settings_file(user), encoding="utf-8-sig") as f:
-            value = json.load(f).get(SETTING, "")
-    except (OSError, ValueError, AttributeError):
-        return ""
+def _setting() -> str:
+    value = (user_settings.read() or {}).get(SETTING)
     return value if isinstance(value, str) else ""
 
 

@@ -9,6 +9,8 @@ import pathlib
 import sys
 from collections.abc import Sequence
 
+from . import running_prompt
+
 PACKS_FOLDER = "custom_nodes"
 
 
@@ -18,13 +20,11 @@ def describe(paths: Sequence[str] = ()) -> str:
     paths are the source files of a call stack, innermost first. A patch runs in a sampler's node, so the nodes that
     share a file or a pack with the stack come before the running node.
     """
-    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
-    running = list(getattr(getattr(server, "prompt_queue", None), "currently_running", {}).values())
-    if not running:
+    if (running := running_prompt.find()) is None:
         return ""
-    classes = {str(key): node.get("class_type", "") for key, node in running[0][2].items()}  # (number, id, nodes, ...)
+    classes = {str(key): node.get("class_type", "") for key, node in running.nodes.items()}
     files = {key: _find_source(name) for key, name in classes.items()}
-    current, found = str(find_running_node(server)), []
+    current, found = str(find_running_node(running.server)), []
     for path in paths:
         pack = _find_pack(path)
         found = [key for key, file in files.items() if file == path]

@@ -14,13 +14,12 @@ import logging
 import math
 import os
 import re
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-from . import late, user_settings
+from . import late, running_prompt, user_settings
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError, Unreachable
 from .meter import run_interruptibly
@@ -60,15 +59,6 @@ def read_limit_seconds() -> float:
             return 60 * float(given)
     log.warning("distorch: %s or the setting %s is %r, which is no number of minutes; %g is used", VARIABLE, SETTING, given, DEFAULT_MINUTES)
     return 60 * DEFAULT_MINUTES
-
-
-def _find_prompt() -> tuple[dict[str, Any], str] | None:
-    """Returns the nodes and the client id of the running prompt, or None if no prompt runs."""
-    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
-    running = list(getattr(getattr(server, "prompt_queue", None), "currently_running", {}).values())
-    if not running or len(running[0]) < 4:  # (number, id, nodes, extra_data, ...), which a child's job lacks
-        return None
-    return running[0][2], str(running[0][3].get("client_id") or "")
 
 
 def _list_loader_inputs(prompt: dict[str, Any]) -> list[dict[str, Any]]:
@@ -158,9 +148,9 @@ class Waiter:
         """Waits until the next attempt is due, or returns False if none is. It raises an error at the limit."""
         if self._is_disabled or error.details.get(HAS_WAITED) or not (error.code == PAUSED or may_lack_pc(error)):
             return False
-        if (running := _find_prompt()) is None:
+        if (running := running_prompt.find()) is None or running.extra_data is None:
             return False
-        prompt, client_id = running
+        prompt, client_id = running.nodes, str(running.extra_data.get("client_id") or "")
         is_farm = bool(FARM_CLIENT.fullmatch(client_id))
         gives_back = is_farm and isinstance(error, Unreachable)
         if is_farm and not gives_back:

@@ -6,11 +6,10 @@
 from __future__ import annotations
 
 import pathlib
-import sys
 import urllib.parse
 from typing import Any
 
-from . import culprit
+from . import culprit, running_prompt
 
 LABEL_CHARACTERS = 120
 # Samplers that call the model several times per step: (calls per step, calls fewer at the end).
@@ -58,13 +57,11 @@ def count_steps(sampler: Any, sigmas: Any) -> int:
 
 def find_running_prompt() -> str:
     """Returns the LoRAs and the positive prompt of the node that ComfyUI is executing, or "" if they are unknown."""
-    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
-    running = getattr(getattr(server, "prompt_queue", None), "currently_running", {})
-    for item in list(running.values()):  # (number, id, nodes, ...)
-        node_id = culprit.find_running_node(server)
-        loras = ", ".join(find_loras(item[2], node_id))
-        return " · ".join(filter(None, (loras and f"LoRA {loras}", find_prompt(item[2], node_id))))
-    return ""
+    if (running := running_prompt.find()) is None:
+        return ""
+    node_id = culprit.find_running_node(running.server)
+    loras = ", ".join(find_loras(running.nodes, node_id))
+    return " · ".join(filter(None, (loras and f"LoRA {loras}", find_prompt(running.nodes, node_id))))
 
 
 def find_loras(nodes: dict[str, Any], node_id: Any) -> list[str]:

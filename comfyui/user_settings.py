@@ -12,10 +12,14 @@ from typing import Any
 import folder_paths
 
 
+def find_file() -> str:
+    return os.path.join(folder_paths.get_user_directory(), "default", "comfy.settings.json")
+
+
 def read() -> dict[str, Any] | None:
     """Returns the settings by id, or None if they are unreadable. ComfyUI empties their file before it writes it."""
     try:
-        with open(os.path.join(folder_paths.get_user_directory(), "default", "comfy.settings.json"), encoding="utf-8-sig") as file:
+        with open(find_file(), encoding="utf-8-sig") as file:
             return dict(json.load(file))
     except FileNotFoundError:
         return {}

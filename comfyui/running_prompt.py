@@ -1,0 +1,25 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the prompt that ComfyUI is executing."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, NamedTuple
+
+
+class Prompt(NamedTuple):
+    server: object
+    nodes: dict[str, Any]
+    extra_data: dict[str, Any] | None  # None in a child that samples ahead
+
+
+def find() -> Prompt | None:
+    """Returns the running prompt, or None if there is none."""
+    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
+    running = list(getattr(getattr(server, "prompt_queue", None), "currently_running", {}).values())
+    if not running:
+        return None
+    item = running[0]  # (number, id, nodes, extra_data, ...)
+    return Prompt(server, item[2], item[3] if len(item) > 3 else None)
