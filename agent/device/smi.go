@@ -84,9 +84,22 @@ func (d *discovery) smi(ctx context.Context) (NVMLReport, bool) {
 	return r, true
 }
 
-// smiRun runs nvidia-smi from where it is: WSL keeps it out of PATH.
+// smiNames are the names under which nvidia-smi is searched. WSL keeps it out of PATH.
+var smiNames = []string{"nvidia-smi", "/usr/lib/wsl/lib/nvidia-smi"}
+
+// FindSMI returns the path of nvidia-smi.
+func FindSMI() (string, error) {
+	for _, name := range smiNames {
+		if found, err := exec.LookPath(name); err == nil {
+			return found, nil
+		}
+	}
+	return "", &exec.Error{Name: smiNames[0], Err: exec.ErrNotFound}
+}
+
+// smiRun runs the first of smiNames that exists.
 func (d *discovery) smiRun(ctx context.Context, args ...string) (name string, out []byte, err error) {
-	for _, name = range []string{"nvidia-smi", "/usr/lib/wsl/lib/nvidia-smi"} {
+	for _, name = range smiNames {
 		if out, err = d.Run(ctx, name, args...); !errors.Is(err, fs.ErrNotExist) {
 			return name, out, err
 		}

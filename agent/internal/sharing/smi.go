@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -25,11 +26,9 @@ const (
 // WatchGPUs reports the load of each NVIDIA GPU once per second until ctx ends. report must not block. It keeps one
 // nvidia-smi running, because starting the program costs far more CPU time than a query.
 func WatchGPUs(ctx context.Context, report func(uuid string, percent int, used tensor.Bytes)) error {
-	program, err := exec.LookPath("nvidia-smi")
+	program, err := device.FindSMI()
 	if err != nil {
-		if program, _ = exec.LookPath("/usr/lib/wsl/lib/nvidia-smi"); program == "" {
-			return err
-		}
+		return err
 	}
 	for i := 0; ; i++ {
 		args := []string{"--query-gpu=uuid,utilization.gpu,memory.used", "--format=csv,noheader,nounits"}

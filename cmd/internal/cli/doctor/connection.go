@@ -84,11 +84,16 @@ func checkCoordinators(ctx context.Context, creds *identity.Credentials, dir ide
 	}
 	coordinators := probeCoordinators(ctx, creds, dir)
 	stores := examine.Dial(ctx, examine.Config{Peers: cmdutil.Map(cluster.Etcd, coordinatorPeer), Dial: func(ctx context.Context, p diagnose.Peer) error {
-		conn, err := network.Dialer{}.DialContext(ctx, "tcp", p.Address)
-		if err != nil {
-			return err
-		}
-		return conn.Close()
+		return probePort(ctx, p.Address)
 	}})
 	return diagnose.CoordinatorPorts(creds.Self().Name, coordinators, stores)
+}
+
+// probePort opens and closes a TCP connection.
+func probePort(ctx context.Context, addr string) error {
+	conn, err := network.Dialer{}.DialContext(ctx, "tcp", addr)
+	if err != nil {
+		return err
+	}
+	return conn.Close()
 }
