@@ -88,7 +88,7 @@ func (a *Agent) logFirewall(ctx context.Context) {
 }
 
 func (a *Agent) logProblem(f *pb.Finding) {
-	a.log.Warn("this node cannot help fully", "cause", f.GetText(), "fix", f.GetMend())
+	a.log.Warn("a problem limits the use of this node", "cause", f.GetText(), "fix", f.GetMend())
 }
 
 // dialNode opens and closes a new connection to the agent with an id.

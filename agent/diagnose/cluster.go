@@ -35,10 +35,10 @@ type Member struct {
 
 // Missing is a node that has a name in the cluster and is not there.
 type Missing struct {
-	Name      string
-	Since     string // "since 15:18"; empty: not known
-	Measuring bool   // its agent has started, and measures the machine first
-	IsShutOut bool   // it had a network address, and all registered nodes are on loopback
+	Name         string
+	Since        string // "since 15:18"; empty: not known
+	Measuring    bool   // its agent has started, and measures the machine first
+	NeedsNetwork bool   // it had a network address, and all registered nodes are on loopback
 }
 
 // Away reports the nodes that are missing.
@@ -47,7 +47,7 @@ func Away(all []Missing) []Finding {
 	for _, m := range all {
 		f := Finding{Severity: Warning, Check: CheckNode, Subject: m.Name, Text: strings.TrimSpace("missing "+m.Since) + ": its agent is not running, or the machine is off or cannot reach the coordinator",
 			Mend: "run `distorch doctor` on " + m.Name + ", which finds the cause; if the machine is gone for good: distorch nodes remove " + m.Name}
-		if m.IsShutOut {
+		if m.NeedsNetwork {
 			f.Text = strings.TrimSpace("missing "+m.Since) + ": it was on the network, but the cluster now uses only loopback addresses"
 			f.Mend = "connect the coordinator's machine to the network; if it is connected, restart it with: distorch up --address IP"
 		}

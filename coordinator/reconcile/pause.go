@@ -32,7 +32,7 @@ func (n *Node) describePause() string {
 	if n.Pause.IsManual {
 		return "run `distorch resume` on " + n.Name
 	}
-	return n.Name + " resumes by itself, but " + n.Pause.Detail + " now"
+	return n.Name + " is paused while " + n.Pause.Detail + ", and resumes automatically"
 }
 
 // pauseCause returns the cause for leaving the first of the nodes that has unloaded its stages, or the zero cause.

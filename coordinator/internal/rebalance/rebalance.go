@@ -106,8 +106,8 @@ type Usage struct {
 	tried         fingerprint   // state of the cluster in which that was tried last
 	Backoff       time.Duration // the wait after the last next plan that was given up; 0 after a move
 
-	escape         *reconcile.Better // the plan that leaves a slowed GPU; may be nil
-	escapeSearched fingerprint       // state of the cluster in which it was searched
+	evacuation         *reconcile.Better // the plan that leaves a slowed GPU; may be nil
+	evacuationSearched fingerprint       // state of the cluster in which it was searched
 }
 
 // New returns a mover that has observed no deployment yet.

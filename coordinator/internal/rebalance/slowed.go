@@ -45,20 +45,20 @@ func (m *Mover) leaveSlowedGPUs(ctx context.Context, st *store.State) {
 			continue
 		}
 		w := m.usageOf(ctx, st, name, false)
-		if now := fingerprintOf(st); now != w.escapeSearched {
-			w.escapeSearched, w.escape = now, m.findEscape(ctx, st, name)
+		if now := fingerprintOf(st); now != w.evacuationSearched {
+			w.evacuationSearched, w.evacuation = now, m.planEvacuation(ctx, st, name)
 		}
-		if w.escape == nil || time.Now().Before(w.RetryAt) || !w.escape.Beside && m.inUse(ctx, st, name) {
+		if w.evacuation == nil || time.Now().Before(w.RetryAt) || !w.evacuation.Beside && m.inUse(ctx, st, name) {
 			continue
 		}
-		m.logFailure(name, m.startMove(ctx, st, name, w.escape))
-		w.escapeSearched = fingerprint{}
+		m.logFailure(name, m.startMove(ctx, st, name, w.evacuation))
+		w.evacuationSearched = fingerprint{}
 		return // The next move needs a state that counts the memory of this one.
 	}
 }
 
-// findEscape returns the plan by which a deployment should leave a slowed GPU, or nil.
-func (m *Mover) findEscape(ctx context.Context, st *store.State, name string) *reconcile.Better {
+// planEvacuation returns the plan by which a deployment should leave a slowed GPU, or nil.
+func (m *Mover) planEvacuation(ctx context.Context, st *store.State, name string) *reconcile.Better {
 	isSlowed, mayChangeClass := m.isSlowed(st, name)
 	if !isSlowed {
 		return nil

@@ -115,7 +115,7 @@ func (v pauseView) summary() string {
 	case v.Cause == pausefile.CauseOwner:
 		return "node " + v.Name + " is paused and has unloaded its models; `distorch resume` ends the pause"
 	case v.Paused:
-		return "node " + v.Name + " resumes by itself later, because " + v.Detail + "; set agent.auto_pause to false to share the GPU"
+		return "node " + v.Name + " stays paused while " + v.Detail + ", and resumes automatically; to turn automatic pauses off, set agent.auto_pause to false"
 	}
 	return "node " + v.Name + " takes work again"
 }

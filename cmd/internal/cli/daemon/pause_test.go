@@ -43,7 +43,7 @@ func TestRequestPause(t *testing.T) {
 		expect(true, "has not confirmed", true)
 		time.AfterFunc(time.Second, func() { files.WriteStatus(pausefile.Status{Cause: pausefile.CauseOwner}) })
 		expect(true, "has unloaded its models", true)
-		files.WriteStatus(pausefile.Status{Cause: pausefile.CauseGPUBusy, Detail: "of a game"})
-		expect(false, "because of a game", false)
+		files.WriteStatus(pausefile.Status{Cause: pausefile.CauseGPUBusy, Detail: "a game runs"})
+		expect(false, "stays paused while a game runs", false)
 	})
 }

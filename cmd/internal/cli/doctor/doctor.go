@@ -178,7 +178,7 @@ func missingNodes(list *pb.ListNodesResponse) []diagnose.Missing {
 	for _, n := range list.Absent {
 		out = append(out, diagnose.Missing{
 			Name: n.GetName(), Since: strings.TrimSpace(cmdutil.Since(n.GetSinceUnix(), time.Now())), Measuring: n.GetMeasuring(),
-			IsShutOut: isLocalOnly && isOnNetwork(n.GetAddress()),
+			NeedsNetwork: isLocalOnly && isOnNetwork(n.GetAddress()),
 		})
 	}
 	return out
