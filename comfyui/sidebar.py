@@ -52,6 +52,8 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
         machine["local"] = is_local(machine)
     content = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["limits"] = _describe_limits(machines)
+    if waiting := outage.WAITER.describe():  # the node shows only two lines of it, and may be off the screen
+        content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
     content["lookahead"] = lookahead.status()
     if image := cluster.last_image:
         content["image"] = _describe_image(image)

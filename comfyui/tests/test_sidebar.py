@@ -10,7 +10,7 @@ from unittest import mock
 import case
 import server
 
-from comfyui import page, sidebar
+from comfyui import outage, page, sidebar
 from comfyui.client import Client
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
@@ -45,6 +45,10 @@ class Sidebar(case.Connected):
             content = self.describe()
         self.assertEqual([(p["what"], p["fix"]) for p in content["limits"]], [("b is blocked.", "Allow it."), ("b has moved.", "")])
         self.assertEqual(content["comparison"], {})
+
+    def test_a_wait_is_shown_while_the_coordinator_answers(self) -> None:
+        with mock.patch.object(outage.WAITER, "describe", return_value="Waiting for a paused PC"):
+            self.assertEqual([limit["fix"] for limit in self.describe()["limits"]], ["Waiting for a paused PC"])
 
     def sample_on(self, node):
         shares = json.dumps([{"node_name": node, "share": 1}])

@@ -248,16 +248,21 @@ function drawMachine(machine, models) {
   return element("div", "distorch-item", pair(title, state), ...memories);
 }
 
-/** @param {Limit} limit A problem of one machine. Backticks in its fix mark commands. */
-function drawLimit({ severity, what, fix }) {
+/** @param {string} fix Its backticks mark commands. */
+function drawFix(fix) {
   const parts = fix.split("`").map((part, i) => (i % 2 ? element("kbd", "", isolated(part)) : isolated(part)));
+  return element("p", "distorch-soft", ...parts);
+}
+
+/** @param {Limit} limit A problem of one machine, or the wait of the running prompt. */
+function drawLimit({ severity, what, fix }) {
   const classes = `distorch-item distorch-limit ${severity === "note" ? "" : "distorch-fault"}`;
-  return element("div", classes, element("p", "", isolated(what)), element("p", "distorch-soft", ...parts));
+  return element("div", classes, element("p", "", isolated(what)), drawFix(fix));
 }
 
 /** @param {Problem} problem */
 function drawProblem({ what, fix, command }) {
-  const parts = [element("p", "distorch-headline", what), element("p", "distorch-soft", isolated(fix))];
+  const parts = [element("p", "distorch-headline", what), drawFix(fix)];
   return command ? [...parts, element("code", "", command)] : parts;
 }
 

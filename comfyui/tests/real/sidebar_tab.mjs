@@ -53,6 +53,7 @@ try {
 
   writeFileSync(lineFile, "<b>no line</b>");
   await tab.getByText("does not hold a connection line").waitFor();
+  await tab.locator("[role=status] kbd", { hasText: "distorch token create" }).waitFor();
   writeFileSync(lineFile, "");
   await tab.getByText("No cluster is connected.").waitFor();
   await page.screenshot({ path: join(out, "sidebar-no-connection.png") });
