@@ -94,16 +94,27 @@ func Coordinator(node string, p Peer) Finding {
 	case p.Failure == "":
 	case p.Failure == PeerRefused:
 		f.Mend = "start the coordinator there: distorch up, as before"
+		if !loopback(host) {
+			f.Mend += "; " + describeMoveFix(port)
+		}
 	case (p.Failure == PeerNoRoute || p.Failure == PeerSilent) && !loopback(host):
 		f.Mend = "check that the coordinator's machine is on and in this network. If `distorch doctor` there shows another address, " +
 			"start this agent with --coordinator IP:" + port + ", or with a new token if it has never joined. " +
 			"If it shows this address, open port " + port + " there: " + OpenPort(p.System, port)
+	case p.Failure == PeerIdentity && !loopback(host):
+		f.Mend = describeMoveFix(port) + ". If it shows this address, check the clocks of both machines"
 	case p.Failure == PeerNoName:
 		f.Mend = "add the name to DNS, or give the coordinator an IP address: distorch up --advertise IP:PORT"
 	case err == nil && loopback(host):
 		f.Mend = "give the coordinator an address that others reach"
 	}
 	return f
+}
+
+// describeMoveFix returns the fix for a coordinator whose old address now belongs to another machine.
+func describeMoveFix(port string) string {
+	return "if `distorch doctor` on the coordinator's machine shows another address, start this agent with --coordinator IP:" + port +
+		", or with a new token if it has never joined"
 }
 
 const (

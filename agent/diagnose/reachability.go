@@ -6,6 +6,7 @@ package diagnose
 import (
 	"fmt"
 	"net"
+	"slices"
 )
 
 // splitAddress returns the host and the port, or a word in place of a missing port.
@@ -87,7 +88,11 @@ func Unanswered(lostAddress string) Finding {
 // CoordinatorPorts checks the coordinators for a node that has no connection to the cluster. stores
 // holds the results for etcd's ports. One open and one silent port of a host prove a firewall.
 func CoordinatorPorts(node string, coordinators, stores []Peer) (out []Finding) {
+	hasAddress := slices.ContainsFunc(coordinators, func(c Peer) bool { return c.Failure != PeerNoName })
 	for _, c := range coordinators {
+		if c.Failure == PeerNoName && hasAddress { // the host name is only a fallback, which few home networks resolve
+			continue
+		}
 		if c.Failure != "" {
 			out = append(out, Coordinator(node, c))
 			continue
