@@ -228,6 +228,8 @@ func describeState(state string, d *pb.DeploymentStatus) string {
 		return "In RAM"
 	case state == view.Evicted:
 		return "Unloaded"
+	case state == Infeasible && d.GetPlan().GetPaused():
+		return "Waits for a PC"
 	case state == Infeasible:
 		return "Does not fit"
 	case state == recovering:

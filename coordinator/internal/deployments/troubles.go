@@ -53,6 +53,9 @@ func troublesOf(st *store.State, d *pb.DeploymentStatus, state string) []live.Tr
 }
 
 func infeasibleTrouble(spec *pb.DeploymentSpec, p *pb.Plan) live.Trouble {
+	if p.GetPaused() {
+		return live.Trouble{Level: live.Warning, What: "The model needs a PC that is paused.", Fix: "It loads when that PC resumes.", Href: "#/"}
+	}
 	t := live.Trouble{
 		Level: live.Error, What: sentence(strings.TrimPrefix(p.GetInfeasible(), "deployment "+p.GetDeployment()+": ")), Href: "#/planner",
 		Fix: "Unload another model, add a machine, or use a smaller size or an 8-bit file. The model loads as soon as it fits.",
