@@ -193,7 +193,7 @@ func credentials(dir string, slot identity.Slot) (*identity.Credentials, identit
 	switch {
 	case errors.Is(err, identity.ErrNotJoined):
 		if c, err := d.Cluster(); err == nil {
-			return nil, identity.Cluster{}, fmt.Errorf("this machine is a node of cluster %s, and nodes have no operator's identity: run this where its coordinator runs (%s), or copy operator.key and operator.crt from the data directory there to %s", c.ID, strings.Join(c.Coordinators, ", "), dir)
+			return nil, identity.Cluster{}, fmt.Errorf("this machine is a node of cluster %s, and nodes have no operator's identity: run this where its coordinator runs (%s), or copy operator.key and operator.crt from the data directory there to %s; `distorch doctor` shows this machine's state without them", c.ID, strings.Join(c.Coordinators, ", "), dir)
 		}
 		return nil, identity.Cluster{}, missing(identity.ErrNotJoined)
 	case errors.Is(err, fs.ErrPermission):
