@@ -53,6 +53,16 @@ try {
   await page.screenshot({ path: join(out, "moved-workflow.png") });
   const moved = await readPrompt();
 
+  const [hidden, inUse] = await page.evaluate(() => {
+    const listShown = (node) => node.widgets.filter((widget) => node.isWidgetVisible(widget)).map(({ name }) => name);
+    const loader = window.app.graph.nodes.find((node) => node.type === "DistorchLoadDiffusionModel");
+    const changed = loader.clone();
+    changed.widgets.find(({ name }) => name === "run_on").value = "attic";
+    return [listShown(loader), listShown(changed.clone())];
+  });
+  assert.deepEqual(hidden, ["model", "precision"]);
+  assert.ok(inUse.includes("run_on"));
+
   await execute("distorch.moveLoadersBack");
   await page.getByText("Moved 1 loader back").waitFor();
   assert.ok(Object.values(await readPrompt()).some((node) => node.class_type === "UNETLoader"));

@@ -13,8 +13,24 @@ interface SidebarTab {
   destroy(): void;
 }
 
+interface Widget {
+  name: string;
+  value: unknown;
+  advanced?: boolean;
+  options?: { advanced?: boolean };
+}
+
 export interface GraphNode {
   title: string;
+  comfyClass?: string;
+  inputs: { name: string; link?: number | null }[];
+  widgets?: Widget[];
+  showAdvanced?: boolean;
+  size: [number, number];
+  computeSize(): [number, number];
+  setSize(size: [number, number]): void;
+  getLayoutWidgets?(): Widget[];
+  onConfigure?(saved: unknown): void;
   setDirtyCanvas(foreground: boolean, background: boolean): void;
 }
 
@@ -36,6 +52,7 @@ interface Extension {
   name: string;
   settings?: Setting[];
   setup?(): void;
+  nodeCreated?(node: GraphNode): void;
   getNodeMenuItems?(node: GraphNode): { content: string; callback(): void }[];
 }
 
