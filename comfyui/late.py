@@ -75,9 +75,10 @@ class Lookout:
             show("\n".join(notices))
 
 
-def show(text: str):
-    """Text below the node that runs, where this ComfyUI has that."""
+def show(text: str, node: str | None = None) -> str | None:
+    """Shows text below a node, by default the running one, if this ComfyUI can. Returns that node."""
     server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
-    tell, node = getattr(server, "send_progress_text", None), getattr(server, "last_node_id", None)
+    tell, node = getattr(server, "send_progress_text", None), node or getattr(server, "last_node_id", None)
     if tell is not None and node is not None:
         tell(text or " ", node)  # ComfyUI's page ignores an empty text, so the old one would stay
+    return node

@@ -105,6 +105,7 @@ class Waiter:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._waits: dict[int, tuple[str, str]] = {}  # the subject and the text, by waiting thread
+        self._node: str | None = None  # that shows the text. After a cancellation, it no longer runs when a wait ends.
         self._settled_at = -math.inf
         self._is_disabled = False
 
@@ -172,7 +173,7 @@ class Waiter:
                 if isinstance(error, Unreachable):  # the next attempt may load a model, which has its own text
                     self._clear()
                 return True
-            if is_farm and not gives_back:  # the next attempt finds the cluster unreachable
+            if error.code == PAUSED or is_farm and not gives_back:  # the next attempt finds the cluster unreachable
                 return True
             limit = limit if gives_back else read_limit_seconds()
         raise _give_up(error, subject, limit, gives_back) from None
@@ -180,7 +181,9 @@ class Waiter:
     def _find_subject(self, error: ClusterError, find_client: Callable[[], Client], call: Call, max_absent_seconds: float) -> str:
         """Returns what to wait for, or "" if the error is not due to an outage."""
         if error.code == PAUSED:
-            return "a paused PC"
+            pcs = (self._list_nodes(find_client, call) or {}).get("nodes") or []
+            paused = " or ".join(pc["name"] for pc in pcs if pc.get("condition") == PAUSED)
+            return f"{paused} to resume" if paused else "a paused PC"
         listed = None if isinstance(error, Unreachable) else self._list_nodes(find_client, call)
         if listed is None:
             self.record_outage()
@@ -208,11 +211,11 @@ class Waiter:
         if subject not in dict(list(self._waits.values())):
             log.warning("distorch: %s", text)
         self._waits[threading.get_ident()] = subject, text
-        late.show(self.describe())  # each time, because a page may have been reloaded
+        self._node = late.show(self.describe())  # each time, because a page may have been reloaded
 
     def _clear(self) -> None:
         if self._waits.pop(threading.get_ident(), None) is not None:
-            late.show(self.describe())
+            late.show(self.describe(), self._node)
 
 
 def _give_up(error: ClusterError, subject: str, limit_seconds: float, gives_back: bool) -> ClusterError:

@@ -157,6 +157,20 @@ class Waiting(case.Connected):
         self.assert_right(self.sample(self.load()))
         self.assertIn("Waiting for a paused PC, for up to 30 min: attic is paused", self.texts)
 
+    def test_wait_names_the_paused_pc_and_then_the_outage(self):
+        self.refuse_forwards(300, 503, "paused", "it is paused")
+        self.on_pause = lambda: setattr(self, "down_until", 200)
+        listed = {"nodes": [{"name": "attic", "condition": "paused"}, {"name": "den"}]}
+        with mock.patch.object(outage.WAITER, "_list_nodes", lambda *_: None if self.now < self.down_until else listed):
+            self.assert_right(self.sample(self.load()))
+        subjects = [text.partition(",")[0] for text in self.texts if text.startswith("Waiting")]
+        self.assertEqual(subjects[:2], ["Waiting for attic to resume", "Waiting for the cluster"])
+
+    def test_text_is_cleared_after_its_node_has_ended(self):
+        self.down_until, self.on_pause = 10, lambda: setattr(server.PromptServer.instance, "last_node_id", None)
+        self.load()
+        self.assertEqual(self.texts[1:], [" "])
+
     def test_worker_of_a_farm_waits_for_a_pause_unless_it_has_the_file(self):
         self.extra["client_id"], inputs = FARM, {"instead_of": "diffusion_models/tiny.safetensors"}
         self.running[0][2]["1"] = {"class_type": "DistorchLoadDiffusionModel", "inputs": inputs}
