@@ -300,7 +300,7 @@ class Dispatcher:
         """A child needs seconds of CPU time to start, so a single prompt starts none while it runs.
 
         With Use my other PCs, the first one starts with ComfyUI, so that the first queue need not wait for it.
-        A child does not wait for a replica. The child of a lost PC stays until the queue ends, because the PC may return.
+        A child does not wait for a replica. The child of a lost PC stays until its idle timeout, because the PC may return.
         """
         state = self._state
         is_before_first = state.latest is None and state.settings.uses_other_pcs
@@ -308,7 +308,7 @@ class Dispatcher:
         is_early = state.running is None and self._wants_early_child()
         has_work = any(map(state.is_eligible, items)) or any(map(state.needs_idle_warm_up, state.household.others))
         wanted = min(machines.spare_count, max(1, machines.replica_count)) if has_work else min(machines.spare_count, int(is_early))
-        allowed = max(min(MAX_CHILDREN, machines.spare_count), len(state.pool) if state.window else 0) if state.settings.samples_ahead else 0
+        allowed = max(min(MAX_CHILDREN, machines.spare_count), len(state.pool)) if state.settings.samples_ahead else 0
         wanted = min(wanted, allowed)
         state.shortage = self._budget.find_shortage() if wanted > len(state.pool) else ""
         state.pool.resize(state.clock(), min(wanted, len(state.pool) + (not state.shortage)), allowed)

@@ -292,7 +292,8 @@ class State:
             self.drop(job)
             self._plan_again()
         else:
-            self.fail(job, f"ended: {job.error}", keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
+            outcome = "ended when that PC became unavailable" if job.has_outage else f"ended: {job.error}"
+            self.fail(job, outcome, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
 
     def give_up(self, job: Job) -> None:
         if not job.is_done and self.forecast.is_stalled(self.clock(), job.plan, job.machine, job.pace):

@@ -86,7 +86,7 @@ class Turn(progress.ProgressHandler):
         household = _ask(lambda: machines.read_household(machines.list_nodes())) or machines.Household()
         if chosen in household.others or household.others and not chosen:
             return Placement(chosen, household.list_excludes(chosen) if chosen else (), _leave_out_inputs(nodes, nodes), bool(chosen))
-        cause = f"{chosen} is none of the other PCs that answer" if chosen else "no other PC answers"
+        cause = f"{chosen} is unknown, paused or unreachable" if chosen else "no other PC answers"
         self._dispatcher.report(f"ComfyUI computes this prompt itself, because {cause}")
         return None
 

@@ -711,6 +711,15 @@ class Switching(Planning):
         self.now += 3600
         self.assertEqual([self.dispatcher._plan(), self.dispatcher._plan(), len(self.state.pool), self.child.is_stopped], [None, None, 0, True])
 
+    def test_child_outlasts_a_short_pause_of_its_pc(self):
+        self.dispatcher._plan()
+        self.receive("ready")
+        self.survey.household = machines.Household(("den",))
+        self.assertEqual((self.dispatcher._plan(), self.child.is_stopped), (self.module.IDLE_SECONDS, False))
+        self.now += 3600
+        self.dispatcher._plan()
+        self.assertTrue(self.child.is_stopped)
+
     def test_no_child_starts_without_another_pc(self):
         self.survey.household = machines.Household(("den",))
         self.assertEqual((self.dispatcher._plan(), len(self.state.pool)), (self.module.IDLE_SECONDS, 0))
