@@ -76,6 +76,9 @@ def _problem(state: str, what: str, fix: str, command: str = "") -> dict[str, An
 def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
     """Returns the problems of all machines, worst first. An older coordinator reports none."""
     problems = [problem for machine in machines for problem in machine.get("problems") or []]
+    for name in (machine["name"] for machine in machines if machine.get("state") == "missing"):
+        fix = f"Switch {name} on and start distorch there. If it is running, run `distorch doctor` on both PCs."
+        problems.append({"severity": "note", "text": f"{name} is missing.", "fix": fix})
     problems.sort(key=lambda problem: {"broken": 0, "note": 2}.get(problem["severity"], 1))
     return [{"severity": p["severity"], "what": p["text"], "fix": p.get("fix", "")} for p in problems[:MAX_LIMITS]]
 

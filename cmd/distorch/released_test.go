@@ -15,6 +15,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -51,9 +52,11 @@ func TestReleasedStateOpens(t *testing.T) {
 				data = filepath.Join(dir, "restored")
 				distorch(t, data, "restore", filepath.Join(dir, c.backup))
 			}
-			checkStoredCluster(t, data, filepath.Join(dir, "agent2"), c.deployments)
+			stopSecond := checkStoredCluster(t, data, filepath.Join(dir, "agent2"), c.deployments)
 			if c.name == "49e9627" { // one running cluster is enough
 				checkDoctorReport(t, data)
+				stopSecond()
+				checkDoctorReportsMissingNode(t, data)
 			}
 		})
 	}
@@ -61,7 +64,7 @@ func TestReleasedStateOpens(t *testing.T) {
 
 // checkStoredCluster starts both nodes on their data directories. It checks that
 // each deployment gives the released digest and that the other records are listed.
-func checkStoredCluster(t *testing.T, data, agentData string, deployments []string) {
+func checkStoredCluster(t *testing.T, data, agentData string, deployments []string) (stopSecond func()) {
 	t.Helper()
 	demo, err := filepath.Abs(filepath.Join("..", "..", "demo"))
 	if err != nil {
@@ -69,7 +72,7 @@ func checkStoredCluster(t *testing.T, data, agentData string, deployments []stri
 	}
 	startDistorch(t, "up", "--data-dir", data, "--name", "first", "--models", demo, "--threads", "1",
 		"--listen", "127.0.0.1:27801", "--etcd-listen", "127.0.0.1:27802", "--agent-listen", "127.0.0.1:27800", "--comfy-listen", "127.0.0.1:27803")
-	startDistorch(t, "agent", "--data-dir", agentData, "--name", "second", "--models", demo, "--threads", "1", "--listen", "127.0.0.1:27810")
+	stopSecond = startDistorch(t, "agent", "--data-dir", agentData, "--name", "second", "--models", demo, "--threads", "1", "--listen", "127.0.0.1:27810")
 
 	// The leader's lease of the version that stored this has to end first.
 	ctx, cancel := context.WithTimeoutCause(t.Context(), 3*time.Minute, errors.New("the stored deployments were not ready in 3 minutes"))
@@ -100,6 +103,7 @@ func checkStoredCluster(t *testing.T, data, agentData string, deployments []stri
 			}
 		}
 	}
+	return stopSecond
 }
 
 // command is this test's binary as distorch; see TestMain.
@@ -114,7 +118,8 @@ func command(ctx context.Context, args ...string) (*exec.Cmd, error) {
 	return cmd, nil
 }
 
-func startDistorch(t *testing.T, args ...string) {
+// startDistorch runs a command until stop is called or the test ends.
+func startDistorch(t *testing.T, args ...string) (stop func()) {
 	t.Helper()
 	cmd, err := command(context.Background(), args...)
 	if err != nil {
@@ -124,7 +129,7 @@ func startDistorch(t *testing.T, args ...string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() {
+	stop = sync.OnceFunc(func() {
 		if t.Failed() {
 			t.Log(strings.Join(p.Tail(20), "\n"))
 		}
@@ -132,6 +137,8 @@ func startDistorch(t *testing.T, args ...string) {
 			t.Error(err)
 		}
 	})
+	t.Cleanup(stop)
+	return stop
 }
 
 // distorch is what a command prints.

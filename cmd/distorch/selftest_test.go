@@ -46,3 +46,15 @@ func checkDoctorReport(t *testing.T, data string) {
 		}
 	}
 }
+
+// checkDoctorReportsMissingNode runs a plain doctor on the coordinator's machine, after the node second has left.
+func checkDoctorReportsMissingNode(t *testing.T, data string) {
+	t.Helper()
+	cmd, err := command(t.Context(), "--data-dir", data, "doctor")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if out, _ := cmd.CombinedOutput(); !strings.Contains(string(out), "second: missing") {
+		t.Errorf("doctor does not report the missing node:\n%s", out)
+	}
+}

@@ -46,6 +46,10 @@ class Sidebar(case.Connected):
         self.assertEqual([(p["what"], p["fix"]) for p in content["limits"]], [("b is blocked.", "Allow it."), ("b has moved.", "")])
         self.assertEqual(content["comparison"], {})
 
+    def test_missing_machine_has_a_fix(self):
+        with mock.patch.dict(MACHINES[1], state="missing"):
+            self.assertIn("Switch b on", self.describe()["limits"][0]["fix"])
+
     def test_a_wait_is_shown_while_the_coordinator_answers(self) -> None:
         with mock.patch.object(outage.WAITER, "describe", return_value="Waiting for a paused PC"):
             self.assertEqual([limit["fix"] for limit in self.describe()["limits"]], ["Waiting for a paused PC"])

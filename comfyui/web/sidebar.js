@@ -228,7 +228,8 @@ function drawModels(models) {
  */
 function drawMachine(machine, models) {
   const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this machine" : "");
-  const label = (machine.state === "ready" && machine.condition?.replace("gpu_", "GPU ")) || machine.state;
+  const showsCondition = machine.state === "ready" || machine.condition === "unreachable";
+  const label = (showsCondition && machine.condition?.replace("gpu_", "GPU ")) || machine.state;
   const state = element("span", ["ready", "paused"].includes(label) ? "" : "distorch-warning", label);
   const memories = machine.memories.flatMap((memory) => [
     pair(isolated(memory.name), `${size(memory.free_bytes)} of ${size(memory.total_bytes)} free`, "distorch-memory"),

@@ -148,6 +148,10 @@ func TestHeadlineAndTroubles(t *testing.T) {
 			in.Coordinators = &pb.ListCoordinatorsResponse{Coordinators: []*pb.CoordinatorStatus{{Record: &pb.CoordinatorRecord{Name: "k"}}}}
 		}, "The only machine, a, is ready. No model is loaded. | error: Coordinator k does not answer. | error: wan cannot run on these machines." +
 			" | warning: a is quarantined: it failed. | warning: Nodes run different versions."},
+		{[]string{"a"}, func(in *Input) {
+			p := in.deploy("wan")
+			p.Infeasible, p.Paused = "it needs a PC that is paused", true
+		}, "The only machine, a, is ready. No model is loaded. | warning: wan waits for a paused PC."},
 	} {
 		in := newInput(c.nodes...)
 		c.change(&in)

@@ -88,12 +88,14 @@ func troubles(in Input, all []Machine) []live.Trouble {
 	}
 	for _, d := range in.Deployments {
 		if why, name := d.GetPlan().GetInfeasible(), d.GetSpec().GetName(); why != "" && d.GetPlan().GetEviction() == nil && view.CacheState(d) == "" {
-			what := name + " cannot run on these machines."
+			level, what := live.Error, name+" cannot run on these machines."
 			if d.GetPlan().GetPlannerFailed() {
 				what = name + " could not be planned."
+			} else if d.GetPlan().GetPaused() {
+				level, what = live.Warning, name+" waits for a paused PC."
 			}
 			ofDeployments = append(ofDeployments, live.Trouble{
-				Level: live.Error, What: what, Fix: sentence(why), Href: "#/deployments/" + url.PathEscape(name),
+				Level: level, What: what, Fix: sentence(why), Href: "#/deployments/" + url.PathEscape(name),
 			})
 		}
 	}

@@ -171,6 +171,20 @@ func diagnoseNodes(env *cmdutil.Env, cmd *cobra.Command, name string) (*doctorVi
 	return v, nil
 }
 
+// findMissingNodes reports the missing nodes, or nothing without an operator's identity or an answer.
+func findMissingNodes(env *cmdutil.Env, cmd *cobra.Command) []diagnose.Finding {
+	o, err := env.Connect(cmd)
+	if err != nil {
+		return nil
+	}
+	defer o.Disconnect()
+	answer, err := cmdutil.Call(cmd.Context(), o, "list nodes", o.Control.ListNodes, &pb.ListNodesRequest{})
+	if err != nil {
+		return nil
+	}
+	return diagnose.Away(missingNodes(answer))
+}
+
 // missingNodes returns the nodes that have joined and are not registered.
 func missingNodes(list *pb.ListNodesResponse) []diagnose.Missing {
 	var out []diagnose.Missing
@@ -294,6 +308,10 @@ func diagnoseLocal(env *cmdutil.Env, cmd *cobra.Command) (*doctorView, error) {
 	asksAgent := !cmd.Flags().Changed("models") && !cmd.Flags().Changed("comfyui")
 	if err == nil && asksAgent {
 		if v := diagnoseLocalAgent(cmd.Context(), here, dir); v != nil {
+			if !cfg.Kubernetes.Join { // a pod would request an operator's identity
+				v.Cluster = findMissingNodes(env, cmd)
+				v.updateWorst()
+			}
 			return v, nil
 		}
 	}
