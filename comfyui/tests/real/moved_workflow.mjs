@@ -53,15 +53,19 @@ try {
   await page.screenshot({ path: join(out, "moved-workflow.png") });
   const moved = await readPrompt();
 
-  const [hidden, inUse] = await page.evaluate(() => {
+  const [byDefault, inUse, all] = await page.evaluate(() => {
     const listShown = (node) => node.widgets.filter((widget) => node.isWidgetVisible(widget)).map(({ name }) => name);
     const loader = window.app.graph.nodes.find((node) => node.type === "DistorchLoadDiffusionModel");
-    const changed = loader.clone();
-    changed.widgets.find(({ name }) => name === "run_on").value = "attic";
-    return [listShown(loader), listShown(changed.clone())];
+    const shown = [listShown(loader)];
+    loader.widgets.find(({ name }) => name === "run_on").value = "attic";
+    shown.push(listShown(loader));
+    loader.toggleAdvanced();
+    return [...shown, listShown(loader)];
   });
-  assert.deepEqual(hidden, ["model", "precision"]);
-  assert.ok(inUse.includes("run_on"));
+  assert.deepEqual(byDefault, ["model", "precision"]);
+  assert.deepEqual(inUse, ["model", "precision", "run_on"]);
+  assert.ok(all.includes("allocation"));
+  await page.screenshot({ path: join(out, "advanced-inputs.png") });
 
   await execute("distorch.moveLoadersBack");
   await page.getByText("Moved 1 loader back").waitFor();

@@ -26,6 +26,7 @@ export interface GraphNode {
   inputs: { name: string; link?: number | null }[];
   widgets?: Widget[];
   showAdvanced?: boolean;
+  collapsed?: boolean;
   size: [number, number];
   computeSize(): [number, number];
   setSize(size: [number, number]): void;
