@@ -50,7 +50,7 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     machines = summary.get("machines") or []
     for machine in machines:
         machine["local"] = is_local(machine)
-    content = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
+    content: dict[str, Any] = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["limits"] = _describe_limits(machines)
     if waiting := outage.WAITER.describe():  # the node shows only two lines of it, and may be off the screen
         content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
