@@ -48,30 +48,36 @@ func (k *Keeper) Find(ctx context.Context) error {
 	return fmt.Errorf("no coordinator of this cluster answers at %s, and %s; start `distorch up` on its machine, or, if it runs at a new IP address, restart this agent with --coordinator IP:%s", last, result, cmp.Or(port, "PORT"))
 }
 
-// FindDuring calls connect, which reports its success, and searches for the cluster while that takes long. If
-// the cluster has moved, it cancels connect and calls it once more. It returns the error of the last search.
-func (k *Keeper) FindDuring(ctx context.Context, connect func(context.Context) bool) (lost error) {
-	before, _ := k.cfg.Dir.Cluster() // connect reports an unreadable file
+// FindDuring calls connect, and searches for the cluster if that is slow or fails. connect reports whether its
+// result is final. If the cluster has moved, FindDuring cancels connect and calls it once more. Without a final
+// result, it returns the error of the last search.
+func (k *Keeper) FindDuring(ctx context.Context, connect func(context.Context) (isFinal bool)) (lost error) {
+	before, err := k.cfg.Dir.Cluster()
+	if err != nil || k.cfg.Search == nil || k.cfg.Beside {
+		connect(ctx)
+		return err
+	}
 	searchCtx, stopSearch := context.WithCancel(ctx)
 	defer stopSearch()
 	attempt, stopAttempt := context.WithCancel(ctx)
 	var hasMoved bool
 	var searching sync.WaitGroup
 	searching.Go(func() {
-		for !hasMoved && backoff.Sleep(attempt, searchDelay) {
+		// The first search also follows an attempt that fails at once.
+		for wait := searchCtx; !hasMoved && backoff.Sleep(wait, searchDelay); wait = attempt {
 			lost = k.Find(searchCtx)
 			now, err := k.cfg.Dir.Cluster()
 			hasMoved = err == nil && !slices.Equal(now.Etcd, before.Etcd)
 		}
 		stopAttempt()
 	})
-	isConnected := connect(attempt)
+	isFinal := connect(attempt)
 	stopAttempt()
-	if isConnected {
+	if isFinal {
 		stopSearch()
 	}
 	searching.Wait()
-	if isConnected || hasMoved && connect(ctx) {
+	if isFinal || hasMoved && connect(ctx) {
 		return nil
 	}
 	return lost

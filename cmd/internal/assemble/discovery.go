@@ -36,7 +36,7 @@ func (a Agent) awaitStore(ctx context.Context, creds *identity.Credentials) (*st
 		var err error
 		lost := a.addressKeeper(creds, nil).FindDuring(ctx, func(ctx context.Context) bool {
 			st, err = open(ctx)
-			return err == nil
+			return err == nil || ctx.Err() == nil && !errors.Is(err, store.ErrUnavailable)
 		})
 		if lost != nil && errors.Is(err, store.ErrUnavailable) {
 			err = fmt.Errorf("%w; %w", err, lost)

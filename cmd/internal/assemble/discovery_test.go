@@ -92,7 +92,8 @@ func testAgentFindsOnlyItsCluster(t *testing.T) {
 	gone := identity.Cluster{ID: creds.Self().Cluster, Etcd: []string{"https://127.0.0.1:1"}, Coordinators: []string{"127.0.0.1:2"}}
 	a.Dir.SaveCluster(gone)
 	cfg.Client.Coordinator = other.address
-	if err := a.addressKeeper(creds, nil).Find(testContext(t)); err == nil || !strings.Contains(err.Error(), "--coordinator IP:2") {
+	failAtOnce := func(context.Context) bool { return false }
+	if err := a.addressKeeper(creds, nil).FindDuring(testContext(t), failAtOnce); err == nil || !strings.Contains(err.Error(), "--coordinator IP:2") {
 		t.Errorf("another cluster: %v", err)
 	}
 	if now, err := a.Dir.Cluster(); err != nil || !cmp.Equal(now, gone) {
@@ -108,6 +109,7 @@ func testAgentFindsOnlyItsCluster(t *testing.T) {
 	if waited := time.Since(begin); waited > 3*time.Second { // of virtual time
 		t.Errorf("the agent waited %v for the old address", waited)
 	}
+	a.Dir.SaveCluster(gone)
 	startAgentWith(t, "attic", "", cfg)
 	if now, err := a.Dir.Cluster(); err != nil || now.Coordinators[0] != co.address {
 		t.Errorf("the agent saved %v, %v", now, err)
