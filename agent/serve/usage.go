@@ -28,17 +28,19 @@ type Forward struct {
 // usage counts open runs and loads, and detects overlapping computations.
 type usage struct {
 	mu      sync.Mutex
-	open    int
-	ended   int // runs and loads
-	runs    struct{ open, ended int }
+	runs    tally
+	loads   tally
 	paused  bool
 	lending bool // device memory is lent to another program
 	all     busy // of what uses every device
 	devices map[engine.Session]*busy
-	changed chan struct{} // closed when open or lending changes; nil while nobody asks
+	changed chan struct{} // closed when a tally or lending changes; nil while nobody asks
 	working int           // computations and loads on all devices
 	rested  chan struct{} // closed when working is 0 again; nil while nobody asks
 }
+
+// tally counts either runs or loads.
+type tally struct{ open, ended int }
 
 // busy counts computations and loads.
 type busy struct {
@@ -47,17 +49,15 @@ type busy struct {
 }
 
 // enter counts a run that begins.
-func (u *usage) enter() { u.add(1, 0) }
+func (u *usage) enter() { u.add(&u.runs, 1) }
 
-func (u *usage) leave() { u.add(-1, 0) }
+func (u *usage) leave() { u.add(&u.runs, -1) }
 
-func (u *usage) add(runs, loads int) {
+func (u *usage) add(t *tally, n int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.open += runs + loads
-	u.ended += max(0, -runs-loads)
-	u.runs.open += runs
-	u.runs.ended += max(0, -runs)
+	t.open += n
+	t.ended += max(0, -n)
 	u.signalChange()
 }
 
@@ -75,7 +75,7 @@ func (u *usage) setLending(lending bool) {
 func (u *usage) hasOpenRuns() bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	return u.open > 0
+	return u.runs.open+u.loads.open > 0
 }
 
 // signalChange wakes the callers of idle. The caller holds u.mu.
@@ -93,7 +93,7 @@ func (u *usage) idle() (bool, <-chan struct{}) {
 	if u.changed == nil {
 		u.changed = make(chan struct{})
 	}
-	return u.open == 0 && !u.lending && !u.paused, u.changed
+	return u.runs.open+u.loads.open == 0 && !u.lending && !u.paused, u.changed
 }
 
 // busy says whether anything works, and closes the channel when nothing does.
@@ -166,7 +166,7 @@ func (s *Server) CountRuns() (open, ended int) {
 func (s *Server) CountRunsAndLoads() (open, ended int) {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()
-	return s.usage.open, s.usage.ended
+	return s.usage.runs.open + s.usage.loads.open, s.usage.runs.ended + s.usage.loads.ended
 }
 
 // Working reports whether a stage is computing or loading. The channel is closed when all such
@@ -175,11 +175,11 @@ func (s *Server) Working() (bool, <-chan struct{}) { return s.usage.busy() }
 
 // Occupy counts as an open load and a computation on all devices until release is called.
 func (s *Server) Occupy() (release func()) {
-	s.usage.add(0, 1)
+	s.usage.add(&s.usage.loads, 1)
 	end := s.usage.work(nil)
 	return func() {
 		end()
-		s.usage.add(0, -1)
+		s.usage.add(&s.usage.loads, -1)
 	}
 }
 
