@@ -105,7 +105,7 @@ class Waiter:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._waits: dict[int, tuple[str, str]] = {}  # the subject and the text, by waiting thread
-        self._node: str | None = None  # that shows the text. After a cancellation, it no longer runs when a wait ends.
+        self._node: str | None = None  # The node that shows the text. A cancelled node ends before its wait does.
         self._settled_at = -math.inf
         self._is_disabled = False
 

@@ -125,7 +125,7 @@ class Pool:
         for slot in [s for s in self._idle() if now - s.since > IDLE_SECONDS and not min_children]:
             self._remove(slot, "")
         for slot in sorted(self._slots, key=lambda s: s.job is None)[max_children:]:
-            self._remove(slot, "sampling ahead was turned off")
+            self._remove(slot, "its child process was stopped")
         while len(self._slots) < min(min_children, max_children) and now >= self._next_start:
             try:
                 self._slots.append(_Slot(self._start_child(), now, now + START_SECONDS))

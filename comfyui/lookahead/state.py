@@ -292,7 +292,7 @@ class State:
             self.drop(job)
             self._plan_again()
         else:
-            outcome = "ended when that PC became unavailable" if job.has_outage else f"ended: {job.error}"
+            outcome = "ended when that PC or the coordinator became unavailable" if job.has_outage else f"ended: {job.error}"
             self.fail(job, outcome, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
 
     def give_up(self, job: Job) -> None:

@@ -16,7 +16,7 @@ function hideAdvancedInputs(node) {
   for (const widget of advanced) {
     const initial = widget.value;
     const isLinked = () => node.inputs.some((input) => input.name === widget.name && input.link != null);
-    // A getter, because a workflow in the API format sets its values without a hook.
+    // This is a getter, because a workflow in the API format sets its values without a hook.
     Object.defineProperty(widget, "advanced", { get: () => widget.value === initial && !isLinked(), set() {} });
   }
   // The canvas would leave a gap for each hidden input.
