@@ -132,6 +132,17 @@ class OtherPCs(Base):
         done = {entry["id"] for entry in self.wait_for_results(count)}
         return runs, [run for run in runs if run.id in done]
 
+    def serve_one(self, prompts):
+        """Returns the run of a prompt that was sampled ahead, and deletes the others.
+
+        A single queued prompt would get a job only if the other PC seemed about as fast as this one.
+        """
+        _, *runs = self.queue_behind_held(prompts)
+        chosen = self.wait_for_results()[0]["id"]
+        self.comfy.post("/queue", {"delete": [run.id for run in runs if run.id != chosen]})
+        self.release()
+        return next(run for run in runs if run.id == chosen)
+
     def make_folder(self):
         name = f"folder{next(NUMBERS)}"
         (self.output / name).mkdir()
@@ -294,15 +305,13 @@ class OtherPCs(Base):
         """The user changes only a later node, after a failure in it."""
 
         def with_later_node(g, strength):
-            g = copy.deepcopy(g)
-            g.add("PreviewImage", images=g.add("HabitFailing", image=g.decode, strength=strength))
-            return g
+            changed = copy.deepcopy(g)
+            changed.original = g
+            changed.add("PreviewImage", images=changed.add("HabitFailing", image=g.decode, strength=strength))
+            return changed
 
-        first, g = self.prompt(99), self.prompt(1)
-        (self.input / f"hold-{first.tag}").touch()
-        _, served = self.queue([first, with_later_node(g, -1)])
-        self.wait_for_results()
-        self.release()
+        served = self.serve_one([with_later_node(g, -1) for g in self.six()])
+        g = served.graph.original
         self.assertEqual((self.is_served(served), served.status), (True, "error"))
         (again,) = self.queue([with_later_node(g, 1)])
         self.image(again)
@@ -313,15 +322,11 @@ class OtherPCs(Base):
             g.inputs = inputs
             return g.add("HabitPassingSampler", model=inputs["model"], text=inputs["positive"], latent=inputs["latent_image"], seed=inputs["seed"])
 
-        first, g = self.prompt(99), self.prompt(1, habit=habit)
-        (self.input / f"hold-{first.tag}").touch()
-        _, served = self.queue([first, g])
-        self.wait_for_results()
-        self.release()
+        served = self.serve_one(self.six(habit=habit))
         self.assertTrue(self.is_served(served))
-        g = copy.deepcopy(g)
+        g = copy.deepcopy(served.graph)
         g.latent = g.save(g.add("KSampler", **{**g.inputs, "model": [g.sampler[0], 1]}), f"{g.tag}-second")
-        self.assertTrue(torch.equal(self.latent(*self.queue([g])), self.latent(*self.run_alone([{"seed": 1}]))))
+        self.assertTrue(torch.equal(self.latent(*self.queue([g])), self.latent(*self.run_alone([{"seed": g.recipe["seed"]}]))))
         self.assertIn("(HabitPassingSampler) runs again in ComfyUI", self.log())
 
     def prepare_next(self, seed):
