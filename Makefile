@@ -227,6 +227,11 @@ chaos-queue: $(BIN)/distorch ## 200 process faults and 200 file faults while Com
 chaos-home: $(BIN)/distorch ## COMFYUI_DIR=DIR: a queue through restarts, lost Wi-Fi, new addresses, sleep and games (Linux, as root; uses the Python of test-comfyui)
 	$(GO) run ./test/chaos/home -comfyui '$(COMFYUI_DIR)' $(CHAOSFLAGS)
 
+.PHONY: test-setup
+test-setup: $(BIN)/distorch provide-page ## COMFYUI_DIR=DIR: two PCs from the archive to its removal, in Chromium (Linux, as root; uses the Python of test-comfyui)
+	PACK_ARCHIVE="$$($(MAKE) -s pack-archive PROGRAM=$(BIN)/distorch OUT='$(CACHE)/setup')" COMFYUI_DIR='$(abspath $(COMFYUI_DIR))' \
+		node --test --test-reporter=spec $(SETUPFLAGS) test/setup/setup.test.mjs
+
 DAYS ?= 1-500
 .PHONY: test-days
 test-days: ## DAYS=1-500: a random day of a user for each seed, against a real coordinator

@@ -57,6 +57,11 @@ part_home() {
 	make chaos-home CHAOSFLAGS='-last 1 -idle 0s'
 }
 
+part_setup() {
+	[ -n "${COMFYUI_DIR:-}" ] || leave_out "COMFYUI_DIR names no checkout of ComfyUI."
+	make test-setup
+}
+
 part_worker() {
 	[ -n "${COMFYUI_URL:-}" ] || leave_out "COMFYUI_URL names no running ComfyUI."
 	make test-comfy-worker

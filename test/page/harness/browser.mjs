@@ -21,7 +21,7 @@ export const variants = [
   { scheme: "dark", width: 390 },
 ];
 
-function findChromium() {
+export function findChromium() {
   const programs = ["chromium", "chromium-browser", "google-chrome"];
   const onPath = process.env.PATH.split(delimiter).flatMap((dir) => programs.map((name) => join(dir, name)));
   const found = process.env.CHROMIUM ?? onPath.find((path) => existsSync(path));
@@ -29,8 +29,8 @@ function findChromium() {
   return found;
 }
 
-export function launch() {
-  return chromium.launch({ executablePath: findChromium(), args: ["--disable-gpu", "--disable-quic"] });
+export function launch(executablePath = findChromium()) {
+  return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
 }
 
 /**

@@ -1,0 +1,146 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Two PCs from the archive to its removal, with clicks alone. `make test-setup` runs it.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { copyFileSync, existsSync, mkdirSync, readdirSync, rmSync, symlinkSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { root, until } from "../page/harness/cluster.mjs";
+import { comfyURL, PC, python } from "./household.mjs";
+import { click, compareDigits, modelFile, openTab, postClick, remove, runQueue, see } from "./steps.mjs";
+
+const { COMFYUI_DIR: checkout, PACK_ARCHIVE: archive } = process.env;
+
+/** Returns den, which has the archive and a model, and attic, which has nothing. Their logs and screenshots stay. */
+async function createHousehold(t, name) {
+  const folder = join(root, ".cache/setup", name);
+  rmSync(folder, { recursive: true, force: true });
+  const [den, attic] = [await PC.create("den", folder), await PC.create("attic", folder)];
+  t.after(() => Promise.all([den.destroy(), attic.destroy()]));
+  den.connectTo(attic);
+  den.setAddress(10);
+  attic.setAddress(11);
+  den.unpack(archive);
+  symlinkSync(join(root, "comfyui/tests/real/nodes"), join(den.comfyUI, "custom_nodes/other-pack"));
+  Object.assign(den.env, { DISTORCH_TEST_DEMO: join(root, "demo"), DISTORCH_TEST_MODELS: den.folder });
+  mkdirSync(join(den.comfyUI, "models/diffusion_models"), { recursive: true });
+  copyFileSync(join(root, "demo/demo.safetensors"), join(den.comfyUI, "models/diffusion_models", modelFile));
+  return [den, attic];
+}
+
+async function openComfyUI(pc) {
+  await pc.startComfyUI(checkout);
+  await pc.open(comfyURL);
+  await openTab(pc);
+}
+
+async function openSetupPage(pc) {
+  await pc.open(await pc.start([join(root, "bin/distorch"), "setup", "--no-browser"], /http:\/\/127\.\S+(?=\s)/));
+}
+
+async function assertRemoved(pc, listeners) {
+  await until(`the ports of ${pc.name} to close`, () => pc.listListeners().join() === listeners);
+  const user = join(pc.comfyUI, "user");
+  const files = [...pc.listHomeFiles(), ...(existsSync(user) ? readdirSync(user) : [])];
+  assert.equal(files.filter((name) => name.includes("distorch")).join(), "");
+}
+
+test("two ComfyUIs", async (t) => {
+  const pcs = await createHousehold(t, "two-comfyuis");
+  const [den, attic] = pcs;
+  attic.unpack(archive);
+  await Promise.all(pcs.map(openComfyUI));
+  assert.equal(postClick(attic, { url: `http://${den.address}:8188` }), 403);
+  for (const header of ["Origin: http://example.com", "X-Forwarded-For: 192.168.77.11", "Host: example.com"]) {
+    assert.equal(postClick(den, { header }), 403, header);
+  }
+  for (const pc of pcs) {
+    await see(pc, "new");
+    assert.deepEqual(pc.listListeners(), ["0.0.0.0:8188"]);
+  }
+
+  const start = performance.now();
+  await click(den, "Add a PC");
+  await see(den, "inviting");
+  await click(attic, "Share this GPU");
+  await compareDigits(den, attic);
+  for (const pc of pcs) await click(pc, "The digits match");
+  await see(attic, "ready", "Sharing with den");
+  await see(den, "ready", "Use my other PCs is now on");
+  t.diagnostic(
+    `ready after ${den.clicks + attic.clicks} clicks and ${Math.round((performance.now() - start) / 1000)} s`,
+  );
+  await attic.page.close();
+  t.diagnostic(`first queue: ${await runQueue(den, 8)}`);
+  await den.page.locator("[data-pc-check=checked]").waitFor();
+
+  await Promise.all(pcs.map((pc) => pc.switchOff()));
+  den.setAddress(20);
+  attic.setAddress(10);
+  await Promise.all([openComfyUI(den), attic.startComfyUI(checkout)]);
+  await see(den, "ready", "Your PCs are ready");
+  t.diagnostic(`with new addresses: ${await runQueue(den, 8)}`);
+
+  await attic.open(comfyURL);
+  await openTab(attic);
+  await see(attic, "ready");
+  for (const pc of [attic, den]) {
+    await remove(pc);
+    await assertRemoved(pc, "0.0.0.0:8188");
+  }
+  assert.deepEqual(readdirSync(join(den.comfyUI, "models/diffusion_models")), [modelFile]);
+  assert.equal(readdirSync(join(den.comfyUI, "output")).filter((name) => name.endsWith(".png")).length, 16);
+});
+
+test("a second PC without ComfyUI", async (t) => {
+  const pcs = await createHousehold(t, "one-comfyui");
+  const [den, attic] = pcs;
+  // The real uv installs wheels that point to the tests' PyTorch, because the PC has no internet.
+  const [wheels, torchPython] = [join(attic.folder, "wheels"), join(root, ".cache/venv/bin/python")];
+  const site = execFileSync(torchPython, ["-c", "import site; print(end=site.getsitepackages()[0])"]).toString();
+  execFileSync(python, [join(root, "tools/python/stand_in_wheels.py"), wheels, site]);
+  Object.assign(attic.env, { UV_OFFLINE: "1", UV_FIND_LINKS: wheels, UV_PYTHON: torchPython });
+  await Promise.all([openComfyUI(den), openSetupPage(attic)]);
+
+  await see(attic, "new");
+  await click(attic, "Share this GPU");
+  await see(attic, "searching");
+  await click(den, "Add a PC");
+  await compareDigits(den, attic);
+  await click(den, "They differ");
+  await see(den, "inviting", "Attempts left: 2");
+  await see(attic, "searching", "digits");
+  await attic.page.getByLabel("Address").fill(den.address);
+  await click(attic, "Connect");
+  await compareDigits(den, attic);
+  for (const pc of pcs) await click(pc, "The digits match");
+  await see(attic, "consent");
+  await see(den, "waiting", "Paired with attic");
+  await click(attic, "Install PyTorch");
+  await see(attic, "installing");
+  await see(attic, "ready");
+
+  await click(attic, "Pause");
+  await see(attic, "paused");
+  await see(den, "waiting", "No other PC can help");
+  await click(attic, "Resume");
+  await see(attic, "ready");
+  await attic.page.getByLabel("Start at login").click();
+  const entry = await until("the login entry", () => attic.listHomeFiles().find((name) => name.endsWith(".desktop")));
+
+  await Promise.all(pcs.map((pc) => pc.switchOff()));
+  den.setAddress(20);
+  attic.setAddress(21);
+  const command = attic.run("sed", "-n", "s/^Exec=/exec /p", join(attic.home, entry));
+  await Promise.all([openComfyUI(den), attic.start(["/bin/sh", "-c", `echo started; ${command}`], /started/)]);
+  await see(den, "ready", "Your PCs are ready");
+  t.diagnostic(`after a login with new addresses: ${await runQueue(den, 8)}`);
+
+  await openSetupPage(attic);
+  await see(attic, "ready");
+  await remove(attic);
+  await assertRemoved(attic, "");
+});

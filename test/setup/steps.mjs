@@ -1,0 +1,80 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// The steps that a user takes in a PC's browser.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { root } from "../page/harness/cluster.mjs";
+import { comfyURL } from "./household.mjs";
+
+export const modelFile = "my_model.safetensors";
+
+export async function click(pc, name) {
+  pc.clicks++;
+  await pc.page.getByRole("button", { name, exact: true }).click();
+}
+
+export async function openTab(pc) {
+  pc.clicks++;
+  await pc.page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]").click();
+}
+
+/** Waits for a screen of the setup, and saves a screenshot. */
+export async function see(pc, state, text = "") {
+  await pc.page.locator(`[data-setup-state=${state}]`, { hasText: text }).waitFor();
+  await pc.saveScreenshot(state);
+}
+
+/** Waits until both PCs show the same six digits. */
+export async function compareDigits(...pcs) {
+  for (const pc of pcs) await see(pc, "confirming");
+  const [first, second] = await Promise.all(pcs.map((pc) => pc.page.locator("[data-setup-digits]").textContent()));
+  assert.match(first, /^\d{3} \d{3}$/);
+  assert.equal(second, first);
+}
+
+/** Returns the demo with ComfyUI's own loader. A node of another pack makes an image take about 8 s, as on a GPU. */
+function makeWorkflow() {
+  const nodes = JSON.parse(readFileSync(join(root, "comfyui/example_workflows/api/distorch_demo.json"), "utf8"));
+  nodes[1] = { class_type: "UNETLoader", inputs: { unet_name: modelFile, weight_dtype: "default" } };
+  nodes[9] = { class_type: "DistorchTestPaced", inputs: { model: ["1", 0], tag: "setup", milliseconds: 1000 } };
+  Object.assign(nodes[5].inputs, { width: 64, height: 64 });
+  Object.assign(nodes[6].inputs, { model: ["9", 0], steps: 8 });
+  return nodes;
+}
+
+/** Queues the workflow in a ComfyUI that has run nothing yet, and returns the sidebar's summary of the queue. */
+export async function runQueue(pc, count) {
+  await pc.page.evaluate((nodes) => window.app.loadApiJson(nodes, "My workflow"), makeWorkflow());
+  await pc.page.evaluate((times) => window.app.queuePrompt(0, times), count);
+  const tab = pc.page.locator(".distorch-tab");
+  await tab.locator(".distorch-item", { hasText: /^attic.*step \d/ }).waitFor();
+  await pc.saveScreenshot("working");
+  const summary = await tab.locator("[data-last-queue]").innerText();
+  await pc.saveScreenshot("finished");
+  const history = await pc.page.evaluate(async () => Object.values(await (await fetch("/history")).json()));
+  const results = history.map(({ status, prompt }) => `${status.status_str} ${prompt[2][1].class_type}`);
+  assert.deepEqual(results, Array(count).fill("success UNETLoader"));
+  assert.match(pc.readLog(), /sampled ahead on attic/);
+  assert.doesNotMatch(pc.readLog(), /Traceback/);
+  assert.match(summary, /attic/);
+  return summary.replaceAll(/\n+/g, " | ");
+}
+
+/** Clicks Remove from this PC, and confirms. */
+export async function remove(pc) {
+  const more = pc.page.locator("[data-setup-state] summary");
+  if (await more.isVisible()) await more.click();
+  await click(pc, "Remove from this PC");
+  await see(pc, "removing", "Keys, cluster state");
+  await click(pc, "Remove");
+  await see(pc, "removed");
+}
+
+/** Returns the HTTP status of a click that does not come from the PC's own page. */
+export function postClick(pc, { url = comfyURL, header = "Accept: */*" }) {
+  const flags = ["--silent", "--noproxy", "*", "--output", "/dev/null", "--write-out", "%{http_code}"];
+  return Number(pc.run("curl", ...flags, "-H", header, "--json", '{"id": "add-pc"}', `${url}/distorch/setup`));
+}
