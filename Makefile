@@ -103,6 +103,11 @@ dist: ## archives, packages, image, chart, install scripts and hardware guide of
 	@$(MAKE) --no-print-directory site
 	@ls -l dist
 
+.PHONY: pack-archive
+pack-archive: $(if $(PROGRAM),,$(BIN)/distorch) ## only distorch-comfyui-OS-ARCH.zip, of bin/distorch or of PROGRAM=FILE, into dist/ or OUT=DIR
+	@$(GO) -C tools build -o $(CACHE)/bin/ ./packaging
+	@$(PACKAGING) -program '$(or $(PROGRAM),$(BIN)/distorch)' -out '$(or $(OUT),dist)'
+
 site: ## the hardware guide as static files, with the planner as WebAssembly, into dist/site
 	rm -rf dist/site
 	$(GO) run ./cmd/internal/site dist/site

@@ -3,13 +3,14 @@
 
 // Command packaging makes the files of a release: an archive for each system,
 // Debian and RPM packages and the container image for Linux, the Helm chart, the node
-// pack for ComfyUI, the scripts that install them, and the checksums of all.
+// pack for ComfyUI with and without each program, the scripts that install them, and the checksums of all.
 //
 // `make dist` and `make image` run it in the repository's root. It imports the standard library
 // alone. The same commit gives the same bytes, whoever runs it: files are dated
 // by the commit, sorted and owned by nobody.
 //
 //	packaging -nfpm FILE -imager FILE [-version V] [-time UNIX] [-ldflags FLAGS] [-registry R] [-containers] [-out DIR] OS/ARCH...
+//	packaging -program FILE -version V [-time UNIX] [-out DIR]
 package main
 
 import (
@@ -57,14 +58,18 @@ func run(ctx context.Context, args []string) (err error) {
 	fs.StringVar(&r.registry, "registry", "", "registry that the chart takes distorch's image from; that of its values.yaml otherwise")
 	fs.StringVar(&r.out, "out", "dist", "folder for the files, emptied first")
 	containers := fs.Bool("containers", false, "make the container image and the chart alone; other files in the folder stay")
+	existing := fs.String("program", "", "write only the pack archive of this built program; other files in the folder stay")
 	date := fs.Int64("time", 0, "seconds since 1970 that files are dated with")
 	if err := fs.Parse(args); err != nil {
 		return err
 	}
-	if r.version == "" || fs.NArg() == 0 {
+	if r.version == "" || fs.NArg() == 0 && *existing == "" {
 		return errors.New("-version and at least one OS/ARCH are needed; `make dist` gives both")
 	}
 	r.date = time.Unix(max(*date, oldest), 0).UTC()
+	if *existing != "" {
+		return r.archiveExisting(ctx, *existing)
+	}
 	if r.work, err = os.MkdirTemp("", "distorch-packaging-"); err != nil {
 		return err
 	}
@@ -123,7 +128,20 @@ type built struct {
 	notices      []byte // the terms of its libraries
 }
 
-// files are what is handed on together, in a folder.
+// fileName returns the program's name on its system.
+func (p built) fileName() string {
+	if p.system == "windows" {
+		return "distorch.exe"
+	}
+	return "distorch"
+}
+
+// environment returns the variables with which Go builds the program.
+func (p built) environment() []string {
+	return append(os.Environ(), "CGO_ENABLED=0", "GOOS="+p.system, "GOARCH="+p.arch)
+}
+
+// files returns the licences and, last, the program, all named below folder.
 func (p built) files(folder string) ([]file, error) {
 	binary, err := os.ReadFile(p.path)
 	if err != nil {
@@ -133,7 +151,7 @@ func (p built) files(folder string) ([]file, error) {
 	return []file{
 		{folder + "LICENSE", licence, false},
 		{folder + "LICENSES-OF-LIBRARIES.txt", p.notices, false},
-		{folder + filepath.Base(p.path), binary, true},
+		{folder + p.fileName(), binary, true},
 	}, err
 }
 
@@ -143,12 +161,8 @@ func (r *release) build(ctx context.Context, target string) (p built, err error)
 	if p.system, p.arch, ok = strings.Cut(target, "/"); !ok {
 		return p, errors.New("want OS/ARCH, such as linux/amd64")
 	}
-	name := "distorch"
-	if p.system == "windows" {
-		name += ".exe"
-	}
-	p.path = filepath.Join(r.work, p.system+"-"+p.arch, name)
-	env := append(os.Environ(), "CGO_ENABLED=0", "GOOS="+p.system, "GOARCH="+p.arch)
+	p.path = filepath.Join(r.work, p.system+"-"+p.arch, p.fileName())
+	env := p.environment()
 	build := exec.CommandContext(ctx, "go", "build", "-trimpath", "-ldflags", r.ldflags, "-o", p.path, "./cmd/distorch")
 	build.Env, build.Stderr = env, os.Stderr
 	if err := build.Run(); err != nil {
@@ -158,8 +172,11 @@ func (r *release) build(ctx context.Context, target string) (p built, err error)
 	return p, err
 }
 
-// pack makes the archive of a program, and packages where its system has them.
+// pack makes the archives of a program, and packages where its system has them.
 func (r *release) pack(ctx context.Context, p built) error {
+	if _, err := r.writePackArchive(p); err != nil {
+		return err
+	}
 	files, err := p.files("distorch/")
 	if err != nil {
 		return err
