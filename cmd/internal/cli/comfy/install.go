@@ -12,6 +12,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -35,7 +36,8 @@ also be the custom_nodes folder itself. Without DIR, it takes your ComfyUI if it
 exactly one. An installed pack is replaced. Restart ComfyUI afterwards.
 
 The pack is built into this program, so neither git nor a download is needed. It is
-licensed under GPL-3.0-or-later: see LICENSE in its folder.`,
+licensed under GPL-3.0-or-later: see LICENSE in its folder. A copy of this program
+goes into the pack's folder bin, so that ComfyUI's sidebar can start it.`,
 		Example: `# Install or upgrade the node pack.
 distorch comfy install ~/ComfyUI
 
@@ -54,7 +56,7 @@ distorch comfy install ~/ComfyUI/custom_nodes`,
 		if err != nil {
 			return err
 		}
-		path, err := installPack(source, dir)
+		path, err := installPack(source, dir, env.Version)
 		if err != nil {
 			return err
 		}
@@ -109,8 +111,8 @@ func customNodes(dir string) (string, error) {
 	return dir, nil
 }
 
-// installPack replaces the pack in a ComfyUI, whole.
-func installPack(source fs.FS, comfyUI string) (string, error) {
+// installPack replaces the pack in a ComfyUI by source and the running program, and returns its path.
+func installPack(source fs.FS, comfyUI, version string) (string, error) {
 	dir, err := customNodes(comfyUI)
 	if err != nil {
 		return "", err
@@ -124,15 +126,36 @@ func installPack(source fs.FS, comfyUI string) (string, error) {
 		err = os.CopyFS(part, source)
 	}
 	if err == nil {
-		err = os.RemoveAll(target)
+		err = addProgram(part, version)
 	}
 	if err == nil {
-		err = wholefile.Rename(part, target)
+		err = replacePack(part, target)
 	}
 	if err != nil {
 		return "", errors.Join(fmt.Errorf("install the node pack into %s: %w", dir, err), os.RemoveAll(part))
 	}
 	return target, nil
+}
+
+// replacePack moves the folder part to target. It renames the old pack before deleting it, so that
+// the pack stays complete if Windows has locked a running program in it.
+func replacePack(part, target string) error {
+	old := part + ".disabled" // ComfyUI skips folders with this suffix
+	if err := os.RemoveAll(old); err != nil {
+		return err
+	}
+	err := wholefile.Rename(target, old)
+	if errors.Is(err, syscall.EXDEV) { // overlayfs cannot rename a folder of a container's image
+		err = os.RemoveAll(target)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%w; close ComfyUI, and run a copy of distorch that is outside the pack", err)
+	}
+	if err := wholefile.Rename(part, target); err != nil {
+		return errors.Join(err, wholefile.Rename(old, target))
+	}
+	_ = os.RemoveAll(old) // the next installation deletes any rest
+	return nil
 }
 
 func newComfyWait() *cobra.Command {

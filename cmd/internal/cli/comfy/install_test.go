@@ -27,12 +27,12 @@ func TestInstallPack(t *testing.T) {
 	}
 	portable := t.TempDir()
 	ui := filepath.Join(portable, "ComfyUI")
-	if _, err := installPack(pack, ui); err == nil || !strings.Contains(err.Error(), "has no custom_nodes") {
+	if _, err := installPack(pack, ui, "9.9.9"); err == nil || !strings.Contains(err.Error(), "has no custom_nodes") {
 		t.Errorf("a folder that is no ComfyUI: %v", err)
 	}
 	nodes := filepath.Join(ui, "custom_nodes")
 	for _, dir := range []string{nodes, ui, portable} { // the second time it is there
-		path, err := installPack(pack, dir)
+		path, err := installPack(pack, dir, "9.9.9")
 		if err != nil || path != filepath.Join(nodes, "distorch") {
 			t.Fatal(path, err)
 		}
@@ -49,7 +49,7 @@ func TestInstallPack(t *testing.T) {
 	if err := os.Mkdir(filepath.Join(nodes, "distorch", ".git"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := installPack(pack, ui); err == nil || !strings.Contains(err.Error(), "git pull") {
+	if _, err := installPack(pack, ui, "9.9.9"); err == nil || !strings.Contains(err.Error(), "git pull") {
 		t.Errorf("over a clone: %v", err)
 	}
 	if _, err := packFiles(ui); err == nil || !strings.Contains(err.Error(), "--from") {
