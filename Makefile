@@ -13,7 +13,14 @@ STORE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/distorch
 RELEASE := $(shell cat VERSION)
 COMMIT := $(shell git diff --quiet HEAD 2>/dev/null && git describe --tags --exact-match --match 'v$(RELEASE)' 2>/dev/null || git describe --always --exclude '*' --abbrev=12 --dirty=.dirty 2>/dev/null || echo devel)
 VERSION := $(RELEASE)$(if $(filter v$(RELEASE),$(COMMIT)),,+$(COMMIT))
-LDFLAGS := -s -w -X main.stamp=$(VERSION)
+
+# A publisher names the locations of the release files and of the image on the command line.
+# These assignments keep the environment from changing a build.
+DOWNLOAD_URL :=
+REGISTRY :=
+$(if $(filter-out https://%,$(DOWNLOAD_URL)),$(error DOWNLOAD_URL=$(DOWNLOAD_URL) is not one https:// address: name the folder that will serve the files of dist/))
+location = $(if $2, -X github.com/distorch/distorch/internal/base/joinline.$1=$(patsubst oci://%,%,$(2:/=)))
+LDFLAGS := -s -w -X main.stamp=$(VERSION)$(call location,downloadURL,$(DOWNLOAD_URL))$(call location,registry,$(REGISTRY))
 
 # cgo is off: one static binary that runs wherever the kernel does. The race
 # detector is the exception and needs a C compiler (see internal/testing/testsum).
@@ -88,13 +95,8 @@ build-ucx: ## build bin/distorch for RDMA fabrics (InfiniBand, RoCE) as well
 	$(UCX)
 	CGO_ENABLED=1 $(GO) build -tags ucx -ldflags '$(LDFLAGS)' -o $(BIN)/distorch ./cmd/distorch
 
-# A registry of the environment's must not change the chart.
-ifneq ($(origin REGISTRY),command line)
-REGISTRY :=
-endif
-
 # Files are dated by the commit, so that it gives the same bytes again.
-PACKAGING = $(CACHE)/bin/packaging -nfpm $(CACHE)/bin/nfpm -imager $(CACHE)/bin/image -registry '$(REGISTRY)' -version '$(VERSION)' -time $$(git log -1 --format=%ct 2>/dev/null || echo 0) -ldflags '$(LDFLAGS)'
+PACKAGING = $(CACHE)/bin/packaging -nfpm $(CACHE)/bin/nfpm -imager $(CACHE)/bin/image -registry '$(REGISTRY)' -download-url '$(DOWNLOAD_URL:/=)' -version '$(VERSION)' -time $$(git log -1 --format=%ct 2>/dev/null || echo 0) -ldflags '$(LDFLAGS)'
 
 dist: ## archives, packages, image, chart, install scripts and hardware guide of this version into dist/; SYSTEMS='linux/amd64 ...' for fewer systems
 	@mkdir -p $(CACHE)/bin

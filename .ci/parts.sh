@@ -32,7 +32,7 @@ part_build() {
 
 part_install() {
 	make test-image dist SYSTEMS="linux/$(go env GOARCH)"
-	DISTORCH_BASE_URL=dist DISTORCH_BIN_DIR="$scratch" sh dist/install.sh
+	DISTORCH_BIN_DIR="$scratch" sh dist/install.sh
 	"$scratch/distorch" quickstart --out "$scratch/out"
 }
 

@@ -24,7 +24,7 @@ func rdma(f Facts) []Finding {
 	switch {
 	case r.UCX == "":
 		out.Severity, out.Text = Note, "not used: this build does not include UCX"
-		out.Mend = "CGO_ENABLED=1 go install -tags ucx github.com/distorch/distorch/cmd/distorch@main, where UCX's headers are (libucx-dev, ucx-devel)"
+		out.Mend = "install UCX's headers (libucx-dev, ucx-devel), and run `make build-ucx` in a clone of distorch"
 	case !r.Clear:
 		out.Severity, out.Text = Note, "not used: RDMA devices do not encrypt, but this node requires encrypted payloads"
 		out.Mend = "transport.clear_payloads: true on the nodes, if their network is private"

@@ -6,6 +6,4 @@ type: application
 version: 0.2.0
 appVersion: "0.2.0"
 kubeVersion: ">=1.31.0-0"
-home: https://github.com/distorch/distorch
-sources: [https://github.com/distorch/distorch]
 keywords: [comfyui, diffusion, gpu, inference]

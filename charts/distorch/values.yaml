@@ -2,8 +2,8 @@
 
 # distorch's container image, for amd64 and arm64.
 image:
-  # The registry and the path within it.
-  registry: ghcr.io/distorch
+  # The registry and the path within it. The default finds an image that was imported on the node.
+  registry: localhost
   # The image's name in the registry.
   repository: distorch
   # Empty: the chart's appVersion.

@@ -6,6 +6,7 @@
 import glob
 import importlib.util
 import os
+import pathlib
 import re
 import shutil
 import sys
@@ -61,6 +62,14 @@ class Clone(unittest.TestCase):
 
 
 class Package(unittest.TestCase):
+    def test_no_eval_or_exec(self):
+        """The Comfy Registry prohibits both. Ruff's rule does not cover the files that are exempt from lint."""
+        pack = pathlib.Path(PACK)
+        shipped = [file for file in pack.rglob("*.py") if pack / "tests" not in file.parents]
+        self.assertIn(pack / "literals.py", shipped)
+        call = re.compile(r"(?<![.\w])(builtins\.)?(eval|exec)\(")
+        self.assertEqual([file for file in shipped if call.search(file.read_text(encoding="utf-8"))], [])
+
     def test_version(self):
         with open(os.path.join(ROOT, "VERSION"), encoding="utf-8") as f:
             version = f.read().strip()

@@ -2194,6 +2194,7 @@ components:
         id: {enum: [windows, linux, macos, docker]}
         name: {type: string}
         shell: {type: string, description: where the commands are pasted}
+        prepare: {type: string, description: how to get the file that the install command needs}
         install: {type: string, description: the command that installs distorch}
         join: {type: string, description: the command that joins. It contains the token.}
         note: {type: string}

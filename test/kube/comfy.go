@@ -20,7 +20,7 @@ import (
 
 const (
 	studio  = "studio" // namespace
-	workers = "ghcr.io/distorch/scripted-comfyui"
+	workers = "localhost/scripted-comfyui"
 	// api is ComfyUI's at the coordinator, by way of the API server.
 	api = "/api/v1/namespaces/" + studio + "/services/d-comfyui-api:8188/proxy"
 

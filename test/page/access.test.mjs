@@ -39,6 +39,7 @@ test("a machine is invited by keyboard and followed until it is ready", async ()
   await tabTo(page, page.getByRole("radio", { name: "Linux" }));
   await page.keyboard.press("ArrowLeft");
   await page.getByText("Paste this into PowerShell").waitFor();
+  await page.getByText("Copy distorch-windows-amd64.zip to the new machine").waitFor();
   await press(page, page.getByText("If nothing happens"));
   assert.deepEqual(await audit(page, "add-waiting"), []);
 

@@ -42,7 +42,6 @@ func (r release) annotations() map[string]string {
 		"org.opencontainers.image.version":  r.version,
 		"org.opencontainers.image.created":  r.date.Format(time.RFC3339),
 		"org.opencontainers.image.licenses": "Apache-2.0",
-		"org.opencontainers.image.source":   "https://github.com/distorch/distorch",
 	}
 }
 

@@ -42,7 +42,7 @@ func TestChart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !strings.Contains(content(t, files, "distorch/values.yaml"), "\n  registry: "+registry+"\n") || !strings.Contains(registry, ".") {
+	if !strings.Contains(content(t, files, "distorch/values.yaml"), "\n  registry: "+registry+"\n") || registry != "localhost" {
 		t.Errorf("the chart's registry is said to be %q", registry)
 	}
 	if files[0].name != "distorch/Chart.yaml" && files[0].name != "distorch/.helmignore" {

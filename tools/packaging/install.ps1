@@ -11,7 +11,7 @@ Installs the program distorch on Windows.
   install.ps1 -Uninstall   remove it; identity, deployments and models stay
 
 DISTORCH_BASE_URL  where the files of a release are: an address or a folder
-                   (https://github.com/distorch/distorch/releases/latest/download)
+                   (default: the publisher's address, or else this script's folder)
 DISTORCH_BIN_DIR   where the program goes (%LOCALAPPDATA%\Programs\distorch)
 #>
 param([switch]$Update, [switch]$Uninstall)
@@ -19,7 +19,8 @@ param([switch]$Update, [switch]$Uninstall)
 $ErrorActionPreference = 'Stop'
 $ProgressPreference = 'SilentlyContinue' # its bar makes Windows PowerShell's downloads slow
 
-$base = if ($env:DISTORCH_BASE_URL) { $env:DISTORCH_BASE_URL.TrimEnd('/', '\') } else { 'https://github.com/distorch/distorch/releases/latest/download' }
+$published = '' # make dist writes DOWNLOAD_URL here
+$base = if ($env:DISTORCH_BASE_URL) { $env:DISTORCH_BASE_URL.TrimEnd('/', '\') } elseif ($published) { $published } else { $PSScriptRoot }
 $bin = if ($env:DISTORCH_BIN_DIR) { $env:DISTORCH_BIN_DIR } else { Join-Path $env:LOCALAPPDATA 'Programs\distorch' }
 $program = Join-Path $bin 'distorch.exe'
 $archive = 'distorch-windows-amd64.zip'
@@ -66,6 +67,7 @@ function Set-UserPath([switch]$Without) {
 }
 
 function Install-Program {
+    if (-not $base) { throw 'this build has no download location; set DISTORCH_BASE_URL to the address or folder with the files of make dist' }
     $scratch = Join-Path ([IO.Path]::GetTempPath()) ([IO.Path]::GetRandomFileName())
     New-Item -ItemType Directory $scratch | Out-Null
     try {

@@ -4,6 +4,8 @@
 
 set -eu
 
+published='' # make dist writes DOWNLOAD_URL here
+
 help() {
 	cat <<'TEXT'
 Installs the program distorch on Linux and macOS.
@@ -13,7 +15,7 @@ Installs the program distorch on Linux and macOS.
   install.sh --uninstall   remove it; identity, deployments and models stay
 
 DISTORCH_BASE_URL  where the files of a release are: an address or a folder
-                   (https://github.com/distorch/distorch/releases/latest/download)
+                   (default: the publisher's address, or else this script's folder)
 DISTORCH_BIN_DIR   where the program goes
                    (root: /usr/local/bin, others: ~/.local/bin)
 TEXT
@@ -38,7 +40,7 @@ target() {
 	Linux-x86_64 | Linux-amd64) say linux-amd64 ;;
 	Linux-aarch64 | Linux-arm64) say linux-arm64 ;;
 	Darwin-arm64) say darwin-arm64 ;;
-	*) fail "there is no build for $system on $cpu; with Go 1.26 or newer: CGO_ENABLED=0 go install github.com/distorch/distorch/cmd/distorch@main" ;;
+	*) fail "there is no build for $system on $cpu; run make install in a clone of distorch, with Go 1.26 or newer" ;;
 	esac
 }
 
@@ -110,6 +112,7 @@ restart() {
 }
 
 install() {
+	[ -n "$base" ] || fail "this build has no download location; set DISTORCH_BASE_URL to the address or folder with the files of make dist"
 	name=distorch-$(target)
 	scratch=$(mktemp -d)
 	trap 'rm -rf "$scratch"; rm -f "$bin/.distorch.new"' EXIT
@@ -177,7 +180,10 @@ uninstall() {
 }
 
 main() {
-	base=${DISTORCH_BASE_URL:-https://github.com/distorch/distorch/releases/latest/download}
+	base=${DISTORCH_BASE_URL:-$published}
+	if [ -z "$base" ] && [ -f "$0" ]; then
+		base=$(dirname "$0")
+	fi
 	base=${base#file://}
 	base=${base%/}
 	if [ -n "${DISTORCH_BIN_DIR:-}" ]; then

@@ -150,3 +150,31 @@ func TestInstallScriptRefuses(t *testing.T) {
 		})
 	}
 }
+
+func TestInstallScriptDefaultLocation(t *testing.T) {
+	beside, published := t.TempDir(), t.TempDir()
+	publish(t, beside, "0.2.0")
+	publish(t, published, "0.3.0")
+	for _, tc := range []struct{ location, command, want string }{
+		{"", `sh "$0"`, "distorch 0.2.0 is installed"},
+		{"", `sh <"$0"`, "this build has no download location"},
+		{published, `sh <"$0"`, "distorch 0.3.0 is installed"},
+	} {
+		if err := (&release{out: beside, downloadURL: tc.location}).writeInstallScripts("."); err != nil {
+			t.Fatal(err)
+		}
+		cmd := exec.CommandContext(t.Context(), "sh", "-c", tc.command, filepath.Join(beside, "install.sh"))
+		cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "DISTORCH_BIN_DIR=" + t.TempDir()}
+		if out, err := cmd.CombinedOutput(); !strings.Contains(string(out), tc.want) {
+			t.Errorf("%+v: %v: %s", tc, err, out)
+		}
+	}
+}
+
+func TestDownloadURLIsChecked(t *testing.T) {
+	for url, isValid := range map[string]bool{"": true, "https://example.com:8443/v0.2": true, "http://example.com": false, "https://example.com/?a&b": false} {
+		if err := new(release).setDownloadURL(url); (err == nil) != isValid {
+			t.Errorf("%q: %v", url, err)
+		}
+	}
+}

@@ -9,7 +9,7 @@
 // alone. The same commit gives the same bytes, whoever runs it: files are dated
 // by the commit, sorted and owned by nobody.
 //
-//	packaging -nfpm FILE -imager FILE [-version V] [-time UNIX] [-ldflags FLAGS] [-registry R] [-containers] [-out DIR] OS/ARCH...
+//	packaging -nfpm FILE -imager FILE [-version V] [-time UNIX] [-ldflags FLAGS] [-registry R] [-download-url URL] [-containers] [-out DIR] OS/ARCH...
 //	packaging -program FILE -version V [-time UNIX] [-out DIR]
 package main
 
@@ -38,14 +38,15 @@ func main() {
 
 // release is what all its files have in common.
 type release struct {
-	version  string // as the program says it
-	date     time.Time
-	ldflags  string
-	nfpm     string // the program that makes packages
-	imager   string // that which makes the container image
-	registry string // of images; empty: as the chart has it
-	out      string
-	work     string // for what is not handed out itself
+	version     string // as the program says it
+	date        time.Time
+	ldflags     string
+	nfpm        string // the program that makes packages
+	imager      string // that which makes the container image
+	registry    string // of images; empty: as the chart has it
+	downloadURL string // of the published files; empty: the scripts install from their own folder
+	out         string
+	work        string // for what is not handed out itself
 }
 
 func run(ctx context.Context, args []string) (err error) {
@@ -56,6 +57,7 @@ func run(ctx context.Context, args []string) (err error) {
 	fs.StringVar(&r.nfpm, "nfpm", "nfpm", "program nfpm")
 	fs.StringVar(&r.imager, "imager", "image", "program of tools/image")
 	fs.StringVar(&r.registry, "registry", "", "registry that the chart takes distorch's image from; that of its values.yaml otherwise")
+	fs.Func("download-url", "address at which the files will be published", r.setDownloadURL)
 	fs.StringVar(&r.out, "out", "dist", "folder for the files, emptied first")
 	containers := fs.Bool("containers", false, "make the container image and the chart alone; other files in the folder stay")
 	existing := fs.String("program", "", "write only the pack archive of this built program; other files in the folder stay")
@@ -106,14 +108,8 @@ func (r *release) rest() error {
 	if err != nil {
 		return fmt.Errorf("node pack: %w", err)
 	}
-	for _, name := range []string{"install.sh", "install.ps1"} {
-		text, err := os.ReadFile(filepath.Join("tools", "packaging", name))
-		if err != nil {
-			return err
-		}
-		if err := os.WriteFile(filepath.Join(r.out, name), text, 0o755); err != nil { //nolint:gosec // a script that everybody may run
-			return err
-		}
+	if err := r.writeInstallScripts(filepath.Join("tools", "packaging")); err != nil {
+		return err
 	}
 	if err := os.WriteFile(filepath.Join(r.out, "VERSION"), []byte(r.version+"\n"), 0o644); err != nil {
 		return err

@@ -5,12 +5,11 @@ platform: linux
 version: ${PACKAGE_VERSION}
 section: science
 priority: optional
-maintainer: The distorch authors <https://github.com/distorch/distorch/issues>
+maintainer: The distorch authors
 description: |
   Runs one ComfyUI diffusion model across several machines.
   Each machine holds some of the model's blocks. The time per step is known
   before it runs, and how the model is cut never changes the picture.
-homepage: https://github.com/distorch/distorch
 license: Apache-2.0
 contents:
   - src: ${PACKAGE_BINARY}

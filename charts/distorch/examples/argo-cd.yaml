@@ -1,6 +1,7 @@
 # Argo CD keeps the cluster as this file says. The chart renders the same text every time,
 # and the cluster's CA, which a job makes, belongs to no release: nothing is out of sync.
 # The claim `models`, which all nodes can mount, is one that you make first.
+# Push the chart to your own registry first: make image-push REGISTRY=registry.example.com/ai
 apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata:
@@ -12,7 +13,7 @@ spec:
     server: https://kubernetes.default.svc
     namespace: distorch
   source:
-    repoURL: ghcr.io/distorch/charts
+    repoURL: registry.example.com/ai/charts
     chart: distorch
     targetRevision: 0.2.0
     helm:

@@ -6,7 +6,7 @@ metadata:
   namespace: distorch
 spec:
   interval: 1h
-  url: oci://ghcr.io/distorch/charts/distorch
+  url: oci://registry.example.com/ai/charts/distorch
   ref: {tag: 0.2.0}
 ---
 apiVersion: helm.toolkit.fluxcd.io/v2

@@ -68,7 +68,6 @@ func Unit(s Spec) string {
 # /etc/systemd/system/%s.service.d/.
 [Unit]
 Description=distorch: one ComfyUI model across several machines
-Documentation=https://github.com/distorch/distorch
 Wants=network-online.target
 After=network-online.target
 StartLimitIntervalSec=0

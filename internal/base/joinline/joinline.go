@@ -12,18 +12,16 @@ import (
 	"strings"
 )
 
-const (
-	downloads = "https://github.com/distorch/distorch/releases/latest/download/"
-	image     = "ghcr.io/distorch/distorch"
-
-	installFromSource = "go install github.com/distorch/distorch/cmd/distorch@"
-)
+// The linker sets these from make's DOWNLOAD_URL and REGISTRY. They are empty by default, because
+// a command must never install from a name that a stranger could register.
+var downloadURL, registry string
 
 // System has the commands for one operating system or container runtime.
 type System struct {
 	ID      string `json:"id"`
 	Name    string `json:"name"`
 	Shell   string `json:"shell"`             // where the commands are pasted
+	Prepare string `json:"prepare,omitempty"` // sentences that say how to get the file that Install needs
 	Install string `json:"install,omitempty"` // empty: Join needs no installation
 	Join    string `json:"join"`
 	Note    string `json:"note"`
@@ -35,45 +33,48 @@ func Arguments(tokenFile string) string { return "agent --join-file " + tokenFil
 // Systems returns the commands that join with a token. The token goes through standard input, so
 // that it does not appear in the list of processes. version is the coordinator's.
 func Systems(token, version string) []System {
-	const (
-		installUnix = "curl -fsSL " + downloads + "install.sh | sh"
-		findsGPU    = "The agent finds that machine's ComfyUI and uses its models and its PyTorch. If it finds none, add `--comfyui` and the folder."
-	)
+	const findsGPU = "The agent finds that machine's ComfyUI and uses its models and its PyTorch. If it finds none, add `--comfyui` and the folder."
 	quoted, join := "'"+token+"' | ", Arguments("-")
 	unix := "echo " + quoted + "distorch " + join
 	all := []System{
-		{ID: "windows", Name: "Windows", Shell: "PowerShell", Install: "irm " + downloads + "install.ps1 | iex", Join: quoted + "distorch " + join,
-			Note: findsGPU + " When Windows asks, allow distorch on private networks."},
-		{ID: "linux", Name: "Linux", Shell: "a terminal", Install: installUnix, Join: unix, Note: findsGPU},
-		{ID: "macos", Name: "macOS", Shell: "Terminal", Install: installUnix, Join: unix, Note: findsGPU},
+		System{ID: "windows", Name: "Windows", Shell: "PowerShell", Join: quoted + "distorch " + join,
+			Note: findsGPU + " When Windows asks, allow distorch on private networks."}.withInstall("windows", "amd64"),
+		System{ID: "linux", Name: "Linux", Shell: "a terminal", Join: unix, Note: findsGPU}.withInstall("linux", "amd64"),
+		System{ID: "macos", Name: "macOS", Shell: "Terminal", Join: unix, Note: findsGPU}.withInstall("darwin", "arm64"),
 	}
-	release := regexp.MustCompile(`^v?(\d+\.\d+\.\d+)$`).FindStringSubmatch(version)
-	if release == nil { // only releases have install scripts and an image
-		revision, caveat := sourceRevision(version)
-		for i := range all {
-			all[i].Install = installFromSource + revision
-			all[i].Note += " This cluster was built from source, so the first command needs Go 1.26, and Go's `bin` folder on the PATH." + caveat
-		}
+	if registry == "" {
 		return all
 	}
+	image := registry + "/distorch:" + strings.ReplaceAll(version, "+", "_")
 	return append(all, System{
 		ID: "docker", Name: "Docker", Shell: "a terminal",
-		Join: "echo " + quoted + "docker run -i --network host -v distorch:/var/lib/distorch " + image + ":" + release[1] + " " + join,
+		Join: "echo " + quoted + "docker run -i --network host -v distorch:/var/lib/distorch " + image + " " + join,
 		Note: "This image has no PyTorch, so the machine computes on its CPU and donates RAM. A GPU needs an image with PyTorch.",
 	})
 }
 
-// sourceRevision returns the commit of a version such as 0.2.0+7622bbe2c9f3. The caveat is a sentence with a leading
-// space if installing that revision does not give the coordinator's program.
-func sourceRevision(version string) (revision, caveat string) {
-	switch m := regexp.MustCompile(`\+([0-9a-f]{12,40})(\.dirty)?$`).FindStringSubmatch(version); {
-	case m == nil:
-		return "main", " The coordinator's commit is not known. If the versions differ, copy the coordinator's program instead."
-	case m[2] != "":
-		return m[1], " The coordinator has uncommitted changes, which this command does not install."
-	default:
-		return m[1], ""
+// withInstall adds the command that installs from the download location or, without one, from a copied archive.
+func (s System) withInstall(system, arch string) System {
+	if downloadURL != "" {
+		s.Install = "curl -fsSL " + downloadURL + "/install.sh | sh"
+		if system == "windows" {
+			s.Install = "irm " + downloadURL + "/install.ps1 | iex"
+		}
+		return s
 	}
+	archive := "distorch-" + system + "-" + arch
+	if system == "windows" {
+		archive += ".zip"
+		s.Install = "Expand-Archive -Force " + archive + ` "$env:LOCALAPPDATA\Programs"; $env:Path += ";$env:LOCALAPPDATA\Programs\distorch"`
+	} else {
+		archive += ".tar.gz"
+		s.Install = "tar -xzf " + archive + " && sudo distorch/distorch install-into /usr/local/bin"
+	}
+	s.Prepare = "Copy `" + archive + "` to the new machine, and run this in its folder. `make dist` builds that archive in your clone of distorch."
+	if system == "linux" {
+		s.Prepare += " For an Arm CPU, replace `amd64` with `arm64`."
+	}
+	return s
 }
 
 // FixOfCaution returns the fix in a token's caution as a sentence, or the whole caution if it has no separate fix.

@@ -8,27 +8,46 @@ import (
 	"testing"
 )
 
-func TestSystems(t *testing.T) {
-	for _, s := range Systems("TOKEN", "v0.2.0") {
+func TestPublishedBuild(t *testing.T) {
+	downloadURL, registry = "https://example.com/files", "registry.example.com/ai"
+	t.Cleanup(func() { downloadURL, registry = "", "" })
+	want := map[string]string{
+		"windows": "irm https://example.com/files/install.ps1 ",
+		"linux":   " https://example.com/files/install.sh ",
+		"macos":   " https://example.com/files/install.sh ",
+		"docker":  " registry.example.com/ai/distorch:0.2.0_abc ",
+	}
+	for _, s := range checkSystems(t, "0.2.0+abc", want) {
+		if s.Prepare != "" {
+			t.Errorf("%s needs no archive, but says: %s", s.ID, s.Prepare)
+		}
+	}
+}
+
+func TestDefaultBuildDownloadsNothing(t *testing.T) {
+	want := map[string]string{"windows": "distorch-windows-amd64.zip", "linux": "distorch-linux-amd64.tar.gz", "macos": "distorch-darwin-arm64.tar.gz"}
+	for _, s := range checkSystems(t, "0.2.0", want) {
+		if !strings.Contains(s.Prepare, want[s.ID]) || strings.Contains(s.Install, "://") {
+			t.Errorf("%s does not install from a copied archive: %+v", s.ID, s)
+		}
+	}
+}
+
+// checkSystems returns the systems of a version. want has a part of each system's commands, by id.
+func checkSystems(t *testing.T, version string, want map[string]string) []System {
+	t.Helper()
+	all := Systems("TOKEN", version)
+	if len(all) != len(want) {
+		t.Errorf("want %d systems: %+v", len(want), all)
+	}
+	for _, s := range all {
 		before, command, _ := strings.Cut(s.Join, " | ")
 		if !strings.HasSuffix(before, "'TOKEN'") || !strings.HasSuffix(command, " agent --join-file -") || strings.Contains(command, "TOKEN") {
 			t.Errorf("%s does not pass the token on standard input: %s", s.ID, s.Join)
 		}
-	}
-	if all := Systems("TOKEN", "v0.2.0"); !strings.Contains(all[len(all)-1].Join, image+":0.2.0 ") {
-		t.Errorf("a release has no command with its image: %v", all)
-	}
-	if all := Systems("TOKEN", "dev"); all[len(all)-1].ID == "docker" || all[0].Install != installFromSource+"main" {
-		t.Error("a development build names an image or an install script that does not exist")
-	}
-}
-
-func TestSourceBuildInstallsItsCommit(t *testing.T) {
-	for version, isDirty := range map[string]bool{"0.2.0+7622bbe2c9f3": false, "0.2.0+7622bbe2c9f3.dirty": true} {
-		for _, s := range Systems("TOKEN", version) {
-			if !strings.HasSuffix(s.Install, "/distorch@7622bbe2c9f3") || strings.Contains(s.Note, "uncommitted") != isDirty {
-				t.Errorf("%s on %s: %s; %s", version, s.ID, s.Install, s.Note)
-			}
+		if !strings.Contains(s.Install+s.Join, want[s.ID]) {
+			t.Errorf("the commands lack %q: %+v", want[s.ID], s)
 		}
 	}
+	return all
 }

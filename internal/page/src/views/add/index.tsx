@@ -165,6 +165,11 @@ function Commands({ invite, system }: { invite: Invite; system: string | null })
           <p>
             <b>1. Install distorch.</b> <span class="soft">Skip this if it is installed.</span>
           </p>
+          {chosen.prepare && (
+            <p class="soft">
+              <Sentence text={chosen.prepare} />
+            </p>
+          )}
           <Command command={chosen.install} label="the command that installs distorch" />
         </div>
       )}
@@ -195,7 +200,9 @@ function Outcome({ phase, name, machine }: { phase: Phase; name: string; machine
           <CreateButton label={phase === "new" ? "Create the command" : "Create a new command"} />
         </div>
         <p class="note">
-          The same in a terminal: <code>distorch token create</code>. In Kubernetes, pods join without a token: add them
+          If ComfyUI started this cluster, <i>Add a PC</i> in its sidebar needs no command.
+</p>
+<p class="note">In a terminal, use <code>distorch token create</code>. In Kubernetes, pods join without a token: add them
           to <code>agents</code> in the chart's values.
         </p>
       </Empty>
