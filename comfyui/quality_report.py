@@ -46,7 +46,7 @@ class CompareRenderings:
         times = {side: take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)}
         if not all(times.values()):
             raise ClusterError("cannot compare: no sampling was timed; use one of ComfyUI's sampler nodes")
-        exact, method = (_to_frames(inputs[side], side) for side in (EXACT, METHOD))
+        exact, method = (_to_finite_frames(inputs[side], side) for side in (EXACT, METHOD))
         if len(exact) != len(method) or len({frame.shape for frame in exact + method}) != 1:
             raise ClusterError("cannot compare: the images differ in size or number; make the workflow give one size")
         rendering = {setting: inputs[setting][0] for setting in ("state_bits", "parallel_steps")}
@@ -54,24 +54,31 @@ class CompareRenderings:
         chosen = choose_frames(exact, method)
         report = _request_report(name[0], rendering, chosen, {EXACT: exact, METHOD: method})
         gain, worst = report["difference_gain"], chosen[report["worst"]]
-        differences = (((a.int() - b).abs() * gain).clamp(max=255).byte() for a, b in zip(exact, method))
+        differences = subtract_frames(exact, method, gain)
         files = {
-            f"Exact: {seconds(times[EXACT])}": _save(exact),
-            f"With {report['method']}: {seconds(times[METHOD])}": _save(method),
-            f"Difference × {gain}": _save(differences),
+            f"Exact: {seconds(times[EXACT])}": save_frames(exact),
+            f"With {report['method']}: {seconds(times[METHOD])}": save_frames(method),
+            f"Difference × {gain}": save_frames(differences),
         }
         result = {field: report[field] for field in ("headline", "visibility", "thresholds")}
         result.update(worst=worst, sides=[{"caption": caption, "frames": frames} for caption, frames in files.items()])
         return {"ui": {"images": [frames[worst] for frames in files.values()], "distorch_comparison": [result]}}
 
 
-def _to_frames(batches: list[torch.Tensor], side: str) -> Frames:
-    """Returns the pixels that Save Image would write."""
-    frames = [frame for batch in batches for frame in batch]
-    if not all(frame.isfinite().all() for frame in frames):
+def _to_finite_frames(batches: list[torch.Tensor], side: str) -> Frames:
+    if not all(batch.isfinite().all() for batch in batches):
         which = "the exact image" if side == EXACT else "the image with the method"
         raise ClusterError(f"cannot compare: {which} has NaN or infinite values; try the loader's dtype bf16")
-    return [(frame[..., :3].cpu().float() * 255).clamp(0, 255).byte().expand(-1, -1, 3) for frame in frames]
+    return to_frames(batches)
+
+
+def to_frames(batches: list[torch.Tensor]) -> Frames:
+    """Returns the pixels that Save Image would write."""
+    return [(frame[..., :3].cpu().float() * 255).clamp(0, 255).byte().expand(-1, -1, 3) for batch in batches for frame in batch]
+
+
+def subtract_frames(first: Frames, second: Frames, gain: int) -> Iterable[torch.Tensor]:
+    return (((a.int() - b).abs() * gain).clamp(max=255).byte() for a, b in zip(first, second))
 
 
 def choose_frames(exact: Frames, method: Frames) -> list[int]:
@@ -97,7 +104,7 @@ def _request_report(model: str, rendering: dict[str, Any], chosen: list[int], si
         raise
 
 
-def _save(frames: Iterable[torch.Tensor]) -> list[dict[str, str]]:
+def save_frames(frames: Iterable[torch.Tensor]) -> list[dict[str, str]]:
     """Writes PNG files to ComfyUI's temporary folder, and returns their parameters for its route /view."""
     folder, prefix, saved = folder_paths.get_temp_directory(), f"distorch_{uuid.uuid4().hex[:12]}", []
     os.makedirs(folder, exist_ok=True)

@@ -6,35 +6,13 @@
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
+import { drawSides, element, openDialog } from "./dialog.js";
 
 const TITLE = "Compare with the exact image";
 const METHODS = [
   ...[4, 3, 2].map((bits) => [`${bits} state bits`, { state_bits: bits }]),
   ["Parallel steps", { parallel_steps: true }],
 ];
-const FRAME_MILLISECONDS = 1000 / 16;
-
-function element(tag, properties, ...children) {
-  const made = Object.assign(document.createElement(tag), properties);
-  made.append(...children);
-  return made;
-}
-
-// Opens a modal dialog whose last row has the controls and Close.
-function openDialog(content, controls) {
-  const close = element("button", { onclick: () => dialog.close() }, "Close");
-  const dialog = element(
-    "dialog",
-    { className: "distorch-quality", ariaLabel: TITLE, onclose: () => dialog.remove() },
-    element("h2", {}, TITLE),
-    ...content,
-    element("footer", {}, ...controls, close),
-  );
-  dialog.onkeydown = (event) => event.stopPropagation(); // ComfyUI's shortcuts would take Escape and the arrows
-  document.body.append(dialog);
-  dialog.showModal();
-  return dialog;
-}
 
 async function queueComparison(method) {
   const { output, workflow } = await app.graphToPrompt();
@@ -62,55 +40,23 @@ function chooseMethod() {
   };
   const text = "Renders this workflow twice: with a method that can be faster on a slow network, and exactly.";
   const dialog = openDialog(
+    TITLE,
     [element("p", {}, text), problem],
     METHODS.map(([label, method]) => element("button", { onclick: () => choose(method) }, label)),
   );
 }
 
-// Returns the controls that step through the frames of a video. show resolves when a frame is drawn.
-function frameControls(count, first, show) {
-  const slider = element("input", { type: "range", ariaLabel: "Frame", min: 0, max: count - 1, value: first });
-  const playing = element("input", { type: "checkbox" });
-  const position = element("span", {});
-  const update = () => {
-    position.textContent = `Frame ${slider.valueAsNumber + 1} of ${count}`;
-    return show(slider.valueAsNumber);
-  };
-  let isDrawing = false;
-  const timer = setInterval(async () => {
-    if (!slider.isConnected) clearInterval(timer);
-    if (!playing.checked || isDrawing) return;
-    slider.value = (slider.valueAsNumber + 1) % count;
-    isDrawing = true;
-    await update();
-    isDrawing = false;
-  }, FRAME_MILLISECONDS);
-  slider.oninput = update;
-  update();
-  return [element("label", {}, playing, " Play"), slider, position];
-}
-
 function showResult({ headline, visibility, thresholds, worst, sides }) {
-  const images = sides.map(({ caption }) => element("img", { alt: caption }));
-  const figures = images.map((image) =>
-    element("figure", {}, element("a", { target: "_blank" }, image), element("figcaption", {}, image.alt)),
-  );
-  const show = (frame) => {
-    images.forEach((image, i) => {
-      image.src = image.parentElement.href = api.apiURL(`/view?${new URLSearchParams(sides[i].frames[frame])}`);
-    });
-    return Promise.allSettled(images.map((image) => image.decode()));
-  };
-  show(worst);
-  const count = sides[0].frames.length;
+  const { images, controls } = drawSides(sides, worst);
   const note = `Click an image for its full size. The times are those of sampling, without loading. ${thresholds}`;
   openDialog(
+    TITLE,
     [
       element("p", { className: `distorch-verdict distorch-${visibility}` }, headline),
-      element("div", {}, ...figures),
+      images,
       element("small", {}, note),
     ],
-    count > 1 ? frameControls(count, worst, show) : [],
+    controls,
   );
 }
 

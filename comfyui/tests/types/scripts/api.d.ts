@@ -6,4 +6,6 @@ export const api: {
   clientId?: string;
   fetchApi(route: string, options?: RequestInit): Promise<Response>;
   addEventListener(event: "promptQueued" | "graphChanged", listener: () => void): void;
+  addEventListener<T>(event: "distorch_check", listener: (event: CustomEvent<T>) => void): void;
+  apiURL(route: string): string;
 };
