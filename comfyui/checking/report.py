@@ -1,0 +1,161 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Builds the file of Save a report. It copies only the fields that are named here, and redacts all free text."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import functools
+import heapq
+import logging
+import os
+import pathlib
+import platform
+import re
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+
+from .. import boundary, connection, machine, nodes, user_settings
+from ..errors import ClusterError
+from ..lookahead.process import CHILD_VARIABLE
+from . import store
+from .report_redaction import redact
+from .workflow_results import open_results
+
+MAX_ERRORS = 40
+MAX_PROMPTS = 64  # of the history, and of the queue
+TIMEOUT_SECONDS = 5.0
+SETTINGS = ("useOtherPCs", "shareSingleImages", "prepareNext", "sampleAhead")
+PACK = pathlib.Path(__file__).parents[1]
+
+
+class Reporter(logging.Handler):
+    """Keeps the pack's recent warnings, each with the prompts that it may quote."""
+
+    def __init__(self, queue: Any, checks: Iterable[dict[str, Any]]) -> None:
+        """queue is ComfyUI's PromptQueue, and checks is the live collection of ended workflow checks."""
+        super().__init__()
+        self._queue, self._checks = queue, checks
+        self._warnings: collections.deque[tuple[float, str, list[Any]]] = collections.deque(maxlen=MAX_ERRORS)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """It avoids the queue's lock, because the caller may hold other locks. Failed jobs are logged as information."""
+        if record.levelno < logging.WARNING and record.module != "setbacks":
+            return
+        try:
+            error = f" ({record.exc_info[0].__name__})" if record.exc_info and record.exc_info[0] else ""
+            waiting = heapq.nsmallest(MAX_PROMPTS, list(self._queue.queue), key=lambda entry: entry[0])
+            latest = [entry["prompt"] for entry in list(self._queue.history.values())[-1:]]  # an idle PC repeats it
+            entries = [*list(self._queue.currently_running.values()), *waiting, *latest]
+            self._warnings.append((record.created, record.getMessage() + error, [entry[2] for entry in entries]))
+        except Exception:
+            self.handleError(record)
+
+    def describe(self) -> dict[str, Any]:
+        """Returns the report, also without a cluster."""
+        clean, stored = functools.partial(redact, secrets=_list_secrets()), user_settings.read() or {}
+        history = list(self._queue.history.values())[-MAX_PROMPTS:]
+        return {
+            "time": _format_time(time.time()),
+            "comfyui": _describe_comfyui(),
+            "settings": {name: value for name in SETTINGS if isinstance(value := stored.get(f"distorch.{name}"), bool)},
+            "turned_off": [clean(notice) for notice in boundary.notices.values()],
+            "cluster": _describe_cluster(clean),
+            "outcomes": [_describe_outcome(outcome) for outcome in store.open_store().list_outcomes()],
+            "workflow_checks": [_describe_check(check) for check in list(self._checks)],
+            "warnings": [{"time": _format_time(at), "text": clean(text, prompts)} for at, text, prompts in list(self._warnings)],
+            "failed_prompts": [failure for entry in history for failure in _list_failures(entry, clean)][-MAX_ERRORS:],
+        }
+
+
+def serve(server: Any) -> None:
+    """Adds the route. A child that samples ahead has no use for it."""
+    if getattr(server, "prompt_queue", None) is None or os.environ.get(CHILD_VARIABLE):
+        return
+    from aiohttp import web
+
+    reporter = Reporter(server.prompt_queue, open_results(server).ended)
+    logging.getLogger("distorch").addHandler(reporter)
+
+    async def read_report(_: Any) -> Any:
+        return web.json_response(await asyncio.to_thread(reporter.describe))
+
+    server.routes.get("/distorch/report")(read_report)
+
+
+def _pick(source: Mapping[str, Any], *names: str) -> dict[str, Any]:
+    return {name: source[name] for name in names if name in source}
+
+
+def _format_time(seconds: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+
+
+def _list_secrets() -> list[str]:
+    with contextlib.suppress(ClusterError):
+        return [connection.find().token]
+    return []
+
+
+def _describe_comfyui() -> dict[str, Any]:
+    found: dict[str, Any] = {"version": getattr(sys.modules.get("comfyui_version"), "__version__", "")}
+    with contextlib.suppress(OSError):
+        found["node_pack"] = "".join(re.findall(r'(?m)^version = "(.*)"', (PACK / "pyproject.toml").read_text(encoding="utf-8")))
+    found.update(system=platform.platform(), python=platform.python_version(), torch=str(torch.__version__), cpu_threads=os.cpu_count())
+    found["flags"] = [argument.partition("=")[0] for argument in sys.argv if argument.startswith("--")]
+    if psutil := sys.modules.get("psutil"):
+        found["ram_bytes"] = psutil.virtual_memory().total
+    with contextlib.suppress(RuntimeError):  # a failed driver is a reason for a report
+        gpus = map(torch.cuda.get_device_properties, range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0))
+        found["gpus"] = [{"model": gpu.name, "memory": gpu.total_memory} for gpu in gpus]
+    return found
+
+
+def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    try:
+        client = nodes.CLUSTER.client()
+        found["version"] = client.get("/v1", TIMEOUT_SECONDS).get("version")
+        found["pcs"] = [_describe_pc(node, clean) for node in nodes.listed(client.get("/v1/nodes", TIMEOUT_SECONDS), "nodes")]
+        listed = client.get("/v1/summary", TIMEOUT_SECONDS).get("machines") or []
+        found["states"] = {pc["name"]: pc.get("state") for pc in listed}
+        found["problems"] = [clean(problem["text"]) for pc in listed for problem in pc.get("problems") or []]
+    except ClusterError as e:
+        found["error"] = clean(str(e))
+    return found
+
+
+def _describe_pc(node: dict[str, Any], clean: Callable[..., str]) -> dict[str, Any]:
+    fields = "name", "kind", "model", "driver", "memory", "free", "class", "emulated_dtypes"
+    devices = [{**_pick(device, *fields), "lost": clean(device.get("lost", ""))} for device in node.get("devices") or []]
+    return {**_pick(node, "name", "version", "condition"), "runs_comfyui": machine.is_local(node), "devices": devices}
+
+
+def _describe_outcome(outcome: store.Outcome) -> dict[str, Any]:
+    pc = outcome.pc._replace(device=re.sub(r" (GPU-)?[0-9a-f-]{32,}", "", outcome.pc.device))  # a GPU's UUID identifies its owner
+    return {"time": _format_time(outcome.time), "pc": pc._asdict(), **_pick(vars(outcome), "model", "source", "has_passed", "error", "is_overridden")}
+
+
+def _describe_check(check: dict[str, Any]) -> dict[str, Any]:
+    """The texts of its problems are among the warnings, which are redacted."""
+    rows = [{**_pick(row, "name", "times", "pcs", "text", "error"), "has_failed": bool(row["problem"])} for row in check["rows"]]
+    return {"time": _format_time(check["time"]), "models": check["models"], "is_complete": not check["problem"], "rows": rows}
+
+
+def _list_failures(entry: dict[str, Any], clean: Callable[..., str]) -> list[dict[str, Any]]:
+    """Returns the errors of an entry of ComfyUI's history. Only the pack's own errors keep their text."""
+    found = []
+    for event, data in (entry.get("status") or {}).get("messages") or []:
+        if event == "execution_error":
+            is_own = f"{PACK}{os.sep}" in "".join(data.get("traceback", [])[-1:])
+            text = clean(data.get("exception_message", ""), [entry["prompt"][2]]) if is_own else ""
+            kind = data.get("exception_type", "").rpartition(".")[2]  # a pack's module is named by its path
+            found.append({"time": _format_time(data.get("timestamp", 0) / 1000), "node": data.get("node_type"), "type": kind, "text": text})
+    return found

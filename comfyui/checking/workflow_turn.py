@@ -1,0 +1,208 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Runs a prompt in ComfyUI alone, and then repeats its sampling and decoding on each other PC."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from collections.abc import Callable
+from typing import Any
+
+import comfy.model_management
+import execution
+
+from .. import forward_cache, outage, quality_report
+from ..errors import ClusterError
+from ..lookahead import catalog, files, graph, machines, queued, schedule, settings, switch
+from ..lookahead.fallback import Call
+from ..lookahead.local import Evaluator, Inputs, Outputs, Unavailable, run_now
+from ..lookahead.plan import Mode
+from ..lookahead.turn import Turn
+from . import store
+from . import workflow_measures as measures
+from .workflow_plan import Repetition, choose_repetition
+from .workflow_rendering import Forwards, Rendering
+from .workflow_results import Result, Row
+
+log = logging.getLogger("distorch")
+
+LOCAL, SHARED = "ComfyUI alone", "All PCs together"
+
+
+def plan_check(prompt: graph.Prompt, outputs: list[str]) -> Repetition:
+    """No child process takes part, so the packs that a child cannot import are no obstacle."""
+    return choose_repetition(prompt, outputs, catalog.Catalog(settings.read().permissions, catalog.Imports()))
+
+
+def read_other_pcs() -> tuple[machines.Household, dict[str, store.PC]]:
+    """Returns the household, and the identity of each usable other PC. It raises ClusterError if there is none."""
+    listed = machines.list_nodes()
+    household = machines.read_household(listed)
+    if not household.others:
+        raise ClusterError("no other PC is ready; see the machines in the distorch tab")
+    return household, {node["name"]: store.identify_pc(node) for node in listed if node["name"] in household.others}
+
+
+class CheckTurn(Turn):
+    """A failure of the check never fails the prompt, whose own outputs are complete before anything is repeated."""
+
+    def __init__(self, publish: Callable[[Result], None], *turn: Any) -> None:
+        super().__init__(*turn)
+        self._publish, self._result = publish, Result(self._item.id, time.time())
+        self._active: Rendering | None = None  # None if the check is refused
+        self._wanted: set[str] = set()  # the repeated nodes and their sources
+        self._cached: dict[str, Outputs] = {}  # outputs of earlier prompts, which ComfyUI may evict during this one
+
+    def _choose_placement(self, job: object) -> None:
+        return None
+
+    def begin(self) -> None:
+        super().begin()
+        try:
+            found = plan_check(self._item.prompt, list(self._item.outputs))
+            allowed = self._item.extra_data[queued.CHECK_KEY]
+            if unknown := [name for name in found.list_unknown_classes() if name not in allowed]:
+                raise ClusterError(f"{', '.join(unknown)} may have side effects; start the check in the distorch tab to allow a repetition")
+        except ClusterError as e:
+            self._result.problem = str(e)
+            return
+        self._active = Rendering(found)
+        self._wanted = {*found.nodes, *(source for node in found.nodes for source, _ in graph.links(found.prompt[node]).values())}
+        self._cached = {node: outputs for node in self._wanted if (outputs := self._find_local(node))}
+        self._result.models = [found.plan.moves[node].name for node in found.list_model_loaders()]
+        self._announce("Running the workflow in ComfyUI alone…")
+
+    async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        if self._active is not None and node in self._wanted:
+            call = functools.partial(self._active.run_node, node, call)
+        return await super().run_node(node, call, instance, inputs)
+
+    def update_handler(self, node_id: str, value: float, max_value: float, *args: Any, **kwargs: Any) -> None:
+        super().update_handler(node_id, value, max_value, *args, **kwargs)
+        if self._active is not None:
+            self._active.record_step(value, max_value)
+
+    def repeat(self) -> None:
+        """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
+        if self._active is None:
+            return
+        self.is_evaluating = True
+        try:
+            with outage.WAITER.disabled():
+                self._compare_all(self._active)
+        except comfy.model_management.InterruptProcessingException:
+            self._result.problem = "the check was cancelled"
+        except Exception as e:
+            self._result.problem = _log_failure(LOCAL, e)
+        finally:
+            self.is_evaluating = False
+
+    def end(self) -> None:
+        if not self._result.rows and not self._result.problem:
+            self._result.problem = "the workflow failed or was cancelled in ComfyUI alone; make it run first"
+        self._active, self._cached = None, {}  # ComfyUI's progress registry keeps this object until the next prompt
+        self._announce("")
+        super().end()
+
+    def _announce(self, activity: str) -> None:
+        self._result.activity = activity
+        self._publish(self._result)
+
+    def _make_call(self, node: str) -> Call:
+        return functools.partial(execution.get_output_data, self._item.id, node)
+
+    def _find_input(self, own: Rendering, repeated: frozenset[str], node: str) -> Outputs | None:
+        """Returns a node's outputs with ComfyUI's models, or None for a repeated node. An evicted pure node runs again."""
+        found = own.repetition
+
+        def find(other: str) -> Outputs | None:
+            outputs = own.outputs.get(other) or self._cached.get(other) or self._find_local(other)
+            if outputs is None and not found.plan.classes[other].is_pure and other not in found.plan.moves:
+                raise Unavailable(f"{graph.describe_node(found.prompt, other)} would have to run again; free ComfyUI's node cache, and check again")
+            return outputs
+
+        def keep(other: str, _: Inputs, outputs: Outputs) -> None:
+            self._cached[other] = outputs
+
+        return None if node in repeated else run_now(Evaluator(found.prompt, {}, self._make_call(node), find, keep).evaluate(node))
+
+    def _compare_all(self, own: Rendering) -> None:
+        found, (household, pcs) = own.repetition, read_other_pcs()
+        sampled = found.nodes & found.plan.sampled
+        if not sampled.isdisjoint(self._cached):  # a cached sampler has no time, and another PC may have computed it
+            own.outputs = {node: outputs for node, outputs in own.outputs.items() if node not in sampled}
+        images, times = own.complete(found.prompt, self._make_call, functools.partial(self._find_input, own, sampled))
+        if not _is_finite(images):
+            raise ClusterError("ComfyUI's own image has NaN or infinite values; check with another workflow")
+        frames, rows = quality_report.to_frames(images), self._result.rows
+        rows.append(Row(LOCAL, times, frames=quality_report.save_frames(frames)))
+        for name, pc in pcs.items():
+            self._announce(f"Repeating it on {name}, which may first copy the models…")
+            rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, household.list_excludes(name)), pc))
+        slowdowns = [row.times.sampling / times.sampling for row in rows[1:] if row.times]
+        if len(slowdowns) == len(pcs) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= switch.MIN_SHARED_SPEEDUP:
+            self._announce("Repeating it on all PCs together…")
+            rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, ()), None))
+            self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, pcs)
+
+    def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, pc: store.PC | None) -> Row:
+        """Renders on one PC, or on all if pc is None."""
+        found, name = own.repetition, pc.name if pc else SHARED
+        forwards = forward_cache.handler = Forwards(self._dispatcher, pc.name if pc else "")
+        rendering = self._active = Rendering(found, forwards)
+        self._dispatcher.serve(self._running, forwards)  # cancels that PC's jobs, and ends the forwards if it is lost
+        try:
+            revisions = files.read_revisions(prompt)
+            files.check_copies(prompt)
+            models = {found.plan.moves[node].name: revisions[node] for node in found.list_model_loaders()}
+            images, times = rendering.complete(prompt, self._make_call, functools.partial(self._find_input, own, found.nodes))
+            if not _is_finite(images):
+                _store_outcome(pc, models, None)
+                raise ClusterError("its image has NaN or infinite values; save a report, and file a bug")
+            frames = quality_report.to_frames(images)
+            if [frame.shape for frame in frames] != [frame.shape for frame in reference]:
+                raise ClusterError("its images differ in size or number; check with a workflow that gives one size")
+        except comfy.model_management.InterruptProcessingException:
+            raise
+        except Exception as e:
+            return Row(name, problem=_log_failure(name, e))
+        difference = measures.measure_difference(reference, frames)
+        if difference.visibility != measures.CLEARLY_VISIBLE:  # rounding alone can change an image clearly, so that proves nothing
+            _store_outcome(pc, models, difference.error)
+        return Row(
+            name,
+            times,
+            speed=measures.describe_speed(own_times, times),
+            pcs=rendering.list_sampling_pcs(),
+            notes=_list_notes(rendering),
+            **difference._asdict(),
+            frames=quality_report.save_frames(frames),
+            differences=quality_report.save_frames(quality_report.subtract_frames(reference, frames, measures.DIFFERENCE_GAIN)),
+        )
+
+
+def _is_finite(images: list[Any]) -> bool:
+    return all(batch.isfinite().all() for batch in images)
+
+
+def _list_notes(rendering: Rendering) -> list[str]:
+    found = rendering.repetition
+    notes = [f"{found.prompt[node]['class_type']} ran in ComfyUI, so it is not checked." for node in rendering.list_local_nodes()]
+    return notes + [f"The loader's {setting} is not applied." for node, move in found.plan.moves.items() if node in found.nodes for setting in move.dropped]
+
+
+def _store_outcome(pc: store.PC | None, models: dict[str, str], error: float | None) -> None:
+    """models has the revision of each file. An error of None means a non-finite image, which excludes the PC."""
+    if pc is not None:
+        for model, revision in models.items():
+            store.open_store().record(store.Outcome(pc, model.replace("\\", "/"), revision, "workflow", error is not None, error, time.time()))
+
+
+def _log_failure(name: str, error: Exception) -> str:
+    """Returns the text for the dialog."""
+    text = str(error) or type(error).__name__
+    log.warning("distorch: Check with my workflow has no result for %s: %s", name, text, exc_info=not isinstance(error, (ClusterError, RuntimeError, Unavailable)))
+    return text

@@ -1,0 +1,212 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: GPL-3.0-or-later
+
+// Check with my workflow, and Save a report. It draws the results of checking/workflow_results.py.
+
+import { api } from "../../scripts/api.js";
+import { app } from "../../scripts/app.js";
+import { drawSides, element, openDialog } from "./dialog.js";
+import { describePrompt, post, readSetting, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+
+/**
+ * @typedef {import("./dialog.js").Frames} Frames
+ * @typedef {{ loading: number, sampling: number, decoding: number }} Times
+ * @typedef {{ worst: number, visibility: string, text: string, frames: Frames, differences: Frames }} Images
+ * @typedef {Images & { name: string, times: Times | null, speed: string, pcs: string[], notes: string[], problem: string }} Row
+ * @typedef {{ activity: string, problem: string, rows: Row[], offers_sharing: boolean, difference_gain: number }} Result
+ */
+
+const TITLE = "Check with my workflow";
+const ROUTE = "/distorch/workflow-check";
+const SHARE_IMAGES = "distorch.shareSingleImages";
+const NOTE =
+  "Each time is one measurement. Loading includes copying the models, and does not count for the speed. " +
+  "Another PC rounds differently, so details can change. Noise or a black image is a fault.";
+
+/** @param {number} seconds */
+const formatSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;
+
+/** @param {string} text */
+const drawAlert = (text) => element("p", { role: "alert" }, `${text.replace(/\.$/, "")}.`);
+
+/**
+ * @param {string} title
+ * @param {Node[]} content
+ * @param {Node[]} controls
+ */
+function openCheckDialog(title, content, controls = []) {
+  const dialog = openDialog(title, content, controls);
+  dialog.classList.add("distorch-check");
+  return dialog;
+}
+
+/**
+ * Returns the JSON of an answer, or throws its reason.
+ * @param {Promise<Response>} request
+ */
+async function readAnswer(request) {
+  const answer = await request.catch(() => undefined);
+  if (!answer) throw new Error("ComfyUI does not answer");
+  if ([404, 405].includes(answer.status)) {
+    throw new Error("this server lacks the feature; update and restart ComfyUI, and open its own page");
+  }
+  if (!answer.ok) throw new Error(await answer.text());
+  return await answer.json();
+}
+
+/**
+ * Returns a handler that runs one action at a time, and shows its error in a dialog.
+ * @param {string} title
+ * @param {() => Promise<unknown>} action
+ */
+function makeHandler(title, action) {
+  let isRunning = false;
+  return async () => {
+    if (isRunning) return;
+    isRunning = true;
+    await action().catch((error) => openCheckDialog(title, [drawAlert(`This is not possible: ${error.message}`)]));
+    isRunning = false;
+  };
+}
+
+/**
+ * @param {string[]} classes
+ * @returns {Promise<boolean>}
+ */
+function askForConsent(classes) {
+  const allow = element("button", {}, "Repeat these nodes");
+  const dialog = openCheckDialog(
+    TITLE,
+    [
+      element("p", {}, "The check must run these nodes of other packs several times:"),
+      element("ul", {}, ...classes.map((name) => element("li", {}, name))),
+      element(
+        "p",
+        {},
+        "That is harmless for a LoRA loader or a model patch. Do not continue if one of them saves files, counts or calls a service.",
+      ),
+    ],
+    [allow],
+  );
+  allow.onclick = () => dialog.close("allowed");
+  return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue === "allowed")));
+}
+
+const startCheck = makeHandler(TITLE, async () => {
+  const body = await describePrompt();
+  const { pcs, unknown_classes: classes } = await readAnswer(post(`${ROUTE}/plan`, body));
+  if (classes.length > 0 && !(await askForConsent(classes))) return;
+  await readAnswer(post("/prompt", { ...body, extra_data: { ...body.extra_data, distorch_check: classes } }));
+  const detail = `The workflow runs here, and then on ${pcs.join(", ")}. The result opens by itself.`;
+  app.extensionManager?.toast.add({ severity: "info", summary: "Check queued", detail, life: 6000 });
+});
+
+const saveReport = makeHandler("Save a report", async () => {
+  const text = JSON.stringify(await readAnswer(api.fetchApi("/distorch/report")), null, 2);
+  const href = `data:application/json;charset=utf-8,${encodeURIComponent(text)}`;
+  element("a", { href, download: "distorch-report.json" }).click();
+});
+
+/** @param {Row[]} rows */
+function drawTimes(rows) {
+  const head = ["", "Loading", "Sampling", "Decoding", "Speed"].map((text) => element("th", { scope: "col" }, text));
+  const lines = rows.map(({ name, times, speed }) => {
+    const cells = times
+      ? [...[times.loading, times.sampling, times.decoding].map(formatSeconds), speed]
+      : ["", "", "", "no result"];
+    return element("tr", {}, element("th", { scope: "row" }, name), ...cells.map((text) => element("td", {}, text)));
+  });
+  return element("table", {}, element("tr", {}, ...head), ...lines);
+}
+
+/**
+ * @param {Row} row
+ * @param {Row} local
+ * @param {number} gain
+ */
+function drawComparison(row, local, gain) {
+  const name = element("bdi", {}, row.name);
+  if (row.problem) return drawAlert(`No result for ${row.name}: ${row.problem}`);
+  const sides = [
+    { caption: local.name, frames: local.frames },
+    { caption: `Sampled on ${row.pcs.join(", ")}`, frames: row.frames },
+    { caption: `Difference × ${gain}`, frames: row.differences },
+  ];
+  const { images, controls } = drawSides(sides, row.worst);
+  const verdict = element(
+    "p",
+    { className: `distorch-verdict distorch-${row.visibility}` },
+    name,
+    `: ${[row.text, ...row.notes].join(" ")}`,
+  );
+  return element("section", {}, verdict, images, ...(controls.length > 0 ? [element("footer", {}, ...controls)] : []));
+}
+
+function drawSharingOffer() {
+  const box = element("input", { type: "checkbox", checked: [SHARE_IMAGES, USE_OTHER_PCS].every(readSetting) });
+  box.onchange = async () => {
+    if (box.checked) await writeSetting(USE_OTHER_PCS, true);
+    await writeSetting(SHARE_IMAGES, box.checked);
+  };
+  const label = element("label", {}, box, " Also share single images");
+  return element("p", { className: "distorch-offer" }, "One image was faster on all PCs together.", label);
+}
+
+/** @param {Result} result */
+function showResult({ problem, rows, offers_sharing: offersSharing, difference_gain: gain }) {
+  const [local, ...others] = rows;
+  /** @type {Node[]} */
+  const content = problem ? [drawAlert(`The check is incomplete: ${problem}`)] : [];
+  if (local) {
+    content.push(drawTimes(rows), ...(offersSharing ? [drawSharingOffer()] : []));
+    content.push(...others.map((row) => drawComparison(row, local, gain)), element("small", {}, NOTE));
+  }
+  openCheckDialog(TITLE, content, [element("button", { onclick: saveReport }, "Save a report")]).classList.add(
+    "distorch-result",
+  );
+}
+
+/** Returns the sidebar's two sections. The first one appears when update gets another PC, as after pairing. */
+export function makeCheckSections() {
+  const status = element("p", { className: "distorch-soft", role: "status" });
+  const start = element("button", { onclick: startCheck }, TITLE);
+  const last = element("button", { hidden: true }, "Last result");
+  const check = element(
+    "section",
+    { hidden: true },
+    status,
+    element("div", { className: "distorch-actions" }, start, last),
+  );
+  const report = element(
+    "section",
+    {},
+    element(
+      "p",
+      { className: "distorch-soft" },
+      "For a bug report: hardware, versions, checks and recent errors, without secrets, prompts or images. Nothing is sent.",
+    ),
+    element("div", { className: "distorch-actions" }, element("button", { onclick: saveReport }, "Save a report")),
+  );
+  /** @param {string[]} names The other PCs. */
+  async function update(names) {
+    /** @type {Result | null} */
+    const result = await readAnswer(api.fetchApi(ROUTE)).catch(() => null);
+    const offer = `Does your workflow give the same image on ${names.join(" and ") || "another PC"}, and how fast? Open it, and check.`;
+    const text = result?.activity || offer;
+    if (status.textContent !== text) status.textContent = text; // a screen reader would repeat it
+    check.hidden = names.length === 0 && !result;
+    start.disabled = Boolean(result?.activity);
+    last.hidden = !result || start.disabled;
+    last.onclick = () => result && showResult(result);
+  }
+  return { check, report, update };
+}
+
+app.registerExtension({
+  name: "distorch.check",
+  setup() {
+    api.addEventListener("distorch_check", (/** @type {CustomEvent<Result>} */ { detail }) => {
+      if (!detail.activity) showResult(detail);
+    });
+  },
+});
