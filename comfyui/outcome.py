@@ -89,6 +89,11 @@ class Outcome:
         with self._lock:
             self._place, self._ahead_start, self._ahead_end = text, min(self._ahead_start, start), max(self._ahead_end, end)
 
+    def list_pcs(self) -> list[str]:
+        """Returns the PCs that the answers have named."""
+        with self._lock:
+            return list(self._shares)
+
     def count_in_flight(self, change: int) -> None:
         """Records that forwards have started, or ended if change is negative."""
         with self._lock:

@@ -12,6 +12,7 @@ import uuid
 import nodes as comfy_nodes
 
 from . import comparison, connection, discovery, nodes, quality_prompt, sidebar, unload
+from .checking import report
 from .client import Client
 from .errors import ClusterError
 
@@ -66,6 +67,7 @@ def serve():
         return
     from aiohttp import web
 
+    report.serve(server.instance)
     routes = server.instance.routes
     unload.follow_queue(getattr(server.instance, "prompt_queue", None), lambda flags: nodes.CLUSTER.free(flags))
 

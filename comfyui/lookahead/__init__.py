@@ -51,11 +51,13 @@ def install() -> None:
         _read_status = lambda: {"prompts": [], "note": OLD_COMFYUI}  # noqa: E731
         return
     try:
+        from ..checking import workflow_routes
         from . import next_prompt
         from .hooks import Hooks
 
         hooks = Hooks(server)
         hooks.install()
+        workflow_routes.serve(server)
         next_prompt.serve(server, hooks.dispatcher)
     except (ImportError, AttributeError) as e:  # ComfyUI would otherwise drop all nodes of the pack
         log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, e)

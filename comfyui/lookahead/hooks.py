@@ -15,7 +15,9 @@ from typing import Any
 import execution
 
 from .. import forward_cache
-from . import cache_keys, graph
+from ..checking.workflow_results import open_results
+from ..checking.workflow_turn import CheckTurn
+from . import cache_keys, graph, queued
 from .dispatcher import Dispatcher
 from .substituter import Substituter
 from .turn import Turn
@@ -57,6 +59,8 @@ class Hooks:
 
         @functools.wraps(add_message)
         def add_message_and_begin(executor: Any, event: str, data: Any, *args: Any, **kwargs: Any) -> None:
+            if event == "execution_success" and isinstance(self._turn, CheckTurn) and not self._depth:
+                self._turn.repeat()
             add_message(executor, event, self._hide_copies(data), *args, **kwargs)
             if event == "execution_cached" and self._turn is not None and not self._depth:
                 with _logging_errors():
@@ -112,7 +116,8 @@ class Hooks:
                     self._cache, self._substituter = weakref.ref(executor.caches.outputs), Substituter()
                     self.dispatcher.reset()
                 running = self.dispatcher.begin(prompt, *args, **kwargs)
-                turn = Turn(self.dispatcher, self._substituter, running, executor.caches.outputs)
+                parts = self.dispatcher, self._substituter, running, executor.caches.outputs
+                turn = CheckTurn(open_results(self._server).publish, *parts) if queued.is_check(running.item.extra_data) else Turn(*parts)
                 self._prompt, self._turn = turn.prepare(), turn
         try:
             yield self._prompt

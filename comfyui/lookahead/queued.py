@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from .replay import Replay
 
 RUN_ON_KEY = "distorch_run_on"  # in a prompt's extra_data: the other PC that must compute it
+CHECK_KEY = "distorch_check"  # in a prompt's extra_data, for Check with my workflow: the unknown node classes that it may repeat
+EVERY_PC = "*"  # the run_on of such a prompt, which is neither sampled ahead nor shared
 SHARED_KEYS = ("extra_pnginfo",)  # of extra_data, which nodes read. The others may hold a user's credentials.
 
 
@@ -96,8 +98,12 @@ class Running:
         return self.replay.job if self.replay is not None and self.replay.is_replaying else None
 
 
+def is_check(extra_data: dict[str, Any]) -> bool:
+    return isinstance(extra_data.get(CHECK_KEY), list)
+
+
 def find_run_on(extra_data: dict[str, Any]) -> str:
-    name = extra_data.get(RUN_ON_KEY)
+    name = EVERY_PC if is_check(extra_data) else extra_data.get(RUN_ON_KEY)
     return name if isinstance(name, str) else ""
 
 

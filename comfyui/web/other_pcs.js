@@ -26,7 +26,7 @@ export const writeSetting = async (id, value) => await app.extensionManager?.set
  * Returns the body with which Run would queue the open workflow.
  * @param {Record<string, unknown>} extra More of its extra_data.
  */
-async function describePrompt(extra = {}) {
+export async function describePrompt(extra = {}) {
   const { output, workflow } = await app.graphToPrompt();
   return { prompt: output, client_id: api.clientId, extra_data: { extra_pnginfo: { workflow }, ...extra } };
 }
@@ -35,7 +35,7 @@ async function describePrompt(extra = {}) {
  * @param {string} route
  * @param {unknown} body
  */
-function post(route, body) {
+export function post(route, body) {
   const headers = { "Content-Type": "application/json" };
   return api.fetchApi(route, { method: "POST", headers, body: JSON.stringify(body) });
 }

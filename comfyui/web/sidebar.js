@@ -5,6 +5,7 @@
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
+import { makeCheckSections } from "./check.js";
 import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 
 /**
@@ -311,11 +312,13 @@ function mount(container) {
   const [otherPCs, packs] = [element("section", ""), element("section", "")];
   const limits = element("section", "");
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
+  const checking = makeCheckSections();
   const sections = element(
     "div",
     "",
     limits,
     otherPCs,
+    checking.check,
     queue,
     packs,
     element("section", "", element("h3", "", "Last image on the cluster"), image),
@@ -330,6 +333,7 @@ function mount(container) {
   sections.hidden = true;
   const tab = element("div", "distorch-tab", element("h2", "", "distorch"), problem, sections);
   container.replaceChildren(tab);
+  tab.append(checking.report);
 
   let [shown, shownSwitch] = ["", ""];
   let isReading = false;
@@ -339,6 +343,7 @@ function mount(container) {
     const content = await read();
     isReading = false;
     const names = content.lookahead?.other_pcs ?? [];
+    checking.update(names);
     const state = JSON.stringify([readSetting(USE_OTHER_PCS), names]);
     if (state !== shownSwitch) otherPCs.replaceChildren(...drawSwitch(names)); // keeps the focus otherwise
     shownSwitch = state;

@@ -35,6 +35,7 @@ import simulated_gpu
 import speed_nodes
 import templates
 import timing
+import workflow_check
 import workflows
 from graph import DISABLED, Graph
 from PIL import Image, ImageChops, ImageStat
@@ -666,6 +667,7 @@ ORDER = {
     Borrowing: 10,
     queue_ahead.QueueAhead: 260,
     other_pcs.OtherPCs: 260,
+    workflow_check.WorkflowCheck: 90,
     templates.Templates: 30,
     boundary.Boundary: 5,
     Lost: 20,

@@ -31,7 +31,9 @@ SERVED = f"sampled ahead on {ATTIC}"
 SWITCH = "distorch.useOtherPCs"
 
 
-class OtherPCs(Base):
+class Household(Base):
+    """A ComfyUI with other packs, and the PC attic."""
+
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
@@ -40,7 +42,7 @@ class OtherPCs(Base):
         cls.agents.callback((models / "vae" / VAE).unlink)
         cls.agents.enter_context(patches.torch_agent(world.cluster, ATTIC))
         packs = {file.name: file for file in (HERE / "packs").glob("*.py")}
-        cls.comfy = world.boot("other-pcs", [*FLAGS, "--cache-classic"], packs, {"DISTORCH_LOCAL_NODES": "a,b"})
+        cls.comfy = world.boot(cls.__name__, [*FLAGS, "--cache-classic"], packs, {"DISTORCH_LOCAL_NODES": "a,b"})
         cls.agents.callback(cls.comfy.stop)
         cls.input, cls.output = cls.comfy.base / "input", cls.comfy.base / "output"
         (cls.comfy.base / "models" / "vae").symlink_to(models / "vae")
@@ -137,6 +139,8 @@ class OtherPCs(Base):
         (self.output / name).mkdir()
         return name
 
+
+class OtherPCs(Household):
     def test_a_unchanged_queue(self):
         runs, ahead = self.serve()
         self.release()

@@ -96,6 +96,31 @@ class SlowHere:
         return (patched,)
 
 
+class ClusterFault:
+    """Affects only a model of the cluster. "hold" waits for "hold-cluster", "nan" spoils the last step, and any other text is raised."""
+
+    RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "patch", "distorch/test"
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {"required": {"model": ("MODEL",), "fault": ("STRING", {})}}
+
+    def patch(self, model, fault):
+        def after_step(args):
+            if fault not in ("hold", "nan"):
+                raise RuntimeError(fault)
+            while fault == "hold" and os.path.exists(path("hold-cluster")):
+                comfy.model_management.throw_exception_if_processing_interrupted()
+                time.sleep(0.02)
+            is_last = args["sigma"][0] == args["model_options"]["transformer_options"]["sample_sigmas"][-2]
+            return args["denoised"] * (float("nan") if fault == "nan" and is_last else 1)
+
+        patched = model.clone()
+        if hasattr(model, "forms"):
+            patched.set_model_sampler_post_cfg_function(after_step)
+        return (patched,)
+
+
 class Encoder:
     def tokenize(self, text):
         return text
@@ -141,3 +166,4 @@ if PROCESS == "child":  # ComfyUI learns these shapes from a node that does not 
     families.SHAPES[families.shapes(unet.state_dict())] = "unet"
 
 NODES = {"DistorchTestPaced": Paced, "DistorchTestSlowHere": SlowHere, "DistorchTestLoadEncoder": LoadEncoder, "DistorchTestPatchSampler": PatchSampler}
+NODES["DistorchTestClusterFault"] = ClusterFault
