@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"maps"
 	"net/http"
+	"strconv"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -299,7 +300,12 @@ func (s *Server) plan(w http.ResponseWriter, r *http.Request, c Client) error {
 	}
 	req := &pb.PlanRequest{Spec: spec}
 	if r.URL.Query().Get("verdict") == "true" {
-		req.Options = &pb.PlanOptions{DefaultWorkload: spec.GetName() == ""}
+		text := cmp.Or(r.URL.Query().Get("steps"), "0")
+		steps, err := strconv.ParseInt(text, 10, 32)
+		if err != nil || steps < 0 {
+			return fail(CodeBadRequest, "steps %.40q: give the sampler's number of steps, or 0 for the model's usual number", text)
+		}
+		req.Options = &pb.PlanOptions{DefaultWorkload: spec.GetName() == "", Steps: int32(steps)}
 	}
 	p, err := s.cfg.Control.Plan(r.Context(), req)
 	if err != nil {

@@ -626,6 +626,7 @@ paths:
       parameters:
         - {name: deployment, in: query, description: "An existing deployment that the plan would replace. Its memory counts as free.", schema: {type: string}}
         - {name: verdict, in: query, description: "If true, the report has the verdict of `distorch plan`. That is about the spec's workload if a deployment is named, and otherwise about the model's usual request.", schema: {type: boolean}}
+        - {name: steps, in: query, description: "The sampler's steps that the verdict counts. 0 or none means the model's usual number.", schema: {type: integer, minimum: 0}}
       requestBody: {$ref: "#/components/requestBodies/Spec"}
       responses:
         "200":
