@@ -45,7 +45,7 @@ var GoldenCases embed.FS
 // runs them.
 //
 //go:embed comfyui/*.py comfyui/*.safetensors comfyui/example_workflows comfyui/web
-//go:embed comfyui/recording/*.py comfyui/recording/operations.txt
+//go:embed comfyui/gain/*.py comfyui/recording/*.py comfyui/recording/operations.txt
 //go:embed comfyui/boundary/*.py comfyui/confinement/*.py comfyui/deferred/*.py comfyui/lookahead/*.py comfyui/lookahead/reviewed_packs.json
 //go:embed comfyui/LICENSE comfyui/README.md comfyui/icon.png comfyui/pyproject.toml
 var NodePack embed.FS

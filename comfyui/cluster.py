@@ -91,7 +91,7 @@ class Listing:
         lines = []
         for d in self.deployments:
             f = d.get("forecast") or {}
-            speed = f", {seconds(f['step_s'])} per step" if f.get("step_s") else ""
+            speed = f", {seconds(f['step_s'])} per step expected" if f.get("step_s") else ""
             lines.append(f"{d['name']} (deployment): {d.get('state', '')}{speed}")
         for name, m in self._name_models():
             said = m.get("problem") or self.forecasts.get(m["id"]) or ""
@@ -170,7 +170,7 @@ class Cluster:
                 plan = client.send("POST", "/v1/plan", {"model": m["id"], "workload": USUAL}, LIST_TIMEOUT)
                 step = (plan.get("forecast") or {}).get("step_s")
                 told[m["id"]] = (
-                    f"{seconds(step)} per step at 1024x1024"
+                    f"{seconds(step)} per step expected at 1024x1024"
                     if plan.get("feasible") and step
                     else plan.get("message", "")
                 )

@@ -40,14 +40,17 @@ def for_model(cluster: Cluster, model: str) -> dict[str, Any]:
     return _request(client, "", {"model": model, "workload": USUAL, "precision": "comfyui"})
 
 
-def for_deployment(client: Client, name: str) -> dict[str, Any]:
-    """Returns the comparison for a deployment's model and size. It is empty if there is no forecast."""
+def for_deployment(client: Client, name: str, steps: int) -> dict[str, Any]:
+    """Returns the comparison for a deployment's model and size. It is empty if there is no forecast.
+
+    Its key steps has the number that was counted. That is the model's usual one for 0, and with an older coordinator.
+    """
     quoted = urllib.parse.quote(name, safe="")
     deployment = client.get(f"/v1/deployments/{quoted}", TIMEOUT_SECONDS)
     if deployment.get("recorded"):  # planning it needs its graphs
         return {}
     spec = {key: value for key, value in deployment["spec"].items() if key in SETTINGS}
-    return _request(client, f"&deployment={quoted}", spec)
+    return _request(client, f"&deployment={quoted}&steps={steps}", spec)
 
 
 def _for_recorded_file(client: Client, file_id: str) -> dict[str, Any]:
@@ -66,4 +69,5 @@ def _request(client: Client, query: str, spec: dict[str, Any]) -> dict[str, Any]
     plan = client.send("POST", f"/v1/plan?verdict=true{query}", spec, TIMEOUT_SECONDS)
     verdict = (plan.get("report") or {}).get("verdict") or {}  # an older coordinator ignores the query
     found: dict[str, Any] = verdict.get("comparison") or {}
-    return found if found.get("comfyui_node") in machine.THIS.nodes else {}
+    steps = (verdict.get("request") or {}).get("steps", 0)
+    return {**found, "steps": steps} if found.get("comfyui_node") in machine.THIS.nodes else {}

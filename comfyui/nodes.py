@@ -363,7 +363,7 @@ def status_text() -> str:
         step = (d.get("forecast") or {}).get("step_s")
         lines.append(
             f"  {d['name']}: {d.get('state', '')}"
-            + (f", {seconds(step)} per step" if step else "")
+            + (f", {seconds(step)} per step expected" if step else "")
             + (f"; {d['message']}" if d.get("message") not in (None, "", d.get("state")) else "")
             + (f"; {d['numerics']}" if d.get("numerics") else "")
         )

@@ -314,7 +314,7 @@ def sample_and_report(sample, run: Run, target, device: torch.device, form: str)
         for placed in run.routing.describe():
             log.info("distorch: %s", placed)
             run.notices.append(placed)
-        target.cluster.last_image = run.outcome.to_image(target.part, target.needed)
+        target.cluster.last_image = run.outcome.finish(target.part, target.needed, int(run.headers.get("Distorch-Steps", 0)))
         if line := run.outcome.describe():
             log.info("distorch: %s", line)
             late.show("\n".join([*run.notices, line]))

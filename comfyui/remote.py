@@ -153,7 +153,7 @@ class Run:
         each = clusters.seconds(self.seconds / self.forwards)
         text = f"1 model call, {each}" if self.forwards == 1 else f"{self.forwards} model calls, {each} each"
         if self.forecast:
-            text += f" (forecast {clusters.seconds(self.forecast)})"
+            text += f" (expected {clusters.seconds(self.forecast)})"
         return text + (f"; {self.numerics}" if self.numerics else "")
 
 
@@ -616,7 +616,6 @@ def gather(forwards: list[Request], futures: list, stop: threading.Event | None)
     """
     first, run = forwards[0], forwards[0].of
     lookout = late.Lookout(first.client, first.target, run.seconds / max(1, run.forwards))
-    run.outcome.count_in_flight(len(forwards))
     polled = time.monotonic()
     try:
         for _ in interrupt.until_done(futures):
@@ -640,7 +639,6 @@ def gather(forwards: list[Request], futures: list, stop: threading.Event | None)
             f.call.cancel()
         raise
     finally:
-        run.outcome.count_in_flight(-len(forwards))
         lookout.over(run.news(), run.notices)
 
 

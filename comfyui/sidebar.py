@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The content of the sidebar tab: the queue, the gain of the last image, loaded models and machines.
+"""The content of the sidebar tab: the queue, measured and expected times, loaded models and machines.
 
 The browser gets only this content. The connection line and its token stay in this process.
 """
@@ -15,6 +15,7 @@ from . import boundary, comparison, connection, lookahead, outage, outcome
 from .client import Client
 from .cluster import Cluster, lacks_route, seconds
 from .errors import ClusterError
+from .gain import queues, wording
 from .machine import is_local
 
 TIMEOUT_SECONDS = 10
@@ -55,6 +56,8 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     if waiting := outage.WAITER.describe():  # the node shows only two lines of it, and may be off the screen
         content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
     content["lookahead"] = lookahead.status()
+    if queue := content["lookahead"].pop("last_queue", None):
+        content["last_queue"] = _describe_queue(queues.Summary(**queue), machines)
     if image := cluster.last_image:
         content["image"] = _describe_image(image)
         content["comparison"] = _describe_comparison(client, image, machines)
@@ -83,16 +86,43 @@ def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
     return [{"severity": p["severity"], "what": p["text"], "fix": p.get("fix", "")} for p in problems[:MAX_LIMITS]]
 
 
+def _make_row(label: str, time: float) -> dict[str, Any]:
+    return {"label": label, "time": time, "text": seconds(time)}
+
+
+def _compare_times(measured: float, alone: float | None) -> list[dict[str, Any]]:
+    return [_make_row("With distorch", measured), _make_row("ComfyUI alone, at its best", alone)] if alone else []
+
+
 def _describe_image(image: outcome.Image) -> dict[str, Any]:
-    """Returns the line after the last image in parts. Its rows are forecast times relative to each other."""
-    rows = []
-    if image.speedup:
-        rows = [{"label": "With distorch", "time": 1.0}, {"label": image.baseline, "time": image.speedup}]
-    detail = f"Sampling took {seconds(image.seconds)}" + (f" on {image.shares}." if image.shares else ".")
-    headline, is_cut, advice = image.summary.partition("; to repeat ")
-    if is_cut:
-        detail += f" To repeat {advice}."
-    return {"headline": headline or "Computed on the cluster", "detail": detail, "rows": rows}
+    """Returns the line after the last image in parts. Its rows are measured seconds."""
+    sentences = [image.shares, *(note[:1].upper() + note[1:] for note in image.notes.split("; "))]
+    if not image.alone_seconds and not image.is_ahead:
+        sentences.append(f"No comparison: {queues.UNMEASURED}. Run the workflow once with ComfyUI's own loaders")
+    return {
+        "headline": f"Sampling took {wording.describe_duration(image.total_seconds, image.alone_seconds)}",
+        "detail": " ".join(f"{sentence}." for sentence in sentences if sentence),
+        "rows": _compare_times(image.total_seconds, image.alone_seconds),
+    }
+
+
+def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the last finished queue with the fields of an image, and with each PC's number of prompts."""
+    local = [machine["name"] for machine in machines if machine["local"]]
+    counts: dict[str, float] = {}
+    for name, count in queue.shares.items():
+        label = name or (local[0] if len(local) == 1 else "This PC")
+        counts[label] = counts.get(label, 0.0) + count
+    total = sum(counts.values())
+    shares = ", ".join(f"{name} sampled {round(count, 1):g} ({100 * count / total:.0f} %)" for name, count in counts.items())
+    return {
+        "headline": f"{queue.prompts} prompts took {wording.describe_duration(queue.seconds, queue.alone_seconds)}",
+        "detail": f"{shares}." + (f" No comparison: {queue.obstacle}." if queue.obstacle else ""),
+        "rows": _compare_times(queue.seconds, queue.alone_seconds),
+        "prompts": queue.prompts,
+        "seconds": queue.seconds,
+        "shares": counts,
+    }
 
 
 def _describe_comparison(client: Client, image: outcome.Image, machines: list[dict[str, Any]]) -> dict[str, Any]:
@@ -101,32 +131,29 @@ def _describe_comparison(client: Client, image: outcome.Image, machines: list[di
     if len(ready) < 2:
         return {}
     try:
-        found = _request_comparison(client, image.deployment, (tuple(sorted(image.workload.items())), ready))
+        found = _request_comparison(client, image.deployment, image.steps, (tuple(sorted(image.workload.items())), ready))
     except ClusterError:  # the next poll asks again
         return {}
     if not found.get("comfyui_alone"):
         return {}
-
-    def row(label: str, time: float) -> dict[str, Any]:
-        return {"label": label, "time": time, "text": seconds(time)}
-
     rows = [
-        row("One image", found["distorch"]["image_seconds"]),
-        row("Each image of a queue", found["distorch"]["queue_image_seconds"]),
-        row("ComfyUI alone", found["comfyui_alone"]["image_seconds"]),
+        _make_row("One image", found["distorch"]["image_seconds"]),
+        _make_row("Each image of a queue", found["distorch"]["queue_image_seconds"]),
+        _make_row("ComfyUI alone", found["comfyui_alone"]["image_seconds"]),
     ]
     options = [
         {"text": method["text"], "detail": f"{method['enable']} {method['compare']}".replace("`", "")}
         for method in found.get("approximations") or []
     ]
-    return {"text": found["text"], "rows": rows, "options": options}
+    steps = f", at {found['steps']} step{'s' * (found['steps'] != 1)}" if found["steps"] else ""
+    return {"title": f"Expected for this model{steps}", "text": found["text"], "rows": rows, "options": options}
 
 
 @functools.lru_cache(maxsize=1)
-def _request_comparison(client: Client, deployment: str, _inputs: object) -> dict[str, Any]:
-    """Caches the comparison until the image's size or the machines change, because it takes several searches."""
+def _request_comparison(client: Client, deployment: str, steps: int, _inputs: object) -> dict[str, Any]:
+    """Caches the comparison until the image's size, its steps or the machines change, because it takes several searches."""
     try:
-        return comparison.for_deployment(client, deployment)
+        return comparison.for_deployment(client, deployment, steps)
     except ClusterError as e:
         if e.code == "not_found":
             return {}

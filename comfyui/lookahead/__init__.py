@@ -51,12 +51,13 @@ def install() -> None:
         _read_status = lambda: {"prompts": [], "note": OLD_COMFYUI}  # noqa: E731
         return
     try:
-        from . import next_prompt
+        from . import next_prompt, retry
         from .hooks import Hooks
 
         hooks = Hooks(server)
         hooks.install()
         next_prompt.serve(server, hooks.dispatcher)
+        retry.serve(server, hooks.dispatcher)
     except (ImportError, AttributeError) as e:  # ComfyUI would otherwise drop all nodes of the pack
         log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, e)
         _read_status = lambda: {"prompts": [], "note": UNKNOWN_COMFYUI}  # noqa: E731

@@ -9,6 +9,7 @@ this module plans. No thread uses the network or waits for a child while it hold
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import logging
 import math
@@ -21,6 +22,7 @@ import folder_paths
 
 from .. import nodes, replicas
 from ..errors import ClusterError
+from ..gain.queues import Queues
 from . import catalog, choices, files, memory, overview, payload, queued, schedule, settings
 from .answers import Answers, RecentParts
 from .channel import Message
@@ -50,6 +52,7 @@ class Dispatcher:
         self._thread: threading.Thread | None = None
         self._survey, self._budget, self._parts = Survey(), memory.Budget(), RecentParts()
         self._payloads = payload.Cache()  # replaced when the outputs may have changed, or are no longer held
+        self._queues = Queues(clock)  # needs no lock
         self._epoch = 0  # a child drops its cache when this changes
 
     @property
@@ -79,7 +82,14 @@ class Dispatcher:
     def status(self) -> dict[str, Any]:
         self.start()  # the next answer has the PCs that have joined or left
         with self.lock:
-            return overview.describe(self._state)
+            last = self._queues.last
+            return {**overview.describe(self._state), **({"last_queue": dataclasses.asdict(last)} if last else {})}
+
+    def retry_returned(self) -> None:
+        """Lets the workflows that have returned to ComfyUI use the other PCs again. Any thread may call it."""
+        with self.lock:
+            self._state.switch.forget_returns()
+        self.wake()
 
     # The following methods are for the running prompt.
 
@@ -95,12 +105,12 @@ class Dispatcher:
     def begin(self, prompt: Prompt, prompt_id: str, extra_data: dict[str, Any], execute_outputs: list[str]) -> Running:
         """Takes the arguments of ComfyUI's PromptExecutor.execute."""
         state = self._state
-        found = settings.read(state.settings)
+        found, times = settings.read(state.settings), self._queues.begin(prompt_id, prompt, execute_outputs)
         with self.lock:
             state.configure(found)
             state.setbacks.begin_prompt()
             item = state.find_item((0, prompt_id, prompt, extra_data, execute_outputs))
-            running = state.running = Running(item, Pace(state.clock()))
+            running = state.running = Running(item, Pace(state.clock()), times)
             if not item.plan.is_empty:
                 state.set_latest(item)
             if not state.jobs and not state.queue.queue:  # a binding of the last queue may be left
@@ -219,12 +229,27 @@ class Dispatcher:
                         self._drop_jobs(found.kind)
             if running.fallback_reason and not (replay and replay.has_wrong_job):  # that note names the cause
                 state.setbacks.report(f"a prompt continued on ComfyUI's own model: {running.fallback_reason}")
-            if found.mode is Mode.SHARED and (why := state.switch.record_shared_image(found, running.pace.step_seconds, bool(running.fallback_reason))):
-                state.setbacks.report(f"ComfyUI computes this workflow's single images again, because {why}")
+            if found.mode is Mode.SHARED and state.switch.record_shared_image(found, running.pace.step_seconds, bool(running.fallback_reason)):
                 state.items = {}
             state.setbacks.end_prompt(found)
             replicas.expect_queue(None)
         self.wake()
+        self._record_times(running, is_success)
+
+    def _record_times(self, running: Running, is_success: bool) -> None:
+        """Adds a finished prompt to its queue, and lets the switch compare that queue with ComfyUI alone at its end."""
+        state, times = self._state, running.times
+        if running.item.run_on == "*":  # Check with my workflow repeats the prompt on every PC
+            return self._queues.discard()
+        with state.queue.mutex:
+            waiting = {entry[1] for entry in state.queue.queue}
+        self._queues.end(times, is_success, waiting)
+        compared = times.compare_delegated() if is_success and times.is_substituted and not running.item.run_on else None
+        with self.lock:
+            if compared:
+                state.switch.record_times(running.item.plan, *compared)
+            if not waiting and state.switch.end_queue():
+                state.items = {}
 
     def report_unsupported(self, note: str) -> None:
         """Reports why this ComfyUI cannot sample ahead, if prompts are queued."""

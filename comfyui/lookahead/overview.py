@@ -23,6 +23,7 @@ def describe(state: State) -> dict[str, Any]:
         "note": state.setbacks.note or _explain(state),
         "other_pcs": list(state.household.others),
         "warm_pcs": state.switch.list_complete(state.latest.plan) if state.latest else [],
+        "returned": state.switch.list_returns(),
         "packs": reasons.describe_packs(state.catalog.imports),
     }
 
@@ -40,6 +41,7 @@ def _explain(state: State) -> str:
         return ""  # a job is about to start
     conditions = reasons.Conditions(
         is_enabled=state.settings.samples_ahead,
+        has_returned=state.switch.has_returned(found),
         has_own_models=found.mode is Mode.OTHER_PCS,
         has_same_weights=state.has_same_weights,
         has_same_models=bool(state.window),

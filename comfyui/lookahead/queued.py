@@ -18,6 +18,7 @@ from .plan import Cut, Mode, Plan
 from .pool import Job
 
 if TYPE_CHECKING:
+    from ..gain.timing import PromptTime
     from .local import Held
     from .replay import Replay
 
@@ -85,6 +86,7 @@ class Queued:
 class Running:
     item: Queued
     pace: Pace
+    times: PromptTime
     replay: Replay | None = None  # set if a job or another PC computes its forwards
     offered: set[str] = dataclasses.field(default_factory=set)  # the digests of its nodes that have run
     has_declined_job: bool = False

@@ -18,6 +18,7 @@ GAPS = {"write": "write files", "connection": "open connections", "program": "st
 @dataclasses.dataclass(frozen=True)
 class Conditions:
     is_enabled: bool = True
+    has_returned: bool = False  # see Switch.has_returned
     has_own_models: bool = False  # the running prompt keeps ComfyUI's loaders
     has_same_weights: bool = True  # the next prompt keeps the LoRAs and ControlNets of a recorded model
     has_same_models: bool = True  # the next prompt uses the models of the running one, or loaded ones
@@ -34,6 +35,7 @@ def explain(found: Conditions, machines: Machines) -> str:
     """Returns the first reason that applies."""
     reasons = (
         (not found.is_enabled, 'the setting "Sample queued prompts on idle PCs" is off'),
+        (found.has_returned, "the other PCs made this workflow slower"),
         (not found.has_same_weights, "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"),
         (not found.has_same_models, "the next prompt must load another diffusion model. Queue the prompts of one model together"),
         (not found.has_new_samplers, "the queued prompts repeat the running sampler"),
@@ -49,7 +51,7 @@ def explain(found: Conditions, machines: Machines) -> str:
         (not found.has_forecast, "the first steps of this workflow are being timed"),
         (found.has_slow_replay, "ComfyUI needs as long to run this workflow with finished steps as to compute them"),
     )
-    reason = next((text for applies, text in reasons if applies), "ComfyUI is forecast to finish the queued prompts sooner itself")
+    reason = next((text for applies, text in reasons if applies), "ComfyUI is expected to finish the queued prompts sooner itself")
     return f"Nothing is sampled ahead: {reason}."
 
 

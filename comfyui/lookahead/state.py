@@ -62,6 +62,8 @@ class State:
             self.catalog = Catalog(found.permissions, dataclasses.replace(self.catalog.imports, skipped=()))
         if not found.shares_images:
             self.switch.forget_sharing()
+        if not found.uses_other_pcs:
+            self.switch.forget_returns()
         self.settings, self.items = found, {}
 
     def set_imports(self, imports: Imports) -> None:
@@ -161,7 +163,8 @@ class State:
         return [self.guess] if self.guess and not (job and job.is_done) else []
 
     def is_eligible(self, item: Queued) -> bool:
-        return bool(item.plan.targets) and not item.is_refused and not self.setbacks.is_paused(item.plan)
+        is_excluded = item.is_refused or self.setbacks.is_paused(item.plan) or self.switch.has_returned(item.plan)
+        return bool(item.plan.targets) and not is_excluded
 
     def has_slow_replay(self, found: Plan) -> bool:
         after = self.forecast.seconds_after(found)

@@ -1,7 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""What Use my other PCs has learned about each workflow: which PCs have its models, and whether they share its images."""
+"""What Use my other PCs has learned about each workflow: which PCs have its models, whether they share its images,
+and whether it has returned to ComfyUI because they made it slower.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +12,7 @@ import dataclasses
 import logging
 from collections.abc import Container
 
+from .. import cluster
 from . import graph, schedule
 from .forecast import Forecast
 from .plan import Mode, Plan
@@ -20,16 +23,19 @@ log = logging.getLogger("distorch")
 MAX_WORKFLOWS = 32
 MIN_SHARED_SPEEDUP = 1.3  # of a step, by the forecast
 MAX_SLOW_IMAGES = 3  # in a row, after which a shared workflow returns to ComfyUI
+MAX_SLOW_QUEUES = 3  # the same for any workflow; a single prompt counts as a queue
+# A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
+SLOW_RATIO, MIN_LOSS_SECONDS = 1.1, 1.0
 
 
 @dataclasses.dataclass
 class _Sharing:
-    """The choice for one workflow. It changes at most twice: to the cluster, and back for good."""
+    """The choice for one workflow. After a return to ComfyUI, only the user can undo it."""
 
     shape: str
     local_step_seconds: float  # for that shape
     slow_images: int = 0
-    has_returned: bool = False
+    notice: str = ""  # set when it returns to ComfyUI
 
 
 @dataclasses.dataclass
@@ -38,12 +44,15 @@ class _Workflow:
     complete: set[str] = dataclasses.field(default_factory=set)  # PCs that have run a job with all of its models
     tried: set[str] = dataclasses.field(default_factory=set)  # PCs that have been given a warm-up while ComfyUI was idle
     sharing: dict[int, _Sharing] = dataclasses.field(default_factory=dict)  # by Plan.forwards_per_step
+    slow_queues: dict[str, int] = dataclasses.field(default_factory=dict)  # in a row, by Plan.kind
+    notices: dict[str, str] = dataclasses.field(default_factory=dict)  # by the Plan.kind that has returned to ComfyUI
 
 
 class Switch:
     def __init__(self) -> None:
         self._workflows: collections.OrderedDict[frozenset[str], _Workflow] = collections.OrderedDict()
         self._clean_classes: set[str] = set()  # that a confined child has run to their end
+        self._times: dict[str, tuple[Plan, float, float]] = {}  # the running queue's sums of record_times, by Plan.kind
         self.refused_loaders: dict[str, str] = {}  # the PC that refused each; see plan.make_plan
 
     def _find(self, plan: Plan) -> _Workflow:
@@ -108,11 +117,11 @@ class Switch:
     def is_shared(self, plan: Plan) -> bool:
         """Returns whether a prompt runs on the whole cluster."""
         sharing = self._find(plan).sharing.get(plan.forwards_per_step)
-        return sharing is not None and not sharing.has_returned and self._can_share(plan)
+        return sharing is not None and not sharing.notice and self._can_share(plan)
 
     def _can_share(self, plan: Plan) -> bool:
         """A node that uses a prompt's models must be free of side effects, because it starts again if the cluster is lost."""
-        if plan.obstacle:
+        if plan.obstacle or self.has_returned(plan):
             return False
         unknown = (node for node in plan.child_prompt if not plan.classes[node].is_pure and node not in plan.moves)
         return all(node in plan.inputs or plan.child_prompt[node]["class_type"] in self._clean_classes for node in unknown)
@@ -127,19 +136,69 @@ class Switch:
         if speedup < MIN_SHARED_SPEEDUP:
             return False
         found.sharing[plan.forwards_per_step] = _Sharing(plan.shape, seconds)
-        log.info("distorch: the PCs share this workflow's images from now on, which is forecast to be %.1f times as fast", speedup)
+        log.info("distorch: the PCs share this workflow's images from now on, which is expected to be %.1f times as fast", speedup)
         return True
 
-    def record_shared_image(self, plan: Plan, step_seconds: float | None, has_failed: bool) -> str:
-        """Returns why a shared workflow returns to ComfyUI, or ""."""
+    def record_shared_image(self, plan: Plan, step_seconds: float | None, has_failed: bool) -> bool:
+        """Returns whether a shared workflow now returns to ComfyUI."""
         sharing = self._find(plan).sharing.get(plan.forwards_per_step)
-        if sharing is None or sharing.has_returned:
-            return ""
+        if sharing is None or sharing.notice:
+            return False
         if step_seconds and plan.shape == sharing.shape:
             sharing.slow_images = sharing.slow_images + 1 if step_seconds >= sharing.local_step_seconds else 0
-        sharing.has_returned = has_failed or sharing.slow_images >= MAX_SLOW_IMAGES
-        return "" if not sharing.has_returned else "the cluster failed" if has_failed else "the cluster was no faster"
+        if has_failed or sharing.slow_images >= MAX_SLOW_IMAGES:
+            sharing.notice = _announce_return(plan, "failed" if has_failed else f"was no faster {MAX_SLOW_IMAGES} times in a row")
+        return bool(sharing.notice)
+
+    def record_times(self, plan: Plan, seconds: float, alone_seconds: float) -> None:
+        """Adds the time that ComfyUI spent on a prompt's delegated nodes, and their time in ComfyUI alone."""
+        _, spent, alone = self._times.get(plan.kind, (plan, 0.0, 0.0))
+        self._times[plan.kind] = plan, spent + seconds, alone + alone_seconds
+
+    def end_queue(self) -> bool:
+        """Counts the slow workflows of a finished queue. Returns whether one of them now returns to ComfyUI."""
+        times, self._times, has_return = self._times, {}, False
+        for kind, (plan, seconds, alone) in times.items():
+            found = self._find(plan)
+            count = found.slow_queues.pop(kind, 0) + 1
+            if seconds <= max(SLOW_RATIO * alone, alone + MIN_LOSS_SECONDS):
+                continue
+            if count < MAX_SLOW_QUEUES:
+                found.slow_queues[kind] = count
+                continue
+            cause = f"was slower {count} times in a row. It last took {cluster.seconds(seconds)} instead of {cluster.seconds(alone)}"
+            if plan.mode is Mode.OTHER_PCS:
+                found.notices[kind] = _announce_return(plan, cause)
+            elif sharing := found.sharing.get(plan.forwards_per_step):
+                sharing.notice = sharing.notice or _announce_return(plan, cause)
+            has_return = True
+        return has_return
+
+    def has_returned(self, plan: Plan) -> bool:
+        """Returns whether ComfyUI computes all prompts of this kind, because the other PCs were repeatedly slower."""
+        return plan.files in self._workflows and plan.kind in self._workflows[plan.files].notices
+
+    def list_returns(self) -> list[str]:
+        """Returns the sidebar's notice for each workflow that has returned to ComfyUI."""
+        workflows = self._workflows.values()
+        shared = (sharing.notice for found in workflows for sharing in found.sharing.values() if sharing.notice)
+        return sorted({*shared, *(notice for found in workflows for notice in found.notices.values())})
+
+    def forget_returns(self) -> None:
+        for found in self._workflows.values():
+            found.slow_queues, found.notices = {}, {}
+            for sharing in found.sharing.values():
+                sharing.slow_images, sharing.notice = 0, ""
 
     def forget_sharing(self) -> None:
         for found in self._workflows.values():
             found.sharing.clear()
+
+
+def _announce_return(plan: Plan, cause: str) -> str:
+    """Logs and returns the notice about a return to ComfyUI. cause completes the sentence "the cluster ..."."""
+    files = sorted({plan.moves[node].name for loaders in plan.loaders.values() for node in loaders if node in plan.moves})
+    subject = "single images of the workflow" if plan.mode is Mode.SHARED else "the workflow"
+    notice = f"ComfyUI computes {subject} with {' and '.join(files)} itself again, because the cluster {cause}."
+    log.info("distorch: %s To undo that, press Try my other PCs again in the distorch tab.", notice)
+    return notice

@@ -54,6 +54,8 @@ class Turn(progress.ProgressHandler):
             self._fallback = Fallback(self._item, self._substitution, self._cache)
         prompt = self._substituter.make_prompt(self._item, self._substitution)
         job = job if placement is not None or not self._plan.moves else None
+        self._running.times.is_substituted = placement is not None
+        self._running.times.first_step_ahead = job.pace.first_step if job is not None and job.pace.done else None
         replay = None
         if job is not None or placement is not None and placement.machine:
             replay = Replay(self._dispatcher, job, placement.machine if placement else "", self._describe_difference())
@@ -108,8 +110,12 @@ class Turn(progress.ProgressHandler):
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Returns the result of ComfyUI's get_output_data."""
         held = self._dispatcher.held.get(self._plan.digests.get(node, ""))
-        if held is not None and held.answers(self._item.prompt[node], inputs):
-            return held.outputs, {}, False, False
+        outputs = held.outputs if held is not None and held.answers(self._item.prompt[node], inputs) else None
+        uses_model = node in self._plan.digests and not self._plan.objects.isdisjoint(graph.links(self._item.prompt[node]).values())
+        with self._running.times.timing(node, inputs, uses_model, is_precomputed=outputs is not None):
+            return await self._compute(node, call, instance, inputs) if outputs is None else (outputs, {}, False, False)
+
+    async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         if self._fallback is None:
             return await call(instance, inputs)
         job = self._running.replay and self._running.replay.job
@@ -133,6 +139,8 @@ class Turn(progress.ProgressHandler):
             self.is_evaluating = False
 
     def update_handler(self, node_id: str, value: float, max_value: float, *args: Any, **kwargs: Any) -> None:
+        if not self.is_evaluating:
+            self._running.times.record_step(node_id, value, max_value)
         if not self.is_evaluating and node_id in self._plan.loaders and self._running.replay is None:
             self._dispatcher.record_step(self._running, node_id, value, max_value, replicas.last_sampling_targets())
 

@@ -208,8 +208,10 @@ class Daily(unittest.TestCase):
         ):
             image(self.studio.load("demo"))
             assert self.studio.last_image is not None
-            self.assertEqual(self.studio.last_image.baseline, "ComfyUI alone")
-            self.assertEqual(comparison.for_deployment(self.studio.own, "studio-demo")["comfyui_node"], "b")
+            self.assertIsNone(self.studio.last_image.alone_seconds)
+            few, many = (comparison.for_deployment(self.studio.own, "studio-demo", steps) for steps in (3, 300))
+            self.assertEqual((few["comfyui_node"], few["steps"], many["steps"]), ("b", 3, 300))
+            self.assertLess(few["distorch"]["image_seconds"], many["distorch"]["image_seconds"])
 
     def test_clients_share_a_model(self) -> None:
         first, second = with_loras(self.studio.load("demo"), 1), with_loras(self.attic.load("demo"), 2)

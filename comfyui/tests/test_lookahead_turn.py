@@ -863,11 +863,57 @@ class Switching(Planning):
         self.warm_up()
         self.assertIs(self.mode_of_next(), Mode.OTHER_PCS)
 
-    def test_shared_workflow_returns_for_good_if_it_is_no_faster(self):
+    def test_shared_workflow_returns_if_it_is_no_faster(self):
         self.configure(shares_images=True)
         self.warm_up(seconds=0.5)
         modes = [self.mode_of_next(seconds) for seconds in (0.5, 1.5, 0.5, 1.5, 1.5, 1.5, 1.0, 1.0)]
         self.assertEqual(modes, [Mode.SHARED] * 6 + [Mode.OTHER_PCS] * 2)
+        self.assertRegex(self.dispatcher.status()["returned"][0], "single images .* no faster 3 times")
+        self.dispatcher.retry_returned()
+        self.assertEqual((self.mode_of_next(), self.dispatcher.status()["returned"]), (Mode.SHARED, []))
+
+    def time_prompt(self, seconds, is_served=True, is_cold=False, is_success=True, extra=()):
+        """Runs a sampler through a Turn, and returns the notices about returned workflows."""
+        running = self.dispatcher.begin(self.prompt(self.now), "0", dict(extra), ["save"])
+        turn = self.load("turn").Turn(self.dispatcher, mock.Mock(), running, Cache())
+        running.times.is_substituted, running.replay = is_served, Replay(self.dispatcher, None) if is_served else None
+
+        async def sample(*_):
+            for step in range(1, 5):
+                self.now += seconds / 4
+                turn.update_handler("sampler", step, 4)
+
+        if is_cold:
+            asyncio.run(turn.run_node("model", mock.AsyncMock(), None, {}))
+        asyncio.run(turn.run_node("sampler", sample, None, {"model": []}))
+        self.dispatcher.end(running, is_success)
+        return self.dispatcher.status()["returned"]
+
+    def test_repeatedly_slower_workflow_returns_until_the_user_retries(self):
+        self.warm_up()
+        self.time_prompt(4, is_served=False)
+        self.assertEqual([self.time_prompt(seconds) for seconds in (8, 8, 4.5, 8, 8)], [[]] * 5)
+        self.assertRegex(self.time_prompt(8)[0], r"large\.safetensors itself again.* 8 s instead of 4 s")
+        self.start([self.prompt(1), self.prompt(2)])
+        self.assertEqual(self.started(), [])
+        self.assertIn("made this workflow slower", self.dispatcher.status()["note"])
+        self.assertFalse(self.state.switch.has_returned(plan_of(self.prompt(1, sampler=sampler(steps=40)))))
+        self.dispatcher.retry_returned()
+        self.dispatcher._plan()
+        self.assertEqual((self.started(), self.dispatcher.status()["returned"]), (["1"], []))
+
+    def test_shared_workflow_returns_by_its_whole_time(self):
+        self.configure(shares_images=True)
+        self.time_prompt(4, is_served=False)
+        self.warm_up(seconds=0.5)
+        self.assertEqual([len(self.time_prompt(8)) for _ in range(3)], [0, 0, 1])
+        self.assertIs(self.mode_of_next(), Mode.OTHER_PCS)
+
+    def test_only_warm_prompts_that_the_switch_has_moved_count_as_slow(self):
+        self.assertEqual([self.time_prompt(60) for _ in range(4)], [[]] * 4, "there is no baseline")
+        self.time_prompt(4, is_served=False)
+        for options in ({"is_cold": True}, {"is_success": False}, {"is_served": False}, {"extra": {"distorch_run_on": "attic"}}):
+            self.assertEqual([self.time_prompt(60, **options) for _ in range(4)], [[]] * 4, options)
 
     def test_workflow_with_an_untried_node_is_not_shared(self):
         self.configure(shares_images=True)

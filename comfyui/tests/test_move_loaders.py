@@ -94,7 +94,7 @@ class MoveLoaders(unittest.TestCase):
         advised, forced = run({"nodes": loaders}, THERE, ALL, faster_here={"dev.sft": ["vae"]})
         kinds = [n["type"] for n in advised["workflow"]["nodes"]]
         self.assertEqual(kinds, ["DistorchLoadDiffusionModel", "DistorchLoadCLIP", "VAELoader"])
-        self.assertIn("VAELoader (#3) stays: its VAE is forecast to be faster in ComfyUI.", advised["toast"]["detail"])
+        self.assertIn("VAELoader (#3) stays: its VAE is expected to be faster in ComfyUI.", advised["toast"]["detail"])
         self.assertEqual(forced["workflow"]["nodes"][2]["type"], "DistorchLoadVAE")
 
     def test_a_workflow_that_the_page_cannot_open_is_restored(self):
@@ -124,7 +124,7 @@ class MoveLoaders(unittest.TestCase):
         workflow["links"].append([9, 2, 0, 1, 0])
         for parts, kind, text in (
             (["vae"], "DistorchLoadCheckpoint", "A separate ComfyUI loader for its VAE"),
-            (["text_encoder", "diffusion", "vae"], "CheckpointLoaderSimple", "its diffusion model is forecast to be faster"),
+            (["text_encoder", "diffusion", "vae"], "CheckpointLoaderSimple", "its diffusion model is expected to be faster"),
         ):
             (result,) = run(workflow, THERE, faster_here={"all.sft": parts})
             self.assertEqual([n["type"] for n in result["workflow"]["nodes"]], [kind, "Consumer"])

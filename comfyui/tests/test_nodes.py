@@ -212,7 +212,7 @@ class Loader(case.Connected):
     def test_menu(self):
         names, options = nodes.LoadDiffusionModel.INPUT_TYPES()["required"]["model"]
         self.assertEqual(names, ["there (deployment)", "tiny.safetensors", cluster.DEMO])
-        self.assertIn("there (deployment): ready, 250 ms per step", options["tooltip"])
+        self.assertIn("there (deployment): ready, 250 ms per step expected", options["tooltip"])
         self.assertNotIn("64c9", options["tooltip"], "a LoRA is no model to load")
         self.assertTrue(nodes.LoadDiffusionModel.VALIDATE_INPUTS("anything"))
 
@@ -389,7 +389,7 @@ class Texts(case.Connected):
             "a: ready",
             "cpu: cpu, 7.5 GiB, 3.7 GiB free; native/1/bf16",
             "tiny.safetensors: flux dev",
-            "there: ready, 250 ms per step",
+            "there: ready, 250 ms per step expected",
             "last run: 2 model calls",
             "equals one device",
         ):

@@ -35,53 +35,59 @@ def beside_comfyui(shares: list[dict[str, Any]], alone: float, **more: str) -> d
 
 
 class Line(unittest.TestCase):
-    def line(self, answers: list[dict[str, str]], local: tuple[str, ...] = (), in_flight: int = 1) -> str:
+    def line(self, answers: list[dict[str, str]], local: tuple[str, ...] = ()) -> str:
         run = outcome.Outcome()
-        run.count_in_flight(in_flight)
         for metadata in answers:
             run.record(metadata)
         with mock.patch.object(machine.THIS, "nodes", local):
             return run.describe()
 
-    def test_the_ratio_compares_with_comfyui_on_this_machine(self) -> None:
-        for alone, local, in_flight, expected in (
-            (1.5, "den", 1, "1.5 times as fast as ComfyUI alone (forecast)"),
-            (1.5, "den", 2, "3.0 times as fast as ComfyUI alone (forecast)"),
-            (0.5, "den", 1, "takes 2.0 times as long as ComfyUI alone (forecast)"),
-            (0.0, "den", 1, "too large for ComfyUI alone"),
-            (1.5, "attic", 1, "9.0 times as fast as ComfyUI alone (forecast)"),
-            (1.5, "laptop", 1, "3.0 times as fast as den alone (forecast)"),
+    def test_the_ratio_is_measured_whatever_the_forecast(self) -> None:
+        for alone, expected in (
+            (None, "5 s"),
+            (2.0, "5 s, 2.5 times as long as ComfyUI alone"),
+            (5.2, "5 s, no faster than ComfyUI alone"),
+            (7.5, "5 s, 1.5 times as fast as ComfyUI alone"),
         ):
-            line = self.line([beside_comfyui(BOTH, alone)], (local,), in_flight)
-            self.assertEqual(line, f"den 63 %, attic 37 %; {expected}")
+            run = outcome.Outcome(iter([0.0, 5.0, 5.0]).__next__)
+            run.record(beside_comfyui(BOTH, 1.3), seconds=1.0)  # after a wait of 4 s
+            with mock.patch.object(outcome.timing, "record_sampling", return_value=alone) as record:
+                run.finish("there", {}, 1)
+            record.assert_called_once_with({"den": 0.63, "attic": 0.37})
+            self.assertEqual(run.describe(), f"den 63 %, attic 37 %; {expected}")
 
-    def test_no_ratio_if_this_machine_computed_everything(self) -> None:
+    def test_a_replay_shows_the_other_pcs_time_and_no_ratio(self) -> None:
+        run = outcome.Outcome(iter([20.0, 20.1, 20.1]).__next__)
+        run.note_ahead("sampled ahead on den", 1.0, 7.0)
+        run.record(answer(DEN, 1), seconds=6.0)
+        with mock.patch.object(outcome.timing, "record_sampling", return_value=5.0):
+            run.finish("there", {}, 1)
+        self.assertEqual(run.describe(), "den 100 %; 6 s; sampled ahead on den")
+
+    def test_a_forecast_is_labelled(self) -> None:
+        self.assertEqual(self.line([beside_comfyui(BOTH, 0)], ("den",)), "den 63 %, attic 37 %; expected to be too large for ComfyUI alone")
+
+    def test_this_machine_computed_everything(self) -> None:
         self.assertEqual(self.line([beside_comfyui(DEN, 0.1)], ("den",)), "den 100 %; this machine computed everything")
 
     def test_replicas_are_named_with_classes_that_differ(self) -> None:
         attic = [{"node_name": "attic", "share": 1.0}]
         first = beside_comfyui(DEN, 1)
         equal, other = (beside_comfyui(attic, 1, pipeline="1", replica_class=c) for c in ("ada", "ampere"))
-        for answers, in_flight, expected in (
-            ([other], 1, "attic 100 %; on a replica"),
-            ([first, other], 2, "den 50 %, attic 50 %; numerics class ada on den, ampere on attic"),
-            ([first, equal], 1, "den 50 %, attic 50 %; on 2 replicas"),
-            ([first, equal], 2, "den 50 %, attic 50 %; 2.0 times as fast as ComfyUI alone (forecast)"),
+        for answers, expected in (
+            ([other], "attic 100 %; on a replica"),
+            ([first, other], "den 50 %, attic 50 %; numerics class ada on den, ampere on attic"),
+            ([first, equal], "den 50 %, attic 50 %; on 2 replicas"),
         ):
-            self.assertEqual(self.line(answers, ("den",), in_flight), expected)
+            self.assertEqual(self.line(answers, ("den",)), expected)
 
     def test_wording(self) -> None:
         older = {"timing": json.dumps({"stages": [{"node_name": "den"}, {"node_name": "attic"}]})}
-        attic = [{"node_name": "attic", "share": 1.0}]
         failover = [answer(BOTH, 1.5), answer(DEN, 1, epoch=2), answer(DEN, 1, epoch=2)]
         for answers, expected in (
-            ([answer(BOTH, 1.5)], "den 63 %, attic 37 %; 1.5 times as fast as den alone (forecast)"),
-            ([answer(BOTH, 1.04)], "den 63 %, attic 37 %; no faster than den alone (forecast)"),
-            ([answer(BOTH, 0.5)], "den 63 %, attic 37 %; takes 2.0 times as long as den alone (forecast)"),
-            ([answer(BOTH, 0)], "den 63 %, attic 37 %; the model does not fit on one PC"),
+            ([answer(BOTH, 1.5)], "den 63 %, attic 37 %"),
+            ([answer(BOTH, 0)], "den 63 %, attic 37 %; expected to be too large for one PC"),
             ([answer(BOTH, None)], "den 63 %, attic 37 %"),
-            ([answer(DEN, 1)], "den 100 %; on the fastest single PC"),
-            ([answer(attic, 0.25)], "attic 100 %; takes 4.0 times as long as den alone (forecast)"),
             (failover, "den 88 %, attic 12 %; the plan changed during the run"),
             ([older], "den, attic"),
             ([{"shares": "[1]", "speedup": "{"}], ""),
@@ -105,11 +111,12 @@ class Sampling(case.Connected):
 
     def test_the_line_is_shown_and_logged(self) -> None:
         model = self.load()
-        for cfg, gain in ((1.0, "1.1"), (3.0, "2.0")):
+        for cfg in (1.0, 3.0):
             self.shown.clear()
             with self.assertLogs("distorch", "INFO") as logs:
                 self.sample(model, cfg)
-            line = f"den 63 %, attic 37 %; {gain} times as fast as den alone (forecast)"
+            line = self.shown[-1]
+            self.assertRegex(line, r"^den 63 %, attic 37 %; [\d.]+ m?s$")
             self.assertEqual(self.shown, [" ", line])
             self.assertIn(f"INFO:distorch:distorch: {line}", logs.output)
 

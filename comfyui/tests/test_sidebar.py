@@ -3,8 +3,8 @@
 
 """The content of the sidebar tab. tests/real/sidebar_tab.py checks it in ComfyUI's page."""
 
+import dataclasses
 import json
-import types
 from unittest import mock
 
 import case
@@ -12,6 +12,7 @@ import server
 
 from comfyui import outage, page, sidebar
 from comfyui.client import Client
+from comfyui.gain import queues
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
 
@@ -59,31 +60,37 @@ class Sidebar(case.Connected):
         self.server.told = {"shares": shares, "comfyui": '{"a": 3}', "forecast": '{"step_s": 2}'}
         self.sample(self.load())
 
-    def test_the_ratio_is_one_of_two_forecasts(self):
+    def test_forecasts_give_an_image_no_ratio(self):
         self.assertNotIn("image", self.describe())
         self.sample_on("b")
         content = self.describe()
-        self.assertEqual(content["image"]["headline"], "1.5 times as fast as ComfyUI alone (forecast)")
-        self.assertEqual([row["time"] for row in content["image"]["rows"]], [1, 1.5])
-        self.assertRegex(content["image"]["detail"], r"^Sampling took .* on b 100 %")
+        self.assertRegex(content["image"]["headline"], r"^Sampling took [\d.]+ m?s$")
+        self.assertEqual(content["image"]["rows"], [])
+        self.assertRegex(content["image"]["detail"], r"^b 100 %\. No comparison: .*ComfyUI's own loaders\.$")
         self.assertNotIn(server.TOKEN, json.dumps(content))
 
-    def test_no_ratio_if_this_machine_computed_everything(self):
+    def test_image_with_a_baseline(self):
         self.sample_on("a")
+        self.cluster.last_image = dataclasses.replace(self.cluster.last_image, total_seconds=5.0, alone_seconds=2.0)
         image = self.describe()["image"]
-        self.assertEqual((image["headline"], image["rows"]), ("This machine computed everything", []))
+        self.assertEqual(image["headline"], "Sampling took 5 s, 2.5 times as long as ComfyUI alone")
+        self.assertEqual([row["text"] for row in image["rows"]], ["5 s", "2 s"])
+        self.assertEqual(image["detail"], "a 100 %. This machine computed everything.")
 
-    def test_advice_is_not_part_of_the_headline(self):
-        image = types.SimpleNamespace(summary="Sampled on attic; to repeat it, press Run on attic", speedup=0, seconds=2.0, shares="")
-        found = sidebar._describe_image(image)
-        self.assertEqual(found["headline"], "Sampled on attic")
-        self.assertRegex(found["detail"], r"s\. To repeat it, press Run on attic\.$")
+    def test_finished_queue(self):
+        self.assertNotIn("last_queue", self.describe())
+        self.enterContext(mock.patch.object(sidebar, "is_local", lambda machine: machine["name"] == "a"))
+        for alone, obstacle, ratio, reason in ((30.0, "", ", 1.5 times as fast as ComfyUI alone", ""), (None, "it failed", "", " No comparison: it failed.")):
+            summary = queues.Summary(8, 20.0, {queues.COMFYUI: 5.0, "a": 1.0, "b": 2.0}, alone, obstacle)
+            with mock.patch.object(sidebar.lookahead, "status", return_value={"last_queue": dataclasses.asdict(summary)}):
+                found = self.describe()["last_queue"]
+            self.assertEqual((found["headline"], found["detail"]), (f"8 prompts took 20 s{ratio}", f"a sampled 6 (75 %), b sampled 2 (25 %).{reason}"))
 
     def answer_plans(self, node):
         layouts = {"distorch": {"image_seconds": 9, "queue_image_seconds": 5}, "comfyui_alone": {"image_seconds": 10}}
         found = {"text": "A queue gains.", "comfyui_node": node, "keep_in_comfyui": ["vae"], **layouts}
         found["approximations"] = [{"text": "It changes the output.", "enable": "Pass `--x`.", "compare": "Look."}]
-        self.server.plan = {"feasible": True, "report": {"verdict": {"comparison": found}}}
+        self.server.plan = {"feasible": True, "report": {"verdict": {"comparison": found, "request": {"steps": 20}}}}
 
     def test_the_verdict_is_requested_once(self):
         self.sample_on("b")
@@ -91,7 +98,8 @@ class Sidebar(case.Connected):
         with mock.patch.object(Client, "send", autospec=True, side_effect=Client.send) as send:
             self.describe()
             shown = self.describe()["comparison"]
-        self.assertEqual([call.args[2] for call in send.call_args_list], ["/v1/plan?verdict=true&deployment=there"])
+        self.assertEqual([call.args[2] for call in send.call_args_list], ["/v1/plan?verdict=true&deployment=there&steps=3"])
+        self.assertEqual(shown["title"], "Expected for this model, at 20 steps", "an older coordinator counts its own steps")
         self.assertEqual((shown["text"], [row["time"] for row in shown["rows"]]), ("A queue gains.", [9, 5, 10]))
         self.assertEqual(shown["options"], [{"text": "It changes the output.", "detail": "Pass --x. Look."}])
 

@@ -232,7 +232,7 @@ function findReasonToStay(node, type, { fasterHere, generatesText }) {
 	const used = parts.filter((_, slot) => node.outputs?.[slot]?.links?.length);
 	const part = used[0] ?? parts[0];
 	if ([part, ...used].every((p) => fasterHere.includes(p))) {
-		return { why: `its ${PART_NAMES[part]} is forecast to be faster in ComfyUI`, isForecast: true };
+		return { why: `its ${PART_NAMES[part]} is expected to be faster in ComfyUI`, isForecast: true };
 	}
 }
 
@@ -430,8 +430,8 @@ function describeResult({ node, name, why, staysAs, notes = [], kept }, fasterHe
 	const parts = (kept.length > 0 ? kept : partsInUse(node, fasterHere)).map((part) => PART_NAMES[part]).join(" and ");
 	const advice =
 		kept.length > 0
-			? `A second loader keeps its ${parts} in ComfyUI, which is forecast to be faster.`
-			: `A separate ComfyUI loader for its ${parts} is forecast to be faster.`;
+			? `A second loader keeps its ${parts} in ComfyUI, which is expected to be faster.`
+			: `A separate ComfyUI loader for its ${parts} is expected to be faster.`;
 	const sentences = parts ? [...notes, advice] : notes;
 	return sentences.length > 0 ? [`${name} moved.`, ...sentences].join(" ") : "";
 }

@@ -13,14 +13,14 @@ import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./o
  * @typedef {{ name: string, state: string, condition?: string, local: boolean, memories: Memory[] }} Machine
  * @typedef {{ name: string, title: string, state_text: string, text: string, cached: boolean }} Model
  * @typedef {{ label: string, time: number, text?: string }} Row
- * @typedef {{ headline: string, detail: string, rows: Row[] }} LastImage
- * @typedef {{ text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
+ * @typedef {{ headline: string, detail: string, rows: Row[] }} Measured
+ * @typedef {{ title?: string, text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
  * @typedef {{ skipped: string[], risk: string, failed: string[] }} Packs
- * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs }} Lookahead
+ * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs, returned?: string[] }} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
  * @typedef {{ severity: string, what: string, fix: string }} Limit
- * @typedef {{ image?: LastImage, comparison?: Comparison, lookahead?: Lookahead, limits?: Limit[] }} Work
+ * @typedef {{ image?: Measured, last_queue?: Measured, comparison?: Comparison, lookahead?: Lookahead, limits?: Limit[] }} Work
  * @typedef {Work & { problem?: Problem, turned_off?: string[], machines?: Machine[], models?: Model[] }} Content
  */
 
@@ -101,21 +101,50 @@ function drawTimes(rows) {
   });
 }
 
-/** @param {LastImage | undefined} image */
+/** @param {Measured} measured */
+function drawMeasured({ headline, rows, detail }) {
+  return [
+    element("p", "distorch-headline", isolated(headline)),
+    ...drawTimes(rows),
+    element("p", "distorch-soft", isolated(detail)),
+  ];
+}
+
+/** @param {Measured | undefined} image */
 function drawImage(image) {
   if (!image) return [element("p", "distorch-soft", "Generate an image to see what the cluster gains.")];
+  return drawMeasured(image);
+}
+
+/** @param {Measured | undefined} queue */
+function drawLastQueue(queue) {
+  if (!queue) return [];
+  const made = element("div", "", ...drawMeasured(queue));
+  made.toggleAttribute("data-last-queue");
+  return [element("h3", "", "Last queue"), made];
+}
+
+/** @param {string[]} notices One for each workflow that has returned to ComfyUI. */
+function drawReturned(notices) {
+  if (notices.length === 0) return [];
+  const result = element("p", "distorch-soft");
+  result.role = "status";
+  const button = drawButton("Try my other PCs again", async () => {
+    const answer = await api.fetchApi("/distorch/retry", { method: "POST" }).catch(() => undefined);
+    result.replaceChildren(answer?.ok ? "" : "Nothing has changed: ComfyUI does not answer.");
+  });
   return [
-    element("p", "distorch-headline", isolated(image.headline)),
-    ...drawTimes(image.rows),
-    element("p", "distorch-soft", isolated(image.detail)),
+    ...notices.map((text) => element("p", "distorch-item distorch-limit", isolated(text))),
+    element("div", "distorch-actions", button),
+    result,
   ];
 }
 
 /** @param {Comparison} comparison */
-function drawComparison({ text = "", rows = [], options = [] }) {
+function drawComparison({ title = "", text = "", rows = [], options = [] }) {
   if (rows.length === 0) return [];
   return [
-    element("h3", "", "Forecast for this model"),
+    element("h3", "", title),
     ...drawTimes(rows),
     element("p", "distorch-soft", isolated(text)),
     ...options.flatMap((option) => [
@@ -308,6 +337,7 @@ function mount(container) {
     element("div", ""),
   ];
   const [queue, comparison] = [element("section", ""), element("section", "")];
+  const [returned, lastQueue] = [element("section", ""), element("section", "")];
   const [otherPCs, packs] = [element("section", ""), element("section", "")];
   const limits = element("section", "");
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
@@ -316,7 +346,9 @@ function mount(container) {
     "",
     limits,
     otherPCs,
+    returned,
     queue,
+    lastQueue,
     packs,
     element("section", "", element("h3", "", "Last image on the cluster"), image),
     comparison,
@@ -331,7 +363,7 @@ function mount(container) {
   const tab = element("div", "distorch-tab", element("h2", "", "distorch"), problem, sections);
   container.replaceChildren(tab);
 
-  let [shown, shownSwitch] = ["", ""];
+  let [shown, shownSwitch, shownReturns] = ["", "", ""];
   let isReading = false;
   async function refresh() {
     if (isReading || document.hidden || tab.offsetParent === null) return;
@@ -355,6 +387,10 @@ function mount(container) {
     (content.problem ? problem : queue).prepend(...notices);
     limits.replaceChildren(...(content.limits ?? []).map(drawLimit));
     packs.replaceChildren(...drawPacks(content.lookahead?.packs));
+    const returns = content.lookahead?.returned ?? [];
+    if (returns.join() !== shownReturns) returned.replaceChildren(...drawReturned(returns)); // keeps the focus otherwise
+    shownReturns = returns.join();
+    lastQueue.replaceChildren(...drawLastQueue(content.last_queue));
     image.replaceChildren(...drawImage(content.image));
     comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
     models.replaceChildren(...drawModels(loaded));

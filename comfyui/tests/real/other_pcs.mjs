@@ -42,12 +42,19 @@ try {
   await press(page, tab.getByRole("button", { name: "Run on attic" }));
   assert.equal((await queued).postDataJSON().extra_data.distorch_run_on, "attic");
   await tab.getByText("Sampled on attic").waitFor();
+  await tab.getByText(/^Sampling took .* ComfyUI alone$/).waitFor();
   await page.screenshot({ path: join(out, "other-pcs-served.png") });
+
+  await page.evaluate(() => window.app.queuePrompt(0, 4));
+  const lastQueue = tab.locator("[data-last-queue]");
+  await lastQueue.getByText(/^\d+ prompts took /).waitFor();
+  await lastQueue.getByText(/ sampled \d/).waitFor();
 
   // This system has no gaps in its confinement, so the answer is that of one that has.
   await page.route("**/distorch/sidebar", async (route) => {
     const content = await (await route.fetch()).json();
     content.lookahead.packs = { skipped: ["<b>first</b>", "second"], risk: "The remaining risk.", failed: [] };
+    content.lookahead.returned = ["ComfyUI computes the workflow with <b>a</b> itself again."];
     await route.fulfill({ json: content });
   });
   await tab.getByText("<b>first</b>, second").waitFor();
@@ -55,6 +62,10 @@ try {
   const allowed = page.waitForRequest((request) => request.url().endsWith("/settings/distorch.allowedPacks"));
   await press(page, tab.getByRole("button", { name: "Allow these packs" }));
   assert.equal((await allowed).postDataJSON(), "<b>first</b>, second");
+  await tab.getByText("<b>a</b> itself again").waitFor();
+  const retried = page.waitForResponse((answer) => answer.url().endsWith("/distorch/retry"));
+  await press(page, tab.getByRole("button", { name: "Try my other PCs again" }));
+  assert.ok((await retried).ok());
   await page.unrouteAll({ behavior: "ignoreErrors" });
 } finally {
   await browser.close();

@@ -14,6 +14,7 @@ import pathlib
 import subprocess
 import sys
 import threading
+import time
 
 import patches
 import torch
@@ -57,6 +58,9 @@ class OtherPCs(Base):
         self.image(*self.queue([self.prompt(0)]))
         self.wait_until_warm()
         super().setUp()
+
+    def tearDown(self):
+        self.assertNotIn("ComfyUI computes the workflow with", self.log(), "cold or held prompts have returned a workflow")
 
     def start_attic(self):
         cluster = self.world.cluster
@@ -159,6 +163,26 @@ class OtherPCs(Base):
         self.assertEqual(self.image(repeated)[0], self.image(ahead[0])[0])
         self.assertTrue(torch.equal(self.latent(repeated), self.latent(ahead[0])))
         self.assert_like_comfyui(runs)
+
+    def test_a_measured_gain(self):
+        start = time.monotonic()
+        runs, ahead = self.serve()
+        self.release()
+        served, queue = sum(map(self.is_served, runs)), self.last_queue()
+        self.assertEqual(queue["shares"], {"This PC": len(runs) - served, ATTIC: served})
+        self.assertRegex(queue["headline"], rf"^{len(runs)} prompts took .* ComfyUI alone$")
+        paced = STEPS * MILLISECONDS / 1000
+        self.assertTrue((len(runs) - served) * paced <= queue["seconds"] <= time.monotonic() - start, queue)
+        self.assertGreaterEqual(queue["rows"][1]["time"], len(runs) * paced)
+        self.assertRegex(ahead[0].texts[-1], rf"{ATTIC} 100 %; [\d.]+ m?s; {SERVED}")
+        self.assertTrue((self.comfy.base / "user" / "distorch-times.json").exists())
+
+        def run_there(**changes):
+            g = self.prompt(1, habit=lambda _, inputs: inputs.update(changes))
+            return self.comfy.finish(*self.queue([g], extra_data={"distorch_run_on": ATTIC})).texts[-1]
+
+        self.assertRegex(run_there(), rf"{ATTIC} 100 %; [\d.]+ m?s, .* ComfyUI alone; sampled on")
+        self.assertNotIn("ComfyUI alone", run_there(steps=STEPS + 1))
 
     def test_b_packs_were_imported_without_side_effects(self):
         self.assertEqual((self.comfy.base / "installs").read_text(), "x")
@@ -363,6 +387,7 @@ class OtherPCs(Base):
         done = subprocess.run(["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         self.assertIn(SERVED, self.log())
+        self.assertGreater(self.last_queue()["prompts"], 1)
 
     def test_j_pc_is_lost_with_a_job_half_done(self):
         (self.input / "hold-child").touch()
@@ -428,6 +453,18 @@ class OtherPCs(Base):
         wait_for("the choice", WAIT_SECONDS, lambda: "share this workflow's images" in self.log(), 0.2)
         shared = [self.comfy.finish(*self.queue([self.prompt(seed, habit=habit)])) for seed in (10, 11, 12)]
         self.assertLessEqual({run.graph.tag for run in shared}, set(self.journal("end", "comfyui")))
+        self.assertIn("ComfyUI alone", shared[-1].texts[-1])
+
+        (self.input / "hold-link").touch()
+        slow = [self.comfy.finish(*self.queue([self.prompt(seed, habit=habit)])) for seed in (20, 21, 22, 23)]
+        self.assertIn("times as long as ComfyUI alone", slow[0].texts[-1])
+        self.assertIn(slow[-1].graph.tag, self.journal("local", "comfyui"))
+        self.assertIn(f"{MODEL} itself again", self.status()["returned"][0])
+        self.release()
+        self.comfy.post("/distorch/retry", {})
+        again = self.comfy.finish(*self.queue([self.prompt(24, habit=habit)]))
+        self.assertEqual((again.graph.tag in self.journal("end", "comfyui"), self.status()["returned"]), (True, []))
+
         self.world.connect(self.comfy, "")
         self.addCleanup(self.world.connect, self.comfy, self.world.line)
         self.assert_like_comfyui(self.queue([self.prompt(13, habit=habit)]))

@@ -138,6 +138,11 @@ class Base(unittest.TestCase):
     def status(self):
         return self.comfy.get("/distorch/sidebar")["lookahead"]
 
+    def last_queue(self):
+        """Returns the sidebar's finished queue. ComfyUI reports a prompt's success before the pack has counted it."""
+        wait_for("the end of the queue", WAIT_SECONDS, lambda: not any(self.comfy.get("/queue").values()))
+        return self.comfy.get("/distorch/sidebar")["last_queue"]
+
     def wait_for_results(self, count=1):
         """Returns the sidebar's entries of the prompts whose results are complete."""
 

@@ -81,7 +81,7 @@ class Paced:
 
 
 class SlowHere:
-    """Slows the steps of ComfyUI's own model, as a weak GPU would."""
+    """Slows the steps of ComfyUI's own model, as a weak GPU would. The cluster's are slower still while "hold-link" exists."""
 
     RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "patch", "distorch/test"
 
@@ -93,6 +93,8 @@ class SlowHere:
         patched = model.clone()
         if not hasattr(model, "forms"):
             patched.set_model_sampler_post_cfg_function(lambda args: time.sleep(0.25) or args["denoised"])
+        else:
+            patched.set_model_sampler_post_cfg_function(lambda args: time.sleep(0.75 * os.path.exists(path("hold-link"))) or args["denoised"])
         return (patched,)
 
 

@@ -1,0 +1,9 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Measures prompts and queues, and compares them with ComfyUI alone. docs/concepts/measured-gain.md has the rules.
+
+A baseline is the shortest time that a node has taken with ComfyUI's own models. keys identifies equal work, baselines
+stores the times, timing measures one prompt, queues adds prompts up, and wording formats the results. The dispatcher of
+lookahead owns all instances, and only ComfyUI's execution thread changes them.
+"""

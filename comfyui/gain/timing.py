@@ -1,0 +1,136 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Times the nodes of one prompt. All times are seconds of the caller's clock."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import dataclasses
+import logging
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from ..lookahead import graph
+from . import keys
+from .baselines import Baselines
+
+log = logging.getLogger("distorch")
+
+MODEL_INPUTS = re.compile("model|guider|.*pipe")
+STALL_FACTOR = 2.5  # a step that takes this multiple of the second longest one has waited for something
+
+_RUNNING: contextvars.ContextVar[tuple[NodeTime, Baselines] | None] = contextvars.ContextVar("distorch_node", default=None)
+
+
+@dataclasses.dataclass
+class NodeTime:
+    work: keys.Work
+    sizes: list[list[int]]
+    takes_model: bool
+    is_delegated: bool  # the cluster or an earlier turn may have done its work
+    start: float
+    seconds: float = 0.0
+    samplings: list[int] = dataclasses.field(default_factory=list)  # the steps of each; a detailer samples each face
+    reports: list[tuple[float, float]] = dataclasses.field(default_factory=list)  # of the latest sampling: time, steps done
+    shares: list[Mapping[str, float]] = dataclasses.field(default_factory=list)  # of each sampling on the cluster
+
+    @property
+    def key(self) -> str:
+        return graph.digest([self.work.key, self.sizes, self.samplings])
+
+    @property
+    def is_sampler(self) -> bool:
+        return bool(self.samplings or self.shares)
+
+    @property
+    def only_loads(self) -> bool:
+        return (self.work.is_loader or self.work.names_file) and not self.is_sampler
+
+    def measure_steps(self) -> float | None:
+        """Returns the time of its only sampling without loading and without a stall, or None if too few steps were timed."""
+        pairs = zip(self.reports, self.reports[1:])
+        gaps = sorted(((end - start) / (done - before), done - before) for (start, before), (end, done) in pairs)
+        if len(self.samplings) != 1 or len(gaps) < 2:
+            return None
+        if gaps[-1][0] > STALL_FACTOR * gaps[-2][0]:
+            gaps[-1] = gaps[-2][0], gaps[-1][1]
+        (start, first), (end, last) = self.reports[0], self.reports[-1]
+        later = sum(seconds * steps for seconds, steps in gaps)
+        return later + min(self.seconds - (end - start), first * later / (last - first))  # the first step includes loading
+
+
+def record_sampling(shares: Mapping[str, float]) -> float | None:
+    """Records each PC's fraction of a sampling that the running node has finished. Returns its baseline, or None."""
+    if (running := _RUNNING.get()) is None:
+        return None
+    node, baselines = running
+    node.shares.append(shares)
+    node.is_delegated = True
+    return baselines.find(node.key) if len(node.samplings) == len(node.shares) == 1 else None
+
+
+class PromptTime:
+    def __init__(self, works: dict[str, keys.Work], baselines: Baselines, clock: Callable[[], float]) -> None:
+        self.works, self._baselines, self._clock = works, baselines, clock
+        self.nodes: dict[str, NodeTime] = {}  # that have started; a cached node never does
+        self.is_substituted = False  # Use my other PCs has replaced its loaders
+        self.first_step_ahead: float | None = None  # the time, if another PC has sampled it ahead
+
+    @property
+    def is_cold(self) -> bool:
+        """Whether a loader has run. The nodes that use its model then include reading and moving the weights."""
+        return any(node.work.is_loader for node in self.nodes.values())
+
+    @contextlib.contextmanager
+    def timing(self, name: str, inputs: dict[str, Any], uses_model: bool, is_precomputed: bool) -> Iterator[None]:
+        """Surrounds the call of a node. A node that another one has expanded into is not timed."""
+        if (work := self.works.get(name)) is None:
+            yield
+            return
+        try:
+            sizes = keys.list_sizes(inputs)
+        except Exception as e:  # another pack's value may be any object
+            log.debug("distorch: cannot read the input sizes of node %s: %r", name, e)
+            sizes, work = [], work._replace(key=work.digest)
+        is_delegated = is_precomputed or uses_model and (self.is_substituted or work.uses_cluster)
+        node = self.nodes[name] = NodeTime(work, sizes, any(map(MODEL_INPUTS.fullmatch, inputs)), is_delegated, self._clock())
+        token = _RUNNING.set((node, self._baselines))
+        try:
+            yield
+        finally:
+            _RUNNING.reset(token)
+            node.seconds = self._clock() - node.start
+
+    def record_step(self, name: str, done: float, total: float) -> None:
+        node = self.nodes.get(name)
+        if node is None or not node.takes_model or done <= 0:
+            return
+        if not node.reports or done <= node.reports[-1][1]:
+            node.samplings.append(int(total))
+            node.reports = []
+        node.reports.append((self._clock(), done))
+
+    def add_baselines(self) -> None:
+        """Stores the times of the nodes that ComfyUI computed alone. Call it only for a prompt that has succeeded."""
+        is_cold = self.is_cold
+        for node in self.nodes.values():
+            if self.is_substituted or node.work.uses_cluster or node.is_delegated or node.only_loads:
+                continue
+            if (seconds := node.measure_steps()) is not None:
+                self._baselines.add(node.key, seconds)
+            elif not is_cold:
+                self._baselines.add(node.key, node.seconds)
+
+    def compare_delegated(self) -> tuple[float, float] | None:
+        """Returns how long ComfyUI spent on the delegated nodes, and their baselines.
+
+        It returns None for a cold prompt, and if no sampler has a baseline.
+        """
+        found = [(node, self._baselines.find(node.key)) for node in self.nodes.values() if node.is_delegated]
+        known = [(node, alone) for node, alone in found if alone is not None]
+        if self.is_cold or not any(node.is_sampler for node, _ in known):
+            return None
+        return sum(node.seconds for node, _ in known), sum(alone for _, alone in known)

@@ -1,0 +1,23 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Formats a measured duration and its ratio to ComfyUI alone."""
+
+from __future__ import annotations
+
+from .. import cluster
+
+SAME_SPEED = 1.05  # a smaller ratio counts as no gain and no loss
+
+
+def describe_duration(seconds: float, alone_seconds: float | None) -> str:
+    """Returns a text such as "2 s, 1.5 times as fast as ComfyUI alone". Without a baseline it has no ratio."""
+    if not alone_seconds or not seconds:
+        return cluster.seconds(seconds)
+    if alone_seconds > SAME_SPEED * seconds:
+        ratio = f"{alone_seconds / seconds:.1f} times as fast as"
+    elif seconds > SAME_SPEED * alone_seconds:
+        ratio = f"{seconds / alone_seconds:.1f} times as long as"
+    else:
+        ratio = "no faster than"
+    return f"{cluster.seconds(seconds)}, {ratio} ComfyUI alone"
