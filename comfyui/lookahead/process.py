@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import ctypes
 import os
 import queue
 import shutil
@@ -18,7 +17,7 @@ import threading
 from collections.abc import Callable
 from typing import IO, Any
 
-from .. import connection, machine
+from .. import connection, job_object, machine
 from ..client import Client
 from . import channel
 from .channel import Message
@@ -35,10 +34,6 @@ VARIABLES = {
     "HF_HUB_DISABLE_XET": "1",
     "ORT_DISABLE_TELEMETRY": "1",
 }
-# Constants of the Windows API.
-CREATE_NO_WINDOW = 0x08000000
-JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 0x2000
-JOB_OBJECT_EXTENDED_LIMIT_INFORMATION = 9
 
 
 class Child:
@@ -61,9 +56,9 @@ class Child:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env={**os.environ, **VARIABLES},
-            creationflags=CREATE_NO_WINDOW if sys.platform == "win32" else 0,
+            creationflags=job_object.CREATION_FLAGS,
         )
-        self._close_job = _add_to_job_object(self._process)
+        self._close_job = job_object.add_process(self._process)
         self._on_message = on_message
         self.relay = Relay(find_client, self.send)
         self._outbox: queue.SimpleQueue[tuple[Message, bytes] | None] = queue.SimpleQueue()
@@ -121,34 +116,3 @@ def _start_thread(function: Callable[[Any], None], pipe: IO[bytes] | None) -> th
     thread = threading.Thread(target=function, args=(pipe,), name="distorch-lookahead-pipe", daemon=True)
     thread.start()
     return thread
-
-
-class _JobLimits(ctypes.Structure):
-    """JOBOBJECT_EXTENDED_LIMIT_INFORMATION of the Windows API."""
-
-    _fields_ = [
-        ("time_limits", ctypes.c_int64 * 2),
-        ("flags", ctypes.c_uint32),
-        ("working_set_limits", ctypes.c_size_t * 2),
-        ("process_limit", ctypes.c_uint32),
-        ("affinity", ctypes.c_size_t),
-        ("classes", ctypes.c_uint32 * 2),
-        ("io_counters", ctypes.c_uint64 * 6),
-        ("memory_limits", ctypes.c_size_t * 4),
-    ]
-
-
-def _add_to_job_object(process: Any) -> Callable[[], object]:
-    """Has Windows end a process when this one ends, even if it hangs. Returns the function that ends it now.
-
-    If Windows refuses, a child that does not hang still ends when its pipe closes.
-    """
-    if sys.platform != "win32":
-        return lambda: None
-    kernel = ctypes.WinDLL("kernel32")
-    kernel.CreateJobObjectW.restype = ctypes.c_void_p
-    job, limits = ctypes.c_void_p(kernel.CreateJobObjectW(None, None)), _JobLimits()
-    limits.flags = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE
-    kernel.SetInformationJobObject(job, JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits))
-    kernel.AssignProcessToJobObject(job, ctypes.c_void_p(int(process._handle)))
-    return lambda: kernel.CloseHandle(job)
