@@ -8,6 +8,7 @@ from . import cfg_split, console, heap, input_copies, interrupt, loaders, lookah
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .parallel_steps import ParallelSteps, StepParallelSampler
+from .setup import routes as setup_routes
 from .text import SaveConditioning
 from .transfer import ExportText, Receive, Send
 
@@ -56,6 +57,7 @@ console.escape_unencodable_characters()
 input_copies.install()
 interrupt.install()
 page.serve()
+setup_routes.install()
 lookahead.install()
 heap.freeze_startup_objects()
 

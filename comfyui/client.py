@@ -27,8 +27,8 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 from . import discovery, released
-from .connection import Connection
-from .errors import NEW_LINE, Cancelled, ClusterError, Unreachable
+from .connection import MANAGED_SOURCE, Connection
+from .errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, Unreachable
 
 SERVER_NAME = "coordinator.distorch"
 CONNECT_SECONDS = 5.0
@@ -444,12 +444,16 @@ def _error(status: int, body, source: str) -> ClusterError:
         message = f"its token is unknown, revoked or expired; {NEW_LINE}"
     if not message:
         message = f"the cluster answered with status {status} and no explanation; see the coordinator's log"
-    if code == "unauthenticated":
+    if code == "unauthenticated" and source == MANAGED_SOURCE:
+        message = "distorch on this PC no longer accepts ComfyUI's token; restart ComfyUI"
+    elif code == "unauthenticated":
         message = f"the cluster does not accept the connection line in {source}: {message}"
     return ClusterError(message, code, details if isinstance(details, dict) else {})
 
 
 def _unreachable(failures, source: str) -> ClusterError:
+    if source == MANAGED_SOURCE:
+        return Unreachable(f"distorch on this PC is starting or has stopped; {SEE_TAB}", "unavailable")
     for _, e in failures:
         if isinstance(e, ssl.SSLCertVerificationError):
             return Unreachable(

@@ -98,7 +98,7 @@ class Listing:
             lines.append(
                 f"{name}: {m.get('architecture', '')}, {size(m.get('bytes', 0))}" + (f"; {said}" if said else "")
             )
-        return "\n".join(lines) or "the cluster has no models: start an agent with --models DIR"
+        return "\n".join(lines) or "the cluster has no models: put one into ComfyUI's model folders, or start an agent with --models DIR"
 
 
 class Cluster:
@@ -252,7 +252,7 @@ class Cluster:
             sound = [m for m in self._models() if _is_offered(m) and not m.get("problem")]
             if not sound:
                 raise ClusterError(
-                    "the cluster has no model that can be used: start an agent with --models DIR", "not_found"
+                    "the cluster has no model that can be used: put one into ComfyUI's model folders, or start an agent with --models DIR", "not_found"
                 )
             return None, sound[0]
         try:  # the cluster knows every node's name for a file, and why one is not used

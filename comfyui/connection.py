@@ -5,7 +5,8 @@
 
 The first of these that is there counts: the environment variable
 DISTORCH_CONNECTION, the setting "distorch.connection" of ComfyUI, the file
-distorch.txt in ComfyUI's user directory. The variable and the setting may hold
+distorch.txt in ComfyUI's user directory, the managed line that the setup in the
+sidebar stores in a file of its own. The variable and the setting may hold
 the line itself or the path of a file with it. The line holds a secret: it is
 never an input of a node, so no workflow or picture carries it.
 """
@@ -14,7 +15,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import contextlib
 import json
 import os
 import re
@@ -22,14 +22,17 @@ from dataclasses import dataclass
 
 import folder_paths
 
-from . import user_settings
-from .errors import NEW_LINE, ClusterError
+from . import private_file, user_settings
+from .errors import NEW_LINE, SEE_TAB, ClusterError, Unreachable
+from .setup import program
 
 PREFIX = "distorch1."
 JOIN = "distorch-join-1."  # begins the other kind of token, which machines take
 VARIABLE = "DISTORCH_CONNECTION"
 SETTING = "distorch.connection"
 FILE = "distorch.txt"
+MANAGED_FILE = "distorch-setup-connection.txt"
+MANAGED_SOURCE = "this PC's setup"
 LIMIT = 64 << 10  # bytes of a line
 
 
@@ -53,33 +56,60 @@ def _file() -> str:
     return os.path.join(folder_paths.get_user_directory(), FILE)
 
 
+def _managed_file() -> str:
+    return os.path.join(folder_paths.get_user_directory(), MANAGED_FILE)
+
+
 def given() -> bool:
-    """Whether a line stands anywhere, a good one or not."""
-    if any(text for _, text in _words()):
-        return True
+    """Returns whether there is a line, valid or not."""
+    return bool(find_configured_source() or read_managed())
+
+
+def is_managed() -> bool:
+    """Returns whether ComfyUI uses the cluster that the pack starts."""
+    return read_managed() is not None and not find_configured_source()
+
+
+def find_configured_source() -> str:
+    """Returns where the user has put a line, valid or not, or ""."""
+    for source, text in _words():
+        if text:
+            return source
     try:
         with open(_file(), "rb") as f:
-            return bool(f.read(LIMIT).strip())
+            return _file() if f.read(LIMIT).strip() else ""
     except OSError:
-        return False
+        return ""
+
+
+def read_managed() -> str | None:
+    """Returns the managed line. It is "" until the cluster's first start, and None if the pack starts no cluster."""
+    try:
+        with open(_managed_file(), encoding="utf-8", errors="replace") as f:
+            return f.read(LIMIT)
+    except OSError:
+        return None
+
+
+def set_managed(line: str | None) -> None:
+    """Stores the result of read_managed. It outlasts a restart, so that the first prompts wait for the cluster."""
+    if line == read_managed():
+        return
+    if line is None:
+        os.remove(_managed_file())
+    else:
+        private_file.write(_managed_file(), line)
 
 
 def list_secret_files() -> list[str]:
     """Returns the files that hold a connection line, or may do so."""
     named = [text for _, text in _words() if text and PREFIX not in text]
-    return [_file(), *named, *([user_settings.find_file()] if PREFIX in _setting() else [])]
+    return [_file(), _managed_file(), *named, *([user_settings.find_file()] if PREFIX in _setting() else [])]
 
 
 def save(line: str):
     """Puts a line into the file, which only this user can read."""
-    path = _file()
-    os.makedirs(os.path.dirname(path), exist_ok=True)
-    part = path + ".part"  # a file that is there may be readable by others
-    with contextlib.suppress(FileNotFoundError):
-        os.remove(part)
-    with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as f:
-        f.write(line.strip() + "\n")
-    os.replace(part, path)
+    private_file.write(_file(), line.strip() + "\n")
 
 
 def find() -> Connection:
@@ -89,8 +119,14 @@ def find() -> Connection:
             return parse(text, source)
         if text:
             return _read(text, f"the file {text} that {source} names")
+    if is_managed():
+        if line := read_managed():
+            return parse(line, MANAGED_SOURCE)
+        raise Unreachable(f"distorch has not started on this PC yet; {SEE_TAB}", "unavailable")
     path = _file()
     if not os.path.exists(path):
+        if program.is_bundled():
+            raise ClusterError("this ComfyUI uses no cluster; set one up in the distorch tab of its sidebar", "no_connection")
         raise ClusterError(
             f"no cluster is set: put a connection line into {path} or into ComfyUI's settings under distorch; {NEW_LINE}",
             "no_connection",

@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 
 NEW_LINE = "`distorch token create --client NAME` on the coordinator prints a connection line"
+SEE_TAB = "the distorch tab in ComfyUI's sidebar shows its state"
 
 
 class ClusterError(Exception):

@@ -270,7 +270,7 @@ class LoadControlNet(UploadingLoader):
         copies = 1 if nodes.CLUSTER.fixed_client is None else 2  # ComfyUI needs one too when it replays a child's job
         needed = copies * os.path.getsize(local) + SPARE_RAM_BYTES
         if comfy.model_management.get_free_memory(loading.CPU) < needed:
-            raise NeedsLocalModel(f'uploading {name} needs {memory_size(needed)} of free RAM; convert it with "distorch models convert"')
+            raise NeedsLocalModel(f'uploading {name} needs {memory_size(needed)} of free RAM; use its safetensors version, or convert it with "distorch models convert"')
         return [headers.bring(name, comfy.utils.load_torch_file(local, safe_load=True))]
 
 

@@ -14,12 +14,15 @@ import nodes as comfy_nodes
 from . import comparison, connection, discovery, nodes, quality_prompt, sidebar, unload
 from .client import Client
 from .errors import ClusterError
+from .setup import program
 
 
 def clusters() -> dict:
     """What the local network offers a ComfyUI without a connection line."""
     if connection.given():
         return {"connected": True, "clusters": []}
+    if program.is_bundled():  # the sidebar offers pairing, and a PC that shares its GPU needs no line
+        return {"connected": False, "clusters": []}
     found = [
         {"cluster": f.cluster, "machine": f.machine, "address": f"{f.address[0]}:{f.address[1]}"}
         for f in discovery.search()

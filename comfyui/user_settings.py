@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Reads the settings that ComfyUI's page stores."""
+"""Reads and changes the settings that ComfyUI's page stores."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import os
 from typing import Any
 
 import folder_paths
+
+from . import private_file
 
 
 def find_file() -> str:
@@ -25,3 +27,11 @@ def read() -> dict[str, Any] | None:
         return {}
     except (OSError, TypeError, ValueError):
         return None
+
+
+def write(name: str, value: Any) -> bool:
+    """Changes one setting. Returns False, and changes nothing, if the others are unreadable. Raises OSError."""
+    if (stored := read()) is None:
+        return False
+    private_file.write(os.path.realpath(find_file()), json.dumps({**stored, name: value}, indent=4))
+    return True

@@ -28,7 +28,7 @@ def check() -> None:
     for feature, causes in mismatches.items():
         notices[feature] = (
             f"{feature.value} is turned off, because {', and '.join(causes)}; "
-            "update distorch and run `distorch comfy install`, or use a tested version of ComfyUI"
+            "update distorch and its node pack, or use a tested version of ComfyUI"
         )
         log.warning("distorch: %s", notices[feature])
     if Feature.PACK in notices:

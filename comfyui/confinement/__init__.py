@@ -44,7 +44,8 @@ def confine(scratch: str, hidden_files: Sequence[str] = ()) -> list[str]:
     """Confines this process until it ends. Call it while the process has one thread.
 
     Returns the gaps: the actions among "write", "connection" and "program" that native code can still perform.
-    Python code is denied all three on every system, and cannot read hidden_files. The caller deletes scratch.
+    Python code is denied all three on every system, and cannot read hidden_files, which may be folders.
+    The caller deletes scratch.
     """
     work = os.path.realpath(work_folder(scratch))
     os.makedirs(work, exist_ok=True)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import fnmatch
+import functools
 import os
 import re
 import socket
@@ -86,6 +87,7 @@ class _Files:
         self._work = _resolve(work)
         self._hidden = {_resolve(path) for path in hidden_files}
         self._hidden_names = {os.path.normcase(os.path.basename(path)) for path in (*hidden_files, *self._hidden)}
+        self._is_hidden_folder = functools.lru_cache(4096)(self._resolves_into_hidden)
         self._system_denies_writes = system_denies_writes
         devices = (*linux.DEVICES, f"/proc/{os.getpid()}/task", f"/proc/{os.getpid()}/fd", "/dev/fd")
         self._devices = re.compile("|".join(fnmatch.translate(d + end) for d in devices for end in ("", "/*")))
@@ -130,6 +132,12 @@ class _Files:
         # The name is compared first, because resolving every imported file would slow the start.
         if os.path.normcase(os.path.basename(path)) in self._hidden_names and _resolve(path) in self._hidden:
             _deny(f"read {path}")
+        if self._is_hidden_folder(os.path.dirname(os.path.abspath(path))):
+            _deny(f"read {path}")
+
+    def _resolves_into_hidden(self, folder: str) -> bool:
+        real = _resolve(folder)
+        return any(_is_inside(real, hidden) for hidden in self._hidden)
 
     def _check_copy(self, source: Any, destination: Any, flags: int) -> None:
         self._check_read(source)

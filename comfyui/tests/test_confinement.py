@@ -37,7 +37,7 @@ old, new, empty, token, database = (os.path.join(outside, n) for n in ("old", "n
 inside = os.path.join(work, "inside")
 libc = ctypes.CDLL("msvcrt" if sys.platform == "win32" else None)
 exec(before)
-gaps = confinement.confine(scratch, [token])
+gaps = confinement.confine(scratch, [token, os.path.join(outside, "data")])
 results = []
 for action in actions:
     try:
@@ -168,6 +168,14 @@ class AuditHook(Case):
         read = f"read {self.outside / 'token'}"
         denials = {"open(token)": read, "open('token', 'rb')": "read token", "shutil.copy2(token, inside)": read}
         self.assert_denied(denials, before="")
+
+    def test_hidden_folder_is_denied(self):
+        for name in ("data/keys", "data2"):
+            (self.outside / name).mkdir(parents=True)
+            (self.outside / name / "key").write_text("secret")
+        names = ("data/keys/key", "empty/../data/keys/key", "data/later", "data2/key")
+        _, results = self.run_confined([f"open({name!r}).close()" for name in names])
+        self.assertEqual([error for error, _ in results.values()], ["Denied", "Denied", "Denied", ""])
 
     def test_programs_are_denied(self):
         denials = {

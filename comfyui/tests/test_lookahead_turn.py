@@ -901,6 +901,13 @@ class Start(Case):
             path = self.load("settings").describe_comfyui(known, "")["path"]
         self.assertEqual(path[:2], [os.path.dirname(folder_paths.__file__), os.path.join(PACKS, "other")])
 
+    def test_child_cannot_read_the_secrets_of_the_setup(self):
+        self.patch(mock.patch.object(folder_paths, "get_input_directory", str, create=True))
+        data = os.path.realpath(self.enterContext(tempfile.TemporaryDirectory()))
+        with mock.patch.dict(os.environ, DISTORCH_DATA_DIR=data):
+            hidden = self.load("settings").describe_comfyui(mock.MagicMock(), "")["secret_files"]
+        self.assertLessEqual({data, os.path.join(folder_paths.get_user_directory(), "distorch-setup-connection.txt")}, set(hidden))
+
     def test_unknown_executor_leaves_the_pack_usable(self):
         instance = types.SimpleNamespace(prompt_queue=object())  # it lacks queue_updated
         sys.modules["server"] = types.SimpleNamespace(PromptServer=types.SimpleNamespace(instance=instance))

@@ -17,7 +17,7 @@ import torch
 from real.processes import wait_for
 from test_causes import CAUSES
 
-from comfyui import client, diffusion, nodes, outage, remote
+from comfyui import client, connection, diffusion, nodes, outage, remote
 
 FARM = "distorch-" + "a2" * 13
 
@@ -82,6 +82,17 @@ class Waiting(case.Connected):
         self.assertEqual(self.texts[-1], " ")
         outage.log.warning.assert_called_once()
         self.assert_right(self.sample(model))
+
+    def test_loader_waits_for_the_cluster_that_the_pack_starts(self):
+        self.connect("")
+        self.addCleanup(connection.set_managed, None)
+        self.on_pause = lambda: connection.set_managed(self.server.line())
+        for stored in ("", self.server.line()):  # the first start, and the next morning
+            connection.set_managed(stored)
+            self.texts.clear()
+            self.down_until = self.now + 30
+            self.assert_right(self.sample(self.load()))
+            self.assertIn("the distorch tab", self.texts[0])
 
     def test_sampling_continues_at_its_step(self):
         self.assert_right(self.sample(self.load(), callback=lambda *_: setattr(self, "down_until", 900)))

@@ -33,7 +33,7 @@ UNIX_CALLS = {
 class Imports(unittest.TestCase):
     def test_imports(self):
         found = set()
-        for path in [p for folder in ("", "boundary", "confinement", "deferred", "lookahead", "recording") for p in glob.glob(os.path.join(PACK, folder, "*.py"))]:
+        for path in [p for folder in ("", "boundary", "confinement", "deferred", "lookahead", "recording", "setup") for p in glob.glob(os.path.join(PACK, folder, "*.py"))]:
             with open(path, encoding="utf-8") as f:
                 tree = ast.parse(f.read(), path)
             for node in ast.walk(tree):

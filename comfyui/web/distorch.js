@@ -161,7 +161,7 @@ app.registerExtension({
 			type: "text",
 			defaultValue: "",
 			attrs: { type: "password", autocomplete: "off" },
-			tooltip: "The line that `distorch token create --client NAME` prints, or the path of a file with it. If empty, distorch.txt in ComfyUI's user directory is used.",
+			tooltip: "Leave this empty if you add PCs in the distorch tab. For a cluster that was set up with commands: its connection line, or the path of a file with it. If empty, distorch.txt in ComfyUI's user directory is used.",
 			// A coordinator's page refuses it and says where it counts; ComfyUI's own page shows no refusal.
 			onChange: async (value) => {
 				if (!value) {

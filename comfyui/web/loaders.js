@@ -73,7 +73,7 @@ function explainMissing(file, type) {
 	if (!PICKLE.test(file)) {
 		return `the cluster has no file ${file}`;
 	}
-	const fix = type in PARTS ? 'Add the node "Run on the cluster (distorch)" after this loader, or convert' : "Convert";
+	const fix = type in PARTS ? 'Add the node "Run on the cluster (distorch)" after this loader, or convert' : "Use its safetensors version, or convert";
 	return `${file} is a pickle file, which only ComfyUI reads. ${fix} it with "distorch models convert"`;
 }
 

@@ -7,6 +7,7 @@ import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { launch, press } from "../../../test/page/harness/browser.mjs";
+import { checkSetupGuard, checkSetupScreens } from "./setup_screens.mjs";
 
 const { url, prompt, line, lineFile, out } = JSON.parse(readFileSync(0, "utf8"));
 const secret = JSON.parse(Buffer.from(line.split(".")[1], "base64url")).t;
@@ -57,12 +58,14 @@ try {
   writeFileSync(lineFile, "");
   await tab.getByText("No cluster is connected.").waitFor();
   await page.screenshot({ path: join(out, "sidebar-no-connection.png") });
+  await checkSetupGuard(page, url);
+  await checkSetupScreens(page, out);
 
   for (const text of await Promise.all(answers)) assert.ok(!text.includes(secret), "the browser got the token");
   await opener.click();
   await tab.waitFor({ state: "hidden" });
   let polls = 0;
-  page.on("request", (request) => request.url().endsWith("/distorch/sidebar") && polls++);
+  page.on("request", (request) => /distorch\/(sidebar|setup)$/.test(request.url()) && polls++);
   await page.waitForTimeout(3000);
   assert.equal(polls, 0, "a closed tab polls");
 } finally {

@@ -70,7 +70,7 @@ def note_text(prompt: dict) -> str:
 
     models = [path for path in files(prompt, CLUSTER_FOLDERS) if not path.endswith(DEMO_MODEL)]
     if not models:
-        return "This workflow needs no files. Start `distorch up`, connect ComfyUI, and run it."
+        return "This workflow needs no files. Set up distorch in its sidebar tab, and run it."
     return (
         f"**On one PC of the cluster**, in the ComfyUI that `--comfyui` names:\n\n{items(models)}\n\n"
         + (f"**In this ComfyUI:**\n\n{items(files(prompt))}\n\n" if files(prompt) else "")

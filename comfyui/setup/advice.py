@@ -1,0 +1,26 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Replaces the coordinator's fixes, which name commands, for a cluster that was set up in the sidebar."""
+
+from __future__ import annotations
+
+from typing import Any
+
+THERE = "the distorch tab or page on {name}"
+# By the problem's check, as in internal/problems.
+FIXES = {
+    "address": "No step is needed, because the PCs find each other again.",
+    "card": f"Open {THERE}, which shows the fix.",
+    "link": "Connect both PCs by cable to gigabit ports.",
+    "node": f"Check that it is on, awake and connected. Then open {THERE}.",
+    "pause": f"An automatic pause ends by itself. Otherwise press Resume in {THERE}.",
+    "port": f"A firewall probably blocks it. Open {THERE}, which shows the fix.",
+}
+
+
+def replace_fixes(machine: dict[str, Any]) -> None:
+    """Changes the problems of a machine of /v1/summary."""
+    for problem in machine.get("problems") or []:
+        if fix := FIXES.get(problem.get("check")):
+            problem["fix"] = fix.format(name=machine["name"])

@@ -1,0 +1,47 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The file in ComfyUI's user directory whose presence starts the setup manager with ComfyUI."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import pathlib
+
+import folder_paths
+
+from .. import private_file
+
+FILE = "distorch-setup.json"
+
+
+@dataclasses.dataclass(frozen=True)
+class Marker:
+    # The folder of the program's copy. It is only tested for existence: a stored path is never run.
+    program_dir: str = ""
+    data_dir: str = ""
+    pairings: int = 0  # for which Use my other PCs has been turned on
+
+
+def read() -> Marker | None:
+    """Returns None without the file. A damaged file counts as an empty marker."""
+    try:
+        found = json.loads(_find_file().read_bytes())
+        return Marker(str(found["program_dir"]), str(found["data_dir"]), int(found["pairings"]))
+    except OSError:
+        return None
+    except (KeyError, TypeError, ValueError):
+        return Marker()
+
+
+def write(marker: Marker) -> None:
+    private_file.write(str(_find_file()), json.dumps(dataclasses.asdict(marker)))
+
+
+def delete() -> None:
+    _find_file().unlink(missing_ok=True)
+
+
+def _find_file() -> pathlib.Path:
+    return pathlib.Path(folder_paths.get_user_directory(), FILE)

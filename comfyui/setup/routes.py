@@ -1,0 +1,76 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Connects the supervisor to ComfyUI's server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from typing import Any
+
+import folder_paths
+
+from ..lookahead.process import CHILD_VARIABLE
+from .guard import local_only
+from .supervisor import Supervisor
+
+MAX_BODY_BYTES = 1024
+LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "127.0.0.1": "127.0.0.1", "localhost": "127.0.0.1", "::": "[::1]", "::1": "[::1]"}
+BAD_CLICK = f"The request must be a JSON object of at most {MAX_BODY_BYTES} bytes, with only the texts id and value."
+
+
+def install() -> None:
+    """Adds the routes. It does nothing in a script, in a child that samples ahead, or when the pack is reloaded."""
+    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
+    if os.environ.get(CHILD_VARIABLE) or server is None or not hasattr(server, "app") or server.app.frozen:
+        return
+    from aiohttp import web
+
+    supervisor = Supervisor(describe_comfyui)
+
+    async def start(_: Any) -> None:
+        supervisor.start()
+
+    server.app.on_startup.append(start)
+
+    @server.routes.get("/distorch/setup")
+    @local_only
+    async def describe(request: Any) -> Any:
+        return web.json_response(await asyncio.to_thread(supervisor.describe), headers={"Cache-Control": "no-store"})
+
+    @server.routes.post("/distorch/setup")
+    @local_only
+    async def click(request: Any) -> Any:
+        # A form cannot send this content type, even in a browser that omits Origin.
+        found = parse_click(await request.read()) if request.content_type == "application/json" else None
+        if found is None:
+            return web.Response(status=400, text=BAD_CLICK)
+        return web.json_response(await asyncio.to_thread(supervisor.click, *found))
+
+
+def parse_click(body: bytes) -> tuple[str, str] | None:
+    """Returns the action and its value, or None if the body has anything else."""
+    try:
+        found = {"value": "", **json.loads(body)} if len(body) <= MAX_BODY_BYTES else {}
+    except (RecursionError, TypeError, ValueError):
+        return None
+    if set(found) != {"id", "value"} or not all(isinstance(text, str) for text in found.values()):
+        return None
+    return found["id"], found["value"].strip()
+
+
+def describe_comfyui() -> dict[str, Any]:
+    """Returns the first line for the manager. The URL is "" if ComfyUI does not listen on loopback."""
+    args = sys.modules["comfy.cli_args"].args
+    host = next((LOOPBACK_HOSTS[name] for name in args.listen.split(",") if name in LOOPBACK_HOSTS), "")
+    scheme = "https" if args.tls_keyfile and args.tls_certfile else "http"
+    listed = dict(folder_paths.folder_names_and_paths).items()
+    return {
+        "python": sys.executable,
+        "comfyui": getattr(folder_paths, "base_path", os.path.dirname(folder_paths.__file__)),
+        "folders": {kind: [os.path.abspath(path) for path in entry[0]] for kind, entry in listed if kind != "custom_nodes"},
+        "comfyui_url": f"{scheme}://{host}:{args.port}" if host else "",
+    }

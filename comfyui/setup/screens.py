@@ -1,0 +1,52 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The screens that the pack shows while no setup manager runs. They have the manager's format."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .program import SetupError
+
+Screen = dict[str, Any]
+
+RETRY, GIVE_UP = "pack-retry", "pack-give-up"  # the actions that the pack handles itself
+FIRST_ACTIONS = [{"id": "add-pc", "label": "Add a PC", "style": "primary"}, {"id": "share-gpu", "label": "Share this GPU"}]
+NEW: Screen = {
+    "state": "new",
+    "title": "Use your PCs together",
+    "text": "Press Add a PC where you make images, and Share this GPU on the PC that helps. distorch then starts with ComfyUI, and listens on your local network.",
+    "actions": FIRST_ACTIONS,
+}
+STARTING: Screen = {
+    "state": "starting",
+    "title": "Starting distorch",
+    "text": "You can use ComfyUI meanwhile.",
+    "progress": {"done": 0, "total": 0, "text": ""},
+    "actions": [],
+}
+
+
+def is_offered(screen: Screen, action: str) -> bool:
+    return any(offered["id"] == action for offered in screen["actions"])
+
+
+def describe_configured(source: str) -> Screen:
+    text = f"This ComfyUI uses the connection line in {source}. To set up PCs here instead, remove that line."
+    return {"state": "external", "title": "Set up by hand", "text": text, "actions": []}
+
+
+def describe_unusable(error: SetupError) -> Screen:
+    """Returns the screen of a pack that cannot offer a first click."""
+    return add_problem({"state": "failed", "title": "PCs cannot be added here", "text": "", "actions": []}, "warning", error.what, error.fix)
+
+
+def describe_failure(error: SetupError) -> Screen:
+    actions = [{"id": RETRY, "label": "Try again", "style": "primary"}, {"id": GIVE_UP, "label": "Stop trying"}]
+    screen = {"state": "failed", "title": "distorch cannot run", "text": "ComfyUI keeps working on this PC alone.", "actions": actions}
+    return add_problem(screen, "error", error.what, error.fix)
+
+
+def add_problem(screen: Screen, severity: str, what: str, fix: str) -> Screen:
+    return {**screen, "problems": [*(screen.get("problems") or []), {"severity": severity, "what": what, "fix": fix}]}

@@ -1,0 +1,214 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Owns the pack's setup state: it runs the setup manager, restarts it with backoff, and applies its replies.
+
+One thread changes the state. Other threads queue clicks, and read fields that this thread replaces as a whole.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from .. import connection, user_settings
+from . import marker, program, screens
+from .marker import Marker
+from .pipe import Manager, Reply
+from .program import Crash, SetupError
+from .screens import Screen
+
+log = logging.getLogger("distorch")
+
+USE_OTHER_PCS = "distorch.useOtherPCs"
+BUSY_SECONDS, IDLE_SECONDS = 0.5, 2.0  # between two polls of the manager
+IDLE_STATES = ("new", "ready", "paused", "external", "failed")
+MAX_BACKOFF_SECONDS = 300
+STABLE_SECONDS = 120.0  # after which a running manager's earlier crashes no longer count
+REPORTED_CRASHES = 3  # in a row, which the tab reports as a failure
+CLICK_SECONDS = 2.0  # that a request waits for its click's result, which a later poll shows otherwise
+STALE = "That button is no longer available."
+SWITCHED_ON = "A PC was added, so Use my other PCs is now on. Queue a few prompts to use it."
+
+
+@dataclasses.dataclass(frozen=True)
+class Click:
+    action: str
+    value: str = ""
+    done: threading.Event = dataclasses.field(default_factory=threading.Event)
+
+
+class Supervisor:
+    def __init__(self, greet: Callable[[], dict[str, Any]], clock: Callable[[], float] = time.monotonic) -> None:
+        """greet returns the first line for a manager."""
+        self._greet, self._clock = greet, clock
+        self._clicks: queue.SimpleQueue[Click] = queue.SimpleQueue()
+        self._manager: Manager | None = None
+        self._marker = marker.read()  # None while the manager is not meant to run
+        self._screen = screens.STARTING if self._marker else screens.NEW
+        self._first_action = ""  # the click that started the manager, until the manager can take it
+        self._error = ""  # of the latest click
+        self._switched_on_at = 0  # the number of the pairing that turned the switch on in this process
+        self._crashes, self._started_at = 0, 0.0
+
+    def start(self) -> None:
+        """Call it once, after ComfyUI has imported its packs, which may add model folders."""
+        threading.Thread(target=self._run_forever, name="distorch-setup", daemon=True).start()
+
+    def describe(self) -> dict[str, Any]:
+        """Returns the content for the page, which has no secret. Any thread may call it."""
+        content = {"screen": self._find_screen(), "error": self._error, "connected": connection.given()}
+        if self._switched_on_at and (user_settings.read() or {}).get(USE_OTHER_PCS) is True:
+            content["notice"] = {"pairing": self._switched_on_at, "text": SWITCHED_ON}
+        return content
+
+    def click(self, action: str, value: str) -> dict[str, Any]:
+        """Queues an action of the current screen, and returns the content after it. Any thread may call it."""
+        if not screens.is_offered(self._find_screen(), action):
+            return {**self.describe(), "error": STALE}
+        click = Click(action, value)
+        self._clicks.put(click)
+        click.done.wait(CLICK_SECONDS)
+        return self.describe()
+
+    def step(self, click: Click | None = None) -> float | None:
+        """Handles a click, or polls. Returns the seconds until the next step, or None if only a click needs one."""
+        try:
+            if click and not self._manager:
+                return self._handle_own_click(click.action)
+            if self._marker and not self._manager:
+                self._start_manager(self._marker)
+            return self._ask(self._manager, click) if self._manager else None
+        except SetupError as e:
+            return self._record_failure(e)
+
+    def _run_forever(self) -> None:
+        delay: float | None = 0
+        while True:
+            try:
+                click = self._clicks.get(timeout=delay)
+            except queue.Empty:
+                click = None
+            try:
+                delay = self.step(click)
+            except Exception as e:  # the tab would otherwise show its last screen forever
+                log.exception("distorch: cannot supervise the setup manager")
+                delay = self._record_failure(Crash(f"The node pack failed with {type(e).__name__}."))
+            if click:
+                click.done.set()
+
+    def _find_screen(self) -> Screen:
+        screen, source = self._screen, connection.find_configured_source()
+        if self._marker:
+            if source and connection.read_managed():
+                what = f"This ComfyUI uses the connection line in {source}."
+                return screens.add_problem(screen, "warning", what, "To use the PCs that are added here, remove that line.")
+            return screen
+        if source:
+            return screens.describe_configured(source)
+        try:
+            program.find()
+        except SetupError as e:
+            return screens.describe_unusable(e)
+        return screen
+
+    def _handle_own_click(self, action: str) -> float:
+        self._error = ""
+        if not screens.is_offered(self._screen, action):  # the screen has changed since the click was queued
+            return 0
+        if action == screens.GIVE_UP:
+            self._forget(screens.NEW)
+            return 0
+        if action != screens.RETRY:
+            self._first_action = action
+        self._marker, self._screen = self._marker or marker.read() or Marker(), screens.STARTING
+        return 0
+
+    def _start_manager(self, known: Marker) -> None:
+        if known.program_dir and not os.path.isdir(known.program_dir) and not self._first_action:
+            self._forget(screens.NEW)  # a command or another ComfyUI has removed distorch
+            return
+        path = program.install_copy()
+        self._marker = dataclasses.replace(known, program_dir=os.path.dirname(path))
+        self._manager, self._started_at = Manager(path, self._greet()), self._clock()
+
+    def _ask(self, manager: Manager, click: Click | None) -> float | None:
+        reply = manager.ask(click.action, click.value) if click else manager.ask()
+        if self._first_action and reply.screen["state"] != "starting":
+            action, self._first_action = self._first_action, ""
+            if screens.is_offered(reply.screen, action):
+                reply = manager.ask(action)
+        screen = reply.screen
+        if click or reply.error or screen["state"] != self._screen["state"]:
+            self._error = reply.error
+        if screen["state"] == "removed":
+            self._forget({**screen, "actions": screens.FIRST_ACTIONS})
+            return None
+        if self._clock() - self._started_at >= STABLE_SECONDS:
+            self._crashes = 0
+        if self._crashes >= REPORTED_CRASHES:
+            screen = screens.add_problem(screen, "warning", f"distorch was restarted {self._crashes} times.", "ComfyUI's log has the reasons.")
+        try:
+            self._store(reply)
+        except OSError as e:  # the next poll tries again
+            screen = _add_storage_problem(screen, e)
+        self._screen = screen
+        return IDLE_SECONDS if screen["state"] in IDLE_STATES else BUSY_SECONDS
+
+    def _store(self, reply: Reply) -> None:
+        """Updates the connection, the switch and the marker."""
+        state, line, known = reply.screen["state"], connection.read_managed(), self._marker or Marker()
+        if reply.connection:
+            connection.set_managed(reply.connection)
+        elif state == "new" or reply.role == "second" or (state == "external" and not line):
+            connection.set_managed(None)
+        elif reply.role == "first":
+            connection.set_managed(line or "")
+        pairings = 0 if state == "new" else known.pairings
+        if reply.role == "first" and reply.pairings > pairings and user_settings.write(USE_OTHER_PCS, True):
+            pairings = self._switched_on_at = reply.pairings
+            log.info("distorch: %s", SWITCHED_ON)
+        self._marker = Marker(known.program_dir, reply.data_dir or known.data_dir, pairings)
+        if self._marker != marker.read():
+            marker.write(self._marker)
+
+    def _forget(self, screen: Screen) -> None:
+        """Returns to the state before the first click."""
+        self._close_manager()
+        try:
+            connection.set_managed(None)
+            marker.delete()
+        except OSError as e:
+            screen = _add_storage_problem(screen, e)
+        self._marker, self._screen, self._first_action = None, screen, ""
+        self._crashes = self._switched_on_at = 0
+
+    def _close_manager(self) -> None:
+        if self._manager:
+            self._manager.close()
+        self._manager = None
+
+    def _record_failure(self, error: SetupError) -> float | None:
+        """Returns the backoff. A blocked program is not retried, because each attempt shows a system dialog."""
+        log.warning("distorch: %s", error)
+        self._close_manager()
+        if not isinstance(error, Crash):
+            self._screen = screens.describe_failure(error)
+            return None
+        self._crashes += 1
+        if self._crashes < REPORTED_CRASHES:
+            self._screen = screens.add_problem(screens.STARTING, "warning", error.what, error.fix)
+        else:
+            self._screen, self._first_action = screens.describe_failure(error), ""  # pairing must not begin unattended
+        return min(2 ** (self._crashes - 1), MAX_BACKOFF_SECONDS)
+
+
+def _add_storage_problem(screen: Screen, error: OSError) -> Screen:
+    what = f"The setup cannot be saved in ComfyUI's user directory: {error}"
+    return screens.add_problem(screen, "error", what, "Free some disk space, or make that folder writable.")
