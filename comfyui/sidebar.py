@@ -14,8 +14,9 @@ from typing import Any
 from . import boundary, comparison, connection, lookahead, outage, outcome
 from .client import Client
 from .cluster import Cluster, lacks_route, seconds
-from .errors import ClusterError
+from .errors import ClusterError, Unreachable
 from .machine import is_local
+from .setup import advice, program
 
 TIMEOUT_SECONDS = 10
 MAX_LIMITS = 8  # problems of machines that the tab shows
@@ -30,7 +31,9 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
-    if not connection.given():
+    if not connection.given() and not connection.is_managed():
+        if program.is_bundled():  # the tab's setup part says what to do, and a PC that shares its GPU needs no connection
+            return {"state": "no_connection"}
         return _problem(
             "no_connection",
             "No cluster is connected.",
@@ -46,10 +49,14 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
             return _problem("old_coordinator", "The coordinator is too old for this tab.", fix)
         if waiting := outage.WAITER.describe():
             return _problem("error", "The queue waits for the cluster, and continues when it answers.", waiting)
+        if isinstance(e, Unreachable) and connection.is_managed():  # the setup part shows the start or the failure
+            return {"state": "error"}
         return _problem("error", "The cluster cannot be read.", str(e))
     machines = summary.get("machines") or []
     for machine in machines:
         machine["local"] = is_local(machine)
+        if connection.is_managed():
+            advice.replace_fixes(machine)
     content: dict[str, Any] = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["limits"] = _describe_limits(machines)
     if waiting := outage.WAITER.describe():  # the node shows only two lines of it, and may be off the screen
@@ -78,6 +85,8 @@ def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
     problems = [problem for machine in machines for problem in machine.get("problems") or []]
     for name in (machine["name"] for machine in machines if machine.get("state") == "missing"):
         fix = f"Switch {name} on and start distorch there. If it is running, run `distorch doctor` on both PCs."
+        if connection.is_managed():
+            fix = f"Switch {name} on, and start ComfyUI or distorch there."
         problems.append({"severity": "note", "text": f"{name} is missing.", "fix": fix})
     problems.sort(key=lambda problem: {"broken": 0, "note": 2}.get(problem["severity"], 1))
     return [{"severity": p["severity"], "what": p["text"], "fix": p.get("fix", "")} for p in problems[:MAX_LIMITS]]

@@ -13,6 +13,7 @@ from typing import Any
 import folder_paths
 
 from .. import connection, user_settings
+from ..setup import data_dirs
 from . import catalog
 from .catalog import Catalog, Permissions
 
@@ -66,14 +67,16 @@ def describe_comfyui(known: Catalog, certificate: str) -> dict[str, Any]:
     packs = {catalog.name_pack(path): path for path in catalog.list_packs()}
     # ComfyUI's folder comes first. Other packs put their folders in front of it, and many have a nodes.py.
     root = os.path.dirname(os.path.abspath(folder_paths.__file__))
+    folders = {name: getattr(folder_paths, f"get_{name}_directory")() for name in FOLDERS}
+    needed = [root, *sys.path, *folders.values(), folder_paths.get_temp_directory(), *(path for _, (paths, _) in listed for path in paths)]
     return {
         "argv": sys.argv,
         "path": [root, *(str(path) for path in sys.path)],
         "model_folders": {name: [[str(path) for path in paths], sorted(kinds)] for name, (paths, kinds) in listed},
-        "folders": {name: getattr(folder_paths, f"get_{name}_directory")() for name in FOLDERS},
+        "folders": folders,
         "packs": {name: path for name, path in packs.items() if name not in known.imports.failed},
         "trusted": [name for name in packs if name.lower() in trusted],
-        "secret_files": connection.list_secret_files(),
+        "secret_files": [*connection.list_secret_files(), *data_dirs.list_hidden_paths(needed)],
         "certificate": certificate,
         "package": __package__,
     }

@@ -6,6 +6,7 @@
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+import { mountSetup } from "./setup.js";
 
 /**
  * @typedef {{ kind: string, label: string, deployment?: string, bytes: number }} Owner
@@ -33,7 +34,7 @@ const COLOURS = ["#7c86f2", "#2fae9b", "#d874b4", "#4aa3e0", "#9bb83d", "#b183e8
  * @param {string} classes
  * @param {(Node | string)[]} children
  */
-function element(tag, classes, ...children) {
+export function element(tag, classes, ...children) {
   const made = document.createElement(tag);
   made.className = classes;
   made.append(...children);
@@ -44,7 +45,7 @@ function element(tag, classes, ...children) {
  * Isolates a text from the cluster, and makes its control characters visible.
  * @param {string} text
  */
-function isolated(text) {
+export function isolated(text) {
   const escaped = text.replace(
     /[\p{Cc}\p{Bidi_Control}]/gu,
     (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`,
@@ -256,7 +257,7 @@ function drawFix(fix) {
 }
 
 /** @param {Limit} limit A problem of one machine, or the wait of the running prompt. */
-function drawLimit({ severity, what, fix }) {
+export function drawLimit({ severity, what, fix }) {
   const classes = `distorch-item distorch-limit ${severity === "note" ? "" : "distorch-fault"}`;
   return element("div", classes, element("p", "", isolated(what)), drawFix(fix));
 }
@@ -345,14 +346,14 @@ function mount(container) {
     if (shown === JSON.stringify(content)) return; // keeps the user's text selection
     shown = JSON.stringify(content);
     const loaded = content.models ?? [];
-    problem.hidden = !content.problem;
-    sections.hidden = !problem.hidden;
+    sections.hidden = !content.machines;
+    problem.hidden = !sections.hidden;
     button.hidden = !loaded.some((model) => model.cached);
     if (!button.hidden) result.replaceChildren();
     problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
     const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
     queue.replaceChildren(...drawQueue(content.lookahead));
-    (content.problem ? problem : queue).prepend(...notices);
+    (sections.hidden ? problem : queue).prepend(...notices);
     limits.replaceChildren(...(content.limits ?? []).map(drawLimit));
     packs.replaceChildren(...drawPacks(content.lookahead?.packs));
     image.replaceChildren(...drawImage(content.image));
@@ -370,7 +371,11 @@ function mount(container) {
   };
   const timer = setInterval(refresh, POLL_MILLISECONDS);
   requestAnimationFrame(refresh);
-  return () => clearInterval(timer);
+  const stopSetup = mountSetup(tab);
+  return () => {
+    clearInterval(timer);
+    stopSetup();
+  };
 }
 
 app.registerExtension({

@@ -60,6 +60,7 @@ interface Extension {
 export const app: {
   registerExtension(extension: Extension): void;
   graphToPrompt(): Promise<{ output: unknown; workflow: unknown }>;
+  refreshComboInNodes?(): Promise<void>;
   graph?: Graph;
   rootGraph?: Graph;
   canvas?: { selected_nodes: Record<string, GraphNode> };
