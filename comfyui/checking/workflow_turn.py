@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import time
@@ -14,7 +15,7 @@ from typing import Any
 import comfy.model_management
 import execution
 
-from .. import forward_cache, outage, quality_report
+from .. import forward_cache, nodes, outage, quality_report
 from ..errors import ClusterError
 from ..lookahead import catalog, files, graph, machines, queued, schedule, settings, switch
 from ..lookahead.fallback import Call
@@ -29,7 +30,7 @@ from .workflow_results import Result, Row
 
 log = logging.getLogger("distorch")
 
-LOCAL, SHARED = "ComfyUI alone", "All PCs together"
+LOCAL, SHARED = "ComfyUI alone", "Whole cluster"
 
 
 def plan_check(prompt: graph.Prompt, outputs: list[str]) -> Repetition:
@@ -144,8 +145,14 @@ class CheckTurn(Turn):
             rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, household.list_excludes(name)), pc))
         slowdowns = [row.times.sampling / times.sampling for row in rows[1:] if row.times]
         if len(slowdowns) == len(pcs) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= switch.MIN_SHARED_SPEEDUP:
-            self._announce("Repeating it on all PCs together…")
-            rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, ()), None))
+            self._announce("Repeating it on the whole cluster…")
+            try:
+                rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.excluded), None))
+            finally:
+                with contextlib.suppress(ClusterError):  # an agent would otherwise keep a second copy on ComfyUI's GPU
+                    nodes.CLUSTER.free({"unload_models": True})
+            if shared.pcs and pcs.keys().isdisjoint(shared.pcs):
+                shared.notes.append("No other PC took part.")
             self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, pcs)
 
     def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, pc: store.PC | None) -> Row:

@@ -149,7 +149,7 @@ function drawSharingOffer() {
     await writeSetting(SHARE_IMAGES, box.checked);
   };
   const label = element("label", {}, box, " Also share single images");
-  return element("p", { className: "distorch-offer" }, "One image was faster on all PCs together.", label);
+  return element("p", { className: "distorch-offer" }, "One image was faster on the whole cluster.", label);
 }
 
 /** @param {Result} result */

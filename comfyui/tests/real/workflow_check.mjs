@@ -44,27 +44,14 @@ try {
   await check(slowHere);
   await dialog.locator("img").evaluateAll((images) => Promise.all(images.map((image) => image.decode())));
   await shoot("result");
-  assert.deepEqual(await dialog.getByRole("rowheader").allTextContents(), [
-    "ComfyUI alone",
-    "attic",
-    "All PCs together",
-  ]);
+  assert.deepEqual(await dialog.getByRole("rowheader").allTextContents(), ["ComfyUI alone", "attic", "Whole cluster"]);
   assert.equal(await dialog.locator("img").count(), 6);
   await click(dialog, "Close");
 
-  // The offer depends on measured times, so the stored result gets one.
-  const result = await (await page.request.get(`${url}/distorch/workflow-check`)).json();
-  await page.route("**/distorch/workflow-check", (route) =>
-    route.fulfill({ json: { ...result, offers_sharing: true } }),
-  );
-  await page.waitForResponse(
-    async (answer) => answer.url().endsWith("/workflow-check") && (await answer.json()).offers_sharing,
-  );
   await click(tab, "Last result");
   const stored = page.waitForRequest((request) => request.url().endsWith("/settings/distorch.shareSingleImages"));
   await dialog.getByLabel("Also share single images").check();
   assert.equal((await stored).postDataJSON(), true);
-  await shoot("offer");
   await click(dialog, "Close");
 
   await check(failing);
@@ -81,7 +68,6 @@ try {
   assert.match(report.warnings.at(-1).text, /no result for attic/);
   assert.ok(report.cluster.pcs.find(({ name }) => name === "attic").devices[0].memory);
   assert.ok(report.comfyui.version && report.workflow_checks.at(-2).rows[1].times.sampling);
-  await page.unrouteAll({ behavior: "ignoreErrors" });
 } finally {
   await browser.close();
 }

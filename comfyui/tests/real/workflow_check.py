@@ -11,12 +11,13 @@ import urllib.error
 
 import other_pcs
 import torch
+from graph import Graph
 from other_pcs import ATTIC
 from PIL import Image
 from processes import wait_for
 from queue_ahead import TEXT, WAIT_SECONDS, Base
 from safetensors.torch import load_file, save_file
-from world import MODEL
+from world import MODEL, PINS
 
 ROUTE = "/distorch/workflow-check"
 
@@ -24,7 +25,8 @@ ROUTE = "/distorch/workflow-check"
 class WorkflowCheck(other_pcs.Household):
     def setUp(self):
         Base.setUp(self)
-        self.comfy.post("/settings", {"distorch.sampleAhead": False})  # a check needs no child process
+        self.comfy.post("/settings", {other_pcs.SWITCH: True, "distorch.sampleAhead": False})  # a check needs no child process
+        wait_for("the offer", WAIT_SECONDS, lambda: self.status()["other_pcs"], 0.2)
 
     def start(self, g, allowed=None):
         allowed = self.comfy.post(f"{ROUTE}/plan", {"prompt": g})["unknown_classes"] if allowed is None else allowed
@@ -99,21 +101,50 @@ class WorkflowCheck(other_pcs.Household):
         self.assertIn("failed or was cancelled", self.comfy.get(ROUTE)["problem"])
         self.assertEqual(self.comfy.get("/distorch/report")["failed_prompts"][-1]["type"], "ValueError")
 
+    def test_b_recorded_model_with_a_controlnet(self):
+        unet, controlnet = (self.comfy.base / "models" / name for name in ("diffusion_models/checked.safetensors", "controlnet/tile.pth"))
+        controlnet.parent.mkdir(exist_ok=True)
+        g = Graph()
+        g.add("WriteSmallUNet", unet=str(unet), controlnet=str(controlnet))
+        self.comfy.run(g)
+        os.link(unet, self.world.folder / "models" / unet.name)
+        self.agents.callback((self.world.folder / "models" / unet.name).unlink)
+
+        def habit(g, inputs):
+            text, image = g.add("DistorchTestFamilyText", family="unet", seed=1, extra=""), g.add("EmptyImage", width=128, height=128, batch_size=1, color=255)
+            net = g.add("ControlNetLoader", control_net_name=controlnet.name)
+            inputs.update(model=g.add("UNETLoader", unet_name=unet.name, weight_dtype="default"), negative=text, latent_image=[text[0], 1], steps=4)
+            inputs.update(positive=g.add("ControlNetApply", conditioning=text, control_net=net, image=image, strength=1.0))
+
+        g = self.prompt(1, habit=habit)
+        g[g.decode[0]] = {"class_type": "HabitLatentImage", "inputs": {"samples": g.sampler}}
+        attic = self.result(self.start(g))["rows"][1]
+        self.assertEqual((attic["problem"], attic["pcs"], attic["visibility"]), ("", [ATTIC], "not_visible"))
+
     def test_c_cancel(self):
         run = self.hold_on_attic()
         self.comfy.interrupt()
         self.assertEqual((self.result(run)["problem"], self.count_saved(run.graph)), ("the check was cancelled", 1))
 
     def test_d_page(self):
-        def make(kind, **values):
-            g = self.prompt(3, habit=lambda g, inputs: inputs.update(model=g.add(kind, model=inputs["model"], **values)), is_paced=False)
+        """Only attic remains, so the whole cluster includes it. ComfyUI's own steps take over a second each."""
+        for name in PINS:
+            self.world.cluster.stop_agent(name)
+            self.addCleanup(self.world.cluster.reset_agent, name, "1GB")
+
+        def make(kind, count=1, **values):
+            def habit(g, inputs):
+                for _ in range(count):
+                    inputs.update(model=g.add(kind, model=inputs["model"], **values))
+
+            g = self.prompt(3, habit=habit, is_paced=False)
             g[g.decode[0]] = {"class_type": "DistorchDemoPicture", "inputs": {"samples": g.sampler, "enlarge": 8}}
             g[g[g.sampler[0]]["inputs"]["latent_image"][0]]["inputs"].update(width=128, height=128, batch_size=2)
             return g
 
         settings = {
             "url": f"http://127.0.0.1:{self.comfy.port}",
-            "slowHere": make("DistorchTestSlowHere"),
+            "slowHere": make("DistorchTestSlowHere", 5),
             "failing": make("DistorchTestClusterFault", fault=f"<b>kernel</b> rejects {TEXT}"),
             "secrets": [self.world.line, *TEXT.split()[2::2], str(self.world.folder), ".png"],
             "out": os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder)),
@@ -138,7 +169,6 @@ class WorkflowCheck(other_pcs.Household):
         self.assertFalse(self.comfy.get("/distorch/report")["outcomes"][-1]["has_passed"])
 
     def test_g_lost_pc_is_no_result(self):
-        wait_for("the end of the exclusion", WAIT_SECONDS, lambda: self.status()["other_pcs"], 0.2)
         run = self.hold_on_attic()
         self.world.cluster.agents.pop(ATTIC).kill()
         self.release()

@@ -57,6 +57,12 @@ def HabitDetailer(model: MODEL, text: CONDITIONING, latent: LATENT, log: STRING)
     return nodes.common_ksampler(model, 5, 4, 1.0, "euler", "simple", text, text, {"samples": latent["samples"].flip(-1)}, denoise=0.5)
 
 
+@node("IMAGE")
+def HabitLatentImage(samples: LATENT):
+    channels = samples["samples"][:, :3]
+    return ((channels / channels.std()).sigmoid().movedim(1, -1),)
+
+
 @node("LATENT", "MODEL")
 def HabitPassingSampler(model: MODEL, text: CONDITIONING, latent: LATENT, seed: INT):
     return *nodes.common_ksampler(model, seed, 8, 1.0, "euler", "simple", text, text, latent), model
