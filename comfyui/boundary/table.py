@@ -217,6 +217,8 @@ _PUBLIC = {
     "comfy.patcher_extension:CallbacksMP": ("ON_PREPARE_STATE",),
     "comfy.patcher_extension:WrappersMP": ("APPLY_MODEL", "CALC_COND_BATCH", "DIFFUSION_MODEL", "OUTER_SAMPLE", "SAMPLER_SAMPLE"),
     "comfy.samplers": ("SAMPLER_NAMES", "sampler_object(name)", "calc_cond_batch(...)", "sampling_function(...)"),
+    "comfy.samplers:CFGGuider": (
+        "__init__(model_patcher)", "inner_set_conds(conds)", "sample(noise, latent_image, sampler, sigmas, ...)", ".original_conds"),
     "comfy.sd": (
         "CLIPType", "load_clip(ckpt_paths, embedding_directory=, clip_type=, model_options=)", "load_diffusion_model(unet_path)",
         "load_checkpoint_guess_config(ckpt_path, output_vae=, output_clip=, ...)", ".comfy_has_chunked_io since 0.18",

@@ -47,7 +47,7 @@ class Outcome:
 
     pc: PC
     model: str  # the file's name
-    revision: str  # changes when the file is replaced: see lookahead.files.read_revisions
+    revision: str  # changes when the file is replaced; each source has its own form
     source: Literal["automatic", "workflow"]
     has_passed: bool  # False excludes the PC, so it is only for a gross or non-finite error
     error: float | None  # relative L2; None if the PC's result is not finite

@@ -166,3 +166,17 @@ def join(values, rows):
     if torch.is_tensor(values[0]):
         return torch.cat([v.repeat(rows, *[1] * (v.dim() - 1)) for v in values])
     return values[0]
+
+
+class CFGGuider:
+    """Guider with ComfyUI's signatures."""
+
+    def __init__(self, model_patcher):
+        self.model_patcher, self.original_conds = model_patcher, {}
+
+    def inner_set_conds(self, conds):
+        self.original_conds.update(conds)
+
+    def sample(self, noise, latent_image, sampler, sigmas, denoise_mask=None, callback=None, disable_pbar=False, seed=None):
+        guider = Guider(self.model_patcher, self.original_conds["positive"], self.original_conds["negative"], 1.0)
+        return guider.sample(noise, sigmas, latent_image, seed, callback, sampler, denoise_mask)

@@ -1,0 +1,78 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Repeats a kept forward in a child, with ComfyUI's own inputs and the cluster's model."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import comfy.samplers
+import torch
+from comfy.patcher_extension import WrappersMP
+
+from . import model_changes, verdict
+
+NODE = "DistorchRepeatForward"  # exists only in a child
+MESSAGE = "repeated"
+
+
+@dataclasses.dataclass
+class Forward:
+    """The first call of calc_cond_batch in a sampling. All fields are plain data."""
+
+    arguments: dict[str, Any]  # of outer_sample, from which a model derives further conditioning
+    conditions: dict[str, list[dict[str, Any]]]  # the guider's, before the model has processed them
+    names: list[str | None]  # of the call's conditions; None for a skipped one
+    x: torch.Tensor
+    sigma: torch.Tensor
+    denoised: list[torch.Tensor]  # ComfyUI's output for each named condition
+    digest: str  # see model_changes.digest_data
+
+
+class _Sampler:
+    """A SAMPLER that computes only the kept forward."""
+
+    def __init__(self, forward: Forward) -> None:
+        self._forward = forward
+        self.result: dict[str, Any] = {}
+
+    def replace_arguments(self, executor: Any, *args: Any, **kwargs: Any) -> Any:
+        """The OUTER_SAMPLE wrapper. The guider would otherwise pack the kept latents and scale the kept mask again."""
+        rest = dict(self._forward.arguments)
+        noise, latent, sigmas, mask, seed = map(rest.pop, ("noise", "latent_image", "sigmas", "denoise_mask", "seed"))
+        return executor(noise, latent, self, sigmas, mask, None, True, seed, **rest)
+
+    def sample(self, guider: Any, sigmas: Any, extra_args: dict[str, Any], callback: Any, noise: Any, *args: Any) -> Any:
+        kept, options, patcher = self._forward, extra_args["model_options"], guider.model_patcher
+        conditions = [guider.conds[name] if name else None for name in kept.names]
+        outputs = comfy.samplers.calc_cond_batch(guider.inner_model, conditions, kept.x, kept.sigma, options)
+        error = verdict.measure_error(kept.x, kept.denoised, [output for name, output in zip(kept.names, outputs) if name])
+        is_same = model_changes.digest_data(patcher, kept.sigma) == kept.digest
+        cause = model_changes.find_patch(patcher, options) if is_same else "a LoRA or a model setting that changes between runs"
+        self.result = {"type": MESSAGE, "relative_error": error, "other_cause": cause}
+        return noise
+
+
+def make_node(report: Callable[[dict[str, Any]], None]) -> type:
+    """Returns the class of NODE. report sends a message to ComfyUI."""
+
+    class RepeatForward:
+        RETURN_TYPES, FUNCTION = (), "repeat"
+
+        @classmethod
+        def INPUT_TYPES(cls) -> dict[str, Any]:
+            return {"required": {"model": ("MODEL",), "forward": ("*",)}}
+
+        def repeat(self, model: Any, forward: dict[str, Any]) -> tuple[()]:
+            kept = Forward(**forward)
+            guider, sampler = comfy.samplers.CFGGuider(model), _Sampler(kept)
+            guider.inner_set_conds({name: [[None, condition] for condition in listed] for name, listed in kept.conditions.items()})
+            with model_changes.wrapping(model, {WrappersMP.OUTER_SAMPLE: sampler.replace_arguments}):
+                guider.sample(kept.arguments["noise"], kept.arguments["latent_image"], sampler, kept.arguments["sigmas"])
+            report(sampler.result)
+            return ()
+
+    return RepeatForward

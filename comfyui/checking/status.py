@@ -1,0 +1,57 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Describes each PC's checks for web/check_status.js, and serves the route of its buttons."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+from ..setup.guard import local_only
+from . import verdict
+from .store import PC, Outcome
+
+CHECKED, UNCHECKED, EXCLUDED, OVERRIDDEN = "checked", "unchecked", "excluded", "used anyway"
+USE, EXCLUDE, AGAIN = "use", "exclude", "again"
+LABELS = {USE: "Use it anyway", EXCLUDE: "Exclude it", AGAIN: "Check again"}
+WAITS_FOR_PROMPT = "It is checked after the next prompt that this PC computes."
+WAITS_FOR_IDLE = "It is checked while both PCs are idle."
+FIX = "One of the two PCs computes wrongly. If this PC's images are good, update the other PC's GPU driver and PyTorch."
+MAX_MODELS = 3  # whose passes are shown
+
+
+def describe_outcome(outcome: Outcome) -> str:
+    return f"{outcome.model}: Its result {verdict.describe_error(outcome.error)}."
+
+
+def describe_pc(pc: PC, outcomes: Sequence[Outcome], models: Collection[str], unchecked: Mapping[str, str], can_retry: bool) -> dict[str, Any]:
+    """Returns a PC's entry. models are the latest workflow's files, and unchecked has a sentence for each without an outcome."""
+    if failures := [outcome for outcome in outcomes if not outcome.has_passed]:
+        is_used = all(outcome.is_overridden for outcome in failures)
+        state, actions = (OVERRIDDEN, [EXCLUDE, AGAIN]) if is_used else (EXCLUDED, [USE, AGAIN])
+        lines = [*map(describe_outcome, failures), FIX]
+    else:
+        current = (o for o in outcomes if o.source == "automatic" and o.model not in unchecked and (not models or o.model in models))
+        passed = list({outcome.model: describe_outcome(outcome) for outcome in current}.values())[-MAX_MODELS:]
+        state, actions = CHECKED if passed and not unchecked else UNCHECKED, [AGAIN] if can_retry else []
+        lines = [*passed, *(f"{model}: {text}" for model, text in unchecked.items())] or [WAITS_FOR_PROMPT]
+    return {"name": pc.name, "state": state, "lines": lines, "actions": [{"id": action, "label": LABELS[action]} for action in actions]}
+
+
+def serve(server: Any, act: Callable[[str, str], bool]) -> None:
+    """act takes a PC's name and an action, and returns whether that action is offered."""
+    from aiohttp import web
+
+    async def post(request: Any) -> Any:
+        try:
+            body = await request.json()
+            name, action = body["pc"], body["action"]
+        except (LookupError, TypeError, ValueError):
+            return web.Response(status=400, text='The request must be a JSON object with the fields "pc" and "action".')
+        if not await asyncio.to_thread(act, name, action):
+            return web.Response(status=409, text="That PC has left, or its check has changed. Wait for the tab to update.")
+        return web.json_response({})
+
+    server.routes.post("/distorch/check-status")(local_only(post))

@@ -1,0 +1,50 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Measures the error of a repeated forward, and decides whether it passes, fails or proves nothing."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Sequence
+
+import torch
+
+MAX_ERROR = 0.5  # relative L2. An output of zeros has 1, and an unrelated one about 1.4.
+
+
+class Verdict(enum.Enum):
+    PASSED = enum.auto()
+    FAILED = enum.auto()
+    INCONCLUSIVE = enum.auto()
+
+
+def measure_error(x: torch.Tensor, expected: Sequence[torch.Tensor], found: Sequence[torch.Tensor]) -> float | None:
+    """Returns the largest relative L2 error among the denoised latents of x, or None if one is not finite.
+
+    The error is relative to the predicted noise, x - expected. Relative to the denoised latent, it would grow with the
+    noise level: a high one would amplify rounding, and a low one would hide any fault.
+    """
+    errors = []
+    for wanted, got in zip(expected, found, strict=True):
+        reference = wanted.cpu().double()
+        errors.append(float((got.cpu().double() - reference).norm() / (x.cpu().double() - reference).norm()))
+    return max(errors) if all(map(math.isfinite, errors)) else None
+
+
+def is_measurable(x: torch.Tensor, denoised: torch.Tensor) -> bool:
+    """Returns whether ComfyUI's own output can be a reference. It is zero if no condition was active."""
+    return bool(denoised.isfinite().all() and denoised.any() and (x != denoised).any())
+
+
+def judge(error: float | None, has_other_cause: bool) -> Verdict:
+    """Agreement always counts. A difference counts only if nothing but the PC can have caused it."""
+    if error is not None and error <= MAX_ERROR:
+        return Verdict.PASSED
+    return Verdict.INCONCLUSIVE if has_other_cause else Verdict.FAILED
+
+
+def describe_error(error: float | None) -> str:
+    """Completes a sentence that begins with "Its result"."""
+    return "has NaN or infinite values" if error is None else f"differs from ComfyUI's by {100 * error:.1f} %"
