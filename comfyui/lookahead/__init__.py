@@ -61,7 +61,7 @@ def install() -> None:
         log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, e)
         _read_status = lambda: {"prompts": [], "note": UNKNOWN_COMFYUI}  # noqa: E731
         return
-    _read_status = hooks.dispatcher.status
+    _read_status = lambda: {**hooks.dispatcher.status(), "checks": hooks.dispatcher.checker.describe()}  # noqa: E731
 
 
 def status() -> dict[str, Any]:

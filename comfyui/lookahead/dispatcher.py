@@ -20,6 +20,7 @@ from typing import Any
 import folder_paths
 
 from .. import nodes, replicas
+from ..checking.automatic import Checker
 from ..errors import ClusterError
 from . import catalog, choices, files, memory, overview, payload, queued, schedule, settings
 from .answers import Answers, RecentParts
@@ -27,7 +28,7 @@ from .channel import Message
 from .forecast import HERE, Pace
 from .graph import Prompt
 from .local import Held
-from .machines import NODES_SECONDS, Survey
+from .machines import NODES_SECONDS, Household, Survey
 from .plan import Mode
 from .pool import Job, Purpose, backoff_seconds
 from .process import Child
@@ -47,6 +48,8 @@ class Dispatcher:
     def __init__(self, queue: Any, clock: Callable[[], float] = time.monotonic) -> None:
         self.lock = threading.Condition()  # guards the state, and is notified when a job changes
         self._state, self._wake = State(queue, clock, self._start_child), threading.Event()
+        self.checker = Checker(self._state, self.lock)
+        self._excluded: tuple[str, ...] = ()  # the PCs whose answers have been discarded
         self._thread: threading.Thread | None = None
         self._survey, self._budget, self._parts = Survey(), memory.Budget(), RecentParts()
         self._payloads = payload.Cache()  # replaced when the outputs may have changed, or are no longer held
@@ -72,6 +75,16 @@ class Dispatcher:
             self._state.next = None if prompt is None else (math.inf, "", prompt, extra_data, outputs)
         self.wake()
 
+    def apply_exclusions(self) -> Household:
+        """Discards all answers of the PCs that have failed a check, and returns the PCs."""
+        with self.lock:
+            self._state.apply_exclusions()
+            household = self._state.household
+            if set(household.excluded) - set(self._excluded):  # both caches hold encoded texts
+                self._parts, self._epoch = RecentParts(), self._epoch + 1
+            self._excluded = household.excluded
+            return household
+
     def report(self, note: str) -> None:
         with self.lock:
             self._state.setbacks.report(note)
@@ -89,6 +102,7 @@ class Dispatcher:
         with self.lock:
             state.held, self._parts, self._epoch = {}, RecentParts(), self._epoch + 1
             state.workflows.reset()
+            self.checker.reset()
             for job in list(state.jobs.values()):
                 state.drop(job)
 
@@ -103,6 +117,7 @@ class Dispatcher:
             running = state.running = Running(item, Pace(state.clock()))
             if not item.plan.is_empty:
                 state.set_latest(item)
+            self.checker.yield_to_prompts()
             if not state.jobs and not state.queue.queue:  # a binding of the last queue may be left
                 replicas.bind("")
             if item.plan.models or found.uses_other_pcs:
@@ -272,6 +287,8 @@ class Dispatcher:
             if state.running is None and state.queue.currently_running:
                 return BUSY_SECONDS
             state.set_machines(self._survey.household, found, demands)
+            self.apply_exclusions()
+            self.checker.yield_to_prompts()
             state.consider_sharing()
             state.read_queue()
             state.report_obstacle()
@@ -281,6 +298,7 @@ class Dispatcher:
             starts = choices.choose_starts(state)
         for start in starts:
             self._start(*start)
+        self.checker.start_due(self._make_epoch)
         with self.lock:
             if (latest := state.latest) is not None and latest.plan.targets and latest.plan.mode is Mode.EXPLICIT:
                 state.pool.warm_up(state.clock(), lambda: {**queued.make_loading_request(latest), "epoch": self._epoch})
@@ -307,6 +325,7 @@ class Dispatcher:
         machines, items = state.household.machines if is_before_first else state.machines, [*state.list_waiting(), *state.list_open_guess()]
         is_early = state.running is None and self._wants_early_child()
         has_work = any(map(state.is_eligible, items)) or any(map(state.needs_idle_warm_up, state.household.others))
+        has_work = has_work or self.checker.find_due() is not None
         wanted = min(machines.spare_count, max(1, machines.replica_count)) if has_work else min(machines.spare_count, int(is_early))
         allowed = max(min(MAX_CHILDREN, machines.spare_count), len(state.pool)) if state.settings.samples_ahead else 0
         wanted = min(wanted, allowed)
@@ -341,7 +360,7 @@ class Dispatcher:
             if item is state.latest:  # a repetition must sample again
                 state.switch.note_idle_warm_up(found, machine)
                 held = {digest: h for digest, h in held.items() if digest not in {found.digests[node] for node in found.sampled}}
-            excludes = state.household.list_excludes(machine) if found.mode is Mode.OTHER_PCS else ()
+            excludes = state.household.list_excludes(machine) if found.mode is Mode.OTHER_PCS else state.household.excluded
             job = Job(found, item.cut(held), machine, Pace(state.clock()), purpose, excludes=excludes)
             job.has_other_class = machine in state.find_machines(found).other_classes
         if job.cut.missing:
@@ -360,12 +379,14 @@ class Dispatcher:
             job.answers, job.pace = Answers(folder_paths.get_temp_directory(), self._parts, job.revisions), Pace(state.clock())
             is_running = state.running is not None and state.running.item.plan.key == found.key  # it may have begun meanwhile
             is_free = machine in state.list_idle() or item is state.latest and state.running is None
-            # RecentParts has an earlier job's encodings only for the same files, so the child must not keep them for others.
-            epoch = [self._epoch, *sorted(set(job.revisions.values()))] if found.mode is Mode.OTHER_PCS else self._epoch
-            if is_free and not is_running and state.pool.start(job, {**request, "epoch": epoch}, inputs):
+            if is_free and not is_running and state.pool.start(job, {**request, "epoch": self._make_epoch(job)}, inputs):
                 state.jobs[found.key] = job
                 if purpose is Purpose.TRIAL:
                     state.forecast.record_trial(state.clock(), found, machine)
+
+    def _make_epoch(self, job: Job) -> Any:
+        """RecentParts has an earlier job's encodings only for the same files, so the child must not keep them for others."""
+        return [self._epoch, *sorted(set(job.revisions.values()))] if job.plan.mode is Mode.OTHER_PCS else self._epoch
 
     def _start_child(self) -> Child:
         try:
@@ -386,7 +407,7 @@ class Dispatcher:
             if message["type"] == "ready":
                 self._budget.child_ram_bytes = message["ram_bytes"]
                 state.set_imports(catalog.read_imports(message, state.catalog.imports))
-            if job := state.pool.receive(state.clock(), child, message):
+            if (job := state.pool.receive(state.clock(), child, message)) and not self.checker.receive(job, message):
                 state.forecast.record_pace(job.plan, job.machine, job.pace)
                 state.switch.record(job)
                 if job.is_done:

@@ -15,8 +15,12 @@ from typing import Any
 import execution
 
 from .. import forward_cache
+from ..checking import status
+from ..checking.capture import Observer
 from . import cache_keys, graph
 from .dispatcher import Dispatcher
+from .plan import Mode
+from .queued import Running
 from .substituter import Substituter
 from .turn import Turn
 
@@ -41,6 +45,8 @@ class Hooks:
         self.dispatcher = Dispatcher(server.prompt_queue)
         self._server, self._substituter = server, Substituter()
         self._turn: Turn | None = None
+        self._observer = Observer(self.dispatcher.checker)
+        self._helpers: set[str] = set()  # the other PCs whose results ComfyUI's cache may hold
         self._prompt: graph.Prompt = {}  # that ComfyUI runs
         self._executor: Any = None  # of the running prompt; a node may run another one inside it
         self._depth = 0  # of such executors
@@ -69,7 +75,10 @@ class Hooks:
 
             if self._turn is None or self._turn.is_evaluating or self._depth:
                 return await call(obj, input_data_all)
-            return await self._turn.run_node(unique_id, call, obj, input_data_all)
+            with self._observer.observing(self._turn.running, self._executor.caches.outputs, unique_id, input_data_all):
+                result = await self._turn.run_node(unique_id, call, obj, input_data_all)
+            self._observer.note_outputs(input_data_all, result[0])
+            return result
 
         def queue_updated_and_wake() -> None:
             queue_updated()
@@ -80,10 +89,24 @@ class Hooks:
 
         if not self._server.app.frozen:  # it is if this pack is reloaded while ComfyUI runs
             self._server.app.on_startup.append(start_planning)
+        status.serve(self._server, self.dispatcher.checker.act)
         cache_keys.show_original_prompts()
         cache_keys.install(lambda *args: self._substituter.served.choose_key(*args))
         executor.execute, executor.add_message = execute_with_turn, add_message_and_begin  # type: ignore[method-assign, assignment]
         execution.get_output_data, self._server.queue_updated = get_output_data_in_turn, queue_updated_and_wake
+
+    def _note_helpers(self, running: Running) -> None:
+        if running.item.plan.mode is Mode.SHARED:
+            self._helpers.update(self.dispatcher.apply_exclusions().others)
+        if (replay := running.replay) is not None:
+            self._helpers.add(replay.job.machine.partition("/")[0] if replay.job else replay.machine)
+
+    def _evict_excluded(self, executor: Any) -> None:
+        """Empties ComfyUI's cache if an excluded PC has contributed to it, because any later node may hold a wrong result."""
+        if found := self._helpers.intersection(self.dispatcher.apply_exclusions().excluded):
+            log.info("distorch: ComfyUI's cache is emptied, because it may hold results of %s", ", ".join(sorted(found)))
+            executor.reset()
+            self._helpers.clear()
 
     def _hide_copies(self, data: Any) -> Any:
         """Returns a message without the nodes that the user's prompt lacks."""
@@ -108,6 +131,7 @@ class Hooks:
             if executor.cache_type == execution.CacheType.NONE:
                 self.dispatcher.report_unsupported(NO_CACHE)
             else:
+                self._evict_excluded(executor)
                 if executor.caches.outputs is not self._cache():
                     self._cache, self._substituter = weakref.ref(executor.caches.outputs), Substituter()
                     self.dispatcher.reset()
@@ -125,3 +149,4 @@ class Hooks:
             with _logging_errors():
                 if running is not None:
                     self.dispatcher.end(running, executor.success)
+                    self._note_helpers(running)

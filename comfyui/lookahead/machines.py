@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .. import machine, nodes, parts, replicas
+from ..checking.store import PC, identify_pc, open_store
 from ..errors import ClusterError
 from . import graph, plan
 
@@ -50,6 +51,13 @@ class Household:
 
     names: tuple[str, ...] = ()  # of all nodes
     others: tuple[str, ...] = ()  # the usable ones that are not this PC
+    excluded: tuple[str, ...] = ()  # the PCs that have failed a check; they are not among the others
+    pcs: tuple[PC, ...] = dataclasses.field(default=(), compare=False)  # all with a device but this PC, also if paused
+
+    def apply_exclusions(self) -> Household:
+        """Returns it with the stored exclusions. A PC whose exclusion was lifted becomes usable with the next reading."""
+        excluded = tuple(pc.name for pc in self.pcs if open_store().find_exclusion(pc))
+        return dataclasses.replace(self, others=tuple(name for name in self.others if name not in excluded), excluded=excluded)
 
     @property
     def machines(self) -> Machines:
@@ -65,7 +73,8 @@ def read_household(listed: Sequence[dict[str, Any]]) -> Household:
     """listed are the nodes of /v1/nodes."""
     usable = find_usable(listed)
     others = (node["name"] for node in listed if node["name"] in usable and not machine.is_local(node))
-    return Household(tuple(sorted(node["name"] for node in listed)), tuple(sorted(others)))
+    pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not machine.is_local(node))
+    return Household(tuple(sorted(node["name"] for node in listed)), tuple(sorted(others)), pcs=tuple(pcs)).apply_exclusions()
 
 
 @dataclasses.dataclass(frozen=True)

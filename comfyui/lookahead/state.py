@@ -251,11 +251,21 @@ class State:
         if not self.jobs and self.switch.forget_refusals(self.household.others):  # new plans would drop all jobs
             self._plan_again()
 
+    def apply_exclusions(self) -> None:
+        """Discards the jobs of the PCs that have failed a check, including finished ones."""
+        self.household = self.household.apply_exclusions()
+        replay = self.running.replay if self.running else None
+        if replay is not None and replay.machine in self.household.excluded:
+            replay.fail(f"{replay.machine} has failed a check")
+        for job in [job for job in self.jobs.values() if job.machine.partition("/")[0] in self.household.excluded]:
+            self.drop(job)
+
     def list_spare(self) -> set[str]:
         """Returns the PCs that have the models of a waiting prompt, and that the running prompt does not use itself."""
         items, replay = [*self.window, *filter(None, [self.guess])], self.running.replay if self.running else None
         used = {*self.workflows.own.machines.home, replay.machine if replay and not replay.is_replaying else ""}
-        return {pc for item in items for pc in self.find_machines(item.plan).all_seconds} - used
+        found = {pc for item in items for pc in self.find_machines(item.plan).all_seconds} - used
+        return {pc for pc in found if pc.partition("/")[0] not in self.household.excluded}
 
     def list_idle(self) -> list[str]:
         busy, now = {job.machine for job in self.jobs.values() if not job.is_done}, self.clock()

@@ -45,6 +45,10 @@ class Turn(progress.ProgressHandler):
         self._fallback: Fallback | None = None
         self.is_evaluating = False  # the nodes that run belong to a queued prompt
 
+    @property
+    def running(self) -> Running:
+        return self._running
+
     def prepare(self) -> graph.Prompt:
         """Takes the prompt's job, and returns the prompt that ComfyUI runs."""
         job = self._take_job()
@@ -85,8 +89,8 @@ class Turn(progress.ProgressHandler):
             return Placement(job.machine, job.excludes, _leave_out_inputs(job.list_nodes(), nodes)) if job else None
         household = _ask(lambda: machines.read_household(machines.list_nodes())) or machines.Household()
         if chosen in household.others or household.others and not chosen:
-            return Placement(chosen, household.list_excludes(chosen) if chosen else (), _leave_out_inputs(nodes, nodes), bool(chosen))
-        cause = f"{chosen} is unknown, paused or unreachable" if chosen else "no other PC answers"
+            return Placement(chosen, household.list_excludes(chosen) if chosen else household.excluded, _leave_out_inputs(nodes, nodes), bool(chosen))
+        cause = f"{chosen} is unknown, paused, excluded or unreachable" if chosen else "no other PC answers"
         self._dispatcher.report(f"ComfyUI computes this prompt itself, because {cause}")
         return None
 

@@ -23,6 +23,7 @@ import nodes
 
 from .. import forward_cache, replicas, sharing
 from .. import nodes as our_nodes
+from ..checking import repeat
 from . import cache_keys, channel, graph, machines, memory, payload, plan, stand_ins
 from .channel import Message
 from .pipe_client import Naming, PipeClient
@@ -47,6 +48,7 @@ class Worker:
         limits = {"lru": 0, "ram": 0, "ram_inactive": 0}
         self._executor = execution.PromptExecutor(self._server, execution.CacheType.CLASSIC, limits)
         nodes.NODE_CLASS_MAPPINGS.update({plan.INPUT_NODE: stand_ins.Input, plan.ABSENT_ENCODER_NODE: stand_ins.AbsentEncoderLoader})
+        nodes.NODE_CLASS_MAPPINGS[repeat.NODE] = repeat.make_node(self.report)
         forward_cache.handler = naming = Naming()
         sharing.Sharing.is_enabled = False
         self._shorten_final_nodes(naming)

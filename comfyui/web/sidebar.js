@@ -5,9 +5,11 @@
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
+import { mountChecks } from "./check_status.js";
 import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 
 /**
+ * @typedef {{ checks?: import("./check_status.js").Check[] }} Checks
  * @typedef {{ kind: string, label: string, deployment?: string, bytes: number }} Owner
  * @typedef {{ name: string, total_bytes: number, free_bytes: number, owners: Owner[] }} Memory
  * @typedef {{ name: string, state: string, condition?: string, local: boolean, memories: Memory[] }} Machine
@@ -17,7 +19,7 @@ import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./o
  * @typedef {{ text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
  * @typedef {{ skipped: string[], risk: string, failed: string[] }} Packs
- * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs }} Lookahead
+ * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs } & Checks} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
  * @typedef {{ severity: string, what: string, fix: string }} Limit
  * @typedef {{ image?: LastImage, comparison?: Comparison, lookahead?: Lookahead, limits?: Limit[] }} Work
@@ -310,16 +312,19 @@ function mount(container) {
   const [queue, comparison] = [element("section", ""), element("section", "")];
   const [otherPCs, packs] = [element("section", ""), element("section", "")];
   const limits = element("section", "");
+  const checks = mountChecks({ element, isolated, pair, drawButton });
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
   const sections = element(
     "div",
     "",
+    checks.alerts,
     limits,
     otherPCs,
     queue,
     packs,
     element("section", "", element("h3", "", "Last image on the cluster"), image),
     comparison,
+    checks.section,
     element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
     element("section", "", element("h3", "", "Machines"), machines),
   );
@@ -353,6 +358,7 @@ function mount(container) {
     const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
     queue.replaceChildren(...drawQueue(content.lookahead));
     (content.problem ? problem : queue).prepend(...notices);
+    checks.update(content.lookahead?.checks ?? []);
     limits.replaceChildren(...(content.limits ?? []).map(drawLimit));
     packs.replaceChildren(...drawPacks(content.lookahead?.packs));
     image.replaceChildren(...drawImage(content.image));
