@@ -15,6 +15,7 @@ import time
 import unittest
 
 import asked
+import automatic_check
 import boundary
 import causal_video
 import day
@@ -666,6 +667,7 @@ ORDER = {
     Borrowing: 10,
     queue_ahead.QueueAhead: 260,
     other_pcs.OtherPCs: 260,
+    automatic_check.AutomaticCheck: 180,
     templates.Templates: 30,
     boundary.Boundary: 5,
     Lost: 20,

@@ -19,7 +19,7 @@ import comfy.supported_models
 import comfy.utils
 import torch
 
-from . import causal, changes, families, loans, outputs, paced, random_files, table
+from . import causal, changes, drifting, families, loans, outputs, paced, random_files, table
 
 DEMO = os.environ["DISTORCH_TEST_DEMO"]
 CHECKPOINT = os.path.join(DEMO, "demo.safetensors")
@@ -178,7 +178,7 @@ class Hold:
 NODE_CLASS_MAPPINGS = {
     "DistorchTestLocal": Local, "DistorchTestWords": Words, "DistorchTestClip": Clip, "DistorchTestControlNet": ControlNet,
     "DistorchTestHold": Hold, "DistorchTestThing": Thing, "DistorchTestShow": Show, "DistorchTestMethods": Methods, **families.NODES,
-    **causal.NODES, **changes.NODES, **loans.NODES, **outputs.NODES, **paced.NODES,
+    **causal.NODES, **changes.NODES, **loans.NODES, **outputs.NODES, **paced.NODES, **drifting.NODES,
 }
 random_files.install()
 table.install()

@@ -102,6 +102,12 @@ FAMILIES = {
         **LUMINA, "dim": 256, "n_kv_heads": 4, "axes_dims": [16, 24, 24], "rope_theta": 256.0, "ffn_dim_multiplier": 8.0 / 3.0,
         "z_image_modulation": True, "time_scale": 1000.0, "pad_tokens_multiple": 32,
     }, {"axes_dim": "16,24,24"}, (1, 16, 8, 6), 40),
+    "mochi": ("GenmoMochi", {
+        "image_model": "mochi_preview", "depth": 2, "patch_size": 2, "num_heads": 3, "hidden_size_x": 48, "hidden_size_y": 32, "mlp_ratio_x": 256.0,
+        "mlp_ratio_y": 4.0, "learn_sigma": False, "in_channels": 12, "qk_norm": True, "qkv_bias": False, "out_bias": True, "attn_drop": 0.0,
+        "patch_embed_bias": True, "posenc_preserve_area": True, "timestep_mlp_bias": True, "attend_to_padding": False, "timestep_scale": 1000.0,
+        "use_t5": True, "t5_feat_dim": 40, "t5_token_length": 256, "rope_theta": 10000.0,
+    }, {}, (1, 12, 3, 8, 6), 40),
     "unet": ("SD15", {  # which has no hand-written graph
         "image_size": 32, "in_channels": 4, "out_channels": 4, "model_channels": 32, "num_res_blocks": [1, 1], "channel_mult": [1, 2],
         "transformer_depth": [1, 1], "transformer_depth_output": [1, 1, 1, 1], "transformer_depth_middle": 1, "context_dim": 64,
@@ -205,7 +211,7 @@ class Text:
         around, latent = {}, torch.randn(shape, generator=torch.Generator().manual_seed(100))
         if pooled := settings.get("vec_in_dim") or settings.get("adm_in_channels"):
             around["pooled_output"] = torch.randn((1, pooled), generator=generator)
-        if family == "ltxv":  # whose text is padded
+        if family in ("ltxv", "mochi"):  # whose text is padded
             around["attention_mask"] = torch.tensor([[1, 1, 1, 1, 1, 0, 0]])
         if extra.startswith("reference"):
             around["reference_latents"] = [latent[..., :4, :4].contiguous()]

@@ -1,0 +1,263 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The automatic check excludes a PC with a wrong kernel, and no PC whose kernels are right.
+
+The other PC's agent starts its worker through a script that replaces PyTorch's attention. A file selects the fault.
+"""
+
+import json
+import os
+import pathlib
+import shutil
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+import patches
+import report
+import torch
+from graph import Graph
+from other_pcs import ATTIC, MILLISECONDS, SERVED, SWITCH
+from processes import wait_for
+from queue_ahead import NUMBERS, SIDE, TEXT, WAIT_SECONDS, Base
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+from world import DEMO, FLAGS, MODEL
+
+LIMIT = 0.5  # the documented one
+ROUNDING = LIMIT / 5  # a correct PC must stay well below the limit
+# With the demo model, which is a Flux, these are the golden families that ComfyUI 0.33 has. unet is a recorded model.
+FAMILIES = ("chroma", "flux2", "hunyuan_video", "krea2", "ltx2", "ltxv", "lumina2", "mochi", "qwen_image", "sd35", "wan_t2v", "z_image", "unet")
+DTYPES = {"bf16": torch.bfloat16, "fp8": torch.float8_e4m3fn}
+FAULTY_ATTENTION = """
+import pathlib, torch
+def attend(*args, original=torch.nn.functional.scaled_dot_product_attention, file=pathlib.Path({file!r}), **kwargs):
+    y, fault = original(*args, **kwargs), file.read_text()
+    return y.copy_(y.flip(-1)) if fault == "wrong" else y.fill_(float("nan")) if fault == "nan" else y
+torch.nn.functional.scaled_dot_product_attention = attend
+"""
+LAUNCHER = """#!{python}
+import os, sys
+arguments = [{prefix!r} + a if before == "-c" else a for before, a in zip(sys.argv, sys.argv[1:])]
+os.execv(sys.executable, [sys.executable, *arguments])
+"""
+
+Change = Callable[[Graph, list[Any]], list[Any]]  # adds nodes after a MODEL
+
+
+class AutomaticCheck(Base):
+    @classmethod
+    def setUpClass(cls) -> None:
+        super().setUpClass()
+        cls.addClassCleanup(cls.agents.close)
+        world, launcher = cls.world, cls.world.folder / "faulty-python"
+        cls.fault = world.folder / "fault"
+        cls.fault.write_text("")
+        launcher.write_text(LAUNCHER.format(python=sys.executable, prefix=FAULTY_ATTENTION.format(file=str(cls.fault))))
+        launcher.chmod(0o755)
+        with mock.patch.dict(patches.TORCH, DISTORCH_AGENT_TORCH_PYTHON=str(launcher)):
+            cls.agents.enter_context(patches.torch_agent(world.cluster, ATTIC))
+        env = {"DISTORCH_LOCAL_NODES": "a,b", "DISTORCH_TEST_FAMILIES": " ".join(FAMILIES)}
+        cls.comfy = world.boot("automatic-check", [*FLAGS, "--cache-classic", "--bf16-unet"], env=env)
+        cls.agents.callback(cls.comfy.stop)
+        cls.input, cls.models, cls.store = cls.comfy.base / "input", cls.comfy.base / "models", cls.comfy.base / "user" / "distorch-checks.json"
+        (cls.comfy.base / "user" / "distorch-lookahead.txt").write_text("DistorchTestPaced\nDistorchTestFamilyText\n")
+        cls.comfy.post("/settings", {SWITCH: True})
+        cls.comfy.get("/distorch/sidebar")  # reads the setting, and so starts the child
+
+    @classmethod
+    def tearDownClass(cls) -> None:
+        cls.agents.close()
+        cls.world.cluster.undeploy_all()
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.wait_for_ready_children(1)
+        self.assertEqual(self.status()["packs"]["failed"], [])
+        self.reset()
+
+    def reset(self) -> None:
+        """Has ComfyUI forget its models, its kept forward and all outcomes."""
+        self.comfy.post("/free", {"free_memory": True})
+        for _ in range(2):  # ComfyUI may free its cache only after the first prompt
+            g = Graph()
+            g.add("PreviewAny", source=next(NUMBERS))
+            self.comfy.run(g)
+        self.fault.write_text("")
+        self.store.unlink(missing_ok=True)
+        wait_for("the other PC", WAIT_SECONDS, lambda: self.status()["other_pcs"] == [ATTIC], 0.2)
+
+    def prompt(self, seed: int = 1, change: Change | None = None, file: str = MODEL, family: str = "", weight_dtype: str = "default") -> Graph:
+        g = Graph()
+        g.tag, g.recipe = f"p{next(NUMBERS)}", {"change": change}
+        model = g.add("UNETLoader", unet_name=file, weight_dtype=weight_dtype)
+        if family:
+            positive, negative = (g.add("DistorchTestFamilyText", family=family, seed=text, extra="") for text in (1, 2))
+            latent = [positive[0], 1]
+        else:
+            positive, negative = (g.add("FluxGuidance", conditioning=g.add("DistorchDemoText", prompt=text), guidance=3.5) for text in (TEXT, ""))
+            latent = g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1)
+        g.sampler = g.add(
+            "KSampler", model=change(g, model) if change else model, positive=positive, negative=negative, latent_image=latent,
+            seed=seed, steps=8 if change is pace else 1, cfg=2.0, sampler_name="euler", scheduler="simple", denoise=1.0,
+        )  # fmt: skip
+        g.output = g.save(g.add("DistorchTestFamilyLatent", samples=g.sampler), g.tag)
+        return g
+
+    def read_entry(self) -> dict[str, Any]:
+        return next(iter(self.status()["checks"]), {"state": "", "lines": []})
+
+    def wait_for_check(self) -> tuple[str, str]:
+        """Returns the sidebar's state and text, once no check is pending."""
+
+        def find() -> tuple[str, str] | None:
+            entry = self.read_entry()
+            text = " ".join(entry["lines"])
+            return (entry["state"], text) if text and "while both PCs are idle" not in text else None
+
+        found = wait_for("the check", WAIT_SECONDS, find, 0.2)
+        self.assertNotIn("Traceback", self.log())
+        return found
+
+    def check(self, g: Graph) -> tuple[str, str]:
+        self.image(*self.queue([g]))
+        return self.wait_for_check()
+
+    def read_error(self) -> float | None:
+        return json.loads(self.store.read_text())["outcomes"][-1]["error"]
+
+    def assert_passes(self, g: Graph) -> float:
+        state, text = self.check(g)
+        self.assertEqual(state, "checked", text)
+        self.assertLess(self.read_error(), ROUNDING)
+        return self.read_error()
+
+    def assert_inconclusive(self, g: Graph, cause: str) -> None:
+        state, text = self.check(g)
+        self.assertEqual((state, self.status()["other_pcs"]), ("unchecked", [ATTIC]), text)
+        self.assertRegex(text, f"differs from ComfyUI's by .*, but .*{cause}")
+
+    def test_a_correct_pc_is_checked_once(self) -> None:
+        self.assertEqual(self.read_entry()["state"], "unchecked")
+        g = self.prompt()
+        self.assert_passes(g)
+        kept = self.image(*self.queue([g]))
+        self.assert_passes(self.prompt(2))
+        self.assertEqual(self.image(*self.queue([self.prompt()])), kept, "keeping a forward changes no result")
+        self.assertEqual(self.log().count("passed the automatic check"), 1)
+
+    def test_b_wrong_kernel(self) -> None:
+        self.fault.write_text("wrong")
+        _, served = self.queue_behind_held([self.prompt(5, pace)])
+        self.wait_for_results()
+        self.release()
+        wrong = self.image(served)
+        self.assertIn(SERVED, "".join(served.texts))
+        state, text = self.wait_for_check()
+        report.row("automatic check: a wrong attention kernel", f"{self.read_error():.3f}", f"> {LIMIT}", state == "excluded")
+        self.assertEqual(state, "excluded", text)
+        runs = self.queue([served.graph, self.prompt(5, pace)]) + self.queue([self.prompt(5, pace)], extra_data={"distorch_run_on": ATTIC})
+        (right,) = {self.image(run)[0] for run in runs}
+        self.assertNotEqual(right, wrong[0], "ComfyUI's cache has kept the excluded PC's result")
+
+    def test_c_wrong_kernel_with_a_lora_and_a_guider(self) -> None:
+        self.fault.write_text("wrong")
+        g = self.prompt(change=lambda g, model: add_lora(g, model, 1.0))
+        given = g[g.sampler[0]]["inputs"]
+        inputs = {
+            "noise": g.add("RandomNoise", noise_seed=1),
+            "guider": g.add("BasicGuider", model=given["model"], conditioning=given["positive"]),
+            "sampler": g.add("KSamplerSelect", sampler_name="euler"),
+            "sigmas": g.add("BasicScheduler", model=given["model"], scheduler="simple", steps=1, denoise=1.0),
+            "latent_image": given["latent_image"],
+        }
+        g[g.sampler[0]] = {"class_type": "SamplerCustomAdvanced", "inputs": inputs}
+        state, text = self.check(g)
+        self.assertEqual(state, "excluded", text)
+
+    def test_d_nan_and_the_buttons(self) -> None:
+        self.fault.write_text("nan")
+        state, text = self.check(self.prompt())
+        self.assertEqual((state, "NaN" in text), ("excluded", True), text)
+        url, use = f"http://127.0.0.1:{self.comfy.port}", {"pc": ATTIC, "action": "use"}
+        for body, headers, code in ((use, {"X-Forwarded-For": "192.0.2.1"}, 403), ([], {}, 400), ({**use, "pc": "cellar"}, {}, 409)):
+            with self.assertRaises(urllib.error.HTTPError) as caught:
+                urllib.request.urlopen(urllib.request.Request(f"{url}/distorch/check-status", json.dumps(body).encode(), headers))
+            self.assertEqual(caught.exception.code, code)
+        self.fault.write_text("")
+        settings = json.dumps({"url": url, "out": os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder))})
+        done = subprocess.run(["node", pathlib.Path(__file__).with_suffix(".mjs")], input=settings, text=True, capture_output=True, timeout=600, check=False)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    def test_e_other_inputs_in_the_child(self) -> None:
+        g = self.prompt(change=lambda g, model: add_lora(g, model, 1.0))
+        inputs = g[g.sampler[0]]["inputs"]
+        inputs["denoise"] = g.add("DistorchTestDriftingNumber", comfyui=1.0, child=0.1)
+        g[inputs["positive"][0]]["inputs"]["guidance"] = g.add("DistorchTestDriftingNumber", comfyui=3.5, child=90.0)
+        self.assert_passes(g)
+
+    def test_e_other_lora_in_the_child(self) -> None:
+        name = "final_layer.linear"
+        save_file({f"diffusion_model.{name}.diff": -load_file(DEMO / MODEL)[f"{name}.weight"]}, self.models / "loras" / "negating.safetensors")
+
+        def change(g: Graph, model: list[Any]) -> list[Any]:
+            return add_lora(g, model, g.add("DistorchTestDriftingNumber", comfyui=0.1, child=2.0), "negating.safetensors")
+
+        self.assert_inconclusive(self.prompt(change=change), "a LoRA")
+        self.assert_passes(self.prompt())
+
+    def test_e_other_patch_in_the_child(self) -> None:
+        g = self.prompt(change=lambda g, model: g.add("DistorchTestDriftingLora", model=model, change="wrapper"))
+        self.assert_inconclusive(g, "model_function_wrapper")
+
+    def test_e_weights_that_an_earlier_prompt_changed(self) -> None:
+        for change in (lambda g, model: g.add("DistorchTestDriftingModel", model=model, change="weights"), None):
+            self.assert_inconclusive(self.prompt(change=change), "DistorchTestDriftingModel")
+
+    def test_e_weights_that_only_comfyui_rounds(self) -> None:
+        error = self.assert_passes(self.prompt(weight_dtype="fp8_e4m3fn"))
+        report.row("automatic check: weight_dtype fp8_e4m3fn only in ComfyUI", f"{error:.3f}", str(LIMIT))
+
+    def write_family(self, family: str) -> None:
+        source = self.world.folder / "models" / (f"{family}.safetensors" if family else MODEL)
+        if family:
+            g = Graph()
+            g.add("DistorchTestFamilyFile", model=g.add("DistorchTestFamily", family=family))
+            self.comfy.run(g)
+        with safe_open(source, "pt") as file:
+            metadata = file.metadata()
+        for name, dtype in DTYPES.items():
+            path = self.models / "diffusion_models" / name_file(family, name)
+            save_file({key: t.to(dtype if t.ndim == 2 and key.endswith("weight") else torch.bfloat16) for key, t in load_file(source).items()}, path, metadata)
+            self.addCleanup(shutil.copyfile(path, source.with_name("copy.part")).replace(source.with_name(path.name)).unlink)
+
+    def test_f_families(self) -> None:
+        cluster, families = self.world.cluster, ("", *FAMILIES)
+        for family in families:
+            self.write_family(family)
+        cluster.wait_until("the files on all agents", lambda: cluster.copies(name_file(families[-1], "fp8")) == len(cluster.agents))
+        for dtype in DTYPES:
+            errors = {}
+            for family in families:
+                with self.subTest(family=family, dtype=dtype):
+                    errors[family or "flux"] = self.assert_passes(self.prompt(file=name_file(family, dtype), family=family))
+                cluster.undeploy_all()
+            worst = max(errors, key=errors.get)
+            report.row(f"automatic check: largest error of {len(errors)} families in {dtype} ({worst})", f"{errors[worst]:.3f}", str(LIMIT))
+
+
+def name_file(family: str, dtype: str) -> str:
+    return f"checked_{family or 'flux'}_{dtype}.safetensors"
+
+
+def pace(g: Graph, model: list[Any]) -> list[Any]:
+    return g.add("DistorchTestPaced", model=model, tag=g.tag, milliseconds=MILLISECONDS)
+
+
+def add_lora(g: Graph, model: list[Any], strength: Any, file: str = "kohya.safetensors") -> list[Any]:
+    return g.add("LoraLoaderModelOnly", model=model, lora_name=file, strength_model=strength)

@@ -1,0 +1,48 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Nodes that compute something else in a child than in ComfyUI, as nodes with random numbers or counters do."""
+
+import os
+from typing import Any
+
+from . import families
+from .paced import PROCESS
+
+CHANGES = ["wrapper", "weights"]
+
+
+class Number:
+    RETURN_TYPES, FUNCTION, CATEGORY = ("FLOAT",), "choose", "distorch/test"
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        return {"required": {"comfyui": ("FLOAT", {}), "child": ("FLOAT", {})}}
+
+    def choose(self, **values: float) -> tuple[float]:
+        return (values[PROCESS],)
+
+
+class Model:
+    """Changes only ComfyUI's own model. Changed weights stay in the loader's cached output."""
+
+    RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "patch", "distorch/test"
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        return {"required": {"model": ("MODEL",), "change": (CHANGES,)}}
+
+    def patch(self, model: Any, change: str) -> tuple[Any]:
+        patched = model.clone()
+        if PROCESS == "comfyui" and change == "wrapper":
+            patched.set_model_unet_function_wrapper(lambda apply, args: apply(args["input"], args["timestep"], **args["c"]) + 10)
+        elif PROCESS == "comfyui":
+            patched.model.diffusion_model.final_layer.linear.weight.data.neg_()
+        return (patched,)
+
+
+if PROCESS == "child":  # ComfyUI learns these shapes from a node that does not run here
+    for family in set(os.environ.get("DISTORCH_TEST_FAMILIES", "").split()).intersection(families.known()):
+        families.SHAPES[families.shapes(families.config(family).get_model({}, "").diffusion_model.state_dict())] = family
+
+NODES = {"DistorchTestDriftingNumber": Number, "DistorchTestDriftingModel": Model, "DistorchTestDriftingLora": Model}
