@@ -6,10 +6,12 @@
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { makeCheckSections } from "./check.js";
+import { mountChecks } from "./check_status.js";
 import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 import { mountSetup } from "./setup.js";
 
 /**
+ * @typedef {{ checks?: import("./check_status.js").Check[] }} Checks
  * @typedef {{ kind: string, label: string, deployment?: string, bytes: number }} Owner
  * @typedef {{ name: string, total_bytes: number, free_bytes: number, owners: Owner[] }} Memory
  * @typedef {{ name: string, state: string, condition?: string, local: boolean, memories: Memory[] }} Machine
@@ -19,7 +21,7 @@ import { mountSetup } from "./setup.js";
  * @typedef {{ title?: string, text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
  * @typedef {{ skipped: string[], risk: string, failed: string[] }} Packs
- * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs, returned?: string[] }} Lookahead
+ * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs, returned?: string[] } & Checks} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
  * @typedef {{ severity: string, what: string, fix: string }} Limit
  * @typedef {{ image?: Measured, last_queue?: Measured, comparison?: Comparison, lookahead?: Lookahead, limits?: Limit[] }} Work
@@ -342,11 +344,13 @@ function mount(container) {
   const [returned, lastQueue] = [element("section", ""), element("section", "")];
   const [otherPCs, packs] = [element("section", ""), element("section", "")];
   const limits = element("section", "");
+  const checks = mountChecks({ element, isolated, pair, drawButton });
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
   const checking = makeCheckSections();
   const sections = element(
     "div",
     "",
+    checks.alerts,
     limits,
     otherPCs,
     checking.check,
@@ -356,6 +360,7 @@ function mount(container) {
     packs,
     element("section", "", element("h3", "", "Last image on the cluster"), image),
     comparison,
+    checks.section,
     element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
     element("section", "", element("h3", "", "Machines"), machines),
   );
@@ -391,6 +396,7 @@ function mount(container) {
     const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
     queue.replaceChildren(...drawQueue(content.lookahead));
     (sections.hidden ? problem : queue).prepend(...notices);
+    checks.update(content.lookahead?.checks ?? []);
     limits.replaceChildren(...(content.limits ?? []).map(drawLimit));
     packs.replaceChildren(...drawPacks(content.lookahead?.packs));
     const returns = content.lookahead?.returned ?? [];
