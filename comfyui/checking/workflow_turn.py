@@ -40,11 +40,10 @@ def plan_check(prompt: graph.Prompt, outputs: list[str]) -> Repetition:
 
 def read_other_pcs() -> tuple[machines.Household, dict[str, store.PC]]:
     """Returns the household, and the identity of each usable other PC. It raises ClusterError if there is none."""
-    listed = machines.list_nodes()
-    household = machines.read_household(listed)
+    household = machines.read_household(machines.list_nodes())
     if not household.others:
         raise ClusterError("no other PC is ready; see the machines in the distorch tab")
-    return household, {node["name"]: store.identify_pc(node) for node in listed if node["name"] in household.others}
+    return household, {pc.name: pc for pc in household.pcs if pc.name in household.others}
 
 
 class CheckTurn(Turn):

@@ -35,6 +35,8 @@ SWITCH = "distorch.useOtherPCs"
 class Household(Base):
     """A ComfyUI with other packs, and the PC attic."""
 
+    cache_flags = ("--cache-classic",)
+
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
@@ -43,7 +45,7 @@ class Household(Base):
         cls.agents.callback((models / "vae" / VAE).unlink)
         cls.agents.enter_context(patches.torch_agent(world.cluster, ATTIC))
         packs = {file.name: file for file in (HERE / "packs").glob("*.py")}
-        cls.comfy = world.boot(cls.__name__, [*FLAGS, "--cache-classic"], packs, {"DISTORCH_LOCAL_NODES": "a,b"})
+        cls.comfy = world.boot(cls.__name__, [*FLAGS, *cls.cache_flags], packs, {"DISTORCH_LOCAL_NODES": "a,b"})
         cls.agents.callback(cls.comfy.stop)
         cls.input, cls.output = cls.comfy.base / "input", cls.comfy.base / "output"
         (cls.comfy.base / "models" / "vae").symlink_to(models / "vae")

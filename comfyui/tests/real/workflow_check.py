@@ -23,6 +23,8 @@ ROUTE = "/distorch/workflow-check"
 
 
 class WorkflowCheck(other_pcs.Household):
+    cache_flags = ()
+
     def setUp(self):
         Base.setUp(self)
         self.comfy.post("/settings", {other_pcs.SWITCH: True, "distorch.sampleAhead": False})  # a check needs no child process
