@@ -89,7 +89,7 @@ class CheckTurn(Turn):
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
         if self._active is None:
             return
-        self.is_evaluating = True
+        self.is_evaluating, last_image = True, nodes.CLUSTER.last_image
         try:
             with outage.WAITER.disabled():
                 self._compare_all(self._active)
@@ -98,7 +98,7 @@ class CheckTurn(Turn):
         except Exception as e:
             self._result.problem = _log_failure(LOCAL, e)
         finally:
-            self.is_evaluating = False
+            self.is_evaluating, nodes.CLUSTER.last_image = False, last_image  # the sidebar describes only ordinary prompts
 
     def end(self) -> None:
         if not self._result.rows and not self._result.problem:
