@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The content of the sidebar tab: the queue, the gain of the last image, loaded models and machines.
+"""The content of the sidebar tab: the queue, measured and expected times, loaded models and machines.
 
 The browser gets only this content. The connection line and its token stay in this process.
 """
@@ -14,8 +14,10 @@ from typing import Any
 from . import boundary, comparison, connection, lookahead, outage, outcome
 from .client import Client
 from .cluster import Cluster, lacks_route, seconds
-from .errors import ClusterError
+from .errors import ClusterError, Unreachable
+from .gain import queues, wording
 from .machine import is_local
+from .setup import advice, program
 
 TIMEOUT_SECONDS = 10
 MAX_LIMITS = 8  # problems of machines that the tab shows
@@ -30,7 +32,9 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
-    if not connection.given():
+    if not connection.given() and not connection.is_managed():
+        if program.is_bundled():  # the tab's setup part says what to do, and a PC that shares its GPU needs no connection
+            return {"state": "no_connection"}
         return _problem(
             "no_connection",
             "No cluster is connected.",
@@ -46,15 +50,21 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
             return _problem("old_coordinator", "The coordinator is too old for this tab.", fix)
         if waiting := outage.WAITER.describe():
             return _problem("error", "The queue waits for the cluster, and continues when it answers.", waiting)
+        if isinstance(e, Unreachable) and connection.is_managed():  # the setup part shows the start or the failure
+            return {"state": "error"}
         return _problem("error", "The cluster cannot be read.", str(e))
     machines = summary.get("machines") or []
     for machine in machines:
         machine["local"] = is_local(machine)
+        if connection.is_managed():
+            advice.replace_fixes(machine)
     content: dict[str, Any] = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["limits"] = _describe_limits(machines)
     if waiting := outage.WAITER.describe():  # the node shows only two lines of it, and may be off the screen
         content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
     content["lookahead"] = lookahead.status()
+    if queue := content["lookahead"].pop("last_queue", None):
+        content["last_queue"] = _describe_queue(queues.Summary(**queue), machines)
     if image := cluster.last_image:
         content["image"] = _describe_image(image)
         content["comparison"] = _describe_comparison(client, image, machines)
@@ -78,21 +88,50 @@ def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
     problems = [problem for machine in machines for problem in machine.get("problems") or []]
     for name in (machine["name"] for machine in machines if machine.get("state") == "missing"):
         fix = f"Switch {name} on and start distorch there. If it is running, run `distorch doctor` on both PCs."
+        if connection.is_managed():
+            fix = f"Switch {name} on, and start ComfyUI or distorch there."
         problems.append({"severity": "note", "text": f"{name} is missing.", "fix": fix})
     problems.sort(key=lambda problem: {"broken": 0, "note": 2}.get(problem["severity"], 1))
     return [{"severity": p["severity"], "what": p["text"], "fix": p.get("fix", "")} for p in problems[:MAX_LIMITS]]
 
 
+def _make_row(label: str, time: float) -> dict[str, Any]:
+    return {"label": label, "time": time, "text": seconds(time)}
+
+
+def _compare_times(measured: float, alone: float | None) -> list[dict[str, Any]]:
+    return [_make_row("With distorch", measured), _make_row("ComfyUI alone, at its best", alone)] if alone else []
+
+
 def _describe_image(image: outcome.Image) -> dict[str, Any]:
-    """Returns the line after the last image in parts. Its rows are forecast times relative to each other."""
-    rows = []
-    if image.speedup:
-        rows = [{"label": "With distorch", "time": 1.0}, {"label": image.baseline, "time": image.speedup}]
-    detail = f"Sampling took {seconds(image.seconds)}" + (f" on {image.shares}." if image.shares else ".")
-    headline, is_cut, advice = image.summary.partition("; to repeat ")
-    if is_cut:
-        detail += f" To repeat {advice}."
-    return {"headline": headline or "Computed on the cluster", "detail": detail, "rows": rows}
+    """Returns the line after the last image in parts. Its rows are measured seconds."""
+    sentences = [image.shares, *(note[:1].upper() + note[1:] for note in image.notes.split("; "))]
+    if not image.alone_seconds and not image.is_ahead:
+        sentences.append(f"No comparison: {queues.UNMEASURED}. Run the workflow once with ComfyUI's own loaders")
+    return {
+        "headline": f"Sampling took {wording.describe_duration(image.total_seconds, image.alone_seconds)}",
+        "detail": " ".join(f"{sentence}." for sentence in sentences if sentence),
+        "rows": _compare_times(image.total_seconds, image.alone_seconds),
+    }
+
+
+def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the last finished queue with the fields of an image, and with each PC's number of prompts."""
+    local = [machine["name"] for machine in machines if machine["local"]]
+    counts: dict[str, float] = {}
+    for name, count in queue.shares.items():
+        label = name or (local[0] if len(local) == 1 else "This PC")
+        counts[label] = counts.get(label, 0.0) + count
+    total = sum(counts.values())
+    shares = ", ".join(f"{name} sampled {round(count, 1):g} ({100 * count / total:.0f} %)" for name, count in counts.items())
+    return {
+        "headline": f"{queue.prompts} prompts took {wording.describe_duration(queue.seconds, queue.alone_seconds)}",
+        "detail": f"{shares}." + (f" No comparison: {queue.obstacle}." if queue.obstacle else ""),
+        "rows": _compare_times(queue.seconds, queue.alone_seconds),
+        "prompts": queue.prompts,
+        "seconds": queue.seconds,
+        "shares": counts,
+    }
 
 
 def _describe_comparison(client: Client, image: outcome.Image, machines: list[dict[str, Any]]) -> dict[str, Any]:
@@ -101,32 +140,29 @@ def _describe_comparison(client: Client, image: outcome.Image, machines: list[di
     if len(ready) < 2:
         return {}
     try:
-        found = _request_comparison(client, image.deployment, (tuple(sorted(image.workload.items())), ready))
+        found = _request_comparison(client, image.deployment, image.steps, (tuple(sorted(image.workload.items())), ready))
     except ClusterError:  # the next poll asks again
         return {}
     if not found.get("comfyui_alone"):
         return {}
-
-    def row(label: str, time: float) -> dict[str, Any]:
-        return {"label": label, "time": time, "text": seconds(time)}
-
     rows = [
-        row("One image", found["distorch"]["image_seconds"]),
-        row("Each image of a queue", found["distorch"]["queue_image_seconds"]),
-        row("ComfyUI alone", found["comfyui_alone"]["image_seconds"]),
+        _make_row("One image", found["distorch"]["image_seconds"]),
+        _make_row("Each image of a queue", found["distorch"]["queue_image_seconds"]),
+        _make_row("ComfyUI alone", found["comfyui_alone"]["image_seconds"]),
     ]
     options = [
         {"text": method["text"], "detail": f"{method['enable']} {method['compare']}".replace("`", "")}
         for method in found.get("approximations") or []
     ]
-    return {"text": found["text"], "rows": rows, "options": options}
+    steps = f", at {found['steps']} step{'s' * (found['steps'] != 1)}" if found["steps"] else ""
+    return {"title": f"Expected for this model{steps}", "text": found["text"], "rows": rows, "options": options}
 
 
 @functools.lru_cache(maxsize=1)
-def _request_comparison(client: Client, deployment: str, _inputs: object) -> dict[str, Any]:
-    """Caches the comparison until the image's size or the machines change, because it takes several searches."""
+def _request_comparison(client: Client, deployment: str, steps: int, _inputs: object) -> dict[str, Any]:
+    """Caches the comparison until the image's size, its steps or the machines change, because it takes several searches."""
     try:
-        return comparison.for_deployment(client, deployment)
+        return comparison.for_deployment(client, deployment, steps)
     except ClusterError as e:
         if e.code == "not_found":
             return {}

@@ -5,22 +5,26 @@
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
+import { makeCheckSections } from "./check.js";
+import { mountChecks } from "./check_status.js";
 import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+import { mountSetup } from "./setup.js";
 
 /**
+ * @typedef {{ checks?: import("./check_status.js").Check[] }} Checks
  * @typedef {{ kind: string, label: string, deployment?: string, bytes: number }} Owner
  * @typedef {{ name: string, total_bytes: number, free_bytes: number, owners: Owner[] }} Memory
  * @typedef {{ name: string, state: string, condition?: string, local: boolean, memories: Memory[] }} Machine
  * @typedef {{ name: string, title: string, state_text: string, text: string, cached: boolean }} Model
  * @typedef {{ label: string, time: number, text?: string }} Row
- * @typedef {{ headline: string, detail: string, rows: Row[] }} LastImage
- * @typedef {{ text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
+ * @typedef {{ headline: string, detail: string, rows: Row[] }} Measured
+ * @typedef {{ title?: string, text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
  * @typedef {{ skipped: string[], risk: string, failed: string[] }} Packs
- * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs }} Lookahead
+ * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs, returned?: string[] } & Checks} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
  * @typedef {{ severity: string, what: string, fix: string }} Limit
- * @typedef {{ image?: LastImage, comparison?: Comparison, lookahead?: Lookahead, limits?: Limit[] }} Work
+ * @typedef {{ image?: Measured, last_queue?: Measured, comparison?: Comparison, lookahead?: Lookahead, limits?: Limit[] }} Work
  * @typedef {Work & { problem?: Problem, turned_off?: string[], machines?: Machine[], models?: Model[] }} Content
  */
 
@@ -33,7 +37,7 @@ const COLOURS = ["#7c86f2", "#2fae9b", "#d874b4", "#4aa3e0", "#9bb83d", "#b183e8
  * @param {string} classes
  * @param {(Node | string)[]} children
  */
-function element(tag, classes, ...children) {
+export function element(tag, classes, ...children) {
   const made = document.createElement(tag);
   made.className = classes;
   made.append(...children);
@@ -44,7 +48,7 @@ function element(tag, classes, ...children) {
  * Isolates a text from the cluster, and makes its control characters visible.
  * @param {string} text
  */
-function isolated(text) {
+export function isolated(text) {
   const escaped = text.replace(
     /[\p{Cc}\p{Bidi_Control}]/gu,
     (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`,
@@ -101,21 +105,50 @@ function drawTimes(rows) {
   });
 }
 
-/** @param {LastImage | undefined} image */
+/** @param {Measured} measured */
+function drawMeasured({ headline, rows, detail }) {
+  return [
+    element("p", "distorch-headline", isolated(headline)),
+    ...drawTimes(rows),
+    element("p", "distorch-soft", isolated(detail)),
+  ];
+}
+
+/** @param {Measured | undefined} image */
 function drawImage(image) {
   if (!image) return [element("p", "distorch-soft", "Generate an image to see what the cluster gains.")];
+  return drawMeasured(image);
+}
+
+/** @param {Measured | undefined} queue */
+function drawLastQueue(queue) {
+  if (!queue) return [];
+  const made = element("div", "", ...drawMeasured(queue));
+  made.toggleAttribute("data-last-queue");
+  return [element("h3", "", "Last queue"), made];
+}
+
+/** @param {string[]} notices One for each workflow that has returned to ComfyUI. */
+function drawReturned(notices) {
+  if (notices.length === 0) return [];
+  const result = element("p", "distorch-soft");
+  result.role = "status";
+  const button = drawButton("Try my other PCs again", async () => {
+    const answer = await api.fetchApi("/distorch/retry", { method: "POST" }).catch(() => undefined);
+    result.replaceChildren(answer?.ok ? "" : "Nothing has changed: ComfyUI does not answer.");
+  });
   return [
-    element("p", "distorch-headline", isolated(image.headline)),
-    ...drawTimes(image.rows),
-    element("p", "distorch-soft", isolated(image.detail)),
+    ...notices.map((text) => element("p", "distorch-item distorch-limit", isolated(text))),
+    element("div", "distorch-actions", button),
+    result,
   ];
 }
 
 /** @param {Comparison} comparison */
-function drawComparison({ text = "", rows = [], options = [] }) {
+function drawComparison({ title = "", text = "", rows = [], options = [] }) {
   if (rows.length === 0) return [];
   return [
-    element("h3", "", "Forecast for this model"),
+    element("h3", "", title),
     ...drawTimes(rows),
     element("p", "distorch-soft", isolated(text)),
     ...options.flatMap((option) => [
@@ -256,7 +289,7 @@ function drawFix(fix) {
 }
 
 /** @param {Limit} limit A problem of one machine, or the wait of the running prompt. */
-function drawLimit({ severity, what, fix }) {
+export function drawLimit({ severity, what, fix }) {
   const classes = `distorch-item distorch-limit ${severity === "note" ? "" : "distorch-fault"}`;
   return element("div", classes, element("p", "", isolated(what)), drawFix(fix));
 }
@@ -308,18 +341,26 @@ function mount(container) {
     element("div", ""),
   ];
   const [queue, comparison] = [element("section", ""), element("section", "")];
+  const [returned, lastQueue] = [element("section", ""), element("section", "")];
   const [otherPCs, packs] = [element("section", ""), element("section", "")];
   const limits = element("section", "");
+  const checks = mountChecks({ element, isolated, pair, drawButton });
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
+  const checking = makeCheckSections();
   const sections = element(
     "div",
     "",
+    checks.alerts,
     limits,
     otherPCs,
+    checking.check,
+    returned,
     queue,
+    lastQueue,
     packs,
     element("section", "", element("h3", "", "Last image on the cluster"), image),
     comparison,
+    checks.section,
     element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
     element("section", "", element("h3", "", "Machines"), machines),
   );
@@ -330,8 +371,9 @@ function mount(container) {
   sections.hidden = true;
   const tab = element("div", "distorch-tab", element("h2", "", "distorch"), problem, sections);
   container.replaceChildren(tab);
+  tab.append(checking.report);
 
-  let [shown, shownSwitch] = ["", ""];
+  let [shown, shownSwitch, shownReturns] = ["", "", ""];
   let isReading = false;
   async function refresh() {
     if (isReading || document.hidden || tab.offsetParent === null) return;
@@ -339,22 +381,28 @@ function mount(container) {
     const content = await read();
     isReading = false;
     const names = content.lookahead?.other_pcs ?? [];
+    checking.update(names);
     const state = JSON.stringify([readSetting(USE_OTHER_PCS), names]);
     if (state !== shownSwitch) otherPCs.replaceChildren(...drawSwitch(names)); // keeps the focus otherwise
     shownSwitch = state;
     if (shown === JSON.stringify(content)) return; // keeps the user's text selection
     shown = JSON.stringify(content);
     const loaded = content.models ?? [];
-    problem.hidden = !content.problem;
-    sections.hidden = !problem.hidden;
+    sections.hidden = !content.machines;
+    problem.hidden = !sections.hidden;
     button.hidden = !loaded.some((model) => model.cached);
     if (!button.hidden) result.replaceChildren();
     problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
     const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
     queue.replaceChildren(...drawQueue(content.lookahead));
-    (content.problem ? problem : queue).prepend(...notices);
+    (sections.hidden ? problem : queue).prepend(...notices);
+    checks.update(content.lookahead?.checks ?? []);
     limits.replaceChildren(...(content.limits ?? []).map(drawLimit));
     packs.replaceChildren(...drawPacks(content.lookahead?.packs));
+    const returns = content.lookahead?.returned ?? [];
+    if (returns.join() !== shownReturns) returned.replaceChildren(...drawReturned(returns)); // keeps the focus otherwise
+    shownReturns = returns.join();
+    lastQueue.replaceChildren(...drawLastQueue(content.last_queue));
     image.replaceChildren(...drawImage(content.image));
     comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
     models.replaceChildren(...drawModels(loaded));
@@ -370,7 +418,11 @@ function mount(container) {
   };
   const timer = setInterval(refresh, POLL_MILLISECONDS);
   requestAnimationFrame(refresh);
-  return () => clearInterval(timer);
+  const stopSetup = mountSetup(tab);
+  return () => {
+    clearInterval(timer);
+    stopSetup();
+  };
 }
 
 app.registerExtension({
