@@ -9,8 +9,18 @@ import { app } from "../../scripts/app.js";
 
 const TITLE = "Compare with the exact image";
 const METHODS = [
-  ...[4, 3, 2].map((bits) => [`${bits} state bits`, { state_bits: bits }]),
-  ["Parallel steps", { parallel_steps: true }],
+  [
+    "4 state bits",
+    { state_bits: 4 },
+    "The PCs share each step, and round the data that they exchange to 4 bits per value.",
+  ],
+  ["3 state bits", { state_bits: 3 }, "The same with 3 bits: less network traffic, and a larger change of the image."],
+  ["2 state bits", { state_bits: 2 }, "The same with 2 bits: the least traffic, and the largest change."],
+  [
+    "Parallel steps",
+    { parallel_steps: true },
+    "Two PCs compute two steps at once, the second from an estimate. It suits 8 steps or more.",
+  ],
 ];
 const FRAME_MILLISECONDS = 1000 / 16;
 
@@ -61,10 +71,15 @@ function chooseMethod() {
     app.extensionManager.toast.add({ severity: "info", summary: "Comparison queued", detail, life: 8000 });
   };
   const text = "Renders this workflow twice: with a method that can be faster on a slow network, and exactly.";
-  const dialog = openDialog(
-    [element("p", {}, text), problem],
-    METHODS.map(([label, method]) => element("button", { onclick: () => choose(method) }, label)),
+  const choices = METHODS.map(([label, method, explanation]) =>
+    element(
+      "p",
+      { className: "distorch-method" },
+      element("button", { onclick: () => choose(method) }, label),
+      explanation,
+    ),
   );
+  const dialog = openDialog([element("p", {}, text), ...choices, problem], []);
 }
 
 // Returns the controls that step through the frames of a video. show resolves when a frame is drawn.

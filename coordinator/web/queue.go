@@ -80,7 +80,7 @@ func (s *Server) publishQueue(ctx context.Context, publish live.Publish) {
 func unavailableQueue(err error) queueview.Queue {
 	summary := queueview.Summary{Headline: "The queue is not available: " + err.Error(), Troubles: []queueview.Trouble{}, Shares: []queueview.Share{}}
 	if errors.Is(err, queueview.ErrOff) {
-		summary.Off, summary.Headline = true, "The ComfyUI API is off. Start the coordinator with `--comfy-listen` to queue prompts."
+		summary.Off, summary.Headline = true, "Each ComfyUI keeps its own queue. The coordinator's shared queue (`--comfy-listen`) is off."
 	}
 	return queueview.Queue{Summary: summary}
 }

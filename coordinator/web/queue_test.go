@@ -165,7 +165,7 @@ func (offFarm) ServeFarm(http.ResponseWriter, *http.Request, string, bool) error
 }
 
 func TestQueueObjectsSayWhyThereIsNoQueue(t *testing.T) {
-	newRig(t, func(cfg *Config) { cfg.Farm = offFarm{} }).checkQueueObjects(`"off":true`, "The ComfyUI API is off.")
+	newRig(t, func(cfg *Config) { cfg.Farm = offFarm{} }).checkQueueObjects(`"off":true`, "Each ComfyUI keeps its own queue.")
 	newRig(t).checkQueueObjects(`"available":false`, "--comfy-listen")
 	newRig(t, func(cfg *Config) { cfg.Farm = localFarm{} }).checkQueueObjects(`"available":false`, "no coordinator runs the queue")
 }

@@ -166,3 +166,20 @@ func TestClusterQuestionStartsNoSearch(t *testing.T) {
 		t.Fatalf("%d %.600s", a.status, a.body)
 	}
 }
+
+// twoCPUs is a cluster without GPUs, whose ComfyUI runs on the second node by name.
+type twoCPUs struct{ Control }
+
+func (twoCPUs) ListNodes(context.Context, *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
+	return &pb.ListNodesResponse{Nodes: []*pb.NodeStatus{
+		{Record: &pb.NodeRecord{Id: "1", Name: "attic"}},
+		{Record: &pb.NodeRecord{Id: "2", Name: "den"}, RunsComfyui: true},
+	}}, nil
+}
+
+func TestPlannerStartsWithComfyUIsMachine(t *testing.T) {
+	r := newRig(t, func(c *Config) { c.Control = twoCPUs{c.Control} })
+	if a := r.do("watch", "GET", "/v1/what-if/cluster", nil); !strings.Contains(string(a.body), `"comfyui":"den"`) {
+		t.Errorf("want ComfyUI on den: %d %s", a.status, a.body)
+	}
+}

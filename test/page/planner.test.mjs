@@ -44,6 +44,22 @@ test("it starts from a deployment of this cluster, and tries another machine", a
   await field(page, "GPU 1 of pc-3").waitFor({ state: "detached" });
 });
 
+test("it preselects the machine from which a ComfyUI has connected", async (t) => {
+  const own = await signIn(browser, cluster);
+  t.after(() => own.context().close());
+  const assumption = own.getByText("Assumed, because no ComfyUI has connected");
+  const [response] = await Promise.all([own.waitForResponse("**/what-if/cluster"), show(own, "#/planner")]);
+  await assumption.waitFor();
+
+  const json = await response.json();
+  json.question.comfyui = json.question.machines.at(-1).name;
+  await own.route("**/what-if/cluster", (route) => route.fulfill({ json }));
+  await show(own, "#/history");
+  await show(own, "#/planner?v=1&from=cluster");
+  assert.equal(await field(own, "ComfyUI runs on").inputValue(), json.question.comfyui);
+  assert.equal(await assumption.count(), 0);
+});
+
 test("a slow network is offered a coded state, marked as changing the output", async () => {
   await show(page, twoPCs);
   const text = await page.locator(".planner-approximations").textContent();

@@ -63,6 +63,8 @@ test("an open page follows a killed agent and a restarted coordinator", async (t
   await waitForText(page, /3 machines/);
   await show(page, addresses.queue);
   await waitForText(page, /Share one queue between several ComfyUIs/); // this coordinator has no --comfy-listen
+  await waitForText(page, /Work on this cluster.*demo.*per step/s);
+  assert.deepEqual(await audit(page, "queue-own"), []);
   await show(page, addresses.cluster);
 
   await cluster.kill("attic");

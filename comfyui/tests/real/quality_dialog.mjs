@@ -28,6 +28,7 @@ try {
   const dialog = page.locator(".distorch-quality");
   for (const method of methods) {
     await page.evaluate(() => window.app.extensionManager.command.execute("distorch.compareWithExact"));
+    await dialog.getByText("4 bits per value").waitFor();
     await dialog.getByRole("button", { name: method }).click();
     const answer = await dialog.locator(".distorch-verdict, [role=alert]:not(:empty)").textContent();
     assert.match(answer, new RegExp(`^With ${method}, the difference is \\w+ visible`, "i"));

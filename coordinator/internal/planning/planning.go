@@ -182,6 +182,9 @@ func (s *Service) Start(ctx context.Context, deployment string) (*Start, error) 
 		return nil, err
 	}
 	out := &Start{Question: advisor.Question{Live: true, Machines: advisor.Machines(*nodes)}, Models: []advisor.ModelChoice{}}
+	if i := slices.IndexFunc(nodes.Nodes, func(n placement.Node) bool { return n.HasClient }); i >= 0 {
+		out.Question.ComfyUI = nodes.Nodes[i].Label()
+	}
 	for _, m := range models.GetModels() {
 		r := m.GetRecord()
 		if params, err := specs.Params(r); err == nil && m.GetBlocks() > 0 && params.Arch() != taehv.Name {

@@ -564,6 +564,8 @@ export type InviteSystem = {
   join: string;
   name: string;
   note: string;
+  /** how to get the file that the install command needs */
+  prepare?: string;
   /** where the commands are pasted */
   shell: string;
 };

@@ -198,7 +198,7 @@ func newComfyWorkerView(w *pb.ComfyWorker) comfyWorkerView {
 func writeComfyWorkers(env *cmdutil.Env, v comfyListView) error {
 	served := "ComfyUI's API is at http://" + v.Listen
 	if v.Listen == "" {
-		served = "ComfyUI's API is off at this coordinator: start it with --comfy-listen 127.0.0.1:8188"
+		served = "ComfyUI's API is off at this coordinator: restart it with --comfy-listen 127.0.0.1:8288"
 	}
 	if _, err := fmt.Fprintln(env.Stdout, served); err != nil {
 		return err

@@ -48,7 +48,7 @@ func (c *upCommand) addFlags(flags *pflag.FlagSet) {
 	config.Flag(flags, "etcd-listen", "coordinator.etcd.client_listen", "`ip:port` at which agents reach etcd")
 	config.Flag(flags, "etcd-peer-listen", "coordinator.etcd.peer_listen", "`ip:port` for etcd replication between coordinators; closed while there is only one")
 	config.Flag(flags, "etcd-advertise", "coordinator.etcd.advertise", "`host:port` at which other machines reach etcd (default: the coordinator's hosts)")
-	config.Flag(flags, "comfy-listen", "comfy.listen", "`ip:port` on which to serve ComfyUI's API, such as 127.0.0.1:8188 (default: off)")
+	config.Flag(flags, "comfy-listen", "comfy.listen", "`ip:port` on which to serve ComfyUI's API, such as 127.0.0.1:8288 (default: off)")
 	config.Flag(flags, "comfy-max-upload-size", "comfy.max_upload_size", "`size` limit of one upload to ComfyUI's API, such as 2GB")
 	config.Flag(flags, "page-listen", "page.listen", "`ip:port` on which to serve a watch-only dashboard for phones over plain HTTP, such as :7805 (default: off)")
 	addHealthFlag(flags)

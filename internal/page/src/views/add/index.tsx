@@ -201,9 +201,10 @@ function Outcome({ phase, name, machine }: { phase: Phase; name: string; machine
         </div>
         <p class="note">
           If ComfyUI started this cluster, <i>Add a PC</i> in its sidebar needs no command.
-</p>
-<p class="note">In a terminal, use <code>distorch token create</code>. In Kubernetes, pods join without a token: add them
-          to <code>agents</code> in the chart's values.
+        </p>
+        <p class="note">
+          In a terminal, use <code>distorch token create</code>. In Kubernetes, pods join without a token: add them to{" "}
+          <code>agents</code> in the chart's values.
         </p>
       </Empty>
     );

@@ -15,7 +15,8 @@ export function Models() {
       {!isLoaded("deployment") && <Loading />}
       {isLoaded("deployment") && all.length === 0 && (
         <p class="soft">
-          No model is loaded. Queue a workflow with a distorch loader in ComfyUI, or run <code>distorch deploy</code>.
+          No model is loaded. Queue a workflow in ComfyUI with <i>Use my other PCs</i> or a distorch loader, or run{" "}
+          <code>distorch deploy</code>.
         </p>
       )}
       <ul class="list cluster-models">

@@ -243,6 +243,8 @@ export function Form(props: Props) {
   const { question } = state;
   const change = (changed: PlannerQuestion) => onChange({ ...state, question: { ...question, ...changed } });
   const machines = question.machines ?? [];
+  const connectedComfyUI = question.live ? backend.cluster?.question.comfyui : undefined;
+  const knownComfyUI = [question.comfyui, connectedComfyUI].find(isIn(machines));
   const changeMachines = (changed: PlannerMachine[]) =>
     change({ machines: changed, comfyui: [question.comfyui].find(isIn(changed)) });
   return (
@@ -255,11 +257,14 @@ export function Form(props: Props) {
           <Select
             bare
             label="ComfyUI runs on"
-            value={[question.comfyui, resolved.comfyui].find(isIn(machines)) ?? machines[0]?.name ?? ""}
+            value={knownComfyUI ?? [resolved.comfyui].find(isIn(machines)) ?? machines[0]?.name ?? ""}
             onChange={(comfyui) => change({ comfyui })}
           >
             <Options choices={machines.map(({ name }) => ({ id: name, label: visible(name) }))} />
           </Select>
+          {question.live && !knownComfyUI && (
+            <small>Assumed, because no ComfyUI has connected from these machines.</small>
+          )}
         </fieldset>
       )}
       <fieldset>

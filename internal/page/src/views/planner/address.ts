@@ -269,7 +269,7 @@ export function decode(query: URLSearchParams, backend: Backend): Decoded {
   state.question.machines = machines.length > 0 ? machines : start.machines;
   const { comfyui } = state.question;
   if (comfyui !== undefined && !state.question.machines?.some(({ name }) => name === comfyui)) {
-    state.ignored.push(`comfyui=${comfyui}`);
+    if (query.has("comfyui")) state.ignored.push(`comfyui=${comfyui}`);
     state.question.comfyui = undefined;
   }
   return state;

@@ -51,7 +51,8 @@ function HowToMeasure() {
       </Card>
       <Card title="What does a faster method change?" class="quality-how">
         <p class="soft">
-          This renders a prompt exactly and with the method. In ComfyUI, choose <i>Compare with the exact image</i>.
+          This renders a prompt exactly and with the method. <i>State bits</i> compress the data between PCs to so many
+          bits per value. In ComfyUI, choose <i>Compare with the exact image</i>.
         </p>
         <Command
           command={`distorch run ${deployment} --prompt "a red fox" --comfy http://127.0.0.1:8188 --compare --state-bits 3`}

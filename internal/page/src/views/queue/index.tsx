@@ -7,6 +7,7 @@ import { request } from "../../state/api";
 import { objects } from "../../state/live";
 import { Action, Empty, Loading, PageHead, Troubles } from "../../ui";
 import { Batches } from "./Batches";
+import { OwnQueues } from "./OwnQueues";
 import { Shares } from "./Shares";
 import { Waiting } from "./Waiting";
 import { Workers } from "./Workers";
@@ -33,16 +34,7 @@ export default function QueueView({ query }: ViewProps) {
 }
 
 function Unavailable({ queue }: { queue: QueueSummary }) {
-  if (queue.off) {
-    return (
-      <Empty
-        title="Share one queue between several ComfyUIs"
-        command="distorch coordinator --comfy-listen 127.0.0.1:8188"
-      >
-        The coordinator then accepts prompts as ComfyUI does, and runs each on the worker where it ends first.
-      </Empty>
-    );
-  }
+  if (queue.off) return <OwnQueues />;
   return (
     <Empty title="No coordinator serves the queue" command="distorch doctor">
       Accepted prompts are kept. They continue when a coordinator with access to the queue's files is running.
