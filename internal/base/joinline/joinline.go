@@ -71,7 +71,10 @@ func (s System) withInstall(system, arch string) System {
 		s.Install = "tar -xzf " + archive + " && sudo distorch/distorch install-into /usr/local/bin"
 	}
 	s.Prepare = "Copy `" + archive + "` to the new machine, and run this in its folder. `make dist` builds that archive in your clone of distorch."
-	if system == "linux" {
+	switch system {
+	case "windows":
+		s.Prepare += " The command extends the PATH only in this window."
+	case "linux":
 		s.Prepare += " For an Arm CPU, replace `amd64` with `arm64`."
 	}
 	return s

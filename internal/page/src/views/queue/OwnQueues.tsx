@@ -25,8 +25,9 @@ export function OwnQueues() {
       <Card title="Share one queue between several ComfyUIs">
         <p class="soft">
           One ComfyUI does not need this. The coordinator can also accept prompts itself, and run each on the ComfyUI
-          where it ends first. To turn that on, restart the coordinator with <code>--comfy-listen 127.0.0.1:8288</code>{" "}
-          added to its command, or with that address in the setting <code>comfy.listen</code>.
+          where it ends first. To turn that on, restart the coordinator with{" "}
+          <code class="nowrap">--comfy-listen 127.0.0.1:8288</code> added to its command, or with that address in the
+          setting <code>comfy.listen</code>.
         </p>
       </Card>
     </div>
