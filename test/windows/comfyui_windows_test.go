@@ -32,14 +32,20 @@ const (
 	loraName  = `风格\style.safetensors`
 )
 
-// TestPortableComfyUI follows the tutorial for two PCs. It writes into the portable build below COMFYUI_PROFILE.
-func TestPortableComfyUI(t *testing.T) {
-	profile := filepath.FromSlash(os.Getenv("COMFYUI_PROFILE"))
+// findPortable returns the user profile with the portable build, ComfyUI's folder and its Python.
+func findPortable(t *testing.T) (profile, dir, python string) {
+	profile = filepath.FromSlash(os.Getenv("COMFYUI_PROFILE"))
 	if profile == "" {
 		t.Fatal("no portable ComfyUI: `make test-windows WINDOWS_TESTS=comfyui COMFYUI_DIR=DIR` creates one")
 	}
-	dir := filepath.Join(profile, "Downloads", "ComfyUI_windows_portable", "ComfyUI")
-	python := filepath.Join(dir, "..", "python_embeded", "python.exe") //nolint:misspell // ComfyUI's spelling
+	dir = filepath.Join(profile, "Downloads", "ComfyUI_windows_portable", "ComfyUI")
+	python = filepath.Join(dir, "..", "python_embeded", "python.exe") //nolint:misspell // ComfyUI's spelling
+	return profile, dir, python
+}
+
+// TestPortableComfyUI sets up two PCs with commands. It writes into the portable build below COMFYUI_PROFILE.
+func TestPortableComfyUI(t *testing.T) {
+	profile, dir, python := findPortable(t)
 	writeModels(t, dir)
 
 	// The first PC must find ComfyUI, its models and its Python. The second has no model files.
@@ -178,7 +184,7 @@ type comfyUI struct {
 	dir, url string
 }
 
-func startComfyUI(t *testing.T, python, dir string) comfyUI {
+func startComfyUI(t *testing.T, python, dir string, env ...string) comfyUI {
 	address, err := cluster.FreeAddress(t.Context())
 	check(t, err)
 	host, port, err := net.SplitHostPort(address)
@@ -187,7 +193,7 @@ func startComfyUI(t *testing.T, python, dir string) comfyUI {
 		"--disable-api-nodes", "--disable-metadata", "--use-pytorch-cross-attention", "--front-end-root", t.TempDir())
 	cmd.Dir = filepath.Dir(dir)
 	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "MKL_CBWR=AUTO,STRICT", "MKL_DYNAMIC=FALSE") // the workers' rounding
-	cmd.Env = append(cmd.Env, "DISTORCH_LOCAL_NODES=first")
+	cmd.Env = append(append(cmd.Env, "DISTORCH_LOCAL_NODES=first"), env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{CreationFlags: windows.CREATE_NO_WINDOW} // its own console
 	return comfyUI{t, startProcess(t, "ComfyUI", cmd), dir, "http://" + address}
 }
@@ -205,6 +211,7 @@ func (c comfyUI) request(method, path string, body []byte, result any) []byte {
 	c.t.Helper()
 	request, err := http.NewRequestWithContext(withDeadline(c.t), method, c.url+path, bytes.NewReader(body))
 	check(c.t, err)
+	request.Header.Set("Content-Type", "application/json")
 	response, err := http.DefaultClient.Do(request)
 	check(c.t, err)
 	defer response.Body.Close()

@@ -2,7 +2,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: Apache-2.0
 
-# run.sh STORE short|go|torch|comfyui|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
+# run.sh STORE short|go|torch|comfyui|archive|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
 # STORE keeps Wine, Python and the test binaries. `make test-windows` calls it in the root of the repository.
 set -eu
 here=$PWD/test/windows
@@ -14,10 +14,10 @@ binaries=$store/tests/windows
 
 if [ "$selection" = all ]; then
 	failed=
-	for part in go torch ${COMFYUI_DIR:+comfyui}; do
+	for part in go torch ${COMFYUI_DIR:+comfyui archive}; do
 		sh "$0" "$store" "$part" "$@" || failed="$failed $part"
 	done
-	[ -n "${COMFYUI_DIR:-}" ] || echo 'The part comfyui did not run, because COMFYUI_DIR is not set.'
+	[ -n "${COMFYUI_DIR:-}" ] || echo 'The parts comfyui and archive did not run, because COMFYUI_DIR is not set.'
 	[ -z "$failed" ] || { echo "failed under Wine:$failed" >&2; exit 1; }
 	exit
 fi
@@ -86,7 +86,7 @@ run_tests() {
 
 status=0
 engine=./agent/engine/torch
-portable='^TestPortableComfyUI$'
+portable='^TestPortable(ComfyUI|Archive)$'
 skip="PyTorch|$portable"
 case $selection in
 short) run_tests "$(entries short.txt)" "$@" ;;
@@ -106,12 +106,17 @@ torch)
 	fi
 	[ -z "$named" ] || run_tests "$named" -run PyTorch "$@"
 	;;
-comfyui)
+comfyui | archive)
 	profile="$WINE_DIR/Comfy Üser" # not Wine's own profile, where the other tests would find this ComfyUI
 	provide_comfyui "$profile/Downloads/ComfyUI_windows_portable"
 	export WINE_COMFYUI_PROFILE="Z:$profile"
 	skip=PyTorch
-	run_tests ./test/windows -run "$portable" "$@"
+	name=TestPortableComfyUI
+	if [ "$selection" = archive ]; then
+		name=TestPortableArchive
+		env -u GOOS -u GOARCH make -s pack-archive PROGRAM="$WINE_DIR/distorch.exe" OUT="$profile/Downloads"
+	fi
+	run_tests ./test/windows -run "^$name\$" "$@"
 	;;
 *) run_tests "$selection" "$@" ;;
 esac
