@@ -91,14 +91,14 @@ class Listing:
         lines = []
         for d in self.deployments:
             f = d.get("forecast") or {}
-            speed = f", {seconds(f['step_s'])} per step" if f.get("step_s") else ""
+            speed = f", {seconds(f['step_s'])} per step expected" if f.get("step_s") else ""
             lines.append(f"{d['name']} (deployment): {d.get('state', '')}{speed}")
         for name, m in self._name_models():
             said = m.get("problem") or self.forecasts.get(m["id"]) or ""
             lines.append(
                 f"{name}: {m.get('architecture', '')}, {size(m.get('bytes', 0))}" + (f"; {said}" if said else "")
             )
-        return "\n".join(lines) or "the cluster has no models: start an agent with --models DIR"
+        return "\n".join(lines) or "the cluster has no models: put one into ComfyUI's model folders, or start an agent with --models DIR"
 
 
 class Cluster:
@@ -170,7 +170,7 @@ class Cluster:
                 plan = client.send("POST", "/v1/plan", {"model": m["id"], "workload": USUAL}, LIST_TIMEOUT)
                 step = (plan.get("forecast") or {}).get("step_s")
                 told[m["id"]] = (
-                    f"{seconds(step)} per step at 1024x1024"
+                    f"{seconds(step)} per step expected at 1024x1024"
                     if plan.get("feasible") and step
                     else plan.get("message", "")
                 )
@@ -252,7 +252,7 @@ class Cluster:
             sound = [m for m in self._models() if _is_offered(m) and not m.get("problem")]
             if not sound:
                 raise ClusterError(
-                    "the cluster has no model that can be used: start an agent with --models DIR", "not_found"
+                    "the cluster has no model that can be used: put one into ComfyUI's model folders, or start an agent with --models DIR", "not_found"
                 )
             return None, sound[0]
         try:  # the cluster knows every node's name for a file, and why one is not used

@@ -12,14 +12,18 @@ import uuid
 import nodes as comfy_nodes
 
 from . import comparison, connection, discovery, nodes, quality_prompt, sidebar, unload
+from .checking import report
 from .client import Client
 from .errors import ClusterError
+from .setup import program
 
 
 def clusters() -> dict:
     """What the local network offers a ComfyUI without a connection line."""
     if connection.given():
         return {"connected": True, "clusters": []}
+    if program.is_bundled():  # the sidebar offers pairing, and a PC that shares its GPU needs no line
+        return {"connected": False, "clusters": []}
     found = [
         {"cluster": f.cluster, "machine": f.machine, "address": f"{f.address[0]}:{f.address[1]}"}
         for f in discovery.search()
@@ -66,6 +70,7 @@ def serve():
         return
     from aiohttp import web
 
+    report.serve(server.instance)
     routes = server.instance.routes
     unload.follow_queue(getattr(server.instance, "prompt_queue", None), lambda flags: nodes.CLUSTER.free(flags))
 

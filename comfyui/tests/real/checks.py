@@ -15,6 +15,7 @@ import time
 import unittest
 
 import asked
+import automatic_check
 import boundary
 import causal_video
 import day
@@ -35,6 +36,7 @@ import simulated_gpu
 import speed_nodes
 import templates
 import timing
+import workflow_check
 import workflows
 from graph import DISABLED, Graph
 from PIL import Image, ImageChops, ImageStat
@@ -666,6 +668,8 @@ ORDER = {
     Borrowing: 10,
     queue_ahead.QueueAhead: 260,
     other_pcs.OtherPCs: 260,
+    workflow_check.WorkflowCheck: 90,
+    automatic_check.AutomaticCheck: 180,
     templates.Templates: 30,
     boundary.Boundary: 5,
     Lost: 20,
