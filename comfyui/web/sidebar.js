@@ -106,7 +106,7 @@ function drawMeasured({ headline, rows, detail }) {
   return [
     element("p", "distorch-headline", isolated(headline)),
     ...drawTimes(rows),
-    element("p", "distorch-soft", isolated(detail)),
+    element("p", "distorch-soft", isolated(detail.replaceAll(" %", "\u00a0%"))),
   ];
 }
 
