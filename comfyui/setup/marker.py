@@ -11,9 +11,10 @@ import pathlib
 
 import folder_paths
 
-from .. import private_file
+from .. import connection, private_file
 
 FILE = "distorch-setup.json"
+RESULT_FILES = ("distorch-checks.json", "distorch-times.json")  # of the packages checking and gain
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,9 +40,15 @@ def write(marker: Marker) -> None:
     private_file.write(str(_find_file()), json.dumps(dataclasses.asdict(marker)))
 
 
-def delete() -> None:
-    _find_file().unlink(missing_ok=True)
+def list_created_files() -> list[str]:
+    """Returns the names of the files that Remove from this PC deletes with the marker."""
+    return [name for name in (FILE, connection.MANAGED_FILE, *RESULT_FILES) if _find_file(name).exists()]
 
 
-def _find_file() -> pathlib.Path:
-    return pathlib.Path(folder_paths.get_user_directory(), FILE)
+def delete(with_results: bool) -> None:
+    for name in (FILE, *(RESULT_FILES if with_results else ())):
+        _find_file(name).unlink(missing_ok=True)
+
+
+def _find_file(name: str = FILE) -> pathlib.Path:
+    return pathlib.Path(folder_paths.get_user_directory(), name)

@@ -34,7 +34,7 @@ STABLE_SECONDS = 120.0  # after which a running manager's earlier crashes no lon
 REPORTED_CRASHES = 3  # in a row, which the tab reports as a failure
 CLICK_SECONDS = 2.0  # that a request waits for its click's result, which a later poll shows otherwise
 STALE = "That button is no longer available."
-SWITCHED_ON = "A PC was added, so Use my other PCs is now on. Queue a few prompts to use it."
+SWITCHED_ON = "A PC was added, so Use my other PCs is now on."
 
 
 @dataclasses.dataclass(frozen=True)
@@ -148,8 +148,10 @@ class Supervisor:
         if click or reply.error or screen["state"] != self._screen["state"]:
             self._error = reply.error
         if screen["state"] == "removed":
-            self._forget({**screen, "actions": screens.FIRST_ACTIONS})
+            self._forget({**screen, "actions": screens.FIRST_ACTIONS}, deletes_results=True)
             return None
+        if screen["state"] == "removing" and screen.get("items"):
+            screen = {**screen, "items": [*screen["items"], f"In ComfyUI's user directory: {', '.join(marker.list_created_files())}"]}
         if self._clock() - self._started_at >= STABLE_SECONDS:
             self._crashes = 0
         if self._crashes >= REPORTED_CRASHES:
@@ -163,14 +165,10 @@ class Supervisor:
 
     def _store(self, reply: Reply) -> None:
         """Updates the connection, the switch and the marker."""
-        state, line, known = reply.screen["state"], connection.read_managed(), self._marker or Marker()
-        if reply.connection:
-            connection.set_managed(reply.connection)
-        elif state == "new" or reply.role == "second" or (state == "external" and not line):
-            connection.set_managed(None)
-        elif reply.role == "first":
-            connection.set_managed(line or "")
-        pairings = 0 if state == "new" else known.pairings
+        state, known = reply.screen["state"], self._marker or Marker()
+        awaits_line = reply.role == "first" and state != "external"
+        connection.set_managed(reply.connection or ("" if awaits_line else None))
+        pairings = reply.pairings if state == "new" else known.pairings
         if reply.role == "first" and reply.pairings > pairings and user_settings.write(USE_OTHER_PCS, True):
             pairings = self._switched_on_at = reply.pairings
             log.info("distorch: %s", SWITCHED_ON)
@@ -178,12 +176,12 @@ class Supervisor:
         if self._marker != marker.read():
             marker.write(self._marker)
 
-    def _forget(self, screen: Screen) -> None:
+    def _forget(self, screen: Screen, deletes_results: bool = False) -> None:
         """Returns to the state before the first click."""
         self._close_manager()
         try:
             connection.set_managed(None)
-            marker.delete()
+            marker.delete(deletes_results)
         except OSError as e:
             screen = _add_storage_problem(screen, e)
         self._marker, self._screen, self._first_action = None, screen, ""

@@ -145,6 +145,9 @@ class Supervision(Archive):
     def test_removal_deletes_only_the_files_of_the_pack(self):
         self.begin(self.ready())
         connection.save("mine")
+        (self.user / "distorch-times.json").touch()
+        self.poll({"screen": {"state": "removing", "items": ["keys"], "actions": []}})
+        self.assert_screen("removing", "distorch-times.json")
         self.assertIsNone(self.poll(reply("removed")))
         self.assertEqual((os.listdir(self.user), self.read_requests()[-1]), ([connection.FILE], "closed"))
 
@@ -230,7 +233,7 @@ class BadPrograms(Archive):
 class Connections(Archive):
     def test_managed_line_works_and_stays_private(self):
         self.begin(self.ready(data_dir=str(self.root / "data")))
-        self.poll(reply("starting"))
+        self.poll("crash")
         self.assertTrue(self.cluster.client().get("/v1"))
         self.assertNotIn(connection.PREFIX, str(self.supervisor.describe()))
         self.assertEqual((self.user / connection.MANAGED_FILE).stat().st_mode & 0o777, 0o600)
@@ -254,7 +257,8 @@ class Connections(Archive):
         self.assert_screen("ready", "remove that line")
 
     def test_second_pc_has_no_error_and_no_dialog(self):
-        self.begin(reply("ready", role="second"))
+        self.begin(self.ready())
+        self.poll(reply("ready", role="second"))
         self.assertEqual(sidebar.describe(self.cluster), {"state": "no_connection"})
         with mock.patch.object(page.discovery, "search", side_effect=AssertionError):
             self.assertEqual(page.clusters()["clusters"], [])

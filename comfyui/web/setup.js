@@ -6,10 +6,10 @@
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
-import { drawLimit, element, isolated } from "./sidebar.js";
+import { drawFix, drawLimit, element, isolated } from "./sidebar.js";
 
 /**
- * @typedef {{ label: string, placeholder: string }} Field
+ * @typedef {{ label: string }} Field
  * @typedef {{ id: string, label: string, style?: string, field?: Field, checked?: boolean }} Action
  * @typedef {{ done: number, total: number, text: string }} Progress
  * @typedef {{ digits?: string, progress?: Progress, items?: string[], problems?: import("./sidebar.js").Limit[] }} Details
@@ -19,7 +19,7 @@ import { drawLimit, element, isolated } from "./sidebar.js";
  */
 
 const POLL_MILLISECONDS = 700;
-const SETTLED_STATES = ["ready", "paused", "external"];
+const SETTLED_STATES = ["ready", "paused", "waiting", "external"];
 
 let appliedPairing = 0; // the pairing for which this page has updated its copy of the settings
 
@@ -70,7 +70,7 @@ function drawAction({ id, label, style, field, checked }, click) {
   const button = element("button", style ? `distorch-${style}` : "", isolated(label));
   const form = element("form", field ? "distorch-field" : "", button);
   if (field) {
-    Object.assign(input, { placeholder: field.placeholder, maxLength: 255, required: true, spellcheck: false });
+    Object.assign(input, { maxLength: 255, required: true, spellcheck: false });
     form.prepend(element("label", "distorch-soft", isolated(field.label), input));
   }
   form.onsubmit = async (event) => {
@@ -99,7 +99,7 @@ function drawDigits(digits) {
 /** @param {Screen} screen */
 function drawDescription({ text, items = [] }) {
   return [
-    ...(text ? [element("p", "distorch-soft", isolated(text))] : []),
+    ...(text ? [drawFix(text)] : []),
     ...(items.length > 0 ? [element("ul", "", ...items.map((item) => element("li", "", isolated(item))))] : []),
   ];
 }
@@ -132,7 +132,7 @@ function makeList(parent, draw) {
  * @param {Content} content
  */
 function isCompact({ screen, connected }) {
-  return screen.state === "refused" || (connected === true && SETTLED_STATES.includes(screen.state));
+  return screen.state === "refused" || (connected === true && !screen.digits && SETTLED_STATES.includes(screen.state));
 }
 
 /** @param {Content} content */
@@ -145,7 +145,7 @@ function drawStatus(content) {
     ...(isCompact(content) && screen.actions.length > 0 ? [] : drawDescription(screen)),
     ...(screen.digits ? [drawDigits(screen.digits)] : []),
     ...(screen.progress ? [drawProgress(screen.progress)] : []),
-    ...(notice && screen.state === "ready" ? [element("p", "distorch-limit distorch-notice", notice.text)] : []),
+    ...(notice && isCompact(content) ? [element("p", "distorch-limit distorch-notice", notice.text)] : []),
     ...(screen.problems ?? []).map(drawLimit),
   );
 }

@@ -251,7 +251,7 @@ function drawMachine(machine, models) {
 }
 
 /** @param {string} fix Its backticks mark commands. */
-function drawFix(fix) {
+export function drawFix(fix) {
   const parts = fix.split("`").map((part, i) => (i % 2 ? element("kbd", "", isolated(part)) : isolated(part)));
   return element("p", "distorch-soft", ...parts);
 }

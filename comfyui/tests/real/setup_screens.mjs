@@ -31,7 +31,7 @@ export async function checkSetupScreens(page, out) {
     await root.screenshot({ path: join(out, `setup-${screen.state}.png`) });
   }
 
-  const typed = { id: "join", label: "Connect", field: { label: "Address", placeholder: "192.0.2.7" } };
+  const typed = { id: "join", label: "Connect", field: { label: "Address" } };
   await show({ state: "searching", title: "Searching", actions: [typed] });
   await root.getByLabel("Address").fill("de");
   const details = {
