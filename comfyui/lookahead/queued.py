@@ -18,10 +18,13 @@ from .plan import Cut, Mode, Plan
 from .pool import Job
 
 if TYPE_CHECKING:
+    from ..gain.timing import PromptTime
     from .local import Held
     from .replay import Replay
 
 RUN_ON_KEY = "distorch_run_on"  # in a prompt's extra_data: the other PC that must compute it
+CHECK_KEY = "distorch_check"  # in a prompt's extra_data, for Check with my workflow: the unknown node classes that it may repeat
+EVERY_PC = "*"  # the run_on of such a prompt, which is neither sampled ahead nor shared
 SHARED_KEYS = ("extra_pnginfo",)  # of extra_data, which nodes read. The others may hold a user's credentials.
 
 
@@ -85,6 +88,7 @@ class Queued:
 class Running:
     item: Queued
     pace: Pace
+    times: PromptTime
     replay: Replay | None = None  # set if a job or another PC computes its forwards
     offered: set[str] = dataclasses.field(default_factory=set)  # the digests of its nodes that have run
     has_declined_job: bool = False
@@ -96,8 +100,12 @@ class Running:
         return self.replay.job if self.replay is not None and self.replay.is_replaying else None
 
 
+def is_check(extra_data: dict[str, Any]) -> bool:
+    return isinstance(extra_data.get(CHECK_KEY), list)
+
+
 def find_run_on(extra_data: dict[str, Any]) -> str:
-    name = extra_data.get(RUN_ON_KEY)
+    name = EVERY_PC if is_check(extra_data) else extra_data.get(RUN_ON_KEY)
     return name if isinstance(name, str) else ""
 
 

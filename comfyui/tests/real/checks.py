@@ -36,6 +36,7 @@ import simulated_gpu
 import speed_nodes
 import templates
 import timing
+import workflow_check
 import workflows
 from graph import DISABLED, Graph
 from PIL import Image, ImageChops, ImageStat
@@ -668,6 +669,7 @@ ORDER = {
     queue_ahead.QueueAhead: 260,
     other_pcs.OtherPCs: 260,
     automatic_check.AutomaticCheck: 180,
+    workflow_check.WorkflowCheck: 90,
     templates.Templates: 30,
     boundary.Boundary: 5,
     Lost: 20,
