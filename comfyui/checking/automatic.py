@@ -45,7 +45,7 @@ class Reference:
     """A forward that ComfyUI has computed."""
 
     file: ModelFile
-    setup: str  # a digest of the nodes that built its MODEL
+    setup: str  # a digest of the nodes that built its MODEL, and of its guidance values
     item: Queued
     link: graph.Link  # the output with that MODEL
     find_model: Callable[[], Any]  # a weak reference to its BaseModel

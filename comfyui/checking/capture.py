@@ -95,7 +95,8 @@ class Observer:
             return []
         move, before = plan.moves[loader], graph.ancestors(item.prompt, [sampler])[:-1]
         links = [(node, socket) for node in before for socket, kind in enumerate(plan.classes[node].outputs) if kind == "MODEL"]
-        setup = graph.digest([item.prompt[sampler]["class_type"], [plan.digests[node] for node, _ in links]])
+        guidance = [item.prompt[node]["inputs"].get("guidance") for node in before]
+        setup = graph.digest([item.prompt[sampler]["class_type"], [plan.digests[node] for node, _ in links], guidance])
         file, stamps = identify_file(move.name)
         if not self._checker.wants_reference(item, file, setup):
             return []
@@ -172,7 +173,7 @@ class _Capture:
         names = [known[id(listed)] if listed else None for listed in conds]
         forward = Forward(data, conditions, names, x, sigma, denoised, model_changes.digest_data(patcher, sigma))
         function = getattr(arguments["sampler"], "sampler_function", arguments["sampler"].sample)
-        cause = self._reference.other_cause or model_changes.find_patch(patcher, options)
+        cause = self._reference.other_cause or model_changes.find_patch(patcher, options) or model_changes.find_rounded_guidance(model, conds)
         cause = cause or ("" if known_code.is_known(function) else known_code.describe(function))
         self._keep(dataclasses.replace(self._reference, other_cause=cause, data=payload.encode([[vars(forward)]], "the first step")))
         return ""

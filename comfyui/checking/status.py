@@ -16,9 +16,9 @@ from .store import PC, Outcome
 CHECKED, UNCHECKED, EXCLUDED, OVERRIDDEN = "checked", "unchecked", "excluded", "used anyway"
 USE, EXCLUDE, AGAIN = "use", "exclude", "again"
 LABELS = {USE: "Use it anyway", EXCLUDE: "Exclude it", AGAIN: "Check again"}
-WAITS_FOR_PROMPT = "It is checked after the next prompt that this PC computes."
+WAITS_FOR_PROMPT = "It is checked after the next prompt that ComfyUI computes itself."
 WAITS_FOR_IDLE = "It is checked while both PCs are idle."
-FIX = "One of the two PCs computes wrongly. If this PC's images are good, update the other PC's GPU driver and PyTorch."
+FIX = "One of the two PCs computes wrongly. If ComfyUI's own images are good, update the GPU driver and PyTorch on {name}."
 MAX_MODELS = 3  # whose passes are shown
 
 
@@ -31,7 +31,7 @@ def describe_pc(pc: PC, outcomes: Sequence[Outcome], models: Collection[str], un
     if failures := [outcome for outcome in outcomes if not outcome.has_passed]:
         is_used = all(outcome.is_overridden for outcome in failures)
         state, actions = (OVERRIDDEN, [EXCLUDE, AGAIN]) if is_used else (EXCLUDED, [USE, AGAIN])
-        lines = [*map(describe_outcome, failures), FIX]
+        lines = [*map(describe_outcome, failures), FIX.format(name=pc.name)]
     else:
         current = (o for o in outcomes if o.source == "automatic" and o.model not in unchecked and (not models or o.model in models))
         passed = list({outcome.model: describe_outcome(outcome) for outcome in current}.values())[-MAX_MODELS:]

@@ -33,6 +33,7 @@ LIMIT = 0.5  # the documented one
 ROUNDING = LIMIT / 5  # a correct PC must stay well below the limit
 # With the demo model, which is a Flux, these are the golden families that ComfyUI 0.33 has. unet is a recorded model.
 FAMILIES = ("chroma", "flux2", "hunyuan_video", "krea2", "ltx2", "ltxv", "lumina2", "mochi", "qwen_image", "sd35", "wan_t2v", "z_image", "unet")
+EXACT_GUIDANCE = 4.0  # ComfyUI computes in f32 on a CPU, and the cluster in bf16. Both embed this value equally.
 DTYPES = {"bf16": torch.bfloat16, "fp8": torch.float8_e4m3fn}
 FAULTY_ATTENTION = """
 import pathlib, torch
@@ -92,7 +93,9 @@ class AutomaticCheck(Base):
         self.store.unlink(missing_ok=True)
         wait_for("the other PC", WAIT_SECONDS, lambda: self.status()["other_pcs"] == [ATTIC], 0.2)
 
-    def prompt(self, seed: int = 1, change: Change | None = None, file: str = MODEL, family: str = "", weight_dtype: str = "default") -> Graph:
+    def prompt(
+        self, seed: int = 1, change: Change | None = None, file: str = MODEL, family: str = "", weight_dtype: str = "default", guidance: float = EXACT_GUIDANCE
+    ) -> Graph:
         g = Graph()
         g.tag, g.recipe = f"p{next(NUMBERS)}", {"change": change}
         model = g.add("UNETLoader", unet_name=file, weight_dtype=weight_dtype)
@@ -100,8 +103,9 @@ class AutomaticCheck(Base):
             positive, negative = (g.add("DistorchTestFamilyText", family=family, seed=text, extra="") for text in (1, 2))
             latent = [positive[0], 1]
         else:
-            positive, negative = (g.add("FluxGuidance", conditioning=g.add("DistorchDemoText", prompt=text), guidance=3.5) for text in (TEXT, ""))
+            positive, negative = (g.add("DistorchDemoText", prompt=text) for text in (TEXT, ""))
             latent = g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1)
+        positive, negative = (g.add("FluxGuidance", conditioning=text, guidance=guidance) for text in (positive, negative))
         g.sampler = g.add(
             "KSampler", model=change(g, model) if change else model, positive=positive, negative=negative, latent_image=latent,
             seed=seed, steps=8 if change is pace else 1, cfg=2.0, sampler_name="euler", scheduler="simple", denoise=1.0,
@@ -223,6 +227,10 @@ class AutomaticCheck(Base):
         error = self.assert_passes(self.prompt(weight_dtype="fp8_e4m3fn"))
         report.row("automatic check: weight_dtype fp8_e4m3fn only in ComfyUI", f"{error:.3f}", str(LIMIT))
 
+    def test_e_rounded_guidance_excludes_no_pc(self) -> None:
+        self.fault.write_text("wrong")
+        self.assert_inconclusive(self.prompt(guidance=3.5), "guidance value")
+
     def write_family(self, family: str) -> None:
         source = self.world.folder / "models" / (f"{family}.safetensors" if family else MODEL)
         if family:
@@ -249,6 +257,10 @@ class AutomaticCheck(Base):
                 cluster.undeploy_all()
             worst = max(errors, key=errors.get)
             report.row(f"automatic check: largest error of {len(errors)} families in {dtype} ({worst})", f"{errors[worst]:.3f}", str(LIMIT))
+        self.reset()
+        state, text = self.check(self.prompt(file=name_file("flux2", "fp8"), family="flux2", guidance=3.5))
+        self.assertEqual(state, "checked", text)
+        report.row("automatic check: flux2 in fp8 with guidance 3.5, which only bf16 rounds", f"{self.read_error():.3f}", str(LIMIT))
 
 
 def name_file(family: str, dtype: str) -> str:
