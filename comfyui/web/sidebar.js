@@ -21,10 +21,10 @@ import { mountSetup } from "./setup.js";
  * @typedef {{ title?: string, text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
  * @typedef {{ skipped: string[], risk: string, failed: string[] }} Packs
- * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs, returned?: string[] } & Checks} Lookahead
+ * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs, returned?: string[] }} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
  * @typedef {{ severity: string, what: string, fix: string }} Limit
- * @typedef {{ image?: Measured, last_queue?: Measured, comparison?: Comparison, lookahead?: Lookahead, limits?: Limit[] }} Work
+ * @typedef {{ image?: Measured, last_queue?: Measured, comparison?: Comparison, lookahead?: Lookahead & Checks, limits?: Limit[] }} Work
  * @typedef {Work & { problem?: Problem, turned_off?: string[], machines?: Machine[], models?: Model[] }} Content
  */
 
@@ -395,8 +395,8 @@ function mount(container) {
     problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
     const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
     queue.replaceChildren(...drawQueue(content.lookahead));
-    (sections.hidden ? problem : queue).prepend(...notices);
     checks.update(content.lookahead?.checks ?? []);
+    (sections.hidden ? problem : queue).prepend(...notices);
     limits.replaceChildren(...(content.limits ?? []).map(drawLimit));
     packs.replaceChildren(...drawPacks(content.lookahead?.packs));
     const returns = content.lookahead?.returned ?? [];
