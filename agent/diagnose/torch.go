@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/device"
-	"github.com/distorch/distorch/agent/internal/pyinstall"
+	"github.com/distorch/distorch/internal/base/pyinstall"
 )
 
 // Variables are those of the environment that hide cards.

@@ -26,7 +26,7 @@ var arrows = map[string][]string{
 	"coordinator/internal/health":   {},
 	"coordinator/internal/copyplan": {},
 	"agent":                         {"internal/event", "internal/models", "internal/problems", "model", "proto", "store", "transport"},
-	"agent/engine":                  {"agent/device", "agent/internal/pyinstall", "internal/models", "model"},
+	"agent/engine":                  {"agent/device", "internal/models", "model"},
 	"agent/stagecore":               {},
 	"transport":                     {"proto"},
 	"store":                         {"internal/farm", "proto", "transport/identity"}, // who wrote a key is told by its certificate

@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/agent/internal/pyinstall"
+	"github.com/distorch/distorch/internal/base/pyinstall"
 )
 
 // The errors of a Python that cannot serve. Each comes with its fix.

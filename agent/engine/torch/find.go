@@ -11,13 +11,12 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/agent/internal/pyinstall"
 	"github.com/distorch/distorch/internal/base/comfyinstall"
+	"github.com/distorch/distorch/internal/base/pyinstall"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -57,7 +56,7 @@ func Find(s Search) []Candidate {
 		}
 	}
 	if home, err := os.UserHomeDir(); err == nil {
-		add(Candidate{venvPython(filepath.Join(home, pyinstall.Folder)), "distorch's own environment", true})
+		add(Candidate{pyinstall.VenvPython(filepath.Join(home, pyinstall.Folder)), "distorch's own environment", true})
 	}
 	for _, root := range comfyRoots(s) {
 		addComfyUI(root, false)
@@ -130,14 +129,6 @@ func comfyRoots(s Search) (roots []string) {
 	return roots
 }
 
-// venvPython returns the program of the virtual environment in dir.
-func venvPython(dir string) string {
-	if runtime.GOOS == "windows" {
-		return filepath.Join(dir, "Scripts", "python.exe")
-	}
-	return filepath.Join(dir, "bin", "python")
-}
-
 // environments returns the possible paths of a ComfyUI's Python: that of the portable build, and virtual
 // environments in or beside the ComfyUI. Early versions of Comfy Desktop used envs/default.
 func environments(root string) []string {
@@ -145,7 +136,7 @@ func environments(root string) []string {
 	for _, dir := range []string{root, filepath.Dir(root)} {
 		out = append(out, filepath.Join(dir, pyinstall.Portable, "python.exe"))
 		for _, env := range []string{"venv", ".venv", filepath.Join("envs", "default")} {
-			out = append(out, venvPython(filepath.Join(dir, env)))
+			out = append(out, pyinstall.VenvPython(filepath.Join(dir, env)))
 		}
 	}
 	return out

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package pyinstall words the advice for a missing or unusable PyTorch.
+// Package pyinstall chooses the build of PyTorch for a GPU, and words the advice to install it.
 //
 // The advice never changes an existing Python, because any Python may be the one that runs the
 // user's ComfyUI. It creates a virtual environment for distorch alone, which agents find without a
@@ -11,6 +11,8 @@ package pyinstall
 import (
 	"cmp"
 	"fmt"
+	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 )
@@ -20,6 +22,14 @@ const Folder = "distorch-python"
 
 // Portable is the folder of the Python in ComfyUI's portable build.
 const Portable = "python_embeded" //nolint:misspell // ComfyUI's spelling
+
+// VenvPython returns the program of the virtual environment in dir.
+func VenvPython(dir string) string {
+	if runtime.GOOS == "windows" {
+		return filepath.Join(dir, "Scripts", "python.exe")
+	}
+	return filepath.Join(dir, "bin", "python")
+}
 
 // Target describes the machine and GPU that need a PyTorch.
 type Target struct {
@@ -38,7 +48,7 @@ func Advice(t Target) string {
 	}
 	// Without --force-reinstall, pip keeps an installed build for another GPU that has the same version.
 	install := "-m pip install --force-reinstall torch"
-	if index := wheelIndex(t); index != "" {
+	if index := WheelIndex(t); index != "" {
 		install += " --index-url https://download.pytorch.org/whl/" + index
 	}
 	base := t.Python
@@ -67,9 +77,9 @@ func quote(word, escaped string) string {
 	return "'" + strings.ReplaceAll(word, "'", escaped) + "'"
 }
 
-// wheelIndex returns the folder of PyTorch's wheels for the target, or "" for PyPI's wheels. CUDA 12.6
+// WheelIndex returns the folder of PyTorch's wheels for the target, or "" for PyPI's wheels. CUDA 12.6
 // is the last with code for GPUs before Turing, and CUDA 13 needs a driver that supports it.
-func wheelIndex(t Target) string {
+func WheelIndex(t Target) string {
 	switch t.Vendor {
 	case "amd":
 		return "rocm6.4"
