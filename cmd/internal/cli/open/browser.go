@@ -52,6 +52,11 @@ func (d desktop) command() ([]string, error) {
 	return nil, errors.New("this terminal has no display")
 }
 
+// Browser opens a secret link in this desktop's browser. After a success, the caller must call removeFile.
+func Browser(ctx context.Context, link string) (removeFile func(), err error) {
+	return openBrowser(ctx, thisDesktop(), link)
+}
+
 // openBrowser starts a browser on a private file that redirects to the link. The link itself would
 // be visible to other users in the list of processes. The caller must call removeFile.
 func openBrowser(ctx context.Context, d desktop, link string) (removeFile func(), err error) {
@@ -94,7 +99,7 @@ func writeRedirect(folder, link string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	_, err = fmt.Fprintf(f, `<!doctype html><meta charset="utf-8"><meta http-equiv="refresh" content="0;url=%s"><title>distorch</title><a href="%[1]s">Open the dashboard</a>`, html.EscapeString(link))
+	_, err = fmt.Fprintf(f, `<!doctype html><meta charset="utf-8"><meta http-equiv="refresh" content="0;url=%s"><title>distorch</title><a href="%[1]s">Open distorch</a>`, html.EscapeString(link))
 	if err = errors.Join(err, f.Close()); err != nil {
 		return "", errors.Join(err, os.Remove(f.Name()))
 	}

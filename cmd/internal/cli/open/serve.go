@@ -79,7 +79,7 @@ func Serve(ctx context.Context, env *cmdutil.Env, cluster *Cluster, options Opti
 	}
 	advice := "Open this link in a browser."
 	if !options.Print {
-		if removeFile, err := openBrowser(ctx, thisDesktop(), link.Link); err != nil {
+		if removeFile, err := Browser(ctx, link.Link); err != nil {
 			advice = fmt.Sprintf("No browser was started: %v. Open this link in one.", err)
 		} else {
 			defer removeFile()
