@@ -13,6 +13,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/inconshreveable/mousetrap"
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
@@ -25,9 +26,7 @@ import (
 // that the linker set, or empty.
 func Main(stamp string) int {
 	ignoreEnvironmentProxy()
-	if len(os.Args) > 1 {
-		cobra.MousetrapHelpText = "" // cobra would refuse to start from a shortcut or the Startup folder on Windows
-	}
+	cobra.MousetrapHelpText = "" // cobra would refuse to start from Windows Explorer
 	version := buildVersion(stamp)
 	code, isService := service.Run(func(ctx context.Context, log io.Writer) int {
 		env := &cmdutil.Env{Stdin: strings.NewReader(""), Stdout: log, Stderr: log, Version: version}
@@ -84,6 +83,9 @@ func runWithSignals(version string) int {
 			os.Exit(cmdutil.ExitInterrupted)
 		}
 	}()
+	if mousetrap.StartedByExplorer() {
+		return runFromDesktop(ctx, env, os.Args[1:], Run)
+	}
 	return Run(ctx, env, os.Args[1:])
 }
 
