@@ -197,6 +197,12 @@ test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA d
 test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py $(if $(short),--short)
 
+# With UV_PYTHON= on the command line, uv also downloads Python, from a host other than PyPI.
+UV_PYTHON ?= $(shell python3 -c 'import sys; print(sys.executable)')
+.PHONY: test-uv
+test-uv: ## the setup page's installation with the real uv and a real PyTorch from PyPI (11 GB of free disk space)
+	UV_PYTHON='$(UV_PYTHON)' $(GO) test -tags uv -count=1 -timeout 1h -v $(TESTFLAGS) ./cmd/internal/setup/pytorch
+
 .PHONY: test-large
 test-large: $(BIN)/distorch provide-venv ## two results of 1.3 GB through the node pack and a real cluster (Linux, 10 GB of RAM)
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py large_result

@@ -12,6 +12,7 @@ part_race() { make test-race TESTS="$TESTS"; }
 part_torch() { make --keep-going -j2 --output-sync test-torch TESTS="$TESTS"; }
 part_pack() { make test-pack TESTS="$TESTS"; }
 part_large() { make test-large; }
+part_uv() { make test-uv; }
 part_chart() { make test-chart; }
 part_chaos() { make --keep-going test-chaos TESTS="$TESTS"; }
 part_page() { make test-page TESTS="$TESTS"; }
