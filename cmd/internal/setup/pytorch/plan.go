@@ -142,7 +142,7 @@ func (p Plan) Items() []string {
 		fmt.Sprintf("%s from %s, for %s", torch, source, p.hardware),
 		"comfy-kitchen, NumPy and the installer uv from pypi.org",
 		"Python " + pythonVersion + " from Astral, the maker of uv",
-		"A build for a GPU downloads about 3 GB, and needs 10 GB of disk space or more",
+		"A build for a GPU downloads about 3 GB, and needs 11 GB of disk space or more",
 		"Everything is stored in " + p.dir,
 	}
 }
