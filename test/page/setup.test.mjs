@@ -15,7 +15,7 @@ import { slowTest } from "./harness/selection.mjs";
 
 const types = { ".html": "text/html", ".js": "text/javascript", ".css": "text/css" };
 const cancel = { id: "cancel", label: "Cancel" };
-const address = { id: "connect", label: "Connect", field: { label: "Address", placeholder: "192.168.1.20" } };
+const address = { id: "connect", label: "Connect", field: { label: "Address" } };
 const screens = {
   searching: { title: "Looking for your other PC", text: "Click Add a PC there.", actions: [address, cancel] },
   confirming: {

@@ -7,7 +7,7 @@
  * @typedef {{severity: string, what: string, fix: string}} Problem
  * @typedef {{done: number, total: number, text: string}} Progress
  * @typedef {{id: string, label: string, style?: string, checked?: boolean,
- *   field?: {label: string, placeholder: string}}} Action
+ *   field?: {label: string}}} Action
  * @typedef {{state: string, title: string, text: string, digits?: string, progress?: Progress, items?: string[],
  *   problems?: Problem[], actions: Action[]}} SetupScreen
  */
@@ -86,7 +86,7 @@ function createControl({ id, label, style, field, checked }, perform) {
     button.onclick = (event) => event.detail <= 1 && perform(id);
     return button;
   }
-  Object.assign(input, { placeholder: field.placeholder, required: true, maxLength: 300, spellcheck: false });
+  Object.assign(input, { required: true, maxLength: 300, spellcheck: false });
   const form = create("form", "", create("label", "field", field.label, input), button);
   form.onsubmit = (event) => {
     event.preventDefault();
