@@ -31,8 +31,9 @@ var cudaBackends = map[string]int{"cu118": 118, "cu121": 121, "cu124": 124, "cu1
 type candidate struct{ backend, torch, kitchen string }
 
 // requirements returns the input of uv's resolver. The lower bounds are those of the PyTorch engine.
+// comfy-kitchen imports packaging without declaring it.
 func (c candidate) requirements() string {
-	lines := "torch>=2.4\ncomfy-kitchen>=0.2.31\nnumpy\n"
+	lines := "torch>=2.4\ncomfy-kitchen>=0.2.31\nnumpy\npackaging\n"
 	if c.torch != "" {
 		lines += "torch==" + c.torch + "\n"
 	}
