@@ -3,7 +3,7 @@
 
 // Package firewall reads and sets the rules of Windows Firewall for one program.
 //
-// The diagnosis and `distorch firewall` import it. It uses PowerShell, because netsh's output depends
+// The diagnosis, the setup manager and `distorch firewall` import it. It uses PowerShell, because netsh's output depends
 // on the system's language. The program's path is passed in the environment, never in a script.
 package firewall
 
@@ -75,9 +75,13 @@ $json = ConvertTo-Json -Compress -Depth 4 @{networks = $networks; rules = $rules
 New-NetFirewallRule -DisplayName distorch -Group distorch -Program $program -Direction Inbound -Action Allow -Profile Private -RemoteAddress LocalSubnet | Out-Null
 $old | ForEach-Object { $_ | Remove-NetFirewallRule }`
 
-	// elevateScript avoids -Wait, which can be denied when another account gives the consent. An unknown exit
+	removeScript = preamble + `Get-NetFirewallApplicationFilter | Where-Object { Test-Program $_.Program } | Get-NetFirewallRule |
+  Where-Object { $_.Direction -eq 'Inbound' } | Remove-NetFirewallRule`
+
+	// elevateScript is a format for the name of a subcommand.
+	// It avoids -Wait, which can be denied when another account gives the consent. An unknown exit
 	// code counts as a failure.
-	elevateScript = preamble + `$child = Start-Process -FilePath $program -ArgumentList 'firewall allow --no-prompt' -Verb RunAs -WindowStyle Hidden -PassThru
+	elevateScript = preamble + `$child = Start-Process -FilePath $program -ArgumentList 'firewall %s --no-prompt' -Verb RunAs -WindowStyle Hidden -PassThru
 $child.WaitForExit()
 if ($child.ExitCode -ne 0) { exit 1 }`
 )
@@ -110,16 +114,25 @@ func (f Firewall) Read(ctx context.Context) *State {
 // Allow deletes the program's inbound block rules, and allows it for the local subnet of private
 // networks. Without an administrator's rights it shows Windows' prompt, if mayPrompt is true.
 func (f Firewall) Allow(ctx context.Context, mayPrompt bool) error {
-	const fix = "run `distorch firewall allow` in an administrator's terminal"
+	return f.change(ctx, "allow", allowScript, "run `distorch firewall allow` in an administrator's terminal", mayPrompt)
+}
+
+// Remove deletes the program's inbound rules. It asks for an administrator's rights as Allow does.
+func (f Firewall) Remove(ctx context.Context, mayPrompt bool) error {
+	return f.change(ctx, "remove", removeScript, "delete distorch's firewall rules in wf.msc, under Inbound Rules", mayPrompt)
+}
+
+// change runs a script, or else the elevated subcommand of `distorch firewall` that runs it.
+func (f Firewall) change(ctx context.Context, command, script, fix string, mayPrompt bool) error {
 	switch {
 	case f.IsElevated:
-		if _, err := f.Run(ctx, allowScript); err != nil {
+		if _, err := f.Run(ctx, script); err != nil {
 			return fmt.Errorf("cannot change the firewall rules of %s: %w; change them in wf.msc, under Inbound Rules", f.Program, err)
 		}
 	case !mayPrompt:
 		return errors.New("only an administrator can change Windows Firewall; " + fix)
 	default:
-		if _, err := f.Run(ctx, elevateScript); err != nil {
+		if _, err := f.Run(ctx, fmt.Sprintf(elevateScript, command)); err != nil {
 			return fmt.Errorf("the administrator's step was cancelled or failed: %w; accept Windows' prompt, or %s", err, fix)
 		}
 	}

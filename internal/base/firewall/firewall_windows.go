@@ -18,9 +18,15 @@ import (
 // Open returns the firewall for the running program.
 func Open() (Firewall, error) {
 	program, err := os.Executable()
-	if err == nil {
-		program, err = filepath.EvalSymlinks(program) // rules match the link's target
+	if err != nil {
+		return Firewall{}, fmt.Errorf("find this program's file: %w", err)
 	}
+	return OpenFor(program)
+}
+
+// OpenFor returns the firewall for a copy of distorch.
+func OpenFor(program string) (Firewall, error) {
+	program, err := filepath.EvalSymlinks(program) // rules match the link's target
 	if err != nil {
 		return Firewall{}, fmt.Errorf("find this program's file: %w", err)
 	}

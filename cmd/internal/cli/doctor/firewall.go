@@ -48,8 +48,35 @@ On other systems it changes nothing. It fails with the commands for that system.
 		return allowProgram(cmd.Context(), env.Stdout, f, !*noPrompt)
 	}
 	group := cmdutil.Group(&cobra.Command{Use: "firewall", Short: "Let other PCs connect through Windows Firewall", Example: example})
-	group.AddCommand(allow)
+	group.AddCommand(allow, newFirewallRemove(env))
 	return group
+}
+
+func newFirewallRemove(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "remove",
+		Short: "Delete this program's rules from Windows Firewall",
+		Long: `Deletes the inbound rules of Windows Firewall that name this program's file. Windows
+asks once for an administrator's consent. On other systems the command fails.`,
+		Example: `# Undo "distorch firewall allow".
+distorch firewall remove`,
+		Args: cmdutil.Args(0),
+	}
+	noPrompt := cmd.Flags().Bool("no-prompt", false, "fail instead of asking for an administrator's consent")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		f, err := firewall.Open()
+		if errors.Is(err, errors.ErrUnsupported) {
+			return cmdutil.UsageError(errors.New("this command changes only Windows Firewall; distorch creates no rules on this system"))
+		}
+		if err == nil {
+			err = f.Remove(cmd.Context(), !*noPrompt)
+		}
+		if err == nil {
+			_, err = fmt.Fprintf(env.Stdout, "%s has no inbound rules\n", output.Clean(f.Program))
+		}
+		return err
+	}
+	return cmd
 }
 
 // allowProgram sets the rule and prints the resulting state, because a public network stays closed.
