@@ -1,6 +1,9 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
 // Package screen defines how the setup manager describes its state. ComfyUI's
 // sidebar and the local page render a Screen and post the ids of its actions.
-// All strings are plain text, never markup.
+// All strings are plain text, never markup. The package imports nothing.
 package screen
 
 // State names a screen. Renderers expose it as data-setup-state.
