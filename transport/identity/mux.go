@@ -11,6 +11,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -74,7 +75,32 @@ func NewMux(cfg MuxConfig) (*Mux, error) {
 	if cfg.MaxPerHost <= 0 {
 		cfg.MaxPerHost = defaultMaxPerHost
 	}
-	return &Mux{cfg: cfg, refusalLogLimit: rate.NewLimiter(rate.Every(refusalLogInterval), refusalLogBurst), subs: map[string]*subListener{}, pending: map[string]int{}}, nil
+	m := &Mux{cfg: cfg, refusalLogLimit: rate.NewLimiter(rate.Every(refusalLogInterval), refusalLogBurst), subs: map[string]*subListener{}, pending: map[string]int{}}
+	m.cfg.TLS = m.withPairing(cfg.TLS)
+	return m, nil
+}
+
+// withPairing returns a copy of base that also admits clients without a certificate if they offer only
+// ALPNPair, and that protocol has an open listener.
+func (m *Mux) withPairing(base *tls.Config) *tls.Config {
+	cfg := base.Clone()
+	cfg.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		if slices.Equal(hello.SupportedProtos, []string{ALPNPair}) && m.isListening(ALPNPair) {
+			return anonymousConfig(base, ALPNPair), nil
+		}
+		if base.GetConfigForClient == nil {
+			return nil, nil
+		}
+		return base.GetConfigForClient(hello)
+	}
+	return cfg
+}
+
+func (m *Mux) isListening(protocol string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	sub := m.subs[protocol]
+	return sub != nil && !sub.isClosed()
 }
 
 // Addr returns the address of the port.
@@ -206,7 +232,7 @@ func (m *Mux) admit(ctx context.Context, conn *tls.Conn) error {
 	if sub == nil {
 		return fmt.Errorf("protocol %q is not served here", state.NegotiatedProtocol)
 	}
-	if protocol != ALPNJoin && protocol != ALPNWeb {
+	if protocol != ALPNJoin && protocol != ALPNPair && protocol != ALPNWeb {
 		p, err := PeerFrom(state)
 		if err != nil {
 			return err

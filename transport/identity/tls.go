@@ -23,8 +23,10 @@ const (
 	ALPNControl = "h2"
 	ALPNBulk    = "distorch-bulk/1"
 	ALPNGossip  = "distorch-gossip/1"
-	// ALPNJoin and ALPNWeb are the only protocols that need no client certificate.
+	// ALPNJoin, ALPNPair and ALPNWeb are the only protocols that need no client certificate.
 	ALPNJoin = "distorch-join/1"
+	// ALPNPair is negotiated only while a Mux has an open listener for it.
+	ALPNPair = "distorch-pair/1"
 	// ALPNWeb is also the default for clients that offer no protocol.
 	ALPNWeb = "http/1.1"
 )

@@ -26,7 +26,16 @@ const (
 // Query returns the addresses of the services of a kind that have a key=value entry in their text. It
 // sends to every local IPv4 network and waits for 1 s. Any host can answer, so the caller must
 // authenticate each address.
-func Query(ctx context.Context, kind, entry string) ([]netip.AddrPort, error) {
+func Query(ctx context.Context, kind, entry string) (addresses []netip.AddrPort, _ error) {
+	services, err := Browse(ctx, kind, entry)
+	for _, s := range services {
+		addresses = append(addresses, s.Address)
+	}
+	return addresses, err
+}
+
+// Browse is like Query, but returns the Address and the unauthenticated Text of each service.
+func Browse(ctx context.Context, kind, entry string) ([]Service, error) {
 	name, err := dnsmessage.NewName(kind + "." + domain)
 	if err != nil {
 		return nil, fmt.Errorf("service %q: %w", kind, err)
@@ -56,16 +65,16 @@ func Query(ctx context.Context, kind, entry string) ([]netip.AddrPort, error) {
 		}
 	}
 	wg.Wait()
-	return found.addresses, nil
+	return found.services, nil
 }
 
 // collector collects the answers to one query.
 type collector struct {
 	kind, entry string
 
-	mu        sync.Mutex
-	addresses []netip.AddrPort
-	senders   map[netip.Addr]int // the number of addresses from each
+	mu       sync.Mutex
+	services []Service
+	senders  map[netip.Addr]int // the number of addresses from each
 }
 
 // exchange sends the query and reads responses until ctx ends. It closes conn.
@@ -92,29 +101,36 @@ func (c *collector) exchange(ctx context.Context, conn *net.UDPConn, query []byt
 func (c *collector) addResponse(packet []byte, from netip.Addr, link []netip.Prefix) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, at := range parseResponse(packet, c.kind, c.entry) {
-		isFull := len(c.addresses) == maxAnswers || c.senders[from] == maxAnswersPerSender
-		if !isFull && onLink(link, from) && onLink(link, at.Addr()) && !slices.Contains(c.addresses, at) {
-			c.addresses = append(c.addresses, at)
+	for _, s := range parseResponse(packet, c.kind, c.entry) {
+		isFull := len(c.services) == maxAnswers || c.senders[from] == maxAnswersPerSender
+		if !isFull && onLink(link, from) && onLink(link, s.Address.Addr()) && !c.hasAddress(s.Address) {
+			c.services = append(c.services, s)
 			c.senders[from]++
 		}
 	}
 }
 
-// parseResponse returns the addresses of the matching services in a packet, or nil if it is malformed.
-func parseResponse(packet []byte, kind, entry string) (out []netip.AddrPort) {
+// hasAddress reports whether a service at an address is recorded. The caller holds mu.
+func (c *collector) hasAddress(at netip.AddrPort) bool {
+	return slices.ContainsFunc(c.services, func(s Service) bool { return s.Address == at })
+}
+
+// parseResponse returns the matching services in a packet, or nil if it is malformed.
+func parseResponse(packet []byte, kind, entry string) (out []Service) {
 	var msg dnsmessage.Message
 	if msg.Unpack(packet) != nil || !msg.Response {
 		return nil
 	}
 	key := func(n dnsmessage.Name) string { return strings.ToLower(n.String()) }
 	all := slices.Concat(msg.Answers, msg.Additionals)
-	matches, hosts := map[string]bool{}, map[string]netip.Addr{}
+	texts, hosts := map[string][]string{}, map[string]netip.Addr{}
 	for _, r := range all {
 		name := key(r.Header.Name)
 		switch body := r.Body.(type) {
 		case *dnsmessage.TXTResource:
-			matches[name] = strings.HasSuffix(name, "."+strings.ToLower(kind)+"."+domain) && slices.Contains(body.TXT, entry)
+			if strings.HasSuffix(name, "."+strings.ToLower(kind)+"."+domain) && slices.Contains(body.TXT, entry) {
+				texts[name] = body.TXT
+			}
 		case *dnsmessage.AResource:
 			hosts[name] = netip.AddrFrom4(body.A)
 		case *dnsmessage.AAAAResource:
@@ -122,8 +138,8 @@ func parseResponse(packet []byte, kind, entry string) (out []netip.AddrPort) {
 		}
 	}
 	for _, r := range all {
-		if s, ok := r.Body.(*dnsmessage.SRVResource); ok && r.Header.TTL > 0 && matches[key(r.Header.Name)] && hosts[key(s.Target)].IsValid() {
-			out = append(out, netip.AddrPortFrom(hosts[key(s.Target)], s.Port))
+		if s, ok := r.Body.(*dnsmessage.SRVResource); ok && r.Header.TTL > 0 && texts[key(r.Header.Name)] != nil && hosts[key(s.Target)].IsValid() {
+			out = append(out, Service{Address: netip.AddrPortFrom(hosts[key(s.Target)], s.Port), Text: texts[key(r.Header.Name)]})
 		}
 	}
 	return out

@@ -5,7 +5,6 @@ package mdns
 
 import (
 	"net/netip"
-	"slices"
 	"testing"
 )
 
@@ -34,8 +33,8 @@ func TestQueryFiltersAnswers(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.addResponse(packet, netip.MustParseAddr(a.from), []netip.Prefix{netip.MustParsePrefix("10.0.0.1/24")})
-		if slices.Contains(c.addresses, s.Address) != a.isTaken {
-			t.Errorf("%s: collected %v", a.name, c.addresses)
+		if c.hasAddress(s.Address) != a.isTaken {
+			t.Errorf("%s: collected %v", a.name, c.services)
 		}
 	}
 }
@@ -49,9 +48,9 @@ func FuzzParseResponse(f *testing.F) {
 	f.Add(packet)
 	f.Add(packet[:len(packet)-1])
 	f.Fuzz(func(t *testing.T, packet []byte) {
-		for _, at := range parseResponse(packet, s.Kind, s.Text[0]) {
-			if !at.IsValid() {
-				t.Errorf("invalid address %v", at)
+		for _, found := range parseResponse(packet, s.Kind, s.Text[0]) {
+			if !found.Address.IsValid() {
+				t.Errorf("invalid address %v", found.Address)
 			}
 		}
 	})

@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package node serves a process's single TCP port with mutual TLS. It multiplexes the port by protocol into
-// gRPC (including bulk transfers), gossip and, on a coordinator, joining and HTTPS.
+// gRPC (including bulk transfers), gossip and, on a coordinator, joining, pairing and HTTPS.
 //
 // The commands that start an agent or a coordinator import it. It must not import the agent, the coordinator,
 // the store or the generated protobuf packages.
@@ -302,6 +302,9 @@ func (n *Node) Gossip() *gossip.Gossip { return n.gossip }
 // Web has the connections of HTTPS clients, their handshake done; nil unless
 // Config.Web asks for it. Run closes it.
 func (n *Node) Web() net.Listener { return n.webLn }
+
+// ListenForPairing enables identity.ALPNPair on the port until the returned listener is closed.
+func (n *Node) ListenForPairing() (net.Listener, error) { return n.mux.Listen(identity.ALPNPair) }
 
 // ID is the node id of the credentials.
 func (n *Node) ID() string { return n.cfg.Credentials.Self().ID }

@@ -33,11 +33,22 @@ type Announcer struct {
 // Run announces the current addresses until ctx ends. It returns at once unless the machine was
 // given an address for other machines. After an error it retries, because the network may come later.
 func (c Announcer) Run(ctx context.Context, cluster string, addresses func() []string) {
+	c.announce(ctx, addresses, func(at netip.AddrPort) mdns.Service {
+		host := cmp.Or(c.Config.Agent.Name, machine.HostName(), at.Addr().String())
+		return mdns.Service{
+			Instance: "distorch-" + cluster, Kind: serviceKind, Address: at,
+			Text: []string{"txtvers=1", "cluster=" + cluster, "host=" + host, "version=" + c.Version},
+		}
+	})
+}
+
+// announce implements Run for any service. describe returns the service at the current address.
+func (c Announcer) announce(ctx context.Context, addresses func() []string, describe func(netip.AddrPort) mdns.Service) {
 	if source := c.Config.Origin("address").Source; source == "" || source == "default" || c.Config.Coordinator.NoMDNS || hostport.AllLocal(addresses()) {
 		return
 	}
 	for logged := ""; ctx.Err() == nil; {
-		if err := c.respond(ctx, cluster, addresses); err != nil {
+		if err := c.respond(ctx, addresses, describe); err != nil {
 			if err.Error() != logged {
 				logged = err.Error()
 				c.Log.Info("cannot announce the coordinator by mDNS", "addresses", addresses(), "reason", err)
@@ -58,17 +69,13 @@ func Search(ctx context.Context, cluster string) (addresses []string, _ error) {
 }
 
 // respond answers mDNS queries until ctx ends, or the addresses or their interface change.
-func (c Announcer) respond(ctx context.Context, cluster string, addresses func() []string) error {
+func (c Announcer) respond(ctx context.Context, addresses func() []string, describe func(netip.AddrPort) mdns.Service) error {
 	announced := addresses()
 	at, err := firstIP(ctx, announced)
 	if err != nil {
 		return err
 	}
-	host := machine.HostName()
-	r, err := mdns.New(mdns.Service{
-		Instance: "distorch-" + cluster, Kind: serviceKind, Address: at,
-		Text: []string{"txtvers=1", "cluster=" + cluster, "host=" + cmp.Or(c.Config.Agent.Name, host, at.Addr().String()), "version=" + c.Version},
-	}, c.Log)
+	r, err := mdns.New(describe(at), c.Log)
 	if err != nil {
 		return err
 	}

@@ -253,7 +253,7 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 		own:       func() identity.Cluster { return c.ownAddresses(ca, n, etcd, members) },
 		publisher: publisher, api: api, service: members.Service(st),
 	}
-	p.registerServices(c.Config)
+	p.registerServices(c.Config, c.newPairingService(p))
 	return c.serve(ctx, p)
 }
 
@@ -306,12 +306,13 @@ type parts struct {
 }
 
 // registerServices registers the gRPC services on the node's port.
-func (p parts) registerServices(cfg *config.Config) {
+func (p parts) registerServices(cfg *config.Config, pairing pb.PairingServer) {
 	to := p.node.Server()
 	pb.RegisterControlServer(to, p.co)
 	pb.RegisterQualityServer(to, p.co.QualityServer())
 	pb.RegisterFileCacheServer(to, p.co.FileCacheServer())
 	pb.RegisterPageServer(to, p.web.LinkService())
+	pb.RegisterPairingServer(to, pairing)
 	pb.RegisterStreamsServer(to, p.web.StreamService())
 	pb.RegisterDispatcherServer(to, p.ui.Service())
 	pb.RegisterPatchesServer(to, p.loras)

@@ -64,6 +64,7 @@ type Conn struct {
 	Quality      pb.QualityClient
 	FileCache    pb.FileCacheClient
 	Page         pb.PageClient
+	Pairing      pb.PairingClient
 	Dispatcher   pb.DispatcherClient
 	Streams      pb.StreamsClient
 	// Addresses are those of all known coordinators, Address first.
@@ -302,7 +303,7 @@ func dial(cfg Config, creds *identity.Credentials, addresses []string) (*Conn, e
 		Address: addresses[0], conn: conn,
 		Control: pb.NewControlClient(conn), Endpoint: pb.NewEndpointClient(conn), Streams: pb.NewStreamsClient(conn), Coordinators: pb.NewCoordinatorsClient(conn),
 		Support: pb.NewSupportClient(conn), Quality: pb.NewQualityClient(conn), Dispatcher: pb.NewDispatcherClient(conn),
-		FileCache: pb.NewFileCacheClient(conn),
+		FileCache: pb.NewFileCacheClient(conn), Pairing: pb.NewPairingClient(conn),
 	}, nil
 }
 
