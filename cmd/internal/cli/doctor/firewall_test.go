@@ -38,3 +38,16 @@ func TestAllowProgram(t *testing.T) {
 		}
 	}
 }
+
+func TestRemoveRules(t *testing.T) {
+	for isElevated, want := range map[bool]string{true: "Remove-NetFirewallRule", false: "'firewall remove --no-prompt' -Verb RunAs"} {
+		var ran string
+		f := firewall.Firewall{IsElevated: isElevated, Run: func(_ context.Context, script string) ([]byte, error) {
+			ran = script
+			return nil, nil
+		}}
+		if err := f.Remove(t.Context(), true); err != nil || !strings.Contains(ran, want) || strings.Contains(ran, "New-Net") {
+			t.Errorf("elevated %v: ran %s: %v", isElevated, ran, err)
+		}
+	}
+}

@@ -80,6 +80,5 @@ type Action struct {
 
 // Field describes an action's text field.
 type Field struct {
-	Label       string `json:"label"`
-	Placeholder string `json:"placeholder"`
+	Label string `json:"label"`
 }

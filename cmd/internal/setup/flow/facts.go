@@ -1,0 +1,130 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package flow is the pure core of the setup manager. It derives the screen from
+// the facts about a PC, and so decides which actions are valid. It does no I/O,
+// and only package setup imports it.
+package flow
+
+import "github.com/distorch/distorch/cmd/internal/setup/screen"
+
+// Role is a PC's part in its cluster. It is empty before the first click.
+type Role string
+
+// The roles.
+const (
+	First  Role = "first"  // runs `up`
+	Second Role = "second" // runs `agent`
+)
+
+// The ids of the actions. Match, Differ and JoinFound are followed by a colon and an argument.
+const (
+	AddPC         = "add-pc"
+	ShareGPU      = "share-gpu"
+	JoinFound     = "join"
+	JoinTyped     = "join-address"
+	Match         = "match"
+	Differ        = "differ"
+	Cancel        = "cancel"
+	Retry         = "retry"
+	KeepCluster   = "keep-cluster"
+	LeaveAndAdd   = "leave-and-add"
+	LeaveAndShare = "leave-and-share"
+	Pause         = "pause"
+	Resume        = "resume"
+	Autostart     = "autostart"
+	AllowFirewall = "allow-firewall"
+	InstallTorch  = "install-pytorch"
+	Remove        = "remove"
+	ConfirmRemove = "confirm-remove"
+)
+
+// Step is the position in an operation that the user has started.
+type Step int
+
+// The steps.
+const (
+	Idle          Step = iota
+	Preparing          // a short operation that cannot be cancelled
+	HandingOver        // the manager in another process does not answer
+	Opening            // the invitation waits for the coordinator
+	Inviting           // the invitation is open
+	Searching          // for invitations
+	Connecting         // to an inviting PC
+	Comparing          // the digits
+	Confirmed          // on this PC
+	AskingToLeave      // the PC's present cluster
+	AskingToInstall
+	Installing
+	Listing // the files to remove
+	AskingToRemove
+	Deleting
+	Removed
+	Failed
+)
+
+// Inviter is a PC that announces an invitation.
+type Inviter struct{ Name, Address string }
+
+// Dialog is the state of the current operation.
+type Dialog struct {
+	Step Step
+	// Action is the id that started the operation, for AskingToLeave and Failed.
+	Action string
+	// Error is the cause of Failed, or of the last failed attempt.
+	Error                   string
+	Peer, AttemptID, Digits string
+	Addresses               []string // of this PC's invitation
+	Inviters                []Inviter
+	Items                   []string
+	Progress                screen.Progress
+	IsCoordinator           bool // for AskingToLeave
+}
+
+// Node is a PC of the cluster.
+type Node struct {
+	Name, Version string
+	GPUs          []string
+	IsAbsent      bool
+	CannotHelp    bool // it is unreachable, or a fault leaves it without a GPU
+	IsPaused      bool
+	HasClosedPort bool   // a connection to or from it has failed
+	AutoPause     string // the cause of an automatic pause
+	Problems      []screen.Problem
+}
+
+// Cluster is the result of the last poll.
+type Cluster struct {
+	IsReachable bool
+	Self        *Node // nil until this PC's agent has registered
+	Others      []Node
+}
+
+// MaxCrashes is the number of exits in a row from which the user sees the error.
+const MaxCrashes = 3
+
+// Child describes the supervised `up` or `agent`.
+type Child struct {
+	IsRunning bool
+	Crashes   int
+	Problem   screen.Problem // of the last exit
+	Cluster   Cluster
+}
+
+// Facts are the inputs of Describe.
+type Facts struct {
+	Role          Role
+	Inviter       string // name of the first PC, on a second PC
+	HasPeers      bool   // another PC may depend on this PC's cluster
+	Joining       string // a PC that has paired and has not registered yet
+	External      string // how distorch runs without the manager, such as "as a service"
+	HasComfyUI    bool
+	IsPage        bool // the screen is for the local page
+	IsPaused      bool // by the user
+	StartsAtLogin bool
+	Firewall      []screen.Problem
+	IsWindows     bool
+	IsElevating   bool // Windows' administrator prompt is open
+	Dialog        Dialog
+	Child         Child
+}

@@ -1,0 +1,120 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package flow
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/cmd/internal/setup/screen"
+)
+
+// describeStatus returns the screen of a PC on which no dialog needs the user.
+func describeStatus(f Facts) (s screen.Screen) {
+	switch {
+	case f.External != "":
+		return newScreen(screen.External, "distorch already runs on this PC",
+			"It runs "+f.External+", and setup does not change it. Add a PC with `distorch pair`, or stop it to continue here.")
+	case f.Child.Crashes >= MaxCrashes:
+		s = newScreen(screen.Failed, "distorch cannot run on this PC", "It is retried every minute or sooner.", primaryButton(Retry, "Try again"))
+		s.Problems = []screen.Problem{f.Child.Problem}
+	case f.Dialog.Step == Opening:
+		return newScreen(screen.Starting, "Starting distorch", `Meanwhile, click "Share this GPU" on your other PC.`, cancelButton)
+	case f.Role == "" && f.HasComfyUI:
+		return newScreen(screen.New, "Use your other PCs", `Click "Add a PC" on the PC where you press Run, and "Share this GPU" on the other one.`,
+			primaryButton(AddPC, "Add a PC"), button(ShareGPU, "Share this GPU"), removeButton)
+	case f.Role == "":
+		return newScreen(screen.New, "Help your other PC", "Let the ComfyUI on your other PC use this PC's GPU.", primaryButton(ShareGPU, "Share this GPU"), removeButton)
+	case f.Role == First:
+		s = addNodes(describeFirst(f), f)
+	default:
+		s = addNodes(describeSecond(f), f)
+	}
+	if f.Role == First && !f.HasPeers {
+		s.Actions = append(s.Actions, button(ShareGPU, "Share this GPU instead"))
+	} else if f.Role == Second && !f.Child.Cluster.IsReachable {
+		s.Actions = append(s.Actions, button(ShareGPU, "Pair again"))
+	}
+	if f.IsPage || f.StartsAtLogin {
+		s.Actions = append(s.Actions, screen.Action{ID: Autostart, Label: "Start at login", Checked: &f.StartsAtLogin})
+	}
+	s.Actions = append(s.Actions, removeButton)
+	return addFirewall(s, f)
+}
+
+const measuringText = "The first start measures the PC's speed."
+
+func describeFirst(f Facts) screen.Screen {
+	c, add := f.Child.Cluster, button(AddPC, "Add a PC")
+	switch {
+	case f.IsPaused:
+		return newScreen(screen.Paused, "Paused", "The cluster does not use this PC's GPU until you resume.", primaryButton(Resume, "Resume"), add)
+	case f.Joining != "":
+		return newScreen(screen.Waiting, "Paired with "+f.Joining, "Waiting for it to start. Its own screen shows the progress.", add)
+	case c.Self == nil:
+		return newScreen(screen.Starting, "Starting distorch", measuringText, add)
+	case len(c.Others) == 0:
+		return newScreen(screen.Ready, "No other PC yet", "ComfyUI works as usual until you add one.", primaryButton(AddPC, "Add a PC"))
+	case !slices.ContainsFunc(c.Others, func(n Node) bool { return !n.IsAbsent && !n.CannotHelp && !n.IsPaused }):
+		return newScreen(screen.Waiting, "No other PC can help right now", "ComfyUI works as usual meanwhile.", add)
+	}
+	return newScreen(screen.Ready, "Your PCs are ready", "Press Run as usual.", add)
+}
+
+func describeSecond(f Facts) screen.Screen {
+	c, first, pause := f.Child.Cluster, cmp.Or(f.Inviter, "your other PC"), button(Pause, "Pause")
+	switch {
+	case f.IsPaused:
+		return newScreen(screen.Paused, "Paused", "This PC takes no work until you resume.", primaryButton(Resume, "Resume"))
+	case !c.IsReachable:
+		return newScreen(screen.Waiting, "Waiting for "+first, "This PC connects by itself while ComfyUI runs there. Pair again only if distorch was removed there.", pause)
+	case c.Self == nil:
+		return newScreen(screen.Starting, "Paired with "+first, "Starting distorch. "+measuringText, pause)
+	case c.Self.CannotHelp:
+		return newScreen(screen.Failed, "This PC cannot help yet", "It is paired with "+first+".", primaryButton(Retry, "Restart distorch"), pause)
+	case c.Self.AutoPause != "":
+		return newScreen(screen.Paused, "Paused automatically", "This PC takes no work while "+c.Self.AutoPause+". It resumes by itself.", pause)
+	case f.IsPage:
+		return newScreen(screen.Ready, "Sharing with "+first, "Press Run on "+first+". You can close this page, but keep the program running.", pause)
+	}
+	return newScreen(screen.Ready, "Sharing with "+first, "Press Run on "+first+". Keep ComfyUI running on this PC.", pause)
+}
+
+// addNodes adds this PC's problems. On the first PC it also lists the others, with the cause if one cannot help.
+func addNodes(s screen.Screen, f Facts) screen.Screen {
+	self := f.Child.Cluster.Self
+	if self == nil {
+		return s
+	}
+	s.Problems = slices.Clone(self.Problems)
+	if f.Role == Second && len(self.GPUs) == 0 && !self.CannotHelp && !self.IsPaused {
+		addWarning(&s, "This PC uses only its CPU, which is much slower than a GPU.", "If it has a GPU, install the GPU's driver and restart the PC.")
+	}
+	for _, n := range f.Child.Cluster.Others {
+		if !n.IsAbsent && n.Version != self.Version {
+			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", "Unpack the newer archive on the PC with the older version.")
+		}
+		if f.Role != First || n.Name == f.Joining {
+			continue
+		}
+		s.Items = append(s.Items, n.Name+": "+summariseNode(n))
+		if n.CannotHelp {
+			s.Problems = append(s.Problems, n.Problems...)
+		}
+	}
+	return s
+}
+
+func summariseNode(n Node) string {
+	switch {
+	case n.IsAbsent:
+		return "not connected"
+	case n.CannotHelp:
+		return "cannot help yet"
+	case n.IsPaused:
+		return "paused"
+	}
+	return cmp.Or(strings.Join(n.GPUs, ", "), "CPU only")
+}

@@ -1,0 +1,63 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package setup
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+
+	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/internal/base/wholefile"
+)
+
+// folderName is the manager's folder in the data directory. It holds the files below and the program's copy.
+const folderName = "setup-manager"
+
+const (
+	stateFile      = "state.json"
+	lockFile       = "manager.lock"
+	relayFile      = "relay.json"
+	childLogFile   = "child.log"
+	modelPathsFile = "model-paths.yaml"
+)
+
+// ComfyUI describes the installation that runs the node pack.
+type ComfyUI struct {
+	Python  string              `json:"python"`
+	Dir     string              `json:"comfyui"`
+	Folders map[string][]string `json:"folders"` // by kind
+	URL     string              `json:"comfyui_url"`
+}
+
+// storedState is the content of stateFile.
+type storedState struct {
+	Role       flow.Role `json:"role"`
+	Inviter    string    `json:"inviter,omitempty"`
+	Pairings   int       `json:"pairings"`
+	HasPeers   bool      `json:"has_peers"`
+	Connection string    `json:"connection,omitempty"` // contains a secret
+	ComfyUI    *ComfyUI  `json:"comfyui,omitempty"`    // for a start at login
+}
+
+func readJSON(folder, name string, value any) error {
+	raw, err := wholefile.Read(filepath.Join(folder, name))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(raw, value)
+}
+
+func writeJSON(folder, name string, value any) error {
+	raw, err := json.MarshalIndent(value, "", "  ")
+	if err != nil {
+		return err
+	}
+	return wholefile.Bytes(filepath.Join(folder, name), wholefile.Private, append(raw, '\n'))
+}
+
+func exists(path ...string) bool {
+	_, err := os.Lstat(filepath.Join(path...))
+	return err == nil
+}

@@ -1,0 +1,152 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package setup
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/cmd/internal/setup/screen"
+	"github.com/distorch/distorch/internal/base/backoff"
+)
+
+const (
+	// The cluster is polled every startPollInterval while a PC is starting, and otherwise every pollInterval.
+	startPollInterval = 500 * time.Millisecond
+	pollInterval      = 3 * time.Second
+	// stableTime is how long a child must run to reset the backoff and the count of crashes.
+	stableTime = time.Minute
+)
+
+// childSpec determines how the child is started. The supervisor restarts the child when it changes.
+type childSpec struct {
+	role    flow.Role
+	comfyUI *ComfyUI
+	address string // empty: the configured one
+	build   int64  // modification time of the program's copy, in Unix nanoseconds
+}
+
+// childExit describes why a child has ended.
+type childExit struct {
+	problem screen.Problem
+	// needsUser is true if an immediate restart would fail in the same way.
+	needsUser bool
+}
+
+func (m *manager) startSupervisor() {
+	if m.supervisor == nil {
+		m.supervisor = m.startJob(m.ctx, m.supervise)
+	}
+}
+
+func (m *manager) stopSupervisor(ctx context.Context) error {
+	m.supervisor.stop()
+	m.supervisor = nil
+	m.update(m.ctx, func(f *flow.Facts) { f.Child, f.Joining, f.Firewall = flow.Child{}, "", nil })
+	return ctx.Err()
+}
+
+// supervise keeps the child running, with exponential backoff. It waits while distorch runs without the manager.
+func (m *manager) supervise(ctx context.Context) {
+	defer m.startJob(ctx, m.watchFirewall).stop()
+	retry := backoff.Retry{First: time.Second, Max: time.Minute}
+	for ctx.Err() == nil {
+		if m.system.findExternal() != "" {
+			backoff.Sleep(ctx, pollInterval)
+			continue
+		}
+		began := time.Now()
+		exit, hasCrashed := m.runChild(ctx)
+		if !hasCrashed {
+			continue
+		}
+		if time.Since(began) > stableTime {
+			retry.Reset()
+		}
+		m.log.Warn("distorch has stopped and will be restarted", "cause", exit.problem.What)
+		m.update(ctx, func(f *flow.Facts) {
+			f.Child.Problem = exit.problem
+			if f.Child.Crashes++; exit.needsUser {
+				f.Child.Crashes = flow.MaxCrashes
+			}
+		})
+		retry.Wait(ctx)
+	}
+}
+
+// runChild runs one child until it exits, ctx ends or its childSpec changes.
+func (m *manager) runChild(ctx context.Context) (_ childExit, hasCrashed bool) {
+	stored, _ := m.snapshot()
+	spec := m.system.specifyChild(ctx, stored)
+	m.update(ctx, func(f *flow.Facts) { f.Child.IsRunning = true })
+	defer m.update(ctx, func(f *flow.Facts) { f.Child.IsRunning, f.Child.Cluster = false, flow.Cluster{} })
+	running, restart := context.WithCancel(ctx)
+	defer m.startJob(running, func(ctx context.Context) {
+		m.watchChild(ctx, spec)
+		restart()
+	}).stop()
+	exit := m.system.runChild(running, spec)
+	return exit, running.Err() == nil
+}
+
+// watchChild polls the cluster until ctx ends or spec is outdated.
+func (m *manager) watchChild(ctx context.Context, spec childSpec) {
+	began, needsConnection := time.Now(), spec.role == flow.First
+	for {
+		stored, _ := m.snapshot()
+		if m.system.specifyChild(ctx, stored) != spec {
+			return
+		}
+		cluster, line := m.system.observe(ctx, spec.role), stored.Connection
+		if needsConnection && cluster.Self != nil {
+			if valid, err := m.system.ensureConnection(ctx, line); err != nil {
+				cluster.Self.Problems = append(cluster.Self.Problems, screen.Problem{Severity: screen.Error, What: "ComfyUI cannot connect to distorch.", Fix: toSentence(err)})
+			} else {
+				line, needsConnection = valid, false
+			}
+		}
+		if isFirstPeer := !stored.HasPeers && len(cluster.Others) > 0; isFirstPeer || line != stored.Connection {
+			if err := m.store(func(s *storedState) { s.Connection, s.HasPeers = line, s.HasPeers || isFirstPeer }); err != nil {
+				m.log.Warn("cannot save the setup state", "error", err)
+			}
+		}
+		isStable := time.Since(began) > stableTime
+		m.update(ctx, func(f *flow.Facts) { recordCluster(f, cluster, isStable) })
+		interval := pollInterval
+		if cluster.Self == nil && !isStable {
+			interval = startPollInterval
+		}
+		if !backoff.Sleep(ctx, interval) {
+			return
+		}
+	}
+}
+
+func recordCluster(f *flow.Facts, cluster flow.Cluster, isStable bool) {
+	isJoining := func(n flow.Node) bool { return n.Name == f.Joining }
+	i := slices.IndexFunc(cluster.Others, isJoining)
+	if hasLeft := i < 0 && slices.ContainsFunc(f.Child.Cluster.Others, isJoining); hasLeft || i >= 0 && !cluster.Others[i].IsAbsent {
+		f.Joining = ""
+	}
+	f.Child.Cluster = cluster
+	if isStable {
+		f.Child.Crashes = 0
+	} else if cluster.Self != nil {
+		f.Child.Crashes = min(f.Child.Crashes, flow.MaxCrashes-1) // the next crash shows the error again
+	}
+}
+
+// watchFirewall reads the firewall's rules with backoff, because each reading starts PowerShell.
+func (m *manager) watchFirewall(ctx context.Context) {
+	retry := backoff.Retry{First: 10 * time.Second, Max: 10 * time.Minute}
+	for {
+		problems := m.system.checkFirewall(ctx)
+		m.update(ctx, func(f *flow.Facts) { f.Firewall = problems })
+		if !retry.Wait(ctx) {
+			return
+		}
+	}
+}

@@ -1,0 +1,152 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package setup
+
+import (
+	"context"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"runtime"
+	"sync"
+	"sync/atomic"
+
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/pairing"
+	"github.com/distorch/distorch/cmd/internal/setup/autostart"
+	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
+	"github.com/distorch/distorch/cmd/internal/setup/screen"
+	"github.com/distorch/distorch/internal/base/pausefile"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// system is the manager's access to the PC and its cluster. Methods without a context return promptly.
+type system interface {
+	// readMembership returns the role that the data directory's identity implies.
+	readMembership() flow.Role
+	// findExternal returns flow.Facts.External. It is valid only while the manager has no child.
+	findExternal() string
+	isPaused() bool
+	setPaused(bool) error
+	startsAtLogin() bool
+	setStartAtLogin(bool) error
+
+	specifyChild(context.Context, storedState) childSpec
+	// runChild returns when the child has exited. The end of the context stops it.
+	runChild(context.Context, childSpec) childExit
+	observe(context.Context, flow.Role) flow.Cluster
+	// ensureConnection returns a valid connection line for the node pack. It keeps the token of line if possible.
+	ensureConnection(ctx context.Context, line string) (string, error)
+
+	invite(context.Context, pairing.Callbacks) (name string, err error)
+	discover(context.Context) []flow.Inviter
+	join(ctx context.Context, address string, confirm pairing.Confirm) (inviter string, err error)
+	leave(context.Context) (notes []string, err error)
+
+	// planTorch describes the installation that installTorch performs. It returns nil if none is needed.
+	planTorch(context.Context) ([]string, error)
+	installTorch(context.Context, func(screen.Progress)) error
+	checkFirewall(context.Context) []screen.Problem
+	allowFirewall(context.Context) error
+	listCreated(context.Context) []string
+	deleteCreated(context.Context) (notes []string, err error)
+}
+
+// Options connect the manager to the commands.
+type Options struct {
+	Config     *config.Config // with absolute paths
+	ConfigFile string         // absolute, or empty
+	Log        *slog.Logger
+	// ChildEnv makes a daemon exit when its standard input closes.
+	ChildEnv string
+	// Leave takes the stopped machine out of its cluster. The note may be empty.
+	Leave func(context.Context) (note string, err error)
+}
+
+// folder returns the manager's folder. A user cannot write to the service's data directory.
+func (o Options) folder() string {
+	if home, err := os.UserHomeDir(); err == nil && o.hasService() {
+		return filepath.Join(config.OwnDir(runtime.GOOS, home), folderName)
+	}
+	return filepath.Join(o.Config.DataDir, folderName)
+}
+
+func (o Options) hasService() bool { return o.Config.DataDir == config.ServicePlaces().State }
+
+// commonFlags returns the flags that give another process the same configuration.
+func (o Options) commonFlags() []string {
+	flags := []string{"--data-dir", o.Config.DataDir}
+	if o.ConfigFile != "" {
+		flags = append(flags, "--config", o.ConfigFile)
+	}
+	return flags
+}
+
+// localSystem is the real system.
+type localSystem struct {
+	Options
+	// releaseLock unlocks lockFile, which Windows cannot delete while it is open.
+	releaseLock func()
+	childPID    atomic.Int64
+	torchPlan   pytorch.Plan // used only by operations
+	probing     sync.Mutex   // two probes of a lock would find each other
+}
+
+func (s *localSystem) readMembership() flow.Role {
+	switch dir := s.Config.DataDir; {
+	case !exists(dir, "cluster.json"):
+		return ""
+	case exists(dir, "ca.key"):
+		return flow.First
+	}
+	return flow.Second
+}
+
+func (s *localSystem) findExternal() string {
+	s.probing.Lock()
+	defer s.probing.Unlock()
+	switch {
+	case s.hasService():
+		return "as a service"
+	case isLocked(s.Config.DataDir, "coordinator.lock") || isLocked(s.Config.DataDir, "agent.lock"):
+		return "as `distorch up` or `distorch agent`"
+	}
+	return ""
+}
+
+func (s *localSystem) isPaused() bool { return pausefile.Dir(s.Config.DataDir).IsRequested() }
+
+func (s *localSystem) setPaused(isPaused bool) error {
+	return pausefile.Dir(s.Config.DataDir).SetRequested(isPaused)
+}
+
+func (s *localSystem) startsAtLogin() bool { return autostart.IsEnabled() }
+
+func (s *localSystem) setStartAtLogin(isEnabled bool) error {
+	if !isEnabled {
+		return autostart.Disable()
+	}
+	return autostart.Enable(s.programPath(), append([]string{"setup", "--at-login"}, s.commonFlags()...)...)
+}
+
+func (s *localSystem) join(ctx context.Context, address string, confirm pairing.Confirm) (string, error) {
+	dir, err := identity.OpenDir(s.Config.DataDir)
+	if err != nil {
+		return "", err
+	}
+	joined, err := pairing.Join(ctx, dir, address, s.Config.Agent.Name, confirm)
+	return joined.Inviter, err
+}
+
+func (s *localSystem) leave(ctx context.Context) ([]string, error) {
+	if s.readMembership() == "" {
+		return nil, nil
+	}
+	note, err := s.Leave(ctx)
+	if note == "" {
+		return nil, err
+	}
+	return []string{note}, err
+}

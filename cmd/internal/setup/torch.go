@@ -1,0 +1,70 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package setup
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/agent/device"
+	"github.com/distorch/distorch/agent/diagnose"
+	"github.com/distorch/distorch/cmd/internal/assemble"
+	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
+	"github.com/distorch/distorch/cmd/internal/setup/screen"
+	"github.com/distorch/distorch/internal/base/comfyinstall"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+func (s *localSystem) planTorch(ctx context.Context) (_ []string, err error) {
+	installed := pytorch.Inspect()
+	if s.Config.Agent.Engine == "native" || s.isConfigured("agent.torch.python") || installed.IsOurs && installed.IsComplete {
+		return nil, nil
+	}
+	inventory := device.Discover(ctx, device.Options{})
+	if !installed.IsOurs && s.hasUsableTorch(ctx, inventory) {
+		return nil, nil
+	}
+	nodes, _, err := s.listNodes(ctx, flow.Second)
+	if err != nil {
+		s.Log.Warn("cannot read the other machines' version of PyTorch; choosing the newest", "error", err)
+	}
+	if s.torchPlan, err = pytorch.NewPlan(inventory, pytorch.Versions{Torch: findTorchVersion(nodes)}); err != nil {
+		return nil, err
+	}
+	return s.torchPlan.Items(), nil
+}
+
+func (s *localSystem) installTorch(ctx context.Context, report func(screen.Progress)) error {
+	return s.torchPlan.Install(ctx, report)
+}
+
+// hasUsableTorch reports whether the agent would find a PyTorch. On a PC with a discrete GPU, it must support a GPU.
+func (s *localSystem) hasUsableTorch(ctx context.Context, inventory device.Inventory) bool {
+	cfg := *s.Config
+	if found := comfyinstall.CurrentUser().Installations(); len(found) > 0 && cfg.Agent.Torch.ComfyUI == "" && len(cfg.Models.Dirs) == 0 {
+		cfg.Agent.Torch.ComfyUI = found[0].Dir
+	}
+	torch := assemble.Examination(&cfg, identity.Dir{}, "").Torch(ctx)
+	hasGPU := slices.ContainsFunc(inventory.GPUs, func(g device.GPU) bool { return !g.Integrated })
+	supportsGPU := slices.ContainsFunc(torch.Devices, func(d diagnose.TorchDevice) bool { return d.Kind != "cpu" && !d.Lacks })
+	return torch.Version != "" && (supportsGPU || !hasGPU)
+}
+
+// findTorchVersion returns the PyTorch version in a node's numerics class, or "". nodes may be nil.
+func findTorchVersion(nodes *pb.ListNodesResponse) string {
+	for _, n := range nodes.GetNodes() {
+		for _, d := range n.GetRecord().GetDevices() {
+			for _, class := range d.NumericsClasses {
+				if rest, ok := strings.CutPrefix(class, "torch/"); ok {
+					version, _, _ := strings.Cut(rest, "/")
+					return version
+				}
+			}
+		}
+	}
+	return ""
+}
