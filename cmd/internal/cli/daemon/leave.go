@@ -63,42 +63,8 @@ distorch leave --end-cluster`,
 		if err != nil {
 			return err
 		}
-		dir, err := openJoinedDir(cfg)
+		v, err := leaveCluster(cmd.Context(), cfg, *end)
 		if err != nil {
-			return err
-		}
-		locks, err := lockComponents(dir, componentCoordinator, componentAgent, componentEtcd)
-		if err != nil {
-			return err
-		}
-		defer func() { _ = unlock(locks) }() // the process ends here
-		cluster, err := dir.Cluster()
-		if err != nil {
-			return err
-		}
-		v := leaveView{Cluster: cluster.ID}
-		if creds, err := dir.Load(identity.SlotNode); err == nil {
-			v.Node, v.Name, v.NodeID = creds.Self().Name, creds.Self().Name, creds.Self().ID
-		}
-		ca, err := dir.CA()
-		switch {
-		case err == nil && !*end && cmdutil.FileExists(filepath.Join(dir.Path(), backup.OthersFile)):
-			if err := removeOwnCoordinator(cmd.Context(), cfg, dir); err != nil {
-				return fmt.Errorf("cannot remove this coordinator from cluster %s: %w; `distorch leave --end-cluster` leaves without notifying the others", ca.Cluster(), err)
-			}
-			v.Told = true
-		case err == nil && !*end:
-			return cmdutil.UsageError(fmt.Errorf("this machine is the only coordinator of cluster %s, so leaving destroys the cluster for all nodes; save it with `distorch backup FILE`, then run `distorch leave --end-cluster`", cluster.ID))
-		case err == nil:
-			v.Ended = true
-		case !errors.Is(err, identity.ErrNotJoined):
-			return err
-		case *end:
-			return cmdutil.UsageError(errors.New("--end-cluster: this machine is not a coordinator; run `distorch leave` without the flag"))
-		case v.Node != "":
-			v.deregister(cmd.Context(), cfg)
-		}
-		if err := clearClusterState(dir); err != nil {
 			return err
 		}
 		if v.Note != "" && *format == output.Table {
@@ -107,6 +73,46 @@ distorch leave --end-cluster`,
 		return env.PrintLine(*format, v, v.summary())
 	}
 	return cmd
+}
+
+// leaveCluster removes the stopped machine from its cluster, and deletes its identity.
+func leaveCluster(ctx context.Context, cfg *config.Config, endsCluster bool) (v leaveView, _ error) {
+	dir, err := openJoinedDir(cfg)
+	if err != nil {
+		return v, err
+	}
+	locks, err := lockComponents(dir, componentCoordinator, componentAgent, componentEtcd)
+	if err != nil {
+		return v, err
+	}
+	defer func() { _ = unlock(locks) }() // nothing was written to them
+	cluster, err := dir.Cluster()
+	if err != nil {
+		return v, err
+	}
+	v.Cluster = cluster.ID
+	if creds, err := dir.Load(identity.SlotNode); err == nil {
+		v.Node, v.Name, v.NodeID = creds.Self().Name, creds.Self().Name, creds.Self().ID
+	}
+	ca, err := dir.CA()
+	switch {
+	case err == nil && !endsCluster && cmdutil.FileExists(filepath.Join(dir.Path(), backup.OthersFile)):
+		if err := removeOwnCoordinator(ctx, cfg, dir); err != nil {
+			return v, fmt.Errorf("cannot remove this coordinator from cluster %s: %w; `distorch leave --end-cluster` leaves without notifying the others", ca.Cluster(), err)
+		}
+		v.Told = true
+	case err == nil && !endsCluster:
+		return v, cmdutil.UsageError(fmt.Errorf("this machine is the only coordinator of cluster %s, so leaving destroys the cluster for all nodes; save it with `distorch backup FILE`, then run `distorch leave --end-cluster`", cluster.ID))
+	case err == nil:
+		v.Ended = true
+	case !errors.Is(err, identity.ErrNotJoined):
+		return v, err
+	case endsCluster:
+		return v, cmdutil.UsageError(errors.New("--end-cluster: this machine is not a coordinator; run `distorch leave` without the flag"))
+	case v.Node != "":
+		v.deregister(ctx, cfg)
+	}
+	return v, clearClusterState(dir)
 }
 
 // removeOwnCoordinator asks another coordinator to remove this one.

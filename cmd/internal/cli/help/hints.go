@@ -25,7 +25,7 @@ var hints = []struct{ words, text string }{
 	{"load,create,models load", "to load a model, run `distorch deploy NAME --model MODEL`"},
 	{"generate,sample,prompt", "to generate an image, run `distorch run DEPLOYMENT --prompt TEXT`"},
 	{"pull,download,models pull,models download", "put the file into a models folder of any node; to copy it to another node, run `distorch models fetch NODE MODEL`"},
-	{"install,setup", "to install the node pack, run `distorch comfy install DIR`; to start distorch at boot, run `sudo distorch service install up`"},
+	{"install", "to install the node pack, run `distorch comfy install DIR`; to start distorch at boot, run `sudo distorch service install up`"},
 	{"gpus,gpu,machines,nodes list,nodes ls", "to list the machines and their GPUs, run `distorch nodes`"},
 	{"models list,models ls", "to list the model files, run `distorch models`"},
 }
