@@ -116,7 +116,7 @@ func completeArguments(env *cmdutil.Env, cmd *cobra.Command) {
 		cmd.ValidArgsFunction = cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
 	case strings.Contains(word, "NAME") || strings.Contains(word, "DEPLOYMENT"):
 		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, deploymentsOf))
-	case word == "" || strings.HasPrefix(word, "-"): // others may take files
+	case word == "" || word == "[ADDRESS]" || strings.HasPrefix(word, "-"): // others may take files
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
 	}
 }

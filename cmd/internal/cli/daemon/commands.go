@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package daemon implements the commands that run a node or work on its data directory: up,
-// coordinator, agent, service, pause, resume, leave, backup, restore and config. Only package cli imports it.
+// coordinator, agent, pair, service, pause, resume, leave, backup, restore and config. Only package cli imports it.
 package daemon
 
 import (
@@ -13,5 +13,5 @@ import (
 
 // Commands returns the top-level commands of this package.
 func Commands(env *cmdutil.Env) []*cobra.Command {
-	return []*cobra.Command{newUp(env), newCoordinator(env), newAgent(env), newService(env), newPause(env), newResume(env), newLeave(env), newBackup(env), newRestore(env), newConfig(env)}
+	return []*cobra.Command{newUp(env), newCoordinator(env), newAgent(env), newPair(env), newService(env), newPause(env), newResume(env), newLeave(env), newBackup(env), newRestore(env), newConfig(env)}
 }

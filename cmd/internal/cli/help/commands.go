@@ -13,7 +13,7 @@ import (
 // groups orders the top-level commands. A command that is not named here is listed
 // under "Other commands".
 var groups = []struct{ title, commands string }{
-	{"Start here", "quickstart plan up open token agent run status doctor"},
+	{"Start here", "quickstart plan up open pair token agent run status doctor"},
 	{"Deployments", "deploy undeploy deployments apply models stream"},
 	{"ComfyUI", "comfy"},
 	{"Cluster", "nodes events cordon uncordon drain lend coordinator coordinators"},

@@ -17,7 +17,7 @@ var hints = []struct{ words, text string }{
 	{"restart,reload,service restart", "press Ctrl-C where distorch runs and start it again, or restart its service with `" + service.Restart + "`"},
 	{"unload,free,models unload", "to unload a model, run `distorch undeploy NAME`; `distorch deployments` lists the names"},
 	{"rm,remove,delete", "to unload a model, run `distorch undeploy NAME`; to remove a machine, run `distorch nodes remove NAME`"},
-	{"join,connect,add,nodes add,nodes join", "to add a machine, run `distorch token create --out token.txt` on the coordinator, then `distorch agent --join-file token.txt` on the new machine"},
+	{"join,connect,add,nodes add,nodes join", "to add a machine, run `distorch pair` on both; or run `distorch token create --out token.txt` on the coordinator, then `distorch agent --join-file token.txt` on the new machine"},
 	{"logs,log,tail,service logs", "to see what happens in the cluster, run `distorch events --follow`; for the log of this machine's service, run `" + service.Logs + "`"},
 	{"ls,list,get", "run `distorch nodes` for the machines, `distorch models` for the model files, or `distorch deployments` for the loaded models"},
 	{"ps,top,info,show", "run `distorch status` for the loaded models, or `distorch nodes` for the machines"},
