@@ -110,5 +110,7 @@ func TestNodeRecordsDecideTheScreen(t *testing.T) {
 func TestFindTorchVersion(t *testing.T) {
 	record := &pb.NodeRecord{Devices: []*pb.Device{{NumericsClasses: []string{"native/f32", "torch/2.9.1+cu130/RTX/bf16/flash"}}}}
 	requireEqual(t, "version", findTorchVersion(&pb.ListNodesResponse{Nodes: []*pb.NodeStatus{{Record: record}}}), "2.9.1+cu130")
+	record.Devices[0].Kernels = []*pb.KernelTrial{{Library: "torch"}, {Library: "comfy-kitchen-0.2.40-cuda"}}
+	requireEqual(t, "comfy-kitchen", findKitchenVersion(&pb.ListNodesResponse{Nodes: []*pb.NodeStatus{{Record: record}}}), "0.2.40")
 	requireEqual(t, "without nodes", findTorchVersion(nil), "")
 }

@@ -32,7 +32,7 @@ func (s *localSystem) planTorch(ctx context.Context) (_ []string, err error) {
 	if err != nil {
 		s.Log.Warn("cannot read the other machines' version of PyTorch; choosing the newest", "error", err)
 	}
-	if s.torchPlan, err = pytorch.NewPlan(inventory, pytorch.Versions{Torch: findTorchVersion(nodes)}); err != nil {
+	if s.torchPlan, err = pytorch.NewPlan(inventory, pytorch.Versions{Torch: findTorchVersion(nodes), Kitchen: findKitchenVersion(nodes)}); err != nil {
 		return nil, err
 	}
 	return s.torchPlan.Items(), nil
@@ -61,6 +61,21 @@ func findTorchVersion(nodes *pb.ListNodesResponse) string {
 			for _, class := range d.NumericsClasses {
 				if rest, ok := strings.CutPrefix(class, "torch/"); ok {
 					version, _, _ := strings.Cut(rest, "/")
+					return version
+				}
+			}
+		}
+	}
+	return ""
+}
+
+// findKitchenVersion returns the comfy-kitchen version in a node's kernel trials, or "". nodes may be nil.
+func findKitchenVersion(nodes *pb.ListNodesResponse) string {
+	for _, n := range nodes.GetNodes() {
+		for _, d := range n.GetRecord().GetDevices() {
+			for _, trial := range d.Kernels {
+				if rest, ok := strings.CutPrefix(trial.Library, "comfy-kitchen-"); ok {
+					version, _, _ := strings.Cut(rest, "-")
 					return version
 				}
 			}
