@@ -73,6 +73,7 @@ function drawAction({ id, label, style, field, checked }, click) {
     Object.assign(input, { maxLength: 255, required: true, spellcheck: false });
     form.prepend(element("label", "distorch-soft", isolated(field.label), input));
   }
+  button.onclick = (event) => event.detail <= 1; // a double-click would hit a confirmation on the next screen
   form.onsubmit = async (event) => {
     event.preventDefault();
     button.toggleAttribute("disabled", true);

@@ -115,6 +115,8 @@ test("a second PC without ComfyUI", async (t) => {
   await see(attic, "searching", "digits");
   await attic.page.getByLabel("Address").fill(den.address);
   await click(attic, "Connect");
+  await see(den, "consent", "other digits");
+  await click(den, "Show the new digits");
   await compareDigits(den, attic);
   for (const pc of pcs) await click(pc, "The digits match");
   await see(attic, "consent");

@@ -18,7 +18,7 @@ import (
 
 const (
 	nonceBytes    = sha256.Size
-	exporterLabel = "EXPORTER-distorch-pair/1"
+	exporterLabel = "EXPERIMENTAL-distorch-pair/1"
 	maxShownName  = 40 // characters
 	// confirmTimeout leaves time to walk between the PCs.
 	confirmTimeout = 5 * time.Minute

@@ -147,6 +147,7 @@ func (inv *invitation) admit(ctx context.Context, p *peer) (string, error) {
 	p.send(message{Type: typeToken, Token: token})
 	joined, err := p.receive(ctx, typeJoined, tokenTTL)
 	if err != nil {
+		inv.log.Warn("a confirmed peer has a join token, but did not report its join", "remote", p.conn.RemoteAddr().String(), "error", err)
 		return "", ErrJoinFailed
 	}
 	inv.log.Info("node paired", "remote", p.conn.RemoteAddr().String(), "name", joined.Name)

@@ -57,7 +57,7 @@ func TestDigitsFollowTheReference(t *testing.T) {
 		p, theirs := f.commit(own)
 		p.send(message{Type: typeReveal, Value: own})
 		state := p.conn.ConnectionState()
-		material := must(state.ExportKeyingMaterial("EXPORTER-distorch-pair/1", slices.Concat(own, theirs), 8))
+		material := must(state.ExportKeyingMaterial("EXPERIMENTAL-distorch-pair/1", slices.Concat(own, theirs), 8))
 		want := fmt.Sprintf("%06d", binary.BigEndian.Uint64(material)%1e6)
 		if got := (<-den.shown).Digits; got != want[:3]+" "+want[3:] {
 			f.Errorf("got %s, want %s", got, want)

@@ -82,6 +82,20 @@ func describeFiles(label, folder string, paths ...string) string {
 	return fmt.Sprintf("%s (%s) in %s", label, bytesize.Decimal(size, 999.95, bytesize.Tera), folder)
 }
 
+// nameFolders lists the folders among paths, because a user may have put files into one.
+func nameFolders(paths []string) string {
+	var names []string
+	for _, path := range paths {
+		if len(listNames(path)) > 0 {
+			names = append(names, filepath.Base(path))
+		}
+	}
+	if len(names) == 0 {
+		return ""
+	}
+	return ", with everything in: " + strings.Join(names, ", ")
+}
+
 func (s *localSystem) listCreated(ctx context.Context) (items []string) {
 	if membership := s.readMembership(); membership == flow.First && !exists(s.Config.DataDir, backup.OthersFile) {
 		items = append(items, "This PC's cluster, which ends for all its PCs")
@@ -90,7 +104,7 @@ func (s *localSystem) listCreated(ctx context.Context) (items []string) {
 	}
 	for _, g := range createdFiles {
 		if paths := g.findPaths(s.Config.DataDir); len(paths) > 0 {
-			items = append(items, describeFiles(g.label, s.Config.DataDir, paths...))
+			items = append(items, describeFiles(g.label, s.Config.DataDir, paths...)+nameFolders(paths))
 		}
 	}
 	if exists(s.folder()) {

@@ -160,6 +160,8 @@ func (m *manager) act(request Request) error {
 			return err
 		}
 		m.begin(flow.Preparing, flow.ShareGPU, m.shareWith(address))
+	case flow.ShowDigits:
+		m.facts.Dialog.Error = ""
 	case flow.Match:
 		m.answer <- true
 		m.facts.Dialog.Step = flow.Confirmed

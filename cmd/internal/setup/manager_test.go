@@ -31,7 +31,9 @@ func TestFirstPC(t *testing.T) {
 		u.see(screen.Confirming, "123 456")
 		u.click("They differ", screen.Inviting, "Attempts left: 2")
 		pc.attempts <- "b"
-		u.see(screen.Confirming, "attic")
+		u.see(screen.Consent, "other digits")
+		u.requireRefusal("match:b", "")
+		u.click("Show the new digits", screen.Confirming, "attic")
 		u.requireRefusal("match:a", "")
 		u.click("The digits match", screen.Waiting, "Paired with attic")
 		pc.set(func(s *fakeState) { s.others = []flow.Node{{Name: "attic", GPUs: []string{"RTX 3060"}}} })
@@ -58,7 +60,7 @@ func TestOnlyAnUnusedInvitationIsRenewed(t *testing.T) {
 		u.see(screen.Confirming, "")
 		u.click("They differ", screen.Inviting, "")
 		pc.attempts <- ""
-		u.see(screen.Failed, "No PC was added")
+		u.see(screen.Failed, "Pairing has not finished")
 		requireEqual(t, "invitations", pc.get().invitations, 2)
 		u.click("Try again", screen.Inviting, "")
 	})

@@ -72,11 +72,11 @@ func (m *manager) runInvitation(ctx context.Context) (name string, hadAttempt bo
 	return name, hadAttempt, err
 }
 
-// confirm shows an attempt's digits and waits for the user's answer.
+// confirm shows an attempt's digits and waits for the user's answer. It keeps the previous attempt's error.
 func (m *manager) confirm(ctx context.Context, a pairing.Attempt) bool {
 	answer := make(chan bool, 1)
 	m.update(ctx, func(f *flow.Facts) {
-		f.Dialog, m.answer = flow.Dialog{Step: flow.Comparing, Peer: a.Name, AttemptID: a.ID, Digits: a.Digits}, answer
+		f.Dialog, m.answer = flow.Dialog{Step: flow.Comparing, Peer: a.Name, AttemptID: a.ID, Digits: a.Digits, Error: f.Dialog.Error}, answer
 	})
 	select {
 	case isMatch := <-answer:

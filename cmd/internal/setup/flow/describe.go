@@ -115,6 +115,11 @@ func describeSearch(f Facts) screen.Screen {
 
 func describeDigits(f Facts) screen.Screen {
 	d := f.Dialog
+	if d.Error != "" { // an interceptor could replace the attempt while the user walks between the PCs
+		s := newScreen(screen.Consent, "A new attempt has other digits", "Continue only if you have started it on your other PC.", cancelButton, button(ShowDigits, "Show the new digits"))
+		addWarning(&s, d.Error, "Compare the digits again, even if the earlier ones matched.")
+		return s
+	}
 	text := "That PC, named " + d.Peer + ", will be able to use this PC's GPU and to read its models."
 	if f.Role == First {
 		text = "That PC, named " + d.Peer + ", will be able to read your models and the data of your prompts."
@@ -155,7 +160,7 @@ func describeFailure(f Facts) screen.Screen {
 	s := newScreen(screen.Failed, "Setup has stopped", d.Error, primaryButton(d.Action, "Try again"), cancelButton)
 	switch d.Action {
 	case AddPC:
-		s.Title = "No PC was added"
+		s.Title = "Pairing has not finished"
 	case Remove:
 		s.Title = "The removal is incomplete"
 	case InstallTorch:

@@ -23,6 +23,7 @@ const (
 	ShareGPU      = "share-gpu"
 	JoinFound     = "join"
 	JoinTyped     = "join-address"
+	ShowDigits    = "show-digits"
 	Match         = "match"
 	Differ        = "differ"
 	Cancel        = "cancel"
