@@ -896,6 +896,7 @@ class Start(Case):
 
     def test_child_finds_comfyui_before_the_modules_of_other_packs(self):
         self.patch(mock.patch.object(folder_paths, "get_input_directory", str, create=True))
+        self.patch(mock.patch.object(folder_paths, "get_temp_directory", str, create=True))
         known = mock.Mock(**{"list_trusted_packs.return_value": set()})
         with mock.patch.object(sys, "path", [os.path.join(PACKS, "other"), *sys.path]):
             path = self.load("settings").describe_comfyui(known, "")["path"]
@@ -903,6 +904,7 @@ class Start(Case):
 
     def test_child_cannot_read_the_secrets_of_the_setup(self):
         self.patch(mock.patch.object(folder_paths, "get_input_directory", str, create=True))
+        self.patch(mock.patch.object(folder_paths, "get_temp_directory", str, create=True))
         data = os.path.realpath(self.enterContext(tempfile.TemporaryDirectory()))
         with mock.patch.dict(os.environ, DISTORCH_DATA_DIR=data):
             hidden = self.load("settings").describe_comfyui(mock.MagicMock(), "")["secret_files"]
