@@ -184,6 +184,8 @@ func summariseNode(n *pb.NodeStatus) flow.Node {
 	r := n.GetRecord()
 	condition := problems.Condition(r, n.Problems)
 	node := flow.Node{Name: r.GetName(), Version: r.GetVersion(), CannotHelp: condition != "" && condition != problems.Paused}
+	// The record of a PC that is off stays until its lease expires.
+	node.IsAbsent = n.GetSigns().GetHeartbeat() == "silent" && !node.CannotHelp
 	if p := r.GetPause(); p != nil {
 		node.IsPaused = true
 		if p.Cause != pausefile.CauseOwner {

@@ -114,3 +114,7 @@ func TestFindTorchVersion(t *testing.T) {
 	requireEqual(t, "comfy-kitchen", findKitchenVersion(&pb.ListNodesResponse{Nodes: []*pb.NodeStatus{{Record: record}}}), "0.2.40")
 	requireEqual(t, "without nodes", findTorchVersion(nil), "")
 }
+
+func TestUnresponsivePCIsAbsent(t *testing.T) {
+	requireEqual(t, "absent", summariseNode(&pb.NodeStatus{Signs: &pb.NodeSigns{Heartbeat: "silent"}}).IsAbsent, true)
+}
