@@ -137,19 +137,32 @@ func removeOwnCoordinator(ctx context.Context, cfg *config.Config, dir identity.
 // deregister removes the node from the cluster. If no coordinator answers, it sets v.Note and the
 // machine still leaves.
 func (v *leaveView) deregister(ctx context.Context, cfg *config.Config) {
+	asNode := client.Config{DataDir: cfg.DataDir, Slot: identity.SlotNode, Timeout: cfg.Client.Timeout}
 	err := func() error {
-		conn, err := client.Connect(ctx, client.Config{DataDir: cfg.DataDir, Slot: identity.SlotNode, Timeout: cfg.Client.Timeout})
+		conn, err := client.Connect(ctx, asNode)
 		if err != nil {
 			return err
 		}
 		ctx, cancel := context.WithTimeout(ctx, cfg.Client.Timeout)
 		defer cancel()
 		_, err = conn.Control.RemoveNode(ctx, &pb.RemoveNodeRequest{Name: v.Node})
+		if asNode.Address = conn.Address; status.Code(err) == codes.Unavailable && isRefused(ctx, asNode) {
+			err = nil // the revocation closed the connection before the response
+		}
 		return errors.Join(cmdutil.FromRPC("", err), conn.Close())
 	}()
 	if v.Told = err == nil; !v.Told {
 		v.Note = fmt.Sprintf("cannot notify the coordinator (%s); run `distorch nodes remove %s` on its machine", cmdutil.OneLine(err), v.Node)
 	}
+}
+
+// isRefused reports whether a coordinator answers and rejects the identity.
+func isRefused(ctx context.Context, cfg client.Config) bool {
+	conn, err := client.Connect(ctx, cfg)
+	if err == nil {
+		_ = conn.Close() // no call was made
+	}
+	return err != nil && !errors.Is(err, client.ErrUnreachable)
 }
 
 func (v *leaveView) summary() string {
