@@ -30,8 +30,9 @@ export async function see(pc, state, text = "") {
 /** Waits until both PCs show the same six digits. */
 export async function compareDigits(...pcs) {
   for (const pc of pcs) await see(pc, "confirming");
-  const [first, second] = await Promise.all(pcs.map((pc) => pc.page.locator("[data-setup-digits]").textContent()));
-  assert.match(first, /^\d{3} \d{3}$/);
+  const texts = await Promise.all(pcs.map((pc) => pc.page.locator("[data-setup-digits]").textContent()));
+  const [first, second] = texts.map((text) => text.replace(" ", ""));
+  assert.match(first, /^\d{6}$/);
   assert.equal(second, first);
 }
 
