@@ -131,6 +131,9 @@ func (a *Agent) matchGPUs(ctx context.Context, facts diagnose.Facts) []*pb.SeenD
 			Vendor: g.Vendor, Model: g.Model, Uuid: g.UUID, PciAddress: g.PCI, Architecture: g.Architecture, MemoryTotalBytes: uint64(g.MemoryTotal),
 			PcieGeneration: uint32(g.PCIe.MaxGeneration), PcieLanes: uint32(g.PCIe.Width), Sources: g.Sources,
 		}
+		if g.Listed { // only NVIDIA's driver reports a version
+			s.DriverVersion = facts.Cards.NVIDIA.Version
+		}
 		if i := slices.IndexFunc(a.devices, func(u *localDevice) bool { return g.UUID != "" && u.info.UUID == g.UUID }); i >= 0 {
 			s.UsedAs = string(a.devices[i].info.ID)
 		} else if f, unused := diagnose.Unused(facts, g); unused {

@@ -42,6 +42,7 @@ type nodeView struct {
 	// CoordinatorHost is the machine's host name, if the node runs in this coordinator's process.
 	CoordinatorHost string `json:"coordinator_host,omitempty"`
 	Condition       string `json:"condition,omitempty"` // why it cannot help: see package problems
+	Version         string `json:"version,omitempty"`   // of its agent
 }
 
 type deviceView struct {
@@ -55,6 +56,7 @@ type deviceView struct {
 	Lost   string   `json:"lost,omitempty"` // why it is not used any more
 
 	EmulatedDTypes []string `json:"emulated_dtypes,omitempty"` // that it multiplies slowly or wrongly
+	Driver         string   `json:"driver,omitempty"`          // the version of its driver
 }
 
 func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
@@ -73,11 +75,11 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
 	for _, n := range all.Nodes {
 		taken := coordinator.Taken(n.Record.Id, deployed.Deployments)
 		v := nodeView{Name: n.Record.Name, ID: n.Record.Id, NodeName: n.Record.Name, NodeID: n.Record.Id, Address: n.Record.Address, State: "ready", Devices: []deviceView{}, Models: append([]string{}, n.Models...)}
-		v.Condition = problems.Condition(n.Record, n.Problems)
+		v.Condition, v.Version = problems.Condition(n.Record, n.Problems), n.Record.Version
 		for _, d := range n.Record.Devices {
 			most := d.MemoryAllocatableBytes
 			v.Devices = append(v.Devices, deviceView{
-				Name: d.Name, UUID: d.Uuid, Kind: cmp.Or(d.Kind, "cpu"), Model: d.Model, Memory: most,
+				Name: d.Name, UUID: d.Uuid, Kind: cmp.Or(d.Kind, "cpu"), Model: d.Model, Memory: most, Driver: findDriverVersion(n.Record, d.Name),
 				Free: most - min(most, taken[d.Name]), Class: append([]string{}, d.NumericsClasses...), EmulatedDTypes: d.EmulatedDtypes,
 			})
 		}
@@ -97,6 +99,16 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
 	}
 	writeJSON(w, http.StatusOK, map[string]any{"nodes": views, "absent": describeAbsent(all.Absent, time.Now())})
 	return nil
+}
+
+// findDriverVersion returns the version of a device's driver, or "" if the agent reports none.
+func findDriverVersion(node *pb.NodeRecord, device string) string {
+	for _, seen := range node.SeenDevices {
+		if seen.UsedAs == device {
+			return seen.DriverVersion
+		}
+	}
+	return ""
 }
 
 // absentView is a node that has joined and is not registered.

@@ -2407,6 +2407,7 @@ components:
         address: {type: string}
         coordinator_host: {type: string, description: "the host name, if the node runs in the process of the answering coordinator"}
         condition: {type: string, description: "why the node cannot help: unreachable, paused or gpu_unused"}
+        version: {type: string, description: the version of its agent}
         state: {const: ready}
         models: {type: array, items: {type: string}}
         devices:
@@ -2424,6 +2425,7 @@ components:
               free: {type: integer, description: bytes of that memory that no plan uses}
               class: {type: array, items: {type: string}, description: numerics classes}
               emulated_dtypes: {type: array, items: {type: string}, description: 16-bit dtypes that the device multiplies slowly or wrongly}
+              driver: {type: string, description: "the version of its driver, if the agent reports one"}
               lost: {type: string, description: why the device is no longer used}
     Model:
       type: object

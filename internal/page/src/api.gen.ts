@@ -564,6 +564,8 @@ export type InviteSystem = {
   join: string;
   name: string;
   note: string;
+  /** how to get the file that the install command needs */
+  prepare?: string;
   /** where the commands are pasted */
   shell: string;
 };
@@ -793,6 +795,8 @@ export type Node = {
   devices: Array<{
     /** numerics classes */
     class: Array<string>;
+    /** the version of its driver, if the agent reports one */
+    driver?: string;
     /** 16-bit dtypes that the device multiplies slowly or wrongly */
     emulated_dtypes?: Array<string>;
     /** bytes of that memory that no plan uses */
@@ -815,6 +819,8 @@ export type Node = {
   /** the same as name, as all answers call it */
   node_name: string;
   state: "ready";
+  /** the version of its agent */
+  version?: string;
 };
 
 /** Live objects by kind and id. A kind that has not been listed yet is still loading. */

@@ -1619,6 +1619,7 @@ type SeenDevice struct {
 	UsedAs           string                 `protobuf:"bytes,10,opt,name=used_as,json=usedAs,proto3" json:"used_as,omitempty"`                         // name of the node's device that it is; empty: it is not used
 	Reason           string                 `protobuf:"bytes,11,opt,name=reason,proto3" json:"reason,omitempty"`                                       // why it is not used
 	Blocked          bool                   `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                                    // something is in its way that a person can mend
+	DriverVersion    string                 `protobuf:"bytes,13,opt,name=driver_version,json=driverVersion,proto3" json:"driver_version,omitempty"`    // empty: unknown
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1735,6 +1736,13 @@ func (x *SeenDevice) GetBlocked() bool {
 		return x.Blocked
 	}
 	return false
+}
+
+func (x *SeenDevice) GetDriverVersion() string {
+	if x != nil {
+		return x.DriverVersion
+	}
+	return ""
 }
 
 type PeerLink struct {
@@ -10825,7 +10833,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"LostDevice\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xee\x02\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x95\x03\n" +
 	"\n" +
 	"SeenDevice\x12\x16\n" +
 	"\x06vendor\x18\x01 \x01(\tR\x06vendor\x12\x14\n" +
@@ -10842,7 +10850,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aused_as\x18\n" +
 	" \x01(\tR\x06usedAs\x12\x16\n" +
 	"\x06reason\x18\v \x01(\tR\x06reason\x12\x18\n" +
-	"\ablocked\x18\f \x01(\bR\ablocked\"\x82\x01\n" +
+	"\ablocked\x18\f \x01(\bR\ablocked\x12%\n" +
+	"\x0edriver_version\x18\r \x01(\tR\rdriverVersion\"\x82\x01\n" +
 	"\bPeerLink\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12(\n" +
 	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\x128\n" +
