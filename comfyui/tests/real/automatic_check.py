@@ -22,7 +22,7 @@ import patches
 import report
 import torch
 from graph import Graph
-from other_pcs import ATTIC, MILLISECONDS, SERVED, SWITCH
+from other_pcs import ATTIC, MILLISECONDS, SERVED, SWITCH, OtherPCs
 from processes import wait_for
 from queue_ahead import NUMBERS, SIDE, TEXT, WAIT_SECONDS, Base
 from safetensors import safe_open
@@ -77,10 +77,13 @@ class AutomaticCheck(Base):
         cls.world.cluster.undeploy_all()
 
     def setUp(self) -> None:
-        super().setUp()
         self.wait_for_ready_children(1)
+        if not self.status()["warm_pcs"]:  # a child's first job is slow, and runs at a low CPU priority
+            self.image(*self.queue([self.prompt()]))
+            OtherPCs.wait_until_warm(self)
         self.assertEqual(self.status()["packs"]["failed"], [])
         self.reset()
+        super().setUp()
 
     def reset(self) -> None:
         """Has ComfyUI forget its models, its kept forward and all outcomes."""
