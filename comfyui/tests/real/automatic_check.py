@@ -78,7 +78,7 @@ class AutomaticCheck(Base):
 
     def setUp(self) -> None:
         self.wait_for_ready_children(1)
-        if not self.status()["warm_pcs"]:  # a child's first job is slow, and runs at a low CPU priority
+        if not self.status()["warm_pcs"]:  # the PC's first job takes much longer than later ones
             self.image(*self.queue([self.prompt()]))
             OtherPCs.wait_until_warm(self)
         self.assertEqual(self.status()["packs"]["failed"], [])
