@@ -132,6 +132,10 @@ class _Capture:
         self._patcher, self._reference, self._keep, self._decline = patcher, reference, keep, decline
         self._sampling: tuple[Any, dict[str, Any]] | None = None  # its guider and arguments, until its first forward
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> _Capture:
+        """Guidance nodes copy the model's options, which hold these wrappers. The checker's locks cannot be copied."""
+        return self
+
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         wrappers: dict[str, Callable[..., Any]] = {WrappersMP.OUTER_SAMPLE: self._sample, WrappersMP.CALC_COND_BATCH: self._compute}

@@ -54,7 +54,10 @@ class Reporter(logging.Handler):
             waiting = heapq.nsmallest(MAX_PROMPTS, list(self._queue.queue), key=lambda entry: entry[0])
             latest = [entry["prompt"] for entry in list(self._queue.history.values())[-1:]]  # an idle PC repeats it
             entries = [*list(self._queue.currently_running.values()), *waiting, *latest]
-            self._warnings.append((record.created, record.getMessage() + error, [entry[2] for entry in entries]))
+            text = record.getMessage()
+            if record.module == "setbacks":  # a node's error may quote a prompt that was never queued
+                text = "".join(text.partition(" failed")[:2])
+            self._warnings.append((record.created, text + error, [entry[2] for entry in entries]))
         except Exception:
             self.handleError(record)
 

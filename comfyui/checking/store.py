@@ -98,8 +98,10 @@ class Store:
             self._write([dataclasses.replace(o, is_overridden=is_overridden) if o.pc == pc and not o.has_passed else o for o in known])
 
     def forget_failures(self, pc: PC) -> None:
+        """Also forgets the other check's pass with the same file, which would make the PC seem checked."""
         with self._lock:
-            self._write([o for o in self.list_outcomes() if o.pc != pc or o.has_passed])
+            failed = {o.model for o in self.list_outcomes(pc) if not o.has_passed}
+            self._write([o for o in self.list_outcomes() if o.pc != pc or o.model not in failed])
 
     def _read_stamp(self) -> tuple[int, int, int] | None:
         try:

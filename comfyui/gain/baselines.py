@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import functools
 import json
@@ -39,6 +40,7 @@ class Baselines:
 
     def __init__(self) -> None:
         self._is_changed = False
+        self._first_runs: collections.deque[str] = collections.deque(maxlen=MAX_ENTRIES)
 
     @functools.cached_property
     def _seconds(self) -> dict[str, float]:
@@ -51,6 +53,12 @@ class Baselines:
 
     def find(self, key: str) -> float | None:
         return self._seconds.get(graph.digest([self._setup, key]))
+
+    def note_run(self, key: str) -> bool:
+        """Returns whether this process has run the same work before. A first run may patch or compile the model."""
+        if not (is_repeated := key in self._first_runs):
+            self._first_runs.append(key)
+        return is_repeated
 
     def add(self, key: str, seconds: float) -> None:
         name = graph.digest([self._setup, key])

@@ -16,6 +16,7 @@ from ..lookahead import graph, moves, plan
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 MODEL_EXTENSIONS = (*moves.EXTENSIONS, ".ckpt", ".pt", ".pth", ".bin", ".onnx")
 STRENGTHS = re.compile("strength|guidance|shift")  # names of inputs whose value affects the duration only if it is 0
+CHOICES = re.compile("sampler_name|dtype|precision|attention|backend|device|preset|method|mode$")  # names of menus that affect it
 MAX_DEPTH = 6  # reaches the reference latents in a conditioning
 
 
@@ -64,7 +65,7 @@ def _is_model_file(value: Any) -> bool:
 def _reduce(name: str, value: Any) -> Any:
     """Returns the part of a constant input that affects the duration."""
     if isinstance(value, str):
-        return value if name == "sampler_name" or _is_model_file(value) else ""
+        return value if CHOICES.search(name) or _is_model_file(value) else ""
     if name == "cfg":
         return value == 1
     return bool(value) if STRENGTHS.search(name) else value

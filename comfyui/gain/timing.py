@@ -121,7 +121,7 @@ class PromptTime:
                 continue
             if (seconds := node.measure_steps()) is not None:
                 self._baselines.add(node.key, seconds)
-            elif not is_cold:
+            elif (not node.is_sampler or self._baselines.note_run(node.key)) and not is_cold:
                 self._baselines.add(node.key, node.seconds)
 
     def compare_delegated(self) -> tuple[float, float] | None:

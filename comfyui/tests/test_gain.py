@@ -78,6 +78,14 @@ class Gain(unittest.TestCase):
         self.run_prompt([2])
         self.assertEqual(self.run_prompt([1], on=ATTIC), 2)
 
+    def test_first_run_of_a_single_step_may_compile(self) -> None:
+        self.run_prompt([30])
+        self.assertIsNone(self.run_prompt([1], on=ATTIC))
+
+    def test_another_data_type_is_other_work(self) -> None:
+        first, second = (keys.describe_nodes({"1": node("ModelComputeDtype", dtype=dtype)}, ["1"])["1"].key for dtype in ("fp32", "bf16"))
+        self.assertNotEqual(first, second)
+
     def test_only_successful_local_prompts_are_baselines(self) -> None:
         self.run_prompt(is_success=False)
         self.run_prompt(on=ATTIC)

@@ -70,6 +70,10 @@ class Report(case.Connected):
         self.queue.currently_running, self.queue.history = {}, {}
         self.assertEqual([warning["text"] for warning in self.reporter.describe()["warnings"]], ["bad […]"] * report.MAX_ERRORS)
 
+    def test_error_text_of_a_job_is_left_out(self):
+        self.reporter.handle(logging.makeLogRecord({"levelno": logging.INFO, "module": "setbacks", "msg": "node 3 failed: walrus"}))
+        self.assertEqual(self.reporter.describe()["warnings"][0]["text"], "node 3 failed")
+
     def test_unreachable_cluster(self):
         with mock.patch.object(self.cluster, "client", side_effect=Unreachable("no answer from 10.0.0.2")):
             self.assertEqual(self.reporter.describe()["cluster"], {"error": "no answer from […]"})

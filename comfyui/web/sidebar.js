@@ -263,7 +263,7 @@ function drawMachine(machine, models) {
   const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this machine" : "");
   const showsCondition = machine.state === "ready" || machine.condition === "unreachable";
   const label = (showsCondition && machine.condition?.replace("gpu_", "GPU ")) || machine.state;
-  const state = element("span", ["ready", "paused"].includes(label) ? "" : "distorch-warning", label);
+  const state = element("span", ["ready", "paused", "measuring"].includes(label) ? "" : "distorch-warning", label);
   const memories = machine.memories.flatMap((memory) => [
     pair(isolated(memory.name), `${size(memory.free_bytes)} of ${size(memory.total_bytes)} free`, "distorch-memory"),
     element(
