@@ -39,7 +39,7 @@ func (s *localSystem) specifyChild(ctx context.Context, stored storedState) chil
 	if info, err := os.Stat(s.programPath()); err == nil {
 		spec.build = info.ModTime().UnixNano()
 	}
-	if spec.role == flow.First && !slices.ContainsFunc([]string{"address", "coordinator.listen", "coordinator.advertise"}, s.isConfigured) {
+	if spec.role == flow.First && !s.HasSavedNetwork && !slices.ContainsFunc([]string{"address", "coordinator.listen", "coordinator.advertise"}, s.isConfigured) {
 		spec.address = advertise.ChooseAddress(ctx, s.Config.DataDir, stored.HasPeers)
 	}
 	return spec

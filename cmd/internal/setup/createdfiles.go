@@ -12,12 +12,14 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/backup"
 	"github.com/distorch/distorch/cmd/internal/setup/autostart"
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
 	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -51,13 +53,27 @@ func listNames(folder string) (names []string) {
 	return names
 }
 
-// findPaths returns the group's existing entries. It returns none in a folder that distorch has never used,
-// because names such as "weights" are the user's own after a mistyped --data-dir.
+// isDataDir reports whether distorch has used a folder. After a mistyped --data-dir, names such as
+// "weights" and "cluster.json" are the user's own.
+func isDataDir(folder string) bool {
+	return exists(folder, "gossip.key") || slices.ContainsFunc(daemonLocks, func(name string) bool { return exists(folder, name) })
+}
+
+// A user has one PyTorch and one login entry for all data directories. These files in the manager's
+// folder show that they belong to this one.
+const (
+	torchClaim = "owns-pytorch"
+	loginClaim = "owns-login-entry"
+)
+
+func (s *localSystem) claim(name string) error { return writeJSON(s.folder(), name, true) }
+
+// findPaths returns the group's existing entries.
 func (g fileGroup) findPaths(dataDir string) (paths []string) {
-	names := listNames(dataDir)
-	if !slices.ContainsFunc(names, func(name string) bool { return name == "gossip.key" || slices.Contains(daemonLocks, name) }) {
+	if !isDataDir(dataDir) {
 		return nil
 	}
+	names := listNames(dataDir)
 	for _, pattern := range g.patterns {
 		for _, name := range names {
 			if isMatch, err := filepath.Match(pattern, name); err == nil && isMatch {
@@ -110,10 +126,10 @@ func (s *localSystem) listCreated(ctx context.Context) (items []string) {
 	if exists(s.folder()) {
 		items = append(items, describeFiles("The program's copy and its settings", s.folder(), s.folder()))
 	}
-	if installed := pytorch.Inspect(); installed.IsOurs {
+	if installed := pytorch.Inspect(); installed.IsOurs && exists(s.folder(), torchClaim) {
 		items = append(items, describeFiles("Python and PyTorch", installed.Dir, installed.Dir))
 	}
-	if autostart.IsEnabled() {
+	if exists(s.folder(), loginClaim) && autostart.IsEnabled() {
 		items = append(items, "The login entry "+autostart.Location())
 	}
 	if _, hasRules := s.findFirewallRules(ctx); hasRules {
@@ -134,7 +150,7 @@ func (s *localSystem) deleteCreated(ctx context.Context) (notes []string, _ erro
 		}
 	}
 	var paths []string
-	if installed := pytorch.Inspect(); installed.IsOurs {
+	if installed := pytorch.Inspect(); installed.IsOurs && exists(s.folder(), torchClaim) {
 		for _, name := range listNames(installed.Dir) {
 			if !strings.HasPrefix(name, ".") && !isLink(installed.Dir) { // the hidden ownership marker must survive a failed attempt
 				paths = append(paths, filepath.Join(installed.Dir, name))
@@ -147,7 +163,7 @@ func (s *localSystem) deleteCreated(ctx context.Context) (notes []string, _ erro
 	}
 	// Relays do not take over once relayFile is gone, so it is deleted before the lock is released.
 	for _, path := range append(paths, filepath.Join(s.folder(), relayFile)) {
-		if err := os.RemoveAll(path); err != nil {
+		if err := deleteWithRetries(ctx, path); err != nil {
 			return nil, fmt.Errorf("cannot delete %s: %w; close the programs that use it, and try again", path, err)
 		}
 	}
@@ -165,6 +181,15 @@ func (s *localSystem) deleteCreated(ctx context.Context) (notes []string, _ erro
 func isLink(path string) bool {
 	_, err := os.Readlink(path)
 	return err == nil
+}
+
+// deleteWithRetries tries for 5 s. On Windows, the worker of a killed node keeps its files locked until it has ended.
+func deleteWithRetries(ctx context.Context, path string) error {
+	for triesLeft := 10; ; triesLeft-- {
+		if err := os.RemoveAll(path); err == nil || triesLeft == 0 || !backoff.Sleep(ctx, time.Second/2) {
+			return err
+		}
+	}
 }
 
 // deleteOwnFolder returns the path of a folder that remains, or "". Windows cannot delete a running

@@ -61,6 +61,8 @@ type Options struct {
 	Log        *slog.Logger
 	// ChildEnv makes a daemon exit when its standard input closes.
 	ChildEnv string
+	// HasSavedNetwork is true if `up` remembers ports or addresses that a new --address would discard.
+	HasSavedNetwork bool
 	// Leave takes the stopped machine out of its cluster. The note may be empty.
 	Leave func(context.Context) (note string, err error)
 }
@@ -96,7 +98,7 @@ type localSystem struct {
 
 func (s *localSystem) readMembership() flow.Role {
 	switch dir := s.Config.DataDir; {
-	case !exists(dir, "cluster.json"):
+	case !exists(dir, "cluster.json") || !isDataDir(dir):
 		return ""
 	case exists(dir, "ca.key"):
 		return flow.First
@@ -127,6 +129,9 @@ func (s *localSystem) startsAtLogin() bool { return autostart.IsEnabled() }
 func (s *localSystem) setStartAtLogin(isEnabled bool) error {
 	if !isEnabled {
 		return autostart.Disable()
+	}
+	if err := s.claim(loginClaim); err != nil {
+		return err
 	}
 	return autostart.Enable(s.programPath(), append([]string{"setup", "--at-login"}, s.commonFlags()...)...)
 }

@@ -39,6 +39,9 @@ func (s *localSystem) planTorch(ctx context.Context) (_ []string, err error) {
 }
 
 func (s *localSystem) installTorch(ctx context.Context, report func(screen.Progress)) error {
+	if err := s.claim(torchClaim); err != nil {
+		return err
+	}
 	return s.torchPlan.Install(ctx, report)
 }
 

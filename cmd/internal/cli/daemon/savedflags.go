@@ -62,6 +62,14 @@ func saveFlags(flags *pflag.FlagSet, dataDir string) (err error) {
 	return wholefile.Bytes(filepath.Join(dataDir, savedFlagsFile), wholefile.Private, append(raw, '\n'))
 }
 
+// hasSavedNetwork reports whether a network flag other than --address is saved.
+func hasSavedNetwork(dataDir string) bool {
+	var saved map[string][]string
+	raw, err := wholefile.Read(filepath.Join(dataDir, savedFlagsFile))
+	return err == nil && json.Unmarshal(raw, &saved) == nil &&
+		slices.ContainsFunc(networkFlags, func(name string) bool { return name != "address" && saved[name] != nil })
+}
+
 // restoreFlags sets the saved flags for which cfg has no value from the user. It returns them as a
 // command line. The caller must then load the configuration again.
 func restoreFlags(flags *pflag.FlagSet, cfg *config.Config) (string, error) {

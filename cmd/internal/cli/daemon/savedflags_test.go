@@ -61,3 +61,12 @@ func TestUpRemembersFlags(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestHasSavedNetwork(t *testing.T) {
+	dir := t.TempDir()
+	for saved, want := range map[string]bool{`{"address": ["eth0"], "name": ["den"]}`: false, `{"agent-listen": [":7900"]}`: true} {
+		if err := os.WriteFile(filepath.Join(dir, savedFlagsFile), []byte(saved), 0o600); err != nil || hasSavedNetwork(dir) != want {
+			t.Errorf("%s: want %v (%v)", saved, want, err)
+		}
+	}
+}

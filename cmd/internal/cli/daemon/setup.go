@@ -79,7 +79,7 @@ func loadSetupOptions(env *cmdutil.Env, cmd *cobra.Command) (setup.Options, erro
 	if err != nil {
 		return setup.Options{}, err
 	}
-	options := setup.Options{Config: cfg, Log: log, ChildEnv: supervisedVariable + "=1"}
+	options := setup.Options{Config: cfg, Log: log, ChildEnv: supervisedVariable + "=1", HasSavedNetwork: hasSavedNetwork(cfg.DataDir)}
 	options.Leave = func(ctx context.Context) (string, error) { return leaveOrEndCluster(ctx, cfg) }
 	if env.ConfigFile != "" {
 		options.ConfigFile, err = filepath.Abs(env.ConfigFile)

@@ -77,6 +77,8 @@ func choosePlan(dir, platform string, inventory device.Inventory, preferred Vers
 		return Plan{}, errors.New("the NVIDIA driver does not list this PC's GPU, so distorch cannot choose a PyTorch for it: install the driver, and restart the PC")
 	case system == "darwin":
 		hardware = "this Mac"
+	case gpu.Vendor == "" && system == "windows":
+		hardware = "the CPU, because no NVIDIA GPU was found. For an AMD or Intel GPU, install ComfyUI on this PC instead"
 	case gpu.Vendor == "":
 		hardware = "the CPU, because no supported GPU was found"
 	}
