@@ -158,11 +158,12 @@ class AutomaticCheck(Base):
         self.assertEqual(self.image(*self.queue([self.prompt()])), kept, "keeping a forward changes no result")
         self.assertEqual(self.log().count("passed the automatic check"), 1)
 
+    def test_a_node_may_copy_the_options(self) -> None:
+        self.assert_passes(self.prompt(change=lambda g, model: g.add("DistorchTestDriftingLora", model=model, change="copy")))
+
     def test_b_wrong_kernel(self) -> None:
         self.fault.write_text("wrong")
-        _, served = self.queue_behind_held([self.prompt(5, pace)])
-        self.wait_for_results()
-        self.release()
+        served = self.serve_one([self.prompt(5, pace) for _ in range(6)])
         wrong = self.image(served)
         self.assertIn(SERVED, "".join(served.texts))
         state, text = self.wait_for_check()

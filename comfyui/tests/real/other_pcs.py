@@ -140,17 +140,6 @@ class Household(Base):
         done = {entry["id"] for entry in self.wait_for_results(count)}
         return runs, [run for run in runs if run.id in done]
 
-    def serve_one(self, prompts):
-        """Returns the run of a prompt that was sampled ahead, and deletes the others.
-
-        A single queued prompt would get a job only if the other PC seemed about as fast as this one.
-        """
-        _, *runs = self.queue_behind_held(prompts)
-        chosen = self.wait_for_results()[0]["id"]
-        self.comfy.post("/queue", {"delete": [run.id for run in runs if run.id != chosen]})
-        self.release()
-        return next(run for run in runs if run.id == chosen)
-
     def make_folder(self):
         name = f"folder{next(NUMBERS)}"
         (self.output / name).mkdir()

@@ -112,6 +112,17 @@ class Base(unittest.TestCase):
         (self.input / f"hold-{first.tag}").touch()
         return self.queue([first, *prompts])
 
+    def serve_one(self, prompts):
+        """Returns the run of a prompt that was sampled ahead, and deletes the others.
+
+        A single queued prompt would get a job only if the other PC seemed about as fast as this one.
+        """
+        _, *runs = self.queue_behind_held(prompts)
+        chosen = self.wait_for_results()[0]["id"]
+        self.comfy.post("/queue", {"delete": [run.id for run in runs if run.id != chosen]})
+        self.release()
+        return next(run for run in runs if run.id == chosen)
+
     def release(self):
         for file in self.input.glob("hold-*"):
             file.unlink()

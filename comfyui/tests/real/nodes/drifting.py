@@ -3,13 +3,14 @@
 
 """Nodes that compute something else in a child than in ComfyUI, as nodes with random numbers or counters do."""
 
+import copy
 import os
 from typing import Any
 
 from . import families
 from .paced import PROCESS
 
-CHANGES = ["wrapper", "weights"]
+CHANGES = ["wrapper", "weights", "copy"]
 
 
 class Number:
@@ -34,7 +35,9 @@ class Model:
 
     def patch(self, model: Any, change: str) -> tuple[Any]:
         patched = model.clone()
-        if PROCESS == "comfyui" and change == "wrapper":
+        if change == "copy":  # as guidance nodes do
+            patched.set_model_sampler_post_cfg_function(lambda args: copy.deepcopy(args["model_options"]) and args["denoised"])
+        elif PROCESS == "comfyui" and change == "wrapper":
             patched.set_model_unet_function_wrapper(lambda apply, args: apply(args["input"], args["timestep"], **args["c"]) + 10)
         elif PROCESS == "comfyui":
             patched.model.diffusion_model.final_layer.linear.weight.data.neg_()
