@@ -84,7 +84,7 @@ func (p Plan) downloadWheels(ctx context.Context, subject string, wheels []wheel
 		case <-ticker.C:
 			if err := checkProgress(); err != nil {
 				cancel()
-				<-result
+				<-result //nolint:errcheck // the download was cancelled
 				return err
 			}
 		}
