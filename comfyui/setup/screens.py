@@ -16,7 +16,7 @@ FIRST_ACTIONS = [{"id": "add-pc", "label": "Add a PC", "style": "primary"}, {"id
 NEW: Screen = {
     "state": "new",
     "title": "Use your PCs together",
-    "text": "Press Add a PC where you make images, and Share this GPU on the PC that helps. distorch then starts with ComfyUI, and listens on your local network.",
+    "text": 'Click "Add a PC" where you make images, and "Share this GPU" on the PC that helps. distorch then starts with ComfyUI, and listens on your local network.',
     "actions": FIRST_ACTIONS,
 }
 STARTING: Screen = {

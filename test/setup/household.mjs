@@ -43,6 +43,9 @@ export class PC {
       DISTORCH_AGENT_ENGINE: "torch", // PyTorch's CPU takes the place of a GPU
       DISTORCH_AGENT_THREADS: "1",
     };
+    process.on("exit", () => {
+      for (const child of this.#programs) child.kill("SIGKILL");
+    });
     for (const made of [this.home, this.env.PATH]) mkdirSync(made, { recursive: true });
   }
 

@@ -69,7 +69,7 @@ test("two ComfyUIs", async (t) => {
   await compareDigits(den, attic);
   for (const pc of pcs) await click(pc, "The digits match");
   await see(attic, "ready", "Sharing with den");
-  await see(den, "ready", /Your PCs are ready.*Use my other PCs is now on/);
+  await see(den, "ready", /Your PCs are ready.*"Use my other PCs" is now on/);
   assert.equal(den.clicks + attic.clicks, 6);
   t.diagnostic(
     `ready after ${den.clicks + attic.clicks} clicks and ${Math.round((performance.now() - start) / 1000)} s`,
@@ -83,6 +83,7 @@ test("two ComfyUIs", async (t) => {
   attic.setAddress(10);
   await Promise.all([openComfyUI(den), attic.startComfyUI(checkout)]);
   await see(den, "ready", "Your PCs are ready");
+  t.diagnostic(`the pack's import took ${den.readLog().match(/([\d.]+) seconds: .*distorch$/m)[1]} s`);
   t.diagnostic(`with new addresses: ${await runQueue(den, 8)}`);
 
   await attic.open(comfyURL);
@@ -120,7 +121,7 @@ test("a second PC without ComfyUI", async (t) => {
   await click(den, "Show the new digits");
   await compareDigits(den, attic);
   for (const pc of pcs) await click(pc, "The digits match");
-  await see(attic, "consent");
+  await see(attic, "consent", /PyTorch \d/); // den's version
   await see(den, "waiting", "Paired with attic");
   await click(attic, "Install PyTorch");
   await see(attic, "installing");

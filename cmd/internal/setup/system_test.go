@@ -115,6 +115,19 @@ func TestFindTorchVersion(t *testing.T) {
 	requireEqual(t, "without nodes", findTorchVersion(nil), "")
 }
 
+func TestVersionsWaitForTheFirstNode(t *testing.T) {
+	simulate(t, fakeState{}, func(t *testing.T, pc *fakePC) {
+		for pollsNeeded, want := range map[int]int{10: 1, 1000: 0} {
+			polls := 0
+			nodes, _ := awaitFirstNode(pc.ctx, func() (*pb.ListNodesResponse, error) {
+				polls++
+				return &pb.ListNodesResponse{Nodes: make([]*pb.NodeStatus, polls/pollsNeeded)}, nil
+			})
+			requireEqual(t, "nodes", len(nodes.Nodes), want)
+		}
+	})
+}
+
 func TestUnresponsivePCIsAbsent(t *testing.T) {
 	requireEqual(t, "absent", summariseNode(&pb.NodeStatus{Signs: &pb.NodeSigns{Heartbeat: "silent"}}).IsAbsent, true)
 }

@@ -7,6 +7,7 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/diagnose"
@@ -14,6 +15,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
 	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/comfyinstall"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
@@ -28,7 +30,10 @@ func (s *localSystem) planTorch(ctx context.Context) (_ []string, err error) {
 	if !installed.IsOurs && s.hasUsableTorch(ctx, inventory) {
 		return nil, nil
 	}
-	nodes, _, err := s.listNodes(ctx, flow.Second)
+	nodes, err := awaitFirstNode(ctx, func() (*pb.ListNodesResponse, error) {
+		list, _, err := s.listNodes(ctx, flow.Second)
+		return list, err
+	})
 	if err != nil {
 		s.Log.Warn("cannot read the other machines' version of PyTorch; choosing the newest", "error", err)
 	}
@@ -36,6 +41,20 @@ func (s *localSystem) planTorch(ctx context.Context) (_ []string, err error) {
 		return nil, err
 	}
 	return s.torchPlan.Items(), nil
+}
+
+// firstNodeTimeout covers the first start of the inviting PC's agent, which begins with the invitation.
+const firstNodeTimeout = 90 * time.Second
+
+// awaitFirstNode polls until a node has registered, an error occurs, or firstNodeTimeout has passed.
+func awaitFirstNode(ctx context.Context, list func() (*pb.ListNodesResponse, error)) (*pb.ListNodesResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, firstNodeTimeout)
+	defer cancel()
+	for {
+		if nodes, err := list(); err != nil || len(nodes.GetNodes()) > 0 || !backoff.Sleep(ctx, pollInterval) {
+			return nodes, err
+		}
+	}
 }
 
 func (s *localSystem) installTorch(ctx context.Context, report func(screen.Progress)) error {

@@ -46,7 +46,7 @@ func Describe(f Facts) screen.Screen {
 	case Idle, Opening:
 		return describeStatus(f)
 	case Preparing:
-		return newScreen(screen.Starting, "Preparing this PC", "This takes a moment.")
+		return newScreen(screen.Starting, "Preparing this PC", "This can take a minute.")
 	case HandingOver:
 		return newScreen(screen.Starting, "Waiting for distorch", "Another ComfyUI or distorch window on this PC is starting or stopping it. If this lasts, close that one.")
 	case Inviting:
