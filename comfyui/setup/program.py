@@ -117,7 +117,7 @@ def make_environment() -> dict[str, str]:
 
 def redact(output: bytes) -> str:
     """Returns the program's output without words that could be tokens. ComfyUI serves its log without a login."""
-    return re.sub(r"[A-Za-z0-9_-]{26,}", "[hidden]", output.decode(errors="replace")).strip()
+    return re.sub(r"distorch(-join-)?1\.\S+|[A-Za-z0-9_-]{26,}", "[hidden]", output.decode(errors="replace")).strip()
 
 
 def explain_os_error(error: OSError, path: str) -> SetupError:
