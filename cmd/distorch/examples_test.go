@@ -31,7 +31,7 @@ import (
 // All other examples run against the fake coordinator.
 var notRun = regexp.MustCompile(strings.Join([]string{
 	`distorch firewall |^distorch (pause|resume)\b`,                       // need an administrator, or an agent's data directory
-	`^sudo |^distorch (service|setup|remove|leave|backup|restore)\b`,      // manage this machine
+	`^sudo |^distorch (service|setup|pair|remove|leave|backup|restore)\b`, // manage this machine
 	`^distorch (up|agent|coordinator|open)\b| --(watch|follow)\b| -[wf]$`, // run until interrupted
 	`^distorch (quickstart|bench)\b|^distorch calibrate($| --[^c])`,       // compute for a long time
 	`^distorch (kubernetes|comfy wait)\b| --(comfy|coordinator) `,         // need another server
