@@ -92,9 +92,9 @@ class SlowHere:
     def patch(self, model):
         patched = model.clone()
         if not hasattr(model, "forms"):
-            patched.set_model_sampler_post_cfg_function(lambda args: time.sleep(0.25) or args["denoised"])
+            patched.set_model_sampler_post_cfg_function(lambda args: time.sleep(0.5) or args["denoised"])
         else:
-            patched.set_model_sampler_post_cfg_function(lambda args: time.sleep(0.75 * os.path.exists(path("hold-link"))) or args["denoised"])
+            patched.set_model_sampler_post_cfg_function(lambda args: time.sleep(1.0 * os.path.exists(path("hold-link"))) or args["denoised"])
         return (patched,)
 
 
