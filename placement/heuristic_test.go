@@ -6,7 +6,7 @@ package placement_test
 import (
 	"testing"
 
-	"github.com/distorch/distorch/bench/clusters"
+	"github.com/distorch/distorch/internal/testing/clusters"
 	. "github.com/distorch/distorch/placement"
 )
 

@@ -26,7 +26,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/comfystack"
+	"github.com/distorch/distorch/bench/internal/comfystack"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )

@@ -19,8 +19,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/child"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // releasedDigest is the digest that every release gave for the image of checkStoredCluster.

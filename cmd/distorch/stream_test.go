@@ -17,8 +17,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/models/streamdemo"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )

@@ -17,8 +17,8 @@ var arrows = map[string][]string{
 	".":                             {}, // what the command carries of the root's files
 	"cmd":                           {".", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
 	"bench":                         {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
-	"test/chaos":                    {"bench", "internal/farm", "internal/testing", "model"},
-	"test":                          {"bench/cluster", "internal/farm", "internal/testing"},
+	"test/chaos":                    {"internal/farm", "internal/testing", "model"},
+	"test":                          {"internal/farm", "internal/testing"},
 	"verify":                        {"agent", "internal/models", "model"},
 	"coordinator":                   {"internal/event", "internal/farm", "internal/models", "internal/planner", "internal/problems", "model", "placement", "proto", "store", "transport"},
 	"coordinator/reconcile":         {"internal/event", "internal/models", "internal/planner", "model", "placement"},
@@ -44,6 +44,8 @@ var arrows = map[string][]string{
 	"internal/planner":              {"internal/models", "model", "placement"},
 	"internal/problems":             {"proto"},
 	"internal/testing":              {"internal/models", "model"},
+	"internal/testing/cluster":      {"model", "transport/identity"},
+	"internal/testing/clusters":     {"placement"},
 	"internal/trial":                {"agent/calibration", "agent/device", "agent/engine", "internal/models", "model"},
 }
 
@@ -51,12 +53,12 @@ var arrows = map[string][]string{
 var everywhere = []string{"internal/base", "internal/kernels"}
 
 // inTests lists the folders that tests may import in addition.
-var inTests = []string{"bench/cluster", "bench/clusters", "internal/testing"}
+var inTests = []string{"internal/testing"}
 
 // restricted lists, for a folder below one of everywhere, the only folders whose code may import it.
 // Tests may import it anywhere.
 var restricted = map[string][]string{
-	"internal/base/netns":     {"bench", "cmd/internal/cli/quickstart", "test"},
+	"internal/base/netns":     {"bench", "cmd/internal/cli/quickstart", "internal/testing/cluster", "test"},
 	"internal/base/wallclock": {"cmd/distorch"},
 }
 

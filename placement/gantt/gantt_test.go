@@ -16,7 +16,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/distorch/distorch/bench/clusters"
+	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/placement"
 )
 

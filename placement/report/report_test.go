@@ -14,7 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/santhosh-tekuri/jsonschema/v6"
 
-	"github.com/distorch/distorch/bench/clusters"
+	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/whatif"
 )

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // TestDealHasAll: thirty seeds, wherever they begin, have every phase and every

@@ -9,7 +9,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -15,8 +15,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // Bounds of what may be waited for. They are for a machine that is busy.

@@ -21,9 +21,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (

@@ -22,8 +22,8 @@ import (
 
 	"golang.org/x/sys/windows"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/child"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // Neither name fits ASCII, and the second does not fit Python's code page.

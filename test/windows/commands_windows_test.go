@@ -13,8 +13,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/child"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // linuxDigest is the digest that Linux gives for the image of TestClusterLifecycle.

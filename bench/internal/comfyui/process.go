@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package comfyui starts a real ComfyUI, queues prompts and times them.
+//
+// The packages household and evening import it.
+package comfyui
 
 import (
 	"bytes"
@@ -27,9 +30,10 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (
@@ -39,44 +43,44 @@ const (
 	comfyUIPoll = 200 * time.Millisecond
 )
 
-// comfyUI is a real ComfyUI process on a host of a test network, and a client of its HTTP API.
-type comfyUI struct {
-	process *cluster.Process
+// Process is a real ComfyUI process on a host of a test network, and a client of its HTTP API.
+type Process struct {
+	Process *cluster.Process
 	base    string // its folder of models, outputs and settings
 	url     string
 	client  *http.Client
 	page    *websocket.Conn // nil until follow needs it
 }
 
-// startComfyUI starts the checkout o.comfyui with the models and inputs below files. With a
-// connection line it has the node pack.
-func startComfyUI(ctx context.Context, o *options, host *netns.Host, port, files, connection string) (*comfyUI, error) {
-	base, err := prepareComfyUI(o.dir, files, connection != "")
+// Start starts the checkout o.ComfyUI with the models and inputs below files. With a connection line it has the
+// node pack.
+func Start(ctx context.Context, o *harness.Options, host *netns.Host, port, files, connection string) (*Process, error) {
+	base, err := prepareComfyUI(o.Dir, files, connection != "")
 	if err != nil {
 		return nil, err
 	}
-	return launchComfyUI(ctx, o, host, port, base, connection)
+	return Launch(ctx, o, host, port, base, connection)
 }
 
-// launchComfyUI starts ComfyUI in a prepared base directory, and waits until it answers.
-func launchComfyUI(ctx context.Context, o *options, host *netns.Host, port, base, connection string, flags ...string) (*comfyUI, error) {
-	python, err := filepath.Abs(o.python)
+// Launch starts ComfyUI in a prepared base directory, and waits until it answers.
+func Launch(ctx context.Context, o *harness.Options, host *netns.Host, port, base, connection string, flags ...string) (*Process, error) {
+	python, err := filepath.Abs(o.Python)
 	if err != nil {
 		return nil, err
 	}
 	// On a CPU, ComfyUI's default attention is slower than the one that it uses on a GPU.
 	cmd := exec.CommandContext(context.WithoutCancel(ctx), python, "-B", "main.py", "--cpu", "--use-pytorch-cross-attention",
 		"--port", port, "--base-directory", base, "--database-url", "sqlite:///"+filepath.Join(base, "user", "comfyui.db"), "--disable-api-nodes")
-	cmd.Args, cmd.Dir = append(cmd.Args, flags...), o.comfyui
+	cmd.Args, cmd.Dir = append(cmd.Args, flags...), o.ComfyUI
 	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "PYTHONDONTWRITEBYTECODE=1", "DISTORCH_CONNECTION="+connection)
 	process, err := cluster.Launch(host, "ComfyUI", filepath.Join(base, "log.txt"), cmd)
 	if err != nil {
 		return nil, err
 	}
-	c := &comfyUI{process: process, base: base, url: "http://127.0.0.1:" + port, client: &http.Client{Transport: &http.Transport{DialContext: host.Dial}}}
-	err = c.await(ctx, func() (bool, error) { return c.call(ctx, "/system_stats", nil, new(any)) == nil, nil })
+	c := &Process{Process: process, base: base, url: "http://127.0.0.1:" + port, client: &http.Client{Transport: &http.Transport{DialContext: host.Dial}}}
+	err = c.Await(ctx, func() (bool, error) { return c.Call(ctx, "/system_stats", nil, new(any)) == nil, nil })
 	if err != nil {
-		return nil, errors.Join(err, c.stop())
+		return nil, errors.Join(err, c.Stop())
 	}
 	return c, nil
 }
@@ -100,16 +104,17 @@ func prepareComfyUI(dir, files string, hasPack bool) (string, error) {
 	return base, err
 }
 
-func (c *comfyUI) stop() error {
+// Stop ends the process and closes its connections.
+func (c *Process) Stop() error {
 	if c.page != nil {
 		_ = c.page.CloseNow() // a failed read has closed it already
 	}
 	c.client.CloseIdleConnections()
-	return c.process.Process.Stop(10 * time.Second)
+	return c.Process.Process.Stop(10 * time.Second)
 }
 
-// await polls isDone until it returns true, ComfyUI exits or comfyUIWithin has passed.
-func (c *comfyUI) await(ctx context.Context, isDone func() (bool, error)) error {
+// Await polls isDone until it returns true, ComfyUI exits or comfyUIWithin has passed.
+func (c *Process) Await(ctx context.Context, isDone func() (bool, error)) error {
 	ctx, cancel := context.WithTimeout(ctx, comfyUIWithin)
 	defer cancel()
 	for {
@@ -118,14 +123,14 @@ func (c *comfyUI) await(ctx context.Context, isDone func() (bool, error)) error 
 			return nil
 		}
 		backoff.Sleep(ctx, comfyUIPoll)
-		if err = errors.Join(err, c.process.Exit(), ctx.Err()); err != nil {
-			return fmt.Errorf("wait for ComfyUI: %w\n%s", err, strings.Join(c.process.Tail(30), "\n"))
+		if err = errors.Join(err, c.Process.Exit(), ctx.Err()); err != nil {
+			return fmt.Errorf("wait for ComfyUI: %w\n%s", err, strings.Join(c.Process.Tail(30), "\n"))
 		}
 	}
 }
 
-// call sends body as JSON, or a GET request if it is nil, and decodes the answer unless that is nil.
-func (c *comfyUI) call(ctx context.Context, path string, body, answer any) error {
+// Call sends body as JSON, or a GET request if it is nil, and decodes the answer unless that is nil.
+func (c *Process) Call(ctx context.Context, path string, body, answer any) error {
 	method, text := http.MethodGet, []byte(nil)
 	if body != nil {
 		var err error
@@ -156,18 +161,18 @@ func (c *comfyUI) call(ctx context.Context, path string, body, answer any) error
 }
 
 // defaults returns the values that a node of this class has when it is added in the page.
-func (c *comfyUI) defaults(ctx context.Context, class string) (nodeInputs, error) {
+func (c *Process) defaults(ctx context.Context, class string) (Inputs, error) {
 	var classes map[string]struct {
 		Input struct{ Required, Optional map[string][]any }
 	}
-	if err := c.call(ctx, "/object_info/"+class, nil, &classes); err != nil {
+	if err := c.Call(ctx, "/object_info/"+class, nil, &classes); err != nil {
 		return nil, err
 	}
 	info, ok := classes[class]
 	if !ok {
-		return nil, fmt.Errorf("ComfyUI has no node %s:\n%s", class, strings.Join(c.process.Tail(30), "\n"))
+		return nil, fmt.Errorf("ComfyUI has no node %s:\n%s", class, strings.Join(c.Process.Tail(30), "\n"))
 	}
-	values := nodeInputs{}
+	values := Inputs{}
 	for _, inputs := range []map[string][]any{info.Input.Required, info.Input.Optional} {
 		for name, spec := range inputs {
 			if settings, ok := spec[len(spec)-1].(map[string]any); ok && settings["default"] != nil {
@@ -178,11 +183,11 @@ func (c *comfyUI) defaults(ctx context.Context, class string) (nodeInputs, error
 	return values, nil
 }
 
-// readLoaderDefaults returns the value of promptWriter.moved.
-func (c *comfyUI) readLoaderDefaults(ctx context.Context) (defaults map[string]nodeInputs, err error) {
-	defaults = map[string]nodeInputs{}
-	for stock, moved := range movedLoaders {
-		if defaults[stock], err = c.defaults(ctx, moved.class); err != nil {
+// ReadLoaderDefaults returns the default inputs of the node pack's loaders, by ComfyUI's class.
+func (c *Process) ReadLoaderDefaults(ctx context.Context) (defaults map[string]Inputs, err error) {
+	defaults = map[string]Inputs{}
+	for stock, moved := range MovedLoaders {
+		if defaults[stock], err = c.defaults(ctx, moved.Class); err != nil {
 			return nil, err
 		}
 	}
@@ -215,32 +220,32 @@ func (e *historyEntry) ended(want string) (time.Time, error) {
 }
 
 // queue queues a prompt, and returns its id.
-func (c *comfyUI) queue(ctx context.Context, prompt promptGraph) (string, error) {
+func (c *Process) queue(ctx context.Context, prompt Graph) (string, error) {
 	var answer struct {
 		ID string `json:"prompt_id"`
 	}
-	err := c.call(ctx, "/prompt", map[string]any{"prompt": prompt, "client_id": "bench"}, &answer)
+	err := c.Call(ctx, "/prompt", map[string]any{"prompt": prompt, "client_id": "bench"}, &answer)
 	return answer.ID, err
 }
 
 // awaitHistory waits until a prompt has ended, and adds its record to entries.
-func (c *comfyUI) awaitHistory(ctx context.Context, id string, entries map[string]historyEntry) error {
-	return c.await(ctx, func() (bool, error) {
-		err := c.call(ctx, "/history/"+id, nil, &entries)
+func (c *Process) awaitHistory(ctx context.Context, id string, entries map[string]historyEntry) error {
+	return c.Await(ctx, func() (bool, error) {
+		err := c.Call(ctx, "/history/"+id, nil, &entries)
 		_, ok := entries[id]
 		return ok, err
 	})
 }
 
-// interruptAfter queues a prompt and interrupts it after a delay. It returns the time from then until the prompt had ended.
-func (c *comfyUI) interruptAfter(ctx context.Context, prompt promptGraph, delay time.Duration) (time.Duration, error) {
+// InterruptAfter queues a prompt and interrupts it after a delay. It returns the time from then until the prompt had ended.
+func (c *Process) InterruptAfter(ctx context.Context, prompt Graph, delay time.Duration) (time.Duration, error) {
 	id, err := c.queue(ctx, prompt)
 	if err != nil {
 		return 0, err
 	}
 	backoff.Sleep(ctx, delay)
 	asked, entries := time.Now(), map[string]historyEntry{}
-	if err := c.call(ctx, "/interrupt", struct{}{}, nil); err != nil {
+	if err := c.Call(ctx, "/interrupt", struct{}{}, nil); err != nil {
 		return 0, err
 	}
 	backoff.Sleep(ctx, comfyUIPoll) // a poll would compete with the interrupt
@@ -252,9 +257,9 @@ func (c *comfyUI) interruptAfter(ctx context.Context, prompt promptGraph, delay 
 	return end.Sub(asked), err
 }
 
-// run queues all prompts at once. It returns the time until the last one had ended, and a digest
+// Run queues all prompts at once. It returns the time until the last one had ended, and a digest
 // of the values of each saved image and latent, in order.
-func (c *comfyUI) run(ctx context.Context, prompts []promptGraph) (time.Duration, []string, error) {
+func (c *Process) Run(ctx context.Context, prompts []Graph) (time.Duration, []string, error) {
 	begin, ids := time.Now(), make([]string, len(prompts))
 	for i, prompt := range prompts {
 		var err error
@@ -278,7 +283,7 @@ func (c *comfyUI) run(ctx context.Context, prompts []promptGraph) (time.Duration
 		}
 		for _, node := range slices.Sorted(maps.Keys(entry.Outputs)) {
 			for _, f := range slices.Concat(entry.Outputs[node].Images, entry.Outputs[node].Latents) {
-				values, err := readOutput(filepath.Join(c.base, "output", f.Subfolder, f.Filename))
+				values, err := ReadOutput(filepath.Join(c.base, "output", f.Subfolder, f.Filename))
 				if err != nil {
 					return 0, nil, err
 				}
@@ -289,8 +294,8 @@ func (c *comfyUI) run(ctx context.Context, prompts []promptGraph) (time.Duration
 	return end.Sub(begin), digests, nil
 }
 
-// readOutput returns the pixels of a PNG file or the tensor of a latent file, without their metadata.
-func readOutput(file string) ([]byte, error) {
+// ReadOutput returns the pixels of a PNG file or the tensor of a latent file, without their metadata.
+func ReadOutput(file string) ([]byte, error) {
 	data, err := os.ReadFile(file)
 	if err != nil {
 		return nil, err
@@ -309,4 +314,17 @@ func readOutput(file string) ([]byte, error) {
 		return nil, fmt.Errorf("%s contains no tensor", file)
 	}
 	return data[lengthBytes+binary.LittleEndian.Uint64(data):], nil
+}
+
+// LookaheadStatus is the sidebar's section about sampling ahead.
+type LookaheadStatus struct {
+	WarmPCs []string `json:"warm_pcs"`
+	Note    string
+}
+
+// ReadLookahead returns the state of sampling ahead.
+func (c *Process) ReadLookahead(ctx context.Context) (LookaheadStatus, error) {
+	var sidebar struct{ Lookahead LookaheadStatus }
+	err := c.Call(ctx, "/distorch/sidebar", nil, &sidebar)
+	return sidebar.Lookahead, err
 }

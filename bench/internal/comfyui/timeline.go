@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package comfyui
 
 import (
 	"context"
@@ -19,13 +19,16 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// promptTimeline summarises the events that ComfyUI's page gets for prompts with the same nodes.
-type promptTimeline struct {
-	begin, end              time.Time
-	firstSampler, firstStep time.Time
+// PromptTimeout allows for a release whose first prompt waits for the copy of both WAN models.
+const PromptTimeout = 10 * time.Minute
+
+// Timeline summarises the events that ComfyUI's page gets for prompts with the same nodes.
+type Timeline struct {
+	Begin, End              time.Time
+	FirstSampler, FirstStep time.Time
 	parallel                time.Duration // in encoders, samplers and VAEs, which another PC can run
-	saved, succeeded        int           // prompts
-	ends                    []time.Time   // of each prompt
+	Saved, Succeeded        int           // prompts
+	Ends                    []time.Time   // of each prompt
 
 	class string // of the running node
 	since time.Time
@@ -35,48 +38,49 @@ func isSampler(class string) bool {
 	return slices.Contains([]string{"KSampler", "KSamplerAdvanced", "SamplerCustomAdvanced"}, class)
 }
 
-// add records an event. class is that of its node, or "".
-func (t *promptTimeline) add(now time.Time, event, class string) {
+// Add records an event. class is that of its node, or "".
+func (t *Timeline) Add(now time.Time, event, class string) {
 	switch event {
 	case "executing":
 		if isSampler(t.class) || slices.Contains([]string{"CLIPTextEncode", "VAEDecode", "LTXVAudioVAEDecode", "LTXVLatentUpsampler"}, t.class) {
 			t.parallel += now.Sub(t.since)
 		}
 		t.class, t.since = class, now
-		if isSampler(class) && t.firstSampler.IsZero() {
-			t.firstSampler = now
+		if isSampler(class) && t.FirstSampler.IsZero() {
+			t.FirstSampler = now
 		}
 	case "progress":
-		if isSampler(class) && t.firstStep.IsZero() {
-			t.firstStep = now
+		if isSampler(class) && t.FirstStep.IsZero() {
+			t.FirstStep = now
 		}
 	case "executed":
 		if class == "SaveImage" || class == "SaveVideo" {
-			t.saved++
+			t.Saved++
 		}
 	case "execution_success":
-		t.succeeded, t.end, t.ends = t.succeeded+1, now, append(t.ends, now)
+		t.Succeeded, t.End, t.Ends = t.Succeeded+1, now, append(t.Ends, now)
 	}
 }
 
-func (t *promptTimeline) seconds() float64 { return t.end.Sub(t.begin).Seconds() }
+// Seconds returns the time from the first submission to the end of the last prompt.
+func (t *Timeline) Seconds() float64 { return t.End.Sub(t.Begin).Seconds() }
 
-// serialSeconds returns the time of the work that only ComfyUI's own process can do, such as saving images.
-func (t *promptTimeline) serialSeconds() float64 { return t.seconds() - t.parallel.Seconds() }
+// SerialSeconds returns the time of the work that only ComfyUI's own process can do, such as saving images.
+func (t *Timeline) SerialSeconds() float64 { return t.Seconds() - t.parallel.Seconds() }
 
-// maxGain returns the gain from halving all other work, by Amdahl's law.
-func (t *promptTimeline) maxGain() float64 {
-	return t.seconds() / (t.serialSeconds() + t.parallel.Seconds()/2)
+// MaxGain returns the gain from halving all other work, by Amdahl's law.
+func (t *Timeline) MaxGain() float64 {
+	return t.Seconds() / (t.SerialSeconds() + t.parallel.Seconds()/2)
 }
 
-// follow queues prompts at once and adds their events to t, until all have ended. It appends the events and the
+// Follow queues prompts at once and adds their events to t, until all have ended. It appends the events and the
 // texts below the nodes to the file page.txt.
-func (c *comfyUI) follow(ctx context.Context, t *promptTimeline, prompts []promptGraph) error {
-	return c.followWithNext(ctx, t, prompts, nil)
+func (c *Process) Follow(ctx context.Context, t *Timeline, prompts []Graph) error {
+	return c.FollowWithNext(ctx, t, prompts, nil)
 }
 
-// followWithNext is follow for a page that then announces the prompt of the next press of Run, unless that is nil.
-func (c *comfyUI) followWithNext(ctx context.Context, t *promptTimeline, prompts []promptGraph, next promptGraph) error {
+// FollowWithNext is follow for a page that then announces the prompt of the next press of Run, unless that is nil.
+func (c *Process) FollowWithNext(ctx context.Context, t *Timeline, prompts []Graph, next Graph) error {
 	log, err := os.OpenFile(filepath.Join(c.base, "page.txt"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
 		return err
@@ -89,8 +93,8 @@ func (c *comfyUI) followWithNext(ctx context.Context, t *promptTimeline, prompts
 		}
 		c.page.SetReadLimit(16 << 20)
 	}
-	if t.begin.IsZero() {
-		t.begin = time.Now()
+	if t.Begin.IsZero() {
+		t.Begin = time.Now()
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
@@ -102,12 +106,12 @@ func (c *comfyUI) followWithNext(ctx context.Context, t *promptTimeline, prompts
 		if next == nil {
 			return nil
 		}
-		return c.call(ctx, "/distorch/next", map[string]any{"prompt": next}, nil)
+		return c.Call(ctx, "/distorch/next", map[string]any{"prompt": next}, nil)
 	})
 	group.Go(func() error {
 		for _, prompt := range prompts {
 			if err := c.followPrompt(ctx, t, prompt, log); err != nil {
-				return fmt.Errorf("%w\n%s", err, strings.Join(c.process.Tail(15), "\n"))
+				return fmt.Errorf("%w\n%s", err, strings.Join(c.Process.Tail(15), "\n"))
 			}
 		}
 		return nil
@@ -115,10 +119,10 @@ func (c *comfyUI) followWithNext(ctx context.Context, t *promptTimeline, prompts
 	return group.Wait()
 }
 
-func (c *comfyUI) followPrompt(ctx context.Context, t *promptTimeline, prompt promptGraph, log io.Writer) error {
-	ctx, cancel := context.WithTimeout(ctx, eveningPromptWithin)
+func (c *Process) followPrompt(ctx context.Context, t *Timeline, prompt Graph, log io.Writer) error {
+	ctx, cancel := context.WithTimeout(ctx, PromptTimeout)
 	defer cancel()
-	for before := t.succeeded; t.succeeded == before; {
+	for before := t.Succeeded; t.Succeeded == before; {
 		kind, message, err := c.page.Read(ctx)
 		if err != nil {
 			return fmt.Errorf("wait for the end of a prompt: %w", err)
@@ -139,7 +143,7 @@ func (c *comfyUI) followPrompt(ctx context.Context, t *promptTimeline, prompt pr
 			return fmt.Errorf("a prompt failed: %.1000s", message)
 		}
 		class := prompt.classOf(event.Data.Node)
-		t.add(now, event.Type, class)
+		t.Add(now, event.Type, class)
 		if event.Type != "progress_state" && event.Type != "status" {
 			fmt.Fprintln(log, now.Format(time.StampMilli), event.Type, class)
 		}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package cores
 
 import (
 	"fmt"
@@ -13,8 +13,8 @@ import (
 // groupsOfProcesses is where Linux has its control groups.
 const groupsOfProcesses = "/sys/fs/cgroup"
 
-// slowed limits processes to a part of one core until end is called. It uses a control group.
-func slowed(part float64, pids ...int) (end func(), err error) {
+// Limit limits processes to a part of one core until end is called. It uses a control group.
+func Limit(part float64, pids ...int) (end func(), err error) {
 	const period = 10_000 // µs
 	quota := strconv.Itoa(int(period * part))
 	parent, limits := groupsOfProcesses, [][2]string{{"cpu.max", quota + " " + strconv.Itoa(period)}}

@@ -3,10 +3,11 @@
 
 //go:build !linux
 
-package main
+package cores
 
 import "errors"
 
-func slowed(float64, ...int) (end func(), err error) {
+// Limit fails outside Linux.
+func Limit(float64, ...int) (end func(), err error) {
 	return nil, errors.New("a core is slowed by Linux's control groups")
 }

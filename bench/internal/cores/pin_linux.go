@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package cores
 
 import (
 	"errors"
@@ -13,12 +13,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/distorch/distorch/agent/engine/native"
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
-// pinned gives each of a device's queues a core of its own: what it returns is
-// native.Config.Begin.
-func pinned() (func(native.Queue), string, error) {
+// PinQueues returns a native.Config.Begin that binds each of a device's queues to its own core, and a
+// description for the report.
+func PinQueues() (func(native.Queue), string, error) {
 	var all unix.CPUSet
 	if err := unix.SchedGetaffinity(0, &all); err != nil {
 		return nil, "", fmt.Errorf("cores of this process: %w", err)
@@ -40,9 +40,9 @@ func pinned() (func(native.Queue), string, error) {
 	}, fmt.Sprintf("computing on core %d, copying on core %d", cores[native.Computing], cores[native.Copying]), nil
 }
 
-// pinnedTo is native.Config.Begin for a device that computes and copies on core number n
-// of this process's.
-func pinnedTo(n int) (func(native.Queue), error) {
+// PinDevice returns a native.Config.Begin that binds all queues of a device to core number n of this process's
+// cores.
+func PinDevice(n int) (func(native.Queue), error) {
 	one, err := nthCore(n)
 	if err != nil {
 		return nil, err
@@ -71,9 +71,9 @@ func nthCore(n int) (*unix.CPUSet, error) {
 	return nil, errors.New("this process has too few cores")
 }
 
-// pin gives each of the named processes a core of its own, where there are
-// enough; those of the other processes are as the system chooses.
-func pin(c *cluster.Cluster, names ...string) (string, error) {
+// Pin binds each named process to its own core, if there are enough cores. It returns a description for the
+// report.
+func Pin(c *cluster.Cluster, names ...string) (string, error) {
 	var all unix.CPUSet
 	if err := unix.SchedGetaffinity(0, &all); err != nil {
 		return "", fmt.Errorf("cores of this process: %w", err)
@@ -82,21 +82,21 @@ func pin(c *cluster.Cluster, names ...string) (string, error) {
 		return fmt.Sprintf("%d cores for all", all.Count()), nil
 	}
 	for i, name := range names {
-		if err := pinTree(c.Process(name).PID(), i); err != nil {
+		if err := PinTree(c.Process(name).PID(), i); err != nil {
 			return "", fmt.Errorf("%s: %w", name, err)
 		}
 	}
 	return fmt.Sprintf("each agent on a core of its own, of %d", all.Count()), nil
 }
 
-// pinTree binds a process and its descendants to core number n of this process's cores. Threads and
+// PinTree binds a process and its descendants to core number n of this process's cores. Threads and
 // processes that they start later inherit the core.
-func pinTree(pid, n int) error {
+func PinTree(pid, n int) error {
 	one, err := nthCore(n)
 	if err != nil {
 		return err
 	}
-	for _, process := range processTree(pid) {
+	for _, process := range ProcessTree(pid) {
 		tasks, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", process))
 		if err != nil && process == pid {
 			return fmt.Errorf("list the threads: %w", err)

@@ -3,21 +3,23 @@
 
 //go:build !linux
 
-package main
+package cores
 
 import (
 	"github.com/distorch/distorch/agent/engine/native"
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
-// pinned: only Linux lets a program choose cores.
-func pinned() (func(native.Queue), string, error) {
+// PinQueues does nothing outside Linux.
+func PinQueues() (func(native.Queue), string, error) {
 	return func(native.Queue) {}, "cores as the system chooses", nil
 }
 
-// pin: only Linux lets a program choose cores.
-func pin(*cluster.Cluster, ...string) (string, error) { return "cores as the system chooses", nil }
+// Pin does nothing outside Linux.
+func Pin(*cluster.Cluster, ...string) (string, error) { return "cores as the system chooses", nil }
 
-func pinnedTo(int) (func(native.Queue), error) { return nil, nil } //nolint:nilnil // threads run where the system has them
+// PinDevice does nothing outside Linux.
+func PinDevice(int) (func(native.Queue), error) { return nil, nil } //nolint:nilnil // threads run where the system has them
 
-func pinTree(int, int) error { return nil }
+// PinTree does nothing outside Linux.
+func PinTree(int, int) error { return nil }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"context"
@@ -13,7 +13,9 @@ import (
 	"path/filepath"
 	"slices"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (
@@ -24,17 +26,17 @@ const (
 )
 
 // equalityFigures computes one step of full-size models on the CPU, through an agent and with ComfyUI's own loaders.
-func equalityFigures(ctx context.Context, o *options, r *report) (err error) {
+func equalityFigures(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	for _, m := range eveningModels() {
-		if (m.name == "klein" || m.name == "sdxl") && o.parts.MatchString(m.name) {
+		if (m.name == "klein" || m.name == "sdxl") && o.Parts.MatchString(m.name) {
 			err = errors.Join(err, m.compareResults(ctx, o, r))
 		}
 	}
 	return err
 }
 
-func (m eveningModel) compareResults(ctx context.Context, o *options, r *report) (err error) {
-	files, err := writeModelFiles(ctx, o, o.dir, "dense", m.files())
+func (m eveningModel) compareResults(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	files, err := writeModelFiles(ctx, o, o.Dir, "dense", m.files())
 	if err != nil {
 		return err
 	}
@@ -55,7 +57,7 @@ func (m eveningModel) compareResults(ctx context.Context, o *options, r *report)
 		if name == "image" {
 			figure, value, limit = "largest difference in 1/255", largest, 1
 		}
-		r.row(fmt.Sprintf("%s, %s: %s", m.title, name, figure), fmt.Sprintf("%.2g", value), verdict(fmt.Sprint("≤ ", limit), value <= limit),
+		r.Row(fmt.Sprintf("%s, %s: %s", m.title, name, figure), fmt.Sprintf("%.2g", value), harness.Verdict(fmt.Sprint("≤ ", limit), value <= limit),
 			"%d values from %.3g to %.3g", len(want), slices.Min(want), slices.Max(want))
 		if value > limit {
 			err = errors.Join(err, fmt.Errorf("the %s of %s differs from ComfyUI's", name, m.title))
@@ -66,23 +68,23 @@ func (m eveningModel) compareResults(ctx context.Context, o *options, r *report)
 
 // computeResults runs one prompt in a new ComfyUI, which has no node pack on the side "alone". It returns the values
 // of the conditioning, the latent and the image.
-func (m eveningModel) computeResults(ctx context.Context, o *options, files, side string) (_ map[string][]float64, err error) {
-	h, err := startHome(ctx, o, m.name+"-"+side, o.binary, files)
+func (m eveningModel) computeResults(ctx context.Context, o *harness.Options, files, side string) (_ map[string][]float64, err error) {
+	h, err := startHome(ctx, o, m.name+"-"+side, o.Binary, files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return nil, err
 	}
-	python, noPython := filepath.Abs(o.python)
+	python, noPython := filepath.Abs(o.Python)
 	nodes, noNodes := filepath.Abs(eveningNodes)
 	if err := errors.Join(noPython, noNodes, h.linkFiles(m.files()...), os.Symlink(nodes, h.inComfyUI("custom_nodes/evening.py"))); err != nil {
 		return nil, err
 	}
 	if side == "alone" {
-		h.comfy, err = launchComfyUI(ctx, o, h.cluster.Network.Hosts()[0], "8188", h.inComfyUI(""), "",
+		h.Comfy, err = comfyui.Launch(ctx, o, h.Cluster.Network.Hosts()[0], "8188", h.inComfyUI(""), "",
 			"--fp32-unet", "--cache-none", "--disable-all-custom-nodes", "--whitelist-custom-nodes", "evening.py")
 	} else {
 		env := []string{"DISTORCH_AGENT_ENGINE=torch", "DISTORCH_AGENT_TORCH_PYTHON=" + python, "DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS=all"}
-		if err = h.cluster.Join(ctx, 0, cluster.Member{Name: "den", Threads: 1, Memory: 10e9, Env: env}); err == nil {
+		if err = h.Cluster.Join(ctx, 0, cluster.Member{Name: "den", Threads: 1, Memory: 10e9, Env: env}); err == nil {
 			err = h.connectComfyUI(ctx)
 		}
 	}
@@ -90,10 +92,10 @@ func (m eveningModel) computeResults(ctx context.Context, o *options, files, sid
 		return nil, err
 	}
 	// With a LoRA, ComfyUI keeps two copies of the U-Net, which have 20 GB in f32.
-	g := h.writer.template(m, templateEdits{pixels: equalityPixels, steps: 1, dtype: "f32", isPlainUNet: true})
-	g.add("SaveLatent", nodeInputs{"samples": g.add("ConditioningToLatent", nodeInputs{"conditioning": g.positive}), "filename_prefix": "conditioning"})
-	g.add("SaveLatent", nodeInputs{"samples": g.latent, "filename_prefix": "latent"})
-	if err := h.comfy.follow(ctx, &promptTimeline{}, []promptGraph{g.promptGraph}); err != nil {
+	g := newTemplate(h.Writer, m, templateEdits{pixels: equalityPixels, steps: 1, dtype: "f32", isPlainUNet: true})
+	g.Add("SaveLatent", comfyui.Inputs{"samples": g.Add("ConditioningToLatent", comfyui.Inputs{"conditioning": g.positive}), "filename_prefix": "conditioning"})
+	g.Add("SaveLatent", comfyui.Inputs{"samples": g.latent, "filename_prefix": "latent"})
+	if err := h.Comfy.Follow(ctx, &comfyui.Timeline{}, []comfyui.Graph{g.Graph}); err != nil {
 		return nil, err
 	}
 	results := map[string][]float64{}
@@ -107,7 +109,7 @@ func (m eveningModel) computeResults(ctx context.Context, o *options, files, sid
 
 // readValues returns the colour channels of a PNG file, or the f32 values of a latent file.
 func readValues(file string) (values []float64, err error) {
-	data, err := readOutput(file)
+	data, err := comfyui.ReadOutput(file)
 	for ; len(data) >= 4; data = data[4:] {
 		if filepath.Ext(file) == ".png" {
 			values = append(values, float64(data[0]), float64(data[1]), float64(data[2]))

@@ -1,7 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package evening measures a ComfyUI user's session on one PC and on two, with models of the published sizes on
+// simulated GPUs.
+//
+// Only the command bench imports it.
+package evening
 
 import (
 	"context"
@@ -12,21 +16,21 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/household"
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
-const (
-	// eveningPromptWithin allows for a release whose first prompt waits for the copy of both WAN models.
-	eveningPromptWithin = 10 * time.Minute
-	// No copy is under way if less than idleLinkBytes are sent within idleLinkTime.
-	idleLinkBytes, idleLinkTime = 10e6, 15 * time.Second
-)
+// No copy is under way if less than idleLinkBytes are sent within idleLinkTime.
+const idleLinkBytes, idleLinkTime = 10e6, 15 * time.Second
 
-func eveningSections() (all []section) {
+// Sections returns the sections of `bench evening`.
+func Sections() (all []harness.Section) {
 	for _, m := range eveningModels() {
-		all = append(all, section{m.name, "an evening with " + m.title + ", on one PC and on two", m.measure})
+		all = append(all, harness.Section{Name: m.name, Title: "an evening with " + m.title + ", on one PC and on two", Run: m.measure})
 	}
-	return append(append(all, unchangedSections()...), section{"equal", "SDXL and FLUX.2 klein 4B on the CPU, against ComfyUI's own results", equalityFigures})
+	return append(append(all, unchangedSections()...), harness.Section{Name: "equal", Title: "SDXL and FLUX.2 klein 4B on the CPU, against ComfyUI's own results", Run: equalityFigures})
 }
 
 // eveningScene is one action of the user.
@@ -74,7 +78,7 @@ func (s eveningScene) nextEdits(previous templateEdits) templateEdits {
 
 // sceneResult has the measurements of one scene.
 type sceneResult struct {
-	promptTimeline
+	comfyui.Timeline
 	eveningUsage
 	peakRAM float64
 }
@@ -88,29 +92,29 @@ type eveningResult struct {
 
 // eveningBench measures the evening of one model.
 type eveningBench struct {
-	*options
-	*report
+	*harness.Options
+	*harness.Report
 	model eveningModel
 	files string  // the folder
 	bytes float64 // of the diffusion model's files
 }
 
 // measure runs the scenes on one PC and then on two. The first scene always runs, because it loads the models.
-func (m eveningModel) measure(ctx context.Context, o *options, r *report) (err error) {
-	if o.pcs < 0 || o.pcs > 2 {
-		return fmt.Errorf("-pcs %d: give 1 or 2, or leave it out to compare both", o.pcs)
+func (m eveningModel) measure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	if o.PCs < 0 || o.PCs > 2 {
+		return fmt.Errorf("-pcs %d: give 1 or 2, or leave it out to compare both", o.PCs)
 	}
 	var scenes []eveningScene
 	var names []string
 	for i, s := range m.scenes() {
-		if names = append(names, s.name); i == 0 || o.parts.MatchString(s.name) {
+		if names = append(names, s.name); i == 0 || o.Parts.MatchString(s.name) {
 			scenes = append(scenes, s)
 		}
 	}
-	if !slices.ContainsFunc(names, o.parts.MatchString) {
-		return fmt.Errorf("-parts %s matches none of the scenes %v", o.parts, names)
+	if !slices.ContainsFunc(names, o.Parts.MatchString) {
+		return fmt.Errorf("-parts %s matches none of the scenes %v", o.Parts, names)
 	}
-	b, begin := &eveningBench{options: o, report: r, model: m}, time.Now()
+	b, begin := &eveningBench{Options: o, Report: r, model: m}, time.Now()
 	if b.files, err = writeModelFiles(ctx, o, sparseFolder, "sparse", slices.Concat(m.files(), m.other().files())); err != nil {
 		return err
 	}
@@ -124,12 +128,12 @@ func (m eveningModel) measure(ctx context.Context, o *options, r *report) (err e
 	}
 	var results [2]eveningResult
 	for i := range results {
-		if pcs := i + 1; err == nil && (o.pcs == 0 || o.pcs == pcs) {
-			results[i], err = b.runHome(ctx, fmt.Sprintf("%s-%dpc", m.name, pcs), o.binary, pcs, scenes)
+		if pcs := i + 1; err == nil && (o.PCs == 0 || o.PCs == pcs) {
+			results[i], err = b.runHome(ctx, fmt.Sprintf("%s-%dpc", m.name, pcs), o.Binary, pcs, scenes)
 		}
 	}
 	reference, took := releasedCosts(), time.Since(begin)
-	if err == nil && o.baseline != "" {
+	if err == nil && o.Baseline != "" {
 		reference, err = b.measureBaseline(ctx, scenes)
 	}
 	b.reportFigures(results[0], results[1], reference)
@@ -142,14 +146,14 @@ func (b *eveningBench) measureBaseline(ctx context.Context, scenes []eveningScen
 	scenes = slices.DeleteFunc(slices.Clone(scenes), func(s eveningScene) bool {
 		return s.name != "first" && (!b.model.isCheckpoint() || !slices.Contains([]string{"warm", "patch-added", "patched"}, s.name))
 	})
-	result, err := b.runHome(ctx, b.model.name+"-baseline", b.baseline, 2, append(scenes, eveningScene{name: "copy", awaitCopy: true}))
+	result, err := b.runHome(ctx, b.model.name+"-baseline", b.Baseline, 2, append(scenes, eveningScene{name: "copy", awaitCopy: true}))
 	return b.findCosts(result), err
 }
 
 // runHome starts a new household and runs scenes in it. After an error, the result has the scenes that ended.
 func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int, scenes []eveningScene) (result eveningResult, err error) {
 	begin := time.Now()
-	h, err := startHome(ctx, b.options, name, binary, b.files)
+	h, err := startHome(ctx, b.Options, name, binary, b.files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return result, err
@@ -157,7 +161,7 @@ func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int
 	if err := h.linkFiles(b.model.other().vae); err != nil { // an agent measures its disk with a model file
 		return result, err
 	}
-	for _, pc := range householdAgents()[:pcs] {
+	for _, pc := range household.AgentNames()[:pcs] {
 		if err := h.addPC(ctx, pc); err != nil {
 			return result, err
 		}
@@ -165,7 +169,7 @@ func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int
 	if err := h.connectComfyUI(ctx); err != nil {
 		return result, err
 	}
-	b.note("%s: started in %.0f s", name, time.Since(begin).Seconds())
+	b.Note("%s: started in %.0f s", name, time.Since(begin).Seconds())
 
 	var monitor eveningMonitor
 	var watching sync.WaitGroup
@@ -191,7 +195,7 @@ func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int
 		}
 		scene.peakRAM, result.copied = monitor.take()
 		result.scenes[s.name] = scene
-		b.note("  %s: %.1f s; %s\n      %s", s.name, scene.seconds(), scene.describe(), scene.describeCPU())
+		b.Note("  %s: %.1f s; %s\n      %s", s.name, scene.Seconds(), scene.describe(), scene.describeCPU())
 	}
 	return result, nil
 }
@@ -200,7 +204,7 @@ func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int
 // it fetches the model and returns true.
 func (b *eveningBench) awaitCopy(ctx context.Context, h *eveningHome) (isFetched bool, err error) {
 	begin := time.Now()
-	ctx, cancel := context.WithTimeout(ctx, eveningPromptWithin)
+	ctx, cancel := context.WithTimeout(ctx, comfyui.PromptTimeout)
 	defer cancel()
 	for active, sent := begin, h.readUsage().sent; ctx.Err() == nil && !h.hasCopies(b.model.files()) && time.Since(active) < idleLinkTime; {
 		backoff.Sleep(ctx, monitorInterval)
@@ -210,8 +214,8 @@ func (b *eveningBench) awaitCopy(ctx context.Context, h *eveningHome) (isFetched
 	}
 	if isFetched = !h.hasCopies(b.model.diffusion); isFetched {
 		for _, file := range b.model.diffusion {
-			_, unhashed := h.cluster.Command(ctx, "models", "verify", file.name())
-			_, uncopied := h.cluster.Command(ctx, "models", "fetch", h.agents[1], file.name())
+			_, unhashed := h.Cluster.Command(ctx, "models", "verify", file.name())
+			_, uncopied := h.Cluster.Command(ctx, "models", "fetch", h.Agents[1], file.name())
 			if !h.hasCopies([]modelFile{file}) { // 0.2.0-beta.3 copies a checkpoint, and then reports a failure
 				err = errors.Join(err, unhashed, uncopied)
 			}
@@ -219,7 +223,7 @@ func (b *eveningBench) awaitCopy(ctx context.Context, h *eveningHome) (isFetched
 	}
 	backoff.Sleep(ctx, 2*monitorInterval) // for the monitor to see the copy
 	missing := slices.DeleteFunc(b.model.files(), func(f modelFile) bool { return h.hasCopies([]modelFile{f}) })
-	b.note("  waited %.0f s for the copies; not copied whole: %v", time.Since(begin).Seconds(), missing)
+	b.Note("  waited %.0f s for the copies; not copied whole: %v", time.Since(begin).Seconds(), missing)
 	return isFetched, errors.Join(err, ctx.Err())
 }
 
@@ -233,18 +237,18 @@ func (h *eveningHome) runScene(ctx context.Context, m eveningModel, s eveningSce
 	backoff.Sleep(ctx, time.Second) // ComfyUI collects garbage after a prompt
 	result, before := &sceneResult{}, h.readUsage()
 	for _, count := range s.presses {
-		var prompts []promptGraph
+		var prompts []comfyui.Graph
 		for range count {
 			h.edits = s.nextEdits(h.edits)
-			prompts = append(prompts, h.writer.template(m, h.edits).promptGraph)
+			prompts = append(prompts, newTemplate(h.Writer, m, h.edits).Graph)
 		}
-		if err := h.comfy.follow(ctx, &result.promptTimeline, prompts); err != nil {
+		if err := h.Comfy.Follow(ctx, &result.Timeline, prompts); err != nil {
 			return nil, err
 		}
 	}
 	result.eveningUsage = h.readUsage().since(before)
-	if result.saved != result.succeeded || result.gpuSeconds() == 0 {
-		return nil, fmt.Errorf("%d prompts saved %d results, with %.1f s of GPU work", result.succeeded, result.saved, result.gpuSeconds())
+	if result.Saved != result.Succeeded || result.gpuSeconds() == 0 {
+		return nil, fmt.Errorf("%d prompts saved %d results, with %.1f s of GPU work", result.Succeeded, result.Saved, result.gpuSeconds())
 	}
 	return result, nil
 }

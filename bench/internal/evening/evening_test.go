@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"fmt"
@@ -10,6 +10,9 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/household"
 )
 
 // TestEveningPromptsDiffer checks that ComfyUI's cache can answer no prompt, and which queue needs the text encoder.
@@ -20,7 +23,7 @@ func TestEveningPromptsDiffer(t *testing.T) {
 		for _, s := range m.scenes() {
 			for range s.presses[0] {
 				edits = s.nextEdits(edits)
-				graph := fmt.Sprint(promptWriter{}.template(m, edits).promptGraph)
+				graph := fmt.Sprint(newTemplate(household.PromptWriter{}, m, edits).Graph)
 				if graphs[graph] {
 					t.Errorf("%s, %s: a prompt is repeated", m.name, s.name)
 				}
@@ -39,16 +42,16 @@ func TestEveningPromptsDiffer(t *testing.T) {
 // newSceneResult returns a scene that samples and then saves for the given seconds.
 func newSceneResult(sampling, saving int64) *sceneResult {
 	s := &sceneResult{}
-	s.begin = time.Unix(0, 0)
-	s.add(s.begin, "executing", "KSampler")
-	s.add(time.Unix(sampling, 0), "executing", "SaveImage")
-	s.add(time.Unix(sampling+saving, 0), "execution_success", "")
+	s.Begin = time.Unix(0, 0)
+	s.Add(s.Begin, "executing", "KSampler")
+	s.Add(time.Unix(sampling, 0), "executing", "SaveImage")
+	s.Add(time.Unix(sampling+saving, 0), "execution_success", "")
 	s.pcs[0].compute = float64(sampling)
 	return s
 }
 
 func TestEveningFigures(t *testing.T) {
-	b := &eveningBench{report: &report{w: io.Discard}, model: eveningModels()[0], bytes: 4e9}
+	b := &eveningBench{Report: harness.NewReport(io.Discard), model: eveningModels()[0], bytes: 4e9}
 	one := eveningResult{scenes: map[string]*sceneResult{"first": newSceneResult(9, 1), "warm": newSceneResult(50, 1), "run8-new": newSceneResult(80, 10)}}
 	two := eveningResult{
 		scenes: map[string]*sceneResult{"first": newSceneResult(10, 1), "run8-new": newSceneResult(50, 10)},
@@ -57,7 +60,7 @@ func TestEveningFigures(t *testing.T) {
 	b.reportFigures(one, two, eveningCosts{copying: 10})
 	two.isFetched = true
 	b.reportCopy(two)
-	rows := strings.Join(b.rows, "\n")
+	rows := joinRows(b.Report)
 	for _, want := range []string{
 		"the first prompt: two PCs ÷ one | 1.100 | ≤ 1.05 (missed) |",
 		"new texts: gain | 1.500 | ≥ 1.75 (missed) | serial work of 10.0 s limits it to 1.80",
@@ -81,4 +84,12 @@ func TestCompareValues(t *testing.T) {
 			t.Errorf("%v and %v were accepted", pair[0], pair[1])
 		}
 	}
+}
+
+func joinRows(r *harness.Report) string {
+	var lines []string
+	for _, row := range r.Rows {
+		lines = append(lines, row.String())
+	}
+	return strings.Join(lines, "\n")
 }

@@ -1,11 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"fmt"
 	"time"
+
+	"github.com/distorch/distorch/bench/internal/harness"
 )
 
 // eveningCosts are CPU times whose targets are relative to an earlier release. A cost that was not measured is 0.
@@ -36,7 +38,7 @@ func (b *eveningBench) findCosts(r eveningResult) (costs eveningCosts) {
 func (s *sceneResult) describe() string {
 	den, attic := s.pcs[0], s.pcs[1]
 	return fmt.Sprintf("first step after %.1f s; GPU %.1f + %.1f s; read %.1f + %.1f GB; sent %.1f GB; CPU %.1f s; RAM %.1f GB",
-		s.firstStep.Sub(s.begin).Seconds(), den.compute, attic.compute, den.read/1e9, max(0, attic.read-s.sent)/1e9, s.sent/1e9, s.cpuSeconds(), s.peakRAM/1e9)
+		s.FirstStep.Sub(s.Begin).Seconds(), den.compute, attic.compute, den.read/1e9, max(0, attic.read-s.sent)/1e9, s.sent/1e9, s.cpuSeconds(), s.peakRAM/1e9)
 }
 
 func (s *sceneResult) describeCPU() string {
@@ -52,24 +54,24 @@ func (b *eveningBench) reportFigures(one, two eveningResult, reference eveningCo
 		if alone == nil || both == nil {
 			continue
 		}
-		b.figure(s.title+": two PCs ÷ one", both.seconds()/alone.seconds(), target{1.05, true}, "%.1f s and %.1f s; %s", both.seconds(), alone.seconds(), both.describe())
+		b.Figure(s.title+": two PCs ÷ one", both.Seconds()/alone.Seconds(), harness.Target{Want: 1.05, IsMax: true}, "%.1f s and %.1f s; %s", both.Seconds(), alone.Seconds(), both.describe())
 		const bound = "serial work of %.1f s limits it to %.2f"
-		if gain := alone.seconds() / both.seconds(); s.awaitCopy {
-			b.figure(s.title+": gain", gain, target{want: 1.75}, bound, alone.serialSeconds(), alone.maxGain())
+		if gain := alone.Seconds() / both.Seconds(); s.awaitCopy {
+			b.Figure(s.title+": gain", gain, harness.Target{Want: 1.75}, bound, alone.SerialSeconds(), alone.MaxGain())
 		} else if s.presses[0] > 1 {
-			b.row(s.title+": gain", fmt.Sprintf("%.3f", gain), "", bound, alone.serialSeconds(), alone.maxGain())
+			b.Row(s.title+": gain", fmt.Sprintf("%.3f", gain), "", bound, alone.SerialSeconds(), alone.MaxGain())
 		}
 	}
 	if warm := one.scenes["warm"]; warm != nil {
 		transfers := max(0, b.bytes-eveningGPUBytes) / eveningBusRate
-		b.figure("a warm prompt ÷ its GPU work and transfers", warm.seconds()/(warm.gpuSeconds()+transfers), target{1.05, true},
-			"%.2f s on one PC, with %.2f s of GPU work, %.2f s of unavoidable transfers and %.2f s of serial work", warm.seconds(), warm.gpuSeconds(), transfers, warm.serialSeconds())
+		b.Figure("a warm prompt ÷ its GPU work and transfers", warm.Seconds()/(warm.gpuSeconds()+transfers), harness.Target{Want: 1.05, IsMax: true},
+			"%.2f s on one PC, with %.2f s of GPU work, %.2f s of unavoidable transfers and %.2f s of serial work", warm.Seconds(), warm.gpuSeconds(), transfers, warm.SerialSeconds())
 	}
 	b.reportCopy(two)
 	costs := b.findCosts(two)
 	reportCost := func(name, unit string, got, earlier, limit float64) {
 		if got > 0 && earlier > 0 {
-			b.figure(name+" ÷ the earlier release's", got/earlier, target{limit, true}, "%.3g and %.3g %s", got, earlier, unit)
+			b.Figure(name+" ÷ the earlier release's", got/earlier, harness.Target{Want: limit, IsMax: true}, "%.3g and %.3g %s", got, earlier, unit)
 		}
 	}
 	reportCost("the receiver's CPU time", "s per GB", costs.copying, reference.copying, 0.3)
@@ -83,16 +85,16 @@ func (b *eveningBench) reportCopy(two eveningResult) {
 	switch {
 	case first == nil:
 	case two.isFetched:
-		b.row(name, "never", verdict(fmt.Sprint("≤ ", limit), false), "the link was idle, so the benchmark ran `models fetch`")
+		b.Row(name, "never", harness.Verdict(fmt.Sprint("≤ ", limit), false), "the link was idle, so the benchmark ran `models fetch`")
 	case two.copied.at.IsZero():
-		b.note("the scenes ended before the second PC had the model")
+		b.Note("the scenes ended before the second PC had the model")
 	default:
-		used := first.firstSampler
+		used := first.FirstSampler
 		if b.model.isCheckpoint() { // its text encoder runs first
-			used = first.begin
+			used = first.Begin
 		}
 		took := two.copied.at.Sub(used).Seconds()
-		b.figure(name, took/ideal, target{limit, true}, "%.1f s for %.1f GB; %.1f GB were sent until then", took, b.bytes/1e9, two.copied.used.sent/1e9)
+		b.Figure(name, took/ideal, harness.Target{Want: limit, IsMax: true}, "%.1f s for %.1f GB; %.1f GB were sent until then", took, b.bytes/1e9, two.copied.used.sent/1e9)
 	}
 }
 
@@ -101,11 +103,11 @@ func (b *eveningBench) reportRun(took time.Duration, results []eveningResult) {
 	var elapsed, own, machine, peakRAM float64
 	for _, r := range results {
 		for _, s := range r.scenes {
-			elapsed, own, machine, peakRAM = elapsed+s.seconds(), own+s.cpuSeconds(), machine+s.machine, max(peakRAM, s.peakRAM)
+			elapsed, own, machine, peakRAM = elapsed+s.Seconds(), own+s.cpuSeconds(), machine+s.machine, max(peakRAM, s.peakRAM)
 		}
 	}
 	if elapsed > 0 {
-		b.figure("minutes of this benchmark", took.Minutes(), target{15, true},
+		b.Figure("minutes of this benchmark", took.Minutes(), harness.Target{Want: 15, IsMax: true},
 			"at most %.1f GB of RAM; its scenes used %.2f cores, and other programs %.2f", peakRAM/1e9, own/elapsed, max(0, machine-own)/elapsed)
 	}
 }

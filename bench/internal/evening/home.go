@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"context"
@@ -13,8 +13,12 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/device"
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/household"
+	"github.com/distorch/distorch/bench/internal/pytorch"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (
@@ -31,15 +35,15 @@ const (
 )
 
 // writeModelFiles writes files into a new folder below parent, and returns its path. density is "sparse" or "dense".
-func writeModelFiles(ctx context.Context, o *options, parent, density string, files []modelFile) (string, error) {
-	if o.comfyui == "" {
+func writeModelFiles(ctx context.Context, o *harness.Options, parent, density string, files []modelFile) (string, error) {
+	if o.ComfyUI == "" {
 		return "", errors.New("give a checkout of ComfyUI with -comfyui, and its Python with -python")
 	}
 	dir, err := os.MkdirTemp(parent, "distorch-evening-")
 	if err != nil {
 		return "", err
 	}
-	write := exec.CommandContext(ctx, o.python, "-B", filepath.FromSlash(eveningScript), o.comfyui, dir, density)
+	write := exec.CommandContext(ctx, o.Python, "-B", filepath.FromSlash(eveningScript), o.ComfyUI, dir, density)
 	for _, file := range files {
 		write.Args = append(write.Args, string(file))
 	}
@@ -51,8 +55,8 @@ func writeModelFiles(ctx context.Context, o *options, parent, density string, fi
 
 // eveningHome is a household with its own folders and network. Its node pack is the one in its distorch program.
 type eveningHome struct {
-	household
-	options *options
+	household.Home
+	options *harness.Options
 	edits   templateEdits // of the latest prompt
 	dir     string        // has the data of each process, the stand-ins and ComfyUI's base directory
 	files   string        // has all model files, including those that no PC has yet
@@ -61,9 +65,9 @@ type eveningHome struct {
 }
 
 // startHome starts a coordinator. The caller adds agents and ComfyUI, and calls close, also after an error.
-func startHome(ctx context.Context, o *options, name, binary, files string) (h *eveningHome, err error) {
+func startHome(ctx context.Context, o *harness.Options, name, binary, files string) (h *eveningHome, err error) {
 	h = &eveningHome{options: o, files: files}
-	if h.dir, err = filepath.Abs(filepath.Join(o.dir, name)); err != nil {
+	if h.dir, err = filepath.Abs(filepath.Join(o.Dir, name)); err != nil {
 		return h, err
 	}
 	for _, folder := range []string{"custom_nodes", "user", "models/checkpoints", "models/diffusion_models", "models/latent_upscale_models", "models/loras", "models/text_encoders", "models/vae"} {
@@ -71,7 +75,7 @@ func startHome(ctx context.Context, o *options, name, binary, files string) (h *
 			return h, err
 		}
 	}
-	h.cluster, err = cluster.Start(ctx, cluster.Config{
+	h.Cluster, err = cluster.Start(ctx, cluster.Config{
 		Binary: binary, Dir: h.dir, Models: h.inComfyUI("models"), Env: []string{"DISTORCH_LOG_LEVEL=info", "DISTORCH_MODELS_COMFYUI="},
 		Network: netns.Options{Hosts: 2, BitsPerSecond: eveningLink},
 		State:   func(name string) (string, error) { return filepath.Join(h.dir, name), nil },
@@ -93,27 +97,27 @@ func (h *eveningHome) addPC(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	env, err := createStandIn(ctx, h.options, filepath.Join(h.dir, "gpu-"+name), "rtx3060", "sparse=1",
+	env, err := pytorch.CreateStandIn(ctx, h.options, filepath.Join(h.dir, "gpu-"+name), "rtx3060", "sparse=1",
 		fmt.Sprint("mflops=", int(eveningFLOPRate/1e6)), fmt.Sprint("memory_mbps=", int(eveningMemoryRate/1e6)), fmt.Sprint("copy_mbps=", int(eveningBusRate/1e6)))
 	if err != nil {
 		return err
 	}
-	host := len(h.agents)
-	h.agents = append(h.agents, name)
+	host := len(h.Agents)
+	h.Agents = append(h.Agents, name)
 	if host > 0 {
 		if err := h.mountCopies(ctx, filepath.Join(h.dir, name, "weights")); err != nil {
 			return err
 		}
 	}
 	// All stand-ins are equal, so only the first one is calibrated.
-	shared, own := filepath.Join(h.options.dir, "calibration"), filepath.Join(h.dir, name, "calibration")
+	shared, own := filepath.Join(h.options.Dir, "calibration"), filepath.Join(h.dir, name, "calibration")
 	_, missing := os.Stat(shared)
 	if missing == nil {
 		if err := errors.Join(os.MkdirAll(own, 0o700), os.CopyFS(own, os.DirFS(shared))); err != nil {
 			return err
 		}
 	}
-	err = h.cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1, Memory: min(eveningMemory, ram.Total), Bare: host > 0, Args: []string{"--device", "cpu off"}, Env: env})
+	err = h.Cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1, Memory: min(eveningMemory, ram.Total), Bare: host > 0, Args: []string{"--device", "cpu off"}, Env: env})
 	if err != nil || missing == nil {
 		return err
 	}
@@ -134,7 +138,7 @@ func (h *eveningHome) mountCopies(ctx context.Context, dir string) error {
 
 // connectComfyUI starts ComfyUI on the first PC, and reads the defaults of the node pack's loaders.
 func (h *eveningHome) connectComfyUI(ctx context.Context) error {
-	line, err := h.cluster.Command(ctx, "token", "create", "--client", "bench")
+	line, err := h.Cluster.Command(ctx, "token", "create", "--client", "bench")
 	if err != nil {
 		return err
 	}
@@ -142,17 +146,17 @@ func (h *eveningHome) connectComfyUI(ctx context.Context) error {
 	if err := h.launchComfyUI(ctx); err != nil {
 		return err
 	}
-	h.writer.moved, err = h.comfy.readLoaderDefaults(ctx)
+	h.Writer.Moved, err = h.Comfy.ReadLoaderDefaults(ctx)
 	return err
 }
 
 func (h *eveningHome) launchComfyUI(ctx context.Context) (err error) {
-	h.comfy, err = launchComfyUI(ctx, h.options, h.cluster.Network.Hosts()[0], "8188", h.inComfyUI(""), h.line)
+	h.Comfy, err = comfyui.Launch(ctx, h.options, h.Cluster.Network.Hosts()[0], "8188", h.inComfyUI(""), h.line)
 	return err
 }
 
 func (h *eveningHome) restartComfyUI(ctx context.Context) error {
-	if err := h.comfy.stop(); err != nil {
+	if err := h.Comfy.Stop(); err != nil {
 		return err
 	}
 	return h.launchComfyUI(ctx)
@@ -173,8 +177,8 @@ func (h *eveningHome) addModel(ctx context.Context, m eveningModel) error {
 	if err := h.linkFiles(m.files()...); err != nil {
 		return err
 	}
-	return h.comfy.await(ctx, func() (bool, error) {
-		listed, err := h.cluster.Command(ctx, "models")
+	return h.Comfy.Await(ctx, func() (bool, error) {
+		listed, err := h.Cluster.Command(ctx, "models")
 		for _, file := range m.files() {
 			if !strings.Contains(string(listed), file.name()) {
 				return false, err
@@ -186,7 +190,7 @@ func (h *eveningHome) addModel(ctx context.Context, m eveningModel) error {
 
 // close keeps the logs if -logs asks for that, ends all processes and deletes the home's folder.
 func (h *eveningHome) close() error {
-	err := errors.Join(h.keepLogs(), h.stop())
+	err := errors.Join(h.keepLogs(), h.Stop())
 	if h.mounted != "" {
 		err = errors.Join(err, exec.CommandContext(context.Background(), "umount", "--lazy", h.mounted).Run())
 	}
@@ -194,10 +198,10 @@ func (h *eveningHome) close() error {
 }
 
 func (h *eveningHome) keepLogs() error {
-	if h.options.logs == "" {
+	if h.options.Logs == "" {
 		return nil
 	}
-	dir := filepath.Join(h.options.logs, filepath.Base(h.dir))
+	dir := filepath.Join(h.options.Logs, filepath.Base(h.dir))
 	err := os.MkdirAll(dir, 0o755)
 	for _, pattern := range []string{"cluster-*/*.log", "ComfyUI/*.txt"} {
 		logs, _ := filepath.Glob(filepath.Join(h.dir, pattern)) // the patterns are valid

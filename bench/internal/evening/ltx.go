@@ -1,7 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
+
+import "github.com/distorch/distorch/bench/internal/comfyui"
 
 const ltxFrameRate = 25
 
@@ -25,32 +27,32 @@ func ltxModel() eveningModel {
 // addLTXLoaders adds the loaders that read LTX-2's checkpoint.
 func (g *templateGraph) addLTXLoaders() {
 	name := g.model.diffusion[0].name()
-	checkpoint := g.add("CheckpointLoaderSimple", nodeInputs{"ckpt_name": name})
+	checkpoint := g.Add("CheckpointLoaderSimple", comfyui.Inputs{"ckpt_name": name})
 	g.diffusion, g.vae = [][]any{checkpoint}, []any{checkpoint[0], 2}
-	g.clip = g.add("LTXAVTextEncoderLoader", nodeInputs{"text_encoder": g.model.encoder.name(), "ckpt_name": name, "device": "default"})
+	g.clip = g.Add("LTXAVTextEncoderLoader", comfyui.Inputs{"text_encoder": g.model.encoder.name(), "ckpt_name": name, "device": "default"})
 }
 
 // sampleLTX samples 8 steps at half the size, upscales the latent, and samples 3 more steps. It also decodes the sound.
 func (g *templateGraph) sampleLTX() []any {
-	texts := g.add("LTXVConditioning", nodeInputs{"positive": g.positive, "negative": g.addZeroText(), "frame_rate": ltxFrameRate})
-	guider := g.add("CFGGuider", nodeInputs{"model": g.diffusion[0], "positive": texts, "negative": []any{texts[0], 1}, "cfg": 1})
-	audioVAE := g.add("LTXVAudioVAELoader", nodeInputs{"ckpt_name": g.model.diffusion[0].name()})
-	video := g.add("EmptyLTXVLatentVideo", nodeInputs{"width": g.pixels / 2, "height": g.pixels / 2, "length": g.model.frames, "batch_size": 1})
-	audio := g.add("LTXVEmptyLatentAudio", nodeInputs{"frames_number": g.model.frames, "frame_rate": ltxFrameRate, "batch_size": 1, "audio_vae": audioVAE})
+	texts := g.Add("LTXVConditioning", comfyui.Inputs{"positive": g.positive, "negative": g.addZeroText(), "frame_rate": ltxFrameRate})
+	guider := g.Add("CFGGuider", comfyui.Inputs{"model": g.diffusion[0], "positive": texts, "negative": []any{texts[0], 1}, "cfg": 1})
+	audioVAE := g.Add("LTXVAudioVAELoader", comfyui.Inputs{"ckpt_name": g.model.diffusion[0].name()})
+	video := g.Add("EmptyLTXVLatentVideo", comfyui.Inputs{"width": g.pixels / 2, "height": g.pixels / 2, "length": g.model.frames, "batch_size": 1})
+	audio := g.Add("LTXVEmptyLatentAudio", comfyui.Inputs{"frames_number": g.model.frames, "frame_rate": ltxFrameRate, "batch_size": 1, "audio_vae": audioVAE})
 	for stage, sigmas := range []string{"1, 0.99, 0.98, 0.97, 0.95, 0.9, 0.7, 0.4, 0", "0.9, 0.7, 0.4, 0"} {
 		if stage > 0 {
-			upscaler := g.add("LatentUpscaleModelLoader", nodeInputs{"model_name": g.model.upscaler.name()})
-			video = g.add("LTXVLatentUpsampler", nodeInputs{"samples": video, "upscale_model": upscaler, "vae": g.vae})
+			upscaler := g.Add("LatentUpscaleModelLoader", comfyui.Inputs{"model_name": g.model.upscaler.name()})
+			video = g.Add("LTXVLatentUpsampler", comfyui.Inputs{"samples": video, "upscale_model": upscaler, "vae": g.vae})
 		}
-		video = g.add("LTXVSeparateAVLatent", nodeInputs{"av_latent": g.add("SamplerCustomAdvanced", nodeInputs{
+		video = g.Add("LTXVSeparateAVLatent", comfyui.Inputs{"av_latent": g.Add("SamplerCustomAdvanced", comfyui.Inputs{
 			"guider":       guider,
-			"noise":        g.add("RandomNoise", nodeInputs{"noise_seed": g.seed}),
-			"sampler":      g.add("KSamplerSelect", nodeInputs{"sampler_name": "euler"}),
-			"sigmas":       g.add("ManualSigmas", nodeInputs{"sigmas": sigmas}),
-			"latent_image": g.add("LTXVConcatAVLatent", nodeInputs{"video_latent": video, "audio_latent": audio}),
+			"noise":        g.Add("RandomNoise", comfyui.Inputs{"noise_seed": g.seed}),
+			"sampler":      g.Add("KSamplerSelect", comfyui.Inputs{"sampler_name": "euler"}),
+			"sigmas":       g.Add("ManualSigmas", comfyui.Inputs{"sigmas": sigmas}),
+			"latent_image": g.Add("LTXVConcatAVLatent", comfyui.Inputs{"video_latent": video, "audio_latent": audio}),
 		})})
 		audio = []any{video[0], 1}
 	}
-	g.audio = g.add("LTXVAudioVAEDecode", nodeInputs{"samples": audio, "audio_vae": audioVAE})
+	g.audio = g.Add("LTXVAudioVAEDecode", comfyui.Inputs{"samples": audio, "audio_vae": audioVAE})
 	return video
 }

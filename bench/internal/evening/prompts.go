@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"cmp"
@@ -10,6 +10,9 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/household"
 )
 
 // modelFile is a file's path below ComfyUI's folder of models, without its extension.
@@ -75,20 +78,20 @@ type templateEdits struct {
 
 // templateGraph is the graph of a template, with the links to its intermediate results.
 type templateGraph struct {
-	promptGraph
+	comfyui.Graph
 	templateEdits
 	model  eveningModel
-	writer promptWriter
+	writer household.PromptWriter
 
 	diffusion                   [][]any
 	clip, vae, positive, latent []any
 	audio                       []any // nil without sound
 }
 
-// template builds a model's graph. Equal nodes of two prompts have equal inputs, so ComfyUI caches their results.
-func (w promptWriter) template(m eveningModel, edits templateEdits) *templateGraph {
+// newTemplate builds a model's graph. Equal nodes of two prompts have equal inputs, so ComfyUI caches their results.
+func newTemplate(w household.PromptWriter, m eveningModel, edits templateEdits) *templateGraph {
 	edits.pixels, edits.steps = cmp.Or(edits.pixels, m.pixels), cmp.Or(edits.steps, m.steps)
-	g := &templateGraph{promptGraph: promptGraph{}, templateEdits: edits, model: m, writer: w}
+	g := &templateGraph{Graph: comfyui.Graph{}, templateEdits: edits, model: m, writer: w}
 	if m.upscaler != "" {
 		g.addLTXLoaders()
 	} else {
@@ -96,31 +99,31 @@ func (w promptWriter) template(m eveningModel, edits templateEdits) *templateGra
 	}
 	g.positive = g.encode(fmt.Sprintf("a red fox beside %d birches on a frozen lake at dusk, soft light, film grain", 2+edits.text))
 	g.latent = m.sample(g)
-	images := g.add("VAEDecode", nodeInputs{"samples": g.latent, "vae": g.vae})
+	images := g.Add("VAEDecode", comfyui.Inputs{"samples": g.latent, "vae": g.vae})
 	if m.frames == 0 {
-		g.add("SaveImage", nodeInputs{"images": images, "filename_prefix": m.name})
+		g.Add("SaveImage", comfyui.Inputs{"images": images, "filename_prefix": m.name})
 		return g
 	}
-	parts := nodeInputs{"images": images, "fps": 16}
+	parts := comfyui.Inputs{"images": images, "fps": 16}
 	if g.audio != nil {
 		parts["audio"], parts["fps"] = g.audio, ltxFrameRate
 	}
-	video := g.add("CreateVideo", parts)
-	g.add("SaveVideo", nodeInputs{"video": video, "filename_prefix": m.name, "format": "auto", "format.codec": "auto", "codec": "auto"})
+	video := g.Add("CreateVideo", parts)
+	g.Add("SaveVideo", comfyui.Inputs{"video": video, "filename_prefix": m.name, "format": "auto", "format.codec": "auto", "codec": "auto"})
 	return g
 }
 
 // addLoaders adds the loaders with their LoRAs, and returns the VAE.
 func (g *templateGraph) addLoaders() (vae []any) {
-	m, settings := g.model, nodeInputs{}
-	if g.writer.moved != nil {
+	m, settings := g.model, comfyui.Inputs{}
+	if g.writer.Moved != nil {
 		settings["dtype"] = cmp.Or(g.dtype, "default")
 	} else if !m.isCheckpoint() {
 		settings["weight_dtype"] = "default"
 	}
 	if m.isCheckpoint() {
 		checkpoint := g.load("CheckpointLoaderSimple", "ckpt_name", m.diffusion[0], settings)
-		lora := g.add("LoraLoader", nodeInputs{
+		lora := g.Add("LoraLoader", comfyui.Inputs{
 			"model": checkpoint, "clip": []any{checkpoint[0], 1},
 			"lora_name": m.loras[0].name(), "strength_model": cmp.Or(g.strength, 1), "strength_clip": 1,
 		})
@@ -134,49 +137,49 @@ func (g *templateGraph) addLoaders() (vae []any) {
 		g.diffusion = append(g.diffusion, g.load("UNETLoader", "unet_name", file, settings))
 	}
 	for i, file := range m.loras {
-		g.diffusion[i] = g.add("LoraLoaderModelOnly", nodeInputs{"model": g.diffusion[i], "lora_name": file.name(), "strength_model": 1})
+		g.diffusion[i] = g.Add("LoraLoaderModelOnly", comfyui.Inputs{"model": g.diffusion[i], "lora_name": file.name(), "strength_model": 1})
 	}
-	g.clip = g.load("CLIPLoader", "clip_name", m.encoder, nodeInputs{"type": m.encoderType})
+	g.clip = g.load("CLIPLoader", "clip_name", m.encoder, comfyui.Inputs{"type": m.encoderType})
 	return g.load("VAELoader", "vae_name", m.vae, nil)
 }
 
 // load adds one of ComfyUI's loaders, or the node pack's in its place. input is the input that names the file.
-func (g *templateGraph) load(class, input string, file modelFile, settings nodeInputs) []any {
-	inputs := nodeInputs{}
-	if g.writer.moved != nil {
-		maps.Copy(inputs, g.writer.moved[class])
-		class, input = movedLoaders[class].class, movedLoaders[class].input
+func (g *templateGraph) load(class, input string, file modelFile, settings comfyui.Inputs) []any {
+	inputs := comfyui.Inputs{}
+	if g.writer.Moved != nil {
+		maps.Copy(inputs, g.writer.Moved[class])
+		class, input = comfyui.MovedLoaders[class].Class, comfyui.MovedLoaders[class].Input
 	}
 	maps.Copy(inputs, settings)
 	inputs[input] = file.name()
-	return g.add(class, inputs)
+	return g.Add(class, inputs)
 }
 
 func (g *templateGraph) encode(text string) []any {
-	return g.add("CLIPTextEncode", nodeInputs{"clip": g.clip, "text": text})
+	return g.Add("CLIPTextEncode", comfyui.Inputs{"clip": g.clip, "text": text})
 }
 
 func (g *templateGraph) addZeroText() []any {
-	return g.add("ConditioningZeroOut", nodeInputs{"conditioning": g.positive})
+	return g.Add("ConditioningZeroOut", comfyui.Inputs{"conditioning": g.positive})
 }
 
 func (g *templateGraph) addEmptyImage(class string) []any {
-	return g.add(class, nodeInputs{"width": g.pixels, "height": g.pixels, "batch_size": 1})
+	return g.Add(class, comfyui.Inputs{"width": g.pixels, "height": g.pixels, "batch_size": 1})
 }
 
 func (g *templateGraph) sampleKlein() []any {
-	return g.add("SamplerCustomAdvanced", nodeInputs{
-		"guider":       g.add("CFGGuider", nodeInputs{"model": g.diffusion[0], "positive": g.positive, "negative": g.addZeroText(), "cfg": 1}),
-		"noise":        g.add("RandomNoise", nodeInputs{"noise_seed": g.seed}),
-		"sampler":      g.add("KSamplerSelect", nodeInputs{"sampler_name": "euler"}),
-		"sigmas":       g.add("Flux2Scheduler", nodeInputs{"steps": g.steps, "width": g.pixels, "height": g.pixels}),
+	return g.Add("SamplerCustomAdvanced", comfyui.Inputs{
+		"guider":       g.Add("CFGGuider", comfyui.Inputs{"model": g.diffusion[0], "positive": g.positive, "negative": g.addZeroText(), "cfg": 1}),
+		"noise":        g.Add("RandomNoise", comfyui.Inputs{"noise_seed": g.seed}),
+		"sampler":      g.Add("KSamplerSelect", comfyui.Inputs{"sampler_name": "euler"}),
+		"sigmas":       g.Add("Flux2Scheduler", comfyui.Inputs{"steps": g.steps, "width": g.pixels, "height": g.pixels}),
 		"latent_image": g.addEmptyImage("EmptyFlux2LatentImage"),
 	})
 }
 
 func (g *templateGraph) sampleZImage() []any {
-	return g.add("KSampler", nodeInputs{
-		"model":    g.add("ModelSamplingAuraFlow", nodeInputs{"model": g.diffusion[0], "shift": 3}),
+	return g.Add("KSampler", comfyui.Inputs{
+		"model":    g.Add("ModelSamplingAuraFlow", comfyui.Inputs{"model": g.diffusion[0], "shift": 3}),
 		"positive": g.positive, "negative": g.addZeroText(), "latent_image": g.addEmptyImage("EmptySD3LatentImage"),
 		"seed": g.seed, "steps": g.steps, "cfg": 1, "sampler_name": "res_multistep", "scheduler": "simple", "denoise": 1,
 	})
@@ -185,9 +188,9 @@ func (g *templateGraph) sampleZImage() []any {
 func (g *templateGraph) sampleSDXL() []any {
 	model, negative := g.diffusion[0], g.encode("text, watermark")
 	if g.isPatched {
-		model = g.add("FreeU_V2", nodeInputs{"model": model, "b1": 1.3, "b2": 1.4, "s1": 0.9, "s2": 0.2})
+		model = g.Add("FreeU_V2", comfyui.Inputs{"model": model, "b1": 1.3, "b2": 1.4, "s1": 0.9, "s2": 0.2})
 	}
-	return g.add("KSampler", nodeInputs{
+	return g.Add("KSampler", comfyui.Inputs{
 		"model": model, "positive": g.positive, "negative": negative, "latent_image": g.addEmptyImage("EmptyLatentImage"),
 		"seed": g.seed, "steps": g.steps, "cfg": 8, "sampler_name": "euler", "scheduler": "normal", "denoise": 1,
 	})
@@ -196,10 +199,10 @@ func (g *templateGraph) sampleSDXL() []any {
 // sampleWAN gives the first half of the steps to the high-noise model, and the second to the low-noise model.
 func (g *templateGraph) sampleWAN() []any {
 	negative := g.encode("static, blurred, overexposed")
-	latent := g.add("EmptyHunyuanLatentVideo", nodeInputs{"width": g.pixels, "height": g.pixels, "length": g.model.frames, "batch_size": 1})
+	latent := g.Add("EmptyHunyuanLatentVideo", comfyui.Inputs{"width": g.pixels, "height": g.pixels, "length": g.model.frames, "batch_size": 1})
 	for i, noise := range []string{"enable", "disable"} {
-		latent = g.add("KSamplerAdvanced", nodeInputs{
-			"model":    g.add("ModelSamplingSD3", nodeInputs{"model": g.diffusion[i], "shift": 5}),
+		latent = g.Add("KSamplerAdvanced", comfyui.Inputs{
+			"model":    g.Add("ModelSamplingSD3", comfyui.Inputs{"model": g.diffusion[i], "shift": 5}),
 			"positive": g.positive, "negative": negative, "latent_image": latent,
 			"add_noise": noise, "return_with_leftover_noise": noise, "noise_seed": g.seed,
 			"steps": g.steps, "start_at_step": i * g.steps / 2, "end_at_step": (i + 1) * g.steps / 2,
@@ -207,11 +210,4 @@ func (g *templateGraph) sampleWAN() []any {
 		})
 	}
 	return latent
-}
-
-// classOf returns a node's class, or "" if there is no such node.
-func (g promptGraph) classOf(id string) string {
-	node, _ := g[id].(map[string]any)
-	class, _ := node["class_type"].(string)
-	return class
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"context"
@@ -11,6 +11,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/household"
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
@@ -81,34 +84,34 @@ func (s unchangedScene) edits(i int) templateEdits {
 	return edits
 }
 
-func unchangedSections() (all []section) {
+func unchangedSections() (all []harness.Section) {
 	for _, m := range append(eveningModels(), ltxModel(), wholeLTXModel()) {
 		if m.name == "sdxl" {
 			m.title += " and FreeU"
 		}
-		all = append(all, section{"unchanged-" + m.name, "an unchanged workflow of " + m.title + ", without the node pack and with two PCs", m.measureUnchanged})
+		all = append(all, harness.Section{Name: "unchanged-" + m.name, Title: "an unchanged workflow of " + m.title + ", without the node pack and with two PCs", Run: m.measureUnchanged})
 	}
 	return all
 }
 
 // selectScenes returns the first scene and those that -parts selects. Without -parts, only the fastest model has single
 // prompts and restarts, because they take long and a fixed delay matters most there.
-func (m eveningModel) selectScenes(o *options) ([]unchangedScene, error) {
+func (m eveningModel) selectScenes(o *harness.Options) ([]unchangedScene, error) {
 	var names []string
 	scenes := slices.DeleteFunc(unchangedScenes(), func(s unchangedScene) bool {
 		names = append(names, s.name)
-		isLeftOut := o.parts.String() == "" && m.name != "klein" && s.kind != queueScene
-		return s.kind != firstScene && (isLeftOut || !o.parts.MatchString(s.name))
+		isLeftOut := o.Parts.String() == "" && m.name != "klein" && s.kind != queueScene
+		return s.kind != firstScene && (isLeftOut || !o.Parts.MatchString(s.name))
 	})
-	if !slices.ContainsFunc(names, o.parts.MatchString) {
-		return nil, fmt.Errorf("-parts %s matches none of the scenes %v", o.parts, names)
+	if !slices.ContainsFunc(names, o.Parts.MatchString) {
+		return nil, fmt.Errorf("-parts %s matches none of the scenes %v", o.Parts, names)
 	}
 	return scenes, nil
 }
 
 // unchangedResult has the measurements of one scene.
 type unchangedResult struct {
-	presses []promptTimeline
+	presses []comfyui.Timeline
 	outputs []string // the digest of each saved image or video
 	unchangedCounters
 }
@@ -117,32 +120,32 @@ type unchangedResult struct {
 type unchangedResults map[string]*unchangedResult
 
 // measureUnchanged runs the scenes in ComfyUI without the node pack, and then with it and two PCs.
-func (m eveningModel) measureUnchanged(ctx context.Context, o *options, r *report) (err error) {
-	if o.pcs < 0 || o.pcs > 1 {
-		return fmt.Errorf("-pcs %d: give 1 for ComfyUI alone, or leave it out to compare it with two PCs", o.pcs)
+func (m eveningModel) measureUnchanged(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	if o.PCs < 0 || o.PCs > 1 {
+		return fmt.Errorf("-pcs %d: give 1 for ComfyUI alone, or leave it out to compare it with two PCs", o.PCs)
 	}
 	scenes, err := m.selectScenes(o)
 	if err != nil {
 		return err
 	}
-	b, begin := &eveningBench{options: o, report: r, model: m}, time.Now()
+	b, begin := &eveningBench{Options: o, Report: r, model: m}, time.Now()
 	if b.files, err = writeModelFiles(ctx, o, sparseFolder, "sparse", append(m.files(), calibrationFile)); err != nil {
 		return err
 	}
 	defer os.RemoveAll(b.files)
 	alone, err := b.runAlone(ctx, scenes)
-	if err != nil || o.pcs == 1 {
+	if err != nil || o.PCs == 1 {
 		return err
 	}
 	both, err := b.runWithOtherPC(ctx, scenes, alone)
 	err = errors.Join(err, b.reportUnchanged(alone, both))
-	b.note("this section took %.1f minutes", time.Since(begin).Minutes())
+	b.Note("this section took %.1f minutes", time.Since(begin).Minutes())
 	return err
 }
 
 // runAlone runs a short form of the scenes in ComfyUI without the node pack.
 func (b *eveningBench) runAlone(ctx context.Context, scenes []unchangedScene) (_ unchangedResults, err error) {
-	h, err := startHome(ctx, b.options, "unchanged-"+b.model.name+"-alone", b.binary, b.files)
+	h, err := startHome(ctx, b.Options, "unchanged-"+b.model.name+"-alone", b.Binary, b.files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return nil, err
@@ -150,7 +153,7 @@ func (b *eveningBench) runAlone(ctx context.Context, scenes []unchangedScene) (_
 	if err := h.startAlone(ctx, b.model); err != nil {
 		return nil, err
 	}
-	b.note("ComfyUI without the node pack")
+	b.Note("ComfyUI without the node pack")
 	results := unchangedResults{}
 	var singles *unchangedResult // the reference of both prepared scenes
 	for _, s := range scenes {
@@ -178,7 +181,7 @@ func (b *eveningBench) runAlone(ctx context.Context, scenes []unchangedScene) (_
 // runWithOtherPC runs the scenes with "Use my other PCs". After an error, the result has the scenes that ended.
 func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedScene, alone unchangedResults) (results unchangedResults, err error) {
 	begin := time.Now()
-	h, err := startHome(ctx, b.options, "unchanged-"+b.model.name+"-2pc", b.binary, b.files)
+	h, err := startHome(ctx, b.Options, "unchanged-"+b.model.name+"-2pc", b.Binary, b.files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return nil, err
@@ -186,7 +189,7 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedSce
 	if err := h.startWithOtherPC(ctx, b.model); err != nil {
 		return nil, err
 	}
-	b.note("ComfyUI with the node pack and two PCs: started in %.0f s", time.Since(begin).Seconds())
+	b.Note("ComfyUI with the node pack and two PCs: started in %.0f s", time.Since(begin).Seconds())
 	defer func() { b.reportChild(h.readLog()) }()
 	results = unchangedResults{}
 	for i, s := range scenes {
@@ -195,7 +198,7 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedSce
 				return results, err
 			}
 		}
-		if err := h.comfy.call(ctx, "/settings/distorch.prepareNext", s.isPrepared(), nil); err != nil {
+		if err := h.Comfy.Call(ctx, "/settings/distorch.prepareNext", s.isPrepared(), nil); err != nil {
 			return results, err
 		}
 		if s.kind == restartScene {
@@ -205,7 +208,7 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedSce
 			backoff.Sleep(ctx, pageLoad)
 		}
 		if s.isClusterStopped {
-			if err := h.cluster.StopProcesses(); err != nil {
+			if err := h.Cluster.StopProcesses(); err != nil {
 				return results, err
 			}
 		}
@@ -219,11 +222,11 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedSce
 		}
 		results[s.name] = result
 		if s.kind != localScene && s.kind != firstScene && result.served == 0 {
-			status, err := h.comfy.readLookahead(ctx)
+			status, err := h.Comfy.ReadLookahead(ctx)
 			if err != nil {
 				return results, err
 			}
-			b.note("    no prompt was served; the sidebar's note: %q", status.Note)
+			b.Note("    no prompt was served; the sidebar's note: %q", status.Note)
 		}
 	}
 	return results, nil
@@ -232,13 +235,13 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedSce
 // awaitWarmPC waits until the second PC has completed a job. After a timeout the scenes still run, and miss their targets.
 func (b *eveningBench) awaitWarmPC(ctx context.Context, h *eveningHome) error {
 	for begin := time.Now(); ; backoff.Sleep(ctx, 4*monitorInterval) {
-		status, err := h.comfy.readLookahead(ctx)
+		status, err := h.Comfy.ReadLookahead(ctx)
 		if err != nil {
 			return err
 		}
 		// A release that warms no PC has no list.
-		if status.WarmPCs == nil || slices.Contains(status.WarmPCs, h.agents[1]) || time.Since(begin) > eveningPromptWithin {
-			b.note("  waited %.0f s; warm PCs: %v; the sidebar's note: %q", time.Since(begin).Seconds(), status.WarmPCs, status.Note)
+		if status.WarmPCs == nil || slices.Contains(status.WarmPCs, h.Agents[1]) || time.Since(begin) > comfyui.PromptTimeout {
+			b.Note("  waited %.0f s; warm PCs: %v; the sidebar's note: %q", time.Since(begin).Seconds(), status.WarmPCs, status.Note)
 			return nil
 		}
 	}
@@ -246,9 +249,9 @@ func (b *eveningBench) awaitWarmPC(ctx context.Context, h *eveningHome) error {
 
 // runUnchangedScene presses Run as the page does, and waits for each press's prompts. pause precedes all presses but the first.
 func (b *eveningBench) runUnchangedScene(ctx context.Context, h *eveningHome, s unchangedScene, pause time.Duration) (*unchangedResult, error) {
-	var prompts []promptGraph
+	var prompts []comfyui.Graph
 	for i := range s.prompts + 1 { // the last one is only announced
-		prompts = append(prompts, promptWriter{}.template(b.model, s.edits(i)).promptGraph)
+		prompts = append(prompts, newTemplate(household.PromptWriter{}, b.model, s.edits(i)).Graph)
 	}
 	perPress := 1
 	if s.kind == queueScene || s.kind == restartScene {
@@ -261,21 +264,21 @@ func (b *eveningBench) runUnchangedScene(ctx context.Context, h *eveningHome, s 
 		} else {
 			backoff.Sleep(ctx, pause)
 		}
-		var next promptGraph
-		if s.isPrepared() && len(h.agents) > 0 {
+		var next comfyui.Graph
+		if s.isPrepared() && len(h.Agents) > 0 {
 			next = prompts[i+1]
 		}
-		var press promptTimeline
-		if err := h.comfy.followWithNext(ctx, &press, prompts[i:i+perPress], next); err != nil {
+		var press comfyui.Timeline
+		if err := h.Comfy.FollowWithNext(ctx, &press, prompts[i:i+perPress], next); err != nil {
 			return nil, fmt.Errorf("%s: %w", s.title, err)
 		}
-		if press.saved != perPress {
-			return nil, fmt.Errorf("%s: %d prompts saved %d results", s.title, perPress, press.saved)
+		if press.Saved != perPress {
+			return nil, fmt.Errorf("%s: %d prompts saved %d results", s.title, perPress, press.Saved)
 		}
 		result.presses = append(result.presses, press)
 	}
 	result.unchangedCounters = h.readCounters().since(before)
-	b.note("  %s: %d prompts in %.2f s, each after %.2f s; %s", s.name, s.prompts, result.seconds(), result.listWaits(), result.describe())
+	b.Note("  %s: %d prompts in %.2f s, each after %.2f s; %s", s.name, s.prompts, result.seconds(), result.listWaits(), result.describe())
 	var err error
 	if s.kind == localScene {
 		result.outputs, err = h.digestLatestOutputs(s.prompts)

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"fmt"
@@ -13,6 +13,10 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/household"
 )
 
 // TestUnchangedPromptsDiffer checks that ComfyUI's cache can answer no prompt, and that no prompt has a node of the pack.
@@ -22,7 +26,7 @@ func TestUnchangedPromptsDiffer(t *testing.T) {
 		for _, s := range unchangedScenes() {
 			for i := range s.prompts + 1 { // the last one is only announced
 				edits := s.edits(i)
-				graph := fmt.Sprint(promptWriter{}.template(m, edits).promptGraph)
+				graph := fmt.Sprint(newTemplate(household.PromptWriter{}, m, edits).Graph)
 				if graphs[graph] || strings.Contains(graph, "Distorch") {
 					t.Errorf("%s, %s: prompt %d is repeated, or has a node of the pack", m.name, s.name, i)
 				}
@@ -46,7 +50,7 @@ func TestSelectScenes(t *testing.T) {
 		{ltxModel(), "local", "first local-on local-off"},
 		{klein, "warm", ""},
 	} {
-		scenes, err := c.model.selectScenes(&options{parts: regexp.MustCompile(c.parts)})
+		scenes, err := c.model.selectScenes(&harness.Options{Parts: regexp.MustCompile(c.parts)})
 		var names []string
 		for _, s := range scenes {
 			names = append(names, s.name)
@@ -61,12 +65,12 @@ func TestSelectScenes(t *testing.T) {
 func newUnchangedResult(presses ...[]int) *unchangedResult {
 	result, now := &unchangedResult{outputs: []string{"a", "b"}}, time.Unix(0, 0)
 	for _, prompts := range presses {
-		press := promptTimeline{begin: now}
+		press := comfyui.Timeline{Begin: now}
 		for _, seconds := range prompts {
-			press.add(now, "executing", "KSampler")
+			press.Add(now, "executing", "KSampler")
 			now = now.Add(time.Duration(seconds) * time.Second)
-			press.add(now.Add(-time.Second), "executing", "SaveImage")
-			press.add(now, "execution_success", "")
+			press.Add(now.Add(-time.Second), "executing", "SaveImage")
+			press.Add(now, "execution_success", "")
 		}
 		result.presses = append(result.presses, press)
 	}
@@ -83,12 +87,12 @@ func TestUnchangedFigures(t *testing.T) {
 		"prepare-pause":   newUnchangedResult([]int{10}, []int{2}, []int{3}, []int{4}),
 	}
 	both["run8-new"].served, both["local-on"].loads = 4, 1
-	b := &eveningBench{report: &report{w: io.Discard}, model: eveningModels()[0]}
+	b := &eveningBench{Report: harness.NewReport(io.Discard), model: eveningModels()[0]}
 	if err := b.reportUnchanged(alone, both); err != nil {
 		t.Fatal(err)
 	}
 	b.reportChild("[INFO] distorch: process 7 is ready to sample queued prompts after 12.5 s, with 1.2 GB of RAM\n")
-	rows := strings.Join(b.rows, "\n")
+	rows := joinRows(b.Report)
 	for _, want := range []string{
 		"new texts: gain | 1.455 | ≥ 1.65 (missed) | 64.0 s (from 2 prompts) and 44.0 s",
 		"its bound | 0.808 | ≥ 0.9 (missed) | serial work of 1.00 s per prompt limits it to 1.80",

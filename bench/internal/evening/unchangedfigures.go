@@ -1,25 +1,27 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"errors"
 	"fmt"
 	"regexp"
 	"slices"
+
+	"github.com/distorch/distorch/bench/internal/harness"
 )
 
 // seconds returns the time from the first press of Run to the end of the last prompt.
 func (r *unchangedResult) seconds() float64 {
-	return r.presses[len(r.presses)-1].end.Sub(r.presses[0].begin).Seconds()
+	return r.presses[len(r.presses)-1].End.Sub(r.presses[0].Begin).Seconds()
 }
 
 // listWaits returns the seconds for each prompt, since its press of Run or the end of the prompt before it in the queue.
 func (r *unchangedResult) listWaits() (waits []float64) {
 	for _, press := range r.presses {
-		since := press.begin
-		for _, end := range press.ends {
+		since := press.Begin
+		for _, end := range press.Ends {
 			waits, since = append(waits, end.Sub(since).Seconds()), end
 		}
 	}
@@ -44,15 +46,15 @@ func (b *eveningBench) reportUnchanged(alone, both unchangedResults) (err error)
 		case queueScene:
 			b.reportQueue(s, without, with)
 		case restartScene:
-			b.row(s.title+": prompts served", fmt.Sprint(with.served), verdict("≥ 3", with.served >= 3), "of %d, in %.1f s", s.prompts, with.seconds())
+			b.Row(s.title+": prompts served", fmt.Sprint(with.served), harness.Verdict("≥ 3", with.served >= 3), "of %d, in %.1f s", s.prompts, with.seconds())
 		case localScene:
 			err = errors.Join(err, b.reportLocal(s, without, with))
 		case preparedScene:
 			reference := without.extrapolate(s.prompts)
-			b.figure(s.title+": gain", reference/with.seconds(), target{want: 1.5}, "%.1f s and %.1f s; %s", reference, with.seconds(), with.describe())
+			b.Figure(s.title+": gain", reference/with.seconds(), harness.Target{Want: 1.5}, "%.1f s and %.1f s; %s", reference, with.seconds(), with.describe())
 		case preparedAndPause:
-			wait, image := median(with.listWaits()[1:]), slices.Min(without.listWaits()) // nothing is prepared for the first press
-			b.figure(s.title+": the wait ÷ ComfyUI alone", wait/image, target{0.35, true}, "%.2f s and %.2f s; %s", wait, image, with.describe())
+			wait, image := harness.Median(with.listWaits()[1:]), slices.Min(without.listWaits()) // nothing is prepared for the first press
+			b.Figure(s.title+": the wait ÷ ComfyUI alone", wait/image, harness.Target{Want: 0.35, IsMax: true}, "%.2f s and %.2f s; %s", wait, image, with.describe())
 		}
 	}
 	return err
@@ -60,33 +62,33 @@ func (b *eveningBench) reportUnchanged(alone, both unchangedResults) (err error)
 
 func (b *eveningBench) reportQueue(s unchangedScene, without, with *unchangedResult) {
 	reference, measured := without.extrapolate(s.prompts), without.presses[0]
-	gain, bound, want := reference/with.seconds(), measured.maxGain(), 1.65
+	gain, bound, want := reference/with.seconds(), measured.MaxGain(), 1.65
 	isPatchedSDXL := b.model.name == "sdxl"
 	if isPatchedSDXL {
 		want = 1.5
 	}
-	b.figure(s.title+": gain", gain, target{want: want}, "%.1f s (from %d prompts) and %.1f s; %s", reference, measured.succeeded, with.seconds(), with.describe())
-	name, detail := s.title+": gain ÷ its bound", fmt.Sprintf("serial work of %.2f s per prompt limits it to %.2f", measured.serialSeconds()/float64(measured.succeeded), bound)
+	b.Figure(s.title+": gain", gain, harness.Target{Want: want}, "%.1f s (from %d prompts) and %.1f s; %s", reference, measured.Succeeded, with.seconds(), with.describe())
+	name, detail := s.title+": gain ÷ its bound", fmt.Sprintf("serial work of %.2f s per prompt limits it to %.2f", measured.SerialSeconds()/float64(measured.Succeeded), bound)
 	if isPatchedSDXL {
-		b.row(name, fmt.Sprintf("%.3f", gain/bound), "", "%s", detail)
+		b.Row(name, fmt.Sprintf("%.3f", gain/bound), "", "%s", detail)
 	} else {
-		b.figure(name, gain/bound, target{want: 0.9}, "%s", detail)
+		b.Figure(name, gain/bound, harness.Target{Want: 0.9}, "%s", detail)
 	}
-	b.row(s.title+": prompts served", fmt.Sprint(with.served), verdict("≥ 3", with.served >= 3), "of %d", s.prompts)
+	b.Row(s.title+": prompts served", fmt.Sprint(with.served), harness.Verdict("≥ 3", with.served >= 3), "of %d", s.prompts)
 }
 
 func (b *eveningBench) reportLocal(s unchangedScene, without, with *unchangedResult) error {
-	got, reference := median(with.listWaits()), median(without.listWaits())
-	b.figure(s.title+" ÷ ComfyUI alone", got/reference, target{1.01, true}, "%.3f s and %.3f s, medians of %d; %s", got, reference, s.prompts, with.describe())
-	b.row(s.title+": loads of a local model", fmt.Sprint(with.loads), verdict("0", with.loads == 0), "ComfyUI alone has %d", without.loads)
+	got, reference := harness.Median(with.listWaits()), harness.Median(without.listWaits())
+	b.Figure(s.title+" ÷ ComfyUI alone", got/reference, harness.Target{Want: 1.01, IsMax: true}, "%.3f s and %.3f s, medians of %d; %s", got, reference, s.prompts, with.describe())
+	b.Row(s.title+": loads of a local model", fmt.Sprint(with.loads), harness.Verdict("0", with.loads == 0), "ComfyUI alone has %d", without.loads)
 	if len(slices.Compact(slices.Clone(without.outputs))) < len(without.outputs) {
 		return fmt.Errorf("%s: different prompts saved equal pixels, so a comparison would prove nothing", s.title)
 	}
 	if !slices.Equal(with.outputs, without.outputs) {
-		b.row(s.title+": saved pixels", "differ", verdict("equal", false), "")
+		b.Row(s.title+": saved pixels", "differ", harness.Verdict("equal", false), "")
 		return fmt.Errorf("%s: the saved pixels differ from those of ComfyUI alone", s.title)
 	}
-	b.row(s.title+": saved pixels", "equal", "equal", "in %d prompts", len(with.outputs))
+	b.Row(s.title+": saved pixels", "equal", "equal", "in %d prompts", len(with.outputs))
 	return nil
 }
 
@@ -94,6 +96,6 @@ func (b *eveningBench) reportLocal(s unchangedScene, without, with *unchangedRes
 func (b *eveningBench) reportChild(log string) {
 	ready := regexp.MustCompile(`process \d+ is ready to sample.* after ([\d.]+) s, with (.+?) of RAM`)
 	for _, child := range ready.FindAllStringSubmatch(log, 1) {
-		b.row("the start of a child process", child[1]+" s", "", "with %s of RAM", child[2])
+		b.Row("the start of a child process", child[1]+" s", "", "with %s of RAM", child[2])
 	}
 }

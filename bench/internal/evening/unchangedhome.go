@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"context"
@@ -13,6 +13,9 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/household"
 )
 
 const (
@@ -25,12 +28,12 @@ const (
 func (h *eveningHome) addCustomNodes() error {
 	settings, err := json.Marshal(map[string]any{
 		"flop_rate": eveningFLOPRate, "memory_rate": eveningMemoryRate, "memory_bytes": eveningGPUBytes,
-		"busy_pattern": h.busyPattern(householdAgents()[0]),
+		"busy_pattern": h.busyPattern(household.AgentNames()[0]),
 	})
 	err = errors.Join(err, os.WriteFile(h.inComfyUI("local-gpu.json"), settings, 0o600))
 	targets := []string{localStandInNodes}
-	if h.options.packs != "" {
-		packs, failed := listPacks(h.options.packs)
+	if h.options.Packs != "" {
+		packs, failed := listPacks(h.options.Packs)
 		targets, err = append(targets, packs...), errors.Join(err, failed)
 	}
 	for _, target := range targets {
@@ -61,7 +64,7 @@ func listPacks(dir string) (packs []string, err error) {
 // startAlone ends the coordinator, removes distorch's node pack and starts ComfyUI.
 func (h *eveningHome) startAlone(ctx context.Context, m eveningModel) error {
 	nodes := h.inComfyUI("custom_nodes")
-	if err := errors.Join(h.cluster.StopProcesses(), os.RemoveAll(nodes), os.Mkdir(nodes, 0o700), h.addCustomNodes(), h.linkFiles(m.files()...)); err != nil {
+	if err := errors.Join(h.Cluster.StopProcesses(), os.RemoveAll(nodes), os.Mkdir(nodes, 0o700), h.addCustomNodes(), h.linkFiles(m.files()...)); err != nil {
 		return err
 	}
 	return h.launchComfyUI(ctx)
@@ -72,7 +75,7 @@ func (h *eveningHome) startWithOtherPC(ctx context.Context, m eveningModel) erro
 	if err := errors.Join(h.addCustomNodes(), h.linkFiles(calibrationFile)); err != nil {
 		return err
 	}
-	for _, pc := range householdAgents()[:2] {
+	for _, pc := range household.AgentNames()[:2] {
 		if err := h.addPC(ctx, pc); err != nil {
 			return err
 		}
@@ -83,19 +86,7 @@ func (h *eveningHome) startWithOtherPC(ctx context.Context, m eveningModel) erro
 	if err := h.addModel(ctx, m); err != nil {
 		return err
 	}
-	return h.comfy.call(ctx, "/settings/distorch.useOtherPCs", true, nil)
-}
-
-// lookaheadStatus is the sidebar's section about sampling ahead.
-type lookaheadStatus struct {
-	WarmPCs []string `json:"warm_pcs"`
-	Note    string
-}
-
-func (c *comfyUI) readLookahead(ctx context.Context) (lookaheadStatus, error) {
-	var sidebar struct{ Lookahead lookaheadStatus }
-	err := c.call(ctx, "/distorch/sidebar", nil, &sidebar)
-	return sidebar.Lookahead, err
+	return h.Comfy.Call(ctx, "/settings/distorch.useOtherPCs", true, nil)
 }
 
 func (h *eveningHome) readLog() string {
@@ -140,8 +131,8 @@ func parseCounters(comfyLog, standInLog string) (c unchangedCounters) {
 func (h *eveningHome) readCounters() unchangedCounters {
 	text, _ := os.ReadFile(h.inComfyUI("local-gpu.txt")) // it is missing until the first load
 	c := parseCounters(h.readLog(), string(text))
-	c.comfyUI, _ = splitCPUSeconds(h.comfy.process)
-	for i, name := range h.agents {
+	c.comfyUI, _ = splitCPUSeconds(h.Comfy.Process)
+	for i, name := range h.Agents {
 		c.agentSeconds[i], _ = h.readGPUSeconds(name)
 	}
 	return c
@@ -156,7 +147,7 @@ func (h *eveningHome) digestLatestOutputs(count int) (digests []string, err erro
 	for _, file := range files[len(files)-count:] {
 		read := os.ReadFile
 		if filepath.Ext(file) == ".png" {
-			read = readOutput
+			read = comfyui.ReadOutput
 		}
 		data, err := read(file)
 		if err != nil {

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package evening
 
 import (
 	"context"
@@ -14,8 +14,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/cores"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // eveningUsage has a household's counters, in seconds and bytes.
@@ -64,17 +65,17 @@ func readProcessField(pid int, file, label string) float64 {
 // splitCPUSeconds returns the CPU time of a process, and that of its descendants.
 func splitCPUSeconds(p *cluster.Process) (own, descendants float64) {
 	used, _ := p.CPUTime() // a process that has ended fails the run elsewhere
-	return used.Seconds(), (treeCPUTime(p) - used).Seconds()
+	return used.Seconds(), (cores.TreeCPUTime(p) - used).Seconds()
 }
 
 func (h *eveningHome) readUsage() (u eveningUsage) {
-	u.comfyUI, u.child = splitCPUSeconds(h.comfy.process)
-	u.coordinator, _ = splitCPUSeconds(h.cluster.Process(cluster.Coordinator))
-	sent, _ := h.cluster.Network.Hosts()[0].Sent() // the link exists as long as the cluster
+	u.comfyUI, u.child = splitCPUSeconds(h.Comfy.Process)
+	u.coordinator, _ = splitCPUSeconds(h.Cluster.Process(cluster.Coordinator))
+	sent, _ := h.Cluster.Network.Hosts()[0].Sent() // the link exists as long as the cluster
 	ticks := readNumbers("/proc/stat", "cpu", 3)   // user, nice and system, of 10 ms each
 	u.sent, u.machine = float64(sent), (ticks[0]+ticks[1]+ticks[2])/100
-	for i, name := range h.agents {
-		agent, pc := h.cluster.Process(name), &u.pcs[i]
+	for i, name := range h.Agents {
+		agent, pc := h.Cluster.Process(name), &u.pcs[i]
 		pc.agent, pc.worker = splitCPUSeconds(agent)
 		pc.read = readProcessField(agent.PID(), "io", "rchar:")
 		pc.compute, pc.transfer = h.readGPUSeconds(name)
@@ -97,9 +98,9 @@ func (h *eveningHome) readGPUSeconds(pc string) (compute, transfer float64) {
 // readRAM returns the resident bytes of all processes, without mapped files. Memory that a process shares with its
 // descendants counts once.
 func (h *eveningHome) readRAM() (total float64) {
-	for _, p := range append(h.cluster.Processes(), h.comfy.process) {
+	for _, p := range append(h.Cluster.Processes(), h.Comfy.Process) {
 		var shared float64
-		for _, pid := range processTree(p.PID()) {
+		for _, pid := range cores.ProcessTree(p.PID()) {
 			total += readProcessField(pid, "status", "RssAnon:")
 			shared = max(shared, readProcessField(pid, "status", "RssShmem:"))
 		}
@@ -110,8 +111,8 @@ func (h *eveningHome) readRAM() (total float64) {
 
 // hasCopies reports whether the second PC's file cache has complete copies of all files.
 func (h *eveningHome) hasCopies(files []modelFile) bool {
-	return len(h.agents) > 1 && !slices.ContainsFunc(files, func(file modelFile) bool {
-		found, _ := filepath.Glob(filepath.Join(h.dir, h.agents[1], "weights", "*", file.name())) // the pattern is valid
+	return len(h.Agents) > 1 && !slices.ContainsFunc(files, func(file modelFile) bool {
+		found, _ := filepath.Glob(filepath.Join(h.dir, h.Agents[1], "weights", "*", file.name())) // the pattern is valid
 		return len(found) == 0
 	})
 }

@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package farm measures the coordinator's ComfyUI API, with its scheduler, queue and stored files.
+//
+// Only the command bench imports it.
+package farm
 
 import (
 	"bytes"
@@ -18,7 +21,8 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/distorch/distorch/bench/comfystack"
+	"github.com/distorch/distorch/bench/internal/comfystack"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
@@ -41,8 +45,8 @@ func comfyFiles() map[string][]string {
 	}
 }
 
-// comfyFigures are ComfyUI's API over scripted workers.
-func comfyFigures(ctx context.Context, o *options, r *report) error {
+// MeasureAPI measures ComfyUI's API over scripted workers.
+func MeasureAPI(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	return errors.Join(comfyLoss(ctx, o, r), comfyOverlap(ctx, o, r))
 }
 
@@ -149,11 +153,11 @@ func (c *comfyClient) listen(ctx context.Context, n int, on func(done int)) (map
 
 // comfyLoss runs 500 prompts over three workers, of which one is killed in the
 // middle of a step.
-func comfyLoss(ctx context.Context, o *options, r *report) error {
+func comfyLoss(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	const prompts, killAt = 500, 150
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
 	defer cancel()
-	dir, err := os.MkdirTemp(o.dir, "comfy-")
+	dir, err := os.MkdirTemp(o.Dir, "comfy-")
 	if err != nil {
 		return err
 	}
@@ -214,8 +218,8 @@ func comfyLoss(ctx context.Context, o *options, r *report) error {
 	if lost != 1 {
 		return fmt.Errorf("%d prompts were lost with the killed worker, want the one that it ran", lost)
 	}
-	r.figure("results of 500 prompts, one of 3 workers killed", float64(results)/prompts, target{want: 1}, "%d results, %d prompts given out, %s in all", results, given, seconds(took))
-	r.figure("results that came twice", float64(twice), target{want: 0, below: true}, "ends, pictures and names of files of %d prompts", prompts)
+	r.Figure("results of 500 prompts, one of 3 workers killed", float64(results)/prompts, harness.Target{Want: 1}, "%d results, %d prompts given out, %s in all", results, given, harness.Seconds(took))
+	r.Figure("results that came twice", float64(twice), harness.Target{Want: 0, IsMax: true}, "ends, pictures and names of files of %d prompts", prompts)
 	return nil
 }
 

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"context"
@@ -10,19 +10,20 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
-// baselineFigures compares the queue with that of the program that -baseline names. Each figure is this
+// MeasureBaseline compares the queue with that of the program that -baseline names. Each figure is this
 // program's cost divided by the baseline's.
-func baselineFigures(ctx context.Context, o *options, r *report) error {
-	if o.baseline == "" {
-		r.note("not measured: name an earlier release's program with -baseline")
+func MeasureBaseline(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	if o.Baseline == "" {
+		r.Note("not measured: name an earlier release's program with -baseline")
 		return nil
 	}
 	submitted, completed := 1000, 200 // in each round
-	if o.small {
+	if o.Small {
 		submitted, completed = 100, 20
 	}
 	err := withBothPrograms(ctx, o, startStuckWorker, func(both [2]*queueBench) error { return compareWaiting(ctx, o, r, both, submitted) })
@@ -34,15 +35,15 @@ func baselineFigures(ctx context.Context, o *options, r *report) error {
 }
 
 // withBothPrograms calls measure with a coordinator of the baseline and one of this program. Each has one worker.
-func withBothPrograms(ctx context.Context, o *options, startWorker func() (*comfyworker.Worker, error), measure func([2]*queueBench) error) (err error) {
+func withBothPrograms(ctx context.Context, o *harness.Options, startWorker func() (*comfyworker.Worker, error), measure func([2]*queueBench) error) (err error) {
 	var both [2]*queueBench
-	for i, binary := range []string{o.baseline, o.binary} {
+	for i, binary := range []string{o.Baseline, o.Binary} {
 		var worker *comfyworker.Worker
 		if worker, err = startWorker(); err != nil {
 			return err
 		}
 		defer worker.Kill()
-		if both[i], err = startQueueBench(ctx, cluster.Config{Binary: binary, Dir: o.dir}, worker); err != nil {
+		if both[i], err = startQueueBench(ctx, cluster.Config{Binary: binary, Dir: o.Dir}, worker); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, both[i].cluster.Stop()) }()
@@ -51,21 +52,21 @@ func withBothPrograms(ctx context.Context, o *options, startWorker func() (*comf
 }
 
 // compareTimes reports the ratio of the times that step returns for the two coordinators.
-func compareTimes(ctx context.Context, o *options, r *report, name string, both [2]*queueBench, step func(*queueBench) (time.Duration, error)) error {
-	var sides []side
+func compareTimes(ctx context.Context, o *harness.Options, r *harness.Report, name string, both [2]*queueBench, step func(*queueBench) (time.Duration, error)) error {
+	var sides []harness.Side
 	for _, b := range both {
 		sides = append(sides, func(context.Context) (time.Duration, error) { return step(b) })
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
-	r.figure(name, medianRatio(times[0], times[1]), target{want: 1.1, below: true}, "%s, %s before; up to %d prompts", seconds(median(times[1])), seconds(median(times[0])), both[1].queued)
+	r.Figure(name, harness.MedianRatio(times[0], times[1]), harness.Target{Want: 1.1, IsMax: true}, "%s, %s before; up to %d prompts", harness.Seconds(harness.Median(times[1])), harness.Seconds(harness.Median(times[0])), both[1].queued)
 	return nil
 }
 
-// compareWaiting compares the costs that queueFigures measures.
-func compareWaiting(ctx context.Context, o *options, r *report, both [2]*queueBench, prompts int) error {
+// compareWaiting compares the costs that MeasureQueue measures.
+func compareWaiting(ctx context.Context, o *harness.Options, r *harness.Report, both [2]*queueBench, prompts int) error {
 	err := compareTimes(ctx, o, r, "time per submission", both, func(b *queueBench) (time.Duration, error) {
 		began := time.Now()
 		err := b.fill(ctx, b.queued+prompts)
@@ -87,13 +88,13 @@ func compareWaiting(ctx context.Context, o *options, r *report, both [2]*queueBe
 	if err != nil {
 		return err
 	}
-	before, now := median(resident[both[0]][1:]), median(resident[both[1]][1:])
-	r.figure("resident memory after a restart", now/before, target{want: 1.1, below: true}, "%.0f MB, %.0f MB before", now/1e6, before/1e6)
+	before, now := harness.Median(resident[both[0]][1:]), harness.Median(resident[both[1]][1:])
+	r.Figure("resident memory after a restart", now/before, harness.Target{Want: 1.1, IsMax: true}, "%.0f MB, %.0f MB before", now/1e6, before/1e6)
 	return nil
 }
 
 // compareRunning compares the time from a prompt's submission to its stored result, on a worker that takes no time.
-func compareRunning(ctx context.Context, o *options, r *report, both [2]*queueBench, prompts int) error {
+func compareRunning(ctx context.Context, o *harness.Options, r *harness.Report, both [2]*queueBench, prompts int) error {
 	return compareTimes(ctx, o, r, "time per completed prompt", both, func(b *queueBench) (time.Duration, error) {
 		began := time.Now()
 		if err := b.fill(ctx, b.queued+prompts); err != nil {

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"context"
@@ -12,8 +12,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
@@ -40,14 +41,14 @@ type bucketBench struct {
 	resident  []float64       // bytes, once a new result is stored
 }
 
-// bucketFigures restarts coordinators with one, few and many results in turn.
-func bucketFigures(ctx context.Context, o *options, r *report) (err error) {
+// MeasureBucket restarts coordinators with one, few and many results in turn.
+func MeasureBucket(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	counts := []int{1, 10_000, 100_000}
-	if o.small {
+	if o.Small {
 		counts = []int{1, 100, 1000}
 	}
 	var all []*bucketBench
-	var sides []side
+	var sides []harness.Side
 	for _, results := range counts {
 		b, startErr := startBucketBench(ctx, o)
 		if startErr != nil {
@@ -59,27 +60,27 @@ func bucketFigures(ctx context.Context, o *options, r *report) (err error) {
 		}
 		all, sides = append(all, b), append(sides, b.serveAgain)
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
 	few, many := all[1], all[2]
 	bytesPerResult := func(b *bucketBench) float64 {
-		return (median(b.resident[1:]) - median(all[0].resident[1:])) / float64(b.results)
+		return (harness.Median(b.resident[1:]) - harness.Median(all[0].resident[1:])) / float64(b.results)
 	}
-	atMost := target{want: 1.5, below: true}
-	r.figure("seconds to serve an old result after SIGKILL", median(many.firstRead[1:]).Seconds(), target{want: 10, below: true},
-		"%d results; %s with %d", many.results, seconds(median(few.firstRead[1:])), few.results)
-	r.figure("seconds to serve a new result after SIGKILL", median(times[2]).Seconds(), target{want: 10, below: true},
-		"%d results; %s with %d, %s with one", many.results, seconds(median(times[1])), few.results, seconds(median(times[0])))
-	r.figure("that time per result, many results to few", medianRatio(times[1], times[2])*float64(few.results)/float64(many.results), atMost,
+	atMost := harness.Target{Want: 1.5, IsMax: true}
+	r.Figure("seconds to serve an old result after SIGKILL", harness.Median(many.firstRead[1:]).Seconds(), harness.Target{Want: 10, IsMax: true},
+		"%d results; %s with %d", many.results, harness.Seconds(harness.Median(few.firstRead[1:])), few.results)
+	r.Figure("seconds to serve a new result after SIGKILL", harness.Median(times[2]).Seconds(), harness.Target{Want: 10, IsMax: true},
+		"%d results; %s with %d, %s with one", many.results, harness.Seconds(harness.Median(times[1])), few.results, harness.Seconds(harness.Median(times[0])))
+	r.Figure("that time per result, many results to few", harness.MedianRatio(times[1], times[2])*float64(few.results)/float64(many.results), atMost,
 		"%d against %d", many.results, few.results)
-	r.figure("memory per result, many results to few", bytesPerResult(many)/bytesPerResult(few), atMost,
+	r.Figure("memory per result, many results to few", bytesPerResult(many)/bytesPerResult(few), atMost,
 		"%.0f bytes with %d results, %.0f with %d; resident, above that with one result", bytesPerResult(many), many.results, bytesPerResult(few), few.results)
 	return nil
 }
 
-func startBucketBench(ctx context.Context, o *options) (*bucketBench, error) {
+func startBucketBench(ctx context.Context, o *harness.Options) (*bucketBench, error) {
 	bucket, env, err := newBucketFolder()
 	if err != nil {
 		return nil, err
@@ -90,7 +91,7 @@ func startBucketBench(ctx context.Context, o *options) (*bucketBench, error) {
 	if err != nil {
 		return nil, err
 	}
-	b, err := startQueueBench(ctx, cluster.Config{Binary: o.binary, Dir: o.dir, Env: env}, worker)
+	b, err := startQueueBench(ctx, cluster.Config{Binary: o.Binary, Dir: o.Dir, Env: env}, worker)
 	if err != nil {
 		worker.Kill()
 		return nil, err

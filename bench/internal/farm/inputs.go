@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"bytes"
@@ -15,7 +15,8 @@ import (
 	"strings"
 	"sync/atomic"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
@@ -70,10 +71,10 @@ func (t *inputTraffic) countView(status int) {
 	}
 }
 
-// inputFigures counts uploads to the workers, and the requests that verify the workers' copies.
-func inputFigures(ctx context.Context, o *options, r *report) error {
+// MeasureInputs counts uploads to the workers, and the requests that verify the workers' copies.
+func MeasureInputs(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	prompts := 200
-	if o.small {
+	if o.Small {
 		prompts = 40
 	}
 	for _, hasETags := range []bool{true, false} {
@@ -84,12 +85,12 @@ func inputFigures(ctx context.Context, o *options, r *report) error {
 		}
 		uploads, downloads := traffic.uploads.Load(), traffic.downloads.Load()
 		if !hasETags {
-			r.row("the same behind a proxy that removes ETags", fmt.Sprintf("%.3f", float64(downloads)/float64(prompts)), "", "%d uploads for %d pairs", uploads, needed)
+			r.Row("the same behind a proxy that removes ETags", fmt.Sprintf("%.3f", float64(downloads)/float64(prompts)), "", "%d uploads for %d pairs", uploads, needed)
 			continue
 		}
-		r.figure("uploads per input and worker", float64(uploads)/float64(needed), target{want: 1, below: true},
+		r.Figure("uploads per input and worker", float64(uploads)/float64(needed), harness.Target{Want: 1, IsMax: true},
 			"%d uploads of %.0f MiB in all for %d pairs; %d prompts, 2 workers, one restart", uploads, float64(traffic.uploadedBytes.Load())/(1<<20), needed, prompts)
-		r.row("downloads per prompt that verify an input", fmt.Sprintf("%.3f", float64(downloads)/float64(prompts)), "",
+		r.Row("downloads per prompt that verify an input", fmt.Sprintf("%.3f", float64(downloads)/float64(prompts)), "",
 			"%d responses with a body, read or not; %d with 304", downloads, traffic.notModified.Load())
 	}
 	return nil
@@ -98,7 +99,7 @@ func inputFigures(ctx context.Context, o *options, r *report) error {
 // runSharedInputs runs prompts with shared inputs on two workers, restarts the coordinator halfway, and checks
 // every result. One worker has other content under an input's name. It returns the number of distinct pairs of
 // a worker and an input that it has read.
-func runSharedInputs(ctx context.Context, o *options, traffic *inputTraffic, prompts int) (pairs int, err error) {
+func runSharedInputs(ctx context.Context, o *harness.Options, traffic *inputTraffic, prompts int) (pairs int, err error) {
 	var workers []*comfyworker.Worker
 	for i := range 2 {
 		w, err := comfyworker.Start(comfyworker.Config{Files: comfyFiles(), Intercept: traffic.intercept, Render: func(_ map[string]comfyworker.Node, loaded map[string][]byte) []byte {
@@ -111,7 +112,7 @@ func runSharedInputs(ctx context.Context, o *options, traffic *inputTraffic, pro
 		workers = append(workers, w)
 	}
 	workers[0].Put("input", "", "0.png", bytes.Repeat([]byte("x"), inputBytes))
-	b, err := startQueueBench(ctx, cluster.Config{Binary: o.binary, Dir: o.dir}, workers...)
+	b, err := startQueueBench(ctx, cluster.Config{Binary: o.Binary, Dir: o.Dir}, workers...)
 	if err != nil {
 		return 0, err
 	}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"context"
@@ -16,17 +16,18 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
 // largeResult returns the same incompressible content at each call.
 func largeResult(size int64) io.Reader { return io.LimitReader(rand.NewChaCha8([32]byte{}), size) }
 
-// largeResultFigures passes one large result through a folder and through a bucket.
-func largeResultFigures(ctx context.Context, o *options, r *report) error {
+// MeasureLargeResult passes one large result through a folder and through a bucket.
+func MeasureLargeResult(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	size := int64(2 << 30)
-	if o.small {
+	if o.Small {
 		size = 50 << 20
 	}
 	_, bucketEnv, err := newBucketFolder()
@@ -45,7 +46,7 @@ func largeResultFigures(ctx context.Context, o *options, r *report) error {
 		if err != nil {
 			return fmt.Errorf("%s: %w", store.name, err)
 		}
-		r.figure(fmt.Sprintf("extra MB for a result of %.2f GB, %s", float64(size)/1e9, store.name), (peak-before)/1e6, target{want: 100, below: true},
+		r.Figure(fmt.Sprintf("extra MB for a result of %.2f GB, %s", float64(size)/1e9, store.name), (peak-before)/1e6, harness.Target{Want: 100, IsMax: true},
 			"peak of %.0f MB, %.0f MB before", peak/1e6, before/1e6)
 	}
 	return nil
@@ -53,7 +54,7 @@ func largeResultFigures(ctx context.Context, o *options, r *report) error {
 
 // passLargeResult has `comfy submit` run and download one prompt, downloads the result through /view too, and
 // checks both copies. It returns the coordinator's resident bytes before, and their peak.
-func passLargeResult(ctx context.Context, o *options, env []string, size int64, digest string) (before, peak float64, err error) {
+func passLargeResult(ctx context.Context, o *harness.Options, env []string, size int64, digest string) (before, peak float64, err error) {
 	worker, err := comfyworker.Start(comfyworker.Config{Files: comfyFiles(), Intercept: func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if !strings.HasSuffix(r.URL.Path, "/view") {
@@ -68,7 +69,7 @@ func passLargeResult(ctx context.Context, o *options, env []string, size int64, 
 		return 0, 0, err
 	}
 	defer worker.Kill()
-	b, err := startQueueBench(ctx, cluster.Config{Binary: o.binary, Dir: o.dir, Env: env}, worker)
+	b, err := startQueueBench(ctx, cluster.Config{Binary: o.Binary, Dir: o.Dir, Env: env}, worker)
 	if err != nil {
 		return 0, 0, err
 	}
@@ -91,8 +92,8 @@ func passLargeResult(ctx context.Context, o *options, env []string, size int64, 
 }
 
 // runLargeBatch runs a batch of one prompt, and checks the SHA-256 of the downloaded result.
-func (b *queueBench) runLargeBatch(ctx context.Context, o *options, digest string) error {
-	dir, err := os.MkdirTemp(o.dir, "batch-")
+func (b *queueBench) runLargeBatch(ctx context.Context, o *harness.Options, digest string) error {
+	dir, err := os.MkdirTemp(o.Dir, "batch-")
 	if err != nil {
 		return err
 	}

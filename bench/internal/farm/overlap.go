@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"bytes"
@@ -20,9 +20,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/comfystack"
+	"github.com/distorch/distorch/bench/internal/comfystack"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -39,14 +40,14 @@ const (
 // real: every step of every worker's sampler is a forward of one deployment over
 // the cluster's HTTPS endpoint. Text encoding and VAE are pauses, each half as long
 // as denoising takes alone: the machines that would do them are not here.
-func comfyOverlap(ctx context.Context, o *options, r *report) (err error) {
+func comfyOverlap(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
 	defer cancel()
 	models, err := filepath.Abs("demo")
 	if err != nil {
 		return err
 	}
-	c, err := startCluster(ctx, o, models, 0, cluster.Member{Name: "gpu", Threads: 1})
+	c, err := harness.StartCluster(ctx, o, models, 0, cluster.Member{Name: "gpu", Threads: 1})
 	if err != nil {
 		return err
 	}
@@ -60,7 +61,7 @@ func comfyOverlap(ctx context.Context, o *options, r *report) (err error) {
 	}
 	defer d.http.CloseIdleConnections()
 	began := time.Now()
-	rounds := min(o.rounds, 3)
+	rounds := min(o.Rounds, 3)
 	for i := range rounds + 1 {
 		if i == 1 {
 			began = time.Now() // the first one warms up
@@ -73,20 +74,20 @@ func comfyOverlap(ctx context.Context, o *options, r *report) (err error) {
 	}
 	denoise := time.Since(began) / time.Duration(rounds)
 	pause := denoise / 2
-	var sides []side
+	var sides []harness.Side
 	for _, workers := range []int{1, 3} {
 		sides = append(sides, func(ctx context.Context) (time.Duration, error) { return d.queueOf(ctx, o, workers, pause) })
 	}
-	times, err := alternate(ctx, rounds, sides...)
+	times, err := harness.Alternate(ctx, rounds, sides...)
 	if err != nil {
 		return err
 	}
 	ideal := pause + overlapPrompts*denoise + pause
-	one, three := median(times[0]), median(times[1])
-	r.note("denoising alone %s (%d forwards of the demo at %d x %d); text encoding and VAE are pauses of %s each", seconds(denoise), overlapSteps, overlapSide, overlapSide, seconds(pause))
-	r.figure("queue of 4 on 3 workers against denoising alone", float64(three)/float64(ideal), target{want: 1.1, below: true},
-		"%s; encode + 4 denoise + VAE are %s", seconds(three), seconds(ideal))
-	r.figure("the same against one worker", float64(one)/float64(three), target{want: 1.4}, "%s on one worker; nothing overlaps there", seconds(one))
+	one, three := harness.Median(times[0]), harness.Median(times[1])
+	r.Note("denoising alone %s (%d forwards of the demo at %d x %d); text encoding and VAE are pauses of %s each", harness.Seconds(denoise), overlapSteps, overlapSide, overlapSide, harness.Seconds(pause))
+	r.Figure("queue of 4 on 3 workers against denoising alone", float64(three)/float64(ideal), harness.Target{Want: 1.1, IsMax: true},
+		"%s; encode + 4 denoise + VAE are %s", harness.Seconds(three), harness.Seconds(ideal))
+	r.Figure("the same against one worker", float64(one)/float64(three), harness.Target{Want: 1.4}, "%s on one worker; nothing overlaps there", harness.Seconds(one))
 	return nil
 }
 
@@ -176,8 +177,8 @@ func (d *denoiser) step(ctx context.Context, run string, step int) error {
 }
 
 // queueOf is the time from the first prompt queued to the last one's end.
-func (d *denoiser) queueOf(ctx context.Context, o *options, workers int, pause time.Duration) (took time.Duration, err error) {
-	dir, err := os.MkdirTemp(o.dir, "comfy-")
+func (d *denoiser) queueOf(ctx context.Context, o *harness.Options, workers int, pause time.Duration) (took time.Duration, err error) {
+	dir, err := os.MkdirTemp(o.Dir, "comfy-")
 	if err != nil {
 		return 0, err
 	}

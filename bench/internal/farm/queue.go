@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"context"
@@ -15,8 +15,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
@@ -36,10 +37,10 @@ type queueSample struct {
 	memory  float64       // resident bytes per prompt after the restart, above an empty queue's
 }
 
-// queueFigures fills the queue of a real coordinator, and kills it at two lengths of the queue.
-func queueFigures(ctx context.Context, o *options, r *report) (err error) {
+// MeasureQueue fills the queue of a real coordinator, and kills it at two lengths of the queue.
+func MeasureQueue(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	short, long := 10_000, 100_000
-	if o.small {
+	if o.Small {
 		short, long = 300, 3000
 	}
 	worker, err := startStuckWorker()
@@ -47,7 +48,7 @@ func queueFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	defer worker.Kill()
-	b, err := startQueueBench(ctx, cluster.Config{Binary: o.binary, Dir: o.dir}, worker)
+	b, err := startQueueBench(ctx, cluster.Config{Binary: o.Binary, Dir: o.Dir}, worker)
 	if err != nil {
 		return err
 	}
@@ -67,11 +68,11 @@ func queueFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	atMost := target{want: 1.5, below: true}
-	r.figure("durable submissions a second", 1/max(few.submit, many.submit).Seconds(), target{want: 200}, "%d clients, the slower of %d and %d queued prompts", queueClients, short, long)
-	r.figure("seconds to serve again after SIGKILL", many.restart.Seconds(), target{want: 10, below: true}, "%d queued prompts; %s with %d", long, seconds(few.restart), short)
-	r.figure("time per submission, long queue to short", many.submit.Seconds()/few.submit.Seconds(), atMost, "%s with %d prompts, %s with %d", seconds(many.submit), long, seconds(few.submit), short)
-	r.figure("memory per prompt, long queue to short", many.memory/few.memory, atMost, "%.0f bytes with %d prompts, %.0f with %d; resident after a restart, with etcd", many.memory, long, few.memory, short)
+	atMost := harness.Target{Want: 1.5, IsMax: true}
+	r.Figure("durable submissions a second", 1/max(few.submit, many.submit).Seconds(), harness.Target{Want: 200}, "%d clients, the slower of %d and %d queued prompts", queueClients, short, long)
+	r.Figure("seconds to serve again after SIGKILL", many.restart.Seconds(), harness.Target{Want: 10, IsMax: true}, "%d queued prompts; %s with %d", long, harness.Seconds(few.restart), short)
+	r.Figure("time per submission, long queue to short", many.submit.Seconds()/few.submit.Seconds(), atMost, "%s with %d prompts, %s with %d", harness.Seconds(many.submit), long, harness.Seconds(few.submit), short)
+	r.Figure("memory per prompt, long queue to short", many.memory/few.memory, atMost, "%.0f bytes with %d prompts, %.0f with %d; resident after a restart, with etcd", many.memory, long, few.memory, short)
 	return nil
 }
 

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"context"
@@ -16,10 +16,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/bench/internal/farmsim"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
@@ -32,16 +33,16 @@ const (
 	maxBurst = 100
 )
 
-// replayFigures runs a case of the simulation through a coordinator process, on scripted workers
+// MeasureReplay runs a case of the simulation through a coordinator process, on scripted workers
 // that sleep for the simulated durations.
-func replayFigures(ctx context.Context, o *options, r *report) (err error) {
+func MeasureReplay(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
 	defer cancel()
 	replay, err := farmsim.NewReplay(replayBursts)
 	if err != nil {
 		return err
 	}
-	dir, err := os.MkdirTemp(o.dir, "replay-")
+	dir, err := os.MkdirTemp(o.Dir, "replay-")
 	if err != nil {
 		return err
 	}
@@ -53,7 +54,7 @@ func replayFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err := l.Close(); err != nil {
 		return err
 	}
-	c, err := cluster.Start(ctx, cluster.Config{Binary: o.binary, Dir: dir, Env: []string{"DISTORCH_COMFY_LISTEN=" + l.Addr().String()}})
+	c, err := cluster.Start(ctx, cluster.Config{Binary: o.Binary, Dir: dir, Env: []string{"DISTORCH_COMFY_LISTEN=" + l.Addr().String()}})
 	if err != nil {
 		return err
 	}
@@ -126,7 +127,7 @@ func replayNode(replay farmsim.Replay, speed farmsim.ReplayWorker) func(context.
 	}
 }
 
-func measureReplay(ctx context.Context, r *report, replay farmsim.Replay, url string) error {
+func measureReplay(ctx context.Context, r *harness.Report, replay farmsim.Replay, url string) error {
 	client, err := newComfyClient(ctx, url, "replay")
 	if err != nil {
 		return err
@@ -158,7 +159,7 @@ func measureReplay(ctx context.Context, r *report, replay farmsim.Replay, url st
 		}
 	}
 	n := float64(len(replay.Bursts) - 1)
-	r.figure("home, 4 at once: deviation from the simulation", math.Abs(measured/simulated-1), target{want: 0.15, below: true},
+	r.Figure("home, 4 at once: deviation from the simulation", math.Abs(measured/simulated-1), harness.Target{Want: 0.15, IsMax: true},
 		"means of %.0f bursts at ten times the speed: %.1f s measured, %.1f s simulated, %.1f s simulated for the baseline", n, measured/n, simulated/n, baseline/n)
 	return nil
 }

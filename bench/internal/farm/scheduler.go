@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"context"
@@ -10,16 +10,17 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/internal/farmsim"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/cputime"
 )
 
-// farmFigures compares the scheduler with its baseline in a simulation, and times its decisions.
-func farmFigures(ctx context.Context, o *options, r *report) error {
+// MeasureScheduler compares the scheduler with its baseline in a simulation, and times its decisions.
+func MeasureScheduler(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	for _, c := range farmsim.Cases() {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if !o.parts.MatchString(c.Name) {
+		if !o.Parts.MatchString(c.Name) {
 			continue
 		}
 		got, err := c.Run()
@@ -30,10 +31,10 @@ func farmFigures(ctx context.Context, o *options, r *report) error {
 		if got.InRange > 0 {
 			detail += fmt.Sprintf("; end error %.0f %%, in range %.0f %%", 100*got.Error90, 100*got.InRange)
 		}
-		r.figure(c.Name, got.Learned/got.Baseline, target{want: c.Target, below: true}, "%s", detail)
+		r.Figure(c.Name, got.Learned/got.Baseline, harness.Target{Want: c.Target, IsMax: true}, "%s", detail)
 	}
 	for _, shape := range farmsim.Shapes() {
-		if name := "decision in ms, " + shape.Name; o.parts.MatchString(name) {
+		if name := "decision in ms, " + shape.Name; o.Parts.MatchString(name) {
 			if err := timeDecision(ctx, o, r, name, shape); err != nil {
 				return err
 			}
@@ -43,7 +44,7 @@ func farmFigures(ctx context.Context, o *options, r *report) error {
 }
 
 // timeDecision reports the CPU time of one decision and of one forecast.
-func timeDecision(ctx context.Context, o *options, r *report, name string, shape farmsim.Shape) error {
+func timeDecision(ctx context.Context, o *harness.Options, r *harness.Report, name string, shape farmsim.Shape) error {
 	state := shape.Build()
 	runtime.GC() // The garbage of building the state is no cost of a decision.
 	decide := func(context.Context) (time.Duration, error) {
@@ -53,12 +54,12 @@ func timeDecision(ctx context.Context, o *options, r *report, name string, shape
 		}
 		return cputime.Used() - before, nil
 	}
-	times, err := alternate(ctx, o.rounds, decide)
+	times, err := harness.Alternate(ctx, o.Rounds, decide)
 	if err != nil {
 		return err
 	}
 	before := cputime.Used()
 	state.Queue.Snapshot(state.Now, state.Workers).Forecast()
-	r.figure(name, 1000*median(times[0]).Seconds(), target{want: 10, below: true}, "all expected ends take %.2f s", (cputime.Used() - before).Seconds())
+	r.Figure(name, 1000*harness.Median(times[0]).Seconds(), harness.Target{Want: 10, IsMax: true}, "all expected ends take %.2f s", (cputime.Used() - before).Seconds())
 	return nil
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package farm
 
 import (
 	"bytes"
@@ -18,16 +18,6 @@ import (
 
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
-
-// storageSections measure how the farm moves and stores files.
-func storageSections() []section {
-	return []section{
-		{"inputs", "transfers of shared inputs to two workers", inputFigures},
-		{"large-result", "the coordinator's memory while a result of 2 GB passes", largeResultFigures},
-		{"bucket", "a restart with 100,000 results in an S3 server against 10,000", bucketFigures},
-		{"queue-baseline", "the queue against that of an earlier release", baselineFigures},
-	}
-}
 
 // newBucketFolder returns an unused folder in the bucket of the server that test/s3 has started, and the
 // environment that makes a coordinator use it.

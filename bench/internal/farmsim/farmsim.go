@@ -7,7 +7,7 @@
 //
 // The scheduler sees only progress frames and ends. It gets no planner's figure and no file size.
 //
-// Only package bench imports it.
+// Only bench/internal/farm imports it.
 package farmsim
 
 import (

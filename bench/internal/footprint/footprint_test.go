@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	modelPath = "../../demo/demo.safetensors"
+	modelPath = "../../../demo/demo.safetensors"
 	inFlight  = 2
 	tolerance = 0.05
 )

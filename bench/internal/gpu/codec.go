@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package gpu
 
 import (
 	"context"
@@ -10,6 +10,8 @@ import (
 	"time"
 
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/trial"
 	"github.com/distorch/distorch/model/graph"
@@ -19,7 +21,7 @@ import (
 // codecFigures compares the state codec, unfused and fused, with a block of WAN 14B at 480p.
 func (g *gpuBench) codecFigures(ctx context.Context) (err error) {
 	model, state, frames := "wan2.1-14b", trial.VideoSize(), int64(81)
-	if g.o.small {
+	if g.o.Small {
 		model, state, frames = "wan2.1-1.3b", trial.Size{Tokens: 1560, Hidden: 1536}, 1
 	}
 	e, err := g.engine(ctx, 0)
@@ -36,15 +38,15 @@ func (g *gpuBench) codecFigures(ctx context.Context) (err error) {
 		return err
 	}
 	if d := s.Device(); !d.Unified {
-		g.r.gpu = d.Model
+		g.r.GPU = d.Model
 	}
 	measure := func(name string, k *kernels.Kernel) error {
 		r, err := trial.MeasureCodec(ctx, s, k, tensor.BF16, state)
 		if err != nil {
 			return err
 		}
-		g.r.figure(name+" state codec ÷ a block of "+model, r.Time.Seconds()/blockTime.Seconds(), target{0.03, true},
-			"%s to encode and decode %d tokens in %d bits, %s for the block; peak %v", seconds(r.Time), state.Tokens, trial.CodecBits, seconds(blockTime), r.TempBytes)
+		g.r.Figure(name+" state codec ÷ a block of "+model, r.Time.Seconds()/blockTime.Seconds(), harness.Target{Want: 0.03, IsMax: true},
+			"%s to encode and decode %d tokens in %d bits, %s for the block; peak %v", harness.Seconds(r.Time), state.Tokens, trial.CodecBits, harness.Seconds(blockTime), r.TempBytes)
 		if r.RelativeError != 0 || !r.SharesAreEqual || r.MemoryFault != "" {
 			return fmt.Errorf("the %s codec differs from the portable one, or exceeds its memory: %+v", name, r)
 		}
@@ -63,7 +65,7 @@ func (g *gpuBench) codecFigures(ctx context.Context) (err error) {
 // timeVideoBlock returns the time of a published model with a single block, at 832x480 pixels. It
 // includes the head and the tail, which are small beside a video's block.
 func (g *gpuBench) timeVideoBlock(ctx context.Context, e *torchengine.Engine, model string, frames int64) (time.Duration, error) {
-	m, err := graphOf(model)
+	m, err := synthetic.PublishedGraph(model)
 	if err != nil {
 		return 0, err
 	}
@@ -76,7 +78,7 @@ func (g *gpuBench) timeVideoBlock(ctx context.Context, e *torchengine.Engine, mo
 	if err != nil {
 		return 0, err
 	}
-	file, err := newVirtual(m, g.file.base)
+	file, err := synthetic.NewCheckpoint(m, g.file.Base)
 	if err != nil {
 		return 0, err
 	}
@@ -84,10 +86,10 @@ func (g *gpuBench) timeVideoBlock(ctx context.Context, e *torchengine.Engine, mo
 	if err != nil {
 		return 0, err
 	}
-	defer h.close()
-	times, err := alternate(ctx, g.o.rounds, h.forward)
+	defer h.Close()
+	times, err := harness.Alternate(ctx, g.o.Rounds, h.Forward)
 	if err != nil {
 		return 0, err
 	}
-	return median(times[0]), nil
+	return harness.Median(times[0]), nil
 }

@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package gpu
 
 import (
 	"context"
-	"embed"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -15,22 +14,19 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/pytorch"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// The Python sides travel in the binary: a machine with a GPU needs nothing
-// else.
-//
-//go:embed python/*.py
-var pythonSides embed.FS
-
-// unpack writes the Python sides into a folder.
-func unpack(dir string) error {
+// unpack writes the embedded Python programs into the folder of the run.
+func unpack(o *harness.Options) error {
 	for _, name := range []string{"forward.py", "rivals.py"} {
-		text, err := pythonSides.ReadFile("python/" + name)
+		text, err := o.Scripts.ReadFile("python/" + name)
 		if err == nil {
-			err = os.WriteFile(filepath.Join(dir, name), text, 0o600)
+			err = os.WriteFile(filepath.Join(o.Dir, name), text, 0o600)
 		}
 		if err != nil {
 			return err
@@ -41,7 +37,7 @@ func unpack(dir string) error {
 
 // eager is a forward in eager PyTorch in a process of its own.
 type eager struct {
-	*torch
+	*pytorch.Process
 	dir       string
 	attention string // that PyTorch chose
 }
@@ -52,29 +48,29 @@ type size struct {
 	text, wide, high              int64 // tokens, pixels
 }
 
-func (z size) model() *graph.Model { return modelOf(z.hidden, z.heads, z.double, z.single) }
+func (z size) model() *graph.Model { return synthetic.FluxGraph(z.hidden, z.heads, z.double, z.single) }
 
 // startEager loads the model on a device.
-func startEager(ctx context.Context, o *options, z size, device string, compute tensor.DType) (_ *eager, err error) {
-	cmd := exec.CommandContext(ctx, o.python, filepath.Join(o.dir, "forward.py"), strconv.Itoa(o.threads))
-	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS="+strconv.Itoa(o.threads), "MKL_NUM_THREADS="+strconv.Itoa(o.threads))
-	t, err := startPython(cmd)
+func startEager(ctx context.Context, o *harness.Options, z size, device string, compute tensor.DType) (_ *eager, err error) {
+	cmd := exec.CommandContext(ctx, o.Python, filepath.Join(o.Dir, "forward.py"), strconv.Itoa(o.Threads))
+	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS="+strconv.Itoa(o.Threads), "MKL_NUM_THREADS="+strconv.Itoa(o.Threads))
+	t, err := pytorch.Start(cmd)
 	if err != nil {
 		return nil, err
 	}
-	e := &eager{torch: t, dir: o.dir}
+	e := &eager{Process: t, dir: o.Dir}
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, t.close())
+			err = errors.Join(err, t.Close())
 		}
 	}()
 	var loaded struct {
 		Attention string `json:"attention"`
 	}
-	err = t.ask(map[string]any{
+	err = t.Ask(map[string]any{
 		"op": "load", "device": device, "dtype": map[tensor.DType]string{tensor.F32: "f32", tensor.BF16: "bf16"}[compute],
 		"hidden": z.hidden, "heads": z.heads, "double": z.double, "single": z.single, "text": z.text,
-		"rows": z.high / 16, "cols": z.wide / 16, "base": filepath.Join(o.dir, "base.bin"),
+		"rows": z.high / 16, "cols": z.wide / 16, "base": filepath.Join(o.Dir, "base.bin"),
 	}, &loaded)
 	e.attention = loaded.Attention
 	return e, err
@@ -90,13 +86,13 @@ func (e *eager) give(parts ...func() (graph.Layout, []byte)) error {
 			}
 		}
 	}
-	return e.ask(map[string]any{"op": "inputs", "dir": e.dir}, nil)
+	return e.Ask(map[string]any{"op": "inputs", "dir": e.dir}, nil)
 }
 
 // output is the last forward's.
 func (e *eager) output() ([]float32, error) {
 	path := filepath.Join(e.dir, "out.bin")
-	if err := e.ask(map[string]any{"op": "output", "file": path}, nil); err != nil {
+	if err := e.Ask(map[string]any{"op": "output", "file": path}, nil); err != nil {
 		return nil, err
 	}
 	raw, err := os.ReadFile(path)
@@ -107,8 +103,8 @@ func (e *eager) output() ([]float32, error) {
 	return v, tensor.ToF32(v, raw, tensor.F32)
 }
 
-// rival is what rivals.py says of one way to offload.
-type rival struct {
+// baseline is the result of rivals.py for one offloading method.
+type baseline struct {
 	Seconds  []float64         `json:"seconds"`
 	Load     float64           `json:"load"`
 	Peak     int64             `json:"peak"`
@@ -116,18 +112,18 @@ type rival struct {
 	Error    string            `json:"error"`
 }
 
-// runRival runs one way to offload; steps are measured after a warming one.
-func runRival(ctx context.Context, o *options, how string, cap tensor.Bytes, steps int, more ...string) (rival, error) {
+// runBaseline times one offloading method, after a warm-up step.
+func runBaseline(ctx context.Context, o *harness.Options, how string, cap tensor.Bytes, steps int, more ...string) (baseline, error) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
 	defer cancel()
-	args := append([]string{filepath.Join(o.dir, "rivals.py"), how, fmt.Sprint(float64(cap) / 1e9), strconv.Itoa(steps), filepath.Join(o.dir, "base.bin")}, more...)
-	cmd := exec.CommandContext(ctx, o.python, args...)
+	args := append([]string{filepath.Join(o.Dir, "rivals.py"), how, fmt.Sprint(float64(cap) / 1e9), strconv.Itoa(steps), filepath.Join(o.Dir, "base.bin")}, more...)
+	cmd := exec.CommandContext(ctx, o.Python, args...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
 	if err != nil {
-		return rival{}, fmt.Errorf("%s: %w", how, err)
+		return baseline{}, fmt.Errorf("%s: %w", how, err)
 	}
-	var r rival
+	var r baseline
 	if err := json.Unmarshal(out, &r); err != nil {
 		return r, fmt.Errorf("%s said %q: %w", how, out, err)
 	}

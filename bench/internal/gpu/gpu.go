@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package gpu compares the torch engine with eager PyTorch and ComfyUI, on a GPU or on the CPU.
+//
+// Only the command bench imports it.
+package gpu
 
 import (
 	"bytes"
@@ -11,9 +14,11 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/distorch/distorch/agent/engine"
+	engine "github.com/distorch/distorch/agent/engine"
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -24,11 +29,11 @@ const gpuCap tensor.Bytes = 12e9
 
 // gpuBench is one run of the figures on a GPU.
 type gpuBench struct {
-	o       *options
-	r       *report
+	o       *harness.Options
+	r       *harness.Report
 	z       size
 	program *graph.Program
-	file    *virtual
+	file    *synthetic.Checkpoint
 	device  engine.DeviceID
 	began   time.Time
 
@@ -46,48 +51,48 @@ type gpuPart struct {
 	run  func(context.Context) error
 }
 
-// gpuFigures measures FLUX.1-dev's shapes with random bf16 weights on the first
+// Measure measures FLUX.1-dev's shapes with random bf16 weights on the first
 // GPU: resident against eager PyTorch, streamed under a cap against the larger
 // of compute and transfer and against other programs, as two members and two
 // ranks, and that bits are equal. It then times the state codec, and compares each fused kernel with ComfyUI.
-func gpuFigures(ctx context.Context, o *options, r *report) (err error) {
+func Measure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	g := &gpuBench{o: o, r: r, began: time.Now(), z: size{3072, 24, 19, 38, 512, 1024, 1024}}
-	if o.small {
+	if o.Small {
 		g.z = size{256, 2, 8, 12, 64, 256, 256}
 	}
-	numbers := base()
-	if err := errors.Join(unpack(o.dir), writeBase(filepath.Join(o.dir, "base.bin"), numbers)); err != nil {
+	numbers := synthetic.NewBase()
+	if err := errors.Join(unpack(o), synthetic.WriteBase(filepath.Join(o.Dir, "base.bin"), numbers)); err != nil {
 		return err
 	}
-	if g.program, err = specialise(g.z.model(), tensor.BF16, g.z.wide, g.z.high, g.z.text); err != nil {
+	if g.program, err = synthetic.Specialise(g.z.model(), tensor.BF16, g.z.wide, g.z.high, g.z.text); err != nil {
 		return err
 	}
-	if g.file, err = newVirtual(g.program.Model, numbers); err != nil {
+	if g.file, err = synthetic.NewCheckpoint(g.program.Model, numbers); err != nil {
 		return err
 	}
 	var failed []error
-	parts := []gpuPart{{"resident", g.residentFigures}, {"streamed", g.streamedFigures}, {"rivals", g.rivalFigures}, {"shared", g.sharedFigures}, {"codec", g.codecFigures}}
+	parts := []gpuPart{{"resident", g.residentFigures}, {"streamed", g.streamedFigures}, {"rivals", g.baselineFigures}, {"shared", g.sharedFigures}, {"codec", g.codecFigures}}
 	for _, part := range append(parts, g.kernelParts()...) {
-		if !g.o.parts.MatchString(part.name) {
+		if !g.o.Parts.MatchString(part.name) {
 			continue
 		}
 		if err := part.run(ctx); err != nil {
-			r.note("failed: %s: %v", part.name, err)
+			r.Note("failed: %s: %v", part.name, err)
 			failed = append(failed, fmt.Errorf("%s: %w", part.name, err))
 		}
-		r.note("%s: %.0f s since the start", part.name, time.Since(g.began).Seconds())
+		r.Note("%s: %.0f s since the start", part.name, time.Since(g.began).Seconds())
 	}
 	return errors.Join(failed...)
 }
 
 // engine starts a worker whose sessions may take so much of the card.
 func (g *gpuBench) engine(ctx context.Context, limit tensor.Bytes) (*torchengine.Engine, error) {
-	e, err := torchengine.New(torchengine.Config{Python: g.o.python, Threads: g.o.threads, Memory: limit, Only: engine.DeviceID(g.o.device)})
+	e, err := torchengine.New(torchengine.Config{Python: g.o.Python, Threads: g.o.Threads, Memory: limit, Only: engine.DeviceID(g.o.Device)})
 	if err != nil {
 		return nil, err
 	}
 	devices, err := e.Devices(ctx)
-	if err == nil && (len(devices) == 0 || devices[0].Unified && g.o.device == "") {
+	if err == nil && (len(devices) == 0 || devices[0].Unified && g.o.Device == "") {
 		err = errors.New("PyTorch sees no GPU here")
 	}
 	if err != nil {
@@ -98,19 +103,19 @@ func (g *gpuBench) engine(ctx context.Context, limit tensor.Bytes) (*torchengine
 }
 
 // same runs a forward and holds its bits against those of the resident stage.
-func (g *gpuBench) same(ctx context.Context, h *chain, what string) error {
-	clear(h.output())
-	if _, err := h.forward(ctx); err != nil {
+func (g *gpuBench) same(ctx context.Context, h *synthetic.Chain, what string) error {
+	clear(h.Output())
+	if _, err := h.Forward(ctx); err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
 	if g.resident == nil {
-		g.resident = bytes.Clone(h.output()) // there was no resident stage
+		g.resident = bytes.Clone(h.Output()) // there was no resident stage
 		return nil
 	}
-	if !bytes.Equal(h.output(), g.resident) {
+	if !bytes.Equal(h.Output(), g.resident) {
 		return fmt.Errorf("%s: other bits than the resident stage's", what)
 	}
-	g.r.note("%s: the same bits", what)
+	g.r.Note("%s: the same bits", what)
 	return nil
 }
 
@@ -128,11 +133,11 @@ func (g *gpuBench) residentFigures(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	defer h.close()
-	g.need = h.stages[0].Need().Device
-	d := h.sessions[0].Device()
-	g.r.gpu = d.Model
-	g.r.note("%s (%s), %v; %v of weights loaded in %s; %d+%d blocks, %d tokens", d.Model, d.ISA, d.Class(tensor.BF16), g.file.Size(), seconds(time.Since(began)),
+	defer h.Close()
+	g.need = h.Stages[0].Need().Device
+	d := h.Sessions[0].Device()
+	g.r.GPU = d.Model
+	g.r.Note("%s (%s), %v; %v of weights loaded in %s; %d+%d blocks, %d tokens", d.Model, d.ISA, d.Class(tensor.BF16), g.file.Size(), harness.Seconds(time.Since(began)),
 		g.z.double, g.z.single, g.program.Dims["S"])
 	if err := g.againstEager(ctx, h); err != nil {
 		return err
@@ -148,7 +153,7 @@ func (g *gpuBench) residentFigures(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	defer two.close()
+	defer two.Close()
 	return g.same(ctx, two, "two stages on the card")
 }
 
@@ -157,11 +162,11 @@ func (g *gpuBench) residentFigures(ctx context.Context) (err error) {
 func (g *gpuBench) agrees(ctx context.Context) (err error) {
 	z := g.z
 	z.double, z.single = 2, 4
-	p, err := specialise(z.model(), tensor.F32, z.wide, z.high, z.text)
+	p, err := synthetic.Specialise(z.model(), tensor.F32, z.wide, z.high, z.text)
 	if err != nil {
 		return err
 	}
-	file, err := newVirtual(p.Model, g.file.base)
+	file, err := synthetic.NewCheckpoint(p.Model, g.file.Base)
 	if err != nil {
 		return err
 	}
@@ -174,27 +179,27 @@ func (g *gpuBench) agrees(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	defer h.close()
+	defer h.Close()
 	eager, err := startEager(ctx, g.o, z, g.eagerDevice(h), tensor.F32)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, eager.close()) }()
-	if err := h.shareInputs(eager, p); err != nil {
+	defer func() { err = errors.Join(err, eager.Close()) }()
+	if err := eager.shareInputs(h, p); err != nil {
 		return err
 	}
-	if _, err := h.forward(ctx); err != nil {
+	if _, err := h.Forward(ctx); err != nil {
 		return err
 	}
-	if _, err := eager.forward(ctx); err != nil {
+	if _, err := eager.Forward(ctx); err != nil {
 		return err
 	}
-	off, err := eager.distance(h.output())
+	off, err := eager.distance(h.Output())
 	if err != nil {
 		return err
 	}
 	const most = 1e-4
-	g.r.figure("2+4 blocks in f32: off eager PyTorch's output", off, target{most, true}, "the largest difference over the largest value: %.2g", off)
+	g.r.Figure("2+4 blocks in f32: off eager PyTorch's output", off, harness.Target{Want: most, IsMax: true}, "the largest difference over the largest value: %.2g", off)
 	if off > most {
 		return fmt.Errorf("it is not the same forward: outputs of 2+4 blocks differ by %.3g", off)
 	}
@@ -202,48 +207,48 @@ func (g *gpuBench) agrees(ctx context.Context) (err error) {
 }
 
 // eagerDevice is where PyTorch runs beside it.
-func (g *gpuBench) eagerDevice(h *chain) string {
-	if d := h.sessions[0].Device(); g.o.small && d.Kind != "cuda" && d.Kind != "rocm" {
+func (g *gpuBench) eagerDevice(h *synthetic.Chain) string {
+	if d := h.Sessions[0].Device(); g.o.Small && d.Kind != "cuda" && d.Kind != "rocm" {
 		return "cpu"
 	}
 	return string(g.device)
 }
 
 // againstEager alternates resident steps with eager PyTorch's.
-func (g *gpuBench) againstEager(ctx context.Context, h *chain) (err error) {
+func (g *gpuBench) againstEager(ctx context.Context, h *synthetic.Chain) (err error) {
 	eager, err := startEager(ctx, g.o, g.z, g.eagerDevice(h), tensor.BF16)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, eager.close()) }()
-	if err := h.shareInputs(eager, g.program); err != nil {
+	defer func() { err = errors.Join(err, eager.Close()) }()
+	if err := eager.shareInputs(h, g.program); err != nil {
 		return err
 	}
 	for range 2 { // besides alternate's own warming round
-		if _, err := h.forward(ctx); err != nil {
+		if _, err := h.Forward(ctx); err != nil {
 			return err
 		}
-		if _, err := eager.forward(ctx); err != nil {
+		if _, err := eager.Forward(ctx); err != nil {
 			return err
 		}
 	}
-	times, err := alternate(ctx, g.o.rounds, h.forward, eager.forward)
+	times, err := harness.Alternate(ctx, g.o.Rounds, h.Forward, eager.Forward)
 	if err != nil {
 		return err
 	}
-	g.resident, g.compute = bytes.Clone(h.output()), median(times[0])
+	g.resident, g.compute = bytes.Clone(h.Output()), harness.Median(times[0])
 	off, err := eager.distance(g.resident)
 	if err != nil {
 		return err
 	}
-	g.r.figure("resident step ÷ eager PyTorch", medianRatio(times[1], times[0]), target{1.02, true}, "%s and %s; PyTorch %s, eager attention %s; outputs of all blocks in bf16 differ by %.2g",
-		seconds(g.compute), seconds(median(times[1])), eager.Version, eager.attention, off)
+	g.r.Figure("resident step ÷ eager PyTorch", harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.02, IsMax: true}, "%s and %s; PyTorch %s, eager attention %s; outputs of all blocks in bf16 differ by %.2g",
+		harness.Seconds(g.compute), harness.Seconds(harness.Median(times[1])), eager.Version, eager.attention, off)
 	return nil
 }
 
 // memory compares what was predicted, counted and really taken.
-func (g *gpuBench) memory(ctx context.Context, h *chain, what string) error {
-	m, ok := h.sessions[0].(interface {
+func (g *gpuBench) memory(ctx context.Context, h *synthetic.Chain, what string) error {
+	m, ok := h.Sessions[0].(interface {
 		Measured(ctx context.Context) (torchengine.Memory, error)
 	})
 	if !ok {
@@ -253,9 +258,9 @@ func (g *gpuBench) memory(ctx context.Context, h *chain, what string) error {
 	if err != nil || real.Peak == 0 {
 		return err
 	}
-	_, peak, _ := h.sessions[0].Account()
-	need := h.stages[0].Need().Device
-	g.r.figure(what+": real peak ÷ predicted", float64(real.Peak)/float64(need+real.Fixed), target{1.05, true}, "PyTorch took %v, of it %v for its libraries; predicted %v, counted %v",
+	_, peak, _ := h.Sessions[0].Account()
+	need := h.Stages[0].Need().Device
+	g.r.Figure(what+": real peak ÷ predicted", float64(real.Peak)/float64(need+real.Fixed), harness.Target{Want: 1.05, IsMax: true}, "PyTorch took %v, of it %v for its libraries; predicted %v, counted %v",
 		real.Peak, real.Fixed, need, peak)
 	return nil
 }
@@ -264,8 +269,8 @@ func (g *gpuBench) memory(ctx context.Context, h *chain, what string) error {
 // It is another process than the resident one.
 func (g *gpuBench) streamedFigures(ctx context.Context) (err error) {
 	limit := gpuCap
-	if g.o.small {
-		limit = g.need - tensor.Bytes(g.file.size/4)
+	if g.o.Small {
+		limit = g.need - g.file.Size()/4
 	}
 	e, err := g.engine(ctx, limit)
 	if err != nil {
@@ -273,37 +278,37 @@ func (g *gpuBench) streamedFigures(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, e.Close()) }()
 	began := time.Now()
-	h, err := openHost(ctx, e, g.device, g.file, g.program, func(c *stage.Config) { c.Ring = g.o.ring })
+	h, err := openHost(ctx, e, g.device, g.file, g.program, func(c *stage.Config) { c.Ring = g.o.Ring })
 	if err != nil {
 		return err
 	}
-	defer func() { h.close() }()
-	moved := h.stages[0].Moved()
+	defer func() { h.Close() }()
+	moved := h.Stages[0].Moved()
 	if len(moved) == 0 {
 		return errors.New("the model fits under the cap")
 	}
-	g.r.note("capped at %v: %d of %d blocks rest in pinned host memory (the first is %d, the last %d), ring of %d, loaded in %s", limit, len(moved), g.program.Model.Blocks(),
-		moved[0].Block, moved[len(moved)-1].Block, g.o.ring, seconds(time.Since(began)))
+	g.r.Note("capped at %v: %d of %d blocks rest in pinned host memory (the first is %d, the last %d), ring of %d, loaded in %s", limit, len(moved), g.program.Model.Blocks(),
+		moved[0].Block, moved[len(moved)-1].Block, g.o.Ring, harness.Seconds(time.Since(began)))
 	if err := g.same(ctx, h, "streamed, in a second process"); err != nil {
 		return err
 	}
-	carried := func() tensor.Bytes { t := h.stages[0].Traffic(); return t.Total().Streamed }
+	carried := func() tensor.Bytes { t := h.Stages[0].Traffic(); return t.Total().Streamed }
 	before := carried()
 	var steps []time.Duration
-	for range g.o.rounds {
-		d, err := h.forward(ctx)
+	for range g.o.Rounds {
+		d, err := h.Forward(ctx)
 		if err != nil {
 			return err
 		}
 		steps = append(steps, d)
 	}
-	streamed := (carried() - before) / tensor.Bytes(g.o.rounds)
+	streamed := (carried() - before) / tensor.Bytes(g.o.Rounds)
 	if err := errors.Join(g.same(ctx, h, "streamed, after many steps"), g.memory(ctx, h, "streamed")); err != nil {
 		return err
 	}
-	h.close() // the card is full of it
-	h = &chain{}
-	g.streamed = median(steps)
+	h.Close() // the card is full of it
+	h = &synthetic.Chain{}
+	g.streamed = harness.Median(steps)
 	return g.overlap(ctx, e, streamed)
 }
 
@@ -319,9 +324,9 @@ func (g *gpuBench) overlap(ctx context.Context, e *torchengine.Engine, streamed 
 		return err
 	}
 	step := g.streamed
-	g.r.figure("streamed step ÷ max(compute, transfer)", float64(step)/float64(max(g.compute, alone)), target{1.05, true},
-		"%s for %v a step; compute alone %s, transfer alone %s (%.1f GB/s), their sum %s", seconds(step), streamed, seconds(g.compute), seconds(alone),
-		float64(streamed)/alone.Seconds()/1e9, seconds(g.compute+alone))
+	g.r.Figure("streamed step ÷ max(compute, transfer)", float64(step)/float64(max(g.compute, alone)), harness.Target{Want: 1.05, IsMax: true},
+		"%s for %v a step; compute alone %s, transfer alone %s (%.1f GB/s), their sum %s", harness.Seconds(step), streamed, harness.Seconds(g.compute), harness.Seconds(alone),
+		float64(streamed)/alone.Seconds()/1e9, harness.Seconds(g.compute+alone))
 	return nil
 }
 
@@ -359,28 +364,28 @@ func (g *gpuBench) transfer(ctx context.Context, s engine.Session, total tensor.
 		}
 		times = append(times, time.Since(began))
 	}
-	return median(times), nil
+	return harness.Median(times), nil
 }
 
-// rivalFigures runs other programs' ways to offload under the same cap.
-func (g *gpuBench) rivalFigures(ctx context.Context) error {
+// farm.MeasureBaseline runs other programs' ways to offload under the same cap.
+func (g *gpuBench) baselineFigures(ctx context.Context) error {
 	if g.streamed == 0 {
 		return errors.New("there is no streamed step to compare with")
 	}
 	var more []string
-	if g.o.small {
+	if g.o.Small {
 		more = []string{"small"}
 	}
 	var failed []error
 	for _, how := range []string{"diffusers-blocks", "diffusers-leaves", "accelerate"} {
-		v, err := runRival(ctx, g.o, how, gpuCap, 3, more...)
+		v, err := runBaseline(ctx, g.o, how, gpuCap, 3, more...)
 		if err != nil {
-			g.r.note("%v", err)
+			g.r.Note("%v", err)
 			failed = append(failed, err)
 			continue
 		}
-		theirs := time.Duration(median(v.Seconds) * float64(time.Second))
-		g.r.figure("streamed step ÷ "+how, float64(g.streamed)/float64(theirs), target{1, true}, "%s and %s; peak %v; %v", seconds(g.streamed), seconds(theirs), tensor.Bytes(v.Peak), v.Versions)
+		theirs := time.Duration(harness.Median(v.Seconds) * float64(time.Second))
+		g.r.Figure("streamed step ÷ "+how, float64(g.streamed)/float64(theirs), harness.Target{Want: 1, IsMax: true}, "%s and %s; peak %v; %v", harness.Seconds(g.streamed), harness.Seconds(theirs), tensor.Bytes(v.Peak), v.Versions)
 	}
 	return errors.Join(failed...)
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package gpu
 
 import (
 	"context"
@@ -15,8 +15,11 @@ import (
 	"github.com/distorch/distorch/agent/catalog"
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/pytorch"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/internal/trial"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/tensor"
@@ -52,8 +55,8 @@ func comfyLayerFormat(role kernels.Role) map[string]any {
 // kernelFigure alternates forwards that use a kernel with ComfyUI's forwards of the same file. The
 // model has FLUX.1's width and few blocks, so that both sides fit on a GPU of 8 GB together.
 func (g *gpuBench) kernelFigure(ctx context.Context, k kernels.Kernel) (err error) {
-	if g.o.comfyui == "" {
-		g.r.note("%v: skipped, because -comfyui names no ComfyUI to compare with", k)
+	if g.o.ComfyUI == "" {
+		g.r.Note("%v: skipped, because -comfyui names no ComfyUI to compare with", k)
 		return nil
 	}
 	e, err := g.engine(ctx, 0)
@@ -67,12 +70,12 @@ func (g *gpuBench) kernelFigure(ctx context.Context, k kernels.Kernel) (err erro
 	}
 	z := g.z
 	z.double, z.single = 2, 4
-	path := filepath.Join(g.o.dir, "kernel.safetensors")
+	path := filepath.Join(g.o.Dir, "kernel.safetensors")
 	comfy, version, err := g.startComfyUI(ctx, z, k.Role, path)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, comfy.close()) }()
+	defer func() { err = errors.Join(err, comfy.Close()) }()
 	file, err := checkpoint.Open(path)
 	if err != nil {
 		return err
@@ -82,7 +85,7 @@ func (g *gpuBench) kernelFigure(ctx context.Context, k kernels.Kernel) (err erro
 	if err != nil {
 		return err
 	}
-	program, err := specialise(z.model(), tensor.BF16, z.wide, z.high, z.text)
+	program, err := synthetic.Specialise(z.model(), tensor.BF16, z.wide, z.high, z.text)
 	if err != nil {
 		return err
 	}
@@ -93,8 +96,8 @@ func (g *gpuBench) kernelFigure(ctx context.Context, k kernels.Kernel) (err erro
 	if err != nil {
 		return err
 	}
-	defer h.close()
-	if err := h.shareInputs(comfy, program); err != nil {
+	defer h.Close()
+	if err := comfy.shareInputs(h, program); err != nil {
 		return err
 	}
 	return g.compareWithComfyUI(ctx, h, comfy, k, fmt.Sprintf("%d+%d blocks with %v; ComfyUI %s", z.double, z.single, set, version))
@@ -115,15 +118,15 @@ func (g *gpuBench) kernelsWith(ctx context.Context, e *torchengine.Engine, k ker
 	set := kernels.Choose(kernels.ComfyUI, nil, kernels.Model{}, kernels.Device{}, g.trials)
 	set[k.Role] = k.Name
 	if err := g.trials.Check(set); err != nil {
-		g.r.note("skipped: %v", err)
+		g.r.Note("skipped: %v", err)
 		return nil, nil //nolint:nilnil // A GPU need not have every kernel.
 	}
 	return set, nil
 }
 
-// startComfyUI lets ComfyUI write a model to path in the format for a role, and load it.
+// comfyui.Start lets ComfyUI write a model to path in the format for a role, and load it.
 func (g *gpuBench) startComfyUI(ctx context.Context, z size, role kernels.Role, path string) (_ *eager, version string, err error) {
-	source := filepath.Join(g.o.dir, "kernel-source.safetensors")
+	source := filepath.Join(g.o.Dir, "kernel-source.safetensors")
 	if _, err := os.Stat(source); err != nil {
 		if err := weights.Write(source, weights.Entries(z.model(), func(string) tensor.DType { return tensor.BF16 })); err != nil {
 			return nil, "", err
@@ -132,7 +135,7 @@ func (g *gpuBench) startComfyUI(ctx context.Context, z size, role kernels.Role, 
 	if _, err := os.Stat(comfyForwardScript); err != nil {
 		return nil, "", fmt.Errorf("%w; run the kernel parts from the root of the repository", err)
 	}
-	args := []string{comfyForwardScript, g.o.comfyui, "--bf16-unet"}
+	args := []string{comfyForwardScript, g.o.ComfyUI, "--bf16-unet"}
 	if g.device == "cpu" {
 		args = append(args, "--cpu")
 	}
@@ -141,11 +144,11 @@ func (g *gpuBench) startComfyUI(ctx context.Context, z size, role kernels.Role, 
 	} else {
 		args = append(args, "--use-pytorch-cross-attention")
 	}
-	cmd := pythonThreads(exec.CommandContext(ctx, g.o.python, args...), g.o.threads)
+	cmd := pytorch.WithThreads(exec.CommandContext(ctx, g.o.Python, args...), g.o.Threads)
 	if index, isCUDA := strings.CutPrefix(string(g.device), "cuda:"); isCUDA && os.Getenv("CUDA_VISIBLE_DEVICES") == "" {
 		cmd.Env = append(cmd.Env, "CUDA_DEVICE_ORDER=PCI_BUS_ID", "CUDA_VISIBLE_DEVICES="+index)
 	}
-	process, err := startPython(cmd)
+	process, err := pytorch.Start(cmd)
 	if err != nil {
 		return nil, "", err
 	}
@@ -153,30 +156,30 @@ func (g *gpuBench) startComfyUI(ctx context.Context, z size, role kernels.Role, 
 		Version string `json:"comfyui"`
 	}
 	request := map[string]any{"op": "load", "source": source, "target": path, "format": comfyLayerFormat(role), "width": z.wide, "height": z.high, "text": z.text}
-	if err := process.ask(request, &loaded); err != nil {
-		return nil, "", errors.Join(err, process.close())
+	if err := process.Ask(request, &loaded); err != nil {
+		return nil, "", errors.Join(err, process.Close())
 	}
-	return &eager{torch: process, dir: g.o.dir}, loaded.Version, nil
+	return &eager{Process: process, dir: g.o.Dir}, loaded.Version, nil
 }
 
 // maxComfyDifference bounds the difference of the outputs, relative to the largest value. It allows
 // for inputs in 4 bits, and shows that both sides compute the same model.
 const maxComfyDifference = 0.25
 
-func (g *gpuBench) compareWithComfyUI(ctx context.Context, h *chain, comfy *eager, k kernels.Kernel, detail string) error {
-	times, err := alternate(ctx, g.o.rounds, h.forward, comfy.forward)
+func (g *gpuBench) compareWithComfyUI(ctx context.Context, h *synthetic.Chain, comfy *eager, k kernels.Kernel, detail string) error {
+	times, err := harness.Alternate(ctx, g.o.Rounds, h.Forward, comfy.Forward)
 	if err != nil {
 		return err
 	}
-	difference, err := comfy.distance(h.output())
+	difference, err := comfy.distance(h.Output())
 	if err != nil {
 		return err
 	}
-	if d := h.sessions[0].Device(); !d.Unified {
-		g.r.gpu = d.Model
+	if d := h.Sessions[0].Device(); !d.Unified {
+		g.r.GPU = d.Model
 	}
-	g.r.figure(fmt.Sprintf("step with %v ÷ ComfyUI", k), medianRatio(times[1], times[0]), target{1.05, true}, "%s and %s; %s; outputs differ by %.2g",
-		seconds(median(times[0])), seconds(median(times[1])), detail, difference)
+	g.r.Figure(fmt.Sprintf("step with %v ÷ ComfyUI", k), harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.05, IsMax: true}, "%s and %s; %s; outputs differ by %.2g",
+		harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])), detail, difference)
 	if difference > maxComfyDifference {
 		return fmt.Errorf("the outputs differ by %.3g, and at most %.3g is allowed", difference, maxComfyDifference)
 	}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package gpu
 
 import (
 	"bytes"
@@ -15,6 +15,9 @@ import (
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/ranks"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/parallel"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -31,11 +34,11 @@ type forwarding = func(context.Context) ([]byte, error)
 func (g *gpuBench) sharedFigures(ctx context.Context) (err error) {
 	z := g.z
 	z.double, z.single = (z.double+4)/5, (z.single+4)/5
-	p, err := specialise(z.model(), tensor.BF16, z.wide, z.high, z.text)
+	p, err := synthetic.Specialise(z.model(), tensor.BF16, z.wide, z.high, z.text)
 	if err != nil {
 		return err
 	}
-	file, err := newVirtual(p.Model, g.file.base)
+	file, err := synthetic.NewCheckpoint(p.Model, g.file.Base)
 	if err != nil {
 		return err
 	}
@@ -56,14 +59,14 @@ func (g *gpuBench) sharedFigures(ctx context.Context) (err error) {
 		return err
 	}
 	defer given.Free()
-	fillInputs(given.Host(), layout)
+	synthetic.FillInputs(given.Host(), layout)
 	cfg := stage.Config{Program: p, Blocks: p.Model.Blocks(), Head: true, Tail: true, Checkpoint: stage.Checkpoint{File: file}, ReadWorkers: 8}
-	alone, closeAlone, err := oneStage(ctx, cfg, sessions[0], given)
+	alone, closeAlone, err := parallel.LoadStage(ctx, cfg, sessions[0], given)
 	if err != nil {
 		return err
 	}
 	defer closeAlone()
-	g.r.note("one card as two: %s, %d+%d blocks, %d tokens", sessions[0].Device().Class(tensor.BF16), z.double, z.single, p.Dims["S"])
+	g.r.Note("one card as two: %s, %d+%d blocks, %d tokens", sessions[0].Device().Class(tensor.BF16), z.double, z.single, p.Dims["S"])
 	var failed []error
 	for _, way := range []struct {
 		name string
@@ -71,10 +74,10 @@ func (g *gpuBench) sharedFigures(ctx context.Context) (err error) {
 	}{
 		{"two members", func() (forwarding, func(), error) { return g.halves(ctx, cfg, sessions[1:], given) }},
 		{"two ranks", func() (forwarding, func(), error) {
-			return twoRanks(ctx, ranks.Config{Stage: cfg}, sessions[1:], given)
+			return parallel.LoadRanks(ctx, ranks.Config{Stage: cfg}, sessions[1:], given)
 		}},
 		{"two ranks, sums", func() (forwarding, func(), error) {
-			return twoRanks(ctx, ranks.Config{Stage: cfg, Sums: true}, sessions[1:], given)
+			return parallel.LoadRanks(ctx, ranks.Config{Stage: cfg, Sums: true}, sessions[1:], given)
 		}},
 	} {
 		two, closeTwo, err := way.load()
@@ -91,12 +94,12 @@ func (g *gpuBench) sharedFigures(ctx context.Context) (err error) {
 
 // againstAlone alternates steps of both, whose outputs have n bytes.
 func (g *gpuBench) againstAlone(ctx context.Context, name string, n tensor.Bytes, alone, two forwarding) error {
-	times, outputs, err := compare(ctx, g.o.rounds, alone, two)
+	times, outputs, err := parallel.CompareForwards(ctx, g.o.Rounds, alone, two)
 	if err != nil {
 		return err
 	}
 	want, got := outputs[0][:n], outputs[1][:n]
-	off, err := differ(got, floats(want))
+	off, err := differ(got, synthetic.Floats(want))
 	if err != nil {
 		return err
 	}
@@ -104,7 +107,7 @@ func (g *gpuBench) againstAlone(ctx context.Context, name string, n tensor.Bytes
 	if !bytes.Equal(got, want) {
 		bits = fmt.Sprintf("other bits, off by %.2g of the largest value", off)
 	}
-	g.r.figure(name+" ÷ the card alone", medianRatio(times[0], times[1]), target{1.1, true}, "%s and %s; %s", seconds(median(times[1])), seconds(median(times[0])), bits)
+	g.r.Figure(name+" ÷ the card alone", harness.MedianRatio(times[0], times[1]), harness.Target{Want: 1.1, IsMax: true}, "%s and %s; %s", harness.Seconds(harness.Median(times[1])), harness.Seconds(harness.Median(times[0])), bits)
 	if off > sharedOff {
 		return fmt.Errorf("outputs differ by %.3g, at most %.3g is right", off, sharedOff)
 	}
@@ -113,15 +116,15 @@ func (g *gpuBench) againstAlone(ctx context.Context, name string, n tensor.Bytes
 
 // halves loads members with equal shares, and says what their trial of rows finds.
 func (g *gpuBench) halves(ctx context.Context, cfg stage.Config, sessions []engine.Session, given engine.Buffer) (_ forwarding, _ func(), err error) {
-	members, runs, closeAll, err := loadMembers(ctx, cfg, sessions)
+	members, runs, closeAll, err := parallel.LoadMembers(ctx, cfg, sessions)
 	if err != nil {
 		return nil, nil, err
 	}
 	parts := runs[0].Split(1, 1)
 	if unlike := runs[0].Alike(ctx, parts); unlike != nil {
-		g.r.note("the trial of rows: %v", unlike)
+		g.r.Note("the trial of rows: %v", unlike)
 	} else {
-		g.r.note("the trial of rows finds the same bits")
+		g.r.Note("the trial of rows finds the same bits")
 	}
 	return func(ctx context.Context) ([]byte, error) {
 		local := group.NewLocal(members...)

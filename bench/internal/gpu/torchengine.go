@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package gpu
 
 import (
 	"context"
@@ -10,19 +10,21 @@ import (
 	"math"
 	"path/filepath"
 
-	"github.com/distorch/distorch/agent/engine"
+	engine "github.com/distorch/distorch/agent/engine"
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
 // openHost loads a model cut at cuts; each changes every stage's configuration.
-func openHost(ctx context.Context, e engine.Engine, id engine.DeviceID, f *virtual, p *graph.Program, each func(*stage.Config), cuts ...int) (_ *chain, err error) {
-	h := &chain{}
+func openHost(ctx context.Context, e engine.Engine, id engine.DeviceID, f *synthetic.Checkpoint, p *graph.Program, each func(*stage.Config), cuts ...int) (_ *synthetic.Chain, err error) {
+	h := &synthetic.Chain{}
 	defer func() {
 		if err != nil {
-			h.close()
+			h.Close()
 		}
 	}()
 	first := 0
@@ -34,26 +36,26 @@ func openHost(ctx context.Context, e engine.Engine, id engine.DeviceID, f *virtu
 		if each != nil {
 			each(&cfg)
 		}
-		if err := h.load(ctx, e, id, cfg); err != nil {
+		if err := h.Load(ctx, e, id, cfg); err != nil {
 			return nil, err
 		}
 		first = end
 	}
 	layout := graph.ConditioningLayout(p)
-	if h.conditioning, err = h.sessions[0].HostBuffer(layout.Bytes); err != nil {
+	if h.Conditioning, err = h.Sessions[0].HostBuffer(layout.Bytes); err != nil {
 		return nil, err
 	}
 	step, _ := graph.StepLayout(p)
-	fillInputs(h.conditioning.Host(), layout)
-	fillInputs(h.stages[0].Inputs[0].Host(), step)
+	synthetic.FillInputs(h.Conditioning.Host(), layout)
+	synthetic.FillInputs(h.Stages[0].Inputs[0].Host(), step)
 	return h, nil
 }
 
-// shareInputs gives both layouts to an eager side.
-func (c *chain) shareInputs(e *eager, p *graph.Program) error {
+// shareInputs sends the conditioning and the step inputs of c to PyTorch.
+func (e *eager) shareInputs(c *synthetic.Chain, p *graph.Program) error {
 	return e.give(
-		func() (graph.Layout, []byte) { return graph.ConditioningLayout(p), c.conditioning.Host() },
-		func() (graph.Layout, []byte) { l, _ := graph.StepLayout(p); return l, c.stages[0].Inputs[0].Host() },
+		func() (graph.Layout, []byte) { return graph.ConditioningLayout(p), c.Conditioning.Host() },
+		func() (graph.Layout, []byte) { l, _ := graph.StepLayout(p); return l, c.Stages[0].Inputs[0].Host() },
 	)
 }
 
@@ -86,15 +88,15 @@ func differ(raw []byte, want []float32) (float64, error) {
 	return diff / top, nil
 }
 
-// torchFigures compares a whole forward of the torch engine on the CPU with
+// MeasureTorch compares a whole forward of the torch engine on the CPU with
 // eager PyTorch's.
-func torchFigures(ctx context.Context, o *options, r *report) error {
-	z := size{smallHidden, smallHeads, 1, 2, smallText, smallWidth, smallHeight}
-	numbers := base()
-	if err := errors.Join(unpack(o.dir), writeBase(filepath.Join(o.dir, "base.bin"), numbers)); err != nil {
+func MeasureTorch(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	z := size{synthetic.SmallHidden, synthetic.SmallHeads, 1, 2, synthetic.SmallText, synthetic.SmallWidth, synthetic.SmallHeight}
+	numbers := synthetic.NewBase()
+	if err := errors.Join(unpack(o), synthetic.WriteBase(filepath.Join(o.Dir, "base.bin"), numbers)); err != nil {
 		return err
 	}
-	e, err := torchengine.New(torchengine.Config{Python: o.python, Threads: o.threads, Only: "cpu"})
+	e, err := torchengine.New(torchengine.Config{Python: o.Python, Threads: o.Threads, Only: "cpu"})
 	if err != nil {
 		return err
 	}
@@ -108,12 +110,12 @@ func torchFigures(ctx context.Context, o *options, r *report) error {
 	return errors.Join(failed...)
 }
 
-func torchFigure(ctx context.Context, o *options, r *report, e *torchengine.Engine, z size, numbers []byte, compute tensor.DType) (err error) {
-	p, err := specialise(z.model(), compute, z.wide, z.high, z.text)
+func torchFigure(ctx context.Context, o *harness.Options, r *harness.Report, e *torchengine.Engine, z size, numbers []byte, compute tensor.DType) (err error) {
+	p, err := synthetic.Specialise(z.model(), compute, z.wide, z.high, z.text)
 	if err != nil {
 		return err
 	}
-	f, err := newVirtual(p.Model, numbers)
+	f, err := synthetic.NewCheckpoint(p.Model, numbers)
 	if err != nil {
 		return err
 	}
@@ -121,27 +123,27 @@ func torchFigure(ctx context.Context, o *options, r *report, e *torchengine.Engi
 	if err != nil {
 		return err
 	}
-	defer h.close()
+	defer h.Close()
 	eager, err := startEager(ctx, o, z, "cpu", compute)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, eager.close()) }()
-	if err := h.shareInputs(eager, p); err != nil {
+	defer func() { err = errors.Join(err, eager.Close()) }()
+	if err := eager.shareInputs(h, p); err != nil {
 		return err
 	}
-	times, err := alternate(ctx, o.rounds, h.forward, eager.forward)
+	times, err := harness.Alternate(ctx, o.Rounds, h.Forward, eager.Forward)
 	if err != nil {
 		return err
 	}
-	off, err := eager.distance(h.output())
+	off, err := eager.distance(h.Output())
 	if err != nil {
 		return err
 	}
 	tolerance := map[tensor.DType]float64{tensor.F32: 1e-5, tensor.BF16: 4e-2}[compute]
-	r.figure("torch engine ÷ eager PyTorch, "+compute.String(), medianRatio(times[1], times[0]), target{1.05, true},
-		"%s and %s for a forward, PyTorch %s (%s), %d threads each; outputs differ by %.2g", seconds(median(times[0])), seconds(median(times[1])),
-		eager.Version, h.sessions[0].Device().Class(compute), o.threads, off)
+	r.Figure("torch engine ÷ eager PyTorch, "+compute.String(), harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.05, IsMax: true},
+		"%s and %s for a forward, PyTorch %s (%s), %d threads each; outputs differ by %.2g", harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])),
+		eager.Version, h.Sessions[0].Device().Class(compute), o.Threads, off)
 	if off > tolerance {
 		return fmt.Errorf("outputs differ by %.3g, at most %.3g is right", off, tolerance)
 	}

@@ -1,13 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package household
 
 import (
 	"context"
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
@@ -18,24 +19,24 @@ func (b *householdBench) compareAfterQueue(ctx context.Context, p householdPart)
 	if err := b.startBoth(ctx); err != nil {
 		return err
 	}
-	single := func(h *household) side {
+	single := func(h *Home) harness.Side {
 		round := 0
 		return func(ctx context.Context) (time.Duration, error) {
 			if round++; h == b.two {
-				if _, _, err := h.comfy.run(ctx, h.writer.queue(round, queued)); err != nil {
+				if _, _, err := h.Comfy.Run(ctx, h.Writer.queue(round, queued)); err != nil {
 					return 0, err
 				}
 				backoff.Sleep(ctx, pause)
 			}
-			return b.takeTurn(ctx, h, p.prompts(h.writer, round), &householdRounds{})
+			return b.takeTurn(ctx, h, p.prompts(h.Writer, round), &householdRounds{})
 		}
 	}
-	times, err := alternate(ctx, b.rounds, single(b.one), single(b.two))
+	times, err := harness.Alternate(ctx, b.Rounds, single(b.one), single(b.two))
 	if err != nil {
 		return err
 	}
 	one, two := times[0], times[1]
-	b.figure(p.name+": time of two agents ÷ one", medianRatio(one, two), target{p.target, true},
-		"%s and %s; at most %s and %s", seconds(median(two)), seconds(median(one)), seconds(slices.Max(two)), seconds(slices.Max(one)))
+	b.Figure(p.name+": time of two agents ÷ one", harness.MedianRatio(one, two), harness.Target{Want: p.target, IsMax: true},
+		"%s and %s; at most %s and %s", harness.Seconds(harness.Median(two)), harness.Seconds(harness.Median(one)), harness.Seconds(slices.Max(two)), harness.Seconds(slices.Max(one)))
 	return nil
 }

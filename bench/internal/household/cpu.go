@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package household
 
 import (
 	"fmt"
@@ -10,7 +10,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // householdCPU is the CPU time of a household's processes, each with its descendants.
@@ -18,15 +19,6 @@ type householdCPU struct {
 	agents               []time.Duration
 	comfyUI, coordinator time.Duration
 	stolen               time.Duration // from all cores, by the host of a virtual machine
-}
-
-// treeCPUTime returns the CPU time that a process and its descendants have used.
-func treeCPUTime(p *cluster.Process) (total time.Duration) {
-	for _, pid := range processTree(p.PID()) {
-		used, _ := cluster.CPUTimeOf(pid) // the process may have ended
-		total += used
-	}
-	return total
 }
 
 // parseStealTime returns the steal time in the text of /proc/stat, or 0 if it has none.
@@ -50,14 +42,14 @@ func describeSteal(r *householdRounds) string {
 }
 
 // readCPU returns the CPU time since the household's start.
-func (h *household) readCPU() householdCPU {
+func (h *Home) readCPU() householdCPU {
 	stat, _ := os.ReadFile("/proc/stat") // without it, no steal time is reported
-	used := householdCPU{comfyUI: treeCPUTime(h.comfy.process), stolen: parseStealTime(string(stat))}
-	if h.cluster != nil {
-		used.coordinator = treeCPUTime(h.cluster.Process(cluster.Coordinator))
+	used := householdCPU{comfyUI: cores.TreeCPUTime(h.Comfy.Process), stolen: parseStealTime(string(stat))}
+	if h.Cluster != nil {
+		used.coordinator = cores.TreeCPUTime(h.Cluster.Process(cluster.Coordinator))
 	}
-	for _, name := range h.agents {
-		used.agents = append(used.agents, treeCPUTime(h.cluster.Process(name)))
+	for _, name := range h.Agents {
+		used.agents = append(used.agents, cores.TreeCPUTime(h.Cluster.Process(name)))
 	}
 	return used
 }

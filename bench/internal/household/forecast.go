@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package household
 
 import (
 	"cmp"
@@ -12,6 +12,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/planner/workflow"
 )
 
@@ -59,38 +60,38 @@ func windowsForecast() householdForecast {
 	}}
 }
 
-// householdAgents returns the names of the agents. The first is on ComfyUI's host.
-func householdAgents() []string { return []string{"den", "attic"} }
+// AgentNames returns the names of the agents. The first is on ComfyUI's host.
+func AgentNames() []string { return []string{"den", "attic"} }
 
 // gainForecaster forecasts how many times as fast each warm round is with two agents as with one.
 type gainForecaster struct {
 	householdForecast
-	one, two *household
+	one, two *Home
 	busy     float64   // replicaTimes.busy of one agent before the latest round
-	comfyUI  []float64 // replicaTimes.comfyUI of each warm round with one agent
+	comfyUI  []float64 // replicaTimes.comfyui.Process of each warm round with one agent
 	gains    []float64 // by warm round
 }
 
 // forecastRound forecasts the round that begins. last is the time of the previous round with one agent.
 // No time of a round with two agents is an input.
 func (g *gainForecaster) forecastRound(ctx context.Context, last time.Duration) error {
-	one, err := g.readTimes(ctx, g.one, householdAgents()[:1])
+	one, err := g.readTimes(ctx, g.one, AgentNames()[:1])
 	if err != nil {
 		return err
 	}
-	two, err := g.readTimes(ctx, g.two, householdAgents())
+	two, err := g.readTimes(ctx, g.two, AgentNames())
 	if err != nil {
 		return err
 	}
 	if len(g.gains) > 0 { // the first round includes loading
 		g.comfyUI = append(g.comfyUI, max(0, last.Seconds()-(one.busy-g.busy)))
-		one.comfyUI, two.comfyUI = median(g.comfyUI), median(g.comfyUI)
+		one.comfyUI, two.comfyUI = harness.Median(g.comfyUI), harness.Median(g.comfyUI)
 	}
 	g.busy, g.gains = one.busy, append(g.gains, g.seconds(one)/g.seconds(two))
 	return nil
 }
 
-func (f householdForecast) readTimes(ctx context.Context, h *household, agents []string) (replicaTimes, error) {
+func (f householdForecast) readTimes(ctx context.Context, h *Home, agents []string) (replicaTimes, error) {
 	diffusion, diffusionBusy, err := h.forwardSeconds(ctx, f.diffusion, agents)
 	if err != nil {
 		return replicaTimes{}, err
@@ -102,7 +103,7 @@ func (f householdForecast) readTimes(ctx context.Context, h *household, agents [
 // forwardSeconds returns the expected time of a deployment's forward on each agent, and the busy time of its first
 // replica. An empty name has none. An agent without a replica gets the time of the first replica, so that a missing
 // replica shows as an error of the forecast.
-func (h *household) forwardSeconds(ctx context.Context, deployment string, agents []string) (seconds []float64, busy float64, err error) {
+func (h *Home) forwardSeconds(ctx context.Context, deployment string, agents []string) (seconds []float64, busy float64, err error) {
 	if deployment == "" {
 		return nil, 0, nil
 	}

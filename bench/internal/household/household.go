@@ -1,14 +1,16 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package household measures what one ComfyUI gains from a second PC, with small models on CPUs.
+//
+// The command bench and the package evening import it.
+package household
 
 import (
 	"context"
 	"errors"
 	"fmt"
 	"math"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -16,8 +18,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (
@@ -26,23 +31,23 @@ const (
 	householdLink = 100e6
 )
 
-// household is a ComfyUI and the cluster that it uses. The coordinator and the first agent are on
+// Home is a ComfyUI and the cluster that it uses. The coordinator and the first agent are on
 // ComfyUI's host.
-type household struct {
-	cluster *cluster.Cluster // nil for ComfyUI alone
-	agents  []string
+type Home struct {
+	Cluster *cluster.Cluster // nil for ComfyUI alone
+	Agents  []string
 	web     *cluster.Web
-	comfy   *comfyUI
-	writer  promptWriter
+	Comfy   *comfyui.Process
+	Writer  PromptWriter
 }
 
 // householdBench compares ComfyUI alone, with one agent and with two. Each has its own processes,
 // which are idle while another is measured.
 type householdBench struct {
-	*options
-	*report
+	*harness.Options
+	*harness.Report
 	files           string // the parent of the folders models and input
-	alone, one, two *household
+	alone, one, two *Home
 }
 
 // householdPart is one comparison. prompts returns the prompts of a round, which must differ from
@@ -51,20 +56,20 @@ type householdPart struct {
 	name     string
 	compare  func(*householdBench, context.Context, householdPart) error
 	target   float64
-	prompts  func(w promptWriter, round int) []promptGraph
+	prompts  func(w PromptWriter, round int) []comfyui.Graph
 	forecast householdForecast // only of a gain
 }
 
 func householdParts() []householdPart {
-	type prompts = func(promptWriter, int) []promptGraph
-	single := func(prompt func(promptWriter, int) promptGraph) prompts {
-		return func(w promptWriter, round int) []promptGraph { return []promptGraph{prompt(w, round)} }
+	type prompts = func(PromptWriter, int) []comfyui.Graph
+	single := func(prompt func(PromptWriter, int) comfyui.Graph) prompts {
+		return func(w PromptWriter, round int) []comfyui.Graph { return []comfyui.Graph{prompt(w, round)} }
 	}
 	image := func(request func(round int) imageRequest) prompts {
-		return single(func(w promptWriter, round int) promptGraph { return w.image(request(round)) })
+		return single(func(w PromptWriter, round int) comfyui.Graph { return w.image(request(round)) })
 	}
 	queue := func(count int) prompts {
-		return func(w promptWriter, round int) []promptGraph { return w.queue(round, count) }
+		return func(w PromptWriter, round int) []comfyui.Graph { return w.queue(round, count) }
 	}
 	cost := func(name string, target float64, request func(round int) imageRequest) householdPart {
 		return householdPart{name: name, compare: (*householdBench).compareWithComfyUI, target: target, prompts: image(request)}
@@ -72,7 +77,7 @@ func householdParts() []householdPart {
 	scheduled := func(form, model string) householdPart {
 		return householdPart{
 			name: "steps with a scheduled LoRA, " + form, compare: (*householdBench).compareWithComfyUI, target: 1.1,
-			prompts: single(func(w promptWriter, round int) promptGraph { return w.scheduledLoRA(model, round) }),
+			prompts: single(func(w PromptWriter, round int) comfyui.Graph { return w.scheduledLoRA(model, round) }),
 		}
 	}
 	gain := (*householdBench).compareAgents
@@ -83,8 +88,8 @@ func householdParts() []householdPart {
 			return imageRequest{model: "flux", seed: 200 + round}
 		})},
 		{"a batch of four", gain, 1.75, batch, batchForecast(4)},
-		{"16 VAE tiles", gain, 1.6, single(promptWriter.tiles), tilesForecast()},
-		{"six context windows", gain, 1.6, single(promptWriter.windows), windowsForecast()},
+		{"16 VAE tiles", gain, 1.6, single(PromptWriter.tiles), tilesForecast()},
+		{"six context windows", gain, 1.6, single(PromptWriter.windows), windowsForecast()},
 		cost("a whole prompt, hand-written", 1.03, func(round int) imageRequest { return imageRequest{model: "flux", text: strconv.Itoa(round)} }),
 		cost("a whole prompt, recorded", 1.03, func(round int) imageRequest { return imageRequest{model: "unet", text: strconv.Itoa(round)} }),
 		cost("after a new LoRA strength", 1.1, func(round int) imageRequest { return imageRequest{model: "unet", lora: 0.5 + float64(round)/20} }),
@@ -102,25 +107,25 @@ func householdParts() []householdPart {
 	}
 }
 
-// householdFigures measures what one ComfyUI gains from a second PC, and what distorch costs on one PC.
-func householdFigures(ctx context.Context, o *options, r *report) (err error) {
-	if o.comfyui == "" {
+// Measure measures what one ComfyUI gains from a second PC, and what distorch costs on one PC.
+func Measure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	if o.ComfyUI == "" {
 		return errors.New("give a checkout of ComfyUI with -comfyui, and its Python with -python")
 	}
-	b := &householdBench{options: o, report: r, files: filepath.Join(o.dir, "household")}
-	write := exec.CommandContext(ctx, o.python, "-B", filepath.FromSlash(householdScript), o.comfyui, b.files, strconv.Itoa(o.rounds+1))
+	b := &householdBench{Options: o, Report: r, files: filepath.Join(o.Dir, "household")}
+	write := exec.CommandContext(ctx, o.Python, "-B", filepath.FromSlash(householdScript), o.ComfyUI, b.files, strconv.Itoa(o.Rounds+1))
 	if out, err := write.CombinedOutput(); err != nil {
 		return fmt.Errorf("write the model files: %w\n%s", err, out)
 	}
-	defer func() { err = errors.Join(err, b.alone.stop(), b.one.stop(), b.two.stop()) }()
-	r.note("random weights in f32, %d steps at %d pixels; PyTorch agents of one core each; %.0f Mbit/s", householdSteps, householdPixels, householdLink/1e6)
+	defer func() { err = errors.Join(err, b.alone.Stop(), b.one.Stop(), b.two.Stop()) }()
+	r.Note("random weights in f32, %d steps at %d pixels; PyTorch agents of one core each; %.0f Mbit/s", householdSteps, householdPixels, householdLink/1e6)
 	var failed []error
 	for _, p := range householdParts() {
-		if !o.parts.MatchString(p.name) {
+		if !o.Parts.MatchString(p.name) {
 			continue
 		}
 		if err := p.compare(b, ctx, p); err != nil {
-			r.note("%s failed: %v", p.name, err)
+			r.Note("%s failed: %v", p.name, err)
 			failed = append(failed, fmt.Errorf("%s: %w", p.name, err))
 		}
 	}
@@ -128,22 +133,22 @@ func householdFigures(ctx context.Context, o *options, r *report) (err error) {
 }
 
 // startWithAgents starts a cluster and its ComfyUI, unless *into has them already.
-func (b *householdBench) startWithAgents(ctx context.Context, into **household, names ...string) (err error) {
+func (b *householdBench) startWithAgents(ctx context.Context, into **Home, names ...string) (err error) {
 	if *into != nil {
 		return nil
 	}
-	python, err := filepath.Abs(b.python)
+	python, err := filepath.Abs(b.Python)
 	if err != nil {
 		return err
 	}
-	h := &household{agents: names}
+	h := &Home{Agents: names}
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, h.stop())
+			err = errors.Join(err, h.Stop())
 		}
 	}()
-	h.cluster, err = cluster.Start(ctx, cluster.Config{
-		Binary: b.binary, Dir: b.dir, Models: filepath.Join(b.files, "models"),
+	h.Cluster, err = cluster.Start(ctx, cluster.Config{
+		Binary: b.Binary, Dir: b.Dir, Models: filepath.Join(b.files, "models"),
 		Env:     []string{"DISTORCH_AGENT_ENGINE=torch", "DISTORCH_AGENT_TORCH_PYTHON=" + python, "DISTORCH_LOG_LEVEL=info"},
 		Network: netns.Options{Hosts: 2, BitsPerSecond: householdLink},
 	})
@@ -151,27 +156,27 @@ func (b *householdBench) startWithAgents(ctx context.Context, into **household, 
 		return err
 	}
 	for host, name := range names {
-		if err := h.cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1}); err != nil {
+		if err := h.Cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1}); err != nil {
 			return err
 		}
-		if err := pinTree(h.cluster.Process(name).PID(), host); err != nil {
+		if err := cores.PinTree(h.Cluster.Process(name).PID(), host); err != nil {
 			return err
 		}
 	}
-	if err := b.hashFiles(ctx, h.cluster); err != nil {
+	if err := b.hashFiles(ctx, h.Cluster); err != nil {
 		return err
 	}
-	if h.web, err = h.cluster.WebAs(ctx, "forecasts"); err != nil {
+	if h.web, err = h.Cluster.WebAs(ctx, "forecasts"); err != nil {
 		return err
 	}
-	line, err := h.cluster.Command(ctx, "token", "create", "--client", "bench")
+	line, err := h.Cluster.Command(ctx, "token", "create", "--client", "bench")
 	if err != nil {
 		return err
 	}
-	if h.comfy, err = startComfyUI(ctx, b.options, h.cluster.Network.Hosts()[0], "8188", b.files, strings.TrimSpace(string(line))); err != nil {
+	if h.Comfy, err = comfyui.Start(ctx, b.Options, h.Cluster.Network.Hosts()[0], "8188", b.files, strings.TrimSpace(string(line))); err != nil {
 		return err
 	}
-	if h.writer.moved, err = h.comfy.readLoaderDefaults(ctx); err != nil {
+	if h.Writer.Moved, err = h.Comfy.ReadLoaderDefaults(ctx); err != nil {
 		return err
 	}
 	*into = h
@@ -195,26 +200,27 @@ func (b *householdBench) startAlone(ctx context.Context) error {
 	if err := b.startWithAgents(ctx, &b.one, "den"); err != nil || b.alone != nil {
 		return err
 	}
-	comfy, err := startComfyUI(ctx, b.options, b.one.cluster.Network.Hosts()[0], "8189", b.files, "")
+	comfy, err := comfyui.Start(ctx, b.Options, b.one.Cluster.Network.Hosts()[0], "8189", b.files, "")
 	if err != nil {
 		return err
 	}
-	b.alone = &household{comfy: comfy}
-	return pinTree(comfy.process.PID(), 0)
+	b.alone = &Home{Comfy: comfy}
+	return cores.PinTree(comfy.Process.PID(), 0)
 }
 
-func (h *household) stop() (err error) {
+// Stop ends ComfyUI and the cluster. h may be nil.
+func (h *Home) Stop() (err error) {
 	if h == nil {
 		return nil
 	}
-	if h.comfy != nil {
-		err = h.comfy.stop()
+	if h.Comfy != nil {
+		err = h.Comfy.Stop()
 	}
 	if h.web != nil {
 		h.web.Close()
 	}
-	if h.cluster != nil {
-		err = errors.Join(err, h.cluster.Stop())
+	if h.Cluster != nil {
+		err = errors.Join(err, h.Cluster.Stop())
 	}
 	return err
 }
@@ -231,19 +237,19 @@ func (r *householdRounds) warm() []time.Duration { return r.times[1:] }
 
 // measure runs a part's rounds on two households in turn. Unless forecaster is nil, it forecasts each warm
 // round before either household begins it.
-func (b *householdBench) measure(ctx context.Context, p householdPart, baseline, candidate *household, forecaster *gainForecaster) (base, got *householdRounds, err error) {
-	side := func(h *household, results *householdRounds) side {
+func (b *householdBench) measure(ctx context.Context, p householdPart, baseline, candidate *Home, forecaster *gainForecaster) (base, got *householdRounds, err error) {
+	side := func(h *Home, results *householdRounds) harness.Side {
 		return func(ctx context.Context) (time.Duration, error) {
 			if round := len(base.times); forecaster != nil && round > 0 && round == len(got.times) {
 				if err := forecaster.forecastRound(ctx, base.times[round-1]); err != nil {
 					return 0, err
 				}
 			}
-			return b.takeTurn(ctx, h, p.prompts(h.writer, len(results.times)), results)
+			return b.takeTurn(ctx, h, p.prompts(h.Writer, len(results.times)), results)
 		}
 	}
 	base, got = &householdRounds{}, &householdRounds{}
-	if _, err := alternate(ctx, b.rounds, side(baseline, base), side(candidate, got)); err != nil {
+	if _, err := harness.Alternate(ctx, b.Rounds, side(baseline, base), side(candidate, got)); err != nil {
 		return nil, nil, err
 	}
 	all := slices.Sorted(slices.Values(slices.Concat(got.outputs...)))
@@ -261,22 +267,22 @@ func (b *householdBench) measureInterrupt(ctx context.Context, p householdPart) 
 	var whole time.Duration
 	var times []time.Duration
 	const warmRounds = 2 // the first loads the models, and the second gives the time of a prompt
-	for round := range warmRounds + b.rounds {
-		prompts := p.prompts(b.one.writer, round)
+	for round := range warmRounds + b.Rounds {
+		prompts := p.prompts(b.one.Writer, round)
 		var took time.Duration
 		var err error
 		if round < warmRounds {
-			whole, _, err = b.one.comfy.run(ctx, prompts)
+			whole, _, err = b.one.Comfy.Run(ctx, prompts)
 		} else {
-			took, err = b.one.comfy.interruptAfter(ctx, prompts[0], whole*2/5)
+			took, err = b.one.Comfy.InterruptAfter(ctx, prompts[0], whole*2/5)
 			times = append(times, took)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	b.figure(p.name+": ms until the prompt has ended", float64(median(times))/float64(time.Millisecond), target{p.target, true},
-		"at most %s; a whole prompt takes %s", seconds(slices.Max(times)), seconds(whole))
+	b.Figure(p.name+": ms until the prompt has ended", float64(harness.Median(times))/float64(time.Millisecond), harness.Target{Want: p.target, IsMax: true},
+		"at most %s; a whole prompt takes %s", harness.Seconds(slices.Max(times)), harness.Seconds(whole))
 	return nil
 }
 
@@ -288,8 +294,8 @@ func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart
 	if err != nil {
 		return err
 	}
-	b.figure(p.name+": one agent ÷ ComfyUI alone", medianRatio(alone.warm(), one.warm()), target{p.target, true},
-		"%s and %s%s", seconds(median(one.warm())), seconds(median(alone.warm())), describeSteal(one))
+	b.Figure(p.name+": one agent ÷ ComfyUI alone", harness.MedianRatio(alone.warm(), one.warm()), harness.Target{Want: p.target, IsMax: true},
+		"%s and %s%s", harness.Seconds(harness.Median(one.warm())), harness.Seconds(harness.Median(alone.warm())), describeSteal(one))
 	return nil
 }
 
@@ -306,11 +312,11 @@ func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure
 			return fmt.Errorf("in round %d, the outputs of two agents differ from those of one", round)
 		}
 	}
-	gain := medianRatio(two.warm(), one.warm())
-	b.figure(p.name+": "+figure, gain/unit, target{want: p.target}, "%s and %s; with loading, %s and %s; identical outputs; %s",
-		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0]), describeCPU(one, two)+describeSteal(two))
-	forecast := median(forecaster.gains)
-	b.figure(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), target{0.1, true}, "forecast %.3g, measured %.3g", forecast, gain)
+	gain := harness.MedianRatio(two.warm(), one.warm())
+	b.Figure(p.name+": "+figure, gain/unit, harness.Target{Want: p.target}, "%s and %s; with loading, %s and %s; identical outputs; %s",
+		harness.Seconds(harness.Median(two.warm())), harness.Seconds(harness.Median(one.warm())), harness.Seconds(two.times[0]), harness.Seconds(one.times[0]), describeCPU(one, two)+describeSteal(two))
+	forecast := harness.Median(forecaster.gains)
+	b.Figure(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), harness.Target{Want: 0.1, IsMax: true}, "forecast %.3g, measured %.3g", forecast, gain)
 	return nil
 }
 
@@ -318,7 +324,7 @@ func (b *householdBench) startBoth(ctx context.Context) error {
 	if err := b.startWithAgents(ctx, &b.one, "den"); err != nil {
 		return err
 	}
-	return b.startWithAgents(ctx, &b.two, householdAgents()...)
+	return b.startWithAgents(ctx, &b.two, AgentNames()...)
 }
 
 func (b *householdBench) compareAgents(ctx context.Context, p householdPart) error {
@@ -333,25 +339,10 @@ func (b *householdBench) compareUnequal(ctx context.Context, p householdPart) er
 	if err := b.startBoth(ctx); err != nil {
 		return err
 	}
-	end, err := slowed(slow, processTree(b.two.cluster.Process("attic").PID())...)
+	end, err := cores.Limit(slow, cores.ProcessTree(b.two.Cluster.Process("attic").PID())...)
 	if err != nil {
 		return err
 	}
 	defer end()
 	return b.reportGain(ctx, p, "speed ÷ the sum of both", 1+slow)
-}
-
-// processTree returns a process and its descendants, such as an agent and its PyTorch workers.
-func processTree(pid int) []int {
-	tree := []int{pid}
-	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // the pattern is valid
-	for _, list := range lists {
-		text, _ := os.ReadFile(list) // a thread may have ended
-		for field := range strings.FieldsSeq(string(text)) {
-			if child, err := strconv.Atoi(field); err == nil {
-				tree = append(tree, processTree(child)...)
-			}
-		}
-	}
-	return tree
 }

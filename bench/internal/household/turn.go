@@ -1,13 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package household
 
 import (
 	"context"
 	"errors"
 	"time"
 
+	"github.com/distorch/distorch/bench/internal/comfyui"
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
@@ -16,18 +17,18 @@ import (
 //   - ComfyUI collects garbage up to 10 s later, which takes half a second without the node pack. ComfyUI alone is
 //     therefore suspended during the other turns, and catches up before the next turn begins.
 //   - An agent may calibrate again one second after its last run.
-func (b *householdBench) takeTurn(ctx context.Context, h *household, prompts []promptGraph, results *householdRounds) (took time.Duration, err error) {
-	if err := b.awaitIdle(ctx, h.comfy); err != nil {
+func (b *householdBench) takeTurn(ctx context.Context, h *Home, prompts []comfyui.Graph, results *householdRounds) (took time.Duration, err error) {
+	if err := b.awaitIdle(ctx, h.Comfy); err != nil {
 		return 0, err
 	}
 	if b.alone != nil && h != b.alone {
-		if err := b.alone.comfy.process.Freeze(); err != nil {
+		if err := b.alone.Comfy.Process.Freeze(); err != nil {
 			return 0, err
 		}
-		defer func() { err = errors.Join(err, b.alone.comfy.process.Thaw()) }()
+		defer func() { err = errors.Join(err, b.alone.Comfy.Process.Thaw()) }()
 	}
 	before := h.readCPU()
-	took, outputs, err := h.comfy.run(ctx, prompts)
+	took, outputs, err := h.Comfy.Run(ctx, prompts)
 	if len(results.times) > 0 {
 		results.cpu.addRound(before, h.readCPU())
 	}
@@ -36,14 +37,14 @@ func (b *householdBench) takeTurn(ctx context.Context, h *household, prompts []p
 }
 
 // awaitIdle waits until no agent and no ComfyUI uses CPU time. It fails if next exits meanwhile.
-func (b *householdBench) awaitIdle(ctx context.Context, next *comfyUI) error {
+func (b *householdBench) awaitIdle(ctx context.Context, next *comfyui.Process) error {
 	const idleSeconds = 0.03 // of CPU time in one poll
 	last := -2 * idleSeconds
 	backoff.Sleep(ctx, 1100*time.Millisecond)
-	return next.await(ctx, func() (bool, error) {
+	return next.Await(ctx, func() (bool, error) {
 		before := last
 		last = 0
-		for _, h := range []*household{b.alone, b.one, b.two} {
+		for _, h := range []*Home{b.alone, b.one, b.two} {
 			if h != nil {
 				used := h.readCPU()
 				last += totalSeconds(used.agents) + used.comfyUI.Seconds()

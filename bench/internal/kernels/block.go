@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package kernels measures single blocks on the CPU, by family, weight format and instruction set.
+//
+// The command bench and the package parallel import it.
+package kernels
 
 import (
 	"context"
@@ -13,49 +16,18 @@ import (
 	"slices"
 	"strings"
 	"time"
-	"unsafe"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
-	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
-
-// FLUX.1's size, and a request of 256 text and 16×16 image tokens.
-const (
-	blockHidden = 3072
-	blockHeads  = 24
-	blockText   = 256
-	blockPixels = 256
-)
-
-// fluxOf is FLUX.1 dev of another width and depth.
-func fluxOf(hidden, heads, double, single int64) flux.Model {
-	return flux.Model{
-		Channels: 16, Hidden: hidden, Heads: heads, MLP: 4 * hidden, Context: 4096, Vector: 768,
-		Double: double, Single: single, Axes: []int64{16, 56, 56}, Guidance: true,
-	}
-}
-
-// modelOf is the graph of FLUX.1 dev of another width and depth.
-func modelOf(hidden, heads, double, single int64) *graph.Model {
-	return fluxOf(hidden, heads, double, single).Build(arch.Options{})
-}
-
-// specialise is a model at a request's size.
-func specialise(m *graph.Model, compute tensor.DType, pixelsWide, pixelsHigh, text int64) (*graph.Program, error) {
-	dims, err := m.Request(map[string]int64{"batch": 1, "text_tokens": text, "width": pixelsWide, "height": pixelsHigh})
-	if err != nil {
-		return nil, err
-	}
-	return graph.Specialise(m, dims, compute)
-}
 
 // runOf is the number of a kind of block in a FLUX model.
 func runOf(kind string) int {
@@ -67,7 +39,7 @@ func runOf(kind string) int {
 
 // writeBlock writes one block's weights in f32 and says what they are called.
 func writeBlock(path, kind string) error {
-	m := fluxOf(blockHidden, blockHeads, 1, 1).Build(arch.Options{})
+	m := synthetic.Flux(synthetic.BlockHidden, synthetic.BlockHeads, 1, 1).Build(arch.Options{})
 	var entries []safetensors.Entry
 	for _, e := range weights.Entries(m, func(string) tensor.DType { return tensor.F32 }) {
 		if strings.HasPrefix(e.Name, kind+"_blocks.") {
@@ -106,7 +78,7 @@ func newBlock(ctx context.Context, kind string, compute tensor.DType, set isa.IS
 	if err != nil {
 		return nil, err
 	}
-	p, err := specialise(fluxOf(blockHidden, blockHeads, 1, 1).Build(arch.Options{}), compute, blockPixels, blockPixels, blockText)
+	p, err := synthetic.Specialise(synthetic.Flux(synthetic.BlockHidden, synthetic.BlockHeads, 1, 1).Build(arch.Options{}), compute, synthetic.BlockPixels, synthetic.BlockPixels, synthetic.BlockText)
 	if err != nil {
 		return nil, err
 	}
@@ -151,7 +123,7 @@ func (b *block) bind(p *graph.Program) error {
 		if err != nil {
 			return err
 		}
-		copy(floats(b.bindings[len(seg.Inputs)+i].Buffer.Host()), values)
+		copy(synthetic.Floats(b.bindings[len(seg.Inputs)+i].Buffer.Host()), values)
 	}
 	return nil
 }
@@ -236,7 +208,7 @@ func (b *block) set(dir string) error {
 		}
 		host := b.bindings[i].Buffer.Host()
 		if v.DType == tensor.F32 {
-			copy(floats(host), values)
+			copy(synthetic.Floats(host), values)
 			continue
 		}
 		for j, x := range values {
@@ -266,7 +238,7 @@ func (b *block) compare(dir string) (float64, error) {
 			return 0, err
 		}
 		host := b.bindings[len(b.segment.Inputs)+len(b.segment.Constants)+i].Buffer.Host()
-		got := floats(host)
+		got := synthetic.Floats(host)
 		if v.DType != tensor.F32 {
 			got = make([]float32, len(host)/2)
 			if err := tensor.ToF32(got, host, v.DType); err != nil {
@@ -293,13 +265,9 @@ func relative(a, b []float32) float64 {
 	return diff / size
 }
 
-func floats(b []byte) []float32 {
-	return unsafe.Slice((*float32)(unsafe.Pointer(unsafe.SliceData(b))), len(b)/4)
-}
-
 func writeFloats(path string, v []float32) error {
 	raw := make([]byte, 4*len(v))
-	copy(floats(raw), v)
+	copy(synthetic.Floats(raw), v)
 	return os.WriteFile(path, raw, 0o600)
 }
 
@@ -308,5 +276,5 @@ func readFloats(path string) ([]float32, error) {
 	if err != nil {
 		return nil, err
 	}
-	return floats(raw), nil
+	return synthetic.Floats(raw), nil
 }

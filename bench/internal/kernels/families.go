@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package kernels
 
 import (
 	"context"
@@ -15,21 +15,21 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/agent/engine"
+	engine "github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/pytorch"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/base/cputime"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
-
-// best is the fastest instruction set of this CPU.
-func best() isa.ISA { return slices.Max(isa.Supported()) }
 
 // familyBlock is a block of a published model, at 512 tokens.
 type familyBlock struct {
@@ -60,20 +60,20 @@ func familyBlocks() []familyBlock {
 	}
 }
 
-// familyFigures compares a block of each family with the same block in eager
+// MeasureFamilies compares a block of each family with the same block in eager
 // PyTorch: on the native engine, and on the torch engine.
-func familyFigures(ctx context.Context, o *options, r *report) error {
+func MeasureFamilies(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	return errors.Join(graphFigures(o, r), compareBlocks(ctx, o, r, familyBlocks()))
 }
 
-// blockFigures are those of FLUX.1.
-func blockFigures(ctx context.Context, o *options, r *report) error {
+// MeasureBlocks compares the blocks of FLUX.1 with eager PyTorch.
+func MeasureBlocks(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	return compareBlocks(ctx, o, r, []familyBlock{{"flux1-dev", 1, "flux_single", still(), 1.3}, {"flux1-dev", 0, "flux_double", still(), 1.3}})
 }
 
-func compareBlocks(ctx context.Context, o *options, r *report, blocks []familyBlock) error {
+func compareBlocks(ctx context.Context, o *harness.Options, r *harness.Report, blocks []familyBlock) error {
 	var failed []error
-	blocks = slices.DeleteFunc(blocks, func(f familyBlock) bool { return !o.parts.MatchString(f.model) })
+	blocks = slices.DeleteFunc(blocks, func(f familyBlock) bool { return !o.Parts.MatchString(f.model) })
 	for i, f := range blocks {
 		if err := familyFigure(ctx, o, r, f, i == 0); err != nil {
 			failed = append(failed, fmt.Errorf("%s: %w", f.model, err))
@@ -84,8 +84,8 @@ func compareBlocks(ctx context.Context, o *options, r *report, blocks []familyBl
 
 // graphFigures holds what is done with a file's header before any weight is read:
 // Qwen-Image has 1,933 tensors and 60 blocks.
-func graphFigures(o *options, r *report) error {
-	m, err := graphOf("qwen-image")
+func graphFigures(o *harness.Options, r *harness.Report) error {
+	m, err := synthetic.PublishedGraph("qwen-image")
 	if err != nil {
 		return err
 	}
@@ -105,7 +105,7 @@ func graphFigures(o *options, r *report) error {
 		{fmt.Sprintf("recognise %d tensors", len(tensors)), 5 * time.Millisecond, func() error { _, err := families.Recognise(tensors, nil); return err }},
 		{fmt.Sprintf("specialise %d blocks", m.Blocks()), 2 * time.Millisecond, func() error { _, err := graph.Specialise(m, dims, tensor.BF16); return err }},
 	} {
-		times := make([]time.Duration, o.rounds)
+		times := make([]time.Duration, o.Rounds)
 		for i := range times {
 			before := cputime.Used()
 			for range 10 {
@@ -115,29 +115,19 @@ func graphFigures(o *options, r *report) error {
 			}
 			times[i] = (cputime.Used() - before) / 10
 		}
-		r.figure(fmt.Sprintf("%s, CPU ÷ %v", f.what, f.limit), median(times).Seconds()/f.limit.Seconds(), target{1, true}, "%v", median(times).Round(10*time.Microsecond))
+		r.Figure(fmt.Sprintf("%s, CPU ÷ %v", f.what, f.limit), harness.Median(times).Seconds()/f.limit.Seconds(), harness.Target{Want: 1, IsMax: true}, "%v", harness.Median(times).Round(10*time.Microsecond))
 	}
 	return nil
 }
 
-// graphOf is the graph of a published model.
-func graphOf(name string) (*graph.Model, error) {
-	for _, p := range families.Published() {
-		if p.Name == name {
-			return p.Params.Build(arch.Options{}), nil
-		}
-	}
-	return nil, fmt.Errorf("there is no published model %s", name)
-}
-
-func familyFigure(ctx context.Context, o *options, r *report, f familyBlock, first bool) (err error) {
+func familyFigure(ctx context.Context, o *harness.Options, r *harness.Report, f familyBlock, first bool) (err error) {
 	published := families.Published()
 	at := slices.IndexFunc(published, func(p arch.Published) bool { return p.Name == f.model })
 	if at < 0 {
 		return errors.New("it is not published")
 	}
 	m := published[at].Params.Build(arch.Options{})
-	path := filepath.Join(o.dir, "family.safetensors")
+	path := filepath.Join(o.Dir, "family.safetensors")
 	var entries []safetensors.Entry
 	for _, w := range m.Runs[f.run].Block.Weights {
 		entries = append(entries, safetensors.Entry{Name: graph.Resolve(w.Name, 0), DType: tensor.BF16, Shape: w.Shape})
@@ -146,26 +136,26 @@ func familyFigure(ctx context.Context, o *options, r *report, f familyBlock, fir
 		return err
 	}
 	defer os.Remove(path)
-	t, err := startPython(pythonThreads(exec.CommandContext(ctx, o.python, filepath.Join("bench", "torch_block.py"), strconv.Itoa(o.threads)), o.threads))
+	t, err := pytorch.Start(pytorch.WithThreads(exec.CommandContext(ctx, o.Python, filepath.Join("bench", "torch_block.py"), strconv.Itoa(o.Threads)), o.Threads))
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, t.close()) }()
+	defer func() { err = errors.Join(err, t.Close()) }()
 	if first {
-		r.note("PyTorch %s (%s), native %s, %d threads each, 512 tokens", t.Version, t.CPU, best(), o.threads)
+		r.Note("PyTorch %s (%s), native %s, %d threads each, 512 tokens", t.Version, t.CPU, harness.BestISA(), o.Threads)
 	}
-	torch, err := torchengine.New(torchengine.Config{Python: o.python, Threads: o.threads, Only: "cpu"})
+	torch, err := torchengine.New(torchengine.Config{Python: o.Python, Threads: o.Threads, Only: "cpu"})
 	if err != nil {
 		return err
 	}
 	defer torch.Close()
-	own, err := native.New(native.Config{ISA: best(), Threads: o.threads})
+	own, err := native.New(native.Config{ISA: harness.BestISA(), Threads: o.Threads})
 	if err != nil {
 		return err
 	}
 	c := familyCase{familyBlock: f, model: m, path: path, heads: int(published[at].Params.Traits().Heads), torch: t}
 	ours := []engineSide{{"", own, native.CPU, tensor.F32}, {"torch engine", torch, "cpu", tensor.F32}}
-	if best() == isa.AVX512BF16 {
+	if harness.BestISA() == isa.AVX512BF16 {
 		return errors.Join(c.compare(ctx, o, r, tensor.F32, ours...),
 			c.compare(ctx, o, r, tensor.BF16, engineSide{"", own, native.CPU, tensor.BF16}, engineSide{"torch engine", torch, "cpu", tensor.BF16}))
 	}
@@ -183,17 +173,17 @@ type engineSide struct {
 
 // target is what a side is held against, and what its outputs may differ by from
 // PyTorch's in f32 or in its own dtype.
-func (s engineSide) target(theirs tensor.DType, least float64) (target, float64) {
+func (s engineSide) target(theirs tensor.DType, least float64) (harness.Target, float64) {
 	tolerance := map[tensor.DType]float64{tensor.F32: 2e-5, tensor.BF16: 4e-2}[s.compute]
 	switch {
 	case s.name != "":
-		return target{want: 1.05, below: true}, tolerance
+		return harness.Target{Want: 1.05, IsMax: true}, tolerance
 	case s.compute == tensor.F32:
-		return target{want: least}, tolerance
+		return harness.Target{Want: least}, tolerance
 	case theirs == tensor.BF16:
-		return target{want: 1}, tolerance
+		return harness.Target{Want: 1}, tolerance
 	}
-	return target{want: 0.9}, tolerance
+	return harness.Target{Want: 0.9}, tolerance
 }
 
 type familyCase struct {
@@ -201,17 +191,17 @@ type familyCase struct {
 	model *graph.Model
 	path  string // of the weights
 	heads int
-	torch *torch
+	torch *pytorch.Process
 }
 
 // compare lets PyTorch, in one dtype, and our engines take turns at the block.
-func (c familyCase) compare(ctx context.Context, o *options, r *report, theirs tensor.DType, ours ...engineSide) error {
-	dir, err := os.MkdirTemp(o.dir, "family-")
+func (c familyCase) compare(ctx context.Context, o *harness.Options, r *harness.Report, theirs tensor.DType, ours ...engineSide) error {
+	dir, err := os.MkdirTemp(o.Dir, "family-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	sides, blocks := []side{c.torch.forward}, []*block{}
+	sides, blocks := []harness.Side{c.torch.Forward}, []*block{}
 	defer func() {
 		for _, b := range blocks {
 			b.close()
@@ -241,15 +231,15 @@ func (c familyCase) compare(ctx context.Context, o *options, r *report, theirs t
 	inputs, outputs := blocks[0].shapes()
 	load := map[string]any{"op": "load", "block": c.python, "dtype": strings.ToLower(theirs.String()), "weights": c.path, "inputs": inputs, "outputs": outputs, "heads": c.heads}
 	for _, request := range []map[string]any{load, {"op": "inputs", "dir": dir}} {
-		if err := c.torch.ask(request, nil); err != nil {
+		if err := c.torch.Ask(request, nil); err != nil {
 			return err
 		}
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
-	if err := c.torch.ask(map[string]any{"op": "outputs", "dir": dir}, nil); err != nil {
+	if err := c.torch.Ask(map[string]any{"op": "outputs", "dir": dir}, nil); err != nil {
 		return err
 	}
 	for i, s := range ours {
@@ -258,11 +248,11 @@ func (c familyCase) compare(ctx context.Context, o *options, r *report, theirs t
 			return err
 		}
 		t, tolerance := s.target(theirs, c.least)
-		what, ratio := fmt.Sprintf("%s %v ÷ PyTorch's %v", c.python, s.compute, theirs), medianRatio(times[i+1], times[0])
+		what, ratio := fmt.Sprintf("%s %v ÷ PyTorch's %v", c.python, s.compute, theirs), harness.MedianRatio(times[i+1], times[0])
 		if s.name != "" {
-			what, ratio = fmt.Sprintf("%s %v, time of the %s ÷ eager", c.python, s.compute, s.name), medianRatio(times[0], times[i+1])
+			what, ratio = fmt.Sprintf("%s %v, time of the %s ÷ eager", c.python, s.compute, s.name), harness.MedianRatio(times[0], times[i+1])
 		}
-		r.figure(what, ratio, t, "%s, PyTorch %s; outputs differ by %.2g", seconds(median(times[i+1])), seconds(median(times[0])), off)
+		r.Figure(what, ratio, t, "%s, PyTorch %s; outputs differ by %.2g", harness.Seconds(harness.Median(times[i+1])), harness.Seconds(harness.Median(times[0])), off)
 		if off > tolerance {
 			return fmt.Errorf("%s: outputs differ by %.3g, at most %.3g is right", what, off, tolerance)
 		}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package kernels
 
 import (
 	"context"
@@ -15,19 +15,21 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
-	"github.com/distorch/distorch/bench/peak"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/peak"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// int8Figures holds blocks whose layers are multiplied as int8 codes against the
-// same weights expanded to bf16.
-func int8Figures(ctx context.Context, o *options, r *report) error {
+// MeasureInt8 compares blocks whose layers are multiplied as int8 codes with the same weights dequantised to
+// bf16.
+func MeasureInt8(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	want, why := int8Target()
-	r.note("hidden %d, %d tokens, %d threads, native %s, %s; rates are per second of CPU time", blockHidden,
-		blockText+blockPixels/16*blockPixels/16, o.threads, best(), why)
+	r.Note("hidden %d, %d tokens, %d threads, native %s, %s; rates are per second of CPU time", synthetic.BlockHidden,
+		synthetic.BlockText+synthetic.BlockPixels/16*synthetic.BlockPixels/16, o.Threads, harness.BestISA(), why)
 	for _, kind := range []string{"single", "double"} {
 		if err := int8Figure(ctx, o, r, kind, want); err != nil {
 			return fmt.Errorf("%s block: %w", kind, err)
@@ -39,7 +41,7 @@ func int8Figures(ctx context.Context, o *options, r *report) error {
 // int8Target is how many times as fast int8 is to be on this CPU.
 func int8Target() (want float64, why string) {
 	switch {
-	case best() >= isa.AVX512 && cpu.X86.HasAVX512VNNI:
+	case harness.BestISA() >= isa.AVX512 && cpu.X86.HasAVX512VNNI:
 		return 1.6, "VNNI"
 	case peak.Halves():
 		return 0.85, "no VNNI, 256 bits in halves"
@@ -47,21 +49,21 @@ func int8Target() (want float64, why string) {
 	return 1.3, "no VNNI"
 }
 
-func int8Figure(ctx context.Context, o *options, r *report, kind string, want float64) error {
+func int8Figure(ctx context.Context, o *harness.Options, r *harness.Report, kind string, want float64) error {
 	var blocks [2]*block
 	for i := range blocks {
-		b, err := openInt8Block(ctx, kind, o.threads, i == 1)
+		b, err := openInt8Block(ctx, kind, o.Threads, i == 1)
 		if err != nil {
 			return err
 		}
 		defer b.close()
-		if err := b.set(o.dir); err != nil {
+		if err := b.set(o.Dir); err != nil {
 			return err
 		}
 		blocks[i] = b
 	}
 	wide, codes := blocks[0], blocks[1]
-	times, err := alternate(ctx, o.rounds, byCPU(wide.forward), byCPU(codes.forward))
+	times, err := harness.Alternate(ctx, o.Rounds, byCPU(wide.forward), byCPU(codes.forward))
 	if err != nil {
 		return err
 	}
@@ -69,8 +71,10 @@ func int8Figure(ctx context.Context, o *options, r *report, kind string, want fl
 	if err != nil {
 		return err
 	}
-	rate := func(i int) float64 { return wide.flops() * float64(o.threads) / median(times[i]).Seconds() / 1e9 }
-	r.figure(kind+" block, int8 ÷ bf16", medianRatio(times[1], times[0]), target{want: want}, "%.0f and %.0f GOP/s; outputs differ by %.2g", rate(1), rate(0), off)
+	rate := func(i int) float64 {
+		return wide.flops() * float64(o.Threads) / harness.Median(times[i]).Seconds() / 1e9
+	}
+	r.Figure(kind+" block, int8 ÷ bf16", harness.MedianRatio(times[1], times[0]), harness.Target{Want: want}, "%.0f and %.0f GOP/s; outputs differ by %.2g", rate(1), rate(0), off)
 	if off > 0.05 {
 		return fmt.Errorf("outputs differ by %.3g, at most 0.05 is right", off)
 	}
@@ -80,7 +84,7 @@ func int8Figure(ctx context.Context, o *options, r *report, kind string, want fl
 // openInt8Block is a block in bf16 whose matrices, but for the modulation's, are
 // int8 codes: multiplied as such, or expanded.
 func openInt8Block(ctx context.Context, kind string, threads int, codes bool) (_ *block, err error) {
-	e, err := native.New(native.Config{ISA: best(), Threads: threads})
+	e, err := native.New(native.Config{ISA: harness.BestISA(), Threads: threads})
 	if err != nil {
 		return nil, err
 	}
@@ -93,7 +97,7 @@ func openInt8Block(ctx context.Context, kind string, threads int, codes bool) (_
 			b.close()
 		}
 	}()
-	p, err := specialise(modelOf(blockHidden, blockHeads, 1, 1), tensor.BF16, blockPixels, blockPixels, blockText)
+	p, err := synthetic.Specialise(synthetic.FluxGraph(synthetic.BlockHidden, synthetic.BlockHeads, 1, 1), tensor.BF16, synthetic.BlockPixels, synthetic.BlockPixels, synthetic.BlockText)
 	if err != nil {
 		return nil, err
 	}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package kernels
 
 import (
 	"context"
@@ -12,29 +12,30 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine/native/isa"
-	"github.com/distorch/distorch/bench/peak"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/peak"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/base/cputime"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// isaFigures holds the AVX2 path against the AVX-512 path, each as a share of
-// what its vectors can do at all, and AVX2's bf16 against its f32.
-func isaFigures(ctx context.Context, o *options, r *report) error {
+// MeasureISAs compares AVX2 with AVX-512, each as a share of its peak rate, and AVX2's bf16 with its f32.
+func MeasureISAs(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	has := isa.Supported()
 	if !slices.Contains(has, isa.AVX2) {
 		return errors.New("this CPU has no AVX2")
 	}
-	path := filepath.Join(o.dir, "isa.safetensors")
+	path := filepath.Join(o.Dir, "isa.safetensors")
 	if err := writeBlock(path, "single"); err != nil {
 		return err
 	}
 	defer os.Remove(path)
 	open := func(set isa.ISA, d tensor.DType) (*block, error) {
-		b, err := openBlock(ctx, path, "single", d, set, o.threads)
+		b, err := openBlock(ctx, path, "single", d, set, o.Threads)
 		if err != nil {
 			return nil, err
 		}
-		return b, b.set(o.dir)
+		return b, b.set(o.Dir)
 	}
 	f32, err := open(isa.AVX2, tensor.F32)
 	if err != nil {
@@ -46,40 +47,40 @@ func isaFigures(ctx context.Context, o *options, r *report) error {
 		return err
 	}
 	defer bf16.close()
-	r.note("single block, hidden %d, %d tokens, %d threads; rates are per second of CPU time", blockHidden, blockText+blockPixels/16*blockPixels/16, o.threads)
-	sides := []side{byCPU(f32.forward), byCPU(bf16.forward)}
+	r.Note("single block, hidden %d, %d tokens, %d threads; rates are per second of CPU time", synthetic.BlockHidden, synthetic.BlockText+synthetic.BlockPixels/16*synthetic.BlockPixels/16, o.Threads)
+	sides := []harness.Side{byCPU(f32.forward), byCPU(bf16.forward)}
 	if slices.Contains(has, isa.AVX512) {
 		wide, err := open(isa.AVX512, tensor.F32)
 		if err != nil {
 			return err
 		}
 		defer wide.close()
-		sides = append(sides, byCPU(wide.forward), atPeak(wide, isa.AVX2, o.threads), atPeak(wide, isa.AVX512, o.threads))
+		sides = append(sides, byCPU(wide.forward), atPeak(wide, isa.AVX2, o.Threads), atPeak(wide, isa.AVX512, o.Threads))
 	} else {
-		r.note("AVX2's share is held against AVX-512's where the CPU has AVX-512; this one has not")
+		r.Note("AVX2's share is held against AVX-512's where the CPU has AVX-512; this one has not")
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
-	rate := func(d time.Duration) float64 { return f32.flops() * float64(o.threads) / d.Seconds() / 1e9 }
+	rate := func(d time.Duration) float64 { return f32.flops() * float64(o.Threads) / d.Seconds() / 1e9 }
 	if len(times) > 2 {
-		ratios := make([]float64, o.rounds)
+		ratios := make([]float64, o.Rounds)
 		for i := range ratios {
 			ratios[i] = share(times[3][i], times[0][i]) / share(times[4][i], times[2][i])
 		}
-		narrow, wide, peak2, peak512 := median(times[0]), median(times[2]), median(times[3]), median(times[4])
-		r.figure("AVX2 F32 share of peak ÷ AVX-512's", median(ratios), target{want: 0.85}, "%.0f of %.0f GFLOP/s (%.0f %%), AVX-512 %.0f of %.0f (%.0f %%)",
+		narrow, wide, peak2, peak512 := harness.Median(times[0]), harness.Median(times[2]), harness.Median(times[3]), harness.Median(times[4])
+		r.Figure("AVX2 F32 share of peak ÷ AVX-512's", harness.Median(ratios), harness.Target{Want: 0.85}, "%.0f of %.0f GFLOP/s (%.0f %%), AVX-512 %.0f of %.0f (%.0f %%)",
 			rate(narrow), rate(peak2), 100*share(peak2, narrow), rate(wide), rate(peak512), 100*share(peak512, wide))
 	}
-	r.figure("AVX2 BF16 rate ÷ its F32 rate", medianRatio(times[1], times[0]), target{want: 0.85}, "%.0f and %.0f GFLOP/s",
-		rate(median(times[1])), rate(median(times[0])))
+	r.Figure("AVX2 BF16 rate ÷ its F32 rate", harness.MedianRatio(times[1], times[0]), harness.Target{Want: 0.85}, "%.0f and %.0f GFLOP/s",
+		rate(harness.Median(times[1])), rate(harness.Median(times[0])))
 	return nil
 }
 
 // byCPU measures a side in CPU time: it compares kernels, and what else the
 // machine does must not show.
-func byCPU(do side) side {
+func byCPU(do harness.Side) harness.Side {
 	return func(ctx context.Context) (time.Duration, error) {
 		before := cputime.Used()
 		_, err := do(ctx)
@@ -89,7 +90,7 @@ func byCPU(do side) side {
 
 // atPeak is how much CPU time the block would take if it were multiply-adds on
 // registers alone.
-func atPeak(b *block, set isa.ISA, threads int) side {
+func atPeak(b *block, set isa.ISA, threads int) harness.Side {
 	return func(context.Context) (time.Duration, error) {
 		before := cputime.Used()
 		flops := peak.F32(set, threads)

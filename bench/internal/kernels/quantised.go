@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package kernels
 
 import (
 	"context"
@@ -11,25 +11,25 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// quantisedFigures times a block that is expanded for every forward, as one is
-// whose weights rest as in the file.
-func quantisedFigures(ctx context.Context, o *options, r *report) error {
-	b, err := newBlock(ctx, "single", tensor.BF16, best(), o.threads)
+// MeasureQuantised times a block whose weights stay in the file's format and are dequantised for every forward.
+func MeasureQuantised(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	b, err := newBlock(ctx, "single", tensor.BF16, harness.BestISA(), o.Threads)
 	if err != nil {
 		return err
 	}
 	defer b.close()
-	if err := b.set(o.dir); err != nil {
+	if err := b.set(o.Dir); err != nil {
 		return err
 	}
 	if b.weights, err = b.session.Buffer(b.program.PackedBytes()); err != nil {
 		return err
 	}
-	var sides []side
+	var sides []harness.Side
 	for _, d := range []tensor.DType{tensor.I8H256, tensor.Q8_0} {
 		weights, raw, err := b.stored(d)
 		if err != nil {
@@ -43,12 +43,12 @@ func quantisedFigures(ctx context.Context, o *options, r *report) error {
 			return time.Since(began), err
 		})
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
-	r.figure("int8 ConvRot ÷ Q8_0, 512 tokens", medianRatio(times[1], times[0]), target{want: 1.1, below: true}, "%s, Q8_0 %s; single block, bf16, %s, %d threads",
-		seconds(median(times[0])), seconds(median(times[1])), best(), o.threads)
+	r.Figure("int8 ConvRot ÷ Q8_0, 512 tokens", harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.1, IsMax: true}, "%s, Q8_0 %s; single block, bf16, %s, %d threads",
+		harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])), harness.BestISA(), o.Threads)
 	return nil
 }
 

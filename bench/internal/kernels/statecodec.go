@@ -1,24 +1,26 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package kernels
 
 import (
 	"context"
 	"time"
 
 	"github.com/distorch/distorch/agent/engine/native"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// stateCodecFigure compares the state codec with a block of WAN 14B, on one core of the native engine.
+// MeasureStateCodec compares the state codec with a block of WAN 14B, on one core of the native engine.
 // It takes the work of one of two members, which encodes one tile and decodes two for each tile that it
 // computes. The block has one tile of tokens and a short text, so the codec's share of a video is lower.
-func stateCodecFigure(ctx context.Context, _ *options, r *report) error {
+func MeasureStateCodec(ctx context.Context, _ *harness.Options, r *harness.Report) error {
 	const width, bits, rounds = 5120, 3, 3
-	m, err := graphOf("wan2.1-14b")
+	m, err := synthetic.PublishedGraph("wan2.1-14b")
 	if err != nil {
 		return err
 	}
@@ -26,11 +28,11 @@ func stateCodecFigure(ctx context.Context, _ *options, r *report) error {
 	if err != nil {
 		return err
 	}
-	e, err := native.New(native.Config{ISA: best(), Threads: 1})
+	e, err := native.New(native.Config{ISA: harness.BestISA(), Threads: 1})
 	if err != nil {
 		return err
 	}
-	var sides []side
+	var sides []harness.Side
 	for _, model := range []*graph.Model{m, buildMemberCodec(width, bits)} {
 		p, err := graph.Specialise(model, dims, tensor.BF16)
 		if err != nil {
@@ -46,12 +48,12 @@ func stateCodecFigure(ctx context.Context, _ *options, r *report) error {
 		}
 		sides, dims = append(sides, b.forward), graph.Dims{}
 	}
-	times, err := alternate(ctx, rounds, sides...)
+	times, err := harness.Alternate(ctx, rounds, sides...)
 	if err != nil {
 		return err
 	}
-	r.figure("encoding and decoding, as a share of a block's time at WAN 14B's width", medianRatio(times[0], times[1]), target{0.03, true},
-		"%v to encode one tile and decode two at %d bits, %s for the block on one tile", median(times[1]).Round(10*time.Microsecond), bits, seconds(median(times[0])))
+	r.Figure("encoding and decoding, as a share of a block's time at WAN 14B's width", harness.MedianRatio(times[0], times[1]), harness.Target{Want: 0.03, IsMax: true},
+		"%v to encode one tile and decode two at %d bits, %s for the block on one tile", harness.Median(times[1]).Round(10*time.Microsecond), bits, harness.Seconds(harness.Median(times[0])))
 	return nil
 }
 

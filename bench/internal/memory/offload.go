@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package memory measures offloading, the step cache and the switch between models.
+//
+// Only the command bench imports it.
+package memory
 
 import (
 	"bytes"
@@ -19,8 +22,11 @@ import (
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
@@ -52,15 +58,12 @@ func offloadGrid() []workload {
 	}
 }
 
-// roomy is memory for everything.
-const roomy = tensor.Bytes(8 << 30)
-
-// offloadFigures holds a step that streams against computing alone and copying
-// alone, from one that waits for the copies to one that waits for computing.
-func offloadFigures(ctx context.Context, o *options, r *report) error {
-	path := filepath.Join(o.dir, "offload.safetensors")
-	m := fluxOf(offloadHidden, offloadHeads, 1, offloadSingle).Build(arch.Options{})
-	if err := weights.Write(path, weights.Entries(m, func(string) tensor.DType { return smallCompute() })); err != nil {
+// MeasureOffload compares a step with offloaded blocks with computing alone and copying alone, from copy-bound
+// to compute-bound workloads.
+func MeasureOffload(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	path := filepath.Join(o.Dir, "offload.safetensors")
+	m := synthetic.Flux(offloadHidden, offloadHeads, 1, offloadSingle).Build(arch.Options{})
+	if err := weights.Write(path, weights.Entries(m, func(string) tensor.DType { return synthetic.SmallCompute() })); err != nil {
 		return err
 	}
 	defer os.Remove(path)
@@ -69,12 +72,12 @@ func offloadFigures(ctx context.Context, o *options, r *report) error {
 		return err
 	}
 	defer f.Close()
-	begin, where, err := pinned()
+	begin, where, err := cores.PinQueues()
 	if err != nil {
 		return err
 	}
-	r.note("hidden %d, %d single blocks from RAM through %d slots, in %v on a simulated device of one thread; %s",
-		offloadHidden, offloadSingle, offloadRing, smallCompute(), where)
+	r.Note("hidden %d, %d single blocks from RAM through %d slots, in %v on a simulated device of one thread; %s",
+		offloadHidden, offloadSingle, offloadRing, synthetic.SmallCompute(), where)
 	g := &grid{o: o, r: r, file: f, model: m, begin: begin}
 	if err := g.measure(ctx); err != nil {
 		return err
@@ -89,8 +92,8 @@ func offloadFigures(ctx context.Context, o *options, r *report) error {
 
 // grid is the measurements of one run.
 type grid struct {
-	o     *options
-	r     *report
+	o     *harness.Options
+	r     *harness.Report
 	file  checkpoint.File
 	model *graph.Model
 	begin func(native.Queue)
@@ -106,8 +109,8 @@ type grid struct {
 // device is a simulated one with so fast a link.
 func (g *grid) device(ctx context.Context, h2d float64) (engine.Session, error) {
 	e, err := sim.New(sim.Config{
-		ISA: best(), Host: engine.NewAccount(0, ""), Begin: g.begin,
-		Devices: []sim.Device{{Name: "sim:0", Memory: roomy, H2D: h2d, Threads: 1}},
+		ISA: harness.BestISA(), Host: engine.NewAccount(0, ""), Begin: g.begin,
+		Devices: []sim.Device{{Name: "sim:0", Memory: synthetic.AmpleMemory, H2D: h2d, Threads: 1}},
 	})
 	if err != nil {
 		return nil, err
@@ -122,13 +125,13 @@ func (g *grid) measure(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, s.Close()) }()
-	g.rates, err = measure.Measure(ctx, s, smallCompute())
+	g.rates, err = measure.Measure(ctx, s, synthetic.SmallCompute())
 	return err
 }
 
 // workload measures the points of one number of tokens.
 func (g *grid) workload(ctx context.Context, w workload) error {
-	p, err := specialise(g.model, smallCompute(), w.width, w.height, offloadText)
+	p, err := synthetic.Specialise(g.model, synthetic.SmallCompute(), w.width, w.height, offloadText)
 	if err != nil {
 		return err
 	}
@@ -148,7 +151,7 @@ func (g *grid) workload(ctx context.Context, w workload) error {
 	}
 	var points []*point
 	for _, ratio := range w.ratios {
-		pt, err := g.point(ctx, p, resident, median(first), ratio)
+		pt, err := g.point(ctx, p, resident, harness.Median(first), ratio)
 		if err != nil {
 			return err
 		}
@@ -177,7 +180,7 @@ func (g *grid) point(ctx context.Context, p *graph.Program, resident *streamer, 
 		return nil, err
 	}
 	defer s.close()
-	times, err := alternate(ctx, g.o.rounds, s.steady, resident.forward, s.copies)
+	times, err := harness.Alternate(ctx, g.o.Rounds, s.steady, resident.forward, s.copies)
 	if err != nil {
 		return nil, err
 	}
@@ -195,11 +198,11 @@ func (g *grid) judge(p *graph.Program, points []*point) error {
 	for _, pt := range points {
 		all = append(all, pt.compute...)
 	}
-	if err := g.learn(p, median(all)); err != nil {
+	if err := g.learn(p, harness.Median(all)); err != nil {
 		return err
 	}
 	for _, pt := range points {
-		step, alone, bring := median(pt.step).Seconds(), median(pt.compute).Seconds(), median(pt.copies).Seconds()
+		step, alone, bring := harness.Median(pt.step).Seconds(), harness.Median(pt.compute).Seconds(), harness.Median(pt.copies).Seconds()
 		most := make([]float64, len(pt.step))
 		for i := range most {
 			most[i] = pt.step[i].Seconds() / max(pt.compute[i], pt.copies[i]).Seconds()
@@ -208,12 +211,12 @@ func (g *grid) judge(p *graph.Program, points []*point) error {
 		if err != nil {
 			return err
 		}
-		over, off := median(most), math.Abs(guess/step-1)
+		over, off := harness.Median(most), math.Abs(guess/step-1)
 		g.worst, g.worstGuess = max(g.worst, over), max(g.worstGuess, off)
 		if alone/bring > 0.8 && alone/bring < 1.25 {
 			g.near++
 		}
-		g.r.figure(fmt.Sprintf("step over max, %d tokens, %.3g GB/s", p.Dims["S"], pt.h2d/1e9), over, target{1.05, true},
+		g.r.Figure(fmt.Sprintf("step over max, %d tokens, %.3g GB/s", p.Dims["S"], pt.h2d/1e9), over, harness.Target{Want: 1.05, IsMax: true},
 			"step %.4g s; computing %.4g s, copying %.4g s, their sum %.4g s (%.2f times the step); forecast %.4g s (%+.1f %%); hits %.0f %%",
 			step, alone, bring, alone+bring, (alone+bring)/step, guess, 100*(guess/step-1), 100*pt.hits)
 	}
@@ -221,21 +224,21 @@ func (g *grid) judge(p *graph.Program, points []*point) error {
 }
 
 func (g *grid) verdict() error {
-	g.r.figure("largest step over max", g.worst, target{1.05, true}, "over the grid")
-	g.r.figure("forecast error, largest", g.worstGuess, target{0.1, true}, "placement's cost model from the device's rates, corrected by a resident forward, and the link's")
-	g.r.figure("points where both are alike", float64(g.near), target{3, false}, "computing over copying from 0.8 to 1.25")
+	g.r.Figure("largest step over max", g.worst, harness.Target{Want: 1.05, IsMax: true}, "over the grid")
+	g.r.Figure("forecast error, largest", g.worstGuess, harness.Target{Want: 0.1, IsMax: true}, "placement's cost model from the device's rates, corrected by a resident forward, and the link's")
+	g.r.Figure("points where both are alike", float64(g.near), harness.Target{Want: 3}, "computing over copying from 0.8 to 1.25")
 	return nil
 }
 
 // learn corrects the device's rates by what a resident forward took.
 func (g *grid) learn(p *graph.Program, took time.Duration) error {
 	g.slower = 1
-	plan, err := g.place(p, math.Inf(1), placement.Bytes(roomy))
+	plan, err := g.place(p, math.Inf(1), placement.Bytes(synthetic.AmpleMemory))
 	if err != nil {
 		return err
 	}
 	g.slower = took.Seconds() / plan.Stages[0].Compute
-	g.r.note("%d tokens, all on the device: %.4g s, by the rates that an agent measures at its start %.4g s", p.Dims["S"], took.Seconds(), plan.Stages[0].Compute)
+	g.r.Note("%d tokens, all on the device: %.4g s, by the rates that an agent measures at its start %.4g s", p.Dims["S"], took.Seconds(), plan.Stages[0].Compute)
 	return nil
 }
 
@@ -293,7 +296,7 @@ func (g *grid) place(p *graph.Program, copyRate float64, room placement.Bytes) (
 		})
 	}
 	return placement.Place(placement.Problem{Model: m, Nodes: []placement.Node{{
-		ID: "here", HasModel: true, Devices: []placement.Device{d}, RAM: placement.Bytes(roomy),
+		ID: "here", HasModel: true, Devices: []placement.Device{d}, RAM: placement.Bytes(synthetic.AmpleMemory),
 		Link: placement.Link{BytesPerSecond: math.Inf(1)},
 	}}}, placement.Options{SkipLosses: true})
 }
@@ -338,8 +341,8 @@ func (g *grid) open(ctx context.Context, p *graph.Program, h2d float64) (_ *stre
 		return nil, err
 	}
 	step, _ := graph.StepLayout(p)
-	fillInputs(s.conditioning.Host(), layout)
-	fillInputs(s.stage.Inputs[0].Host(), step)
+	synthetic.FillInputs(s.conditioning.Host(), layout)
+	synthetic.FillInputs(s.stage.Inputs[0].Host(), step)
 	if h2d == 0 {
 		return s, nil
 	}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package memory
 
 import (
 	"bytes"
@@ -13,6 +13,8 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/footprint"
@@ -26,16 +28,15 @@ const (
 	keepText = 32  // rows: as many to a token of the picture as at 1024×1024
 )
 
-// keepFigures prints for each family what a step takes with and without what a stage
-// keeps over the steps: its smallest published model, whose head, tail and one block of
-// each run are timed by themselves and added up. Families that take references have a
-// second row, with one as large as the picture.
-func keepFigures(ctx context.Context, o *options, r *report) error {
-	e, err := native.New(native.Config{ISA: best(), Threads: o.threads})
+// MeasureStepCache times a step of each family's smallest published model with and without the step cache. It
+// adds up the separate times of the head, the tail and one block of each run. Families that take references have
+// a second row, with a reference as large as the image.
+func MeasureStepCache(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	e, err := native.New(native.Config{ISA: harness.BestISA(), Threads: o.Threads})
 	if err != nil {
 		return err
 	}
-	numbers := base()
+	numbers := synthetic.NewBase()
 	smallest := map[string]arch.Published{}
 	var order []string
 	for _, p := range families.Published() {
@@ -48,7 +49,7 @@ func keepFigures(ctx context.Context, o *options, r *report) error {
 			smallest[name] = p
 		}
 	}
-	r.note("one picture of %d×%[1]d with %d rows of text, %v, %d threads; kept of one conditioning", keepSide, keepText, smallCompute(), o.threads)
+	r.Note("one picture of %d×%[1]d with %d rows of text, %v, %d threads; kept of one conditioning", keepSide, keepText, synthetic.SmallCompute(), o.Threads)
 	for _, name := range order {
 		model := smallest[name]
 		words := map[string]int64{"width": keepSide, "height": keepSide, "text_tokens": keepText, "batch": 1}
@@ -77,17 +78,17 @@ func elementsOf(p arch.Params) (n int64) {
 	return n
 }
 
-func keepFigure(ctx context.Context, o *options, r *report, e engine.Engine, model arch.Published, row string, words map[string]int64, numbers []byte) error {
+func keepFigure(ctx context.Context, o *harness.Options, r *harness.Report, e engine.Engine, model arch.Published, row string, words map[string]int64, numbers []byte) error {
 	m := model.Params.Build(arch.Options{})
 	dims, err := m.Request(words)
 	if err != nil {
 		return err
 	}
-	p, err := graph.Specialise(m, dims, smallCompute())
+	p, err := graph.Specialise(m, dims, synthetic.SmallCompute())
 	if err != nil {
 		return err
 	}
-	file, err := newVirtual(m, numbers)
+	file, err := synthetic.NewCheckpoint(m, numbers)
 	if err != nil {
 		return err
 	}
@@ -103,7 +104,7 @@ func keepFigure(ctx context.Context, o *options, r *report, e engine.Engine, mod
 	if err != nil {
 		return err
 	}
-	rounds := make([][2]time.Duration, o.rounds)
+	rounds := make([][2]time.Duration, o.Rounds)
 	for _, part := range parts {
 		part.cfg.Program, part.cfg.Checkpoint = p, stage.Checkpoint{File: file}
 		times, err := part.measure(ctx, o, e, numbers)
@@ -119,8 +120,8 @@ func keepFigure(ctx context.Context, o *options, r *report, e engine.Engine, mod
 	for _, t := range rounds {
 		with, without = append(with, t[0]), append(without, t[1])
 	}
-	r.row("step cache, "+row, fmt.Sprintf("%.3f", medianRatio(with, without)), "", "%s without and %s with a cache of %v",
-		seconds(median(without)), seconds(median(with)), kept/tensor.Bytes(footprint.Keeps(whole.InFlight)))
+	r.Row("step cache, "+row, fmt.Sprintf("%.3f", harness.MedianRatio(with, without)), "", "%s without and %s with a cache of %v",
+		harness.Seconds(harness.Median(without)), harness.Seconds(harness.Median(with)), kept/tensor.Bytes(footprint.Keeps(whole.InFlight)))
 	return nil
 }
 
@@ -131,7 +132,7 @@ type keptPart struct {
 }
 
 // measure times a stage that keeps and one that does not by turns.
-func (k *keptPart) measure(ctx context.Context, o *options, e engine.Engine, numbers []byte) (times [][]time.Duration, err error) {
+func (k *keptPart) measure(ctx context.Context, o *harness.Options, e engine.Engine, numbers []byte) (times [][]time.Duration, err error) {
 	session, err := e.Open(ctx, native.CPU)
 	if err != nil {
 		return nil, err
@@ -155,9 +156,9 @@ func (k *keptPart) measure(ctx context.Context, o *options, e engine.Engine, num
 			return nil, err
 		}
 		defer f.Conditioning.Free()
-		fillInputs(f.Conditioning.Host(), given)
+		synthetic.FillInputs(f.Conditioning.Host(), given)
 		step, _ := graph.StepLayout(run.Program())
-		fillInputs(st.Inputs[0].Host(), step)
+		synthetic.FillInputs(st.Inputs[0].Host(), step)
 		f.Digest[0] = 1
 	} else {
 		for at := 0; at < len(st.Inputs[0].Host()); {
@@ -165,7 +166,7 @@ func (k *keptPart) measure(ctx context.Context, o *options, e engine.Engine, num
 		}
 	}
 	outputs := map[bool][]byte{}
-	forward := func(again bool) side {
+	forward := func(again bool) harness.Side {
 		return func(ctx context.Context) (time.Duration, error) {
 			f := f
 			f.Anew = again
@@ -178,7 +179,7 @@ func (k *keptPart) measure(ctx context.Context, o *options, e engine.Engine, num
 			return took, err
 		}
 	}
-	if times, err = alternate(ctx, o.rounds, forward(false), forward(true)); err != nil {
+	if times, err = harness.Alternate(ctx, o.Rounds, forward(false), forward(true)); err != nil {
 		return nil, err
 	}
 	if !bytes.Equal(outputs[true], outputs[false]) {

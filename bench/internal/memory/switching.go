@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package memory
 
 import (
 	"context"
@@ -12,8 +12,11 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/forwards"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -25,15 +28,15 @@ const (
 	switchRate   = 100e6 // bytes per second
 )
 
-// switchFigures measures how long a client waits for a model that was evicted to RAM.
-func switchFigures(ctx context.Context, o *options, r *report) (err error) {
-	models := filepath.Join(o.dir, "switch-models")
+// MeasureSwitching measures how long a client waits for a model that was evicted to RAM.
+func MeasureSwitching(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models := filepath.Join(o.Dir, "switch-models")
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
 	path := filepath.Join(models, "model.safetensors")
-	model := fluxOf(512, 4, 4, 8).Build(arch.Options{})
+	model := synthetic.Flux(512, 4, 4, 8).Build(arch.Options{})
 	if err := weights.Write(path, weights.Entries(model, func(string) tensor.DType { return tensor.BF16 })); err != nil {
 		return err
 	}
@@ -41,7 +44,7 @@ func switchFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	c, err := startCluster(ctx, o, models, 0, cluster.Member{Name: "a", Threads: 1, Args: []string{"--device", switchDevice, "--device", "cpu off"}})
+	c, err := harness.StartCluster(ctx, o, models, 0, cluster.Member{Name: "a", Threads: 1, Args: []string{"--device", switchDevice, "--device", "cpu off"}})
 	if err != nil {
 		return err
 	}
@@ -62,7 +65,7 @@ func switchFigures(ctx context.Context, o *options, r *report) (err error) {
 		}
 	}
 	var times []time.Duration
-	for round := range o.rounds {
+	for round := range o.Rounds {
 		took, err := useModel(ctx, w, names[round%2], "ram")
 		if err != nil {
 			return err
@@ -70,8 +73,8 @@ func switchFigures(ctx context.Context, o *options, r *report) (err error) {
 		times = append(times, took)
 	}
 	transfer := time.Duration(float64(file.Size()) / switchRate * float64(time.Second))
-	r.note("one agent with %s; two deployments of %v take turns", switchDevice, tensor.Bytes(file.Size()))
-	r.figure("switch back from RAM / bytes ÷ rate", median(times).Seconds()/transfer.Seconds(), target{1.2, true}, "%s / %s", seconds(median(times)), seconds(transfer))
+	r.Note("one agent with %s; two deployments of %v take turns", switchDevice, tensor.Bytes(file.Size()))
+	r.Figure("switch back from RAM / bytes ÷ rate", harness.Median(times).Seconds()/transfer.Seconds(), harness.Target{Want: 1.2, IsMax: true}, "%s / %s", harness.Seconds(harness.Median(times)), harness.Seconds(transfer))
 	return nil
 }
 
@@ -100,12 +103,12 @@ func useModel(ctx context.Context, w *cluster.Web, name, from string) (time.Dura
 	if d.State != "ready" {
 		return 0, fmt.Errorf("deployment %s is %s: %s", name, d.State, d.Message)
 	}
-	a := fluxAsk(name, fluxOf(512, 4, 4, 8), 32, 2, tensor.BF16)
-	digest, err := a.prepare(ctx, w)
+	a := forwards.NewFluxRequest(name, synthetic.Flux(512, 4, 4, 8), 32, 2, tensor.BF16)
+	digest, err := a.Prepare(ctx, w)
 	if err != nil {
 		return 0, err
 	}
-	if _, _, err := a.forward(ctx, w, digest, "switch", 0, 0); err != nil {
+	if _, _, err := a.Forward(ctx, w, digest, "switch", 0, 0); err != nil {
 		return 0, err
 	}
 	_, err = w.Call(ctx, "DELETE", "/v1/runs/switch", nil)

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package modelfiles
 
 import "golang.org/x/sys/unix"
 

@@ -3,7 +3,7 @@
 
 //go:build !linux
 
-package main
+package modelfiles
 
 import "errors"
 

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package modelfiles
 
 import (
 	"context"
@@ -13,15 +13,16 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// collectionFigures measure a coordinator and a node with a growing folder of LoRAs.
-func collectionFigures(ctx context.Context, o *options, r *report) (err error) {
-	root, err := os.MkdirTemp(o.dir, "collection-")
+// MeasureCollection measures a coordinator and a node with a growing folder of LoRAs.
+func MeasureCollection(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	root, err := os.MkdirTemp(o.Dir, "collection-")
 	if err != nil {
 		return err
 	}
@@ -32,7 +33,7 @@ func collectionFigures(ctx context.Context, o *options, r *report) (err error) {
 	}
 	models := filepath.Join(root, "models")
 	// Fixed rates keep the calibration out of the start's CPU time. No figure depends on a plan.
-	cfg := cluster.Config{Binary: o.binary, Dir: root, Models: demo + "," + models, Env: []string{cluster.FixedRates}}
+	cfg := cluster.Config{Binary: o.Binary, Dir: root, Models: demo + "," + models, Env: []string{cluster.FixedRates}}
 	written := 0
 	for _, files := range []int{1, 1000, 100_000} {
 		if err := writeCollection(filepath.Join(models, "loras"), written, files); err != nil {
@@ -73,7 +74,7 @@ func writeCollection(root string, first, end int) error {
 }
 
 // measureCollection prints the figures of a cluster that has just started.
-func measureCollection(ctx context.Context, c *cluster.Cluster, files int, r *report) error {
+func measureCollection(ctx context.Context, c *cluster.Cluster, files int, r *harness.Report) error {
 	const settle, idle, checks, requests = 15 * time.Second, 30 * time.Second, 500, 20
 	web, err := c.Web(ctx)
 	if err != nil {
@@ -115,12 +116,12 @@ func measureCollection(ctx context.Context, c *cluster.Cluster, files int, r *re
 			}
 			ms[i], before[i] = (now-before[i]).Seconds()*1000/float64(phase.count), now
 		}
-		r.row(fmt.Sprintf("%d files: %s, CPU", files, phase.name), fmt.Sprintf("%.1f ms", ms[0]+ms[1]), "", "agent %.1f ms, coordinator %.1f ms", ms[0], ms[1])
+		r.Row(fmt.Sprintf("%d files: %s, CPU", files, phase.name), fmt.Sprintf("%.1f ms", ms[0]+ms[1]), "", "agent %.1f ms, coordinator %.1f ms", ms[0], ms[1])
 	}
 	list, listErr := web.Call(ctx, "GET", "/v1/files", nil)
 	peak, err := c.Process(loraNode).PeakMemory()
 	if err = errors.Join(err, listErr); err == nil {
-		r.row(fmt.Sprintf("%d files: the agent's peak memory", files), peak.String(), "", "the list of files has %v", tensor.Bytes(len(list)))
+		r.Row(fmt.Sprintf("%d files: the agent's peak memory", files), peak.String(), "", "the list of files has %v", tensor.Bytes(len(list)))
 	}
 	return err
 }

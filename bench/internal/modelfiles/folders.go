@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package modelfiles
 
 import (
 	"context"
@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/catalog"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/cputime"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -21,10 +22,10 @@ const (
 	folderLimit = 50 * time.Millisecond // of CPU, for looking again
 )
 
-// folderFigures look again through a folder in which nothing has changed, as an
-// agent does every 10 s: LoRAs in subfolders, every tenth behind a link.
-func folderFigures(_ context.Context, o *options, r *report) error {
-	root, disk := filepath.Join(o.dir, "models"), filepath.Join(o.dir, "disk")
+// MeasureRescan scans an unchanged folder again, as an agent does every 10 s. The LoRAs are in subfolders, and
+// every tenth is behind a link.
+func MeasureRescan(_ context.Context, o *harness.Options, r *harness.Report) error {
+	root, disk := filepath.Join(o.Dir, "models"), filepath.Join(o.Dir, "disk")
 	defer os.RemoveAll(root)
 	defer os.RemoveAll(disk)
 	const layer = "diffusion_model.single_blocks.0.linear2.lora_"
@@ -53,7 +54,7 @@ func folderFigures(_ context.Context, o *options, r *report) error {
 		return err
 	}
 	first := cputime.Used() - before
-	times := make([]time.Duration, o.rounds)
+	times := make([]time.Duration, o.Rounds)
 	for i := range times {
 		before := cputime.Used()
 		l, err := c.Look()
@@ -64,7 +65,7 @@ func folderFigures(_ context.Context, o *options, r *report) error {
 			return fmt.Errorf("%d of %d files were found", len(l.Entries), folderFiles)
 		}
 	}
-	r.figure(fmt.Sprintf("%d unchanged files, CPU ÷ %v", folderFiles, folderLimit), median(times).Seconds()/folderLimit.Seconds(),
-		target{1, true}, "%v; the first look took %v", median(times).Round(10*time.Microsecond), first.Round(time.Millisecond))
+	r.Figure(fmt.Sprintf("%d unchanged files, CPU ÷ %v", folderFiles, folderLimit), harness.Median(times).Seconds()/folderLimit.Seconds(),
+		harness.Target{Want: 1, IsMax: true}, "%v; the first look took %v", harness.Median(times).Round(10*time.Microsecond), first.Round(time.Millisecond))
 	return nil
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package modelfiles
 
 import (
 	"context"
@@ -13,7 +13,9 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/content"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/tensor"
@@ -21,12 +23,11 @@ import (
 
 var errContent = errors.New("the same file was hashed twice and gave two contents")
 
-// contentFigures holds reading a checkpoint whole and hashing it, as an agent
-// does in the background, against dd of the same bytes. Both have the lowest
-// priority of processor and disk: other work on the machine slows them alike.
-func contentFigures(ctx context.Context, o *options, r *report) error {
-	path := filepath.Join(o.dir, "content.safetensors")
-	entries := weights.Entries(fluxOf(blockHidden, blockHeads, 1, 3).Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })
+// MeasureHashing compares an agent's background hashing of a checkpoint with dd of the same bytes. Both have the
+// lowest CPU and disk priority, so other work slows them equally.
+func MeasureHashing(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	path := filepath.Join(o.Dir, "content.safetensors")
+	entries := weights.Entries(synthetic.Flux(synthetic.BlockHidden, synthetic.BlockHeads, 1, 3).Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })
 	if err := weights.Write(path, entries); err != nil {
 		return err
 	}
@@ -45,7 +46,7 @@ func contentFigures(ctx context.Context, o *options, r *report) error {
 		return err
 	}
 	s := &stageBytes{file: f, raw: raw, length: int64(f.Size())}
-	r.note("a file of %v in %d tensors, at the lowest priority", f.Size(), len(entries))
+	r.Note("a file of %v in %d tensors, at the lowest priority", f.Size(), len(entries))
 	want := ""
 	hash := func(ctx context.Context) (time.Duration, error) {
 		began := time.Now()
@@ -68,14 +69,14 @@ func contentFigures(ctx context.Context, o *options, r *report) error {
 		return time.Since(began), nil
 	}
 	if err := dropCache(raw.Fd()); err != nil {
-		r.note("hashed cold ÷ dd: %v", err)
+		r.Note("hashed cold ÷ dd: %v", err)
 		return nil
 	}
-	cold, err := alternate(ctx, o.rounds, s.cold(hash), s.cold(dd))
+	cold, err := harness.Alternate(ctx, o.Rounds, s.cold(hash), s.cold(dd))
 	if err != nil {
 		return err
 	}
 	rate := func(d time.Duration) float64 { return float64(s.length) / d.Seconds() / 1e9 }
-	r.figure("hashed cold ÷ dd", medianRatio(cold[0], cold[1]), target{want: 0.9}, "%.2f and %.2f GB/s", rate(median(cold[0])), rate(median(cold[1])))
+	r.Figure("hashed cold ÷ dd", harness.MedianRatio(cold[0], cold[1]), harness.Target{Want: 0.9}, "%.2f and %.2f GB/s", rate(harness.Median(cold[0])), rate(harness.Median(cold[1])))
 	return nil
 }

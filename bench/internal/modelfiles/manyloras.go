@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package modelfiles
 
 import (
 	"context"
@@ -11,8 +11,9 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -22,10 +23,10 @@ const (
 	loraNode  = "den"
 )
 
-// manyLoRAFigures time a node from its start to the answer of its first forward with a LoRA. The
-// coordinator runs already. One node has 3,000 LoRA files, the other only the one that is used.
-func manyLoRAFigures(ctx context.Context, o *options, r *report) (err error) {
-	root, err := os.MkdirTemp(o.dir, "many-loras-")
+// MeasureManyLoRAs times a node from its start to the answer of its first forward with a LoRA. The coordinator
+// runs already. One node has 3,000 LoRA files, the other only the one that is used.
+func MeasureManyLoRAs(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	root, err := os.MkdirTemp(o.Dir, "many-loras-")
 	if err != nil {
 		return err
 	}
@@ -35,24 +36,24 @@ func manyLoRAFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	const last = manyLoRAs - 1
-	base := cluster.Config{Binary: o.binary, Dir: root, Calibrated: filepath.Join(root, "calibrated")}
+	base := cluster.Config{Binary: o.Binary, Dir: root, Calibrated: filepath.Join(root, "calibrated")}
 	one, many := base, base
 	oneDir, manyDir := filepath.Join(root, "one"), filepath.Join(root, "many")
 	one.Models, many.Models = demo+","+oneDir, demo+","+manyDir
-	if err := errors.Join(writeLoRAs(oneDir, last), writeLoRAs(manyDir, 0), cluster.Calibrate(ctx, o.binary, base.Calibrated)); err != nil {
+	if err := errors.Join(writeLoRAs(oneDir, last), writeLoRAs(manyDir, 0), cluster.Calibrate(ctx, o.Binary, base.Calibrated)); err != nil {
 		return err
 	}
 	show := func(name string, one, many []time.Duration) {
-		r.figure(name, medianRatio(one, many), target{2, true}, "%s against %s with one file", seconds(median(many)), seconds(median(one)))
+		r.Figure(name, harness.MedianRatio(one, many), harness.Target{Want: 2, IsMax: true}, "%s against %s with one file", harness.Seconds(harness.Median(many)), harness.Seconds(harness.Median(one)))
 	}
-	times, err := alternate(ctx, o.rounds, firstStart(one, last), firstStart(many, last), firstStart(many, manyLoRAs/2))
+	times, err := harness.Alternate(ctx, o.Rounds, firstStart(one, last), firstStart(many, last), firstStart(many, manyLoRAs/2))
 	if err != nil {
 		return err
 	}
 	show("first start, the last file", times[0], times[1])
 	show("first start, a file in the middle", times[0], times[2])
 
-	var sides []side
+	var sides []harness.Side
 	for _, of := range []struct {
 		cfg   cluster.Config
 		loras int
@@ -68,7 +69,7 @@ func manyLoRAFigures(ctx context.Context, o *options, r *report) (err error) {
 		}
 		sides = append(sides, laterStart(c, last))
 	}
-	if times, err = alternate(ctx, o.rounds, sides...); err != nil {
+	if times, err = harness.Alternate(ctx, o.Rounds, sides...); err != nil {
 		return err
 	}
 	show("later start, the last file", times[0], times[1])
@@ -99,7 +100,7 @@ func writeLoRAs(root string, first int) error {
 }
 
 // firstStart times a node that joins a new cluster.
-func firstStart(cfg cluster.Config, lora int) side {
+func firstStart(cfg cluster.Config, lora int) harness.Side {
 	return func(ctx context.Context) (time.Duration, error) {
 		c, err := cluster.Start(ctx, cfg)
 		if err != nil {
@@ -114,7 +115,7 @@ func firstStart(cfg cluster.Config, lora int) side {
 }
 
 // laterStart times a stopped node whose files the cluster knows, and stops it again.
-func laterStart(c *cluster.Cluster, lora int) side {
+func laterStart(c *cluster.Cluster, lora int) harness.Side {
 	return func(ctx context.Context) (time.Duration, error) {
 		began := time.Now()
 		if err := c.Restart(ctx, loraNode); err != nil {

@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package modelfiles measures how fast model files are found, read and hashed.
+//
+// Only the command bench imports it.
+package modelfiles
 
 import (
 	"bytes"
@@ -13,8 +16,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/base/cputime"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
@@ -28,15 +33,15 @@ const (
 	preadBytes    = 8 << 20
 )
 
-// fileFigures reads the middle blocks of a checkpoint cold and warm, and the
+// MeasureReading reads the middle blocks of a checkpoint cold and warm, and the
 // header of one with many tensors.
-func fileFigures(ctx context.Context, o *options, r *report) error {
+func MeasureReading(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	if err := headerFigure(o, r); err != nil {
 		return err
 	}
-	path := filepath.Join(o.dir, "files.safetensors")
+	path := filepath.Join(o.Dir, "files.safetensors")
 	var entries []safetensors.Entry
-	for _, e := range weights.Entries(fluxOf(blockHidden, blockHeads, 1, 5).Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 }) {
+	for _, e := range weights.Entries(synthetic.Flux(synthetic.BlockHidden, synthetic.BlockHeads, 1, 5).Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 }) {
 		if strings.HasPrefix(e.Name, "single_blocks.") {
 			entries = append(entries, e)
 		}
@@ -59,7 +64,7 @@ func fileFigures(ctx context.Context, o *options, r *report) error {
 		return err
 	}
 	s := newStageBytes(f, raw, "single_blocks.1.", "single_blocks.2.", "single_blocks.3.")
-	r.note("blocks 1 to 3 of 5: %v in %d tensors", s.size, len(s.spans))
+	r.Note("blocks 1 to 3 of 5: %v in %d tensors", s.size, len(s.spans))
 	return s.figures(ctx, o, r)
 }
 
@@ -92,22 +97,22 @@ func newStageBytes(f checkpoint.File, raw *os.File, prefixes ...string) *stageBy
 	return s
 }
 
-func (s *stageBytes) figures(ctx context.Context, o *options, r *report) error {
-	warm, err := alternate(ctx, o.rounds, s.read, s.preads)
+func (s *stageBytes) figures(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	warm, err := harness.Alternate(ctx, o.Rounds, s.read, s.preads)
 	if err != nil {
 		return err
 	}
 	rate := func(d time.Duration) float64 { return float64(s.length) / d.Seconds() / 1e9 }
-	r.figure("read warm ÷ pread loop", medianRatio(warm[0], warm[1]), target{want: 0.9}, "%.2f and %.2f GB/s", rate(median(warm[0])), rate(median(warm[1])))
+	r.Figure("read warm ÷ pread loop", harness.MedianRatio(warm[0], warm[1]), harness.Target{Want: 0.9}, "%.2f and %.2f GB/s", rate(harness.Median(warm[0])), rate(harness.Median(warm[1])))
 	if err := dropCache(s.raw.Fd()); err != nil {
-		r.note("read cold ÷ dd: %v", err)
+		r.Note("read cold ÷ dd: %v", err)
 		return nil
 	}
-	cold, err := alternate(ctx, o.rounds, s.cold(s.read), s.cold(s.dd))
+	cold, err := harness.Alternate(ctx, o.Rounds, s.cold(s.read), s.cold(s.dd))
 	if err != nil {
 		return err
 	}
-	r.figure("read cold ÷ dd", medianRatio(cold[0], cold[1]), target{want: 0.9}, "%.2f and %.2f GB/s", rate(median(cold[0])), rate(median(cold[1])))
+	r.Figure("read cold ÷ dd", harness.MedianRatio(cold[0], cold[1]), harness.Target{Want: 0.9}, "%.2f and %.2f GB/s", rate(harness.Median(cold[0])), rate(harness.Median(cold[1])))
 	return nil
 }
 
@@ -140,7 +145,7 @@ func (s *stageBytes) dd(ctx context.Context) (time.Duration, error) {
 }
 
 // cold has the kernel forget the file before each read.
-func (s *stageBytes) cold(do side) side {
+func (s *stageBytes) cold(do harness.Side) harness.Side {
 	return func(ctx context.Context) (time.Duration, error) {
 		if err := dropCache(s.raw.Fd()); err != nil {
 			return 0, err
@@ -150,7 +155,7 @@ func (s *stageBytes) cold(do side) side {
 }
 
 // headerFigure parses a header of many tensors; the time is the CPU's.
-func headerFigure(o *options, r *report) error {
+func headerFigure(o *harness.Options, r *harness.Report) error {
 	var entries []safetensors.Entry
 	for i := range headerTensors {
 		entries = append(entries, safetensors.Entry{
@@ -162,7 +167,7 @@ func headerFigure(o *options, r *report) error {
 		return err
 	}
 	src := bytes.NewReader(append(header, make([]byte, int64(size)-int64(len(header)))...))
-	times := make([]time.Duration, o.rounds)
+	times := make([]time.Duration, o.Rounds)
 	for i := range times {
 		before := cputime.Used()
 		f, err := safetensors.Parse(src)
@@ -174,7 +179,7 @@ func headerFigure(o *options, r *report) error {
 		}
 		times[i] = cputime.Used() - before
 	}
-	r.figure(fmt.Sprintf("header of %d tensors, CPU ÷ %v", headerTensors, headerLimit), median(times).Seconds()/headerLimit.Seconds(),
-		target{1, true}, "%v, %d bytes", median(times).Round(10*time.Microsecond), len(header))
+	r.Figure(fmt.Sprintf("header of %d tensors, CPU ÷ %v", headerTensors, headerLimit), harness.Median(times).Seconds()/headerLimit.Seconds(),
+		harness.Target{Want: 1, IsMax: true}, "%v, %d bytes", harness.Median(times).Round(10*time.Microsecond), len(header))
 	return nil
 }

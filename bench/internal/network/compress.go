@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package network
 
 import (
 	"context"
@@ -15,7 +15,8 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
-	"github.com/distorch/distorch/bench/donorlink"
+	"github.com/distorch/distorch/bench/internal/donorlink"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/model/planes"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -26,9 +27,9 @@ const (
 	compressBytes = 16 << 20
 )
 
-// compressFigures reads blocks out of another node's RAM over shaped links, as
+// MeasureCompression reads blocks out of another node's RAM over shaped links, as
 // they are and compressed.
-func compressFigures(ctx context.Context, o *options, r *report) (err error) {
+func MeasureCompression(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	room, err := hostRoom(ctx)
 	if err != nil {
 		return err
@@ -39,7 +40,7 @@ func compressFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, l.Close()) }()
-	r.note("blocks of %v in another node's RAM, mutual TLS, one thread decodes; medians of %d rounds", tensor.Bytes(compressBytes), o.rounds)
+	r.Note("blocks of %v in another node's RAM, mutual TLS, one thread decodes; medians of %d rounds", tensor.Bytes(compressBytes), o.Rounds)
 	for _, rate := range []float64{slowLink, donorLink} {
 		if err := l.SetRate(uint64(rate)); err != nil {
 			return err
@@ -62,13 +63,13 @@ func hostRoom(ctx context.Context) (engine.Session, error) {
 	return e.Open(ctx, native.CPU)
 }
 
-func compressRow(ctx context.Context, o *options, r *report, l *donorlink.Link, d tensor.DType, rate float64) error {
+func compressRow(ctx context.Context, o *harness.Options, r *harness.Report, l *donorlink.Link, d tensor.DType, rate float64) error {
 	block, err := gaussian(d, compressBytes)
 	if err != nil {
 		return err
 	}
 	dst := make([]byte, len(block))
-	var sides []side
+	var sides []harness.Side
 	var ratio float64
 	for _, compressed := range []bool{false, true} {
 		c, err := l.Claim(ctx, []tensor.Bytes{compressBytes}, compressed)
@@ -93,15 +94,15 @@ func compressRow(ctx context.Context, o *options, r *report, l *donorlink.Link, 
 			return took, nil
 		})
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
-	decode, err := decodeRate(block, o.rounds)
+	decode, err := decodeRate(block, o.Rounds)
 	if err != nil {
 		return err
 	}
-	plain, compressed := median(times[0]), median(times[1])
+	plain, compressed := harness.Median(times[0]), harness.Median(times[1])
 	// The link as it was, for the forecast.
 	link := compressBytes / plain.Seconds()
 	t := planes.Transfer{Bytes: compressBytes, Ratio: ratio, Link: link, Decode: decode}
@@ -110,12 +111,12 @@ func compressRow(ctx context.Context, o *options, r *report, l *donorlink.Link, 
 		verdict = "compressed"
 	}
 	name := fmt.Sprintf("%g Mbit/s, %v: as it is / compressed", rate/1e6, d)
-	want := target{want: 0.9}
+	want := harness.Target{Want: 0.9}
 	if rate == slowLink {
-		want.want = 1.1
+		want.Want = 1.1
 	}
-	r.figure(name, medianRatio(times[1], times[0]), want, "%s and %s; ratio %.3f, decoded at %.0f MB/s; the forecast says %.4g s: %s",
-		seconds(plain), seconds(compressed), ratio, decode/1e6, t.Compressed(), verdict)
+	r.Figure(name, harness.MedianRatio(times[1], times[0]), want, "%s and %s; ratio %.3f, decoded at %.0f MB/s; the forecast says %.4g s: %s",
+		harness.Seconds(plain), harness.Seconds(compressed), ratio, decode/1e6, t.Compressed(), verdict)
 	return nil
 }
 
@@ -136,7 +137,7 @@ func decodeRate(block []byte, rounds int) (float64, error) {
 		}
 		times = append(times, time.Since(begin))
 	}
-	return planes.GroupBytes / median(times).Seconds(), nil
+	return planes.GroupBytes / harness.Median(times).Seconds(), nil
 }
 
 // gaussian is n bytes of weights of a layer of 3072 inputs.

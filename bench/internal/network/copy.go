@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package network
 
 import (
 	"context"
@@ -10,8 +10,10 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -19,20 +21,19 @@ import (
 // copyLink is the rate of each machine's link, in bits per second.
 const copyLink = 1_000_000_000
 
-// copyFigures holds copying a model to nodes that have no file of it against the link,
-// as `distorch models fetch` does it.
-func copyFigures(ctx context.Context, o *options, r *report) (err error) {
-	models, err := os.MkdirTemp(o.dir, "models-")
+// MeasureCopy compares the rate of `distorch models fetch` with that of the link.
+func MeasureCopy(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models, err := os.MkdirTemp(o.Dir, "models-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
-	entries := weights.Entries(fluxOf(blockHidden, blockHeads, 1, 1).Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })
+	entries := weights.Entries(synthetic.Flux(synthetic.BlockHidden, synthetic.BlockHeads, 1, 1).Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })
 	if err := weights.Write(filepath.Join(models, "copied.safetensors"), entries); err != nil {
 		return err
 	}
 	const memory = 6 << 30
-	c, err := startCluster(ctx, o, models, copyLink, cluster.Member{Name: "a", Threads: 1, Memory: memory}, cluster.Member{Name: "b", Threads: 1, Memory: memory, Bare: true})
+	c, err := harness.StartCluster(ctx, o, models, copyLink, cluster.Member{Name: "a", Threads: 1, Memory: memory}, cluster.Member{Name: "b", Threads: 1, Memory: memory, Bare: true})
 	if err != nil {
 		return err
 	}
@@ -53,6 +54,6 @@ func copyFigures(ctx context.Context, o *options, r *report) (err error) {
 		return errors.New("nothing was copied")
 	}
 	rate := got[0].Copied / took.Seconds()
-	r.figure("copying to a second node ÷ link", rate*8/copyLink, target{want: 0.8}, "%v in %s, %.0f MB/s of %.0f", tensor.Bytes(got[0].Copied), seconds(took), rate/1e6, copyLink/8e6)
+	r.Figure("copying to a second node ÷ link", rate*8/copyLink, harness.Target{Want: 0.8}, "%v in %s, %.0f MB/s of %.0f", tensor.Bytes(got[0].Copied), harness.Seconds(took), rate/1e6, copyLink/8e6)
 	return nil
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package network
 
 import (
 	"bytes"
@@ -16,8 +16,10 @@ import (
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/bench/donorlink"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/donorlink"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"
@@ -35,10 +37,9 @@ const (
 	donorOffer  = 2 << 30
 )
 
-// donorFigures holds a step whose every block comes out of another node's RAM,
-// over 1 Gbit/s, against computing and reading alone: of the same blocks, in
-// the same run, by turns.
-func donorFigures(ctx context.Context, o *options, r *report) (err error) {
+// MeasureDonor times a step that reads every block from another node's RAM over 1 Gbit/s. It compares it with
+// computing alone and reading alone, in alternating rounds.
+func MeasureDonor(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	room, err := hostRoom(ctx)
 	if err != nil {
 		return err
@@ -49,8 +50,8 @@ func donorFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, l.Close()) }()
-	model := fluxOf(donorHidden, donorHeads, donorDouble, donorSingle).Build(arch.Options{})
-	path := filepath.Join(o.dir, "donor.safetensors")
+	model := synthetic.Flux(donorHidden, donorHeads, donorDouble, donorSingle).Build(arch.Options{})
+	path := filepath.Join(o.Dir, "donor.safetensors")
 	if err := weights.Write(path, weights.Entries(model, func(string) tensor.DType { return tensor.BF16 })); err != nil {
 		return err
 	}
@@ -60,9 +61,9 @@ func donorFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	defer f.Close()
-	r.note("hidden %d, %d+%d blocks, all in the RAM of a node over 1 Gbit/s with mutual TLS; one thread computes, a ring of %d slots", donorHidden, donorDouble, donorSingle, donorRing)
+	r.Note("hidden %d, %d+%d blocks, all in the RAM of a node over 1 Gbit/s with mutual TLS; one thread computes, a ring of %d slots", donorHidden, donorDouble, donorSingle, donorRing)
 	for _, width := range []int64{256, 448, 576, 704, 960} {
-		p, err := specialise(model, smallCompute(), width, 512, 256)
+		p, err := synthetic.Specialise(model, synthetic.SmallCompute(), width, 512, 256)
 		if err != nil {
 			return err
 		}
@@ -79,40 +80,40 @@ func donorFigures(ctx context.Context, o *options, r *report) (err error) {
 	return nil
 }
 
-func donorRow(ctx context.Context, o *options, r *report, l *donorlink.Link, f *safetensors.File, p *graph.Program, compressed bool) error {
-	e, err := native.New(native.Config{ISA: best(), Threads: 1})
+func donorRow(ctx context.Context, o *harness.Options, r *harness.Report, l *donorlink.Link, f *safetensors.File, p *graph.Program, compressed bool) error {
+	e, err := native.New(native.Config{ISA: harness.BestISA(), Threads: 1})
 	if err != nil {
 		return err
 	}
 	whole := stage.Config{Program: p, Blocks: p.Model.Blocks(), Head: true, Tail: true}
-	alone, streamed := &chain{}, &chain{}
-	defer alone.close()
-	defer streamed.close()
-	if err := alone.add(ctx, e, f, whole); err != nil {
+	alone, streamed := &synthetic.Chain{}, &synthetic.Chain{}
+	defer alone.Close()
+	defer streamed.Close()
+	if err := alone.Add(ctx, e, f, whole); err != nil {
 		return err
 	}
 	place := &kept{Place: l.Place(compressed)}
 	whole.Ring = donorRing
 	whole.Tiers = []offload.Tier{{Blocks: whole.Blocks, Kind: offload.Remote, Place: place}}
-	if err := streamed.add(ctx, e, f, whole); err != nil {
+	if err := streamed.Add(ctx, e, f, whole); err != nil {
 		return err
 	}
-	if err := errors.Join(alone.inputs(p), streamed.inputs(p)); err != nil {
+	if err := errors.Join(alone.SetInputs(p), streamed.SetInputs(p)); err != nil {
 		return err
 	}
 	// Reading and streaming share the link, so the ring's reads ahead are let end
 	// before reading alone is measured, and paid for before streaming is.
 	steps := func(ctx context.Context) (time.Duration, error) {
-		if _, err := streamed.forward(ctx); err != nil {
+		if _, err := streamed.Forward(ctx); err != nil {
 			return 0, err
 		}
-		return streamed.forward(ctx)
+		return streamed.Forward(ctx)
 	}
-	times, err := alternate(ctx, o.rounds, steps, alone.forward, place.read)
+	times, err := harness.Alternate(ctx, o.Rounds, steps, alone.Forward, place.read)
 	if err != nil {
 		return err
 	}
-	if !bytes.Equal(alone.output(), streamed.output()) {
+	if !bytes.Equal(alone.Output(), streamed.Output()) {
 		return errors.New("blocks from another node give other bits")
 	}
 	bound := make([]time.Duration, len(times[0]))
@@ -125,10 +126,10 @@ func donorRow(ctx context.Context, o *options, r *report, l *donorlink.Link, f *
 	if compressed {
 		form = "compressed"
 	}
-	compute, transfer := median(times[1]), median(times[2])
-	r.figure("step / max(compute, transfer), "+form, 1/medianRatio(times[0], bound), target{1.05, true},
-		"%s; compute %s, transfer %s (%.2f), sum %s; %d tokens; equal bits", seconds(median(times[0])), seconds(compute), seconds(transfer),
-		compute.Seconds()/transfer.Seconds(), seconds(median(sum)), p.Dims["S"])
+	compute, transfer := harness.Median(times[1]), harness.Median(times[2])
+	r.Figure("step / max(compute, transfer), "+form, 1/harness.MedianRatio(times[0], bound), harness.Target{Want: 1.05, IsMax: true},
+		"%s; compute %s, transfer %s (%.2f), sum %s; %d tokens; equal bits", harness.Seconds(harness.Median(times[0])), harness.Seconds(compute), harness.Seconds(transfer),
+		compute.Seconds()/transfer.Seconds(), harness.Seconds(harness.Median(sum)), p.Dims["S"])
 	return nil
 }
 

@@ -1,13 +1,17 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package network measures transfers between nodes: the transport, copies of models, and blocks from a donor.
+//
+// Only the command bench imports it.
+package network
 
 import (
 	"context"
 	"errors"
 	"fmt"
 
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/linkbench"
@@ -16,31 +20,30 @@ import (
 // transportLink is the rate of the shaped link, in bits per second.
 const transportLink = 10_000_000_000
 
-// transportFigures holds each way in which nodes move bytes against raw TCP of the same
-// round: on loopback, as `distorch bench transport` does, and between two hosts whose link
-// has a rate.
-func transportFigures(ctx context.Context, o *options, r *report) error {
+// MeasureTransport compares each carrier with raw TCP in the same round: on loopback, as `distorch bench
+// transport` does, and over a rate-limited link.
+func MeasureTransport(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	none := func(int64, int64) {}
-	results, err := linkbench.Here(ctx, o.rounds, none)
+	results, err := linkbench.Here(ctx, o.Rounds, none)
 	if err != nil {
 		return err
 	}
 	on := byCarrier(results)
 	raw, tls, shared, plain, sealed := on[transport.RawTCP], on[linkbench.GoTLS], on[transport.Shared], on[transport.Unencrypted], on[transport.Encrypted]
-	r.row("raw TCP on loopback", gigabytes(raw), "", "64 MiB at a time; %.3g ms for 1 MiB with its answer", raw.Latency*1e3)
-	r.figure("shared memory ÷ raw TCP", shared.OfRawTCP, target{want: 3}, "%s", gigabytes(shared))
-	r.figure("unencrypted ÷ raw TCP", plain.OfRawTCP, target{want: 0.9}, "%s", gigabytes(plain))
-	r.figure("unencrypted, core-seconds per GB", plain.CPUPerGB, target{0.45, true}, "both ends; raw TCP %.3g", raw.CPUPerGB)
-	r.figure("encrypted ÷ raw TCP", sealed.OfRawTCP, target{want: 0.38}, "%s", gigabytes(sealed))
-	r.figure("encrypted ÷ Go's TLS", sealed.OfRawTCP/tls.OfRawTCP, target{want: 1.7}, "%s", gigabytes(tls))
-	r.figure("1 MiB unencrypted, time ÷ raw TCP's", plain.LatencyOfRaw, target{1.15, true}, "%.3g ms; in shared memory %.3g ms, encrypted %.3g ms", plain.Latency*1e3, shared.Latency*1e3, sealed.Latency*1e3)
-	if results, err = overShapedLink(ctx, o.rounds); err != nil {
+	r.Row("raw TCP on loopback", gigabytes(raw), "", "64 MiB at a time; %.3g ms for 1 MiB with its answer", raw.Latency*1e3)
+	r.Figure("shared memory ÷ raw TCP", shared.OfRawTCP, harness.Target{Want: 3}, "%s", gigabytes(shared))
+	r.Figure("unencrypted ÷ raw TCP", plain.OfRawTCP, harness.Target{Want: 0.9}, "%s", gigabytes(plain))
+	r.Figure("unencrypted, core-seconds per GB", plain.CPUPerGB, harness.Target{Want: 0.45, IsMax: true}, "both ends; raw TCP %.3g", raw.CPUPerGB)
+	r.Figure("encrypted ÷ raw TCP", sealed.OfRawTCP, harness.Target{Want: 0.38}, "%s", gigabytes(sealed))
+	r.Figure("encrypted ÷ Go's TLS", sealed.OfRawTCP/tls.OfRawTCP, harness.Target{Want: 1.7}, "%s", gigabytes(tls))
+	r.Figure("1 MiB unencrypted, time ÷ raw TCP's", plain.LatencyOfRaw, harness.Target{Want: 1.15, IsMax: true}, "%.3g ms; in shared memory %.3g ms, encrypted %.3g ms", plain.Latency*1e3, shared.Latency*1e3, sealed.Latency*1e3)
+	if results, err = overShapedLink(ctx, o.Rounds); err != nil {
 		return err
 	}
 	on = byCarrier(results)
-	r.row("raw TCP, shaped", gigabytes(on[transport.RawTCP]), "", "two hosts, %d Gbit/s", transportLink/1_000_000_000)
+	r.Row("raw TCP, shaped", gigabytes(on[transport.RawTCP]), "", "two hosts, %d Gbit/s", transportLink/1_000_000_000)
 	for _, by := range []transport.Carrier{transport.Unencrypted, transport.Encrypted} {
-		r.figure(fmt.Sprintf("%s ÷ raw TCP, shaped", by), on[by].OfRawTCP, target{want: 0.95}, "%s", gigabytes(on[by]))
+		r.Figure(fmt.Sprintf("%s ÷ raw TCP, shaped", by), on[by].OfRawTCP, harness.Target{Want: 0.95}, "%s", gigabytes(on[by]))
 	}
 	return nil
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package parallel
 
 import (
 	"context"
@@ -9,6 +9,9 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/graph"
@@ -30,14 +33,14 @@ func codedWANGraph() *graph.Model {
 }
 
 func codedFluxGraph() *graph.Model {
-	m := fluxOf(codedHidden, codedHeads, 3, 5)
+	m := synthetic.Flux(codedHidden, codedHeads, 3, 5)
 	m.Channels = codedChannels
 	return m.Build(arch.Options{})
 }
 
 // deployCoded deploys the model on both agents with the coded state exchange. It returns the
 // forwards of that deployment and their forecast in seconds. All outputs must equal *out.
-func (b *linkBench) deployCoded(ctx context.Context, out *[]byte) (side, float64, error) {
+func (b *linkBench) deployCoded(ctx context.Context, out *[]byte) (harness.Side, float64, error) {
 	forecast, err := b.deploy(ctx, "both", "--split", "tokens", "--state-bits", strconv.Itoa(codedBits))
 	if err != nil {
 		return nil, 0, err
@@ -91,7 +94,7 @@ func (b *linkBench) codedBytes(ctx context.Context) error {
 		return err
 	}
 	exact := float64(b.keyValueBytes())
-	b.figure(fmt.Sprintf("bytes at %d bits ÷ those of bf16 K and V, %s", codedBits, b.model.name), float64(sent)/exact, target{0.12, true},
+	b.Figure(fmt.Sprintf("bytes at %d bits ÷ those of bf16 K and V, %s", codedBits, b.model.name), float64(sent)/exact, harness.Target{Want: 0.12, IsMax: true},
 		"%.3g MB at the agents' interfaces, with the latent and all headers, and %.3g MB", float64(sent)/1e6, exact/1e6)
 	return nil
 }
@@ -114,7 +117,7 @@ func (b *linkBench) codedSpeed(speed, goal float64) func(context.Context) error 
 		name := "coded state, " + b.model.name
 		if speed < 1 {
 			name += fmt.Sprintf(", one agent at %.2g of its speed", speed)
-			end, err := slowed(speed, b.c.Process("b").PID())
+			end, err := cores.Limit(speed, b.c.Process("b").PID())
 			if err != nil {
 				return err
 			}
@@ -124,10 +127,10 @@ func (b *linkBench) codedSpeed(speed, goal float64) func(context.Context) error 
 		if err != nil {
 			return err
 		}
-		b.figure("two agents ÷ two independent uncoded forwards, "+name, medianRatio(times[0], times[1])/2, target{goal, false},
-			"%s, %s; %.3g Mbit/s; bit-identical output", seconds(median(times[0])), seconds(median(times[1])), rate/1e6)
+		b.Figure("two agents ÷ two independent uncoded forwards, "+name, harness.MedianRatio(times[0], times[1])/2, harness.Target{Want: goal},
+			"%s, %s; %.3g Mbit/s; bit-identical output", harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])), rate/1e6)
 		if speed < 1 { // The agent was slowed after its calibration, so only its forwards reveal its speed.
-			b.note("forecast before the slow agent's first forward: %.4g s", forecast)
+			b.Note("forecast before the slow agent's first forward: %.4g s", forecast)
 			if _, forecast, err = b.deployCoded(ctx, &out); err != nil {
 				return err
 			}

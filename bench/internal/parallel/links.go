@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package parallel
 
 import (
 	"bytes"
@@ -18,9 +18,14 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/forwards"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/kernels"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -41,8 +46,8 @@ const (
 
 // linkBench is two agents of one thread and core each, on hosts of their own.
 type linkBench struct {
-	*options
-	*report
+	*harness.Options
+	*harness.Report
 	c     *cluster.Cluster
 	web   *cluster.Web
 	model linkModel
@@ -83,7 +88,7 @@ func writeLinkModel(dir, name string, m *graph.Model, pixels int64, words map[st
 }
 
 func writeLinkFlux(dir string, hidden, heads int64) (linkModel, error) {
-	return writeLinkModel(dir, "FLUX", fluxOf(hidden, heads, linksDouble, linksSingle).Build(arch.Options{}), linksPixels, nil)
+	return writeLinkModel(dir, "FLUX", synthetic.Flux(hidden, heads, linksDouble, linksSingle).Build(arch.Options{}), linksPixels, nil)
 }
 
 // writeNamedLinkModel writes the model of a [linkPart]. Fixed costs weigh most in FLUX-1024, which
@@ -91,9 +96,9 @@ func writeLinkFlux(dir string, hidden, heads int64) (linkModel, error) {
 func writeNamedLinkModel(dir, name string) (linkModel, error) {
 	switch name {
 	case "FLUX":
-		return writeLinkFlux(dir, blockHidden, blockHeads)
+		return writeLinkFlux(dir, synthetic.BlockHidden, synthetic.BlockHeads)
 	case "FLUX-1024":
-		return writeLinkModel(dir, name, fluxOf(smallHidden, smallHeads, linksDouble, linksSingle).Build(arch.Options{}), linksPixels, nil)
+		return writeLinkModel(dir, name, synthetic.Flux(synthetic.SmallHidden, synthetic.SmallHeads, linksDouble, linksSingle).Build(arch.Options{}), linksPixels, nil)
 	case deepFlux:
 		return writeDeepFlux(dir)
 	case codedFlux:
@@ -105,7 +110,7 @@ func writeNamedLinkModel(dir, name string) (linkModel, error) {
 }
 
 func writeLinkWAN(dir string) (linkModel, error) {
-	m, err := graphOf("wan2.1-1.3b")
+	m, err := synthetic.PublishedGraph("wan2.1-1.3b")
 	if err != nil {
 		return linkModel{}, err
 	}
@@ -113,15 +118,15 @@ func writeLinkWAN(dir string) (linkModel, error) {
 	return writeLinkModel(dir, "WAN", m, linksPixels, map[string]int64{"frames": 1})
 }
 
-// linkFigures compares agents that share tokens over a link with one of them.
-func linkFigures(ctx context.Context, o *options, r *report) (err error) {
-	models, calibrated := filepath.Join(o.dir, "links-models"), filepath.Join(o.dir, "links-calibrated")
+// MeasureLinks compares sequence parallelism over a link with one agent.
+func MeasureLinks(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models, calibrated := filepath.Join(o.Dir, "links-models"), filepath.Join(o.Dir, "links-calibrated")
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
-	b := &linkBench{options: o, report: r, runs: map[string]bool{}}
-	parts := slices.DeleteFunc(b.allParts(), func(p linkPart) bool { return !o.parts.MatchString(p.name) })
+	b := &linkBench{Options: o, Report: r, runs: map[string]bool{}}
+	parts := slices.DeleteFunc(b.allParts(), func(p linkPart) bool { return !o.Parts.MatchString(p.name) })
 	written := map[string]linkModel{}
 	for _, p := range parts {
 		if _, ok := written[p.model]; !ok {
@@ -130,20 +135,20 @@ func linkFigures(ctx context.Context, o *options, r *report) (err error) {
 			}
 		}
 	}
-	if err := cluster.Calibrate(ctx, o.binary, calibrated); err != nil {
+	if err := cluster.Calibrate(ctx, o.Binary, calibrated); err != nil {
 		return err
 	}
-	b.c, err = cluster.Start(ctx, cluster.Config{Binary: o.binary, Dir: o.dir, Models: models, Calibrated: calibrated, Network: netns.Options{Hosts: 3}},
+	b.c, err = cluster.Start(ctx, cluster.Config{Binary: o.Binary, Dir: o.Dir, Models: models, Calibrated: calibrated, Network: netns.Options{Hosts: 3}},
 		cluster.Member{Name: "a", Threads: 1}, cluster.Member{Name: "b", Threads: 1})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, b.c.Stop()) }()
-	cores, err := pin(b.c, "a", "b")
+	cores, err := cores.Pin(b.c, "a", "b")
 	if err != nil {
 		return err
 	}
-	r.note("%d+%d blocks of FLUX.1, %d of WAN 2.1 1.3B; %d×%[4]d pixels, %d text tokens, bf16; %s", linksDouble, linksSingle, linksWAN, linksPixels, linksText, cores)
+	r.Note("%d+%d blocks of FLUX.1, %d of WAN 2.1 1.3B; %d×%[4]d pixels, %d text tokens, bf16; %s", linksDouble, linksSingle, linksWAN, linksPixels, linksText, cores)
 	if b.web, err = b.c.Web(ctx); err != nil {
 		return err
 	}
@@ -181,7 +186,7 @@ func (b *linkBench) allParts() []linkPart {
 		{"slow link, WAN", "WAN", b.shaped},
 		{"narrow", "WAN", b.narrow},
 		{"falling link", "WAN", b.falling},
-		{"state codec", codedFlux, func(ctx context.Context) error { return stateCodecFigure(ctx, b.options, b.report) }},
+		{"state codec", codedFlux, func(ctx context.Context) error { return kernels.MeasureStateCodec(ctx, b.Options, b.Report) }},
 		{"coded state, FLUX", codedFlux, b.codedSpeed(1, 0.85)},
 		{"coded state, bytes", codedWAN, b.codedBytes},
 		{"coded state, WAN", codedWAN, b.codedSpeed(1, 0.85)},
@@ -228,9 +233,9 @@ func (b *linkBench) deploy(ctx context.Context, name string, args ...string) (fl
 }
 
 // forwards are timed one by one; their outputs must all be alike.
-func (b *linkBench) forwards(ctx context.Context, name string, out *[]byte) (side, error) {
-	a := askFor(name, b.model.program)
-	digest, err := a.prepare(ctx, b.web)
+func (b *linkBench) forwards(ctx context.Context, name string, out *[]byte) (harness.Side, error) {
+	a := forwards.NewRequest(name, b.model.program)
+	digest, err := a.Prepare(ctx, b.web)
 	if err != nil {
 		return nil, err
 	}
@@ -240,7 +245,7 @@ func (b *linkBench) forwards(ctx context.Context, name string, out *[]byte) (sid
 		step := b.steps
 		b.runs[name] = true
 		b.mu.Unlock()
-		values, took, _, err := a.answer(ctx, b.web, digest, name, step, 0)
+		values, took, _, err := a.Answer(ctx, b.web, digest, name, step, 0)
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		if err == nil && *out != nil && !bytes.Equal(*out, values) {
@@ -253,8 +258,8 @@ func (b *linkBench) forwards(ctx context.Context, name string, out *[]byte) (sid
 
 // together runs one forward on each of the deployments at the same time. Its duration is the
 // harmonic mean of theirs, which is what the cores take for as many forwards if none is ever idle.
-func (b *linkBench) together(ctx context.Context, names []string, out *[]byte) (side, error) {
-	sides := make([]side, len(names))
+func (b *linkBench) together(ctx context.Context, names []string, out *[]byte) (harness.Side, error) {
+	sides := make([]harness.Side, len(names))
 	for i, name := range names {
 		var err error
 		if sides[i], err = b.forwards(ctx, name, out); err != nil {
@@ -285,7 +290,7 @@ func (b *linkBench) together(ctx context.Context, names []string, out *[]byte) (
 // as "a+b" stands for independent forwards at the same time.
 func (b *linkBench) against(ctx context.Context, names ...string) ([][]time.Duration, error) {
 	var out []byte
-	var sides []side
+	var sides []harness.Side
 	for _, name := range names {
 		s, err := b.together(ctx, strings.Split(name, "+"), &out)
 		if err != nil {
@@ -298,13 +303,13 @@ func (b *linkBench) against(ctx context.Context, names ...string) ([][]time.Dura
 
 // alternateShared times the sides in turns. The first is the shared deployment, which learns its
 // shares from a few forwards beforehand.
-func (b *linkBench) alternateShared(ctx context.Context, sides ...side) ([][]time.Duration, error) {
+func (b *linkBench) alternateShared(ctx context.Context, sides ...harness.Side) ([][]time.Duration, error) {
 	for range 3 {
 		if _, err := sides[0](ctx); err != nil {
 			return nil, err
 		}
 	}
-	times, err := alternate(ctx, b.rounds, sides...)
+	times, err := harness.Alternate(ctx, b.Rounds, sides...)
 	if err != nil {
 		return nil, err
 	}
@@ -341,13 +346,13 @@ func (b *linkBench) shared(ctx context.Context) error {
 	if len(text) != 2 {
 		return fmt.Errorf("the stage has %d members, want 2", len(text))
 	}
-	b.note("last forward: %s", strings.Join(text, "; "))
+	b.Note("last forward: %s", strings.Join(text, "; "))
 	return nil
 }
 
 func (b *linkBench) forecast(name string, forecast float64, times []time.Duration) {
-	measured := median(times).Seconds()
-	b.figure("forecast error, "+name, math.Abs(forecast/measured-1), target{0.1, true}, "forecast %.4g s, measured %.4g s", forecast, measured)
+	measured := harness.Median(times).Seconds()
+	b.Figure("forecast error, "+name, math.Abs(forecast/measured-1), harness.Target{Want: 0.1, IsMax: true}, "forecast %.4g s, measured %.4g s", forecast, measured)
 }
 
 // free is the link as it is.
@@ -360,9 +365,9 @@ func (b *linkBench) free(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.figure("two agents ÷ two independent forwards, no limit, "+b.model.name, medianRatio(times[0], times[2])/2, target{0.95, false},
+	b.Figure("two agents ÷ two independent forwards, no limit, "+b.model.name, harness.MedianRatio(times[0], times[2])/2, harness.Target{Want: 0.95},
 		"%s; %.3g times as fast as one agent (%s), where independent forwards give %.3g",
-		seconds(median(times[0])), medianRatio(times[0], times[1]), seconds(median(times[1])), 2*medianRatio(times[2], times[1]))
+		harness.Seconds(harness.Median(times[0])), harness.MedianRatio(times[0], times[1]), harness.Seconds(harness.Median(times[1])), 2*harness.MedianRatio(times[2], times[1]))
 	b.forecast("no limit, "+b.model.name, forecast, times[0])
 	return nil
 }
@@ -394,7 +399,7 @@ func (b *linkBench) rate(ctx context.Context) (bitsPerSecond uint64, err error) 
 		}
 		times = append(times, t)
 	}
-	return uint64(8 * float64(half) / (linksBusy * median(times[1:]).Seconds() / 2)), nil
+	return uint64(8 * float64(half) / (linksBusy * harness.Median(times[1:]).Seconds() / 2)), nil
 }
 
 // limit shapes the agents' links; 0 ends it.
@@ -446,15 +451,15 @@ func (b *linkBench) shaped(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.figure("two agents ÷ one, slow link, "+b.model.name, medianRatio(times[0], times[1]), target{1.65, false}, "%s, %s; %.3g Mbit/s, where K and V take %.2g of an agent's compute time",
-		seconds(median(times[0])), seconds(median(times[1])), float64(rate)/1e6, linksBusy)
+	b.Figure("two agents ÷ one, slow link, "+b.model.name, harness.MedianRatio(times[0], times[1]), harness.Target{Want: 1.65}, "%s, %s; %.3g Mbit/s, where K and V take %.2g of an agent's compute time",
+		harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])), float64(rate)/1e6, linksBusy)
 	b.forecast("slow link, "+b.model.name, forecast, times[0])
 	return nil
 }
 
 // unlike has one core compute less than the other.
 func (b *linkBench) unlike(ctx context.Context) error {
-	end, err := slowed(linksSlow, b.c.Process("b").PID())
+	end, err := cores.Limit(linksSlow, b.c.Process("b").PID())
 	if err != nil {
 		return err
 	}
@@ -483,8 +488,8 @@ func (b *linkBench) unlike(ctx context.Context) error {
 		both, a, b := times[0][i].Seconds(), times[1][i].Seconds(), times[2][i].Seconds()
 		parts = append(parts, 1/both/(1/a+1/b))
 	}
-	b.figure("unequal agents ÷ sum of their rates", median(parts), target{0.9, false}, "%s together, %s and %s alone",
-		seconds(median(times[0])), seconds(median(times[1])), seconds(median(times[2])))
+	b.Figure("unequal agents ÷ sum of their rates", harness.Median(parts), harness.Target{Want: 0.9}, "%s together, %s and %s alone",
+		harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])), harness.Seconds(harness.Median(times[2])))
 	// The core was slowed after it was measured: the forwards of its own have told how much.
 	forecast, err := b.deploy(ctx, "both", "--split", "tokens")
 	if err != nil {
@@ -518,7 +523,7 @@ func (b *linkBench) falling(ctx context.Context) error {
 		return err
 	}
 	var times []time.Duration
-	for i := range 3 + b.rounds {
+	for i := range 3 + b.Rounds {
 		if i == 3 { // shares are learnt
 			if err := b.limit(rate / 10); err != nil {
 				return err
@@ -531,7 +536,7 @@ func (b *linkBench) falling(ctx context.Context) error {
 		}
 		times = append(times, t)
 	}
-	b.figure("time of the first forward after the link drops to a tenth ÷ one agent's", times[3].Seconds()/alone.Seconds(), target{3, true}, "%s, %s before, %s alone; bit-identical output", seconds(times[3]), seconds(times[2]), seconds(alone))
-	b.figure("time of later forwards on that link ÷ one agent's", median(times[4:]).Seconds()/alone.Seconds(), target{1.1, true}, "%s", seconds(median(times[4:])))
+	b.Figure("time of the first forward after the link drops to a tenth ÷ one agent's", times[3].Seconds()/alone.Seconds(), harness.Target{Want: 3, IsMax: true}, "%s, %s before, %s alone; bit-identical output", harness.Seconds(times[3]), harness.Seconds(times[2]), harness.Seconds(alone))
+	b.Figure("time of later forwards on that link ÷ one agent's", harness.Median(times[4:]).Seconds()/alone.Seconds(), harness.Target{Want: 1.1, IsMax: true}, "%s", harness.Seconds(harness.Median(times[4:])))
 	return nil
 }

@@ -1,13 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package parallel
 
 import (
 	"context"
 	"fmt"
 	"math"
 
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -30,7 +31,7 @@ func (b *linkBench) narrow(ctx context.Context) error {
 		return err
 	}
 	names, outputs, forecasts := []string{"both", "narrow"}, make([][]byte, 2), make([]float64, 2)
-	var sides []side
+	var sides []harness.Side
 	for i, more := range [][]string{{"--split", "tokens"}, {"--split", "tokens", "--kv", "int8"}} {
 		if forecasts[i], err = b.deploy(ctx, names[i], more...); err != nil {
 			return err
@@ -46,18 +47,18 @@ func (b *linkBench) narrow(ctx context.Context) error {
 		}
 		sides = append(sides, s)
 	}
-	times, err := alternate(ctx, b.rounds, sides...)
+	times, err := harness.Alternate(ctx, b.Rounds, sides...)
 	if err != nil {
 		return err
 	}
-	b.figure("K and V in 8 bits ÷ unquantised, slow link", medianRatio(times[1], times[0]), target{1.2, false}, "%s, %s; %.3g Mbit/s, where unquantised K and V take %.2g of an agent's compute time",
-		seconds(median(times[1])), seconds(median(times[0])), float64(rate)/1e6, narrowBusy)
+	b.Figure("K and V in 8 bits ÷ unquantised, slow link", harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.2}, "%s, %s; %.3g Mbit/s, where unquantised K and V take %.2g of an agent's compute time",
+		harness.Seconds(harness.Median(times[1])), harness.Seconds(harness.Median(times[0])), float64(rate)/1e6, narrowBusy)
 	b.forecast("8 bits", forecasts[1], times[1])
 	peak, err := peakToNoise(outputs[1], outputs[0])
 	if err != nil {
 		return err
 	}
-	b.row("peak signal-to-noise ratio with K and V in 8 bits", fmt.Sprintf("%.1f dB", peak), "", "random weights, against unquantised K and V")
+	b.Row("peak signal-to-noise ratio with K and V in 8 bits", fmt.Sprintf("%.1f dB", peak), "", "random weights, against unquantised K and V")
 	return nil
 }
 

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package parallel
 
 import (
 	"bytes"
@@ -11,32 +11,36 @@ import (
 	"runtime"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
-	"golang.org/x/sync/errgroup"
 )
 
-// tokenFigures compares two members of a group, of one thread and one core each, with one
-// stage of one thread. Rows pass by memory: what the wire costs comes on top.
-func tokenFigures(ctx context.Context, o *options, r *report) error {
+// MeasureSequence compares two sequence-parallel members, of one thread and one core each, with one stage of one
+// thread. They exchange rows in memory, so the network's cost is not included.
+func MeasureSequence(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	// As in agents, who waits for rows goes on at once, though every core computes.
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 4))
-	return eachSharedModel(ctx, o, r, base(), tokenFigure)
+	return eachSharedModel(ctx, o, r, synthetic.NewBase(), tokenFigure)
 }
 
 // eachSharedModel measures one figure for each selected model.
-func eachSharedModel(ctx context.Context, o *options, r *report, numbers []byte,
-	figure func(context.Context, *options, *report, string, *graph.Model, map[string]int64, []byte) error) error {
+func eachSharedModel(ctx context.Context, o *harness.Options, r *harness.Report, numbers []byte,
+	figure func(context.Context, *harness.Options, *harness.Report, string, *graph.Model, map[string]int64, []byte) error) error {
 	models, err := sharedModels()
 	if err != nil {
 		return err
 	}
 	for _, f := range models {
-		if !o.parts.MatchString(f.name) {
+		if !o.Parts.MatchString(f.name) {
 			continue
 		}
 		if err := figure(ctx, o, r, f.name, f.model, f.words, numbers); err != nil {
@@ -55,8 +59,8 @@ type sharedModel struct {
 
 // sharedModels are FLUX.1's blocks, narrower, and two of WAN's.
 func sharedModels() ([]sharedModel, error) {
-	flux := fluxOf(smallHidden, smallHeads, 1, 2).Build(arch.Options{})
-	wan, err := graphOf("wan2.1-1.3b")
+	flux := synthetic.Flux(synthetic.SmallHidden, synthetic.SmallHeads, 1, 2).Build(arch.Options{})
+	wan, err := synthetic.PublishedGraph("wan2.1-1.3b")
 	if err != nil {
 		return nil, err
 	}
@@ -67,16 +71,16 @@ func sharedModels() ([]sharedModel, error) {
 	}, nil
 }
 
-func tokenFigure(ctx context.Context, o *options, r *report, name string, m *graph.Model, words map[string]int64, numbers []byte) (err error) {
+func tokenFigure(ctx context.Context, o *harness.Options, r *harness.Report, name string, m *graph.Model, words map[string]int64, numbers []byte) (err error) {
 	dims, err := m.Request(words)
 	if err != nil {
 		return err
 	}
-	p, err := graph.Specialise(m, dims, smallCompute())
+	p, err := graph.Specialise(m, dims, synthetic.SmallCompute())
 	if err != nil {
 		return err
 	}
-	file, err := newVirtual(m, numbers)
+	file, err := synthetic.NewCheckpoint(m, numbers)
 	if err != nil {
 		return err
 	}
@@ -88,11 +92,11 @@ func tokenFigure(ctx context.Context, o *options, r *report, name string, m *gra
 		}
 	}()
 	for core := range 2 {
-		begin, err := pinnedTo(core)
+		begin, err := cores.PinDevice(core)
 		if err != nil {
 			return err
 		}
-		e, err := native.New(native.Config{ISA: best(), Threads: 1, Copiers: 1, Begin: begin})
+		e, err := native.New(native.Config{ISA: harness.BestISA(), Threads: 1, Copiers: 1, Begin: begin})
 		if err != nil {
 			return err
 		}
@@ -108,13 +112,13 @@ func tokenFigure(ctx context.Context, o *options, r *report, name string, m *gra
 		return err
 	}
 	defer conditioning.Free()
-	fillInputs(conditioning.Host(), given)
-	one, closeOne, err := oneStage(ctx, cfg, sessions[0], conditioning)
+	synthetic.FillInputs(conditioning.Host(), given)
+	one, closeOne, err := LoadStage(ctx, cfg, sessions[0], conditioning)
 	if err != nil {
 		return err
 	}
 	defer closeOne()
-	other, closeOther, err := oneStage(ctx, cfg, sessions[1], conditioning)
+	other, closeOther, err := LoadStage(ctx, cfg, sessions[1], conditioning)
 	if err != nil {
 		return err
 	}
@@ -125,7 +129,7 @@ func tokenFigure(ctx context.Context, o *options, r *report, name string, m *gra
 	}
 	defer closeTwo()
 	var outputs [2][]byte
-	timed := func(i int, do func(context.Context) ([]byte, error)) side {
+	timed := func(i int, do func(context.Context) ([]byte, error)) harness.Side {
 		return func(ctx context.Context) (time.Duration, error) {
 			began := time.Now()
 			out, err := do(ctx)
@@ -144,20 +148,21 @@ func tokenFigure(ctx context.Context, o *options, r *report, name string, m *gra
 		err := all.Wait()
 		return time.Since(began), err
 	}
-	times, err := alternate(ctx, o.rounds, timed(0, one), timed(1, two), both)
+	times, err := harness.Alternate(ctx, o.Rounds, timed(0, one), timed(1, two), both)
 	if err != nil {
 		return err
 	}
 	if !bytes.Equal(outputs[0], outputs[1]) {
 		return errors.New("two members give other bits than one")
 	}
-	r.figure(name+", two members ÷ one", medianRatio(times[1], times[0]), target{1.85, false}, "%s, %s; two independent cores would give %.3g",
-		seconds(median(times[1])), seconds(median(times[0])), 2*medianRatio(times[2], times[0]))
+	r.Figure(name+", two members ÷ one", harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.85}, "%s, %s; two independent cores would give %.3g",
+		harness.Seconds(harness.Median(times[1])), harness.Seconds(harness.Median(times[0])), 2*harness.MedianRatio(times[2], times[0]))
 	return nil
 }
 
-// oneStage is what the group is held against.
-func oneStage(ctx context.Context, cfg stage.Config, s engine.Session, conditioning engine.Buffer) (func(context.Context) ([]byte, error), func(), error) {
+// LoadStage loads an undivided stage as the baseline. It returns functions that run a forward and close the
+// stage.
+func LoadStage(ctx context.Context, cfg stage.Config, s engine.Session, conditioning engine.Buffer) (func(context.Context) ([]byte, error), func(), error) {
 	cfg.Session = s
 	st, err := stage.Load(ctx, cfg)
 	if err != nil {
@@ -169,7 +174,7 @@ func oneStage(ctx context.Context, cfg stage.Config, s engine.Session, condition
 		return nil, nil, err
 	}
 	step, _ := graph.StepLayout(cfg.Program)
-	fillInputs(st.Inputs[0].Host(), step)
+	synthetic.FillInputs(st.Inputs[0].Host(), step)
 	return func(ctx context.Context) ([]byte, error) {
 		_, err := run.Do(ctx, stage.Forward{Conditioning: conditioning, Digest: [32]byte{1}})
 		return st.Outputs[0].Host(), err
@@ -180,8 +185,8 @@ func oneStage(ctx context.Context, cfg stage.Config, s engine.Session, condition
 // them, and several, for one alone may have been disturbed.
 const forwardsToLearn = 5
 
-// loadMembers loads one member of a sequence-parallel group on each session, with a run and random inputs.
-func loadMembers(ctx context.Context, cfg stage.Config, sessions []engine.Session) (members []*group.Member, runs []*group.Run, closeAll func(), err error) {
+// LoadMembers loads one member of a sequence-parallel group on each session, with a run and random inputs.
+func LoadMembers(ctx context.Context, cfg stage.Config, sessions []engine.Session) (members []*group.Member, runs []*group.Run, closeAll func(), err error) {
 	closeAll = func() {
 		for _, r := range runs {
 			r.Close()
@@ -199,7 +204,7 @@ func loadMembers(ctx context.Context, cfg stage.Config, sessions []engine.Sessio
 			return nil, nil, nil, err
 		}
 		members = append(members, m)
-		fillInputs(m.Stage().Inputs[0].Host(), step)
+		synthetic.FillInputs(m.Stage().Inputs[0].Host(), step)
 		run, err := m.NewRun(ctx, cfg.Program.Dims)
 		if err != nil {
 			closeAll()
@@ -211,7 +216,7 @@ func loadMembers(ctx context.Context, cfg stage.Config, sessions []engine.Sessio
 }
 
 func twoMembers(ctx context.Context, cfg stage.Config, sessions []engine.Session, conditioning engine.Buffer) (func(context.Context) ([]byte, error), func(), error) {
-	members, runs, closeAll, err := loadMembers(ctx, cfg, sessions)
+	members, runs, closeAll, err := LoadMembers(ctx, cfg, sessions)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -244,7 +249,7 @@ func twoMembers(ctx context.Context, cfg stage.Config, sessions []engine.Session
 		}
 		for i, tokens := range done {
 			seen[i] = append(seen[i], tokens)
-			speed[i] = median(seen[i])
+			speed[i] = harness.Median(seen[i])
 		}
 	}
 	return func(ctx context.Context) ([]byte, error) {

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package parallel
 
 import (
 	"context"
@@ -11,9 +11,11 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/models/parallelsteps"
 	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"
@@ -38,7 +40,7 @@ const (
 
 // writeDeepFlux writes the model of [linkBench.parallelSteps].
 func writeDeepFlux(dir string) (linkModel, error) {
-	f := fluxOf(deepHidden, deepHeads, deepDouble, deepSingle)
+	f := synthetic.Flux(deepHidden, deepHeads, deepDouble, deepSingle)
 	f.Context, f.Vector = deepTextWidth, deepTextWidth
 	m := f.Build(arch.Options{})
 	l := linkModel{name: deepFlux, file: "flux-deep.safetensors", workload: fmt.Sprintf("%dx%[1]d,tokens=%d", deepPixels, deepText)}
@@ -55,7 +57,7 @@ func writeDeepFlux(dir string) (linkModel, error) {
 // parallelSteps compares `distorch run --parallel-steps` on two agents, over a link that is too slow
 // for any exchange, with the exact sampler on one agent whose link has no limit.
 func (b *linkBench) parallelSteps(ctx context.Context) (err error) {
-	conditioning := filepath.Join(b.dir, "deep-conditioning.safetensors")
+	conditioning := filepath.Join(b.Dir, "deep-conditioning.safetensors")
 	if err := weights.Write(conditioning, []safetensors.Entry{
 		{Name: "context", DType: tensor.F32, Shape: tensor.Shape{1, deepText, deepTextWidth}},
 		{Name: "y", DType: tensor.F32, Shape: tensor.Shape{1, deepTextWidth}},
@@ -86,7 +88,7 @@ func (b *linkBench) parallelSteps(ctx context.Context) (err error) {
 		return fmt.Errorf("one agent gave the digest %s, and two gave %s", one.Digest, two.Digest)
 	}
 	var together, alone []time.Duration
-	for range min(b.rounds, maxSamplerRounds) {
+	for range min(b.Rounds, maxSamplerRounds) {
 		two, twoErr := b.sample(ctx, rate, samplerSteps, parallel...)
 		one, oneErr := b.sample(ctx, 0, samplerSteps, exact...)
 		if err := errors.Join(twoErr, oneErr); err != nil {
@@ -95,9 +97,9 @@ func (b *linkBench) parallelSteps(ctx context.Context) (err error) {
 		together, alone = append(together, two.duration()), append(alone, one.duration())
 	}
 	single, pairs := parallelsteps.Rounds(samplerSteps)
-	b.figure("step-parallel sampler on two agents ÷ one agent", medianRatio(together, alone), target{1.7, false},
+	b.Figure("step-parallel sampler on two agents ÷ one agent", harness.MedianRatio(together, alone), harness.Target{Want: 1.7},
 		"%s, %s; %d steps in %d rounds; %d blocks of width %d, %d image and %d text tokens; %.3g Mbit/s, where 2-bit codes take a whole forward",
-		seconds(median(together)), seconds(median(alone)), samplerSteps, single+pairs, deepDouble+deepSingle, deepHidden,
+		harness.Seconds(harness.Median(together)), harness.Seconds(harness.Median(alone)), samplerSteps, single+pairs, deepDouble+deepSingle, deepHidden,
 		deepPixels*deepPixels/256, deepText, float64(rate)/1e6)
 	forecast := two.Plan.Forecast
 	b.forecast("step-parallel sampler", planner.ParallelStepsSeconds(samplerSteps, forecast.Forward, forecast.Pair), together)

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package parallel
 
 import (
 	"bytes"
@@ -18,16 +18,19 @@ import (
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/ranks"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// tensorFigures compares two ranks, of one thread and one core each, with one stage of one
+// MeasureTensor compares two ranks, of one thread and one core each, with one stage of one
 // thread: by columns that are gathered, and by sums that are added up.
-func tensorFigures(ctx context.Context, o *options, r *report) error {
-	numbers := base()
+func MeasureTensor(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	numbers := synthetic.NewBase()
 	if err := eachSharedModel(ctx, o, r, numbers, tensorFigure); err != nil {
 		return err
 	}
@@ -38,7 +41,7 @@ func tensorFigures(ctx context.Context, o *options, r *report) error {
 		{"a card that streams", func() error { return streamFigure(ctx, o, r, numbers) }},
 		{"forecast", func() error { return cardFigure(ctx, o, r) }},
 	} {
-		if !o.parts.MatchString(f.name) {
+		if !o.Parts.MatchString(f.name) {
 			continue
 		}
 		if err := f.run(); err != nil {
@@ -50,17 +53,17 @@ func tensorFigures(ctx context.Context, o *options, r *report) error {
 
 // cardFigure holds an agent's forecast of a plan whose weights two cards share against what
 // its forwards take.
-func cardFigure(ctx context.Context, o *options, r *report) (err error) {
-	models := filepath.Join(o.dir, "tensor-models")
+func cardFigure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models := filepath.Join(o.Dir, "tensor-models")
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
-	b := &linkBench{options: o, report: r, runs: map[string]bool{}}
-	if b.model, err = writeLinkFlux(models, smallHidden, smallHeads); err != nil {
+	b := &linkBench{Options: o, Report: r, runs: map[string]bool{}}
+	if b.model, err = writeLinkFlux(models, synthetic.SmallHidden, synthetic.SmallHeads); err != nil {
 		return err
 	}
-	b.c, err = cluster.Start(ctx, cluster.Config{Binary: o.binary, Dir: o.dir, Models: models}, cluster.Member{
+	b.c, err = cluster.Start(ctx, cluster.Config{Binary: o.Binary, Dir: o.Dir, Models: models}, cluster.Member{
 		Name: "a", Threads: 1, Args: []string{"--device", "cpu off", "--device", "sim:0 memory=2GiB", "--device", "sim:1 memory=2GiB"},
 	})
 	if err != nil {
@@ -79,7 +82,7 @@ func cardFigure(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	var out []byte
-	var sides []side
+	var sides []harness.Side
 	for _, name := range []string{"both", "one"} {
 		s, err := b.forwards(ctx, name, &out)
 		if err != nil {
@@ -87,11 +90,11 @@ func cardFigure(ctx context.Context, o *options, r *report) (err error) {
 		}
 		sides = append(sides, s)
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
-	r.figure("two simulated GPUs ÷ one, in an agent", medianRatio(times[0], times[1]), target{1.7, false}, "%s, %s", seconds(median(times[0])), seconds(median(times[1])))
+	r.Figure("two simulated GPUs ÷ one, in an agent", harness.MedianRatio(times[0], times[1]), harness.Target{Want: 1.7}, "%s, %s", harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])))
 	b.forecast("two simulated GPUs", forecast, times[0])
 	return nil
 }
@@ -110,11 +113,11 @@ func onCores(ctx context.Context, n int) (all []engine.Session, closeAll func() 
 		}
 	}()
 	for core := range n {
-		begin, err := pinnedTo(core)
+		begin, err := cores.PinDevice(core)
 		if err != nil {
 			return nil, nil, err
 		}
-		e, err := native.New(native.Config{ISA: best(), Threads: 1, Copiers: 1, Begin: begin})
+		e, err := native.New(native.Config{ISA: harness.BestISA(), Threads: 1, Copiers: 1, Begin: begin})
 		if err != nil {
 			return nil, nil, err
 		}
@@ -138,11 +141,11 @@ func subjectOf(m *graph.Model, words map[string]int64, numbers []byte, s engine.
 	if err != nil {
 		return nil, err
 	}
-	p, err := graph.Specialise(m, dims, smallCompute())
+	p, err := graph.Specialise(m, dims, synthetic.SmallCompute())
 	if err != nil {
 		return nil, err
 	}
-	file, err := newVirtual(m, numbers)
+	file, err := synthetic.NewCheckpoint(m, numbers)
 	if err != nil {
 		return nil, err
 	}
@@ -151,14 +154,14 @@ func subjectOf(m *graph.Model, words map[string]int64, numbers []byte, s engine.
 	if err != nil {
 		return nil, err
 	}
-	fillInputs(conditioning.Host(), given)
+	synthetic.FillInputs(conditioning.Host(), given)
 	return &subject{stage.Config{Program: p, Blocks: m.Blocks(), Head: true, Tail: true, Checkpoint: stage.Checkpoint{File: file}}, conditioning}, nil
 }
 
-// compare times forwards by turns and gives their outputs, too.
-func compare(ctx context.Context, rounds int, forwards ...func(context.Context) ([]byte, error)) ([][]time.Duration, [][]byte, error) {
+// CompareForwards times forwards in alternating rounds, and also returns their outputs.
+func CompareForwards(ctx context.Context, rounds int, forwards ...func(context.Context) ([]byte, error)) ([][]time.Duration, [][]byte, error) {
 	outputs := make([][]byte, len(forwards))
-	var sides []side
+	var sides []harness.Side
 	for i, do := range forwards {
 		sides = append(sides, func(ctx context.Context) (time.Duration, error) {
 			began := time.Now()
@@ -168,11 +171,11 @@ func compare(ctx context.Context, rounds int, forwards ...func(context.Context) 
 			return took, err
 		})
 	}
-	times, err := alternate(ctx, rounds, sides...)
+	times, err := harness.Alternate(ctx, rounds, sides...)
 	return times, outputs, err
 }
 
-func tensorFigure(ctx context.Context, o *options, r *report, name string, m *graph.Model, words map[string]int64, numbers []byte) (err error) {
+func tensorFigure(ctx context.Context, o *harness.Options, r *harness.Report, name string, m *graph.Model, words map[string]int64, numbers []byte) (err error) {
 	sessions, closeSessions, err := onCores(ctx, 2)
 	if err != nil {
 		return err
@@ -183,21 +186,21 @@ func tensorFigure(ctx context.Context, o *options, r *report, name string, m *gr
 		return err
 	}
 	defer s.conditioning.Free()
-	one, closeOne, err := oneStage(ctx, s.stage, sessions[0], s.conditioning)
+	one, closeOne, err := LoadStage(ctx, s.stage, sessions[0], s.conditioning)
 	if err != nil {
 		return err
 	}
 	defer closeOne()
 	forwards := []func(context.Context) ([]byte, error){one}
 	for _, sums := range []bool{false, true} {
-		two, closeTwo, err := twoRanks(ctx, ranks.Config{Stage: s.stage, Sums: sums}, sessions, s.conditioning)
+		two, closeTwo, err := LoadRanks(ctx, ranks.Config{Stage: s.stage, Sums: sums}, sessions, s.conditioning)
 		if err != nil {
 			return err
 		}
 		defer closeTwo()
 		forwards = append(forwards, two)
 	}
-	times, outputs, err := compare(ctx, o.rounds, forwards...)
+	times, outputs, err := CompareForwards(ctx, o.Rounds, forwards...)
 	if err != nil {
 		return err
 	}
@@ -205,7 +208,7 @@ func tensorFigure(ctx context.Context, o *options, r *report, name string, m *gr
 		return errors.New("two ranks give other bits than one")
 	}
 	for i, how := range []string{"", ", sums"} {
-		r.figure(name+", two ranks"+how+" ÷ one", medianRatio(times[i+1], times[0]), target{1.8, false}, "%s, %s", seconds(median(times[i+1])), seconds(median(times[0])))
+		r.Figure(name+", two ranks"+how+" ÷ one", harness.MedianRatio(times[i+1], times[0]), harness.Target{Want: 1.8}, "%s, %s", harness.Seconds(harness.Median(times[i+1])), harness.Seconds(harness.Median(times[0])))
 	}
 	return nil
 }
@@ -213,13 +216,13 @@ func tensorFigure(ctx context.Context, o *options, r *report, name string, m *gr
 // card is a simulated device that computes on a core, behind a link of so many bytes per
 // second; 0: no limit.
 func card(ctx context.Context, core int, h2d float64) (engine.Session, error) {
-	begin, err := pinnedTo(core)
+	begin, err := cores.PinDevice(core)
 	if err != nil {
 		return nil, err
 	}
 	id := engine.DeviceID(fmt.Sprintf("sim:%d", core))
 	e, err := sim.New(sim.Config{
-		ISA: best(), Host: engine.NewAccount(0, ""), Devices: []sim.Device{{Name: id, Memory: roomy, H2D: h2d, Threads: 1}},
+		ISA: harness.BestISA(), Host: engine.NewAccount(0, ""), Devices: []sim.Device{{Name: id, Memory: synthetic.AmpleMemory, H2D: h2d, Threads: 1}},
 		Begin: func(q native.Queue) {
 			if q == native.Computing { // a card's copies take nothing of its computing
 				begin(q)
@@ -235,8 +238,8 @@ func card(ctx context.Context, core int, h2d float64) (engine.Session, error) {
 // streamFigure compares two cards that hold a model together with one that holds half of
 // it, and brings the others' weights for each use over a link that takes as long for them
 // as it computes with all.
-func streamFigure(ctx context.Context, o *options, r *report, numbers []byte) (err error) {
-	m := fluxOf(smallHidden, smallHeads, 1, 5).Build(arch.Options{})
+func streamFigure(ctx context.Context, o *harness.Options, r *harness.Report, numbers []byte) (err error) {
+	m := synthetic.Flux(synthetic.SmallHidden, synthetic.SmallHeads, 1, 5).Build(arch.Options{})
 	var sessions []engine.Session
 	defer func() {
 		for _, s := range sessions {
@@ -255,12 +258,12 @@ func streamFigure(ctx context.Context, o *options, r *report, numbers []byte) (e
 		return err
 	}
 	defer s.conditioning.Free()
-	resident, closeResident, err := oneStage(ctx, s.stage, sessions[0], s.conditioning)
+	resident, closeResident, err := LoadStage(ctx, s.stage, sessions[0], s.conditioning)
 	if err != nil {
 		return err
 	}
 	defer closeResident()
-	alone, _, err := compare(ctx, 3, resident)
+	alone, _, err := CompareForwards(ctx, 3, resident)
 	if err != nil {
 		return err
 	}
@@ -269,40 +272,41 @@ func streamFigure(ctx context.Context, o *options, r *report, numbers []byte) (e
 	bytesOf := tensor.Bytes(0)
 	single := s.stage.Program.Runs[1].Block
 	for _, w := range single.Weights {
-		n, err := w.Shape.Bytes(smallCompute())
+		n, err := w.Shape.Bytes(synthetic.SmallCompute())
 		if err != nil {
 			return err
 		}
 		bytesOf += 3 * n
 	}
-	behind, err := card(ctx, 0, float64(bytesOf)/median(alone[0]).Seconds())
+	behind, err := card(ctx, 0, float64(bytesOf)/harness.Median(alone[0]).Seconds())
 	if err != nil {
 		return err
 	}
 	sessions = append(sessions, behind)
-	streaming, closeStreaming, err := oneStage(ctx, half, behind, s.conditioning)
+	streaming, closeStreaming, err := LoadStage(ctx, half, behind, s.conditioning)
 	if err != nil {
 		return err
 	}
 	defer closeStreaming()
-	two, closeTwo, err := twoRanks(ctx, ranks.Config{Stage: s.stage}, sessions[:2], s.conditioning)
+	two, closeTwo, err := LoadRanks(ctx, ranks.Config{Stage: s.stage}, sessions[:2], s.conditioning)
 	if err != nil {
 		return err
 	}
 	defer closeTwo()
-	times, outputs, err := compare(ctx, o.rounds, streaming, two)
+	times, outputs, err := CompareForwards(ctx, o.Rounds, streaming, two)
 	if err != nil {
 		return err
 	}
 	if !bytes.Equal(outputs[0], outputs[1]) {
 		return errors.New("two cards give other bits than one that streams")
 	}
-	r.figure("two simulated GPUs ÷ one that offloads half", medianRatio(times[1], times[0]), target{1.8, false}, "%s, %s; %v take as long to copy as one GPU computes", seconds(median(times[1])), seconds(median(times[0])), bytesOf)
+	r.Figure("two simulated GPUs ÷ one that offloads half", harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.8}, "%s, %s; %v take as long to copy as one GPU computes", harness.Seconds(harness.Median(times[1])), harness.Seconds(harness.Median(times[0])), bytesOf)
 	return nil
 }
 
-// twoRanks loads a stage whose weights the sessions share.
-func twoRanks(ctx context.Context, cfg ranks.Config, sessions []engine.Session, conditioning engine.Buffer) (func(context.Context) ([]byte, error), func(), error) {
+// LoadRanks loads a tensor-parallel stage on the sessions. It returns functions that run a forward and close the
+// stage.
+func LoadRanks(ctx context.Context, cfg ranks.Config, sessions []engine.Session, conditioning engine.Buffer) (func(context.Context) ([]byte, error), func(), error) {
 	for _, s := range sessions {
 		cfg.Ranks = append(cfg.Ranks, ranks.Rank{Session: s, Share: 1})
 	}
@@ -316,7 +320,7 @@ func twoRanks(ctx context.Context, cfg ranks.Config, sessions []engine.Session, 
 		return nil, nil, err
 	}
 	step, _ := graph.StepLayout(cfg.Stage.Program)
-	fillInputs(g.Stage().Inputs[0].Host(), step)
+	synthetic.FillInputs(g.Stage().Inputs[0].Host(), step)
 	return func(ctx context.Context) ([]byte, error) {
 		_, err := run.Do(ctx, stage.Forward{Conditioning: conditioning, Digest: [32]byte{1}})
 		return g.Stage().Outputs[0].Host(), err

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package planning
 
 import (
 	"context"
@@ -9,12 +9,13 @@ import (
 	"math"
 	"slices"
 
-	"github.com/distorch/distorch/bench/clusters"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/rivals"
 )
 
-const rivalDraws = 150
+const baselineDraws = 150
 
 // tally is what one rule costs over all clusters.
 type tally struct {
@@ -22,8 +23,8 @@ type tally struct {
 	full    int // out of memory
 }
 
-// rivalFigures prices other programs' rules on small clusters of weak hosts, the four models by turns.
-func rivalFigures(ctx context.Context, _ *options, r *report) error {
+// MeasureBaselines prices other programs' rules on small clusters of weak hosts, the four models by turns.
+func MeasureBaselines(ctx context.Context, _ *harness.Options, r *harness.Report) error {
 	models, err := clusters.Models()
 	if err != nil {
 		return err
@@ -34,7 +35,7 @@ func rivalFigures(ctx context.Context, _ *options, r *report) error {
 		all[rule] = make([]tally, len(objectives))
 	}
 	done, small := 0, 0
-	for seed := uint64(0); done < rivalDraws; seed++ {
+	for seed := uint64(0); done < baselineDraws; seed++ {
 		m := models[int(seed)%len(models)]
 		hosts := 6 + int(seed*7%20)
 		nodes := clusters.New(clusters.Options{Mix: clusters.MixWeak, Hosts: hosts, Model: m.Model, Seed: 1000 + seed})
@@ -65,15 +66,15 @@ func rivalFigures(ctx context.Context, _ *options, r *report) error {
 		if whole {
 			done++
 		}
-		if seed > 20*rivalDraws {
+		if seed > 20*baselineDraws {
 			return fmt.Errorf("only %d of %d drawn clusters hold a model", done, seed)
 		}
 	}
-	r.note("against the plan of one pipeline, in distorch's cost model: simulated, no program ran")
-	r.note("%d clusters of 6 to 25 weak hosts with 1 or 2 GPUs, the four models by turns (%d more were too small); geomean/p90/max, and how often out of memory", rivalDraws, small)
+	r.Note("against the plan of one pipeline, in distorch's cost model: simulated, no program ran")
+	r.Note("%d clusters of 6 to 25 weak hosts with 1 or 2 GPUs, the four models by turns (%d more were too small); geomean/p90/max, and how often out of memory", baselineDraws, small)
 	for _, rule := range rivals.Rules() {
 		for i, t := range all[rule] {
-			r.row(rule.Title()+", "+objectiveName(objectives[i]), t.String(), "", "")
+			r.Row(rule.Title()+", "+objectiveName(objectives[i]), t.String(), "", "")
 		}
 	}
 	return nil

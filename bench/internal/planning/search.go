@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package planning measures the search for a plan, and compares its result with other programs' rules.
+//
+// Only the command bench imports it.
+package planning
 
 import (
 	"context"
@@ -11,8 +14,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/bench/clusters"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/cputime"
+	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -38,14 +42,14 @@ func objectiveName(o placement.Objective) string {
 	return string(o.Kind)
 }
 
-// placementFigures measures CPU time on one thread; what the garbage collector takes is in it.
-func placementFigures(ctx context.Context, _ *options, r *report) error {
+// MeasureSearch measures the solver's CPU time on one thread, including garbage collection.
+func MeasureSearch(ctx context.Context, _ *harness.Options, r *harness.Report) error {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	models, err := clusters.Models()
 	if err != nil {
 		return err
 	}
-	r.note("CPU time of one search on one thread; %d clusters of %d hosts a row, in half of them no host can hold the model", placementDraws, placementHosts)
+	r.Note("CPU time of one search on one thread; %d clusters of %d hosts a row, in half of them no host can hold the model", placementDraws, placementHosts)
 	for i, m := range models {
 		for _, o := range objectives() {
 			if err := searchRow(ctx, r, m, o, i >= 2); err != nil {
@@ -80,7 +84,7 @@ func drawn(m clusters.Model, o placement.Objective, i int) placement.Problem {
 	return placement.Problem{Model: m.Model, Batches: m.Batches, Nodes: nodes, Objective: o, Constraints: placement.Constraints{MaxPipelines: 1}}
 }
 
-func searchRow(ctx context.Context, r *report, m clusters.Model, o placement.Objective, twoRuns bool) error {
+func searchRow(ctx context.Context, r *harness.Report, m clusters.Model, o placement.Objective, twoRuns bool) error {
 	var times []time.Duration
 	optimal := 0
 	for i := range placementDraws {
@@ -93,12 +97,12 @@ func searchRow(ctx context.Context, r *report, m clusters.Model, o placement.Obj
 			optimal++
 		}
 	}
-	mid, worst := median(times), slices.Max(times)
+	mid, worst := harness.Median(times), slices.Max(times)
 	ok, want := worst <= 100*time.Millisecond, "worst ≤ 100 ms"
 	if twoRuns {
 		ok, want = mid <= 250*time.Millisecond && worst <= time.Second, "median ≤ 250 ms, worst ≤ 1 s"
 	}
-	r.row(m.Name+", "+objectiveName(o), milliseconds(mid), verdict(want, ok), "worst %s; %d of %d proven optimal", milliseconds(worst), optimal, len(times))
+	r.Row(m.Name+", "+objectiveName(o), milliseconds(mid), harness.Verdict(want, ok), "worst %s; %d of %d proven optimal", milliseconds(worst), optimal, len(times))
 	return nil
 }
 
@@ -106,7 +110,7 @@ func milliseconds(d time.Duration) string {
 	return fmt.Sprintf("%.1f ms", float64(d)/float64(time.Millisecond))
 }
 
-func manyRow(ctx context.Context, r *report, m clusters.Model) error {
+func manyRow(ctx context.Context, r *harness.Report, m clusters.Model) error {
 	p := drawn(m, placement.Objective{}, 0)
 	base := clusters.New(clusters.Options{Mix: clusters.MixEight, Hosts: manyHostClasses, Model: m.Model, NoSingle: true, Seed: 1})
 	p.Nodes = clusters.Grow(base, manyHosts)
@@ -114,13 +118,13 @@ func manyRow(ctx context.Context, r *report, m clusters.Model) error {
 	if err != nil {
 		return fmt.Errorf("%d hosts: %w", manyHosts, err)
 	}
-	r.row(fmt.Sprintf("%s, %d hosts, latency", m.Name, manyHosts), milliseconds(took), verdict("≤ 1 s", took <= time.Second), "one search")
+	r.Row(fmt.Sprintf("%s, %d hosts, latency", m.Name, manyHosts), milliseconds(took), harness.Verdict("≤ 1 s", took <= time.Second), "one search")
 	return nil
 }
 
 // sharedRows are searches that may also have nodes share tokens.
-func sharedRows(ctx context.Context, r *report, models []clusters.Model) error {
-	r.note("where nodes may share tokens: latency, hosts of up to %d kinds, half of the clusters with no host that can hold the model", manyHostClasses)
+func sharedRows(ctx context.Context, r *harness.Report, models []clusters.Model) error {
+	r.Note("where nodes may share tokens: latency, hosts of up to %d kinds, half of the clusters with no host that can hold the model", manyHostClasses)
 	for _, row := range []struct {
 		hosts, draws int
 		most         time.Duration
@@ -142,15 +146,15 @@ func sharedRows(ctx context.Context, r *report, models []clusters.Model) error {
 			}
 		}
 		worst := slices.Max(times)
-		r.row(fmt.Sprintf("with sequence parallelism, %d hosts", row.hosts), milliseconds(median(times)), verdict(fmt.Sprintf("worst ≤ %s", row.most), worst <= row.most),
-			"worst %s; median gap %.2f %%", milliseconds(worst), 100*median(gaps))
+		r.Row(fmt.Sprintf("with sequence parallelism, %d hosts", row.hosts), milliseconds(harness.Median(times)), harness.Verdict(fmt.Sprintf("worst ≤ %s", row.most), worst <= row.most),
+			"worst %s; median gap %.2f %%", milliseconds(worst), 100*harness.Median(gaps))
 	}
 	return nil
 }
 
 // outsideRows are problems that the exact class does not cover.
-func outsideRows(ctx context.Context, r *report, models []clusters.Model) error {
-	r.note("outside the exact class, %d unlike hosts, %d clusters a row; a gap is what the certificate leaves open", placementHosts, outsideDraws)
+func outsideRows(ctx context.Context, r *harness.Report, models []clusters.Model) error {
+	r.Note("outside the exact class, %d unlike hosts, %d clusters a row; a gap is what the certificate leaves open", placementHosts, outsideDraws)
 	kinds := []struct {
 		name string
 		add  func(p *placement.Problem, seed uint64)
@@ -173,9 +177,9 @@ func outsideRows(ctx context.Context, r *report, models []clusters.Model) error 
 				}
 				times, gaps = append(times, took), append(gaps, plan.Certificate.Gap)
 			}
-			mid, worst, gap := median(times), slices.Max(times), median(gaps)
+			mid, worst, gap := harness.Median(times), slices.Max(times), harness.Median(gaps)
 			ok := worst <= 2*time.Second && gap <= 0.05
-			r.row(m.Name+", "+k.name, milliseconds(mid), verdict("worst ≤ 2 s, median gap ≤ 5 %", ok),
+			r.Row(m.Name+", "+k.name, milliseconds(mid), harness.Verdict("worst ≤ 2 s, median gap ≤ 5 %", ok),
 				"worst %s; median gap %.2f %%, worst gap %.2f %%", milliseconds(worst), 100*gap, 100*slices.Max(gaps))
 		}
 	}

@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package pytorch runs the Python side of a comparison, and creates simulated GPUs.
+//
+// The benchmarks import it.
+package pytorch
 
 import (
 	"bufio"
@@ -16,8 +19,8 @@ import (
 	"time"
 )
 
-// torch is bench/torch_block.py as a process: one answer for each request.
-type torch struct {
+// Process is a Python program, such as bench/torch_block.py, that answers each line of JSON with another.
+type Process struct {
 	cmd     *exec.Cmd
 	in      io.WriteCloser
 	out     *bufio.Scanner
@@ -25,14 +28,14 @@ type torch struct {
 	CPU     string `json:"cpu"`
 }
 
-// pythonThreads has PyTorch compute on n threads that sleep in between.
-func pythonThreads(cmd *exec.Cmd, n int) *exec.Cmd {
+// WithThreads makes PyTorch compute on n threads that sleep when they are idle.
+func WithThreads(cmd *exec.Cmd, n int) *exec.Cmd {
 	cmd.Env = append(os.Environ(), "OMP_WAIT_POLICY=passive", "GOMP_SPINCOUNT=0", "KMP_BLOCKTIME=0", "OMP_NUM_THREADS="+strconv.Itoa(n), "MKL_NUM_THREADS="+strconv.Itoa(n))
 	return cmd
 }
 
-// startPython starts a process that answers lines of JSON, and hears its first.
-func startPython(cmd *exec.Cmd) (*torch, error) {
+// Start starts the process and reads its first line.
+func Start(cmd *exec.Cmd) (*Process, error) {
 	cmd.Stderr = os.Stderr
 	in, err := cmd.StdinPipe()
 	if err != nil {
@@ -45,14 +48,14 @@ func startPython(cmd *exec.Cmd) (*torch, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, fmt.Errorf("start PyTorch: %w; `make bench-venv` installs it, -python names another", err)
 	}
-	t := &torch{cmd: cmd, in: in, out: bufio.NewScanner(out)}
+	t := &Process{cmd: cmd, in: in, out: bufio.NewScanner(out)}
 	if err := t.answer(t); err != nil {
-		return nil, errors.Join(fmt.Errorf("start PyTorch: %w", err), t.close())
+		return nil, errors.Join(fmt.Errorf("start PyTorch: %w", err), t.Close())
 	}
 	return t, nil
 }
 
-func (t *torch) answer(into any) error {
+func (t *Process) answer(into any) error {
 	if !t.out.Scan() {
 		if err := t.out.Err(); err != nil {
 			return err
@@ -74,7 +77,8 @@ func (t *torch) answer(into any) error {
 	return json.Unmarshal(t.out.Bytes(), into)
 }
 
-func (t *torch) ask(request map[string]any, into any) error {
+// Ask sends a request, and decodes the answer unless into is nil.
+func (t *Process) Ask(request map[string]any, into any) error {
 	line, err := json.Marshal(request)
 	if err == nil {
 		_, err = t.in.Write(append(line, '\n'))
@@ -88,12 +92,12 @@ func (t *torch) ask(request map[string]any, into any) error {
 	return nil
 }
 
-// forward runs the block once; the time is what PyTorch's side measured.
-func (t *torch) forward(context.Context) (time.Duration, error) {
+// Forward runs one forward, and returns the duration that the process measured.
+func (t *Process) Forward(context.Context) (time.Duration, error) {
 	var got struct {
 		Seconds []float64 `json:"seconds"`
 	}
-	if err := t.ask(map[string]any{"op": "run", "times": 1}, &got); err != nil {
+	if err := t.Ask(map[string]any{"op": "run", "times": 1}, &got); err != nil {
 		return 0, err
 	}
 	if len(got.Seconds) != 1 {
@@ -102,7 +106,8 @@ func (t *torch) forward(context.Context) (time.Duration, error) {
 	return time.Duration(got.Seconds[0] * float64(time.Second)), nil
 }
 
-func (t *torch) close() error {
+// Close ends the process and waits for it.
+func (t *Process) Close() error {
 	_ = t.in.Close() // ends its loop
 	return t.cmd.Wait()
 }

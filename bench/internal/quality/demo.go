@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package quality
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/models/parallelsteps"
 	"github.com/distorch/distorch/model/demo"
 	"github.com/distorch/distorch/model/sampling"
@@ -24,16 +25,16 @@ type demoComparison struct {
 	minPSNR        map[int]float64 // targets in dB, by state bits
 }
 
-// demoQualityFigures measures how far each method that changes the output moves the demo model's images.
+// MeasureDemo measures how far each method that changes the output moves the demo model's images.
 // Prompts are empty, because a prompt almost determines this model's image.
-func demoQualityFigures(ctx context.Context, o *options, r *report) error {
-	m, err := demoVariant{}.open(ctx, o.threads)
+func MeasureDemo(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	m, err := demoVariant{}.open(ctx, o.Threads)
 	if err != nil {
 		return err
 	}
-	defer m.chain.close()
+	defer m.chain.Close()
 	seeds := 64
-	if o.small {
+	if o.Small {
 		seeds = 4
 	}
 	for _, c := range []demoComparison{
@@ -41,14 +42,14 @@ func demoQualityFigures(ctx context.Context, o *options, r *report) error {
 		{steps: 8, forwards: 5, codec: true, sampler: true},
 		{steps: 20, forwards: 11, sampler: true},
 	} {
-		if !o.parts.MatchString(fmt.Sprintf("%d steps", c.steps)) {
+		if !o.Parts.MatchString(fmt.Sprintf("%d steps", c.steps)) {
 			continue
 		}
-		q := demoQuality{demoComparison: c, report: r}
+		q := demoQuality{demoComparison: c, Report: r}
 		if q.exact, err = sampleDemo(ctx, m, sampling.Euler, c.steps, seeds); err != nil {
 			return err
 		}
-		if err := q.compareVariants(ctx, o.threads); err != nil {
+		if err := q.compareVariants(ctx, o.Threads); err != nil {
 			return err
 		}
 		if err := q.compareSamplers(ctx, m); err != nil {
@@ -61,7 +62,7 @@ func demoQualityFigures(ctx context.Context, o *options, r *report) error {
 // demoQuality runs a comparison.
 type demoQuality struct {
 	demoComparison
-	*report
+	*harness.Report
 	exact [][]float32 // latents, by seed
 }
 
@@ -85,7 +86,7 @@ func (q *demoQuality) compareVariants(ctx context.Context, threads int) error {
 			return err
 		}
 		latents, err := sampleDemo(ctx, m, sampling.Euler, q.steps, len(q.exact))
-		m.chain.close()
+		m.chain.Close()
 		if err != nil {
 			return err
 		}
@@ -134,9 +135,9 @@ func (q *demoQuality) reportPSNR(method string, latents [][]float32, minimum flo
 		variance += (x - mean) * (x - mean) / (n - 1)
 	}
 	if minimum > 0 {
-		goal = verdict(fmt.Sprintf("≥ %.3g dB", minimum), mean >= minimum)
+		goal = harness.Verdict(fmt.Sprintf("≥ %.3g dB", minimum), mean >= minimum)
 	}
-	q.row(fmt.Sprintf("PSNR at %d steps: %s", q.steps, method), fmt.Sprintf("%.1f dB", mean), goal,
+	q.Row(fmt.Sprintf("PSNR at %d steps: %s", q.steps, method), fmt.Sprintf("%.1f dB", mean), goal,
 		"%d seeds, standard error %.1f dB, worst %.1f dB%s", len(each), math.Sqrt(variance/n), slices.Min(each), detail)
 	return mean
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package quality
 
 import (
 	"bytes"
@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/demo"
@@ -31,7 +32,7 @@ type demoVariant struct {
 // demoModel computes the demo model in f32 on the native engine, with an empty prompt.
 type demoModel struct {
 	mu    sync.Mutex // guards chain, because the step-parallel sampler predicts two steps at once
-	chain *chain
+	chain *synthetic.Chain
 	step  graph.Layout
 }
 
@@ -53,7 +54,7 @@ func (v demoVariant) open(ctx context.Context, threads int) (*demoModel, error) 
 		return nil, err
 	}
 	const pixels = 8 * demo.DefaultSide
-	p, err := specialise(m, tensor.F32, pixels, pixels, demo.Tokens)
+	p, err := synthetic.Specialise(m, tensor.F32, pixels, pixels, demo.Tokens)
 	if err != nil {
 		return nil, err
 	}
@@ -61,12 +62,12 @@ func (v demoVariant) open(ctx context.Context, threads int) (*demoModel, error) 
 	if err != nil {
 		return nil, err
 	}
-	c, err := openChain(ctx, f, p, threads) // sets the guidance to 3.5
+	c, err := synthetic.OpenChain(ctx, f, p, threads) // sets the guidance to 3.5
 	if err != nil {
 		return nil, err
 	}
 	empty := words.Unconditional()
-	setInputs(c.conditioning.Host(), graph.ConditioningLayout(p), map[string][]float32{"context": empty.Context, "y": empty.Y})
+	setInputs(c.Conditioning.Host(), graph.ConditioningLayout(p), map[string][]float32{"context": empty.Context, "y": empty.Y})
 	step, _ := graph.StepLayout(p)
 	return &demoModel{chain: c, step: step}, nil
 }
@@ -109,9 +110,9 @@ func setInputs(dst []byte, l graph.Layout, inputs map[string][]float32) {
 func (m *demoModel) predict(ctx context.Context, _ int, sigma float32, x []float32) (cond, uncond []float32, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	setInputs(m.chain.stages[0].Inputs[0].Host(), m.step, map[string][]float32{"x": x, "timestep": {sigma}})
-	_, err = m.chain.forward(ctx)
-	return slices.Clone(floats(m.chain.output())[:len(x)]), nil, err
+	setInputs(m.chain.Stages[0].Inputs[0].Host(), m.step, map[string][]float32{"x": x, "timestep": {sigma}})
+	_, err = m.chain.Forward(ctx)
+	return slices.Clone(synthetic.Floats(m.chain.Output())[:len(x)]), nil, err
 }
 
 // roundToFP8 rounds to E4M3 with one scale per 64 values, as a deployment's fp8 storage does.

@@ -1,16 +1,18 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package quality
 
 import (
 	"context"
 	"fmt"
+
+	"github.com/distorch/distorch/bench/internal/harness"
 )
 
-// parallelStepsQuality compares the node pack's step-parallel sampler with the methods that need
+// MeasureParallelSteps compares the node pack's step-parallel sampler with the methods that need
 // only one GPU, on google/ddpm-cifar10-32 in a real ComfyUI.
-func parallelStepsQuality(ctx context.Context, o *options, r *report) error {
+func MeasureParallelSteps(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	var results []struct {
 		Steps, Images int
 		Methods       []struct {
@@ -25,10 +27,10 @@ func parallelStepsQuality(ctx context.Context, o *options, r *report) error {
 		means := map[string]float64{}
 		for _, m := range result.Methods {
 			means[m.Name] = m.Mean
-			r.row(fmt.Sprintf("%s, %d steps", m.Name, result.Steps), fmt.Sprintf("%.1f dB", m.Mean), "",
+			r.Row(fmt.Sprintf("%s, %d steps", m.Name, result.Steps), fmt.Sprintf("%.1f dB", m.Mean), "",
 				"mean PSNR of %d images, the lowest %.1f dB; ideal speed-up %.2f", result.Images, m.Worst, m.Speedup)
 		}
-		r.figure(fmt.Sprintf("parallel steps minus fewer steps, %d steps", result.Steps), means["parallel steps"]-means["fewer steps"], target{3, false}, "dB")
+		r.Figure(fmt.Sprintf("parallel steps minus fewer steps, %d steps", result.Steps), means["parallel steps"]-means["fewer steps"], harness.Target{Want: 3}, "dB")
 	}
 	return nil
 }

@@ -1,7 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package quality measures the error of the methods that change the output. Some sections download published
+// models.
+//
+// Only the command bench imports it.
+package quality
 
 import (
 	"context"
@@ -10,25 +14,18 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-)
 
-// qualitySections returns the benchmarks of the methods that change the output. Some download
-// published models.
-func qualitySections() []section {
-	return []section{
-		{"demo-quality", "the coded state and the step-parallel sampler against cheaper methods, on the demo model", demoQualityFigures},
-		{"published-transformers", "the coded state against quantised weights, on published transformers", publishedTransformerFigures},
-		{"parallel-steps", "the step-parallel sampler on google/ddpm-cifar10-32; needs a ComfyUI checkout in COMFYUI_DIR", parallelStepsQuality},
-	}
-}
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/pytorch"
+)
 
 // runQualityScript runs a Python script, and decodes its standard output as one JSON value. The
 // script's path starts at the root of the repository.
-func runQualityScript(ctx context.Context, o *options, script string, into any, args ...string) error {
+func runQualityScript(ctx context.Context, o *harness.Options, script string, into any, args ...string) error {
 	if _, err := os.Stat(script); err != nil {
 		return fmt.Errorf("%w; run this benchmark from the root of the repository", err)
 	}
-	cmd := pythonThreads(exec.CommandContext(ctx, o.python, append([]string{"-B", script}, args...)...), o.threads)
+	cmd := pytorch.WithThreads(exec.CommandContext(ctx, o.Python, append([]string{"-B", script}, args...)...), o.Threads)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
 	if err != nil {
@@ -40,13 +37,13 @@ func runQualityScript(ctx context.Context, o *options, script string, into any, 
 	return nil
 }
 
-// publishedTransformerFigures reports the relative error of the last hidden state of two image encoders.
+// MeasureTransformers reports the relative error of the last hidden state of two image encoders.
 // Unlike the demo model, they have massive activations.
-func publishedTransformerFigures(ctx context.Context, o *options, r *report) error {
+func MeasureTransformers(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	images := []string{"demo/a.png", "demo/sheet.png", "comfyui/icon.png", "comfyui/example_workflows/distorch_demo.jpg"}
-	if o.images != "" {
-		if images, _ = filepath.Glob(o.images); len(images) == 0 { // A malformed pattern matches nothing.
-			return fmt.Errorf("-images %s matches no file", o.images)
+	if o.Images != "" {
+		if images, _ = filepath.Glob(o.Images); len(images) == 0 { // A malformed pattern matches nothing.
+			return fmt.Errorf("-images %s matches no file", o.Images)
 		}
 	}
 	var models []struct {
@@ -62,10 +59,10 @@ func publishedTransformerFigures(ctx context.Context, o *options, r *report) err
 	}
 	const detail = "relative errors %.3f and %.3f"
 	for _, m := range models {
-		r.note("%s on %d images: the largest activation is %.0f times the median", m.Name, m.Images, m.Peak)
-		r.figure(m.Name+": error of 4 bits ÷ fp8 weights", m.Coded[4]/m.FP8, target{1, true}, detail, m.Coded[4], m.FP8)
-		r.figure(m.Name+": error of 3 bits ÷ 4-bit weights", m.Coded[3]/m.FourBits, target{0.6, true}, detail, m.Coded[3], m.FourBits)
-		r.row(m.Name+": error of 2 bits ÷ 4-bit weights", fmt.Sprintf("%.3f", m.Coded[2]/m.FourBits), "", detail, m.Coded[2], m.FourBits)
+		r.Note("%s on %d images: the largest activation is %.0f times the median", m.Name, m.Images, m.Peak)
+		r.Figure(m.Name+": error of 4 bits ÷ fp8 weights", m.Coded[4]/m.FP8, harness.Target{Want: 1, IsMax: true}, detail, m.Coded[4], m.FP8)
+		r.Figure(m.Name+": error of 3 bits ÷ 4-bit weights", m.Coded[3]/m.FourBits, harness.Target{Want: 0.6, IsMax: true}, detail, m.Coded[3], m.FourBits)
+		r.Row(m.Name+": error of 2 bits ÷ 4-bit weights", fmt.Sprintf("%.3f", m.Coded[2]/m.FourBits), "", detail, m.Coded[2], m.FourBits)
 	}
 	return nil
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package recovery
 
 import (
 	"bytes"
@@ -13,9 +13,12 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/forwards"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -39,7 +42,7 @@ type failoverBench struct {
 	c       *cluster.Cluster
 	w       *cluster.Web
 	weights []safetensors.Entry
-	ask     ask
+	ask     forwards.Request
 	digest  string // of the conditioning
 }
 
@@ -53,17 +56,17 @@ type failoverRound struct {
 	load      time.Duration // of the former plan, on its slowest node
 }
 
-// failoverFigures measures a failover onto a full GPU, and the return to the former plan.
-func failoverFigures(ctx context.Context, o *options, r *report) (err error) {
-	models := filepath.Join(o.dir, "failover-models")
+// MeasureFailover measures a failover onto a full GPU, and the return to the former plan.
+func MeasureFailover(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models := filepath.Join(o.Dir, "failover-models")
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
-	f := fluxOf(512, 4, failoverDouble, failoverSingle)
+	f := synthetic.Flux(512, 4, failoverDouble, failoverSingle)
 	b := &failoverBench{
 		weights: weights.Entries(f.Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 }),
-		ask:     fluxAsk(failoverName, f, failoverPixels, failoverText, tensor.F32),
+		ask:     forwards.NewFluxRequest(failoverName, f, failoverPixels, failoverText, tensor.F32),
 	}
 	if err := weights.Write(filepath.Join(models, failoverName+".safetensors"), b.weights); err != nil {
 		return err
@@ -71,7 +74,7 @@ func failoverFigures(ctx context.Context, o *options, r *report) (err error) {
 	member := func(name, gpu string) cluster.Member {
 		return cluster.Member{Name: name, Threads: 1, Memory: 1e9, Args: []string{"--device", gpu, "--device", "cpu off"}}
 	}
-	if b.c, err = startCluster(ctx, o, models, 0, member("survivor", survivorGPU), member("victim", victimGPU)); err != nil {
+	if b.c, err = harness.StartCluster(ctx, o, models, 0, member("survivor", survivorGPU), member("victim", victimGPU)); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, b.c.Stop()) }()
@@ -79,10 +82,10 @@ func failoverFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	defer b.w.Close()
-	return b.measure(ctx, o.rounds, r)
+	return b.measure(ctx, o.Rounds, r)
 }
 
-func (b *failoverBench) measure(ctx context.Context, rounds int, r *report) error {
+func (b *failoverBench) measure(ctx context.Context, rounds int, r *harness.Report) error {
 	// The rate is that of the survivor when it loads the whole model into an empty GPU and RAM.
 	alone, err := b.deploy(ctx, "--exclude", "victim")
 	if err != nil {
@@ -101,7 +104,7 @@ func (b *failoverBench) measure(ctx context.Context, rounds int, r *report) erro
 	if len(both.Participants()) != 2 {
 		return fmt.Errorf("the plan is %s, but it must use both nodes", both.Layout())
 	}
-	r.note("%v on two simulated GPUs: %s; the survivor alone loads at %.0f MB/s", size, both.Layout(), rate/1e6)
+	r.Note("%v on two simulated GPUs: %s; the survivor alone loads at %.0f MB/s", size, both.Layout(), rate/1e6)
 	var took, bound, detection, transfer, step, back, backBound, load []time.Duration
 	var m failoverRound
 	for i := range rounds {
@@ -113,10 +116,10 @@ func (b *failoverBench) measure(ctx context.Context, rounds int, r *report) erro
 		detection, transfer, step = append(detection, m.detection), append(transfer, moving), append(step, m.step)
 		back, backBound, load = append(back, m.back), append(backBound, returnAllowance+m.load), append(load, m.load)
 	}
-	r.figure("failover ÷ (detection + moving + one step)", medianRatio(bound, took), target{1.2, true}, "%s; detection %s, moving %v %s, step %s; bit-identical output",
-		seconds(median(took)), seconds(median(detection)), m.moved, seconds(median(transfer)), seconds(median(step)))
-	r.figure("former plan back ÷ (10 s + its load time)", medianRatio(backBound, back), target{1, true}, "%s from the start of the node's process; load %s",
-		seconds(median(back)), seconds(median(load)))
+	r.Figure("failover ÷ (detection + moving + one step)", harness.MedianRatio(bound, took), harness.Target{Want: 1.2, IsMax: true}, "%s; detection %s, moving %v %s, step %s; bit-identical output",
+		harness.Seconds(harness.Median(took)), harness.Seconds(harness.Median(detection)), m.moved, harness.Seconds(harness.Median(transfer)), harness.Seconds(harness.Median(step)))
+	r.Figure("former plan back ÷ (10 s + its load time)", harness.MedianRatio(backBound, back), harness.Target{Want: 1, IsMax: true}, "%s from the start of the node's process; load %s",
+		harness.Seconds(harness.Median(back)), harness.Seconds(harness.Median(load)))
 	return nil
 }
 
@@ -141,7 +144,7 @@ func (b *failoverBench) round(ctx context.Context, reset bool) (m failoverRound,
 	if err != nil {
 		return m, err
 	}
-	if b.digest, err = b.ask.prepare(ctx, b.w); err != nil {
+	if b.digest, err = b.ask.Prepare(ctx, b.w); err != nil {
 		return m, err
 	}
 	if m, err = b.kill(ctx, former); err != nil {
@@ -173,7 +176,7 @@ func (b *failoverBench) kill(ctx context.Context, former *cluster.Deployment) (m
 	var want []byte
 	var step time.Duration
 	for i := range 2 { // the first forward begins the run
-		if want, step, _, err = b.ask.answer(ctx, b.w, b.digest, failoverName, i, 0); err != nil {
+		if want, step, _, err = b.ask.Answer(ctx, b.w, b.digest, failoverName, i, 0); err != nil {
 			return m, err
 		}
 	}
@@ -183,14 +186,14 @@ func (b *failoverBench) kill(ctx context.Context, former *cluster.Deployment) (m
 		killed = time.Now()
 		done <- b.c.Process("victim").Kill()
 	})
-	got, _, _, err := b.ask.answer(ctx, b.w, b.digest, failoverName, 2, 0)
+	got, _, _, err := b.ask.Answer(ctx, b.w, b.digest, failoverName, 2, 0)
 	answered := time.Now()
 	if err = errors.Join(err, <-done); err != nil {
 		return m, err
 	}
 	after, err := b.w.Deployment(ctx, failoverName)
 	if err == nil && after.Epoch == former.Epoch { // the step was faster than the kill, so the next one fails over
-		got, _, _, err = b.ask.answer(ctx, b.w, b.digest, failoverName, 3, 0)
+		got, _, _, err = b.ask.Answer(ctx, b.w, b.digest, failoverName, 3, 0)
 		answered = time.Now()
 	}
 	if err != nil {
@@ -202,7 +205,7 @@ func (b *failoverBench) kill(ctx context.Context, former *cluster.Deployment) (m
 	if !bytes.Equal(got, want) || after.Epoch != former.Epoch+1 {
 		return m, fmt.Errorf("the failover took %d plans, output bit-identical: %v; want 1 plan and the same output", after.Epoch-former.Epoch, bytes.Equal(got, want))
 	}
-	if m.step, _, err = b.ask.forward(ctx, b.w, b.digest, failoverName, 4, 0); err != nil {
+	if m.step, _, err = b.ask.Forward(ctx, b.w, b.digest, failoverName, 4, 0); err != nil {
 		return m, err
 	}
 	planned, _, err := b.planTimes(ctx, after.Epoch)

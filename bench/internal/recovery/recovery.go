@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package recovery measures failure detection, failover, and the start and restart of a cluster.
+//
+// Only the command bench imports it.
+package recovery
 
 import (
 	"bytes"
@@ -18,23 +21,16 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/forwards"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 )
-
-// recoverySections are what a lost machine costs, and what watching for one does.
-func recoverySections() []section {
-	return []section{
-		{"recovery", "a step whose machine is lost, a FLUX of 1 GB on two of four", lossFigures},
-		{"suspicion", "nodes wrongly reported lost while every core is busy", suspicionFigures},
-		{"moving", "200 deployments of one lost machine", movingFigures},
-		{"watching", "a coordinator of 64 idle agents and 20 deployments", watchingFigures},
-	}
-}
 
 const (
 	lostHidden  = 1024
@@ -48,16 +44,16 @@ const (
 )
 
 // network is a cluster on hosts of its own whose agents have one thread.
-func network(ctx context.Context, o *options, models string, members ...cluster.Member) (*cluster.Cluster, error) {
-	binary, err := filepath.Abs(o.binary)
+func network(ctx context.Context, o *harness.Options, models string, members ...cluster.Member) (*cluster.Cluster, error) {
+	binary, err := filepath.Abs(o.Binary)
 	if err != nil {
 		return nil, err
 	}
-	calibrated := filepath.Join(o.dir, "calibrated")
+	calibrated := filepath.Join(o.Dir, "calibrated")
 	if err := cluster.Calibrate(ctx, binary, calibrated); err != nil {
 		return nil, err
 	}
-	return cluster.Start(ctx, cluster.Config{Binary: binary, Dir: o.dir, Models: models, Calibrated: calibrated, Network: netns.Options{Hosts: 1 + len(members)}}, members...)
+	return cluster.Start(ctx, cluster.Config{Binary: binary, Dir: o.Dir, Models: models, Calibrated: calibrated, Network: netns.Options{Hosts: 1 + len(members)}}, members...)
 }
 
 // ready waits until a deployment is, with all nodes there.
@@ -101,15 +97,15 @@ func loadedIn(ctx context.Context, c *cluster.Cluster, deployment string) (all t
 // about is where the cluster says how long it takes.
 var about = regexp.MustCompile(`about [0-9.]+ (ms|s|min)`)
 
-// lossFigures holds the step that a lost machine was in against what it must take:
-// noticing, loading what is missing at the rate measured, and the step itself.
-func lossFigures(ctx context.Context, o *options, r *report) (err error) {
-	models, err := os.MkdirTemp(o.dir, "models-")
+// MeasureLoss compares a step whose machine is lost with its lower bound: detection, loading the missing blocks
+// at the measured rate, and the step itself.
+func MeasureLoss(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models, err := os.MkdirTemp(o.Dir, "models-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
-	f := fluxOf(lostHidden, lostHidden/128, 1, lostSingle)
+	f := synthetic.Flux(lostHidden, lostHidden/128, 1, lostSingle)
 	file := filepath.Join(models, "lost.safetensors")
 	if err := weights.Write(file, weights.Entries(f.Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })); err != nil {
 		return err
@@ -144,9 +140,9 @@ func lossFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	rate := float64(info.Size()) / loading.Seconds() // of one node
-	r.note("%v on %s, loaded at %.0f MB/s by each", tensor.Bytes(info.Size()), strings.Join(d.Nodes(), " and "), rate/1e6)
-	l := &loss{c: c, w: w, nodes: len(members), ask: fluxAsk("lost", f, lostPixels, lostText, tensor.F32), rate: rate, size: float64(info.Size())}
-	if l.digest, err = l.ask.prepare(ctx, w); err != nil {
+	r.Note("%v on %s, loaded at %.0f MB/s by each", tensor.Bytes(info.Size()), strings.Join(d.Nodes(), " and "), rate/1e6)
+	l := &loss{c: c, w: w, nodes: len(members), ask: forwards.NewFluxRequest("lost", f, lostPixels, lostText, tensor.F32), rate: rate, size: float64(info.Size())}
+	if l.digest, err = l.ask.Prepare(ctx, w); err != nil {
 		return err
 	}
 	for _, way := range []struct {
@@ -160,15 +156,15 @@ func lossFigures(ctx context.Context, o *options, r *report) (err error) {
 	} {
 		var took, must []time.Duration
 		var said []string
-		for range o.rounds {
+		for range o.Rounds {
 			t, err := l.lose(ctx, way.begin, way.end)
 			if err != nil {
 				return fmt.Errorf("%s: %w", way.name, err)
 			}
 			took, must, said = append(took, t.took), append(must, way.noticeAfter+t.load+t.step), append(said, t.said)
 		}
-		r.figure("a step whose machine is "+way.name+" ÷ forecast", medianRatio(must, took), target{1.2, true}, "%s; forecast: detection %v, with loading and computing %s; the cluster said loading takes %s",
-			seconds(median(took)), way.noticeAfter, seconds(median(must)), cmp.Or(said[len(said)/2], "under a second"))
+		r.Figure("a step whose machine is "+way.name+" ÷ forecast", harness.MedianRatio(must, took), harness.Target{Want: 1.2, IsMax: true}, "%s; forecast: detection %v, with loading and computing %s; the cluster said loading takes %s",
+			harness.Seconds(harness.Median(took)), way.noticeAfter, harness.Seconds(harness.Median(must)), cmp.Or(said[len(said)/2], "under a second"))
 	}
 	return nil
 }
@@ -178,7 +174,7 @@ type loss struct {
 	c      *cluster.Cluster
 	w      *cluster.Web
 	nodes  int
-	ask    ask
+	ask    forwards.Request
 	digest string
 	rate   float64 // bytes per second of one node
 	size   float64 // bytes
@@ -198,7 +194,7 @@ func (l *loss) lose(ctx context.Context, begin func(*cluster.Process) error, end
 	}
 	for range 2 {
 		l.step++
-		if s.step, _, err = l.ask.forward(ctx, l.w, l.digest, "lost", l.step, 0); err != nil {
+		if s.step, _, err = l.ask.Forward(ctx, l.w, l.digest, "lost", l.step, 0); err != nil {
 			return s, err
 		}
 	}
@@ -207,7 +203,7 @@ func (l *loss) lose(ctx context.Context, begin func(*cluster.Process) error, end
 	answered := make(chan error, 1)
 	l.step++
 	go func() {
-		_, _, err := l.ask.forward(ctx, l.w, l.digest, "lost", l.step, 0)
+		_, _, err := l.ask.Forward(ctx, l.w, l.digest, "lost", l.step, 0)
 		answered <- err
 	}()
 	backoff.Sleep(ctx, s.step/2)
@@ -236,9 +232,8 @@ func suspected(ctx context.Context, c *cluster.Cluster) (int, error) {
 	return bytes.Count(out, []byte(`"change":"unreachable"`)) + bytes.Count(out, []byte(`"change":"left"`)), err
 }
 
-// suspicionFigures counts nodes that are taken for lost, though nothing is wrong but that
-// every core has other work.
-func suspicionFigures(ctx context.Context, o *options, r *report) (err error) {
+// MeasureSuspicion counts healthy nodes that are reported lost while every core is busy.
+func MeasureSuspicion(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	models, err := filepath.Abs("demo")
 	if err != nil {
 		return err
@@ -278,7 +273,7 @@ func suspicionFigures(ctx context.Context, o *options, r *report) (err error) {
 	}
 	pictures := 0
 	for began := time.Now(); time.Since(began) < suspectFor && ctx.Err() == nil; {
-		if _, err := c.Command(ctx, "run", "demo", "--prompt", "large red circle on blue", "--steps", "4", "--out", filepath.Join(o.dir, "a.png")); err != nil {
+		if _, err := c.Command(ctx, "run", "demo", "--prompt", "large red circle on blue", "--steps", "4", "--out", filepath.Join(o.Dir, "a.png")); err != nil {
 			return err
 		}
 		pictures++
@@ -287,7 +282,7 @@ func suspicionFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	r.figure("nodes wrongly reported lost", float64(after-before), target{1, true}, "in %v with %d busy threads beside the cluster; %d images were made meanwhile", suspectFor, runtime.NumCPU(), pictures)
+	r.Figure("nodes wrongly reported lost", float64(after-before), harness.Target{Want: 1, IsMax: true}, "in %v with %d busy threads beside the cluster; %d images were made meanwhile", suspectFor, runtime.NumCPU(), pictures)
 	return ctx.Err()
 }
 
@@ -318,8 +313,8 @@ func deployments(ctx context.Context, w *cluster.Web, on func([]string) bool) (r
 	return ready, refused, nil
 }
 
-// movingFigures kills the machine that has 200 deployments.
-func movingFigures(ctx context.Context, o *options, r *report) (err error) {
+// MeasureMoving kills the machine that has 200 deployments.
+func MeasureMoving(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	models, err := filepath.Abs("demo")
 	if err != nil {
 		return err
@@ -371,8 +366,8 @@ func movingFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	r.figure(fmt.Sprintf("%d deployments of a killed machine ÷ %v", movingDeployments, movedWithin), took.Seconds()/movedWithin.Seconds(), target{1, true},
-		"%s; %d are ready on the other, %d refused; %s of the coordinator's CPU", seconds(took), ready, refused, seconds(after-before))
+	r.Figure(fmt.Sprintf("%d deployments of a killed machine ÷ %v", movingDeployments, movedWithin), took.Seconds()/movedWithin.Seconds(), harness.Target{Want: 1, IsMax: true},
+		"%s; %d are ready on the other, %d refused; %s of the coordinator's CPU", harness.Seconds(took), ready, refused, harness.Seconds(after-before))
 	return c.Restart(ctx, "a")
 }
 
@@ -381,8 +376,8 @@ const (
 	watchedDeployments = 20
 )
 
-// watchingFigures is what a coordinator takes while nothing happens.
-func watchingFigures(ctx context.Context, o *options, r *report) (err error) {
+// MeasureWatching measures the resource use of an idle coordinator.
+func MeasureWatching(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	models, err := filepath.Abs("demo")
 	if err != nil {
 		return err
@@ -415,6 +410,6 @@ func watchingFigures(ctx context.Context, o *options, r *report) (err error) {
 	}
 	held, err := p.HeldMemory()
 	share := (after - before).Seconds() / time.Since(began).Seconds()
-	r.figure(fmt.Sprintf("coordinator of %d idle agents, a core ÷ 3 %%", watchedAgents), share/0.03, target{1, true}, "%.2f %%, %d deployments, %v", 100*share, watchedDeployments, held)
+	r.Figure(fmt.Sprintf("coordinator of %d idle agents, a core ÷ 3 %%", watchedAgents), share/0.03, harness.Target{Want: 1, IsMax: true}, "%.2f %%, %d deployments, %v", 100*share, watchedDeployments, held)
 	return err
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package recovery
 
 import (
 	"bytes"
@@ -15,20 +15,20 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const idleFor = 30 * time.Second
 
-// startFigures are those of the first hour: three machines from nothing to a
-// cluster, back after all were killed, and what they take while nothing happens.
-// Every line is typed as the README has it.
-func startFigures(ctx context.Context, o *options, r *report) error {
+// MeasureStart times the setup of three machines and their restart after all were killed, and measures their
+// idle resource use. It uses the commands that a user types.
+func MeasureStart(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	var first, again []time.Duration
 	order := rand.New(rand.NewPCG(1, 2))
-	for round := range o.rounds {
+	for round := range o.Rounds {
 		h, err := newHome(o)
 		if err != nil {
 			return err
@@ -39,7 +39,7 @@ func startFigures(ctx context.Context, o *options, r *report) error {
 			back, err = h.afterPowerCut(ctx, order.Perm(len(h.machines)))
 			first, again = append(first, began), append(again, back)
 		}
-		if err == nil && round == o.rounds-1 {
+		if err == nil && round == o.Rounds-1 {
 			err = h.idle(ctx, r)
 		}
 		if err = errors.Join(err, h.close()); err != nil {
@@ -47,7 +47,7 @@ func startFigures(ctx context.Context, o *options, r *report) error {
 		}
 	}
 	show := func(what string, d []time.Duration, limit time.Duration, detail string) {
-		r.figure(fmt.Sprintf("%s ÷ %v", what, limit), median(d).Seconds()/limit.Seconds(), target{1, true}, "%s, median of %d; %s", seconds(median(d)), len(d), detail)
+		r.Figure(fmt.Sprintf("%s ÷ %v", what, limit), harness.Median(d).Seconds()/limit.Seconds(), harness.Target{Want: 1, IsMax: true}, "%s, median of %d; %s", harness.Seconds(harness.Median(d)), len(d), detail)
 	}
 	show("a ready cluster of three", first, 15*time.Second, fmt.Sprintf("%d typed lines", typedLines))
 	show("ready again after SIGKILL of all", again, 5*time.Second, "from the last start, in any order, to a step that is computed")
@@ -74,8 +74,8 @@ type home struct {
 	starts         int
 }
 
-func newHome(o *options) (*home, error) {
-	binary, err := filepath.Abs(o.binary)
+func newHome(o *harness.Options) (*home, error) {
+	binary, err := filepath.Abs(o.Binary)
 	if err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func newHome(o *options) (*home, error) {
 		return nil, err
 	}
 	for _, host := range h.net.Hosts() {
-		dir, err := os.MkdirTemp(o.dir, "machine-")
+		dir, err := os.MkdirTemp(o.Dir, "machine-")
 		if err != nil {
 			return nil, errors.Join(err, h.close())
 		}
@@ -196,7 +196,7 @@ func (h *home) afterPowerCut(ctx context.Context, order []int) (time.Duration, e
 }
 
 // idle measures a coordinator and an agent, each alone in its process.
-func (h *home) idle(ctx context.Context, r *report) error {
+func (h *home) idle(ctx context.Context, r *harness.Report) error {
 	if _, err := h.ask(ctx, "undeploy", "demo"); err != nil {
 		return err
 	}
@@ -230,8 +230,8 @@ func (h *home) idle(ctx context.Context, r *report) error {
 			name = "coordinator"
 		}
 		share := (after - before).Seconds() / idleFor.Seconds()
-		r.figure("idle "+name+", a core ÷ 1 %", share/0.01, target{1, true}, "%.2f %%", 100*share)
-		r.figure("idle "+name+", memory ÷ 120 MB", float64(held)/120e6, target{1, true}, "%v", held)
+		r.Figure("idle "+name+", a core ÷ 1 %", share/0.01, harness.Target{Want: 1, IsMax: true}, "%.2f %%", 100*share)
+		r.Figure("idle "+name+", memory ÷ 120 MB", float64(held)/120e6, harness.Target{Want: 1, IsMax: true}, "%v", held)
 	}
 	return nil
 }

@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package serving measures whole forwards on a cluster of processes, and the endpoint's overhead.
+//
+// Only the command bench imports it.
+package serving
 
 import (
 	"context"
@@ -13,36 +16,36 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-const gigabit = 1_000_000_000
-
-// agentFigures holds three agents against one, on loopback and over links of
-// 1 Gbit/s, and the forecasts against what was measured.
-func agentFigures(ctx context.Context, o *options, r *report) error {
-	models := filepath.Join(o.dir, "models")
+// MeasureAgents compares three agents with one, on loopback and over 1 Gbit/s, and the forecasts with the
+// measurements.
+func MeasureAgents(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	models := filepath.Join(o.Dir, "models")
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
-	if err := writeSmall(filepath.Join(models, "small.safetensors")); err != nil {
+	if err := synthetic.WriteSmall(filepath.Join(models, "small.safetensors")); err != nil {
 		return err
 	}
-	conditioning := filepath.Join(o.dir, "conditioning.safetensors")
-	if err := writeConditioning(conditioning, smallText); err != nil {
+	conditioning := filepath.Join(o.Dir, "conditioning.safetensors")
+	if err := writeConditioning(conditioning, synthetic.SmallText); err != nil {
 		return err
 	}
-	r.note("hidden %d, %d+%d blocks, %d text tokens, %d×%d pixels, %v; %d threads each", smallHidden, smallDouble, smallSingle, smallText,
-		smallWidth, smallHeight, smallCompute(), o.threads)
+	r.Note("hidden %d, %d+%d blocks, %d text tokens, %d×%d pixels, %v; %d threads each", synthetic.SmallHidden, synthetic.SmallDouble, synthetic.SmallSingle, synthetic.SmallText,
+		synthetic.SmallWidth, synthetic.SmallHeight, synthetic.SmallCompute(), o.Threads)
 	var failed []error
 	for _, network := range []struct {
 		name          string
 		bitsPerSecond uint64
-	}{{"loopback", 0}, {"1 Gbit/s", gigabit}} {
+	}{{"loopback", 0}, {"1 Gbit/s", harness.Gigabit}} {
 		if err := networkFigures(ctx, o, r, models, conditioning, network.name, network.bitsPerSecond); err != nil {
 			failed = append(failed, fmt.Errorf("%s: %w", network.name, err))
 		}
@@ -67,25 +70,25 @@ type deployment struct {
 	pins []string
 }
 
-func networkFigures(ctx context.Context, o *options, r *report, models, conditioning, network string, bitsPerSecond uint64) (err error) {
-	c, err := startCluster(ctx, o, models, bitsPerSecond,
-		cluster.Member{Name: "a", Threads: o.threads}, cluster.Member{Name: "b", Threads: o.threads},
-		cluster.Member{Name: "c", Threads: o.threads}, cluster.Member{Name: "alone", Threads: o.threads})
+func networkFigures(ctx context.Context, o *harness.Options, r *harness.Report, models, conditioning, network string, bitsPerSecond uint64) (err error) {
+	c, err := harness.StartCluster(ctx, o, models, bitsPerSecond,
+		cluster.Member{Name: "a", Threads: o.Threads}, cluster.Member{Name: "b", Threads: o.Threads},
+		cluster.Member{Name: "c", Threads: o.Threads}, cluster.Member{Name: "alone", Threads: o.Threads})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Stop()) }()
-	cuts := smallCuts()
+	cuts := synthetic.SmallCuts()
 	three := deployment{"three", []string{
-		fmt.Sprintf("a=%d", cuts[0]), fmt.Sprintf("b=%d", cuts[1]-cuts[0]), fmt.Sprintf("c=%d", smallDouble+smallSingle-cuts[1]),
+		fmt.Sprintf("a=%d", cuts[0]), fmt.Sprintf("b=%d", cuts[1]-cuts[0]), fmt.Sprintf("c=%d", synthetic.SmallDouble+synthetic.SmallSingle-cuts[1]),
 	}}
-	one := deployment{"one", []string{fmt.Sprintf("alone=%d", smallDouble+smallSingle)}}
-	var sides []side
+	one := deployment{"one", []string{fmt.Sprintf("alone=%d", synthetic.SmallDouble+synthetic.SmallSingle)}}
+	var sides []harness.Side
 	runs := map[string]*runAnswer{}
 	for _, d := range []deployment{three, one} {
 		args := []string{
-			"deploy", d.name, "--wait", "--model", "small.safetensors", "--dtype", strings.ToLower(smallCompute().String()),
-			"--workload", fmt.Sprintf("%dx%d,tokens=%d", smallWidth, smallHeight, smallText), "--pin", strings.Join(d.pins, ","),
+			"deploy", d.name, "--wait", "--model", "small.safetensors", "--dtype", strings.ToLower(synthetic.SmallCompute().String()),
+			"--workload", fmt.Sprintf("%dx%d,tokens=%d", synthetic.SmallWidth, synthetic.SmallHeight, synthetic.SmallText), "--pin", strings.Join(d.pins, ","),
 		}
 		if _, err := c.Command(ctx, args...); err != nil {
 			return err
@@ -99,18 +102,18 @@ func networkFigures(ctx context.Context, o *options, r *report, models, conditio
 			return time.Duration(answer.Steps[0] * float64(time.Second)), nil
 		})
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
 	if runs["three"].Digest != runs["one"].Digest {
 		return fmt.Errorf("three agents give digest %s, one %s", runs["three"].Digest, runs["one"].Digest)
 	}
-	r.figure("overhead of three agents, "+network, 1/medianRatio(times[0], times[1])-1, target{0.1, true}, "%s and %s per step (hops %.3g s); equal bits",
-		seconds(median(times[0])), seconds(median(times[1])), runs["three"].PerForward.Hops)
+	r.Figure("overhead of three agents, "+network, 1/harness.MedianRatio(times[0], times[1])-1, harness.Target{Want: 0.1, IsMax: true}, "%s and %s per step (hops %.3g s); equal bits",
+		harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])), runs["three"].PerForward.Hops)
 	for i, d := range []deployment{three, one} {
-		measured, forecast := median(times[i]).Seconds(), runs[d.name].Forecast
-		r.figure(fmt.Sprintf("forecast error, %s, %s", d.name, network), math.Abs(forecast/measured-1), target{0.15, true}, "forecast %.4g s, measured %.4g s per step",
+		measured, forecast := harness.Median(times[i]).Seconds(), runs[d.name].Forecast
+		r.Figure(fmt.Sprintf("forecast error, %s, %s", d.name, network), math.Abs(forecast/measured-1), harness.Target{Want: 0.15, IsMax: true}, "forecast %.4g s, measured %.4g s per step",
 			forecast, measured)
 	}
 	return nil

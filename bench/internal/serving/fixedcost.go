@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package serving
 
 import (
 	"bytes"
@@ -14,8 +14,11 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/forwards"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/safetensors"
@@ -37,10 +40,10 @@ func fixedCostModel() flux.Model {
 	return flux.Model{Channels: 4, Hidden: 64, Heads: 2, MLP: 64, Context: 64, Vector: 64, Double: 2, Single: 4, Axes: []int64{8, 12, 12}, Guidance: true}
 }
 
-// fixedCostFigures measures the part of a step that does not shrink with the work. It is the whole
+// MeasureFixedCost measures the part of a step that does not shrink with the work. It is the whole
 // time that an HTTPS client waits for a step with almost no work. Nothing is subtracted.
-func fixedCostFigures(ctx context.Context, o *options, r *report) error {
-	models := filepath.Join(o.dir, "fixed-cost-models")
+func MeasureFixedCost(ctx context.Context, o *harness.Options, r *harness.Report) error {
+	models := filepath.Join(o.Dir, "fixed-cost-models")
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
@@ -58,7 +61,7 @@ func fixedCostFigures(ctx context.Context, o *options, r *report) error {
 	}
 	gpu := []string{"--device", "cpu off", "--device", "sim:0 memory=192MiB h2d=400MB/s threads=1"}
 	measure := func(devices string, flags ...string) error {
-		if !o.parts.MatchString(devices) {
+		if !o.Parts.MatchString(devices) {
 			return nil
 		}
 		return withTwoAgents(ctx, o, models, flags, func(b stepBench) error {
@@ -76,8 +79,8 @@ type stepBench struct {
 }
 
 // withTwoAgents calls measure with a cluster whose agents have the given flags.
-func withTwoAgents(ctx context.Context, o *options, models string, flags []string, measure func(stepBench) error) (err error) {
-	c, err := startCluster(ctx, o, models, 0, cluster.Member{Name: "a", Threads: 1, Args: flags}, cluster.Member{Name: "b", Threads: 1, Args: flags})
+func withTwoAgents(ctx context.Context, o *harness.Options, models string, flags []string, measure func(stepBench) error) (err error) {
+	c, err := harness.StartCluster(ctx, o, models, 0, cluster.Member{Name: "a", Threads: 1, Args: flags}, cluster.Member{Name: "b", Threads: 1, Args: flags})
 	if err != nil {
 		return err
 	}
@@ -87,11 +90,11 @@ func withTwoAgents(ctx context.Context, o *options, models string, flags []strin
 		return err
 	}
 	defer w.Close()
-	return measure(stepBench{c, w, o.rounds})
+	return measure(stepBench{c, w, o.Rounds})
 }
 
 // measureFixedCost reports a step with one member and with two.
-func (b stepBench) measureFixedCost(ctx context.Context, r *report, devices string) error {
+func (b stepBench) measureFixedCost(ctx context.Context, r *harness.Report, devices string) error {
 	one, err := b.deploySteps(ctx, "fixed", fixedCostModel(), fixedCostPixels, 1)
 	if err != nil {
 		return err
@@ -100,7 +103,7 @@ func (b stepBench) measureFixedCost(ctx context.Context, r *report, devices stri
 	if err != nil {
 		return err
 	}
-	times, err := alternate(ctx, b.rounds, one.runRound, two.runRound)
+	times, err := harness.Alternate(ctx, b.rounds, one.runRound, two.runRound)
 	if err != nil {
 		return err
 	}
@@ -108,7 +111,7 @@ func (b stepBench) measureFixedCost(ctx context.Context, r *report, devices stri
 		return errors.New("the output of two members differs from that of one")
 	}
 	for i, members := range []string{"one member", "two members"} {
-		r.figure(fmt.Sprintf("fixed cost of a step in ms, %s, %s", members, devices), float64(median(times[i]))/float64(time.Millisecond), target{fixedCostLimit, true},
+		r.Figure(fmt.Sprintf("fixed cost of a step in ms, %s, %s", members, devices), float64(harness.Median(times[i]))/float64(time.Millisecond), harness.Target{Want: fixedCostLimit, IsMax: true},
 			"a whole step over HTTPS on loopback; 2+4 blocks of width 64, 21 tokens; bit-identical output")
 	}
 	return nil
@@ -116,7 +119,7 @@ func (b stepBench) measureFixedCost(ctx context.Context, r *report, devices stri
 
 // measureShortStep compares a short step of the demo model on two members with its forecast. It
 // then pins the agents and measures again, because the forecast assumes a core for each member.
-func (b stepBench) measureShortStep(ctx context.Context, r *report, devices string) error {
+func (b stepBench) measureShortStep(ctx context.Context, r *harness.Report, devices string) error {
 	inputs := flux.Model{Channels: 16, Context: 64, Vector: 64}
 	one, err := b.deploySteps(ctx, "demo", inputs, shortStepPixels, 1)
 	if err != nil {
@@ -127,19 +130,19 @@ func (b stepBench) measureShortStep(ctx context.Context, r *report, devices stri
 		return err
 	}
 	measure := func(name, cores string) error {
-		times, err := alternate(ctx, b.rounds, one.runRound, two.runRound)
+		times, err := harness.Alternate(ctx, b.rounds, one.runRound, two.runRound)
 		if err != nil {
 			return err
 		}
-		alone, took := median(times[0]), median(times[1])
-		r.row(name+", "+devices, fmt.Sprintf("%.2f", took.Seconds()/two.forecast), "",
-			"%s, forecast %.4g s, at %d²; one member %s, forecast %.4g s; %s", seconds(took), two.forecast, shortStepPixels, seconds(alone), one.forecast, cores)
+		alone, took := harness.Median(times[0]), harness.Median(times[1])
+		r.Row(name+", "+devices, fmt.Sprintf("%.2f", took.Seconds()/two.forecast), "",
+			"%s, forecast %.4g s, at %d²; one member %s, forecast %.4g s; %s", harness.Seconds(took), two.forecast, shortStepPixels, harness.Seconds(alone), one.forecast, cores)
 		return nil
 	}
 	if err := measure("the demo model's step ÷ its forecast, two members", "the agents share all cores"); err != nil {
 		return err
 	}
-	cores, err := pin(b.Cluster, "a", "b")
+	cores, err := cores.Pin(b.Cluster, "a", "b")
 	if err != nil {
 		return err
 	}
@@ -149,7 +152,7 @@ func (b stepBench) measureShortStep(ctx context.Context, r *report, devices stri
 // stepRunner runs the steps of one deployment.
 type stepRunner struct {
 	web           *cluster.Web
-	ask           ask
+	ask           forwards.Request
 	conditioning  string // digest
 	members, step int
 	steps         int // of one round
@@ -168,11 +171,11 @@ func (b stepBench) deploySteps(ctx context.Context, file string, model flux.Mode
 	if _, err := b.Command(ctx, append([]string{"deploy", name, "--wait", "--model", file + ".safetensors", "--workload", workload}, split...)...); err != nil {
 		return nil, err
 	}
-	s := &stepRunner{web: b.web, ask: fluxAsk(name, model, pixels, fixedCostText, tensor.F32), members: members, steps: fixedCostSteps}
+	s := &stepRunner{web: b.web, ask: forwards.NewFluxRequest(name, model, pixels, fixedCostText, tensor.F32), members: members, steps: fixedCostSteps}
 	if pixels == shortStepPixels {
 		s.steps = shortSteps
 	}
-	s.conditioning, err = s.ask.prepare(ctx, b.web)
+	s.conditioning, err = s.ask.Prepare(ctx, b.web)
 	return s, err
 }
 
@@ -181,12 +184,12 @@ func (s *stepRunner) runRound(ctx context.Context) (time.Duration, error) {
 	var times []time.Duration
 	for range s.steps {
 		s.step++
-		body, err := s.ask.body(map[string]string{"run": s.ask.deployment, "step": strconv.Itoa(s.step), "conditioning": s.conditioning})
+		body, err := s.ask.Body(map[string]string{"run": s.ask.Deployment, "step": strconv.Itoa(s.step), "conditioning": s.conditioning})
 		if err != nil {
 			return 0, err
 		}
 		began := time.Now()
-		answer, err := s.web.Call(ctx, "POST", "/v1/deployments/"+s.ask.deployment+"/forward", body)
+		answer, err := s.web.Call(ctx, "POST", "/v1/deployments/"+s.ask.Deployment+"/forward", body)
 		times = append(times, time.Since(began))
 		if err == nil {
 			err = s.readAnswer(answer)
@@ -195,7 +198,7 @@ func (s *stepRunner) runRound(ctx context.Context) (time.Duration, error) {
 			return 0, err
 		}
 	}
-	return median(times), nil
+	return harness.Median(times), nil
 }
 
 // readAnswer keeps an answer's output and forecast. It returns an error if a member was left out.
@@ -212,7 +215,7 @@ func (s *stepRunner) readAnswer(answer []byte) error {
 		return err
 	}
 	if len(shares) != s.members {
-		return fmt.Errorf("%d of %d members have computed step %d of %s", len(shares), s.members, s.step, s.ask.deployment)
+		return fmt.Errorf("%d of %d members have computed step %d of %s", len(shares), s.members, s.step, s.ask.Deployment)
 	}
 	s.forecast = forecast.Step
 	s.output, _, err = f.Read("out")

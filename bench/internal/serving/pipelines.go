@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package serving
 
 import (
 	"context"
@@ -14,8 +14,12 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/forwards"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -23,37 +27,37 @@ import (
 // pipelinesPixels is the side of the picture whose two forwards are timed.
 const pipelinesPixels = 512
 
-// pipelineFigures holds a step with guidance on two agents that have the whole model each
-// against one of them, both of one thread on a core of its own.
-func pipelineFigures(ctx context.Context, o *options, r *report) (err error) {
-	models, calibrated := filepath.Join(o.dir, "pipelines-models"), filepath.Join(o.dir, "pipelines-calibrated")
+// MeasurePipelines compares a step with guidance on two replicas with the same step on one. Each agent has one
+// thread on its own core.
+func MeasurePipelines(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models, calibrated := filepath.Join(o.Dir, "pipelines-models"), filepath.Join(o.Dir, "pipelines-calibrated")
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
-	f := fluxOf(pairHidden, pairHidden/128, pairBlocks, pairBlocks)
+	f := synthetic.Flux(pairHidden, pairHidden/128, pairBlocks, pairBlocks)
 	if err := weights.Write(filepath.Join(models, "pair.safetensors"), weights.Entries(f.Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })); err != nil {
 		return err
 	}
-	if err := cluster.Calibrate(ctx, o.binary, calibrated); err != nil {
+	if err := cluster.Calibrate(ctx, o.Binary, calibrated); err != nil {
 		return err
 	}
-	c, err := cluster.Start(ctx, cluster.Config{Binary: o.binary, Dir: o.dir, Models: models, Calibrated: calibrated}, cluster.Member{Name: "a", Threads: 1}, cluster.Member{Name: "b", Threads: 1})
+	c, err := cluster.Start(ctx, cluster.Config{Binary: o.Binary, Dir: o.Dir, Models: models, Calibrated: calibrated}, cluster.Member{Name: "a", Threads: 1}, cluster.Member{Name: "b", Threads: 1})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Stop()) }()
-	cores, err := pin(c, "a", "b")
+	cores, err := cores.Pin(c, "a", "b")
 	if err != nil {
 		return err
 	}
-	r.note("hidden %d, %d+%[2]d blocks, %d×%[3]d pixels, f32; %s", pairHidden, pairBlocks, pipelinesPixels, cores)
+	r.Note("hidden %d, %d+%[2]d blocks, %d×%[3]d pixels, f32; %s", pairHidden, pairBlocks, pipelinesPixels, cores)
 	w, err := c.Web(ctx)
 	if err != nil {
 		return err
 	}
 	defer w.Close()
-	var sides []side
+	var sides []harness.Side
 	forecasts := make([]float64, 2)
 	for i, d := range []struct {
 		name string
@@ -74,8 +78,8 @@ func pipelineFigures(ctx context.Context, o *options, r *report) (err error) {
 			return errors.Join(err, fmt.Errorf("status of %s: %d deployments", d.name, len(all)))
 		}
 		forecasts[i] = all[0].Plan.Forecast.Pair
-		a := fluxAsk(d.name, f, pipelinesPixels, pairText, tensor.F32)
-		digest, err := a.prepare(ctx, w)
+		a := forwards.NewFluxRequest(d.name, f, pipelinesPixels, pairText, tensor.F32)
+		digest, err := a.Prepare(ctx, w)
 		if err != nil {
 			return err
 		}
@@ -86,7 +90,7 @@ func pipelineFigures(ctx context.Context, o *options, r *report) (err error) {
 			g, gctx := errgroup.WithContext(ctx)
 			for branch := range 2 {
 				g.Go(func() error {
-					_, _, err := a.forward(gctx, w, digest, d.name, step, branch)
+					_, _, err := a.Forward(gctx, w, digest, d.name, step, branch)
 					return err
 				})
 			}
@@ -94,14 +98,14 @@ func pipelineFigures(ctx context.Context, o *options, r *report) (err error) {
 			return time.Since(began), err
 		})
 	}
-	times, err := alternate(ctx, o.rounds, sides...)
+	times, err := harness.Alternate(ctx, o.Rounds, sides...)
 	if err != nil {
 		return err
 	}
-	r.figure("cond and uncond on two agents against one", medianRatio(times[0], times[1]), target{1.9, false}, "%s and %s per step", seconds(median(times[0])), seconds(median(times[1])))
+	r.Figure("cond and uncond on two agents against one", harness.MedianRatio(times[0], times[1]), harness.Target{Want: 1.9}, "%s and %s per step", harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])))
 	for i, name := range []string{"two agents", "one"} {
-		measured := median(times[i]).Seconds()
-		r.figure("forecast error, "+name, math.Abs(forecasts[i]/measured-1), target{0.1, true}, "forecast %.4g s, measured %.4g s per step", forecasts[i], measured)
+		measured := harness.Median(times[i]).Seconds()
+		r.Figure("forecast error, "+name, math.Abs(forecasts[i]/measured-1), harness.Target{Want: 0.1, IsMax: true}, "forecast %.4g s, measured %.4g s per step", forecasts[i], measured)
 	}
 	return nil
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package serving
 
 import (
 	"context"
@@ -12,8 +12,10 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -28,15 +30,15 @@ const (
 	realMargin  = 0.1
 )
 
-// realFigures runs one forward of a model of FLUX.1-dev's size on three agents
+// MeasureReal runs one forward of a model of FLUX.1-dev's size on three agents
 // that could none of them hold it.
-func realFigures(ctx context.Context, o *options, r *report) (err error) {
-	models := filepath.Join(o.dir, "models")
+func MeasureReal(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models := filepath.Join(o.Dir, "models")
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
 	defer os.RemoveAll(models)
-	entries := weights.Entries(fluxOf(blockHidden, blockHeads, 19, 38).Build(arch.Options{}), func(string) tensor.DType { return tensor.F8E4M3 })
+	entries := weights.Entries(synthetic.Flux(synthetic.BlockHidden, synthetic.BlockHeads, 19, 38).Build(arch.Options{}), func(string) tensor.DType { return tensor.F8E4M3 })
 	if len(entries) != realTensors {
 		return fmt.Errorf("FLUX.1-dev has %d tensors, this graph %d", realTensors, len(entries))
 	}
@@ -49,16 +51,16 @@ func realFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	r.note("%d tensors, %v, written in %v", len(entries), tensor.Bytes(info.Size()), time.Since(began).Round(time.Second))
-	conditioning := filepath.Join(o.dir, "conditioning.safetensors")
+	r.Note("%d tensors, %v, written in %v", len(entries), tensor.Bytes(info.Size()), time.Since(began).Round(time.Second))
+	conditioning := filepath.Join(o.Dir, "conditioning.safetensors")
 	if err := writeConditioning(conditioning, realText); err != nil {
 		return err
 	}
 	var members []cluster.Member
 	for _, name := range []string{"a", "b", "c"} {
-		members = append(members, cluster.Member{Name: name, Threads: o.threads, Memory: realMemory})
+		members = append(members, cluster.Member{Name: name, Threads: o.Threads, Memory: realMemory})
 	}
-	c, err := startCluster(ctx, o, models, 0, members...)
+	c, err := harness.StartCluster(ctx, o, models, 0, members...)
 	if err != nil {
 		return err
 	}
@@ -68,18 +70,18 @@ func realFigures(ctx context.Context, o *options, r *report) (err error) {
 		"--workload", fmt.Sprintf("%dx%d,tokens=%d", realPixels, realPixels, realText)); err != nil {
 		return err
 	}
-	r.note("placed and loaded in %v", time.Since(began).Round(time.Second))
+	r.Note("placed and loaded in %v", time.Since(began).Round(time.Second))
 	answer, err := step(ctx, c, "real", conditioning)
 	if err != nil {
 		return err
 	}
-	r.note("one forward at %d×%d with %d text tokens; digest %s", realPixels, realPixels, realText, answer.Digest)
-	r.figure("forecast error", math.Abs(answer.Forecast/answer.Steps[0]-1), target{0.15, true}, "forecast %.1f s, measured %.1f s", answer.Forecast, answer.Steps[0])
+	r.Note("one forward at %d×%d with %d text tokens; digest %s", realPixels, realPixels, realText, answer.Digest)
+	r.Figure("forecast error", math.Abs(answer.Forecast/answer.Steps[0]-1), harness.Target{Want: 0.15, IsMax: true}, "forecast %.1f s, measured %.1f s", answer.Forecast, answer.Steps[0])
 	return realPeaks(r, c, answer)
 }
 
 // realPeaks holds each agent's peak memory against the plan's.
-func realPeaks(r *report, c *cluster.Cluster, answer *runAnswer) error {
+func realPeaks(r *harness.Report, c *cluster.Cluster, answer *runAnswer) error {
 	for _, s := range answer.Plan.Stages {
 		if s.Slots > realSlots {
 			return fmt.Errorf("agent %s has %d slots, at most %d were wanted", s.Node, s.Slots, realSlots)
@@ -92,10 +94,10 @@ func realPeaks(r *report, c *cluster.Cluster, answer *runAnswer) error {
 		if s.Stored {
 			rest = fmt.Sprintf("stored, %d slots", s.Slots)
 		}
-		r.figure("VmHWM ÷ forecast, agent "+s.Node, float64(peak)/float64(s.Peak), target{1 + realMargin, true}, "%v, forecast %v of %v; %d blocks, %s",
+		r.Figure("VmHWM ÷ forecast, agent "+s.Node, float64(peak)/float64(s.Peak), harness.Target{Want: 1 + realMargin, IsMax: true}, "%v, forecast %v of %v; %d blocks, %s",
 			peak, tensor.Bytes(s.Peak), realMemory, s.Blocks, rest)
 		if float64(peak) < (1-realMargin)*float64(s.Peak) {
-			r.note("agent %s: the forecast is more than %.0f %% above what was used", s.Node, 100*realMargin)
+			r.Note("agent %s: the forecast is more than %.0f %% above what was used", s.Node, 100*realMargin)
 		}
 	}
 	return nil

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package serving
 
 import (
 	"context"
@@ -12,8 +12,11 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/forwards"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/tensor"
@@ -33,10 +36,10 @@ type spansCluster struct {
 	model flux.Model
 }
 
-// spanFigures measures what spans and an open page add to a step of 50 ms. Spans cannot be turned
+// MeasureSpans measures what spans and an open page add to a step of 50 ms. Spans cannot be turned
 // off, so their cost shows only against -baseline, a build without them.
-func spanFigures(ctx context.Context, o *options, r *report) (err error) {
-	models, model := filepath.Join(o.dir, "spans-models"), fluxOf(256, 2, 2, 2)
+func MeasureSpans(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	models, model := filepath.Join(o.Dir, "spans-models"), synthetic.Flux(256, 2, 2, 2)
 	if err := os.Mkdir(models, 0o700); err != nil {
 		return err
 	}
@@ -45,14 +48,14 @@ func spanFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err := weights.Write(filepath.Join(models, "spans.safetensors"), entries); err != nil {
 		return err
 	}
-	now, err := startSpansCluster(ctx, o, o.binary, models, model)
+	now, err := startSpansCluster(ctx, o, o.Binary, models, model)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, now.Stop()) }()
 	before, name := now, "step with an open page, against without"
-	if o.baseline != "" {
-		if before, err = startSpansCluster(ctx, o, o.baseline, models, model); err != nil {
+	if o.Baseline != "" {
+		if before, err = startSpansCluster(ctx, o, o.Baseline, models, model); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, before.Stop()) }()
@@ -67,7 +70,7 @@ func spanFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	var streamed int64
-	times, err := alternate(ctx, o.rounds, func(ctx context.Context) (time.Duration, error) {
+	times, err := harness.Alternate(ctx, o.Rounds, func(ctx context.Context) (time.Duration, error) {
 		return before.meanStep(ctx, pixels, spansSteps)
 	}, func(ctx context.Context) (time.Duration, error) {
 		stop, err := watcher.Watch(ctx)
@@ -80,16 +83,16 @@ func spanFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	without, with := median(times[0]), median(times[1])
-	r.figure(name, float64(with)/float64(without), target{1.01, true}, "%s and %s per step; two stages, %d² pixels; %v watched in %d steps",
-		seconds(with), seconds(without), pixels, tensor.Bytes(streamed), spansSteps)
+	without, with := harness.Median(times[0]), harness.Median(times[1])
+	r.Figure(name, float64(with)/float64(without), harness.Target{Want: 1.01, IsMax: true}, "%s and %s per step; two stages, %d² pixels; %v watched in %d steps",
+		harness.Seconds(with), harness.Seconds(without), pixels, tensor.Bytes(streamed), spansSteps)
 	return nil
 }
 
-func startSpansCluster(ctx context.Context, o *options, binary, models string, model flux.Model) (*spansCluster, error) {
+func startSpansCluster(ctx context.Context, o *harness.Options, binary, models string, model flux.Model) (*spansCluster, error) {
 	own := *o
-	own.binary = binary
-	c, err := startCluster(ctx, &own, models, 0, cluster.Member{Name: "a", Threads: 1}, cluster.Member{Name: "b", Threads: 1})
+	own.Binary = binary
+	c, err := harness.StartCluster(ctx, &own, models, 0, cluster.Member{Name: "a", Threads: 1}, cluster.Member{Name: "b", Threads: 1})
 	if err != nil {
 		return nil, err
 	}
@@ -116,14 +119,14 @@ func (c *spansCluster) findSize(ctx context.Context) (pixels int64, err error) {
 // meanStep runs one image and returns the mean time of its steps, without the first. A median would
 // hide the few steps that an update of the page delays.
 func (c *spansCluster) meanStep(ctx context.Context, pixels int64, steps int) (time.Duration, error) {
-	a, run := fluxAsk("spans", c.model, pixels, spansText, tensor.F32), rand.Text()
-	digest, err := a.prepare(ctx, c.web)
+	a, run := forwards.NewFluxRequest("spans", c.model, pixels, spansText, tensor.F32), rand.Text()
+	digest, err := a.Prepare(ctx, c.web)
 	if err != nil {
 		return 0, err
 	}
 	var sum time.Duration
 	for step := range steps + 1 {
-		wall, _, err := a.forward(ctx, c.web, digest, run, step, 0)
+		wall, _, err := a.Forward(ctx, c.web, digest, run, step, 0)
 		if err != nil {
 			return 0, err
 		}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package stream
 
 import (
 	"context"
@@ -10,6 +10,11 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/pytorch"
+	"github.com/distorch/distorch/bench/internal/recorded"
 )
 
 // causalScript runs ComfyUI's side, and answers as recordedScript does.
@@ -17,44 +22,44 @@ const causalScript = "comfyui/tests/bench_causal.py"
 
 // streamComfyFigure compares a chunk of ComfyUI's sampler ar_video on one PyTorch agent with a local MODEL's.
 // ComfyUI, the coordinator and the agent share one core, so all overhead counts.
-func streamComfyFigure(ctx context.Context, o *options, r *report) (err error) {
-	if o.comfyui == "" {
+func streamComfyFigure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	if o.ComfyUI == "" {
 		return errors.New("the part comfyui needs a checkout of ComfyUI: give it with -comfyui, and its Python with -python")
 	}
-	cmd := exec.CommandContext(ctx, o.python, filepath.FromSlash(causalScript), o.comfyui, "--cpu", "--use-pytorch-cross-attention")
+	cmd := exec.CommandContext(ctx, o.Python, filepath.FromSlash(causalScript), o.ComfyUI, "--cpu", "--use-pytorch-cross-attention")
 	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "MKL_NUM_THREADS=1")
-	comfy, err := startPython(cmd)
+	comfy, err := pytorch.Start(cmd)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, comfy.close()) }()
+	defer func() { err = errors.Join(err, comfy.Close()) }()
 	single := *o
-	single.threads = 1
-	var answer recordedAnswer
-	c, err := loadRecorded(ctx, &single, comfy, "causal", &answer)
+	single.Threads = 1
+	var answer recorded.Answer
+	c, err := recorded.Load(ctx, &single, comfy, "causal", &answer)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Stop()) }()
-	err = pinTree(cmd.Process.Pid, 0)
+	err = cores.PinTree(cmd.Process.Pid, 0)
 	for _, p := range c.Processes() {
-		err = errors.Join(err, pinTree(p.PID(), 0))
+		err = errors.Join(err, cores.PinTree(p.PID(), 0))
 	}
 	if err != nil {
 		return err
 	}
-	times, err := alternate(ctx, o.rounds, recordedSide(comfy, "chunk", "cluster"), recordedSide(comfy, "chunk", "local"))
+	times, err := harness.Alternate(ctx, o.Rounds, recorded.NewSide(comfy, "chunk", "cluster"), recorded.NewSide(comfy, "chunk", "local"))
 	if err != nil {
 		return err
 	}
-	if err := comfy.ask(map[string]any{"op": "compare"}, &answer); err != nil {
+	if err := comfy.Ask(map[string]any{"op": "compare"}, &answer); err != nil {
 		return err
 	}
 	if limit := 1e-4; answer.Difference > limit {
 		return fmt.Errorf("the latents differ by %.3g, and the limit is %g", answer.Difference, limit)
 	}
-	r.figure("chunk on one PyTorch agent ÷ ComfyUI's own", medianRatio(times[1], times[0]), target{1.03, true},
+	r.Figure("chunk on one PyTorch agent ÷ ComfyUI's own", harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.03, IsMax: true},
 		"%s and %s; 2 blocks of WAN 1.3B at 320×192, 4 steps and a commit, f32, one core; latents differ by %.2g",
-		seconds(median(times[0])), seconds(median(times[1])), answer.Difference)
+		harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])), answer.Difference)
 	return nil
 }

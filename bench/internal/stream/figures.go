@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package stream
 
 import (
 	"context"
@@ -12,6 +12,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/models/streamdemo"
 )
@@ -38,9 +40,9 @@ func (b *streamBench) measureBytes(ctx context.Context) error {
 			sent = append(sent, bytes)
 		}
 	}
-	b.figure(fmt.Sprintf("bytes of a forward at chunk %d ÷ at chunk %d", late, early), slices.Min(sent[1])/slices.Min(sent[0]), target{1.05, true},
+	b.Figure(fmt.Sprintf("bytes of a forward at chunk %d ÷ at chunk %d", late, early), slices.Min(sent[1])/slices.Min(sent[0]), harness.Target{Want: 1.05, IsMax: true},
 		"%.1f kB and %.1f kB at all interfaces, with headers, in the round with the least traffic (medians %.1f and %.1f); nothing is evicted",
-		slices.Min(sent[1])/1e3, slices.Min(sent[0])/1e3, median(sent[1])/1e3, median(sent[0])/1e3)
+		slices.Min(sent[1])/1e3, slices.Min(sent[0])/1e3, harness.Median(sent[1])/1e3, harness.Median(sent[0])/1e3)
 	return nil
 }
 
@@ -55,7 +57,7 @@ func (b *streamBench) countBytes(ctx context.Context, forward chunkForward, h ca
 		return sum
 	}
 	var sent []float64
-	for range b.rounds {
+	for range b.Rounds {
 		before := total()
 		if err := forward(ctx, h); err != nil {
 			return nil, err
@@ -69,7 +71,7 @@ func (b *streamBench) countBytes(ctx context.Context, forward chunkForward, h ca
 // compares the first frame with warm forwards without a cluster.
 func (b *streamBench) measureSpeed(ctx context.Context) error {
 	var statuses [2][]streamStatus // on one agent and on two, with the warm-up round
-	onAgents := func(agents int, command string, flags ...string) side {
+	onAgents := func(agents int, command string, flags ...string) harness.Side {
 		return func(ctx context.Context) (chunk time.Duration, err error) {
 			if _, err := b.c.Command(ctx, command, "b"); err != nil {
 				return 0, err
@@ -84,12 +86,12 @@ func (b *streamBench) measureSpeed(ctx context.Context) error {
 			return chunk, err
 		}
 	}
-	times, err := alternate(ctx, b.rounds, onAgents(1, "cordon"), onAgents(2, "uncordon", "--step-pipeline"), b.timeAlone(streamModel), b.timeAlone(streamDecoder))
+	times, err := harness.Alternate(ctx, b.Rounds, onAgents(1, "cordon"), onAgents(2, "uncordon", "--step-pipeline"), b.timeAlone(streamModel), b.timeAlone(streamDecoder))
 	if err != nil {
 		return err
 	}
-	fps := func(side int) float64 { return chunkFrames / median(times[side]).Seconds() }
-	b.figure("step pipeline on two agents ÷ ordinary sampler on one", medianRatio(times[1], times[0]), target{1.8, false},
+	fps := func(side int) float64 { return chunkFrames / harness.Median(times[side]).Seconds() }
+	b.Figure("step pipeline on two agents ÷ ordinary sampler on one", harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.8},
 		"%.3g and %.3g frames per second, with decoding; %d and %d forwards per chunk; %d blocks of WAN 1.3B, %d×%[6]d pixels", fps(1), fps(0), streamSteps, streamSteps+1, streamBlocks, streamPixels)
 	for i, name := range []string{"ordinary sampler", "step pipeline"} {
 		var first, bound []time.Duration
@@ -98,10 +100,10 @@ func (b *streamBench) measureSpeed(ctx context.Context) error {
 			first, bound = append(first, time.Duration(s.FirstFrame*float64(time.Second))), append(bound, streamSteps*times[2][round]+times[3][round])
 			forecasts = append(forecasts, s.ForecastFPS)
 		}
-		b.figure("first frame ÷ (steps + decoding), "+name, medianRatio(bound, first), target{1.2, true},
-			"%s from the end of loading; without a cluster a warm step takes %s, and decoding %s", seconds(median(first)), seconds(median(times[2])), seconds(median(times[3])))
-		b.figure("forecast error of frames per second, "+name, math.Abs(median(forecasts)/fps(i)-1), target{0.15, true},
-			"forecast %.3g, measured %.3g; the first stream's forecast was %.3g", median(forecasts), fps(i), statuses[i][0].ForecastFPS)
+		b.Figure("first frame ÷ (steps + decoding), "+name, harness.MedianRatio(bound, first), harness.Target{Want: 1.2, IsMax: true},
+			"%s from the end of loading; without a cluster a warm step takes %s, and decoding %s", harness.Seconds(harness.Median(first)), harness.Seconds(harness.Median(times[2])), harness.Seconds(harness.Median(times[3])))
+		b.Figure("forecast error of frames per second, "+name, math.Abs(harness.Median(forecasts)/fps(i)-1), harness.Target{Want: 0.15, IsMax: true},
+			"forecast %.3g, measured %.3g; the first stream's forecast was %.3g", harness.Median(forecasts), fps(i), statuses[i][0].ForecastFPS)
 	}
 	return nil
 }
@@ -131,7 +133,7 @@ func (b *streamBench) measureMemory(ctx context.Context) error {
 		return nil
 	})
 	if err == nil {
-		b.figure("memory after 10,000 frames ÷ after 1,000", sums[1]/sums[0], target{1.05, true},
+		b.Figure("memory after 10,000 frames ÷ after 1,000", sums[1]/sums[0], harness.Target{Want: 1.05, IsMax: true},
 			"resident MB in a second stream of the demo: %s; before: %s", strings.Join(details[1], ", "), strings.Join(details[0], ", "))
 	}
 	return err
@@ -141,7 +143,7 @@ func (b *streamBench) measureMemory(ctx context.Context) error {
 // next chunk is late.
 func (b *streamBench) measureKills(ctx context.Context) error {
 	var pauses, bounds, detections, loads, commits []time.Duration
-	for range b.rounds {
+	for range b.Rounds {
 		var k streamKill
 		s, err := b.play(ctx, b.streamArgs("--replay", "quick"), func(p *player) (err error) {
 			k, err = b.killSampler(ctx, p)
@@ -159,13 +161,13 @@ func (b *streamBench) measureKills(ctx context.Context) error {
 		if err := b.c.Restart(ctx, k.victim); err != nil {
 			return err
 		}
-		if _, err := pin(b.c, "a", "b"); err != nil {
+		if _, err := cores.Pin(b.c, "a", "b"); err != nil {
 			return err
 		}
 	}
-	b.figure("pause after a kill ÷ (detection + loading + commits)", medianRatio(bounds, pauses), target{1.2, true},
+	b.Figure("pause after a kill ÷ (detection + loading + commits)", harness.MedianRatio(bounds, pauses), harness.Target{Want: 1.2, IsMax: true},
 		"%s beyond a chunk's usual time, with the quick replay; detection %s, loading %s, %d commits of sink and window %s",
-		seconds(median(pauses)), seconds(median(detections)), seconds(median(loads)), streamSink+streamWindow, seconds(median(commits)))
+		harness.Seconds(harness.Median(pauses)), harness.Seconds(harness.Median(detections)), harness.Seconds(harness.Median(loads)), streamSink+streamWindow, harness.Seconds(harness.Median(commits)))
 	return nil
 }
 

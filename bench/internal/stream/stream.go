@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package stream measures the streams of a causal video model.
+//
+// Only the command bench imports it.
+package stream
 
 import (
 	"context"
@@ -11,11 +14,15 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/cores"
+	"github.com/distorch/distorch/bench/internal/forwards"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/families"
@@ -38,41 +45,41 @@ const (
 
 // streamBench is a coordinator and the agents a and b, each on its own host.
 type streamBench struct {
-	*options
-	*report
+	*harness.Options
+	*harness.Report
 	c        *cluster.Cluster
 	web      *cluster.Web
 	serial   int                       // of the latest stream or forward
 	programs map[string]*graph.Program // by file name
 }
 
-// streamFigures measures streams. Each part has a new cluster, so that no part's memory, calibration or
+// Measure measures streams. Each part has a new cluster, so that no part's memory, calibration or
 // quarantine affects another.
-func streamFigures(ctx context.Context, o *options, r *report) (err error) {
-	b := &streamBench{options: o, report: r, programs: map[string]*graph.Program{}}
-	if err := errors.Join(b.writeFiles(), cluster.Calibrate(ctx, o.binary, b.path("calibrated"))); err != nil {
+func Measure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	b := &streamBench{Options: o, Report: r, programs: map[string]*graph.Program{}}
+	if err := errors.Join(b.writeFiles(), cluster.Calibrate(ctx, o.Binary, b.path("calibrated"))); err != nil {
 		return err
 	}
-	r.note("%d blocks of WAN 2.1 1.3B in f32, and TAEHV at a quarter of its width; %d×%[2]d pixels, %d text tokens, %d steps, sink %d, window %d",
+	r.Note("%d blocks of WAN 2.1 1.3B in f32, and TAEHV at a quarter of its width; %d×%[2]d pixels, %d text tokens, %d steps, sink %d, window %d",
 		streamBlocks, streamPixels, streamText, streamSteps, streamSink, streamWindow)
 	for _, part := range []struct {
 		name string
 		run  func(context.Context) error
 	}{{"bytes", b.measureBytes}, {"speed", b.measureSpeed}, {"memory", b.measureMemory}, {"kill", b.measureKills}} {
-		if !o.parts.MatchString(part.name) {
+		if !o.Parts.MatchString(part.name) {
 			continue
 		}
 		if partErr := b.withCluster(ctx, part.run); partErr != nil {
 			err = errors.Join(err, fmt.Errorf("%s: %w", part.name, partErr))
 		}
 	}
-	if o.parts.MatchString("comfyui") {
+	if o.Parts.MatchString("comfyui") {
 		err = errors.Join(err, streamComfyFigure(ctx, o, r))
 	}
 	return err
 }
 
-func (b *streamBench) path(name string) string { return filepath.Join(b.dir, "stream", name) }
+func (b *streamBench) path(name string) string { return filepath.Join(b.Dir, "stream", name) }
 
 // writeFiles writes the model, the decoder and a conditioning, all with random values.
 func (b *streamBench) writeFiles() error {
@@ -105,12 +112,12 @@ func (b *streamBench) writeFiles() error {
 }
 
 func (b *streamBench) withCluster(ctx context.Context, run func(context.Context) error) (err error) {
-	cfg := cluster.Config{Binary: b.binary, Dir: b.dir, Models: b.path("models"), Calibrated: b.path("calibrated"), Network: netns.Options{Hosts: 3, BitsPerSecond: 1e9}}
+	cfg := cluster.Config{Binary: b.Binary, Dir: b.Dir, Models: b.path("models"), Calibrated: b.path("calibrated"), Network: netns.Options{Hosts: 3, BitsPerSecond: 1e9}}
 	if b.c, err = cluster.Start(ctx, cfg, cluster.Member{Name: "a", Threads: 1}, cluster.Member{Name: "b", Threads: 1}); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, b.c.Stop()) }()
-	if _, err := pin(b.c, "a", "b"); err != nil {
+	if _, err := cores.Pin(b.c, "a", "b"); err != nil {
 		return err
 	}
 	if b.web, err = b.c.Web(ctx); err != nil {
@@ -136,38 +143,38 @@ type chunkForward func(context.Context, causal.Header) error
 
 // deploy deploys the model for forwards outside a stream.
 func (b *streamBench) deploy(ctx context.Context, window int) (chunkForward, error) {
-	a := askFor("model", b.programs[streamModel])
-	a.dims = fmt.Sprintf(`{"window":%d}`, window)
+	a := forwards.NewRequest("model", b.programs[streamModel])
+	a.Dims = fmt.Sprintf(`{"window":%d}`, window)
 	workload := fmt.Sprintf("%dx%[1]d,tokens=%d,window=%d", streamPixels, streamText, window)
-	if _, err := b.c.Command(ctx, "deploy", a.deployment, "--wait", "--model", streamModel, "--dtype", "f32", "--workload", workload); err != nil {
+	if _, err := b.c.Command(ctx, "deploy", a.Deployment, "--wait", "--model", streamModel, "--dtype", "f32", "--workload", workload); err != nil {
 		return nil, err
 	}
-	digest, err := a.prepare(ctx, b.web)
+	digest, err := a.Prepare(ctx, b.web)
 	return func(ctx context.Context, h causal.Header) error {
 		b.serial++
-		a.step = []safetensors.Data{safetensors.FromFloat32s(causal.Input, tensor.Shape{causal.HeaderLength}, h.Encode())}
-		_, _, err := a.forward(ctx, b.web, digest, "bytes", b.serial, 0)
+		a.Step = []safetensors.Data{safetensors.FromFloat32s(causal.Input, tensor.Shape{causal.HeaderLength}, h.Encode())}
+		_, _, err := a.Forward(ctx, b.web, digest, "bytes", b.serial, 0)
 		return err
 	}, err
 }
 
 // timeAlone returns a side that times warm forwards of a file on an empty cache, on one thread of this process.
-func (b *streamBench) timeAlone(name string) side {
+func (b *streamBench) timeAlone(name string) harness.Side {
 	return func(ctx context.Context) (time.Duration, error) {
 		f, err := safetensors.Open(b.path("models/" + name))
 		if err != nil {
 			return 0, err
 		}
 		defer f.Close()
-		c, err := openChain(ctx, f, b.programs[name], 1)
+		c, err := synthetic.OpenChain(ctx, f, b.programs[name], 1)
 		if err != nil {
 			return 0, err
 		}
-		defer c.close()
-		times, err := alternate(ctx, streamSteps, c.forward)
+		defer c.Close()
+		times, err := harness.Alternate(ctx, streamSteps, c.Forward)
 		if err != nil {
 			return 0, err
 		}
-		return median(times[0]), nil
+		return harness.Median(times[0]), nil
 	}
 }

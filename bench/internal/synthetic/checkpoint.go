@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package synthetic
 
 import (
 	"encoding/binary"
@@ -13,7 +13,7 @@ import (
 	"sort"
 	"sync"
 
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -23,8 +23,8 @@ import (
 // are stretches of.
 const baseElements = 1 << 25
 
-// base is small random bf16 numbers, the same on every machine.
-func base() []byte {
+// NewBase returns small random bf16 numbers, the same on every machine.
+func NewBase() []byte {
 	out := make([]byte, 2*baseElements)
 	const part = baseElements / 64
 	work := make(chan int)
@@ -47,22 +47,21 @@ func base() []byte {
 	return out
 }
 
-// virtual is a checkpoint of any size whose weights are stretches of a base,
-// taken round and round: bench/python/forward.py makes the same ones. It reads
-// as fast as memory is copied.
-type virtual struct {
-	base    []byte
+// Checkpoint is a checkpoint of any size in memory. Its weights are ranges of Base, which wrap around at its
+// end. bench/python/forward.py generates the same weights.
+type Checkpoint struct {
+	Base    []byte
 	tensors []checkpoint.Tensor
 	begins  []int64 // of a tensor in the base, in bytes
 	byName  map[string]int
 	size    int64
 }
 
-var _ checkpoint.File = (*virtual)(nil)
+var _ checkpoint.File = (*Checkpoint)(nil)
 
-// newVirtual holds a model's weights in bf16.
-func newVirtual(m *graph.Model, base []byte) (*virtual, error) {
-	v := &virtual{base: base, byName: map[string]int{}}
+// NewCheckpoint returns a checkpoint with a model's weights in bf16.
+func NewCheckpoint(m *graph.Model, base []byte) (*Checkpoint, error) {
+	v := &Checkpoint{Base: base, byName: map[string]int{}}
 	for _, e := range weights.Entries(m, func(string) tensor.DType { return tensor.BF16 }) {
 		n, err := e.Shape.Bytes(e.DType)
 		if err != nil {
@@ -78,17 +77,31 @@ func newVirtual(m *graph.Model, base []byte) (*virtual, error) {
 	return v, nil
 }
 
-func (v *virtual) Path() string                 { return "random weights" }
-func (v *virtual) Size() tensor.Bytes           { return tensor.Bytes(v.size) }
-func (v *virtual) Tensors() []checkpoint.Tensor { return v.tensors }
-func (v *virtual) Metadata() map[string]string  { return nil }
-func (v *virtual) QuickID() (string, error)     { return "", errors.New("random weights have no identity") }
-func (v *virtual) Close() error                 { return nil }
+// Path returns a description, because there is no file.
+func (v *Checkpoint) Path() string { return "random weights" }
+
+// Size returns the total size of the tensors.
+func (v *Checkpoint) Size() tensor.Bytes { return tensor.Bytes(v.size) }
+
+// Tensors returns the tensors in the order of their offsets.
+func (v *Checkpoint) Tensors() []checkpoint.Tensor { return v.tensors }
+
+// Metadata returns nil.
+func (v *Checkpoint) Metadata() map[string]string { return nil }
+
+// QuickID always fails.
+func (v *Checkpoint) QuickID() (string, error) {
+	return "", errors.New("random weights have no identity")
+}
+
+// Close does nothing.
+func (v *Checkpoint) Close() error { return nil }
 
 // Reopen gives the same bytes.
-func (v *virtual) Reopen() (checkpoint.File, error) { return v, nil }
+func (v *Checkpoint) Reopen() (checkpoint.File, error) { return v, nil }
 
-func (v *virtual) Lookup(name string) (checkpoint.Tensor, bool) {
+// Lookup finds a tensor by name.
+func (v *Checkpoint) Lookup(name string) (checkpoint.Tensor, bool) {
 	i, ok := v.byName[name]
 	if !ok {
 		return checkpoint.Tensor{}, false
@@ -96,11 +109,13 @@ func (v *virtual) Lookup(name string) (checkpoint.Tensor, bool) {
 	return v.tensors[i], true
 }
 
-func (v *virtual) ReadAt(dst []byte, t checkpoint.Tensor, offset int64) error {
+// ReadAt reads from an offset in a tensor.
+func (v *Checkpoint) ReadAt(dst []byte, t checkpoint.Tensor, offset int64) error {
 	return v.ReadPart(dst, 0, t.Offset+offset)
 }
 
-func (v *virtual) ReadPart(dst []byte, _ int, offset int64) error {
+// ReadPart reads from an offset in the checkpoint.
+func (v *Checkpoint) ReadPart(dst []byte, _ int, offset int64) error {
 	for len(dst) > 0 {
 		i := sort.Search(len(v.tensors), func(i int) bool { return v.tensors[i].Offset > offset }) - 1
 		if i < 0 || offset >= v.size {
@@ -108,12 +123,12 @@ func (v *virtual) ReadPart(dst []byte, _ int, offset int64) error {
 		}
 		in := offset - v.tensors[i].Offset
 		n := min(int64(len(dst)), int64(v.tensors[i].Size)-in)
-		at := (v.begins[i] + in) % int64(len(v.base))
-		n = int64(copy(dst[:n], v.base[at:]))
+		at := (v.begins[i] + in) % int64(len(v.Base))
+		n = int64(copy(dst[:n], v.Base[at:]))
 		dst, offset = dst[n:], offset+n
 	}
 	return nil
 }
 
-// writeBase writes the base for the Python sides.
-func writeBase(path string, b []byte) error { return os.WriteFile(path, b, 0o600) }
+// WriteBase writes the base for the Python sides.
+func WriteBase(path string, b []byte) error { return os.WriteFile(path, b, 0o600) }

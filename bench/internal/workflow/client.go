@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package workflow
 
 import (
 	"context"
@@ -15,9 +15,10 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/distorch/distorch/bench/cluster"
-	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/bench/internal/forwards"
 	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
@@ -103,9 +104,9 @@ func newPromptClient(ctx context.Context, w *cluster.Web, parts []part, name str
 		if err != nil {
 			return nil, err
 		}
-		data := zeros("graph", tensor.U8, int64(len(graph)))
+		data := forwards.Zeros("graph", tensor.U8, int64(len(graph)))
 		data.Bytes = graph
-		blob, err := encoded(nil, data)
+		blob, err := forwards.Encode(nil, data)
 		if err != nil {
 			return nil, err
 		}
@@ -136,10 +137,10 @@ func (c *promptClient) makeImage(ctx context.Context, prompt, steps int) error {
 		if err := c.acquire(ctx, i, run); err != nil {
 			return err
 		}
-		input := zeros("0", tensor.U8, 2*p.rows*p.layers[0].Shape[1])
+		input := forwards.Zeros("0", tensor.U8, 2*p.rows*p.layers[0].Shape[1])
 		for step := range calls {
 			input.Bytes[0], input.Bytes[2] = byte(prompt), byte(step)
-			body, err := encoded(map[string]string{"run": run, "step": strconv.Itoa(step), "graph": c.graphs[i]}, input)
+			body, err := forwards.Encode(map[string]string{"run": run, "step": strconv.Itoa(step), "graph": c.graphs[i]}, input)
 			if err != nil {
 				return err
 			}

@@ -1,7 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+// Package workflow measures a workflow whose models run on two different simulated GPUs.
+//
+// Only the command bench imports it.
+package workflow
 
 import (
 	"context"
@@ -15,8 +18,10 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/pytorch"
 	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	clusterfile "github.com/distorch/distorch/placement/cluster"
@@ -37,14 +42,13 @@ nodes:
 `
 	workflowLink    = 1e9 // bits per second
 	workflowPrompts = 8
-	standInScript   = "agent/engine/torch/torchtest/pc.py"
 )
 
 // workflowSteps returns the steps of the model and of its distilled variant.
 func workflowSteps() []int { return []int{25, 8} }
 
-// workflowFigures times a queue of prompts from two clients on a fast and a weak GPU, and on the fast one alone.
-func workflowFigures(ctx context.Context, o *options, r *report) (err error) {
+// Measure times a queue of prompts from two clients on a fast and a weak GPU, and on the fast one alone.
+func Measure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	pcs, err := clusterfile.Parse("workflow", []byte(workflowPCs))
 	if err != nil {
 		return err
@@ -53,7 +57,7 @@ func workflowFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	models := filepath.Join(o.dir, "workflow-models")
+	models := filepath.Join(o.Dir, "workflow-models")
 	defer os.RemoveAll(models)
 	parts, err := writeParts(models, tables, pcs.Nodes[0].Devices[0])
 	if err != nil {
@@ -67,12 +71,12 @@ func workflowFigures(ctx context.Context, o *options, r *report) (err error) {
 		}
 		members = append(members, m)
 	}
-	c, err := startCluster(ctx, o, models, workflowLink*timeScale/sizeScale, members...)
+	c, err := harness.StartCluster(ctx, o, models, workflowLink*timeScale/sizeScale, members...)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Stop()) }()
-	r.note("stand-ins for an RTX 4090 and an RTX 3060 on 1 Gbit/s with %s in bf16, at 1/%d of the bytes and 1/%d of the time", workflowModel, sizeScale, timeScale)
+	r.Note("stand-ins for an RTX 4090 and an RTX 3060 on 1 Gbit/s with %s in bf16, at 1/%d of the bytes and 1/%d of the time", workflowModel, sizeScale, timeScale)
 	alone, err := timeQueues(ctx, c, r, parts, "alone", []string{"weak"})
 	if err != nil {
 		return err
@@ -114,13 +118,13 @@ func flopRate(d placement.Device, m placement.Model) float64 {
 
 // standIn creates a GPU stand-in with the scaled limits of a PC, and returns its agent. It computes nothing. Its memory
 // has an unscaled reserve on top, because an agent does not open a GPU with less than 512 MiB.
-func standIn(ctx context.Context, o *options, pc placement.Node, gpu string, diffusion placement.Model) (cluster.Member, error) {
+func standIn(ctx context.Context, o *harness.Options, pc placement.Node, gpu string, diffusion placement.Model) (cluster.Member, error) {
 	const mega, reserveMiB = 1e6, 1024
 	d := pc.Devices[0]
 	limit := func(name string, rate float64) string {
 		return fmt.Sprintf("%s=%.0f", name, rate*timeScale/sizeScale/mega)
 	}
-	env, err := createStandIn(ctx, o, filepath.Join(o.dir, "pc-"+pc.Label()), gpu, "compute=0", "context_mib=0",
+	env, err := pytorch.CreateStandIn(ctx, o, filepath.Join(o.Dir, "pc-"+pc.Label()), gpu, "compute=0", "context_mib=0",
 		fmt.Sprintf("memory_mib=%d", (d.Allocatable-d.Reserve)/sizeScale>>20+reserveMiB),
 		limit("mflops", flopRate(d, diffusion)*sizeScale/workScale), limit("memory_mbps", d.Memory), limit("copy_mbps", d.HostToDevice))
 	return cluster.Member{
@@ -129,29 +133,12 @@ func standIn(ctx context.Context, o *options, pc placement.Node, gpu string, dif
 	}, err
 }
 
-// createStandIn creates a Linux PC with the given GPUs and settings in dir. It returns the environment of its agent.
-func createStandIn(ctx context.Context, o *options, dir string, profile ...string) ([]string, error) {
-	python, err := filepath.Abs(o.python)
-	if err != nil {
-		return nil, err
-	}
-	out, err := exec.CommandContext(ctx, python, append([]string{"-I", standInScript, "create", dir, "linux"}, profile...)...).CombinedOutput()
-	if err != nil {
-		return nil, fmt.Errorf("create the GPU stand-in: %w\n%s", err, out)
-	}
-	bin := filepath.Join(dir, "bin")
-	return []string{
-		"PATH=" + bin + string(os.PathListSeparator) + os.Getenv("PATH"),
-		"DISTORCH_AGENT_TORCH_PYTHON=" + filepath.Join(bin, "python"), "DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS=all",
-	}, nil
-}
-
 // agentOverhead is the part of --memory that an agent keeps for its process.
 const agentOverhead = 96e6
 
 // timeQueues returns the time of the queue for each of workflowSteps, without the excluded nodes. Short images come
 // first, after which the parts are loaded in their final places.
-func timeQueues(ctx context.Context, c *cluster.Cluster, r *report, parts []part, name string, excludes []string) (times []time.Duration, err error) {
+func timeQueues(ctx context.Context, c *cluster.Cluster, r *harness.Report, parts []part, name string, excludes []string) (times []time.Duration, err error) {
 	var clients [2]*promptClient
 	for i := range clients {
 		w, err := c.WebAs(ctx, fmt.Sprintf("%s-%d", name, i))
@@ -176,7 +163,7 @@ func timeQueues(ctx context.Context, c *cluster.Cluster, r *report, parts []part
 		times = append(times, took)
 	}
 	places, err := clients[0].places(ctx)
-	r.note("%s: %s", name, places)
+	r.Note("%s: %s", name, places)
 	_, freeErr := clients[0].web.Call(ctx, "POST", "/v1/free", []byte(`{"free_memory":true}`))
 	return times, errors.Join(err, freeErr)
 }
@@ -208,12 +195,12 @@ func timeQueue(ctx context.Context, clients []*promptClient, steps int) (time.Du
 }
 
 // reportGain prints a measured gain beside the forecast of `distorch plan` for the real PCs and the real model.
-func reportGain(ctx context.Context, o *options, r *report, steps int, alone, both time.Duration) error {
-	file := filepath.Join(o.dir, "workflow.yaml")
+func reportGain(ctx context.Context, o *harness.Options, r *harness.Report, steps int, alone, both time.Duration) error {
+	file := filepath.Join(o.Dir, "workflow.yaml")
 	if err := os.WriteFile(file, []byte(workflowPCs), 0o600); err != nil {
 		return err
 	}
-	out, err := exec.CommandContext(ctx, o.binary, "plan", "--model", workflowModel, "--cluster", file, "--steps", strconv.Itoa(steps), "-o", "json").Output()
+	out, err := exec.CommandContext(ctx, o.Binary, "plan", "--model", workflowModel, "--cluster", file, "--steps", strconv.Itoa(steps), "-o", "json").Output()
 	if err != nil {
 		return fmt.Errorf("distorch plan: %w", err)
 	}
@@ -226,11 +213,11 @@ func reportGain(ctx context.Context, o *options, r *report, steps int, alone, bo
 	const scale = float64(workflowPrompts) / timeScale
 	w := plan.Verdict.Workflow
 	gain, forecast := alone.Seconds()/both.Seconds(), w.Baseline.QueueImageSeconds/w.QueueImageSeconds
-	r.figure(fmt.Sprintf("%d steps: fast GPU alone / both", steps), gain, target{want: 1.3}, "%s / %s for %d prompts", seconds(alone), seconds(both), workflowPrompts)
-	r.figure(fmt.Sprintf("%d steps: error of the forecast gain", steps), math.Abs(gain/forecast-1), target{0.15, true},
+	r.Figure(fmt.Sprintf("%d steps: fast GPU alone / both", steps), gain, harness.Target{Want: 1.3}, "%s / %s for %d prompts", harness.Seconds(alone), harness.Seconds(both), workflowPrompts)
+	r.Figure(fmt.Sprintf("%d steps: error of the forecast gain", steps), math.Abs(gain/forecast-1), harness.Target{Want: 0.15, IsMax: true},
 		"forecast %.3f = %.4g s / %.4g s", forecast, scale*w.Baseline.QueueImageSeconds, scale*w.QueueImageSeconds)
 	if gain < 1 {
-		r.note("the weak GPU is a loss at %d steps (missed)", steps)
+		r.Note("the weak GPU is a loss at %d steps (missed)", steps)
 	}
 	return nil
 }

@@ -5,7 +5,7 @@
 // process on a host of its own network, asks them things as a user or another
 // program does, and ends them.
 //
-// bench and chaos import it. It knows nothing of what is measured or broken.
+// Benchmarks and tests import it.
 package cluster
 
 import (

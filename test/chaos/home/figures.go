@@ -15,8 +15,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // figures are the measured durations by name.

@@ -22,8 +22,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const standIn = "agent/engine/torch/torchtest/pc.py"

@@ -17,7 +17,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 	"github.com/distorch/distorch/test/chaos/internal/ramdisk"
 )

@@ -11,7 +11,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (

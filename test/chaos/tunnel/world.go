@@ -18,9 +18,9 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 //go:embed sshd.sh
