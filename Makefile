@@ -35,25 +35,9 @@ export GOFLAGS := -buildvcs=false -trimpath
 # The compiler, the linker and the linters are faster with less garbage collection.
 build lint cross dist site check-generated test-windows: export GOGC := 300
 
-# The golden folders that this build answers for, a line for each family.
-GOLDEN_CASES := tables safetensors bad/safetensors bad/gguf bad/model
-GOLDEN_CASES += $(addprefix flux/,dev dev-no-guidance schnell dev-bf16 head128 head128-fp8 prefixed fp8-e4m3 fp8-e5m2 fp8-scaled kontext-offset kontext-index kontext-uxo fill control masked diffusers lora-kohya lora-peft lora-native lora-bfl-control lora-bf16 lora-unknown-key lora-wrong-rank sampling sampling-bf16 schedules)
-GOLDEN_CASES += chroma/t2i
-GOLDEN_CASES += $(addprefix flux2/,t2i edit_no_guidance)
-GOLDEN_CASES += $(addprefix qwen_image/,edit_index edit_offset t2i_batch2_masked t2i_bf16 t2i_odd)
-GOLDEN_CASES += $(addprefix qwen_image21/,t2i_batch2 edit_end edit_slots edit_bf16)
-GOLDEN_CASES += $(addprefix wan/,t2v_batch2 t2v_odd t2v_bf16 t2v_hd128_bf16 i2v flf2v i2v_22 ti2v_5b ti2v_5b_batch2 reference camera vace vace_two)
-GOLDEN_CASES += $(addprefix z_image/,t2i t2i_batch2)
-GOLDEN_CASES += $(addprefix lumina2/,t2i_batch2 t2i_bf16 t2i_masked)
-GOLDEN_CASES += $(addprefix sd35/,large medium_dual)
-GOLDEN_CASES += $(addprefix hunyuan_video/,t2v_batch2 t2v_masked t2v_no_guidance t2v_bf16 t2v_hd128_bf16 i2v_concat i2v_replace reference)
-GOLDEN_CASES += $(addprefix ltxv/,t2v i2v_per_token)
-GOLDEN_CASES += $(addprefix krea2/,t2i_batch2 t2i_bf16 edit_index edit_timestep_zero)
-GOLDEN_CASES += $(addprefix flux3/,t2i_batch2 edit_bf16 edit_flow_map)
-GOLDEN_CASES += $(addprefix ltx2/,v20_t2v v23_bf16 v23_i2v v25_guides)
-GOLDEN_CASES += $(addprefix mochi/,t2v)
-GOLDEN_CASES += $(addprefix gguf/,types types-v2 metadata five-dimensions orig-shape flux flux-k)
-GOLDEN_CASES += $(addprefix quantised/,layers scaled-fp8 flux-int8-convrot flux-int8-convrot-exact flux-fp8-mixed flux-fp8-mixed-exact)
+# $(call read-list,FILES) returns the words of the files, without their comment lines.
+HASH := \#
+read-list = $(or $(shell sed '/^$(HASH)/d' $1 </dev/null),$(error the list '$1' is missing or empty))
 
 LINT := $(CACHE)/go-lint/golangci-lint
 
@@ -72,10 +56,13 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots stream-gif bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-evening bench-real bench-start bench-recovery bench-storage bench-quality bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+# Every target with a plain name is phony.
+.PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' $(MAKEFILE_LIST)) $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
-	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
+	@awk -F ':.*## ' '/^## / { print "\n" substr($$0, 4) } /^[a-z0-9-]+:.*## / { printf "  %-20s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+## Build
 
 build: $(BIN)/distorch ## build bin/distorch
 
@@ -95,6 +82,14 @@ build-ucx: ## build bin/distorch for RDMA fabrics (InfiniBand, RoCE) as well
 	$(UCX)
 	CGO_ENABLED=1 $(GO) build -tags ucx -ldflags '$(LDFLAGS)' -o $(BIN)/distorch ./cmd/distorch
 
+quickstart: $(BIN)/distorch ## one image on three agents, then on one; NETNS=1: each in a network namespace
+	./$(BIN)/distorch quickstart $(if $(filter 1,$(NETNS)),--netns) $(QUICKSTARTFLAGS)
+
+clean: ## remove what was built; the caches stay (delete .cache and ~/.cache/distorch for those)
+	rm -rf $(BIN) dist out
+
+## Release
+
 # Files are dated by the commit, so that it gives the same bytes again.
 PACKAGING = $(CACHE)/bin/packaging -nfpm $(CACHE)/bin/nfpm -imager $(CACHE)/bin/image -registry '$(REGISTRY)' -download-url '$(DOWNLOAD_URL:/=)' -version '$(VERSION)' -time $$(git log -1 --format=%ct 2>/dev/null || echo 0) -ldflags '$(LDFLAGS)'
 
@@ -105,7 +100,6 @@ dist: ## archives, packages, image, chart, install scripts and hardware guide of
 	@$(MAKE) --no-print-directory site
 	@ls -l dist
 
-.PHONY: pack-archive
 pack-archive: $(if $(PROGRAM),,$(BIN)/distorch) ## only distorch-comfyui-OS-ARCH.zip, of bin/distorch or of PROGRAM=FILE, into dist/ or OUT=DIR
 	@$(GO) -C tools build -o $(CACHE)/bin/ ./packaging
 	@$(PACKAGING) -program '$(or $(PROGRAM),$(BIN)/distorch)' -out '$(or $(OUT),dist)'
@@ -126,8 +120,7 @@ image-push: ## REGISTRY=HOST/PATH: both to a registry, as `docker login` or `pod
 	@$(MAKE) --no-print-directory image
 	@$(CACHE)/bin/image push -registry '$(REGISTRY)' -image dist/distorch-image.tar -chart dist/distorch-chart.tgz $(PUSHFLAGS)
 
-quickstart: $(BIN)/distorch ## one picture on three agents, then on one; NETNS=1: each in a network namespace
-	./$(BIN)/distorch quickstart $(if $(filter 1,$(NETNS)),--netns) $(QUICKSTARTFLAGS)
+## Test
 
 # Four packages and four tests run at a time even on two cores, because many tests wait for I/O.
 # Tests allocate and drop large buffers, so they run faster with less garbage collection. make lint runs vet.
@@ -138,8 +131,7 @@ testsum = GOGC=400 $(lock) $(GO) run ./internal/testing/testsum -binaries '$(STO
 	$(if $(short),-exec 'sh "$(CURDIR)/internal/testing/testsum/short.sh"')
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
-# The slowest packages start first, so that no core is idle at the end.
-SLOWEST := cmd/internal/assemble cmd/internal/cli/plan placement cmd/distorch verify agent/stage internal/house internal/planner coordinator/reconcile transport
+SLOWEST = $(call read-list,test/packages/slowest.txt)
 packages-except = $$($(GO) list $(PKG) | grep -vE '^github.com/distorch/distorch/($(call any-of,$1))(/|$$)' | \
 	sed -E 's%^github.com/distorch/distorch/($(call any-of,$(SLOWEST)))$$%!&%' | LC_ALL=C sort | tr -d '!')
 
@@ -152,20 +144,10 @@ test: ## the tests that need only Go; TESTS=all adds the long ones, PKG=./store 
 test-all: ## every test: .ci/full
 	.ci/full
 
-# These packages are single-threaded, or test their threads by comparing output bits. Under the
-# race detector they would take minutes and find nothing.
-NO_RACE := agent/engine bench cmd/internal/cli/plan coordinator/reconcile coordinator/runcore internal/house internal/planner model placement verify
-# The same holds for these tests of concurrent packages.
-NO_RACE_TESTS := PyTorch TestVerify TestSmallDevice TestMeasureLeavesNothing TestPlanChangeNeedsNoMore TestScripts/(plan|allocation|calibrate|compare|forecast)
-# The short form has the packages with the most concurrency.
-SHORT_RACE := ./transport ./store ./coordinator/endpoint ./coordinator/comfy/pool ./agent/weights
-
-# These packages are compiled without the detector's instrumentation, which slows a loop over
-# numbers tenfold. They compute on their arguments, mostly in assembly or in device memory, where
-# the detector sees nothing anyway. Their callers stay instrumented, and so do all locks and
-# channels. A race is missed only if one of its two accesses is inside these packages.
-UNINSTRUMENTED := $(addprefix ./agent/engine/native/,attention int8mul matmul vector) ./model/numeric ./model/sampling ./model/tensor \
-	./placement/... github.com/klauspost/compress/...
+NO_RACE = $(call read-list,test/packages/no_race.txt)
+NO_RACE_TESTS = PyTorch $(call read-list,$(sort $(shell find * -name no_race_tests.txt)))
+SHORT_RACE = $(call read-list,test/packages/short_race.txt)
+UNINSTRUMENTED = $(call read-list,test/packages/uninstrumented.txt)
 
 # Fewer tests run at a time here, because the detector slows those that use real time. By default
 # it also makes every process sleep for 1 s at its exit, and the scripts start hundreds.
@@ -175,9 +157,8 @@ test-race: ## the concurrent packages again, under the race detector (needs a C 
 		$(call testsum,race) -race $(patsubst %,-gcflags=%=-race=false,$(UNINSTRUMENTED)) -p 2 -parallel 2 \
 		-skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) -- $(if $(short),$(SHORT_RACE),$(call packages-except,$(NO_RACE)))
 
-# The tests of agent/stage and verify run again with PyTorch in place of the native engine. These
-# choose their engine themselves, so that a second run would be the same as the first.
-NOT_REPEATED := PyTorch PlanChange Tiers TakeOver KeepingByTurns Cycles LoRA Connected Shares Ranks
+# The tests of agent/stage and verify run again with PyTorch in place of the native engine.
+NOT_REPEATED = PyTorch $(sort $(call read-list,agent/stage/own_engine_tests.txt verify/own_engine_tests.txt))
 
 TORCH_SUITES := test-torch-engine test-torch-named test-torch-repeated
 test-torch: $(TORCH_SUITES) ## the torch engine, and the tests that depend on the engine again, on PyTorch's CPU
@@ -206,11 +187,9 @@ test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of 
 
 # With UV_PYTHON= on the command line, uv also downloads Python, from a host other than PyPI.
 UV_PYTHON ?= $(shell python3 -c 'import sys; print(sys.executable)')
-.PHONY: test-uv
 test-uv: ## the setup page's installation with the real uv and a real PyTorch from PyPI (11 GB of free disk space)
 	UV_PYTHON='$(UV_PYTHON)' $(GO) test -tags uv -count=1 -timeout 1h -v $(TESTFLAGS) ./cmd/internal/setup/pytorch
 
-.PHONY: test-large
 test-large: $(BIN)/distorch provide-venv ## two results of 1.3 GB through the node pack and a real cluster (Linux, 10 GB of RAM)
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py large_result
 
@@ -228,7 +207,6 @@ test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in netwo
 	$(GO) run ./test/chaos/queue -distorch $(BIN)/distorch-chaos -last $(if $(short),4,14) -farms 4
 	$(if $(short),,$(MAKE) test-tunnel)
 
-.PHONY: test-tunnel
 test-tunnel: $(BIN)/distorch-chaos ## the commands of the guide to rented GPUs, with a real sshd behind NAT (Debian 12, as root)
 	sh test/chaos/tunnel/install-sshd.sh '$(CACHE)/sshd'
 	$(GO) run ./test/chaos/tunnel -distorch $(BIN)/distorch-chaos -sshd '$(CACHE)/sshd'
@@ -236,22 +214,19 @@ test-tunnel: $(BIN)/distorch-chaos ## the commands of the guide to rented GPUs, 
 chaos-queue: $(BIN)/distorch ## 200 process faults and 200 file faults while ComfyUI's API has prompts queued and running (Linux)
 	$(GO) run ./test/chaos/queue $(CHAOSFLAGS)
 
-.PHONY: chaos-home
 chaos-home: $(BIN)/distorch ## COMFYUI_DIR=DIR: a queue through restarts, lost Wi-Fi, new addresses, sleep and games (Linux, as root; uses the Python of test-comfyui)
 	$(GO) run ./test/chaos/home -comfyui '$(COMFYUI_DIR)' $(CHAOSFLAGS)
 
-.PHONY: test-setup
 test-setup: $(BIN)/distorch provide-page ## COMFYUI_DIR=DIR: two PCs from the archive to its removal, in Chromium (Linux, as root; uses the Python of test-comfyui)
 	PACK_ARCHIVE="$$($(MAKE) -s pack-archive PROGRAM=$(BIN)/distorch OUT='$(CACHE)/setup')" COMFYUI_DIR='$(abspath $(COMFYUI_DIR))' \
 		node --test --test-reporter=spec $(SETUPFLAGS) test/setup/setup.test.mjs
 
 DAYS ?= 1-500
-.PHONY: test-days
 test-days: ## DAYS=1-500: a random day of a user for each seed, against a real coordinator
 	$(GO) test ./cmd/internal/assemble -count=1 -timeout 2h -run 'TestDay$$' -days '$(DAYS)'
 
 SEEDS ?= 1-300
-chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every phase of a picture; goes on where it stopped
+chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every phase of an image; continues where it stopped
 	$(GO) run ./test/chaos -seeds '$(SEEDS)' $(CHAOSFLAGS)
 
 # A distorch whose wall clock can be moved. Its version is always the same, so that
@@ -259,7 +234,6 @@ chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every pha
 $(BIN)/distorch-chaos: # always asked, as above
 	$(GO) build -tags chaosclock -ldflags '-s -w -checklinkname=0 -X main.stamp=$(RELEASE)+chaos' -o $@ ./cmd/distorch
 
-.PHONY: test-windows
 test-windows: ## the Windows build under Wine, which it installs into STORE; WINDOWS_TESTS=short, go, torch, comfyui, archive, all or a list of packages
 	sh test/windows/run.sh '$(STORE)' '$(or $(WINDOWS_TESTS),$(TESTS),all)' -p 4 -shuffle=$(SEED) -timeout=20m $(TESTFLAGS)
 
@@ -326,12 +300,13 @@ fuzz: ## each fuzz target for FUZZTIME (10s), and properties with other draws th
 		$(GO) test -run '^$$' -fuzz "^$$name$$" -fuzzminimizetime 10x -fuzztime $(FUZZTIME) "$$dir" </dev/null || exit 1; \
 	done
 
+GOLDEN_CASES = $(call read-list,verify/golden_cases.txt)
 test-golden: $(BIN)/distorch provide-venv ## GOLDEN=DIR: compare with tensors that ComfyUI's own classes made, on both engines
 	@test -n "$(GOLDEN)" || { echo 'make test-golden GOLDEN=DIR: DIR holds the golden folders (flux, tables, ...)' >&2; exit 2; }
 	@for c in $(GOLDEN_CASES); do test -e "$(GOLDEN)/$$c" || { echo "there is no $(GOLDEN)/$$c" >&2; exit 2; }; done
 	./$(BIN)/distorch verify $(addprefix $(GOLDEN)/,$(GOLDEN_CASES)) $(VERIFYFLAGS)
 	./$(BIN)/distorch verify --engine torch --python $(CACHE)/venv/bin/python --device cpu $(addprefix $(GOLDEN)/,$(GOLDEN_CASES))
-	./$(BIN)/distorch verify --engine torch --python $(CACHE)/venv/bin/python --device cpu --stages 3 --stored $(addprefix $(GOLDEN)/flux/,dev dev-bf16 masked kontext-uxo)
+	./$(BIN)/distorch verify --engine torch --python $(CACHE)/venv/bin/python --device cpu --stages 3 --stored $(addprefix $(GOLDEN)/,$(call read-list,verify/golden_split_cases.txt))
 
 test-comfy-clients: $(BIN)/distorch $(CACHE)/comfy-clients/.done ## ComfyUI clients from npm and PyPI, unmodified, against the coordinator's ComfyUI API; comfy-cli on the node pack
 	cd comfyui && $(CACHE)/comfy-clients/venv/bin/python -m comfy_cli --skip-prompt node validate
@@ -350,6 +325,27 @@ $(CACHE)/comfy-clients/.done:
 	python3 -m venv $(CACHE)/comfy-clients/venv
 	$(CACHE)/comfy-clients/venv/bin/pip install --disable-pip-version-check --quiet websocket-client==1.9.2 comfy-cli==1.23.0
 	@touch $@
+
+PAGE_TESTS ?= $(or $(TESTS),all)
+test-page: $(BIN)/distorch site chromium ## the dashboard and the hardware guide in Chromium, on real clusters
+	PAGE_TESTS=$(PAGE_TESTS) DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch node --test --test-reporter=spec --test-concurrency=2 test/page/*.test.mjs
+
+# CHROMIUM=PATH names another browser. Without one, Debian's package is installed where that is possible.
+# apt-get update fails if any source is unreachable, so only the installation decides.
+chromium: provide-page
+	@test -n "$$CHROMIUM" || { command -v chromium || command -v chromium-browser || command -v google-chrome; } >/dev/null || \
+		{ test "$$(id -u)" = 0 && { apt-get update -qq; DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 install -qq -y --no-install-recommends chromium fonts-noto-core; }; } || \
+		{ echo 'the tests of the page need Chromium: install it, or set CHROMIUM to its path' >&2; exit 2; }
+
+bench-venv: python-packages
+python-packages: provide-venv ## install PyTorch and the other Python packages of tests and benchmarks (5.4 GB)
+
+PROVIDED := $(addprefix provide-,venv comfyui-venv python-lint go-lint actionlint page)
+.PHONY: $(PROVIDED)
+$(PROVIDED):
+	@GO='$(GO)' sh tools/provide.sh '$(STORE)' $(@:provide-%=%)
+
+## Lint
 
 lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruff, mypy, tsc, Biome, actionlint, and no function that nothing calls; the first time builds it (two minutes)
 	$(LINT) run ./...
@@ -379,35 +375,23 @@ lint-page: provide-page ## strict TypeScript and Biome on the web page and its t
 	$(PAGE_TOOLS)/biome check --error-on-warnings
 
 # shellcheck and pyflakes are off, because they are not pinned.
-.PHONY: lint-workflows
 lint-workflows: provide-actionlint ## actionlint on the hosted workflows
 	$(CACHE)/actionlint/actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
-
-PAGE_TESTS ?= $(or $(TESTS),all)
-test-page: $(BIN)/distorch site chromium ## the dashboard and the hardware guide in Chromium, on real clusters
-	PAGE_TESTS=$(PAGE_TESTS) DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch node --test --test-reporter=spec --test-concurrency=2 test/page/*.test.mjs
-
-screenshots: $(BIN)/distorch chromium ## the dashboard's images in docs/img, from a real cluster with simulated GPUs
-	node test/page/screenshots.mjs
-
-stream-gif: $(BIN)/distorch ## the animation docs/img/stream.gif, from the streaming demo on two agents
-	./$(BIN)/distorch quickstart --stream --out docs/img </dev/null
-
-bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and the hardware guide
-	$(GO) run ./bench page -page $(BENCHFLAGS)
-
-# CHROMIUM=PATH names another browser. Without one, Debian's package is installed where that is possible.
-# apt-get update fails if any source is unreachable, so only the installation decides.
-chromium: provide-page
-	@test -n "$$CHROMIUM" || { command -v chromium || command -v chromium-browser || command -v google-chrome; } >/dev/null || \
-		{ test "$$(id -u)" = 0 && { apt-get update -qq; DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 install -qq -y --no-install-recommends chromium fonts-noto-core; }; } || \
-		{ echo 'the tests of the page need Chromium: install it, or set CHROMIUM to its path' >&2; exit 2; }
 
 lint-fix: provide-go-lint provide-page ## let golangci-lint and Biome format and fix what they can
 	$(PAGE_TOOLS)/biome check --write
 	$(LINT) run --fix ./...
 
-bench: $(BIN)/distorch ## run the benchmarks and record their figures in docs/reference/benchmarks.md
+cross: ## compile and vet for the systems that are built but not run
+	@for t in $(CROSS); do \
+		echo "cross $$t"; \
+		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) build ./... || exit 1; \
+		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) vet ./... || exit 1; \
+	done
+
+## Measure
+
+bench: $(BIN)/distorch ## run the benchmarks and record their figures in bench/figures.toml
 	$(GO) run ./bench -page $(BENCHFLAGS)
 
 bench-real: $(BIN)/distorch ## a checkpoint of FLUX.1-dev's size on three agents of 6 GB
@@ -415,6 +399,9 @@ bench-real: $(BIN)/distorch ## a checkpoint of FLUX.1-dev's size on three agents
 
 bench-evening: $(BIN)/distorch ## COMFYUI_DIR=DIR: models of the published sizes on one PC and on two (Linux, as root; uses the Python of test-comfyui)
 	$(GO) run ./bench evening -page -comfyui '$(COMFYUI_DIR)' -python $(CACHE)/comfyui-venv/bin/python $(BENCHFLAGS)
+
+bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and the hardware guide
+	$(GO) run ./bench page -page $(BENCHFLAGS)
 
 bench-start: $(BIN)/distorch ## three machines from nothing to a cluster, and back after a power cut
 	$(GO) run ./bench start -page $(BENCHFLAGS)
@@ -428,19 +415,19 @@ bench-storage: $(BIN)/distorch $(WEED) ## the farm's inputs, a result of 2 GB, a
 bench-quality: $(BIN)/distorch ## errors of the coded state and the step-parallel sampler (downloads models; uses the Python of test-comfyui)
 	$(GO) run ./bench quality -page -python $(CACHE)/comfyui-venv/bin/python $(BENCHFLAGS)
 
-bench-venv: python-packages
-python-packages: provide-venv ## install PyTorch and the other Python packages of tests and benchmarks (5.4 GB)
-
-PROVIDED := $(addprefix provide-,venv comfyui-venv python-lint go-lint actionlint page)
-.PHONY: $(PROVIDED)
-$(PROVIDED):
-	@GO='$(GO)' sh tools/provide.sh '$(STORE)' $(@:provide-%=%)
+## Generate
 
 proto: ## generate the Go code of proto/
 	$(GO) -C tools run ./protogen
 
 generate: ## generate the assembly of the kernels, and the web page's types and bundle
 	$(GO) generate ./agent/... ./internal/page
+
+screenshots: $(BIN)/distorch chromium ## the dashboard's images in docs/img, from a real cluster with simulated GPUs
+	node test/page/screenshots.mjs
+
+stream-gif: $(BIN)/distorch ## the animation docs/img/stream.gif, from the streaming demo on two agents
+	./$(BIN)/distorch quickstart --stream --out docs/img </dev/null
 
 check-generated: ## fail if generating again changes what generated code there is
 	@mkdir -p $(CACHE)
@@ -450,13 +437,3 @@ check-generated: ## fail if generating again changes what generated code there i
 	@diff $(CACHE)/generated.before $(CACHE)/generated.after || \
 	{ echo 'generated code was not up to date; it is now: commit it' >&2; exit 1; }
 	$(GO) -C tools test -count=1 ./pagegen
-
-cross: ## compile and vet for the systems that are built but not run
-	@for t in $(CROSS); do \
-		echo "cross $$t"; \
-		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) build ./... || exit 1; \
-		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) vet ./... || exit 1; \
-	done
-
-clean: ## remove what was built; the caches stay (delete .cache and ~/.cache/distorch for those)
-	rm -rf $(BIN) dist out

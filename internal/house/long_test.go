@@ -11,15 +11,15 @@ import (
 	"testing"
 )
 
-// TestLongTestsExist checks the lists of long tests. A renamed test would otherwise return to the
-// short suites unnoticed.
+// TestLongTestsExist checks the lists of tests that the short suites and the race detector omit. A
+// renamed test would otherwise return to those suites unnoticed.
 func TestLongTestsExist(t *testing.T) {
 	tests := map[string]string{} // source text by folder
 	var lists []string
 	sources(t, func(name string, _ fs.FileInfo) {
 		if strings.HasSuffix(name, "_test.go") {
 			tests[path.Dir(name)] += contents(t, name)
-		} else if path.Base(name) == "long_tests.txt" {
+		} else if base := path.Base(name); base == "long_tests.txt" || base == "no_race_tests.txt" {
 			lists = append(lists, name)
 		}
 	})
