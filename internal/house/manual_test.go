@@ -11,18 +11,23 @@ import (
 	"testing"
 )
 
-const benchmarksPage = "docs/reference/benchmarks.md"
+const (
+	benchmarksPage   = "docs/reference/benchmarks.md"
+	measurementsPage = "docs/reference/measurements.md"
+)
 
 var (
 	// generatedPart matches text that a test rewrites, with the comments around it.
 	generatedPart = regexp.MustCompile(`(?s)<!-- [^>]*-update[^>]*-->.*?<!-- end of [^>]*-->`)
-	// sourceRow matches a row of benchmarksPage with the command and hardware of the rows below it.
+	// sourceRow matches a row of measurementsPage with the command and hardware of the rows below it.
 	sourceRow = regexp.MustCompile(`^\| \*\*([^|]+)\*\* \| \| \| \*\*[^|]+\*\* \|$`)
-	// figureRow matches the other rows of benchmarksPage: figure, value, target and details.
+	// figureRow matches the other rows of measurementsPage: figure, value, target and details.
 	figureRow = regexp.MustCompile(`^\| ([^|*]+) \| ([^|]+) \|[^|]*\|(.*)\|$`)
 	// preciseTime matches a time with three or more digits that does not end in 0. Two pages
 	// are unlikely to share one by chance.
 	preciseTime = regexp.MustCompile(`\b(?:[1-9]\d*\.\d+[1-9]|0\.0*[1-9]\d+[1-9]|[1-9]\d+\.?[1-9]) m?s\b`)
+	// quotedTime matches a time with a decimal point.
+	quotedTime = regexp.MustCompile(`\b\d+\.\d+ m?s\b`)
 	// benchmarkCPU matches the processors that the benchmarks ran on.
 	benchmarkCPU = regexp.MustCompile(`EPYC|Xeon`)
 )
@@ -39,7 +44,7 @@ func handWrittenPages(t *testing.T) map[string]string {
 	pages := map[string]string{}
 	sources(t, func(name string, _ fs.FileInfo) {
 		inManual := name == "README.md" || name == "CONTRIBUTING.md" || strings.HasPrefix(name, "docs/")
-		isGenerated := path.Dir(name) == "docs/hardware" || name == "docs/reference/cli.md" || name == "docs/reference/configuration.md"
+		isGenerated := path.Dir(name) == "docs/hardware" || name == measurementsPage || name == "docs/reference/cli.md" || name == "docs/reference/configuration.md"
 		if inManual && !isGenerated && path.Ext(name) == ".md" {
 			pages[name] = generatedPart.ReplaceAllString(contents(t, name), "")
 		}
@@ -47,7 +52,7 @@ func handWrittenPages(t *testing.T) map[string]string {
 	return pages
 }
 
-// measuredTimes returns the precise times in benchmarksPage. It checks that every figure has
+// measuredTimes returns the precise times in measurementsPage. It checks that every figure has
 // a command and hardware, and only one row.
 func measuredTimes(t *testing.T, page string) map[string]bool {
 	t.Helper()
@@ -61,9 +66,9 @@ func measuredTimes(t *testing.T, page string) map[string]bool {
 		case source != nil:
 			command = source[1]
 		case row == nil || command == "":
-			t.Errorf("%s: %q is not a figure below a row with its command and hardware", benchmarksPage, line)
+			t.Errorf("%s: %q is not a figure below a row with its command and hardware", measurementsPage, line)
 		case seen[row[1]+command]:
-			t.Errorf("%s has two rows for %q of %s", benchmarksPage, row[1], command)
+			t.Errorf("%s has two rows for %q of %s", measurementsPage, row[1], command)
 		default:
 			seen[row[1]+command] = true
 			for _, time := range preciseTime.FindAllString(row[2]+" "+row[3], -1) {
@@ -72,26 +77,31 @@ func measuredTimes(t *testing.T, page string) map[string]bool {
 		}
 	}
 	if len(seen) < 100 || len(times) < 20 {
-		t.Fatalf("found only %d figures and %d times in %s", len(seen), len(times), benchmarksPage)
+		t.Fatalf("found only %d figures and %d times in %s", len(seen), len(times), measurementsPage)
 	}
 	return times
 }
 
 func checkMeasuredFigures(t *testing.T, pages map[string]string) {
-	times := measuredTimes(t, pages[benchmarksPage])
+	times := measuredTimes(t, contents(t, measurementsPage))
 	for name, text := range pages {
-		// README.md may quote headline figures if it links to their source.
-		if name == benchmarksPage || name == "README.md" && strings.Contains(text, benchmarksPage) {
+		prose := fenced.ReplaceAllString(text, "")
+		// README.md may quote current figures if it links to their source.
+		if name == "README.md" && strings.Contains(text, benchmarksPage) {
+			for _, time := range quotedTime.FindAllString(prose, -1) {
+				if !times[time] && !strings.Contains(contents(t, benchmarksPage), "| "+time+" |") {
+					t.Errorf("%s quotes %s, which is not a current figure of %s", name, time, benchmarksPage)
+				}
+			}
 			continue
 		}
-		prose := fenced.ReplaceAllString(text, "")
 		for _, time := range preciseTime.FindAllString(prose, -1) {
 			if times[time] {
-				t.Errorf("%s repeats the measured time %s; link to %s instead", name, time, benchmarksPage)
+				t.Errorf("%s repeats the measured time %s; link to %s instead", name, time, measurementsPage)
 			}
 		}
 		if cpu := benchmarkCPU.FindString(prose); cpu != "" {
-			t.Errorf("%s mentions an %s CPU; put measurements into %s", name, cpu, benchmarksPage)
+			t.Errorf("%s mentions an %s CPU; put measurements into bench/figures.toml", name, cpu)
 		}
 	}
 }
