@@ -38,6 +38,7 @@ const (
 	preparedScene                     // single prompts without pauses, with "Prepare the next image"
 	preparedAndPause                  // the same, with a pause as long as one image before each
 	restartScene                      // a queue after a restart of ComfyUI, which has no loaded model and no measurement
+	coldScene                         // a queue as the first action in a new household, whose second PC has no files
 )
 
 // unchangedScene is one action of a user whose workflow has ComfyUI's own loaders.
@@ -64,6 +65,7 @@ func unchangedScenes() []unchangedScene {
 		all = append(all, unchangedScene{name: fmt.Sprint("restart-", i), title: fmt.Sprint("Run × 8 after restart ", i), kind: restartScene, prompts: queueLength})
 	}
 	all = append(all, unchangedScene{name: "local-off", title: "a local prompt, cluster stopped", kind: localScene, prompts: singlePrompts, hasNewTexts: true, isClusterStopped: true})
+	all = append(all, unchangedScene{name: "cold", title: "Run × 8, cold", kind: coldScene, prompts: queueLength})
 	for i := range all {
 		all[i].firstSeed = 2 * queueLength * i
 	}
@@ -95,7 +97,7 @@ func unchangedSections() (all []harness.Section) {
 }
 
 // selectScenes returns the first scene and those that -parts selects. Without -parts, only the fastest model has single
-// prompts and restarts, because they take long and a fixed delay matters most there.
+// prompts, restarts and a cold queue, because they take long and a fixed delay matters most there.
 func (m eveningModel) selectScenes(o *harness.Options) ([]unchangedScene, error) {
 	var names []string
 	scenes := slices.DeleteFunc(unchangedScenes(), func(s unchangedScene) bool {
@@ -109,6 +111,18 @@ func (m eveningModel) selectScenes(o *harness.Options) ([]unchangedScene, error)
 	return scenes, nil
 }
 
+// splitByHousehold returns the scenes of each household. The cold queue needs a new one, without the first prompt.
+func splitByHousehold(scenes []unchangedScene) [][]unchangedScene {
+	last := len(scenes) - 1
+	switch {
+	case scenes[last].kind != coldScene:
+		return [][]unchangedScene{scenes}
+	case last == 1: // no other scene needs the first prompt
+		return [][]unchangedScene{scenes[last:]}
+	}
+	return [][]unchangedScene{scenes[:last], scenes[last:]}
+}
+
 // unchangedResult has the measurements of one scene.
 type unchangedResult struct {
 	presses []comfyui.Timeline
@@ -119,7 +133,7 @@ type unchangedResult struct {
 // unchangedResults has the scenes that ended, by name.
 type unchangedResults map[string]*unchangedResult
 
-// measureUnchanged runs the scenes in ComfyUI without the node pack, and then with it and two PCs.
+// measureUnchanged writes the model's files and runs the selected scenes.
 func (m eveningModel) measureUnchanged(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
 	if o.PCs < 0 || o.PCs > 1 {
 		return fmt.Errorf("-pcs %d: give 1 for ComfyUI alone, or leave it out to compare it with two PCs", o.PCs)
@@ -133,19 +147,32 @@ func (m eveningModel) measureUnchanged(ctx context.Context, o *harness.Options, 
 		return err
 	}
 	defer os.RemoveAll(b.files)
-	alone, err := b.runAlone(ctx, scenes)
-	if err != nil || o.PCs == 1 {
+	for _, group := range splitByHousehold(scenes) {
+		if err := b.compareUnchanged(ctx, group); err != nil {
+			return err
+		}
+	}
+	b.Note("this section took %.1f minutes", time.Since(begin).Minutes())
+	return nil
+}
+
+// compareUnchanged runs the scenes in a new ComfyUI without the node pack, and then in one with it and two PCs.
+func (b *eveningBench) compareUnchanged(ctx context.Context, scenes []unchangedScene) error {
+	name := "unchanged-" + b.model.name
+	if scenes[0].kind == coldScene {
+		name += "-cold"
+	}
+	alone, err := b.runAlone(ctx, name+"-alone", scenes)
+	if err != nil || b.PCs == 1 {
 		return err
 	}
-	both, err := b.runWithOtherPC(ctx, scenes, alone)
-	err = errors.Join(err, b.reportUnchanged(alone, both))
-	b.Note("this section took %.1f minutes", time.Since(begin).Minutes())
-	return err
+	both, err := b.runWithOtherPC(ctx, name+"-2pc", scenes, alone)
+	return errors.Join(err, b.reportUnchanged(alone, both))
 }
 
 // runAlone runs a short form of the scenes in ComfyUI without the node pack.
-func (b *eveningBench) runAlone(ctx context.Context, scenes []unchangedScene) (_ unchangedResults, err error) {
-	h, err := startHome(ctx, b.Options, "unchanged-"+b.model.name+"-alone", b.Binary, b.files)
+func (b *eveningBench) runAlone(ctx context.Context, name string, scenes []unchangedScene) (_ unchangedResults, err error) {
+	h, err := startHome(ctx, b.Options, name, b.Binary, b.files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return nil, err
@@ -179,9 +206,9 @@ func (b *eveningBench) runAlone(ctx context.Context, scenes []unchangedScene) (_
 }
 
 // runWithOtherPC runs the scenes with "Use my other PCs". After an error, the result has the scenes that ended.
-func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedScene, alone unchangedResults) (results unchangedResults, err error) {
+func (b *eveningBench) runWithOtherPC(ctx context.Context, name string, scenes []unchangedScene, alone unchangedResults) (results unchangedResults, err error) {
 	begin := time.Now()
-	h, err := startHome(ctx, b.Options, "unchanged-"+b.model.name+"-2pc", b.Binary, b.files)
+	h, err := startHome(ctx, b.Options, name, b.Binary, b.files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return nil, err
@@ -190,7 +217,9 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, scenes []unchangedSce
 		return nil, err
 	}
 	b.Note("ComfyUI with the node pack and two PCs: started in %.0f s", time.Since(begin).Seconds())
-	defer func() { b.reportChild(h.readLog()) }()
+	if scenes[0].kind == firstScene { // a section has this row once
+		defer func() { b.reportChild(h.readLog()) }()
+	}
 	results = unchangedResults{}
 	for i, s := range scenes {
 		if i == 1 {
@@ -254,7 +283,7 @@ func (b *eveningBench) runUnchangedScene(ctx context.Context, h *eveningHome, s 
 		prompts = append(prompts, newTemplate(household.PromptWriter{}, b.model, s.edits(i)).Graph)
 	}
 	perPress := 1
-	if s.kind == queueScene || s.kind == restartScene {
+	if s.kind == queueScene || s.kind == restartScene || s.kind == coldScene {
 		perPress = s.prompts
 	}
 	result, before := &unchangedResult{}, h.readCounters()

@@ -45,7 +45,7 @@ func TestSelectScenes(t *testing.T) {
 		model       eveningModel
 		parts, want string
 	}{
-		{klein, "", "first run8-equal run8-new local-on prepare-presses prepare-pause restart-1 restart-2 restart-3 restart-4 restart-5 local-off"},
+		{klein, "", "first run8-equal run8-new local-on prepare-presses prepare-pause restart-1 restart-2 restart-3 restart-4 restart-5 local-off cold"},
 		{ltxModel(), "", "first run8-equal run8-new"},
 		{ltxModel(), "local", "first local-on local-off"},
 		{klein, "warm", ""},
@@ -57,6 +57,25 @@ func TestSelectScenes(t *testing.T) {
 		}
 		if got := strings.Join(names, " "); got != c.want || (err != nil) != (c.want == "") {
 			t.Errorf("%s with -parts %q: got %q, %v; want %q", c.model.name, c.parts, got, err, c.want)
+		}
+	}
+}
+
+func TestColdQueueHasItsOwnHousehold(t *testing.T) {
+	for parts, want := range map[string]string{"cold": "[[cold]]", "equal": "[[first run8-equal]]", "equal|cold": "[[first run8-equal] [cold]]"} {
+		scenes, err := ltxModel().selectScenes(&harness.Options{Parts: regexp.MustCompile(parts)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		groups := splitByHousehold(scenes)
+		names := make([][]string, len(groups))
+		for i, group := range groups {
+			for _, s := range group {
+				names[i] = append(names[i], s.name)
+			}
+		}
+		if got := fmt.Sprint(names); got != want {
+			t.Errorf("-parts %q: got %s, want %s", parts, got, want)
 		}
 	}
 }
@@ -86,6 +105,7 @@ func TestUnchangedFigures(t *testing.T) {
 		"prepare-presses": newUnchangedResult([]int{40}, []int{1}),
 		"prepare-pause":   newUnchangedResult([]int{10}, []int{2}, []int{3}, []int{4}),
 	}
+	alone["cold"], both["cold"] = newUnchangedResult([]int{10, 8}), newUnchangedResult([]int{12, 8})
 	both["run8-new"].served, both["local-on"].loads = 4, 1
 	b := &eveningBench{Report: harness.NewReport(io.Discard), model: eveningModels()[0]}
 	if err := b.reportUnchanged(alone, both); err != nil {
@@ -96,6 +116,7 @@ func TestUnchangedFigures(t *testing.T) {
 	for _, want := range []string{
 		"new texts: gain | 1.455 | ≥ 1.65 (missed) | 64.0 s (from 2 prompts) and 44.0 s",
 		"its bound | 0.808 | ≥ 0.9 (missed) | serial work of 1.00 s per prompt limits it to 1.80",
+		"Run × 8, cold: gain | 0.900 |  | 18.0 s and 20.0 s; 0 served",
 		"prompts served | 4 | ≥ 3 |",
 		"cluster on ÷ ComfyUI alone | 1.100 | ≤ 1.01 (missed) |",
 		"loads of a local model | 1 | 0 (missed) |",
