@@ -18,7 +18,8 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-const defaultPort = "7801"
+// DefaultPort is the port of a typed address that has none.
+const DefaultPort = "7801"
 
 var hostPattern = regexp.MustCompile(`^[\w.:%-]{1,253}$`)
 
@@ -51,7 +52,7 @@ func ParseAddress(text string) (string, error) {
 	text = strings.TrimSpace(text)
 	host, port, err := net.SplitHostPort(text)
 	if err != nil {
-		host, port = strings.Trim(text, "[]"), defaultPort
+		host, port = strings.Trim(text, "[]"), DefaultPort
 	}
 	_, ipErr := netip.ParseAddr(host)
 	isHost := hostPattern.MatchString(host) && (ipErr == nil || !strings.ContainsAny(host, ":%"))

@@ -56,8 +56,8 @@ func (r Reason) Error() string {
 	return "the other PC sent an invalid pairing message; check its address, and install the same version of distorch on both PCs"
 }
 
-// reasonOf returns the code to transmit for an error. It is ErrAborted for an error without a code.
-func reasonOf(err error) Reason {
+// findReason returns the code to transmit for an error. It is ErrAborted for an error without a code.
+func findReason(err error) Reason {
 	if reason, ok := errors.AsType[Reason](err); ok {
 		return reason
 	}

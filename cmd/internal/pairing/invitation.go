@@ -68,7 +68,7 @@ func (inv *invitation) run(ctx context.Context, ln net.Listener) (string, error)
 			c.close(err)
 			return name, err
 		}
-		inv.log.Warn("pairing attempt failed", "remote", c.conn.RemoteAddr().String(), "name", c.commit.Name, "error", reasonOf(err))
+		inv.log.Warn("pairing attempt failed", "remote", c.conn.RemoteAddr().String(), "name", c.commit.Name, "error", findReason(err))
 		inv.isBusy.Store(false)
 		c.close(err)
 		if open.Err() != nil {

@@ -133,7 +133,7 @@ func (p *peer) receive(ctx context.Context, messageType string, timeout time.Dur
 // close sends the reason for err unless err is nil, closes the connection and waits for the reader.
 func (p *peer) close(err error) {
 	if err != nil {
-		p.send(message{Type: typeAbort, Reason: reasonOf(err)})
+		p.send(message{Type: typeAbort, Reason: findReason(err)})
 	}
 	_ = p.conn.Close()
 	for range p.messages {

@@ -116,5 +116,5 @@ func (o operator) confirm(ctx context.Context, a Attempt) bool {
 }
 
 func (o operator) reportFailure(err error, attemptsLeft int) {
-	o.send(&pb.InviteResponse{Event: &pb.InviteResponse_Failure{Failure: &pb.PairingFailure{Reason: string(reasonOf(err)), AttemptsLeft: uint32(attemptsLeft)}}})
+	o.send(&pb.InviteResponse{Event: &pb.InviteResponse_Failure{Failure: &pb.PairingFailure{Reason: string(findReason(err)), AttemptsLeft: uint32(attemptsLeft)}}})
 }

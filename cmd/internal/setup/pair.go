@@ -20,7 +20,7 @@ import (
 const searchInterval = time.Second
 
 // errCoordinatorLost means that an invitation ended because the coordinator stopped.
-var errCoordinatorLost = errors.New("distorch restarted on this PC during the invitation")
+var errCoordinatorLost = errors.New("distorch restarted on this PC during the invitation; try again")
 
 // invite makes this the first PC, and adds one other PC.
 func (m *manager) invite(ctx context.Context) error {
@@ -55,7 +55,7 @@ func (m *manager) runInvitation(ctx context.Context) (name string, hadAttempt bo
 		Opened: func(addresses []string) {
 			for _, a := range addresses {
 				if full, err := pairing.ParseAddress(a); err == nil && !hostport.AllLocal([]string{full}) {
-					open.Addresses = append(open.Addresses, strings.TrimSuffix(a, ":7801"))
+					open.Addresses = append(open.Addresses, strings.TrimSuffix(a, ":"+pairing.DefaultPort))
 				}
 			}
 			m.show(ctx, open)

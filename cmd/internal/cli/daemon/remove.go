@@ -4,12 +4,10 @@
 package daemon
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
 	"path/filepath"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -78,15 +76,12 @@ distorch remove`,
 // askToRemove returns false at the end of the input or of ctx.
 func askToRemove(ctx context.Context, env *cmdutil.Env) bool {
 	fmt.Fprintln(env.Stderr, "Remove them? Type yes or no.")
-	answer := make(chan string, 1)
-	go func() {
-		scanner := bufio.NewScanner(env.Stdin)
-		scanner.Scan()
-		answer <- strings.ToLower(strings.TrimSpace(scanner.Text()))
-	}()
+	lines := make(chan string)
+	go readLines(ctx, env.Stdin, lines)
 	select {
-	case text := <-answer:
-		return text == "yes" || text == "y"
+	case line := <-lines:
+		answer := normalizeAnswer(line)
+		return answer == "yes" || answer == "y"
 	case <-ctx.Done():
 		return false
 	}

@@ -33,7 +33,7 @@ func (e *diskFullError) Error() string {
 	return fmt.Sprintf("the disk of %s is too full for PyTorch. Free %s there, and try again. Downloads are kept", e.dir, amount)
 }
 
-func formatBytes(n int64) string { return bytesize.Decimal(n, 999.95, 4) }
+func formatBytes(n int64) string { return bytesize.Decimal(n, 999.95, bytesize.Tera) }
 
 // requireSpace fails unless the disk has space for bytes and the reserve. A disk of unknown size passes.
 func (p Plan) requireSpace(bytes int64) error {
