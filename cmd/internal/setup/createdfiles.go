@@ -129,7 +129,7 @@ func (s *localSystem) listCreated(ctx context.Context) (items []string) {
 	if installed := pytorch.Inspect(); installed.IsOurs && exists(s.folder(), torchClaim) {
 		items = append(items, describeFiles("Python and PyTorch", installed.Dir, installed.Dir))
 	}
-	if exists(s.folder(), loginClaim) && autostart.IsEnabled() {
+	if exists(s.folder(), loginClaim) {
 		items = append(items, "The login entry "+autostart.Location())
 	}
 	if _, hasRules := s.findFirewallRules(ctx); hasRules {
@@ -144,7 +144,7 @@ func (s *localSystem) deleteCreated(ctx context.Context) (notes []string, _ erro
 			notes = append(notes, toSentence(err))
 		}
 	}
-	if autostart.Location() != "" {
+	if exists(s.folder(), loginClaim) {
 		if err := autostart.Disable(); err != nil {
 			return nil, err
 		}

@@ -128,7 +128,10 @@ func (s *localSystem) startsAtLogin() bool { return autostart.IsEnabled() }
 
 func (s *localSystem) setStartAtLogin(isEnabled bool) error {
 	if !isEnabled {
-		return autostart.Disable()
+		if err := autostart.Disable(); err != nil {
+			return err
+		}
+		return os.RemoveAll(filepath.Join(s.folder(), loginClaim))
 	}
 	if err := s.claim(loginClaim); err != nil {
 		return err
