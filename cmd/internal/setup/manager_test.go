@@ -189,7 +189,7 @@ func TestPCWithoutComfyUI(t *testing.T) {
 		u.click("Start at login", screen.Ready, "")
 		requireEqual(t, "login entry", pc.set(func(s *fakeState) { s.failure = errors.New("it was cancelled") }).hasLogin, true)
 		u.Handle(Request{Action: flow.AllowFirewall})
-		advance(0)
+		advance(time.Hour)
 		requireEqual(t, "error", u.Handle(Request{}).Screen.Problems[2].Fix, "It was cancelled.")
 		pc.set(func(s *fakeState) { s.failure = nil })
 		u.click(flow.AllowFirewallLabel, screen.Ready, "")

@@ -60,11 +60,11 @@ func (m *manager) installTorch(ctx context.Context) error {
 
 func (m *manager) allowFirewall(ctx context.Context) {
 	err := m.system.allowFirewall(ctx)
-	problems := m.system.checkFirewall(ctx)
+	problems, failure := m.system.checkFirewall(ctx), ""
 	if err != nil {
-		problems = append(problems, screen.Problem{Severity: screen.Error, What: "The firewall was not changed.", Fix: toSentence(err)})
+		failure = toSentence(err)
 	}
-	m.update(ctx, func(f *flow.Facts) { f.Firewall, f.IsElevating = problems, false })
+	m.update(ctx, func(f *flow.Facts) { f.Firewall, f.FirewallError, f.IsElevating = problems, failure, false })
 }
 
 func (m *manager) listCreated(ctx context.Context) error {

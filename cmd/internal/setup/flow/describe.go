@@ -196,6 +196,9 @@ func addFirewall(s screen.Screen, f Facts) screen.Screen {
 	hasClosedPort := c.Self != nil && c.Self.HasClosedPort || slices.ContainsFunc(c.Others, func(n Node) bool { return n.HasClosedPort })
 	if len(f.Firewall) > 0 || f.IsWindows && hasClosedPort { // the rules may be unreadable
 		s.Actions = slices.Insert(s.Actions, 0, primaryButton(AllowFirewall, AllowFirewallLabel))
+		if f.FirewallError != "" {
+			s.Problems = append(s.Problems, screen.Problem{Severity: screen.Error, What: "The firewall was not changed.", Fix: f.FirewallError})
+		}
 	}
 	return s
 }

@@ -125,7 +125,8 @@ type Facts struct {
 	StartsAtLogin bool
 	Firewall      []screen.Problem
 	IsWindows     bool
-	IsElevating   bool // Windows' administrator prompt is open
+	FirewallError string // of the last attempt to change the rules
+	IsElevating   bool   // Windows' administrator prompt is open
 	Dialog        Dialog
 	Child         Child
 }
