@@ -268,3 +268,9 @@ func (m *manager) store(change func(*storedState)) error {
 	}
 	return nil
 }
+
+func (m *manager) storeOrLog(change func(*storedState)) {
+	if err := m.store(change); err != nil {
+		m.log.Warn("cannot save the setup state", "error", err)
+	}
+}

@@ -5,6 +5,7 @@ package setup
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -174,6 +175,32 @@ func TestRelayTakeoverAndRemoval(t *testing.T) {
 		second.Close()
 		third.see(screen.Removed, "")
 		requireEqual(t, "the folder exists", exists(pc.folder), false)
+	})
+}
+
+func TestRemovalThroughARunningManager(t *testing.T) {
+	simulate(t, fakeState{failure: errors.New("a file is in use")}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(pack)
+		u.click("Add a PC", screen.Inviting, "")
+		_, err := removeThroughManager(pc.ctx, pc.folder)
+		requireEqual(t, "error", fmt.Sprint(err), "A file is in use.")
+		pc.set(func(s *fakeState) { s.failure = nil })
+		_, err = removeThroughManager(pc.ctx, pc.folder)
+		requireEqual(t, "error of the second attempt", err, nil)
+		u.see(screen.Removed, "")
+		requireEqual(t, "the folder exists", exists(pc.folder), false)
+	})
+}
+
+func TestMovedComfyUIIsStored(t *testing.T) {
+	simulate(t, fakeState{}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(pack)
+		u.click("Add a PC", screen.Inviting, "")
+		u.Close()
+		pc.open(&ComfyUI{Python: "moved"}).see(screen.Ready, "")
+		var stored storedState
+		requireEqual(t, "error", readJSON(pc.folder, stateFile, &stored), nil)
+		requireEqual(t, "Python", stored.ComfyUI.Python, "moved")
 	})
 }
 

@@ -34,14 +34,18 @@ func Remove(ctx context.Context, o Options) ([]string, error) {
 		err := m.remove(ctx)
 		return m.facts.Dialog.Items, err
 	}
+	return removeThroughManager(ctx, o.folder())
+}
+
+func removeThroughManager(ctx context.Context, folder string) ([]string, error) {
 	var relay relayEndpoint
-	if err := readJSON(o.folder(), relayFile, &relay); err != nil {
+	if err := readJSON(folder, relayFile, &relay); err != nil {
 		return nil, fmt.Errorf("cannot find the running setup manager: %w; close ComfyUI and `distorch setup`, and try again", err)
 	}
 	for action, isConfirmed := "", false; backoff.Sleep(ctx, startPollInterval/5); {
 		reply, err := relay.call(ctx, Request{Action: action}, nil)
 		switch s := reply.Screen; {
-		case s.State == screen.Removed, err != nil && !exists(o.folder(), relayFile):
+		case s.State == screen.Removed, err != nil && !exists(folder, relayFile):
 			return s.Items, nil
 		case err != nil:
 			return nil, fmt.Errorf("the running setup manager does not answer: %w; try again", err)

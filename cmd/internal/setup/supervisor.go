@@ -79,6 +79,7 @@ func (m *manager) supervise(ctx context.Context) {
 
 // runChild runs one child until it exits, ctx ends or its childSpec changes.
 func (m *manager) runChild(ctx context.Context) (_ childExit, hasCrashed bool) {
+	m.storeOrLog(func(*storedState) {}) // a start at login needs the ComfyUI of this start
 	stored, _ := m.snapshot()
 	spec := m.system.specifyChild(ctx, stored)
 	m.update(ctx, func(f *flow.Facts) { f.Child.IsRunning = true })
@@ -109,9 +110,7 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 			}
 		}
 		if isFirstPeer := !stored.HasPeers && len(cluster.Others) > 0; isFirstPeer || line != stored.Connection {
-			if err := m.store(func(s *storedState) { s.Connection, s.HasPeers = line, s.HasPeers || isFirstPeer }); err != nil {
-				m.log.Warn("cannot save the setup state", "error", err)
-			}
+			m.storeOrLog(func(s *storedState) { s.Connection, s.HasPeers = line, s.HasPeers || isFirstPeer })
 		}
 		isStable := time.Since(began) > stableTime
 		m.update(ctx, func(f *flow.Facts) { recordCluster(f, cluster, isStable) })
