@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+import tempfile
 
 
 def write(path: str, text: str) -> None:
     """Replaces a file atomically, so that a full disk leaves the old content."""
     os.makedirs(os.path.dirname(path), exist_ok=True)
-    part = f"{path}.{os.getpid()}.part"  # two ComfyUIs may share a user directory
+    descriptor, part = tempfile.mkstemp(".part", os.path.basename(path), os.path.dirname(path))  # two ComfyUIs may share a user directory
     try:
-        with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
+        with open(descriptor, "w", encoding="utf-8") as file:
             file.write(text)
         os.replace(part, path)
     finally:

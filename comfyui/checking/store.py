@@ -16,6 +16,8 @@ from typing import Any, Literal, NamedTuple
 
 import folder_paths
 
+from .. import private_file
+
 log = logging.getLogger("distorch")
 
 FILE = "distorch-checks.json"  # in ComfyUI's user directory
@@ -119,11 +121,9 @@ class Store:
             return self._outcomes
 
     def _write(self, outcomes: list[Outcome]) -> None:
-        self._outcomes, temporary = outcomes, f"{self._path}.part"
+        self._outcomes = outcomes
         try:
-            with open(temporary, "w", encoding="utf-8") as file:
-                json.dump({"outcomes": [outcome.to_json() for outcome in outcomes]}, file, indent=1)
-            os.replace(temporary, self._path)
+            private_file.write(self._path, json.dumps({"outcomes": [outcome.to_json() for outcome in outcomes]}, indent=1))
             self._stamp = self._read_stamp()
         except OSError as e:
             log.warning("distorch: cannot write %s (%s), so the checks last until ComfyUI ends; make its folder writable", self._path, e)

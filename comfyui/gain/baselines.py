@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import collections
-import contextlib
 import functools
 import json
 import logging
@@ -18,7 +17,7 @@ import comfy.model_management
 import folder_paths
 import torch
 
-from .. import connection
+from .. import connection, private_file
 from ..lookahead import graph
 
 log = logging.getLogger("distorch")
@@ -73,15 +72,10 @@ class Baselines:
         if not self._is_changed or not connection.given():
             return
         self._is_changed, path = False, _find_file()
-        partial = f"{path}.{os.getpid()}"
         try:
-            with open(partial, "w", encoding="utf-8") as file:
-                json.dump(self._seconds, file)
-            os.replace(partial, path)
+            private_file.write(path, json.dumps(self._seconds))
         except OSError as e:
             log.warning("distorch: cannot store the times of ComfyUI alone in %s: %s. Check its permissions and the free disk space.", path, e)
-            with contextlib.suppress(OSError):
-                os.remove(partial)
 
 
 def _find_file() -> str:
