@@ -51,6 +51,7 @@ class Reference:
     find_model: Callable[[], Any]  # a weak reference to its BaseModel
     other_cause: str  # names something other than the PC that could explain a difference, or is empty
     data: bytes = b""  # the payload of a repeat.Forward
+    has_rounded_guidance: bool = False
 
 
 @dataclasses.dataclass(eq=False)
@@ -211,6 +212,8 @@ class Checker:
         return not has_work and is_present and state.settings.uses_other_pcs and state.settings.samples_ahead
 
     def _conclude(self, check: Check, error: float | None, other_cause: str) -> None:
+        if not other_cause and check.reference.has_rounded_guidance and verdict.is_within_guidance_rounding(error):
+            other_cause = "the rounding of the guidance value"
         found, file = verdict.judge(error, bool(other_cause)), check.reference.file
         if found is Verdict.INCONCLUSIVE:
             return self._note_attempt(check, f"Its result {verdict.describe_error(error)}, but {other_cause} may be the cause. Look at its images.")

@@ -177,7 +177,8 @@ class _Capture:
         names = [known[id(listed)] if listed else None for listed in conds]
         forward = Forward(data, conditions, names, x, sigma, denoised, model_changes.digest_data(patcher, sigma))
         function = getattr(arguments["sampler"], "sampler_function", arguments["sampler"].sample)
-        cause = self._reference.other_cause or model_changes.find_patch(patcher, options) or model_changes.find_rounded_guidance(model, conds)
+        cause = self._reference.other_cause or model_changes.find_patch(patcher, options)
         cause = cause or ("" if known_code.is_known(function) else known_code.describe(function))
-        self._keep(dataclasses.replace(self._reference, other_cause=cause, data=payload.encode([[vars(forward)]], "the first step")))
+        encoded, is_rounded = payload.encode([[vars(forward)]], "the first step"), model_changes.has_rounded_guidance(model, conds)
+        self._keep(dataclasses.replace(self._reference, other_cause=cause, data=encoded, has_rounded_guidance=is_rounded))
         return ""

@@ -77,7 +77,7 @@ def _is_empty(value: Any) -> bool:
     return value is None or isinstance(value, (list, tuple)) and not value
 
 
-def find_rounded_guidance(model: Any, conds: list[Any]) -> str:
+def has_rounded_guidance(model: Any, conds: list[Any]) -> bool:
     """Searches a forward's conditions for a guidance value that a BaseModel embeds differently from the cluster's bf16.
 
     Models embed 1000 times that value in sinusoids. 3.5 gives 3504 in bf16 and 3500 otherwise, which is another input.
@@ -86,8 +86,8 @@ def find_rounded_guidance(model: Any, conds: list[Any]) -> str:
     for condition in (condition for listed in conds for condition in listed or []):
         value = getattr(condition["model_conds"].get("guidance"), "cond", None)
         if isinstance(value, torch.Tensor) and (1000 * value.to(dtype)).tolist() != (1000 * value.bfloat16()).tolist():
-            return "the rounding of the guidance value"
-    return ""
+            return True
+    return False
 
 
 def find_replaced_code(model: Any) -> str:

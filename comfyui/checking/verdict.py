@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import torch
 
 MAX_ERROR = 0.5  # relative L2. An output of zeros has 1, and an unrelated one about 1.4.
+MAX_GUIDANCE_ERROR = 0.9  # that another rounding of the guidance value can explain
 
 
 class Verdict(enum.Enum):
@@ -43,6 +44,10 @@ def judge(error: float | None, has_other_cause: bool) -> Verdict:
     if error is not None and error <= MAX_ERROR:
         return Verdict.PASSED
     return Verdict.INCONCLUSIVE if has_other_cause else Verdict.FAILED
+
+
+def is_within_guidance_rounding(error: float | None) -> bool:
+    return error is not None and error <= MAX_GUIDANCE_ERROR
 
 
 def describe_error(error: float | None) -> str:

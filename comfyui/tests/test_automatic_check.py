@@ -122,11 +122,11 @@ class Scheduling(test_lookahead_turn.Planning):
         self.survey.household = machines.Household(("attic", "den"), ("attic",), pcs=(ATTIC,))
         self.warm_up()
 
-    def offer(self, setup: str = "plain", other_cause: str = "") -> bool:
+    def offer(self, setup: str = "plain", other_cause: str = "", has_rounded_guidance: bool = False) -> bool:
         """Does what capture.py does during a sampler, and returns whether its forward was kept."""
         item, (file, _) = self.state.latest, self.automatic.identify_file("large.safetensors")
         if is_wanted := self.checker.wants_reference(item, file, setup):
-            self.checker.keep(self.automatic.Reference(file, setup, item, ("model", 0), object, other_cause, b"forward"))
+            self.checker.keep(self.automatic.Reference(file, setup, item, ("model", 0), object, other_cause, b"forward", has_rounded_guidance))
         self.dispatcher._plan()
         return is_wanted
 
@@ -170,6 +170,13 @@ class Scheduling(test_lookahead_turn.Planning):
             self.answer(None, there)
             self.assertEqual((self.offer(str(count)), self.read()), (False, ("unchecked", count)))
             self.assertIn(f"but {here}{there}{code} may be", self.checker.describe()[0]["lines"][0])
+
+    def test_rounded_guidance_explains_only_a_moderate_error(self) -> None:
+        for error, state in ((0.6, "unchecked"), (1.0, "excluded")):
+            self.offer(str(error), has_rounded_guidance=True)
+            self.answer(error)
+            self.assertEqual(self.read()[0], state)
+        self.assertFalse(verdict.is_within_guidance_rounding(None))
 
     def test_failed_job_excludes_no_pc_and_is_repeated_on_request(self) -> None:
         self.offer()

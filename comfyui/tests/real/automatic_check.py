@@ -231,9 +231,10 @@ class AutomaticCheck(Base):
         error = self.assert_passes(self.prompt(weight_dtype="fp8_e4m3fn"))
         report.row("automatic check: weight_dtype fp8_e4m3fn only in ComfyUI", f"{error:.3f}", str(LIMIT))
 
-    def test_e_rounded_guidance_excludes_no_pc(self) -> None:
+    def test_e_rounded_guidance_hides_no_wrong_kernel(self) -> None:
         self.fault.write_text("wrong")
-        self.assert_inconclusive(self.prompt(guidance=3.5), "guidance value")
+        state, text = self.check(self.prompt(guidance=3.5))
+        self.assertEqual(state, "excluded", text)
 
     def write_family(self, family: str) -> None:
         source = self.world.folder / "models" / (f"{family}.safetensors" if family else MODEL)
