@@ -4,14 +4,10 @@
 // The sidebar's outcomes of the automatic check. It only draws what checking/status.py returns.
 
 import { api } from "../../scripts/api.js";
+import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
 
 /**
  * @typedef {{ name: string, state: string, lines: string[], actions: { id: string, label: string }[] }} Check
- * @typedef {object} Drawing The functions of sidebar.js.
- * @property {(tag: string, classes: string, ...children: (Node | string)[]) => HTMLElement} element
- * @property {(text: string) => HTMLElement} isolated
- * @property {(left: Node | string, right: Node | string) => HTMLElement} pair
- * @property {(text: string, action: () => Promise<unknown>) => HTMLElement} drawButton
  */
 
 /**
@@ -34,11 +30,8 @@ function hasFailed({ state }) {
   return !["checked", "unchecked"].includes(state);
 }
 
-/**
- * Returns a section for the PCs that have failed, one for the others, and the function that fills both.
- * @param {Drawing} drawing
- */
-export function mountChecks({ element, isolated, pair, drawButton }) {
+/** Returns a section for the PCs that have failed, one for the others, and the function that fills both. */
+export function mountChecks() {
   /** @param {Check} check */
   function draw(check) {
     const { name, state, lines, actions } = check;

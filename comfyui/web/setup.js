@@ -6,7 +6,8 @@
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
-import { drawFix, drawLimit, element, isolated } from "./sidebar.js";
+import { drawFix, drawLimit } from "./sidebar.js";
+import { element, isolated } from "./sidebar_elements.js";
 
 /**
  * @typedef {{ label: string }} Field
@@ -181,7 +182,7 @@ function makeView(root, click) {
     const rare = more.hidden ? [] : screen.actions.filter((a) => a.id === "remove" || typeof a.checked === "boolean");
     root.dataset.setupState = screen.state;
     root.classList.toggle("distorch-compact", isCompact(content));
-    paste.hidden = content.connected === true || !["new", "external"].includes(screen.state);
+    paste.hidden = content.connected === true || !["new", "external", "failed"].includes(screen.state);
     showStatus([content]);
     showError(content.error ? [content.error] : []);
     showActions(screen.actions.filter((action) => !rare.includes(action)));

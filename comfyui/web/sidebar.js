@@ -9,6 +9,7 @@ import { makeCheckSections } from "./check.js";
 import { mountChecks } from "./check_status.js";
 import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 import { mountSetup } from "./setup.js";
+import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
 
 /**
  * @typedef {{ checks?: import("./check_status.js").Check[] }} Checks
@@ -31,44 +32,11 @@ import { mountSetup } from "./setup.js";
 const POLL_MILLISECONDS = 2000;
 const COLOURS = ["#7c86f2", "#2fae9b", "#d874b4", "#4aa3e0", "#9bb83d", "#b183e8"];
 
-/**
- * Returns an element. Strings become text, never markup.
- * @param {string} tag
- * @param {string} classes
- * @param {(Node | string)[]} children
- */
-export function element(tag, classes, ...children) {
-  const made = document.createElement(tag);
-  made.className = classes;
-  made.append(...children);
-  return made;
-}
-
-/**
- * Isolates a text from the cluster, and makes its control characters visible.
- * @param {string} text
- */
-export function isolated(text) {
-  const escaped = text.replace(
-    /[\p{Cc}\p{Bidi_Control}]/gu,
-    (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`,
-  );
-  return element("bdi", "", escaped);
-}
-
 /** @param {number} bytes */
 function size(bytes) {
   return bytes >= 2 ** 30
     ? `${(bytes / 2 ** 30).toFixed(1)} GiB`
     : `${(bytes / 2 ** 20).toFixed(bytes < 10 * 2 ** 20 ? 1 : 0)} MiB`;
-}
-
-/**
- * @param {Node | string} left
- * @param {Node | string} right
- */
-function pair(left, right, classes = "") {
-  return element("div", `distorch-pair ${classes}`, element("span", "", left), element("span", "", right));
 }
 
 /**
@@ -187,22 +155,6 @@ function drawQueue(lookahead) {
     ...started.map(drawPrompt),
     ...(reason ? [element("p", "distorch-item distorch-soft", isolated(reason))] : []),
   ];
-}
-
-/**
- * Returns a button that is disabled while its action runs.
- * @param {string} text
- * @param {() => Promise<unknown>} action
- */
-function drawButton(text, action) {
-  const button = document.createElement("button");
-  button.append(isolated(text));
-  button.onclick = async () => {
-    button.disabled = true;
-    await action();
-    button.disabled = false;
-  };
-  return button;
 }
 
 /** @param {Packs | undefined} packs */
@@ -344,7 +296,7 @@ function mount(container) {
   const [returned, lastQueue] = [element("section", ""), element("section", "")];
   const [otherPCs, packs] = [element("section", ""), element("section", "")];
   const limits = element("section", "");
-  const checks = mountChecks({ element, isolated, pair, drawButton });
+  const checks = mountChecks();
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
   const checking = makeCheckSections();
   const sections = element(

@@ -1,0 +1,53 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: GPL-3.0-or-later
+
+// The elements that all parts of the sidebar tab use.
+
+/**
+ * Returns an element. Strings become text, never markup.
+ * @param {string} tag
+ * @param {string} classes
+ * @param {(Node | string)[]} children
+ */
+export function element(tag, classes, ...children) {
+  const made = document.createElement(tag);
+  made.className = classes;
+  made.append(...children);
+  return made;
+}
+
+/**
+ * Isolates a text from the cluster, and makes its control characters visible.
+ * @param {string} text
+ */
+export function isolated(text) {
+  const escaped = text.replace(
+    /[\p{Cc}\p{Bidi_Control}]/gu,
+    (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`,
+  );
+  return element("bdi", "", escaped);
+}
+
+/**
+ * @param {Node | string} left
+ * @param {Node | string} right
+ */
+export function pair(left, right, classes = "") {
+  return element("div", `distorch-pair ${classes}`, element("span", "", left), element("span", "", right));
+}
+
+/**
+ * Returns a button that is disabled while its action runs.
+ * @param {string} text
+ * @param {() => Promise<unknown>} action
+ */
+export function drawButton(text, action) {
+  const button = document.createElement("button");
+  button.append(isolated(text));
+  button.onclick = async () => {
+    button.disabled = true;
+    await action();
+    button.disabled = false;
+  };
+  return button;
+}
