@@ -18,6 +18,6 @@ def freeze_startup_objects() -> None:
     They are modules, classes and functions, which live as long as the process. Reference counting still
     frees a frozen object. Models are loaded later, so their cycles are collected as before.
     """
-    gc.collect()  # frozen garbage would never be freed
+    gc.collect(1)  # frozen garbage is never freed, but a full collection would delay the start to free a few kB
     gc.freeze()
     atexit.register(gc.unfreeze)  # extension modules report objects that outlive the last collection as leaks
