@@ -34,7 +34,7 @@ LOCAL, SHARED = "ComfyUI alone", "Whole cluster"
 
 
 def plan_check(prompt: graph.Prompt, outputs: list[str]) -> Repetition:
-    """No child process takes part, so the packs that a child cannot import are no obstacle."""
+    """Returns the nodes to repeat. They run in this process, so they may be of packs that a child cannot import."""
     return choose_repetition(prompt, outputs, catalog.Catalog(settings.read().permissions, catalog.Imports()))
 
 
@@ -204,7 +204,7 @@ def _store_outcome(pc: store.PC | None, models: dict[str, str], error: float | N
     """models has the revision of each file. An error of None means a non-finite image, which excludes the PC."""
     if pc is not None:
         for model, revision in models.items():
-            store.open_store().record(store.Outcome(pc, model.replace("\\", "/"), revision, "workflow", error is not None, error, time.time()))
+            store.open_store().record(store.Outcome(pc, model, revision, "workflow", error is not None, error, time.time()))
 
 
 def _log_failure(name: str, error: Exception) -> str:

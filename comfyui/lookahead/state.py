@@ -163,8 +163,8 @@ class State:
         return [self.guess] if self.guess and not (job and job.is_done) else []
 
     def is_eligible(self, item: Queued) -> bool:
-        is_excluded = item.is_refused or self.setbacks.is_paused(item.plan) or self.switch.has_returned(item.plan)
-        return bool(item.plan.targets) and not is_excluded
+        stays_local = item.is_refused or self.setbacks.is_paused(item.plan) or self.switch.has_returned(item.plan)
+        return bool(item.plan.targets) and not stays_local
 
     def has_slow_replay(self, found: Plan) -> bool:
         after = self.forecast.seconds_after(found)
