@@ -6,7 +6,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
-import { root, until } from "../page/harness/cluster.mjs";
+import { root } from "../page/harness/cluster.mjs";
 import { comfyURL } from "./household.mjs";
 
 export const modelFile = "my_model.safetensors";
@@ -49,8 +49,6 @@ function makeWorkflow() {
 /** Queues the workflow in a ComfyUI that has run nothing yet, and returns the sidebar's summary of the queue. */
 export async function runQueue(pc, count) {
   await pc.page.evaluate((nodes) => window.app.loadApiJson(nodes, "My workflow"), makeWorkflow());
-  // On a busy machine, the queue could otherwise end first.
-  await until("the process that samples ahead", () => pc.readLog().includes("is ready to sample"));
   await pc.page.evaluate((times) => window.app.queuePrompt(0, times), count);
   const tab = pc.page.locator(".distorch-tab");
   await tab.locator(".distorch-item", { hasText: /^attic.*step \d/ }).waitFor();
