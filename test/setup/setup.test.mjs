@@ -44,8 +44,8 @@ async function openSetupPage(pc) {
 async function assertRemoved(pc, listeners) {
   await until(`the ports of ${pc.name} to close`, () => pc.listListeners().join() === listeners);
   const user = join(pc.comfyUI, "user");
-  const files = [...pc.listHomeFiles(), ...(existsSync(user) ? readdirSync(user) : [])];
-  assert.equal(files.filter((name) => name.includes("distorch")).join(), "");
+  const settings = existsSync(user) ? readdirSync(user).filter((name) => name.includes("distorch")) : [];
+  assert.deepEqual([...pc.listHomeFiles(), ...settings], []);
 }
 
 test("two ComfyUIs", async (t) => {
