@@ -102,7 +102,8 @@ export class PC {
   unpack(archive) {
     execFileSync(python, ["-m", "zipfile", "--extract", archive, join(this.comfyUI, "custom_nodes")]);
     mkdirSync(join(this.comfyUI, "user/default"), { recursive: true });
-    writeFileSync(join(this.comfyUI, "user/default/comfy.settings.json"), '{"Comfy.TutorialCompleted": true}');
+    const settings = { "Comfy.TutorialCompleted": true, "Comfy.Minimap.Visible": false };
+    writeFileSync(join(this.comfyUI, "user/default/comfy.settings.json"), JSON.stringify(settings));
   }
 
   startComfyUI(checkout) {

@@ -46,13 +46,34 @@ function makeWorkflow() {
   return nodes;
 }
 
+/** Runs in the page. It fits the workflow into the window of README's screenshot. */
+function arrangeNodes() {
+  const { graph, canvas } = window.app;
+  const places = { 1: [0, 0], 9: [0, 130], 2: [0, 190], 3: [0, 300], 4: [0, 345], 5: [0, 390], 6: [310, 0] };
+  for (const [id, place] of Object.entries({ ...places, 7: [620, 0], 8: [620, 60] })) graph.getNodeById(id).pos = place;
+  for (const id of [3, 4, 5, 7, 9]) graph.getNodeById(id).collapse();
+  graph.getNodeById(9).title = "Wait 1 s per step";
+  Object.assign(canvas.ds, { scale: 0.9, offset: [450, 150] });
+}
+
+/** Saves the image that README has as docs/img/comfyui-two-pcs.png. */
+async function saveReadmeImage(pc, item) {
+  const size = pc.page.viewportSize();
+  await pc.page.setViewportSize({ ...size, height: 560 });
+  await item.evaluate((shown) => shown.closest("section").scrollIntoView({ block: "end" }));
+  await pc.saveScreenshot("readme");
+  await pc.page.setViewportSize(size);
+}
+
 /** Queues the workflow in a ComfyUI that has run nothing yet, and returns the sidebar's summary of the queue. */
 export async function runQueue(pc, count) {
   await pc.page.evaluate((nodes) => window.app.loadApiJson(nodes, "My workflow"), makeWorkflow());
+  await pc.page.evaluate(arrangeNodes);
   await pc.page.evaluate((times) => window.app.queuePrompt(0, times), count);
   const tab = pc.page.locator(".distorch-tab");
   await tab.locator(".distorch-item", { hasText: /^attic.*step \d/ }).waitFor();
   await pc.saveScreenshot("working");
+  await saveReadmeImage(pc, tab.locator("h3", { hasText: /^Queue$/ }));
   const summary = await tab.locator("[data-last-queue]").innerText();
   await pc.saveScreenshot("finished");
   const history = await pc.page.evaluate(async () => Object.values(await (await fetch("/history")).json()));
