@@ -20,11 +20,11 @@ import (
 	"github.com/distorch/distorch/placement/cluster"
 )
 
-var update = flag.Bool("update", false, "rewrite the generated tables in README.md and docs/reference/models.md")
+var update = flag.Bool("update", false, "rewrite the generated tables in docs/concepts/gains.md and docs/reference/models.md")
 
 // TestDocTables checks that the forecasts in the docs are the planner's.
 func TestDocTables(t *testing.T) {
-	checkTable(t, "../../README.md", "gains", gainsTable(t))
+	checkTable(t, "../../docs/concepts/gains.md", "gains", gainsTable(t))
 	checkTable(t, "../../docs/reference/models.md", "models", modelsTable(t))
 }
 
@@ -63,7 +63,7 @@ func gainsTable(t *testing.T) string {
 	for _, m := range models {
 		fmt.Fprintf(&b, " %s |", m[0])
 	}
-	b.WriteString(" one image with an [option that changes the output](docs/guides/slow-networks.md) |\n|---|" + strings.Repeat("---|", len(models)+1) + "\n")
+	b.WriteString(" one image with an [option that changes the output](../guides/slow-networks.md) |\n|---|" + strings.Repeat("---|", len(models)+1) + "\n")
 	for _, h := range []struct {
 		title   string
 		cluster cluster.Cluster
@@ -91,7 +91,7 @@ func gainsTable(t *testing.T) string {
 	}
 	b.WriteString("\nSpeeds are relative to ComfyUI alone on the first GPU, with text encoder and VAE. The queue has 200 prompts from one ComfyUI. " +
 		"Parts that are faster in ComfyUI stay there. The first PC has 64 GB of RAM, and the second 32 GB. " +
-		"The models have their [usual sizes](docs/reference/models.md), and are fp8 files except Z-Image. Only Qwen-Image-Edit uses guidance. Parallel steps assume the Euler sampler.\n")
+		"The models have their [usual sizes](../reference/models.md), and are fp8 files except Z-Image. Only Qwen-Image-Edit uses guidance. Parallel steps assume the Euler sampler.\n")
 	return b.String()
 }
 
