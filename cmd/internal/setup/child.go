@@ -144,7 +144,8 @@ func (s *localSystem) findTakenPort(ctx context.Context, role flow.Role) (_ chil
 		listener, err := network.ListenConfig{}.Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", port))
 		if err != nil {
 			return newExit(true, "TCP port "+port+" is taken by another program, or reserved by the system.",
-				"Close that program, which may be a distorch service or another user's distorch. Or choose another port with "+config.Env(p.key)+"."), true
+				"Close that program, which may be a distorch service or another user's distorch. If you cannot find it, restart the PC. "+
+					"To use another port, set the environment variable "+config.Env(p.key)+"."), true
 		}
 		_ = listener.Close() // it has accepted nothing
 	}

@@ -136,6 +136,14 @@ func TestCrashingChild(t *testing.T) {
 	})
 }
 
+func TestErrorEndsWhenTheOwnCoordinatorAnswers(t *testing.T) {
+	for role, hasFailed := range map[flow.Role]bool{flow.First: false, flow.Second: true} {
+		facts := flow.Facts{Role: role, Child: flow.Child{Crashes: flow.MaxCrashes}}
+		recordCluster(&facts, role, flow.Cluster{IsReachable: true}, false)
+		requireEqual(t, string(role)+" has failed", flow.Describe(facts).State == screen.Failed, hasFailed)
+	}
+}
+
 func TestDamagedStateAndExternalDaemon(t *testing.T) {
 	simulate(t, fakeState{membership: flow.Second, external: "as a service"}, func(t *testing.T, pc *fakePC) {
 		os.WriteFile(filepath.Join(pc.folder, stateFile), []byte("{"), 0o600)

@@ -113,7 +113,7 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 			m.storeOrLog(func(s *storedState) { s.Connection, s.HasPeers = line, s.HasPeers || isFirstPeer })
 		}
 		isStable := time.Since(began) > stableTime
-		m.update(ctx, func(f *flow.Facts) { recordCluster(f, cluster, isStable) })
+		m.update(ctx, func(f *flow.Facts) { recordCluster(f, spec.role, cluster, isStable) })
 		interval := pollInterval
 		if cluster.Self == nil && !isStable {
 			interval = startPollInterval
@@ -124,7 +124,7 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 	}
 }
 
-func recordCluster(f *flow.Facts, cluster flow.Cluster, isStable bool) {
+func recordCluster(f *flow.Facts, role flow.Role, cluster flow.Cluster, isStable bool) {
 	isJoining := func(n flow.Node) bool { return n.Name == f.Joining }
 	i := slices.IndexFunc(cluster.Others, isJoining)
 	if hasLeft := i < 0 && slices.ContainsFunc(f.Child.Cluster.Others, isJoining); hasLeft || i >= 0 && !cluster.Others[i].IsAbsent {
@@ -133,7 +133,7 @@ func recordCluster(f *flow.Facts, cluster flow.Cluster, isStable bool) {
 	f.Child.Cluster = cluster
 	if isStable {
 		f.Child.Crashes = 0
-	} else if cluster.Self != nil {
+	} else if cluster.Self != nil || role == flow.First && cluster.IsReachable {
 		f.Child.Crashes = min(f.Child.Crashes, flow.MaxCrashes-1) // the next crash shows the error again
 	}
 }

@@ -18,7 +18,7 @@ func describeStatus(f Facts) (s screen.Screen) {
 		return newScreen(screen.External, "distorch already runs on this PC",
 			"It runs "+f.External+", and setup does not change it. Add a PC with `distorch pair`, or stop it to continue here.")
 	case f.Child.Crashes >= MaxCrashes:
-		s = newScreen(screen.Failed, "distorch cannot run on this PC", "It is retried every minute or sooner.", primaryButton(Retry, "Try again"))
+		s = newScreen(screen.Failed, "distorch cannot run on this PC", "It starts by itself within a minute after this problem is solved:", primaryButton(Retry, "Try again"))
 		s.Problems = []screen.Problem{f.Child.Problem}
 	case f.Dialog.Step == Opening:
 		return newScreen(screen.Starting, "Starting distorch", `Meanwhile, click "Share this GPU" on your other PC.`, cancelButton)
