@@ -22,8 +22,8 @@ body:
   - type: textarea
     id: doctor
     attributes:
-      label: Report of distorch doctor --gpu
-      description: Close ComfyUI, and run `distorch doctor --gpu` on each affected PC. If that fails, give its error, your system and your GPU.
+      label: Report on your PCs
+      description: Press *Save a report* in ComfyUI's distorch tab, and attach the file. Or close ComfyUI, and run `distorch doctor --gpu` on each affected PC. If that fails, give its error, your system and your GPU.
     validations:
       required: true
   - type: textarea
