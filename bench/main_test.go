@@ -15,7 +15,6 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/distorch/distorch/bench/internal/evening"
 	"github.com/distorch/distorch/bench/internal/figures"
 	"github.com/distorch/distorch/bench/internal/harness"
 )

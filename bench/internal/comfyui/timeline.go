@@ -75,12 +75,12 @@ func (t *Timeline) MaxGain() float64 {
 
 // Follow queues prompts at once and adds their events to t, until all have ended. It appends the events and the
 // texts below the nodes to the file page.txt.
-func (c *Process) Follow(ctx context.Context, t *Timeline, prompts []Graph) error {
+func (c *Server) Follow(ctx context.Context, t *Timeline, prompts []Graph) error {
 	return c.FollowWithNext(ctx, t, prompts, nil)
 }
 
 // FollowWithNext is follow for a page that then announces the prompt of the next press of Run, unless that is nil.
-func (c *Process) FollowWithNext(ctx context.Context, t *Timeline, prompts []Graph, next Graph) error {
+func (c *Server) FollowWithNext(ctx context.Context, t *Timeline, prompts []Graph, next Graph) error {
 	log, err := os.OpenFile(filepath.Join(c.base, "page.txt"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
 		return err
@@ -119,7 +119,7 @@ func (c *Process) FollowWithNext(ctx context.Context, t *Timeline, prompts []Gra
 	return group.Wait()
 }
 
-func (c *Process) followPrompt(ctx context.Context, t *Timeline, prompt Graph, log io.Writer) error {
+func (c *Server) followPrompt(ctx context.Context, t *Timeline, prompt Graph, log io.Writer) error {
 	ctx, cancel := context.WithTimeout(ctx, PromptTimeout)
 	defer cancel()
 	for before := t.Succeeded; t.Succeeded == before; {

@@ -68,7 +68,7 @@ type gainForecaster struct {
 	householdForecast
 	one, two *Home
 	busy     float64   // replicaTimes.busy of one agent before the latest round
-	comfyUI  []float64 // replicaTimes.comfyui.Process of each warm round with one agent
+	comfyUI  []float64 // replicaTimes.comfyui.Server of each warm round with one agent
 	gains    []float64 // by warm round
 }
 

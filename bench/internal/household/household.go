@@ -37,7 +37,7 @@ type Home struct {
 	Cluster *cluster.Cluster // nil for ComfyUI alone
 	Agents  []string
 	web     *cluster.Web
-	Comfy   *comfyui.Process
+	Comfy   *comfyui.Server
 	Writer  PromptWriter
 }
 

@@ -37,7 +37,7 @@ func (b *householdBench) takeTurn(ctx context.Context, h *Home, prompts []comfyu
 }
 
 // awaitIdle waits until no agent and no ComfyUI uses CPU time. It fails if next exits meanwhile.
-func (b *householdBench) awaitIdle(ctx context.Context, next *comfyui.Process) error {
+func (b *householdBench) awaitIdle(ctx context.Context, next *comfyui.Server) error {
 	const idleSeconds = 0.03 // of CPU time in one poll
 	last := -2 * idleSeconds
 	backoff.Sleep(ctx, 1100*time.Millisecond)

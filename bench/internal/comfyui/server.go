@@ -43,8 +43,8 @@ const (
 	comfyUIPoll = 200 * time.Millisecond
 )
 
-// Process is a real ComfyUI process on a host of a test network, and a client of its HTTP API.
-type Process struct {
+// Server is a real ComfyUI process on a host of a test network, and a client of its HTTP API.
+type Server struct {
 	Process *cluster.Process
 	base    string // its folder of models, outputs and settings
 	url     string
@@ -54,7 +54,7 @@ type Process struct {
 
 // Start starts the checkout o.ComfyUI with the models and inputs below files. With a connection line it has the
 // node pack.
-func Start(ctx context.Context, o *harness.Options, host *netns.Host, port, files, connection string) (*Process, error) {
+func Start(ctx context.Context, o *harness.Options, host *netns.Host, port, files, connection string) (*Server, error) {
 	base, err := prepareComfyUI(o.Dir, files, connection != "")
 	if err != nil {
 		return nil, err
@@ -63,7 +63,7 @@ func Start(ctx context.Context, o *harness.Options, host *netns.Host, port, file
 }
 
 // Launch starts ComfyUI in a prepared base directory, and waits until it answers.
-func Launch(ctx context.Context, o *harness.Options, host *netns.Host, port, base, connection string, flags ...string) (*Process, error) {
+func Launch(ctx context.Context, o *harness.Options, host *netns.Host, port, base, connection string, flags ...string) (*Server, error) {
 	python, err := filepath.Abs(o.Python)
 	if err != nil {
 		return nil, err
@@ -77,7 +77,7 @@ func Launch(ctx context.Context, o *harness.Options, host *netns.Host, port, bas
 	if err != nil {
 		return nil, err
 	}
-	c := &Process{Process: process, base: base, url: "http://127.0.0.1:" + port, client: &http.Client{Transport: &http.Transport{DialContext: host.Dial}}}
+	c := &Server{Process: process, base: base, url: "http://127.0.0.1:" + port, client: &http.Client{Transport: &http.Transport{DialContext: host.Dial}}}
 	err = c.Await(ctx, func() (bool, error) { return c.Call(ctx, "/system_stats", nil, new(any)) == nil, nil })
 	if err != nil {
 		return nil, errors.Join(err, c.Stop())
@@ -105,7 +105,7 @@ func prepareComfyUI(dir, files string, hasPack bool) (string, error) {
 }
 
 // Stop ends the process and closes its connections.
-func (c *Process) Stop() error {
+func (c *Server) Stop() error {
 	if c.page != nil {
 		_ = c.page.CloseNow() // a failed read has closed it already
 	}
@@ -114,7 +114,7 @@ func (c *Process) Stop() error {
 }
 
 // Await polls isDone until it returns true, ComfyUI exits or comfyUIWithin has passed.
-func (c *Process) Await(ctx context.Context, isDone func() (bool, error)) error {
+func (c *Server) Await(ctx context.Context, isDone func() (bool, error)) error {
 	ctx, cancel := context.WithTimeout(ctx, comfyUIWithin)
 	defer cancel()
 	for {
@@ -130,7 +130,7 @@ func (c *Process) Await(ctx context.Context, isDone func() (bool, error)) error 
 }
 
 // Call sends body as JSON, or a GET request if it is nil, and decodes the answer unless that is nil.
-func (c *Process) Call(ctx context.Context, path string, body, answer any) error {
+func (c *Server) Call(ctx context.Context, path string, body, answer any) error {
 	method, text := http.MethodGet, []byte(nil)
 	if body != nil {
 		var err error
@@ -161,7 +161,7 @@ func (c *Process) Call(ctx context.Context, path string, body, answer any) error
 }
 
 // defaults returns the values that a node of this class has when it is added in the page.
-func (c *Process) defaults(ctx context.Context, class string) (Inputs, error) {
+func (c *Server) defaults(ctx context.Context, class string) (Inputs, error) {
 	var classes map[string]struct {
 		Input struct{ Required, Optional map[string][]any }
 	}
@@ -184,7 +184,7 @@ func (c *Process) defaults(ctx context.Context, class string) (Inputs, error) {
 }
 
 // ReadLoaderDefaults returns the default inputs of the node pack's loaders, by ComfyUI's class.
-func (c *Process) ReadLoaderDefaults(ctx context.Context) (defaults map[string]Inputs, err error) {
+func (c *Server) ReadLoaderDefaults(ctx context.Context) (defaults map[string]Inputs, err error) {
 	defaults = map[string]Inputs{}
 	for stock, moved := range MovedLoaders {
 		if defaults[stock], err = c.defaults(ctx, moved.Class); err != nil {
@@ -220,7 +220,7 @@ func (e *historyEntry) ended(want string) (time.Time, error) {
 }
 
 // queue queues a prompt, and returns its id.
-func (c *Process) queue(ctx context.Context, prompt Graph) (string, error) {
+func (c *Server) queue(ctx context.Context, prompt Graph) (string, error) {
 	var answer struct {
 		ID string `json:"prompt_id"`
 	}
@@ -229,7 +229,7 @@ func (c *Process) queue(ctx context.Context, prompt Graph) (string, error) {
 }
 
 // awaitHistory waits until a prompt has ended, and adds its record to entries.
-func (c *Process) awaitHistory(ctx context.Context, id string, entries map[string]historyEntry) error {
+func (c *Server) awaitHistory(ctx context.Context, id string, entries map[string]historyEntry) error {
 	return c.Await(ctx, func() (bool, error) {
 		err := c.Call(ctx, "/history/"+id, nil, &entries)
 		_, ok := entries[id]
@@ -238,7 +238,7 @@ func (c *Process) awaitHistory(ctx context.Context, id string, entries map[strin
 }
 
 // InterruptAfter queues a prompt and interrupts it after a delay. It returns the time from then until the prompt had ended.
-func (c *Process) InterruptAfter(ctx context.Context, prompt Graph, delay time.Duration) (time.Duration, error) {
+func (c *Server) InterruptAfter(ctx context.Context, prompt Graph, delay time.Duration) (time.Duration, error) {
 	id, err := c.queue(ctx, prompt)
 	if err != nil {
 		return 0, err
@@ -259,7 +259,7 @@ func (c *Process) InterruptAfter(ctx context.Context, prompt Graph, delay time.D
 
 // Run queues all prompts at once. It returns the time until the last one had ended, and a digest
 // of the values of each saved image and latent, in order.
-func (c *Process) Run(ctx context.Context, prompts []Graph) (time.Duration, []string, error) {
+func (c *Server) Run(ctx context.Context, prompts []Graph) (time.Duration, []string, error) {
 	begin, ids := time.Now(), make([]string, len(prompts))
 	for i, prompt := range prompts {
 		var err error
@@ -323,7 +323,7 @@ type LookaheadStatus struct {
 }
 
 // ReadLookahead returns the state of sampling ahead.
-func (c *Process) ReadLookahead(ctx context.Context) (LookaheadStatus, error) {
+func (c *Server) ReadLookahead(ctx context.Context) (LookaheadStatus, error) {
 	var sidebar struct{ Lookahead LookaheadStatus }
 	err := c.Call(ctx, "/distorch/sidebar", nil, &sidebar)
 	return sidebar.Lookahead, err
