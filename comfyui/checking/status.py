@@ -19,6 +19,8 @@ LABELS = {USE: "Use it anyway", EXCLUDE: "Exclude it", AGAIN: "Check again"}
 WAITS_FOR_PROMPT = "It is checked after the next prompt that ComfyUI computes itself."
 WAITS_FOR_IDLE = "It is checked while both PCs are idle."
 FIX = "One of the two PCs computes wrongly. If ComfyUI's own images are good, update the GPU driver and PyTorch on {name}."
+ROUNDING = "Small differences are normal, because PCs round differently."
+PASSED_WORKFLOW_CHECK = 'It has passed "Check with my workflow", which is a separate check.'
 MAX_MODELS = 3  # whose passes are shown
 
 
@@ -37,6 +39,10 @@ def describe_pc(pc: PC, outcomes: Sequence[Outcome], models: Collection[str], un
         passed = list({outcome.model: describe_outcome(outcome) for outcome in current}.values())[-MAX_MODELS:]
         state, actions = CHECKED if passed and not unchecked else UNCHECKED, [AGAIN] if can_retry else []
         lines = [*passed, *(f"{model}: {text}" for model, text in unchecked.items())] or [WAITS_FOR_PROMPT]
+        if state == CHECKED:
+            lines.append(ROUNDING)
+        elif any(o.source == "workflow" and (not models or o.model in models) for o in outcomes):
+            lines.append(PASSED_WORKFLOW_CHECK)
     return {"name": pc.name, "state": state, "lines": lines, "actions": [{"id": action, "label": LABELS[action]} for action in actions]}
 
 

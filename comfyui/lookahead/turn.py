@@ -74,7 +74,7 @@ class Turn(progress.ProgressHandler):
         text = ", which rounds differently" + (f" and does not apply {', '.join(found.dropped)}" if found.dropped else "")
         if not self._plan.loaders.keys() <= found.placement.on_cluster:  # Run on would compute all samplers there
             return f"{text}; another sampler of this prompt ran elsewhere"
-        return f"{text}; to repeat it, open its workflow and press Run on {found.placement.machine} in the distorch tab"
+        return f'{text}; to repeat it, open its workflow and press "Run on {found.placement.machine}" in the distorch tab'
 
     def _take_job(self) -> Job | None:
         job = self._dispatcher.find_usable_job(self._running)

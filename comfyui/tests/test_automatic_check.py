@@ -88,6 +88,11 @@ class Stores(unittest.TestCase):
         self.store.record(dataclasses.replace(FAILURE, model="wan", error=None))
         self.assertEqual(store.Store(self.path).find_exclusion(ATTIC).model, "wan")
 
+    def test_passed_workflow_check_is_named_for_its_model(self) -> None:
+        passed = dataclasses.replace(FAILURE, source="workflow", has_passed=True)
+        for model, is_named in ((passed.model, True), ("other", False)):
+            self.assertEqual(status.PASSED_WORKFLOW_CHECK in status.describe_pc(ATTIC, [passed], [model], {}, False)["lines"], is_named)
+
     def test_full_store_keeps_failures(self) -> None:
         with mock.patch.object(store, "MAX_OUTCOMES", 2):
             for model in "abc":

@@ -21,7 +21,7 @@ const ROUTE = "/distorch/workflow-check";
 const SHARE_IMAGES = "distorch.shareSingleImages";
 const NOTE =
   "Each time is one measurement. Loading includes copying the models, and does not count for the speed. " +
-  "Another PC rounds differently, so details can change. Noise or a black image is a fault.";
+  "Another PC rounds differently, so details can change. It is a fault if the middle image is noise or black.";
 
 /** @param {number} seconds */
 const formatSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;

@@ -89,7 +89,7 @@ app.registerExtension({
       defaultValue: false,
       sortOrder: 3,
       tooltip:
-        "Other PCs sample queued prompts of any workflow, while this one keeps ComfyUI's own loaders. Their images differ from this PC's by rounding.",
+        "Other PCs sample queued prompts of unchanged workflows, while this one keeps ComfyUI's own loaders. Their images differ from this PC's by rounding.",
     },
     {
       id: "distorch.shareSingleImages",

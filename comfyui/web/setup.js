@@ -137,6 +137,14 @@ function isCompact({ screen, connected }) {
   return screen.state === "refused" || (connected === true && !screen.digits && SETTLED_STATES.includes(screen.state));
 }
 
+/**
+ * Returns whether the description is below "More". That of a wait says what the PC is waiting for, so it stays visible.
+ * @param {Content} content
+ */
+function isDescriptionFolded(content) {
+  return isCompact(content) && content.screen.actions.length > 0 && content.screen.state !== "waiting";
+}
+
 /** @param {Content} content */
 function drawStatus(content) {
   const { screen, notice } = content;
@@ -144,7 +152,7 @@ function drawStatus(content) {
     "div",
     "distorch-stack",
     element("p", "distorch-headline", isolated(screen.title)),
-    ...(isCompact(content) && screen.actions.length > 0 ? [] : drawDescription(screen)),
+    ...(isDescriptionFolded(content) ? [] : drawDescription(screen)),
     ...(screen.digits ? [drawDigits(screen.digits)] : []),
     ...(screen.progress ? [drawProgress(screen.progress)] : []),
     ...(notice && isCompact(content) ? [element("p", "distorch-limit distorch-notice", notice.text)] : []),
@@ -187,7 +195,7 @@ function makeView(root, click) {
     showError(content.error ? [content.error] : []);
     showActions(screen.actions.filter((action) => !rare.includes(action)));
     showRareActions(rare);
-    showDescription(more.hidden ? [] : [screen]);
+    showDescription(isDescriptionFolded(content) ? [screen] : []);
   };
 }
 

@@ -84,7 +84,7 @@ function drawMeasured({ headline, rows, detail }) {
 
 /** @param {Measured | undefined} image */
 function drawImage(image) {
-  if (!image) return [element("p", "distorch-soft", "Generate an image to see what the cluster gains.")];
+  if (!image) return [element("p", "distorch-soft", "The cluster has not sampled an image yet.")];
   return drawMeasured(image);
 }
 
@@ -189,14 +189,14 @@ function drawSwitch(names) {
   );
   return [
     element("label", "distorch-switch", box, "Use my other PCs"),
-    element("p", "distorch-soft", "They sample queued prompts of any workflow, without changing it."),
+    element("p", "distorch-soft", "They sample queued prompts, and your workflow stays unchanged."),
     ...(buttons.length > 0 ? [element("div", "distorch-actions", ...buttons), result] : []),
   ];
 }
 
 /** @param {Model[]} models */
 function drawModels(models) {
-  if (models.length === 0) return [element("p", "distorch-soft", "No model is loaded.")];
+  if (models.length === 0) return [element("p", "distorch-soft", "No model is loaded on the cluster.")];
   return models.map((model) =>
     element(
       "div",
@@ -212,7 +212,7 @@ function drawModels(models) {
  * @param {Model[]} models
  */
 function drawMachine(machine, models) {
-  const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this machine" : "");
+  const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this PC" : "");
   const showsCondition = machine.state === "ready" || machine.condition === "unreachable";
   const label = (showsCondition && machine.condition?.replace("gpu_", "GPU ")) || machine.state;
   const state = element("span", ["ready", "paused", "measuring"].includes(label) ? "" : "distorch-warning", label);
@@ -314,7 +314,7 @@ function mount(container) {
     comparison,
     checks.section,
     element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
-    element("section", "", element("h3", "", "Machines"), machines),
+    element("section", "", element("h3", "", "PCs"), machines),
   );
   button.textContent = "Unload";
   button.title = "Unload the models that ComfyUI loaded. They load again on their next use.";
@@ -359,7 +359,7 @@ function mount(container) {
     comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
     models.replaceChildren(...drawModels(loaded));
     machines.replaceChildren(...(content.machines ?? []).map((machine) => drawMachine(machine, loaded)));
-    if (!machines.firstChild) machines.append(element("p", "distorch-soft", "No machine has joined the cluster."));
+    if (!machines.firstChild) machines.append(element("p", "distorch-soft", "No PC has joined the cluster."));
   }
   button.onclick = async () => {
     button.disabled = true;

@@ -164,7 +164,7 @@ class OtherPCs(Household):
         self.assertEqual(nodes, {ATTIC})
         self.assertNotIn("not sampled ahead whole", self.log())
         self.assertGreaterEqual(self.log().count("computed ahead"), len(ahead), "each decoding is a hit")
-        self.assertIn(f"press Run on {ATTIC}", ahead[0].texts[-1])
+        self.assertIn(f'press "Run on {ATTIC}"', ahead[0].texts[-1])
         (repeated,) = self.queue([self.prompt(**ahead[0].graph.recipe)], extra_data={"distorch_run_on": ATTIC})
         self.assertEqual(self.image(repeated)[0], self.image(ahead[0])[0])
         self.assertTrue(torch.equal(self.latent(repeated), self.latent(ahead[0])))

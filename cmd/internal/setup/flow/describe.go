@@ -95,7 +95,7 @@ func describeSearch(f Facts) screen.Screen {
 		s.Title, s.Text = "Choose a PC", "Choose the PC that may use this GPU."
 	}
 	if f.Dialog.Error != "" {
-		s.Problems = []screen.Problem{{Severity: screen.Error, What: f.Dialog.Error, Fix: "Choose the PC again, or type the address that it shows."}}
+		s.Problems = []screen.Problem{{Severity: screen.Error, What: f.Dialog.Error, Fix: "Choose the PC if it is listed, or type the address exactly as its distorch tab shows it."}}
 	}
 	for _, pc := range f.Dialog.Inviters {
 		label := "Share this GPU with " + pc.Name
