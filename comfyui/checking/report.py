@@ -113,6 +113,9 @@ def _describe_comfyui() -> dict[str, Any]:
         found["node_pack"] = "".join(re.findall(r'(?m)^version = "(.*)"', (PACK / "pyproject.toml").read_text(encoding="utf-8")))
     found.update(system=platform.platform(), python=platform.python_version(), torch=str(torch.__version__), cpu_threads=os.cpu_count())
     found["flags"] = [argument.partition("=")[0] for argument in sys.argv if argument.startswith("--")]
+    classes = list(getattr(sys.modules.get("nodes"), "NODE_CLASS_MAPPINGS", {}).values())
+    modules = {str(getattr(cls, "RELATIVE_PYTHON_MODULE", "")) for cls in classes}
+    found["installed_packs"] = sorted(name.partition(".")[2] for name in modules if name.startswith("custom_nodes."))
     if psutil := sys.modules.get("psutil"):
         found["ram_bytes"] = psutil.virtual_memory().total
     with contextlib.suppress(RuntimeError):  # a failed driver is a reason for a report

@@ -147,6 +147,9 @@ class Supervisor:
         screen = reply.screen
         if click or reply.error or screen["state"] != self._screen["state"]:
             self._error = reply.error
+        if screen["state"] == "failed" and self._screen["state"] != "failed":  # Save a report includes the warnings
+            causes = [problem["what"] for problem in screen.get("problems") or []]
+            log.warning("distorch: the setup has failed: %s", " ".join(causes) or screen.get("text"))
         if screen["state"] == "removed":
             self._forget({**screen, "actions": screens.FIRST_ACTIONS}, deletes_results=True)
             return None

@@ -74,6 +74,11 @@ class Report(case.Connected):
         self.reporter.handle(logging.makeLogRecord({"levelno": logging.INFO, "module": "setbacks", "msg": "node 3 failed: walrus"}))
         self.assertEqual(self.reporter.describe()["warnings"][0]["text"], "node 3 failed")
 
+    def test_installed_packs(self):
+        classes = {name: types.SimpleNamespace(RELATIVE_PYTHON_MODULE=name) for name in ("custom_nodes.GGUF", "comfy_extras.flux")}
+        with mock.patch.dict("sys.modules", nodes=types.SimpleNamespace(NODE_CLASS_MAPPINGS=classes)):
+            self.assertEqual(self.reporter.describe()["comfyui"]["installed_packs"], ["GGUF"])
+
     def test_unreachable_cluster(self):
         with mock.patch.object(self.cluster, "client", side_effect=Unreachable("no answer from 10.0.0.2")):
             self.assertEqual(self.reporter.describe()["cluster"], {"error": "no answer from […]"})

@@ -119,6 +119,12 @@ class Supervision(Archive):
         self.poll(reply("confirming"))
         self.assertEqual(self.supervisor.describe()["error"], "")
 
+    def test_failure_is_logged_once(self):
+        failed = {"screen": {"state": "failed", "actions": [], "problems": [{"what": "The port is taken."}]}}
+        self.begin(failed)
+        self.poll(failed)
+        self.assertEqual(str(self.log.call_args_list).count("port is taken"), 1)
+
     def test_crashes_back_off_and_reset(self):
         self.assertEqual([self.begin("crash"), self.poll("garbage"), self.poll("crash")], [1, 2, 4])
         self.assert_screen("failed", "exit code 1: cannot use")
