@@ -44,7 +44,7 @@ func terminalImage(t *testing.T, file string) typed {
 	return typed{page: file, line: strings.TrimPrefix(command, "$ "), shown: output}
 }
 
-// shownCommands returns the commands in the pages' fenced blocks and in README's image.
+// shownCommands returns the commands in the pages' fenced blocks and in plan.svg.
 func shownCommands(t *testing.T) []typed {
 	t.Helper()
 	var pages []string
