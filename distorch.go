@@ -42,11 +42,9 @@ var GoldenCases embed.FS
 
 // NodePack holds the folder comfyui without its tests. The files are licensed under
 // GPL-3.0-or-later. The program carries their source and licence unchanged, as data, and never
-// runs them.
+// runs them. The pattern [^t]* matches every Python package and leaves out tests.
 //
 //go:embed comfyui/*.py comfyui/*.safetensors comfyui/example_workflows comfyui/web
-//go:embed comfyui/checking/*.py comfyui/recording/*.py comfyui/setup/*.py comfyui/recording/operations.txt
-//go:embed comfyui/gain/*.py
-//go:embed comfyui/boundary/*.py comfyui/confinement/*.py comfyui/deferred/*.py comfyui/lookahead/*.py comfyui/lookahead/reviewed_packs.json
+//go:embed comfyui/[^t]*/*.py comfyui/recording/operations.txt comfyui/lookahead/reviewed_packs.json
 //go:embed comfyui/LICENSE comfyui/README.md comfyui/icon.png comfyui/pyproject.toml
 var NodePack embed.FS

@@ -4,13 +4,16 @@
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
 from . import boundary  # first, because other modules read private names while they are imported
-from . import cfg_split, console, heap, input_copies, interrupt, loaders, lookahead, page, quality_prompt, quality_report, quality_timer, run_on_cluster
+from . import lookahead, page
+from .host import console, heap, input_copies, interrupt
+from .models import cfg_split
+from .node_classes import loaders, quality_prompt, quality_report, quality_timer, run_on_cluster
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
-from .parallel_steps import ParallelSteps, StepParallelSampler
+from .node_classes.parallel_steps import ParallelSteps, StepParallelSampler
 from .setup import routes as setup_routes
 from .text import SaveConditioning
-from .transfer import ExportText, Receive, Send
+from .node_classes.transfer import ExportText, Receive, Send
 
 WEB_DIRECTORY = "./web"
 

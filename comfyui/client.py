@@ -26,7 +26,8 @@ import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
-from . import discovery, released
+from . import discovery
+from .endpoint import released
 from .connection import MANAGED_SOURCE, Connection
 from .errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, Unreachable
 

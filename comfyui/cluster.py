@@ -16,7 +16,8 @@ import threading
 import time
 import urllib.parse
 
-from . import causal_loading, coded_state, connection, machine, precision, released
+from . import connection
+from .endpoint import causal_loading, coded_state, machine, precision, released
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 

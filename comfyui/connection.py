@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 import folder_paths
 
-from . import private_file, user_settings
+from .host import private_file, user_settings
 from .errors import NEW_LINE, SEE_TAB, ClusterError, Unreachable
 from .setup import program
 

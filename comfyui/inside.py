@@ -18,7 +18,8 @@ from types import SimpleNamespace
 
 import torch
 
-from . import refuse, speed
+from . import refuse
+from .host import speed
 from .errors import ClusterError, for_comfyui, shown
 from .recording.tensors import Remote
 

@@ -18,7 +18,7 @@ import torch
 
 from .errors import ClusterError
 from .recording import is_remote
-from .uploads import WeightFile
+from .endpoint.uploads import WeightFile
 
 PREFIX = "diffusion_model."
 SUPPORTED = "without recorded graphs, only LoRA, LoHa, LoKr, DoRA and plain differences are supported"

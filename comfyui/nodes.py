@@ -9,8 +9,12 @@ import functools
 import logging
 import urllib.parse
 
-from . import causal_loading, coded_state, diffusion, exclusion, gantt, outage, outcome, revisions, same, stale
-from . import precision as precisions
+from . import gantt, same
+from .endpoint import causal_loading, coded_state, exclusion, outage, revisions
+from .forwards import outcome
+from .host import stale
+from .models import diffusion
+from .endpoint import precision as precisions
 from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, Cluster, memory_size, seconds, size
 from .errors import ClusterError, shown
 

@@ -11,7 +11,10 @@ import uuid
 
 import nodes as comfy_nodes
 
-from . import comparison, connection, discovery, nodes, quality_prompt, sidebar, unload
+from . import connection, discovery, nodes
+from .endpoint import unload
+from .node_classes import quality_prompt
+from .ui import comparison, sidebar
 from .checking import report
 from .client import Client
 from .errors import ClusterError

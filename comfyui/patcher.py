@@ -12,12 +12,18 @@ import torch
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from . import batching, boundary, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
-from . import causal, hook_conditions, local_layers, progress, speed, versions
-from .base_patcher import ClusterPatcher
+from . import boundary, bypass, inside, late, lora, recording, refuse, sharing
+from .endpoint import precision
+from .handwritten import lora_shapes
+from .sampling import batching, forms
+from .weights import merging
+from .handwritten import causal
+from .host import progress, speed, versions
+from .sampling import hook_conditions, local_layers
+from .models.base_patcher import ClusterPatcher
 from .deferred import windows
 from .errors import ClusterError, shown
-from .lora_hooks import HookLoras
+from .handwritten.lora_hooks import HookLoras
 from .recording import reading
 from .remote import RemoteModel, Run, end, tokens
 

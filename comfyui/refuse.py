@@ -12,7 +12,7 @@ from __future__ import annotations
 import comfy.model_sampling
 from comfy.patcher_extension import WrappersMP
 
-from . import culprit, easycache, speed
+from .host import culprit, easycache, speed
 from .errors import ClusterError, NeedsLocalModel
 
 WAY_OUT = "remove the node that adds it, or use a local MODEL"

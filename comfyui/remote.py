@@ -25,8 +25,14 @@ import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
-from . import easycache, inputs, inside, interrupt, late, lora, outcome, precision, refuse, released, replicas, speed, wire
-from . import entries, forward_cache, outage, provenance, uploads
+from . import inside, late, lora, refuse, wire
+from .endpoint import precision, released
+from .forwards import outcome, replicas
+from .handwritten import inputs
+from .host import easycache, interrupt, speed
+from .endpoint import outage, uploads
+from .forwards import forward_cache
+from .host import entries, provenance
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable
 

@@ -19,9 +19,9 @@ import torch
 
 import comfy.model_management
 
-from . import borrowing
+from .host import borrowing
 from .errors import ClusterError
-from .machine import is_local
+from .endpoint.machine import is_local
 
 log = logging.getLogger("distorch")
 

@@ -11,7 +11,8 @@ import torch
 
 import folder_paths
 
-from . import forms, wire
+from . import wire
+from .sampling import forms
 from .errors import ClusterError, shown
 from .remote import unpadded
 

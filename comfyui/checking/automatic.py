@@ -13,12 +13,13 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ..lookahead import files, graph, payload, plan, queued
+from ..lookahead import files, payload, queued
 from ..lookahead.channel import Message
 from ..lookahead.forecast import Pace
 from ..lookahead.pool import Job
 from ..lookahead.queued import Queued
 from ..lookahead.state import MAX_WARM_UP_SECONDS, State
+from ..prompts import graph, plan
 from . import model_changes, repeat, status, verdict
 from .store import PC, Outcome, open_store
 from .verdict import Verdict

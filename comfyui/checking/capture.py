@@ -14,11 +14,13 @@ from typing import Any
 
 from comfy.patcher_extension import WrappersMP
 
-from .. import known_code, values
-from ..lookahead import files, graph, payload
+from ..host import values
+from ..lookahead import files, payload
 from ..lookahead.local import Inputs, Outputs
-from ..lookahead.plan import INPUT_NODE, Mode
 from ..lookahead.queued import Queued, Running
+from ..prompts import graph
+from ..prompts.plan import INPUT_NODE, Mode
+from ..sampling import known_code
 from . import model_changes, verdict
 from .automatic import Checker, ModelFile, Reference, identify_file
 from .repeat import Forward

@@ -16,7 +16,7 @@ from typing import Any
 import comfy.samplers
 import torch
 
-from .. import known_code
+from ..sampling import known_code
 
 WRAPPER_KEY = "distorch-check"
 SAMPLED_VALUES = 16  # of each tensor of a LoRA

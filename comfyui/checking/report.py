@@ -22,8 +22,10 @@ from typing import Any
 
 import torch
 
-from .. import boundary, connection, machine, nodes, user_settings
+from .. import boundary, connection, nodes
+from ..endpoint import machine
 from ..errors import ClusterError
+from ..host import user_settings
 from ..lookahead.process import CHILD_VARIABLE
 from . import store
 from .report_redaction import redact

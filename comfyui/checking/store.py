@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 import folder_paths
 
-from .. import private_file
+from ..host import private_file
 
 log = logging.getLogger("distorch")
 

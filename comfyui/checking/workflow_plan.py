@@ -9,9 +9,10 @@ import dataclasses
 from collections.abc import Collection, Iterable
 
 from ..errors import ClusterError
-from ..lookahead import graph, plan, substitution
-from ..lookahead.graph import Link, Prompt, ancestors, links
-from ..lookahead.plan import Catalog, Mode, Plan
+from ..lookahead import substitution
+from ..prompts import graph, plan
+from ..prompts.graph import Link, Prompt, ancestors, links
+from ..prompts.plan import Catalog, Mode, Plan
 
 
 @dataclasses.dataclass(frozen=True)

@@ -11,13 +11,14 @@ from typing import Any
 
 import torch
 
-from .. import quality_timer
 from ..errors import ClusterError
-from ..forward_cache import Send
-from ..lookahead import graph, local
+from ..forwards.forward_cache import Send
+from ..lookahead import local
 from ..lookahead.fallback import Call
 from ..lookahead.local import Evaluator, Inputs, Outputs
 from ..lookahead.replay import Owner, Replay
+from ..node_classes import quality_timer
+from ..prompts import graph
 from ..remote import Request
 from .workflow_measures import Step, Times, find_loading_seconds
 from .workflow_plan import Repetition

@@ -15,13 +15,17 @@ from typing import Any
 import comfy.model_management
 import execution
 
-from .. import forward_cache, nodes, outage, quality_report
+from .. import nodes
+from ..endpoint import outage
 from ..errors import ClusterError
-from ..lookahead import catalog, files, graph, machines, queued, schedule, settings, switch
+from ..forwards import forward_cache
+from ..lookahead import catalog, files, machines, queued, schedule, settings, switch
 from ..lookahead.fallback import Call
 from ..lookahead.local import Evaluator, Inputs, Outputs, Unavailable, run_now
-from ..lookahead.plan import Mode
 from ..lookahead.turn import Turn
+from ..node_classes import quality_report
+from ..prompts import graph
+from ..prompts.plan import Mode
 from . import store
 from . import workflow_measures as measures
 from .workflow_plan import Repetition, choose_repetition

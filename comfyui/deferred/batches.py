@@ -20,10 +20,11 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import CallbacksMP, WrappersMP
 
-from .. import cluster, forms, known_code, remote
-from ..known_code import OWN_WRAPPER, is_comfyui_code
+from .. import cluster, remote
 from ..recording import deferral
 from ..recording.deployment import Branch, Deployment, RecordedForward
+from ..sampling import forms, known_code
+from ..sampling.known_code import OWN_WRAPPER, is_comfyui_code
 from . import arguments, pacing
 
 MIN_BATCHES = 2  # in flight if memory allows, however many forwards each has

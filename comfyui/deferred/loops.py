@@ -16,10 +16,11 @@ from typing import Any
 
 import torch
 
-from .. import boundary, known_code
-from ..known_code import is_comfyui_code
+from .. import boundary
 from ..recording.deployment import Deployment
 from ..recording.overrides import override
+from ..sampling import known_code
+from ..sampling.known_code import is_comfyui_code
 from . import prefetch
 from .prefetch import Probe
 

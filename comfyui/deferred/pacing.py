@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from .. import replicas
 from ..cluster import Target
+from ..forwards import replicas
 
 FORWARDS_PER_REPLICA = 2  # one is computed while the other is recorded or transferred
 MAX_FORWARDS = 12  # the client has 16 threads, and needs some for other requests

@@ -18,10 +18,12 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import batching, boundary, easycache, forms, known_code, refuse
+from .. import boundary, refuse
 from ..errors import shown
-from ..known_code import is_comfyui_code
-from ..step_pairs import PAIR, Point
+from ..host import easycache
+from ..sampling import batching, forms, known_code
+from ..sampling.known_code import is_comfyui_code
+from ..sampling.step_pairs import PAIR, Point
 from . import batches
 from .batches import Options
 

@@ -16,10 +16,11 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from .. import boundary, forms, known_code, recording
+from .. import boundary, recording
 from ..errors import shown
-from ..known_code import is_comfyui_code
 from ..recording.overrides import override_method
+from ..sampling import forms, known_code
+from ..sampling.known_code import is_comfyui_code
 from . import batches
 
 ARGUMENTS = 6  # of the handler's execute: calc_cond_batch, model, conditions, latent, timestep and options

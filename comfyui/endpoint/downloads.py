@@ -13,9 +13,10 @@ from typing import Any
 
 import torch
 
-from . import outage, wire
-from .client import PATIENCE_SECONDS, Call, Client
-from .errors import ClusterError
+from .. import wire
+from ..client import PATIENCE_SECONDS, Call, Client
+from ..errors import ClusterError
+from . import outage
 from .meter import Meter, run_interruptibly
 
 RANGE_BYTES = 32 << 20  # of one request: the coordinator's limit, and a whole number of any format's blocks

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from .client import Client
-from .errors import ClusterError
+from ..client import Client
+from ..errors import ClusterError
 
 VARIABLE = "DISTORCH_LOCAL_NODES"  # names of nodes on this machine, where addresses cannot tell (containers); "none"
 REFRESH_SECONDS = 30.0  # an agent may start after ComfyUI

@@ -13,8 +13,9 @@ from typing import TypeVar
 
 import comfy.model_management
 
-from . import cluster, interrupt, late
-from .client import Call
+from .. import cluster, late
+from ..client import Call
+from ..host import interrupt
 
 log = logging.getLogger("distorch")
 

@@ -19,9 +19,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-from . import late, running_prompt, user_settings
-from .client import PATIENCE_SECONDS, Call, Client
-from .errors import ClusterError, Unreachable
+from .. import late
+from ..client import PATIENCE_SECONDS, Call, Client
+from ..errors import ClusterError, Unreachable
+from ..host import running_prompt, user_settings
 from .meter import run_interruptibly
 
 log = logging.getLogger("distorch")

@@ -9,8 +9,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from . import released, speed
-from .errors import ClusterError
+from ..errors import ClusterError
+from ..host import speed
+from . import released
 
 COMFYUI, EXACT, FASTEST = "comfyui", "exact", "fastest"
 FIELDS = ("precision", "kernels")  # of a spec; coordinators of earlier releases refuse them

@@ -9,7 +9,7 @@ must not change.
 
 from __future__ import annotations
 
-from .errors import ClusterError
+from ..errors import ClusterError
 
 _UNKNOWN_ROUTE = "there is no route "
 _UNKNOWN_FIELD = 'unknown field "{}"'

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from .cluster import Cluster
-from .errors import ClusterError
+from ..cluster import Cluster
+from ..errors import ClusterError
 
 _ids: dict[tuple[str, str], str] = {}  # the file that a name meant last, by folder and name
 

@@ -14,8 +14,8 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from . import boundary, connection
-from .errors import ClusterError
+from .. import boundary, connection
+from ..errors import ClusterError
 
 log = logging.getLogger("distorch")
 

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 
-from . import wire
+from .. import wire
 
 if TYPE_CHECKING:
-    from .remote import Request
+    from ..remote import Request
 
 Send = Callable[[], list[torch.Tensor]]
 

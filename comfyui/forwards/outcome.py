@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from . import coded_state, machine
-from .gain import timing, wording
+from ..endpoint import coded_state, machine
+from ..gain import timing, wording
 
 
 def _parse(metadata: dict[str, str], key: str, kind: type) -> Any:

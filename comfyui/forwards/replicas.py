@@ -22,12 +22,12 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .client import Call
-from .errors import ClusterError
-from .wire import Malformed
+from ..client import Call
+from ..errors import ClusterError
+from ..wire import Malformed
 
 if TYPE_CHECKING:
-    from .cluster import Cluster, Target
+    from ..cluster import Cluster, Target
 
 log = logging.getLogger("distorch")
 

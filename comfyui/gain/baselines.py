@@ -17,8 +17,9 @@ import comfy.model_management
 import folder_paths
 import torch
 
-from .. import connection, private_file
-from ..lookahead import graph
+from .. import connection
+from ..host import private_file
+from ..prompts import graph
 
 log = logging.getLogger("distorch")
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ..lookahead import graph, moves, plan
+from ..prompts import graph, moves, plan
 
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 MODEL_EXTENSIONS = (*moves.EXTENSIONS, ".ckpt", ".pt", ".pth", ".bin", ".onnx")

@@ -9,7 +9,7 @@ import collections
 import dataclasses
 from collections.abc import Callable, Iterable
 
-from ..lookahead import graph
+from ..prompts import graph
 from . import keys
 from .baselines import Baselines
 from .timing import PromptTime

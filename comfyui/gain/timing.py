@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ..lookahead import graph
+from ..prompts import graph
 from . import keys
 from .baselines import Baselines
 

@@ -16,10 +16,10 @@ from typing import Any
 
 import torch
 
-from . import refuse
-from .causal_loading import STATE
-from .errors import ClusterError
-from .remote import Forward, RemoteModel, Row, Run, gather
+from .. import refuse
+from ..endpoint.causal_loading import STATE
+from ..errors import ClusterError
+from ..remote import Forward, RemoteModel, Row, Run, gather
 
 SAMPLER = "sample_ar_video"
 OTHER_SAMPLER = "a causal model without Sampler AR Video"

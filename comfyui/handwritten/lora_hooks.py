@@ -9,10 +9,11 @@ import collections
 import threading
 from typing import TYPE_CHECKING, Any
 
-from . import lora, lora_shapes
+from .. import lora
+from . import lora_shapes
 
 if TYPE_CHECKING:
-    from .remote import RemoteModel
+    from ..remote import RemoteModel
 
 MAX_LORAS = 16  # of a deployment
 

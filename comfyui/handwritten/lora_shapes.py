@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from . import inside, lora
+from .. import inside, lora
 
 if TYPE_CHECKING:
-    from .remote import RemoteModel
+    from ..remote import RemoteModel
 
 log = logging.getLogger("distorch")
 

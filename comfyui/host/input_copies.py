@@ -22,7 +22,7 @@ from typing import Any
 
 import folder_paths
 
-from . import boundary
+from .. import boundary
 
 FOLDER = "distorch-inputs"
 DELETED = ".deleted"  # ends the name of a folder that is being deleted

@@ -15,7 +15,7 @@ from typing import Any
 
 import comfy.model_management
 
-from . import boundary
+from .. import boundary
 
 POLL_SECONDS = 0.1  # for deadlines, and for a flag that was set in another way
 

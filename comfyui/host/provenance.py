@@ -42,6 +42,7 @@ _CONSTANT_TYPES = (bool, int, float, str, tuple, list, dict, set, type(None))
 _OPERATORS = {f"__{kind}{name}__" for name in ("add", "sub", "mul", "truediv", "matmul", "pow") for kind in ("", "r", "i")}
 _OPERATORS |= {"__neg__", "__getitem__", "__setitem__"}
 _IGNORED_METHODS = frozenset(dir(torch.nn.Module)) - {"forward", "__call__"}
+_PACKAGE_FOLDER = os.path.dirname(os.path.realpath(__file__))  # the rest of the pack lies beside it
 # The embedded Python of ComfyUI's Windows build names these files without a folder.
 _STANDARD_WRAPPERS = ("contextlib.py", "functools.py")
 
@@ -267,7 +268,7 @@ def _find_origin(file: str) -> str:
     if not file or file.startswith("<"):
         return PACK if file and not file.startswith("<frozen") else TORCH
     path = os.path.realpath(file)
-    for origin, sibling in ((COMFYUI, comfy.utils.__file__), (DISTORCH, __file__), (TORCH, torch.__file__)):
+    for origin, sibling in ((COMFYUI, comfy.utils.__file__), (DISTORCH, _PACKAGE_FOLDER), (TORCH, torch.__file__)):
         if _is_beside(path, sibling):
             return origin
     root = os.path.dirname(os.path.dirname(os.path.realpath(comfy.utils.__file__)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import sys
 
-from .boundary.entry import parse_version
+from ..boundary.entry import parse_version
 
 # The oldest and the newest release that tests/real has run in. Later patch releases count as tested.
 OLDEST = (0, 3, 64)

@@ -16,8 +16,8 @@ from typing import Any
 import folder_paths
 import nodes
 
+from ..prompts.plan import NodeClass
 from . import files
-from .plan import NodeClass
 
 ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself
 REVIEWED_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "reviewed_packs.json")

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from ..prompts.plan import Mode, Plan
 from . import answers, schedule
 from .forecast import HERE, Pace
-from .plan import Mode, Plan
 from .pool import Job, Purpose
 from .queued import Queued, Running
 from .state import State

@@ -20,18 +20,19 @@ from typing import Any
 
 import folder_paths
 
-from .. import nodes, replicas
+from .. import nodes
 from ..checking.automatic import Checker
 from ..errors import ClusterError
+from ..forwards import replicas
 from ..gain.queues import Queues
+from ..prompts.graph import Prompt
+from ..prompts.plan import Mode
 from . import catalog, choices, files, memory, overview, payload, queued, schedule, settings
 from .answers import Answers, RecentParts
 from .channel import Message
 from .forecast import HERE, Pace
-from .graph import Prompt
 from .local import Held
 from .machines import NODES_SECONDS, Household, Survey
-from .plan import Mode
 from .pool import Job, Purpose, backoff_seconds
 from .process import Child
 from .queued import Queued, Running

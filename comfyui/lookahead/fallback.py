@@ -20,8 +20,9 @@ from typing import Any
 import comfy.model_management
 import execution
 
-from .. import late, outage
-from . import graph
+from .. import late
+from ..endpoint import outage
+from ..prompts import graph
 from .local import Evaluator, Inputs, Outputs, Unavailable
 from .queued import Queued
 from .substitution import Substitution

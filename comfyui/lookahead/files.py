@@ -13,9 +13,10 @@ from typing import Any
 
 import folder_paths
 
-from .. import loaders, nodes
+from .. import nodes
 from ..errors import ClusterError
-from . import graph, moves, plan
+from ..node_classes import loaders
+from ..prompts import graph, moves, plan
 
 MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
 EMBEDDING = re.compile(r"embedding:([^\s,:()]+)")

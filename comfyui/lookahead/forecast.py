@@ -16,7 +16,7 @@ import statistics
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from .plan import Plan
+from ..prompts.plan import Plan
 
 HERE = ""  # in place of a PC's name: ComfyUI itself, with its own model or the first replica
 MAX_KINDS = 64

@@ -14,14 +14,15 @@ from typing import Any
 
 import execution
 
-from .. import forward_cache
 from ..checking import status
 from ..checking.capture import Observer
 from ..checking.workflow_results import open_results
 from ..checking.workflow_turn import CheckTurn
-from . import cache_keys, graph, queued
+from ..forwards import forward_cache
+from ..prompts import graph
+from ..prompts.plan import Mode
+from . import cache_keys, queued
 from .dispatcher import Dispatcher
-from .plan import Mode
 from .queued import Running
 from .substituter import Substituter
 from .turn import Turn

@@ -19,8 +19,9 @@ import nodes
 import torch
 from comfy_execution.graph import DynamicPrompt, get_input_info
 
-from .. import values
-from . import catalog, files, graph, memory
+from ..host import values
+from ..prompts import graph
+from . import catalog, files, memory
 
 Outputs = list[list[Any]]  # the values of each socket
 Inputs = dict[str, Any]  # the values of each input, as ComfyUI's get_input_data returns them

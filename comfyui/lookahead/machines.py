@@ -10,10 +10,13 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .. import machine, nodes, parts, replicas
+from .. import nodes
 from ..checking.store import PC, identify_pc, open_store
+from ..endpoint import machine
 from ..errors import ClusterError
-from . import graph, plan
+from ..forwards import replicas
+from ..models import parts
+from ..prompts import graph, plan
 
 NODES_SECONDS = 5.0  # between two readings of the cluster's PCs
 REPLICAS_SECONDS = 1.0  # between two attempts to list replicas

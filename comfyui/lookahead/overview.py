@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from .. import replicas
+from ..forwards import replicas
+from ..prompts.plan import Mode
 from . import choices, reasons
 from .forecast import HERE
-from .plan import Mode
 from .queued import Queued
 from .state import State
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import torch
 
-from .. import interrupt
 from ..client import Call, Client
 from ..connection import Connection
 from ..errors import ClusterError, Unreachable
-from ..forward_cache import Send
+from ..forwards.forward_cache import Send
+from ..host import interrupt
 from ..recording.deployment import RecordedForward
 from ..remote import Request
 from .channel import MAX_PAYLOAD_BYTES, Message

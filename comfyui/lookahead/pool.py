@@ -13,10 +13,10 @@ from collections.abc import Callable
 from typing import Any
 
 from ..cluster import memory_size
+from ..prompts.plan import Cut, Plan
 from .answers import Answers
 from .channel import Message
 from .forecast import Pace
-from .plan import Cut, Plan
 
 log = logging.getLogger("distorch")
 

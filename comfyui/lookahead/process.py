@@ -17,8 +17,10 @@ import threading
 from collections.abc import Callable
 from typing import IO, Any
 
-from .. import connection, job_object, machine
+from .. import connection
 from ..client import Client
+from ..endpoint import machine
+from ..host import job_object
 from . import channel
 from .channel import Message
 from .relay import Relay

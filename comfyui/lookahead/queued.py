@@ -9,12 +9,13 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .. import progress
-from . import graph, memory, payload, plan, substitution
+from ..host import progress
+from ..prompts import graph, plan
+from ..prompts.graph import Prompt
+from ..prompts.plan import Cut, Mode, Plan
+from . import memory, payload, substitution
 from .channel import Message
 from .forecast import Pace
-from .graph import Prompt
-from .plan import Cut, Mode, Plan
 from .pool import Job
 
 if TYPE_CHECKING:

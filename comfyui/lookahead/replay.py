@@ -14,10 +14,11 @@ from typing import Protocol
 
 import torch
 
-from .. import replicas, wire
+from .. import wire
 from ..client import Call
 from ..errors import ClusterError
-from ..forward_cache import Send
+from ..forwards import replicas
+from ..forwards.forward_cache import Send
 from ..remote import Request
 from .answers import Answer
 from .pool import Job

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple
 
-from .graph import Link, Prompt, ancestors, describe_node, links
-from .plan import CHAINING_CLASSES, Plan, is_chained
+from ..prompts.graph import Link, Prompt, ancestors, describe_node, links
+from ..prompts.plan import CHAINING_CLASSES, Plan, is_chained
 
 MAX_KEYS = 1024
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import dataclasses
 import logging
 
-from . import graph
-from .plan import Plan
+from ..prompts import graph
+from ..prompts.plan import Plan
 from .pool import Job, backoff_seconds
 
 log = logging.getLogger("distorch")

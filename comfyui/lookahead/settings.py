@@ -12,7 +12,8 @@ from typing import Any
 
 import folder_paths
 
-from .. import connection, user_settings
+from .. import connection
+from ..host import user_settings
 from ..setup import data_dirs
 from . import catalog
 from .catalog import Catalog, Permissions

@@ -13,12 +13,13 @@ import heapq
 from collections.abc import Callable
 from typing import Any
 
-from . import plan, queued, schedule
+from ..prompts import plan
+from ..prompts.plan import Mode, Plan
+from . import queued, schedule
 from .catalog import Catalog, Imports
 from .forecast import HERE, Forecast
 from .local import Held
 from .machines import Demand, Household, Machines, Models
-from .plan import Mode, Plan
 from .pool import Job, Pool, Purpose
 from .queued import Queued, Running
 from .setbacks import Setbacks

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from ..prompts.graph import Prompt, Rewritten
+from ..prompts.plan import Plan
 from . import substitution
-from .graph import Prompt, Rewritten
-from .plan import Plan
 from .queued import Queued
 from .served import Served
 from .substitution import Placement, Substitution

@@ -14,10 +14,10 @@ import dataclasses
 from collections.abc import Collection
 from typing import Any
 
-from . import graph
-from .graph import Node, Prompt, ancestors, links
-from .moves import DIFFUSION_LOADERS
-from .plan import Mode, Plan, replace_loader
+from ..prompts import graph
+from ..prompts.graph import Node, Prompt, ancestors, links
+from ..prompts.moves import DIFFUSION_LOADERS
+from ..prompts.plan import Mode, Plan, replace_loader
 
 STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # an unconnected node that only has a key
 

@@ -13,9 +13,10 @@ import logging
 from collections.abc import Container
 
 from .. import cluster
-from . import graph, schedule
+from ..prompts import graph
+from ..prompts.plan import Mode, Plan
+from . import schedule
 from .forecast import Forecast
-from .plan import Mode, Plan
 from .pool import Job, Purpose
 
 log = logging.getLogger("distorch")

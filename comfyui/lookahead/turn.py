@@ -15,12 +15,13 @@ import comfy.model_management
 import execution
 from comfy_execution import progress
 
-from .. import forward_cache, replicas
-from . import files, graph, local, machines
+from ..forwards import forward_cache, replicas
+from ..prompts import graph
+from ..prompts.plan import INPUT_NODE, Mode
+from . import files, local, machines
 from .dispatcher import Dispatcher
 from .fallback import Call, Fallback
 from .local import Evaluator, Held, Inputs, Outputs, Unavailable
-from .plan import INPUT_NODE, Mode
 from .pool import Job
 from .queued import Queued, Running
 from .replay import Replay

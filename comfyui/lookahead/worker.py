@@ -21,10 +21,12 @@ import execution
 import folder_paths
 import nodes
 
-from .. import forward_cache, replicas, sharing
 from .. import nodes as our_nodes
+from .. import sharing
 from ..checking import repeat
-from . import cache_keys, channel, graph, machines, memory, payload, plan, stand_ins
+from ..forwards import forward_cache, replicas
+from ..prompts import graph, plan
+from . import cache_keys, channel, machines, memory, payload, stand_ins
 from .channel import Message
 from .pipe_client import Naming, PipeClient
 

@@ -9,9 +9,9 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+from ..prompts.plan import Plan
 from ..recording.deployment import RecordedTarget
 from .machines import Demand, Machines, Models
-from .plan import Plan
 
 MAX_WORKFLOWS = 4
 

@@ -14,11 +14,12 @@ from typing import Any
 import comfy.model_patcher
 import torch
 
-from . import exporting, refuse
-from .errors import shown
-from .merging import Merger
-from .recording import calls
-from .weight_patches import keep_weight
+from .. import refuse
+from ..errors import shown
+from ..recording import calls
+from ..weights import exporting
+from ..weights.merging import Merger
+from ..weights.weight_patches import keep_weight
 
 _keyframe_lock = threading.Lock()  # the conditions of a step run in threads, and share their keyframes
 

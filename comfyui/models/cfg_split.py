@@ -9,9 +9,9 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from . import boundary
+from .. import boundary
+from ..recording.overrides import override
 from .base_patcher import ClusterPatcher
-from .recording.overrides import override
 
 log = logging.getLogger("distorch")
 

@@ -13,14 +13,15 @@ import comfy.model_detection
 import comfy.model_management
 import torch
 
-from . import causal_loading, coded_state, exclusion, inside, outage, patcher, precision
-from .causal import CausalModel
-from .client import Call
-from .cluster import MODEL_FOLDERS, Cluster, Target
-from .errors import ClusterError, Unreachable
-from .recording import headers, loading
-from .recording.deployment import Deployment
-from .remote import RemoteModel
+from .. import inside, patcher
+from ..client import Call
+from ..cluster import MODEL_FOLDERS, Cluster, Target
+from ..endpoint import causal_loading, coded_state, exclusion, outage, precision
+from ..errors import ClusterError, Unreachable
+from ..handwritten.causal import CausalModel
+from ..recording import headers, loading
+from ..recording.deployment import Deployment
+from ..remote import RemoteModel
 
 log = logging.getLogger("distorch")
 

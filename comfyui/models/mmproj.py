@@ -13,10 +13,10 @@ from typing import Any
 
 import torch
 
-from . import recording
-from .cluster import Cluster
-from .errors import ClusterError
-from .recording import gguf_encoders, headers
+from .. import recording
+from ..cluster import Cluster
+from ..errors import ClusterError
+from ..recording import gguf_encoders, headers
 
 log = logging.getLogger("distorch")
 

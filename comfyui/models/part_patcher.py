@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from ..errors import shown
+from ..weights.merging import Merger
 from . import vae_batches
 from .base_patcher import ClusterPatcher
-from .errors import shown
-from .merging import Merger
 
 MERGER = "distorch_merger"  # an attachment, which all clones of a patcher share
 

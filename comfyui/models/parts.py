@@ -16,13 +16,16 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from . import entries, merging, recording, vae_batches
-from .deferred import loops, prefetch
-from .entries import Runner
-from .errors import NeedsLocalModel, for_comfyui, shown
+from .. import recording
+from ..deferred import loops, prefetch
+from ..errors import NeedsLocalModel, for_comfyui, shown
+from ..host import entries
+from ..host.entries import Runner
+from ..recording import loading
+from ..recording.deployment import Deployment, NoRoom
+from ..weights import merging
+from . import vae_batches
 from .part_patcher import MERGER, PartPatcher
-from .recording import loading
-from .recording.deployment import Deployment, NoRoom
 
 log = logging.getLogger("distorch")
 

@@ -18,10 +18,10 @@ from typing import Any, Callable
 
 import torch
 
-from . import known_code
-from .deferred import loops, prefetch
-from .recording import loading
-from .recording.deployment import Deployment
+from ..deferred import loops, prefetch
+from ..recording import loading
+from ..recording.deployment import Deployment
+from ..sampling import known_code
 
 log = logging.getLogger("distorch")
 

@@ -14,11 +14,13 @@ import comfy.utils
 import folder_paths
 import nodes as comfy_nodes
 
-from . import coded_state, diffusion, exclusion, mmproj, nodes, parts, precision, revisions, same
-from .cluster import NOTHING, Target, deployment_name, memory_size
-from .errors import ClusterError, NeedsLocalModel, shown
-from .recording import encoder_dtypes, headers, loading
-from .recording.deployment import Deployment
+from .. import nodes, same
+from ..cluster import NOTHING, Target, deployment_name, memory_size
+from ..endpoint import coded_state, exclusion, precision, revisions
+from ..errors import ClusterError, NeedsLocalModel, shown
+from ..models import diffusion, mmproj, parts
+from ..recording import encoder_dtypes, headers, loading
+from ..recording.deployment import Deployment
 
 NO_FILE = "(none)"
 NO_FILES = "(no files)"

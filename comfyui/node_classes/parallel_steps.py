@@ -14,9 +14,9 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import known_code, step_pairs
-from .deferred.steps import KEY, Evaluator
-from .nodes import CATEGORY
+from ..deferred.steps import KEY, Evaluator
+from ..nodes import CATEGORY
+from ..sampling import known_code, step_pairs
 
 # The deterministic single-step samplers that read only the model's result.
 SAMPLERS = ("euler", "ddim", "heun", "heunpp2", "dpm_2", "exp_heun_2_x0")

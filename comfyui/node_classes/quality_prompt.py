@@ -12,10 +12,10 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
-from . import coded_state
-from .cluster import DEPLOYMENT
-from .errors import ClusterError
-from .lookahead.graph import MODEL_TYPES, Prompt, ancestors, describe_node, links
+from ..cluster import DEPLOYMENT
+from ..endpoint import coded_state
+from ..errors import ClusterError
+from ..prompts.graph import MODEL_TYPES, Prompt, ancestors, describe_node, links
 
 TIMER, REPORT = "DistorchTimeSampling", "DistorchCompareRenderings"
 PARALLEL_STEPS = "DistorchParallelSteps"

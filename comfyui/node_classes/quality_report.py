@@ -16,9 +16,10 @@ import folder_paths
 import torch
 from PIL import Image
 
-from . import nodes, outage, wire
-from .cluster import lacks_route, seconds
-from .errors import ClusterError, shown
+from .. import nodes, wire
+from ..cluster import lacks_route, seconds
+from ..endpoint import outage
+from ..errors import ClusterError, shown
 from .quality_prompt import EXACT, METHOD, timer_key
 from .quality_timer import take_seconds
 

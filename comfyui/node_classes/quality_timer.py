@@ -15,7 +15,9 @@ from typing import Any
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from . import hook_conditions, nodes, replicas
+from .. import nodes
+from ..forwards import replicas
+from ..sampling import hook_conditions
 
 log = logging.getLogger("distorch")
 

@@ -19,15 +19,18 @@ import comfy.model_patcher
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import boundary, entries, loaders, nodes, patcher, precision, refuse, speed, stale, uploads
-from .errors import ClusterError, NeedsLocalModel, shown
-from .module_copies import FP8_DTYPES, ChooseDtype, Copies
-from .part_patcher import PartPatcher
-from .recording import loading
-from .recording.api import WEIGHT_DTYPES
-from .recording.calls import CPU
-from .recording.deployment import Deployment
-from .weight_guard import WeightGuard
+from .. import boundary, nodes, patcher, refuse
+from ..endpoint import precision, uploads
+from ..errors import ClusterError, NeedsLocalModel, shown
+from ..host import entries, speed, stale
+from ..models.part_patcher import PartPatcher
+from ..recording import loading
+from ..recording.api import WEIGHT_DTYPES
+from ..recording.calls import CPU
+from ..recording.deployment import Deployment
+from ..weights.module_copies import FP8_DTYPES, ChooseDtype, Copies
+from ..weights.weight_guard import WeightGuard
+from . import loaders
 
 log = logging.getLogger("distorch")
 

@@ -17,8 +17,9 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import uploads, wire
+from .. import wire
 from ..client import Call, Client, digest
+from ..endpoint import uploads
 from . import api, calls
 from .ahead import is_equal
 from .graph import Graph, Weight

@@ -16,10 +16,13 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import forward_cache, interrupt, outage, released, remote, sharing, uploads
+from .. import remote, sharing
 from ..client import Call
 from ..cluster import Target
+from ..endpoint import outage, released, uploads
 from ..errors import Cancelled, ClusterError
+from ..forwards import forward_cache
+from ..host import interrupt
 from . import blobs, pack_weights
 from .ahead import ChangingInputs, FirstStepPredictor, Prediction, Predictor
 from .blobs import Blob, GraphBlob

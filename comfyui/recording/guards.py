@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import provenance
+from ..host import provenance
 from .graph import Value
 from .tensors import Remote, root_of
 
@@ -45,7 +45,7 @@ _STATELESS_PACKAGES = frozenset((
     "torch", "einops", "comfy_kitchen", "abc", "collections", "contextlib", "enum", "functools", "importlib",
     "threading", "typing", "weakref", "_weakrefset",
 ))  # fmt: skip
-_OWN_MODULES = tuple(f"{provenance.__package__}.{name}" for name in ("recording.", "provenance", "speed"))
+_OWN_MODULES = (f"{__package__}.", provenance.__name__, f"{provenance.__package__}.speed")
 
 _code_of, _writers_of = operator.attrgetter("__code__"), operator.attrgetter("writers")
 _value_and_type_of = operator.attrgetter("_value", "_type")

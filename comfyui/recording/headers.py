@@ -13,9 +13,10 @@ from typing import Any, Callable
 
 import torch
 
-from .. import downloads, recording, wire
+from .. import recording, wire
 from ..client import PATIENCE_SECONDS
 from ..cluster import Cluster, lacks_route
+from ..endpoint import downloads
 from ..errors import ClusterError
 from . import blobs, gguf_encoders
 from .api import WEIGHT_DTYPES

@@ -22,8 +22,10 @@ from typing import Any, Callable
 
 import torch
 
-from .. import boundary, outage, provenance, recording
+from .. import boundary, recording
 from ..cluster import Cluster
+from ..endpoint import outage
+from ..host import provenance
 from . import dtypes, reuse
 from .headers import File, Reader, path
 from .overrides import MANAGEMENT, override, override_flag, override_method, restore_management, returning

@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import uploads, wire
+from .. import wire
+from ..endpoint import uploads
 from . import blobs, calls, checksums, dirty_flags, snapshots
 from .calls import Call
 from .graph import Input, Value

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import pkgutil
 import sys
 import traceback
 from collections.abc import Iterable
@@ -13,12 +14,13 @@ from types import FrameType
 
 import torch
 
-from .. import culprit
 from ..errors import TYPE_NAMES, NeedsLocalModel
+from ..host import culprit
 
 _PACK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _TORCH = os.path.dirname(torch.__file__) + os.sep
-_OWN_FOLDERS = (_PACK, *(os.path.join(_PACK, name) for name in ("recording", "deferred", "lookahead")), os.path.dirname(traceback.__file__))
+_PACKAGES = [os.path.join(_PACK, module.name) for module in pkgutil.iter_modules([_PACK]) if module.ispkg]
+_OWN_FOLDERS = {_PACK, *_PACKAGES, os.path.dirname(traceback.__file__)}
 _FIX = "remove the node that does this, or load the model with ComfyUI's own loader"
 
 

@@ -18,10 +18,13 @@ import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import easycache, forms, hook_conditions, interrupt, known_code, recording, refuse, replicas, rows
-from .errors import shown
-from .recording.deployment import Deployment
-from .remote import RemoteModel, Run
+from .. import recording, refuse
+from ..errors import shown
+from ..forwards import replicas
+from ..host import easycache, interrupt
+from ..recording.deployment import Deployment
+from ..remote import RemoteModel, Run
+from . import forms, hook_conditions, known_code, rows
 
 log = logging.getLogger("distorch")
 

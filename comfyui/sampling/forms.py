@@ -18,12 +18,15 @@ from typing import Any
 
 import torch
 
-from . import entries, inputs, inside, outage, provenance, recording, refuse, speed
-from .errors import ClusterError, NeedsLocalModel, shown
-from .merging import Merger
-from .recording.deployment import Deployment, NoRoom
-from .recording.tensors import map_tensors
-from .remote import RemoteModel, Run, find_patcher, is_patched, not_compiled
+from .. import inside, recording, refuse
+from ..endpoint import outage
+from ..errors import ClusterError, NeedsLocalModel, shown
+from ..handwritten import inputs
+from ..host import entries, provenance, speed
+from ..recording.deployment import Deployment, NoRoom
+from ..recording.tensors import map_tensors
+from ..remote import RemoteModel, Run, find_patcher, is_patched, not_compiled
+from ..weights.merging import Merger
 
 HAND_WRITTEN, RECORDED = "hand-written", "recorded"
 ATTRIBUTE = "distorch_forms"  # of the BaseModel

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from .refuse import is_weight_hook, list_hooks
+from ..refuse import is_weight_hook, list_hooks
 
 Condition = dict[str, Any]
 

@@ -20,7 +20,9 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import boundary, entries, forms, provenance, refuse
+from .. import boundary, refuse
+from ..host import entries, provenance
+from . import forms
 
 OWN_WRAPPER = "distorch"  # the key of batching.compute
 UNKNOWN_SAMPLING = "the changed sampling code of this ComfyUI"

@@ -15,11 +15,12 @@ from typing import Any
 
 import torch
 
-from . import forms, recording, refuse
-from .errors import ClusterError, NeedsLocalModel
-from .recording import pack_weights
-from .recording.deployment import NoRoom
-from .recording.overrides import override_method
+from .. import recording, refuse
+from ..errors import ClusterError, NeedsLocalModel
+from ..recording import pack_weights
+from ..recording.deployment import NoRoom
+from ..recording.overrides import override_method
+from . import forms
 
 log = logging.getLogger("distorch")
 

@@ -11,7 +11,8 @@ import pathlib
 
 import folder_paths
 
-from .. import connection, private_file
+from .. import connection
+from ..host import private_file
 
 FILE = "distorch-setup.json"
 RESULT_FILES = ("distorch-checks.json", "distorch-times.json")  # of the packages checking and gain

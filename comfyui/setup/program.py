@@ -16,7 +16,7 @@ import re
 import subprocess
 import sys
 
-from ..job_object import CREATION_FLAGS
+from ..host.job_object import CREATION_FLAGS
 
 FOLDER = pathlib.Path(__file__).absolute().parents[1] / "bin"
 MANIFEST = "program.json"

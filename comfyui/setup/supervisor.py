@@ -17,7 +17,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from .. import connection, user_settings
+from .. import connection
+from ..host import user_settings
 from . import marker, program, screens
 from .marker import Marker
 from .pipe import Manager, Reply

@@ -147,7 +147,7 @@ class Recorded:
         model, few = self._unet(NARROW_SDXL, f32, "meta"), self._unet_arguments(NARROW_SDXL, 4, 1, f32)
         file = loading.path(cluster, "diffusion_models", os.path.basename(request["file"]))
         model.load_state_dict(loading.Reader(cluster, f32).read(file)[0], assign=True)
-        self.deployment = self.pack.loaders.create_deployment("diffusion", file.header, {})
+        self.deployment = self.pack.node_classes.loaders.create_deployment("diffusion", file.header, {})
         self.sides["worker"] = lambda: self.pack.recording.call(self.deployment, model, **few, transformer_options={})
         return {}
 

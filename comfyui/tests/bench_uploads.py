@@ -40,7 +40,7 @@ class Uploads(Recorded):
 
     def measure(self, request):
         os.environ["DISTORCH_CONNECTION"] = request["connection"]
-        nn, width, uploads = self.torch.nn, SMALL["hidden_size"], self.pack.uploads
+        nn, width, uploads = self.torch.nn, SMALL["hidden_size"], self.pack.endpoint.uploads
         model = self.pack.nodes.LoadDiffusionModel().load(os.path.basename(request["file"]), "f32", 0.0, "")[0]
         plain = self._count_step_bytes(model, lambda inputs: inputs)
         adapter = nn.ModuleList(

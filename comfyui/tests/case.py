@@ -21,8 +21,8 @@ SHORT_LIMITS = (
     "comfyui.cluster.FIRST_SECONDS",
     "comfyui.cluster.LIST_TIMEOUT",
     "comfyui.late.LONG_SECONDS",
-    "comfyui.machine.TIMEOUT_SECONDS",
-    "comfyui.replicas.TIMEOUT_SECONDS",
+    "comfyui.endpoint.machine.TIMEOUT_SECONDS",
+    "comfyui.forwards.replicas.TIMEOUT_SECONDS",
 )
 
 

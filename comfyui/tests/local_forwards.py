@@ -9,10 +9,11 @@ from unittest import mock
 
 from local_backend import LocalBackend
 
-from comfyui import remote, replicas
+from comfyui import remote
 from comfyui.client import Call
 from comfyui.cluster import Target
 from comfyui.errors import ClusterError
+from comfyui.forwards import replicas
 from comfyui.recording import deployment
 
 

@@ -5,8 +5,8 @@
 
 import types
 
-from comfyui.lookahead import plan as plans
-from comfyui.lookahead.plan import Mode, NodeClass
+from comfyui.prompts import plan as plans
+from comfyui.prompts.plan import Mode, NodeClass
 
 
 def pure(*outputs, **fields):

@@ -28,12 +28,16 @@ from comfy import LocalOnly, context_windows
 from test_loaders import FakeCluster
 
 import comfyui
-from comfyui import borrowing, boundary, input_copies, interrupt, literals, lookahead, run_on_cluster, sidebar, unload
+from comfyui import boundary, lookahead
 from comfyui.boundary import Feature, inspection
 from comfyui.boundary.entry import Use, declare
 from comfyui.deferred import loops, windows
+from comfyui.endpoint import unload
 from comfyui.errors import NeedsLocalModel
+from comfyui.host import borrowing, input_copies, interrupt, literals
+from comfyui.node_classes import run_on_cluster
 from comfyui.recording import dirty_flags, loading, overrides, recorder, reuse
+from comfyui.ui import sidebar
 
 PACK = pathlib.Path(comfyui.__file__).parent
 CHECKED = [entry for entry in boundary.ENTRIES if entry.feature]

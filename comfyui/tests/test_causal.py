@@ -21,8 +21,12 @@ from comfy.patcher_extension import WrappersMP
 from comfy.samplers import Guider
 from test_lora import LoRAAdapter
 
-from comfyui import causal, diffusion, easycache, nodes, outage, remote, wire
+from comfyui import nodes, remote, wire
 from comfyui.cluster import DEMO, Listing
+from comfyui.endpoint import outage
+from comfyui.handwritten import causal
+from comfyui.host import easycache
+from comfyui.models import diffusion
 from comfyui.recording import headers
 
 PREDICT, FORWARD = server.predict, server.Handler.forward
@@ -105,7 +109,7 @@ class FakeCluster(case.Connected):
 
     def test_each_row_has_a_cache_and_asks_for_no_replica(self):
         model, x = with_options(self.causal, ar_config={"initial_latent": noise(1)}), noise(3, batch=2)
-        with mock.patch("comfyui.replicas.demand") as demand:
+        with mock.patch("comfyui.forwards.replicas.demand") as demand:
             got = sample(model, x)
         demand.assert_not_called()
         self.assertEqual(len({cache for cache, _ in self.states}), 2)

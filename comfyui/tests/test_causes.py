@@ -17,7 +17,8 @@ import server
 import torch
 from case import Connected
 
-from comfyui import client, cluster, errors, inside, nodes, recording, released, wire
+from comfyui import client, cluster, errors, inside, nodes, recording, wire
+from comfyui.endpoint import released
 
 CAUSES = json.loads((pathlib.Path(__file__).parent / "testdata" / "causes.json").read_text())
 

@@ -21,7 +21,8 @@ import torch
 
 import comfy.model_management as mm
 from comfy.samplers import Guider
-from comfyui import client, connection, interrupt, nodes, wire
+from comfyui import client, connection, nodes, wire
+from comfyui.host import interrupt
 from comfyui.demo import DemoText
 from real.processes import free_port
 

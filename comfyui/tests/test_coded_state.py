@@ -11,7 +11,9 @@ from unittest import mock
 import test_outcome
 import test_recorded
 
-from comfyui import diffusion, nodes, outcome
+from comfyui import nodes
+from comfyui.forwards import outcome
+from comfyui.models import diffusion
 from comfyui.recording import headers
 
 

@@ -22,7 +22,9 @@ import test_cluster
 import torch
 from test_cluster import kohya, patches, sample
 
-from comfyui import client, cluster, comparison, connection, machine, nodes, unload, wire
+from comfyui import client, cluster, connection, nodes, wire
+from comfyui.endpoint import machine, unload
+from comfyui.ui import comparison
 
 GPU = "sim:0 memory=14MB h2d=20MB/s threads=1"
 WAIT_SECONDS = 120

@@ -16,8 +16,9 @@ from comfy import image_vae
 from local_forwards import LocalForwards
 from test_recorder import OTHER_DEVICE, noise
 
-from comfyui import parts, recording, vae_batches
+from comfyui import recording
 from comfyui.deferred import loops, pacing, prefetch
+from comfyui.models import parts, vae_batches
 from comfyui.recording import deferral
 
 WEIGHT = noise(3, 3, seed=9)

@@ -17,9 +17,12 @@ from comfy.samplers import Guider
 from local_forwards import LocalForwards
 from test_recorder import noise
 
-from comfyui import batching, diffusion, remote, replicas
+from comfyui import remote
 from comfyui.deferred import batches
+from comfyui.forwards import replicas
+from comfyui.models import diffusion
 from comfyui.recording import headers
+from comfyui.sampling import batching
 
 WINDOWS, STEPS = 6, 2
 

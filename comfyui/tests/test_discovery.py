@@ -13,7 +13,8 @@ import stat
 import unittest.mock
 
 import case
-from comfyui import client, connection, discovery, machine, nodes, page
+from comfyui import client, connection, discovery, nodes, page
+from comfyui.endpoint import machine
 from comfyui.errors import ClusterError
 
 USER = os.environ["DISTORCH_TEST_USER"]

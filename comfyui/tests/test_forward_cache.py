@@ -16,9 +16,11 @@ import server
 import torch
 from prompts import plan
 
-from comfyui import causal, forward_cache, remote, replicas
+from comfyui import remote
 from comfyui.cluster import Target
 from comfyui.errors import ClusterError
+from comfyui.forwards import forward_cache, replicas
+from comfyui.handwritten import causal
 from comfyui.lookahead import answers, pipe_client, pool, relay, replay
 from comfyui.lookahead.answers import Answers, RecentParts
 from comfyui.lookahead.forecast import Pace

@@ -51,7 +51,7 @@ class Kernels(unittest.TestCase):
         comfy._fp16_linear_wanted = comfy.malloc_graph_enabled = comfy.make_prefetch_queue = lambda: True
         comfy.optimized_attention_masked, comfy.NVIDIA_MEMORY_CONV_BUG_WORKAROUND = comfy.optimized_attention, False
         modules = dict.fromkeys((loading.ATTENTION, "comfy.ops", "comfy.model_prefetch"), comfy)
-        with mock.patch.dict(sys.modules, modules), mock.patch("comfyui.provenance.changes_formula", return_value=False):
+        with mock.patch.dict(sys.modules, modules), mock.patch("comfyui.host.provenance.changes_formula", return_value=False):
             loading._override_kernels()
 
             def choose():

@@ -11,7 +11,7 @@ import types
 import unittest
 from unittest import mock
 
-from comfyui import input_copies
+from comfyui.host import input_copies
 
 A, B = "a" * 16, "b" * 16
 DAY = input_copies.MAX_AGE_SECONDS

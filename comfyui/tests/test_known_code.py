@@ -21,7 +21,7 @@ from real.other_pack import foreign, halved, replace_class
 from test_lora import LoRAAdapter
 from test_recorder import noise
 
-from comfyui import rows
+from comfyui.sampling import rows
 
 
 def watched(function, threads=None):

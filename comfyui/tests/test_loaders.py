@@ -20,9 +20,11 @@ import comfy.utils
 import torch
 from local_backend import LocalBackend
 
-from comfyui import loaders, mmproj, nodes, recording, wire
+from comfyui import nodes, recording, wire
 from comfyui.cluster import Listing
 from comfyui.errors import ClusterError, NeedsLocalModel
+from comfyui.models import mmproj
+from comfyui.node_classes import loaders
 from comfyui.recording import deployment, encoder_dtypes, loading
 
 WIDTH = 256  # a square weight of this width is not allocated

@@ -21,9 +21,9 @@ import unittest.mock
 from prompts import node, plan, sampler
 
 from comfyui import lookahead
+from comfyui.forwards.replicas import Replica
 from comfyui.lookahead import channel, machines, pool, process, schedule
 from comfyui.lookahead.forecast import HERE, Forecast, Pace
-from comfyui.replicas import Replica
 
 
 def make_job(found):

@@ -8,9 +8,10 @@ import unittest
 
 from prompts import node, plan, plan_of, prompt, sampler, unchanged
 
-from comfyui.lookahead import graph, moves, substitution
-from comfyui.lookahead.plan import ABSENT_ENCODER_NODE, INPUT_NODE, Mode
+from comfyui.lookahead import substitution
 from comfyui.lookahead.substitution import Placement
+from comfyui.prompts import graph, moves
+from comfyui.prompts.plan import ABSENT_ENCODER_NODE, INPUT_NODE, Mode
 
 LOCAL_CLIP = node("CLIPLoader", clip_name="large_t5.safetensors")
 

@@ -21,10 +21,12 @@ import torch
 from prompts import CATALOG, CLASSES, node, plan, plan_of, prompt, sampler, unchanged
 from test_lookahead import READY, FakeChild
 
-from comfyui import lookahead, replicas
-from comfyui.lookahead import answers, graph, machines, substitution
-from comfyui.lookahead.plan import Mode
+from comfyui import lookahead
+from comfyui.forwards import replicas
+from comfyui.lookahead import answers, machines, substitution
 from comfyui.lookahead.replay import Replay
+from comfyui.prompts import graph
+from comfyui.prompts.plan import Mode, Plan
 from comfyui.recording.deployment import RecordedTarget
 
 PACKS = os.path.join(os.sep, "custom_nodes")
@@ -209,7 +211,7 @@ class ServedOutputs(Case):
     def test_model_in_a_latent_is_followed_through_later_prompts(self):
         larger = node("LatentUpscale", samples=["sampler", 0])
         self.assertEqual(self.list_repeated(["larger"], larger=larger), [])
-        self.served.record(self.load("plan").Plan(), (), str)
+        self.served.record(Plan(), (), str)
         self.assertEqual(self.list_repeated(larger=larger, added=node("SharkChainsampler", latent_image=["larger", 0])), ["sampler", "larger"])
 
 

@@ -6,7 +6,8 @@
 import unittest
 from unittest import mock
 
-from comfyui import cluster, late, meter, nodes
+from comfyui import cluster, late, nodes
+from comfyui.endpoint import meter
 
 
 class Menu(unittest.TestCase):

@@ -17,7 +17,8 @@ import torch
 from comfy import model_base
 from comfy.patcher_extension import CallbacksMP
 
-from comfyui import late, versions
+from comfyui import late
+from comfyui.host import versions
 
 
 class Patcher(case.Connected):

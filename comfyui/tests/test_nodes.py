@@ -17,7 +17,8 @@ import torch
 import case
 import comfyui
 import server
-from comfyui import client, cluster, connection, gantt, machine, nodes, sharing, wire
+from comfyui import client, cluster, connection, gantt, nodes, sharing, wire
+from comfyui.endpoint import machine
 from comfyui.demo import DemoPicture, DemoText
 from comfyui.errors import ClusterError
 

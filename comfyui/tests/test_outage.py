@@ -17,7 +17,9 @@ import torch
 from real.processes import wait_for
 from test_causes import CAUSES
 
-from comfyui import client, connection, diffusion, nodes, outage, remote
+from comfyui import client, connection, nodes, remote
+from comfyui.endpoint import outage
+from comfyui.models import diffusion
 
 FARM = "distorch-" + "a2" * 13
 

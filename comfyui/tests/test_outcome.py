@@ -14,7 +14,9 @@ from unittest import mock
 import case
 import server
 
-from comfyui import machine, nodes, outcome
+from comfyui import nodes
+from comfyui.endpoint import machine
+from comfyui.forwards import outcome
 
 BOTH = [{"node_name": "attic", "share": 0.37}, {"node_name": "den", "share": 0.63}]
 DEN = [{"node_name": "den", "share": 1.0}]

@@ -18,10 +18,13 @@ import torch.nn.functional as F
 from local_backend import LocalBackend
 from test_recorder import foreign_kernel, noise
 
-from comfyui import local_layers, module_copies, recording, remote, run_on_cluster, weight_guard
+from comfyui import recording, remote
 from comfyui.cluster import Target
 from comfyui.errors import NeedsLocalModel
+from comfyui.node_classes import run_on_cluster
 from comfyui.recording import blobs, checksums, deployment, pack_weights
+from comfyui.sampling import local_layers
+from comfyui.weights import module_copies, weight_guard
 
 WIDTH = 64
 

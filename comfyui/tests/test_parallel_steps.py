@@ -17,8 +17,11 @@ from comfy import context_windows, hooks, samplers
 from comfy.patcher_extension import WrappersMP
 from test_recorder import noise
 
-from comfyui import batching, parallel_steps, remote, replicas
+from comfyui import remote
 from comfyui.deferred import steps as deferred_steps
+from comfyui.forwards import replicas
+from comfyui.node_classes import parallel_steps
+from comfyui.sampling import batching
 
 STEPS = 6
 

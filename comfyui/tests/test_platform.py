@@ -10,7 +10,8 @@ import sys
 import unittest
 from unittest import mock
 
-from comfyui import client, console
+from comfyui import client
+from comfyui.host import console
 
 
 class Platform(unittest.TestCase):

@@ -17,7 +17,8 @@ import test_speed
 import test_workflows
 import torch
 
-from comfyui import nodes, precision
+from comfyui import nodes
+from comfyui.endpoint import precision
 
 SLOW = "precision exact takes about 2.4 times as long"
 

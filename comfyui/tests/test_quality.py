@@ -14,10 +14,11 @@ import case
 import torch
 from PIL import Image
 
-from comfyui import NODE_CLASS_MAPPINGS, quality_prompt, quality_report, quality_timer, wire
+from comfyui import NODE_CLASS_MAPPINGS, wire
 from comfyui.errors import ClusterError
-from comfyui.lookahead.graph import ancestors
-from comfyui.quality_prompt import Method
+from comfyui.node_classes import quality_prompt, quality_report, quality_timer
+from comfyui.node_classes.quality_prompt import Method
+from comfyui.prompts.graph import ancestors
 
 OUTPUTS = {"Text": "CONDITIONING", "Sample": "LATENT", "Decode": "IMAGE", "Scale": "IMAGE"}
 CLASSES = {name: types.SimpleNamespace(RETURN_TYPES=(kind,)) for name, kind in OUTPUTS.items()}

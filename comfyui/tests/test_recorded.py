@@ -16,10 +16,12 @@ from comfy import model_base, model_detection
 from local_backend import LocalBackend
 from test_lora import LoRAAdapter
 
-from comfyui import batching, diffusion, recording, rows
+from comfyui import recording
 from comfyui.cluster import Target
+from comfyui.models import diffusion
 from comfyui.recording import headers
 from comfyui.recording.deployment import NoRoom
+from comfyui.sampling import batching, rows
 
 LAYER = "diffusion_model.img_in.weight"
 

@@ -14,9 +14,10 @@ import torch
 from test_recorder import Model, noise, remote_twin
 
 from comfyui import cluster as clusters
-from comfyui import recording, remote, replicas, wire
+from comfyui import recording, remote, wire
 from comfyui.client import Call
 from comfyui.errors import ClusterError
+from comfyui.forwards import replicas
 from comfyui.recording import blobs, deployment
 
 WIDTH = 256

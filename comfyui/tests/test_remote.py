@@ -322,7 +322,7 @@ class WithoutGuidance(case.Connected):
         self.assertNotIn("dims", self.server.forwards[0][0])
 
 
-@unittest.mock.patch("comfyui.interrupt.POLL_SECONDS", None)  # the interrupt must wake the sampler
+@unittest.mock.patch("comfyui.host.interrupt.POLL_SECONDS", None)  # the interrupt must wake the sampler
 class Interrupt(case.Connected):
     def interrupt(self, negative):
         patcher, caught = self.load(), []

@@ -27,8 +27,10 @@ from test_lora import LoRAAdapter
 from test_recorded import LAYER, SmallModel
 from test_recorder import noise
 
-from comfyui import diffusion, parts, provenance, recording, vae_batches
+from comfyui import recording
 from comfyui.errors import NeedsLocalModel
+from comfyui.host import provenance
+from comfyui.models import diffusion, parts, vae_batches
 from comfyui.recording import headers, loading, overrides
 from comfyui.remote import Run
 

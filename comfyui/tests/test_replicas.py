@@ -16,8 +16,10 @@ from unittest import mock
 import case
 import torch
 
-from comfyui import nodes, replicas, rows
-from comfyui.replicas import Replica
+from comfyui import nodes
+from comfyui.forwards import replicas
+from comfyui.forwards.replicas import Replica
+from comfyui.sampling import rows
 
 MODEL = "tiny"
 WAIT_SECONDS = 60  # for an event that must happen

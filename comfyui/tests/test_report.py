@@ -12,11 +12,12 @@ from unittest import mock
 
 import case
 
-from comfyui import connection, user_settings
+from comfyui import connection
 from comfyui.checking import report, store
 from comfyui.checking.report_redaction import redact
 from comfyui.checking.workflow_results import Result, Row
 from comfyui.errors import Unreachable
+from comfyui.host import user_settings
 
 PROMPT = {"1": {"inputs": {"text": "My aunt on a\nlighthouse, 灯台の猫", "more": {"list": ["zebra"]}, "unet_name": "flux.safetensors", "clip": ["2", 0]}}}
 

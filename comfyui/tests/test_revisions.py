@@ -6,7 +6,7 @@
 import unittest
 from unittest import mock
 
-from comfyui import revisions
+from comfyui.endpoint import revisions
 from comfyui.errors import ClusterError
 
 

@@ -20,11 +20,13 @@ from unittest import mock
 import case
 import folder_paths
 
-from comfyui import connection, page, private_file, sidebar, user_settings
+from comfyui import connection, page
 from comfyui.client import Client
 from comfyui.errors import ClusterError
+from comfyui.host import private_file, user_settings
 from comfyui.setup import data_dirs, guard, marker, pipe, program, routes, screens, supervisor
 from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
+from comfyui.ui import sidebar
 
 HERE = pathlib.Path(__file__).resolve().parent
 GREETING = {"python": "pythön"}

@@ -13,8 +13,9 @@ import case
 import torch
 from comfy import model_management
 
-from comfyui import borrowing, cluster, sharing
+from comfyui import cluster, sharing
 from comfyui.errors import ClusterError
+from comfyui.host import borrowing
 
 GPU = torch.device("cuda", 0)
 GB = 10**9

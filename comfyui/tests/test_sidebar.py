@@ -10,9 +10,11 @@ from unittest import mock
 import case
 import server
 
-from comfyui import outage, page, sidebar
+from comfyui import page
 from comfyui.client import Client
+from comfyui.endpoint import outage
 from comfyui.gain import queues
+from comfyui.ui import sidebar
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
 

@@ -6,7 +6,7 @@
 import unittest
 from unittest import mock
 
-from comfyui import machine
+from comfyui.endpoint import machine
 
 
 class Swapped(unittest.TestCase):

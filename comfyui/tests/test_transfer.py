@@ -20,7 +20,9 @@ from unittest import mock
 import numpy as np
 import torch
 
-from comfyui import transfer, values, wire
+from comfyui import wire
+from comfyui.host import values
+from comfyui.node_classes import transfer
 
 NAME = "distorch-values/a.safetensors"
 

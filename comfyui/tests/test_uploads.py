@@ -16,7 +16,8 @@ import torch
 from test_recorder import noise
 
 from comfyui import cluster as clusters
-from comfyui import downloads, late, meter, recording, uploads, wire
+from comfyui import late, recording, wire
+from comfyui.endpoint import downloads, meter, uploads
 from comfyui.errors import ClusterError
 from comfyui.recording import blobs, deployment
 

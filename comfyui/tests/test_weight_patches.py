@@ -17,8 +17,9 @@ from comfy.model_patcher import ModelPatcher
 from local_backend import LocalBackend
 from test_recorded import LAYER
 
-from comfyui import exporting, recording, refuse
+from comfyui import recording, refuse
 from comfyui.recording import reading
+from comfyui.weights import exporting
 
 
 class Patches(test_recorded.WithBothForms):

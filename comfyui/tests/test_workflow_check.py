@@ -20,7 +20,7 @@ from comfyui.checking import workflow_measures as measures
 from comfyui.checking.workflow_measures import Step, Times
 from comfyui.checking.workflow_plan import choose_repetition
 from comfyui.errors import ClusterError
-from comfyui.lookahead.plan import NodeClass
+from comfyui.prompts.plan import NodeClass
 
 USUAL = {"model", "vae", "sampler", "decode"}
 

@@ -90,7 +90,7 @@ def _find_path(node, aliases):
 
 def install_replacements(pack):
     """Installs what the pack otherwise replaces at the first use of a feature."""
-    for name in ("recording.loading", "exporting", "deferred.windows", "deferred.loops", "local_layers", "module_copies"):
+    for name in ("recording.loading", "weights.exporting", "deferred.windows", "deferred.loops", "sampling.local_layers", "weights.module_copies"):
         module = importlib.import_module(f"{pack.__name__}.{name}")
         (getattr(module, "install", None) or module._install)()
 

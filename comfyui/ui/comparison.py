@@ -11,9 +11,10 @@ from __future__ import annotations
 import urllib.parse
 from typing import Any
 
-from . import diffusion, machine
-from .client import Client
-from .cluster import USUAL, Cluster
+from ..client import Client
+from ..cluster import USUAL, Cluster
+from ..endpoint import machine
+from ..models import diffusion
 
 TIMEOUT_SECONDS = 20
 # The settings of a deployment that affect its speed.

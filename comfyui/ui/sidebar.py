@@ -11,13 +11,16 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from . import boundary, comparison, connection, lookahead, outage, outcome
-from .client import Client
-from .cluster import Cluster, lacks_route, seconds
-from .errors import ClusterError, Unreachable
-from .gain import queues, wording
-from .machine import is_local
-from .setup import advice, program
+from .. import boundary, connection, lookahead
+from ..client import Client
+from ..cluster import Cluster, lacks_route, seconds
+from ..endpoint import outage
+from ..endpoint.machine import is_local
+from ..errors import ClusterError, Unreachable
+from ..forwards import outcome
+from ..gain import queues, wording
+from ..setup import advice, program
+from . import comparison
 
 TIMEOUT_SECONDS = 10
 MAX_LIMITS = 8  # problems of machines that the tab shows

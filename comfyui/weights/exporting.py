@@ -11,12 +11,12 @@ from typing import Any
 
 import torch
 
-from . import recording
-from .errors import shown
-from .meter import Meter
-from .recording import recorder
-from .recording.overrides import override, override_method
-from .recording.tensors import Remote, map_tensors
+from .. import recording
+from ..endpoint.meter import Meter
+from ..errors import shown
+from ..recording import recorder
+from ..recording.overrides import override, override_method
+from ..recording.tensors import Remote, map_tensors
 
 ACTION = "downloading weights"
 

@@ -14,10 +14,11 @@ from typing import Any
 
 import torch
 
-from . import bypass, exporting, recording, weight_patches
+from .. import bypass, recording
+from ..recording.deployment import Deployment
+from ..recording.recorder import building_weights
+from . import exporting, weight_patches
 from .recorded_hooks import HookedWeights
-from .recording.deployment import Deployment
-from .recording.recorder import building_weights
 
 _MISSING = object()
 

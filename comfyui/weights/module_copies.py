@@ -16,10 +16,10 @@ from typing import Any
 
 import torch
 
-from . import wire
-from .errors import NeedsLocalModel
-from .recording import api, blobs, loading
-from .recording.overrides import override, restore_management
+from .. import wire
+from ..errors import NeedsLocalModel
+from ..recording import api, blobs, loading
+from ..recording.overrides import override, restore_management
 
 FP8_DTYPES = (torch.float8_e4m3fn, torch.float8_e5m2)
 FP8_LAYOUTS = ("TensorCoreFP8Layout", "TensorCoreFP8E4M3Layout", "TensorCoreFP8E5M2Layout")  # with one scale

@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 
 import torch
 
-from . import recording, weight_patches
-from .recording import calls, recorder
-from .recording.graph import Macro, Value
-from .recording.tensors import type_of, wrap
+from .. import recording
+from ..recording import calls, recorder
+from ..recording.graph import Macro, Value
+from ..recording.tensors import type_of, wrap
+from . import weight_patches
 from .weight_patches import Patch
 
 # These patches multiply their difference by the strength. Any other patch has its strength as a constant in the graph.

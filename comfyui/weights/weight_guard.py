@@ -18,9 +18,9 @@ from typing import Any
 
 import torch
 
-from .errors import NeedsLocalModel
-from .recording import calls, dirty_flags
-from .recording.checksums import compute_checksum
+from ..errors import NeedsLocalModel
+from ..recording import calls, dirty_flags
+from ..recording.checksums import compute_checksum
 
 SAMPLED_ELEMENTS = 32  # of a weight on the CPU that has no clean flag
 THREADS = 4  # that compute the checksums of a check

@@ -12,7 +12,7 @@ from typing import Any
 import comfy.lora
 import torch
 
-from . import recording
+from .. import recording
 
 PLAIN_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 # Their merge inverts a matrix, which workers do not do. ComfyUI computes the rotation, and it is an input.

@@ -154,8 +154,8 @@ class Household:
         os.environ["DISTORCH_CONNECTION"] = cluster.connection("overlap")
         self.pack = importlib.import_module("comfyui")
         # Small models repay no replica, and on loopback the planner would use both agents for each forward.
-        demand, spec = self.pack.replicas.demand, self.pack.cluster.Target._spec
-        self.pack.replicas.demand = lambda target, ready, _, **rest: demand(target, ready, MANY_FORWARDS, **rest)
+        demand, spec = self.pack.forwards.replicas.demand, self.pack.cluster.Target._spec
+        self.pack.forwards.replicas.demand = lambda target, ready, _, **rest: demand(target, ready, MANY_FORWARDS, **rest)
         self.pack.cluster.Target._spec = lambda *args: {**spec(*args), "split": "layers"}
 
     def start_new_agents(self, count: int):

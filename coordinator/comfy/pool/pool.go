@@ -402,5 +402,5 @@ func (c *Config) runsRecordedModels() bool {
 }
 
 // newClientID returns the id under which the farm submits prompts to a worker. Its form must not change,
-// because comfyui/outage.py recognises the farms of all releases by it.
+// because comfyui/endpoint/outage.py recognises the farms of all releases by it.
 func newClientID() string { return "distorch-" + strings.ToLower(rand.Text()) }
