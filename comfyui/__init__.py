@@ -4,14 +4,11 @@
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
 from . import boundary  # first, because other modules read private names while they are imported
-from . import lookahead, page
-from .host import console, heap, input_copies, interrupt
-from .models import cfg_split
+from . import startup
 from .node_classes import loaders, quality_prompt, quality_report, quality_timer, run_on_cluster
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .node_classes.parallel_steps import ParallelSteps, StepParallelSampler
-from .setup import routes as setup_routes
 from .text import SaveConditioning
 from .node_classes.transfer import ExportText, Receive, Send
 
@@ -55,13 +52,6 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     **{name: title for name, (_, title) in loaders.NODES.items()},
 }
 
-cfg_split.install()
-console.escape_unencodable_characters()
-input_copies.install()
-interrupt.install()
-page.serve()
-setup_routes.install()
-lookahead.install()
-heap.freeze_startup_objects()
+startup.start()
 
 __all__ = ["NODE_CLASS_MAPPINGS", "NODE_DISPLAY_NAME_MAPPINGS", "WEB_DIRECTORY"]

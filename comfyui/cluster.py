@@ -16,8 +16,8 @@ import threading
 import time
 import urllib.parse
 
-from . import connection
-from .endpoint import causal_loading, coded_state, machine, precision, released
+from . import connection, runtime
+from .endpoint import causal_loading, coded_state, precision, released
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 
@@ -158,7 +158,7 @@ class Cluster:
         with self._lock:
             self._listing = known
         if not known.problem:
-            machine.THIS.report(client)
+            runtime.machine.report(client)
             known.forecasts = self._forecasts(client, known)
 
     def _forecasts(self, client, known):
@@ -398,7 +398,7 @@ class Target:
         """Waits until the deployment is loaded. Asking again keeps this run's turn, and deploys
         the model again if it was removed meanwhile.
         """
-        machine.THIS.report(self.cluster.client())
+        runtime.machine.report(self.cluster.client())
         while True:
             self.notices, status = [], None
             try:

@@ -8,12 +8,12 @@ its blocks are being loaded elsewhere.
 from __future__ import annotations
 
 import logging
-import sys
 import time
 import urllib.parse
 
 from .cluster import describe_wait
 from .errors import ClusterError, Unreachable
+from .host import running_prompt
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class Lookout:
 
 def show(text: str, node: str | None = None) -> str | None:
     """Shows text below a node, by default the running one, if this ComfyUI can. Returns that node."""
-    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
+    server = running_prompt.find_server()
     tell, node = getattr(server, "send_progress_text", None), node or getattr(server, "last_node_id", None)
     if tell is not None and node is not None:
         tell(text or " ", node)  # ComfyUI's page ignores an empty text, so the old one would stay

@@ -9,13 +9,12 @@ import functools
 import logging
 import urllib.parse
 
-from . import gantt, same
-from .endpoint import causal_loading, coded_state, exclusion, outage, revisions
+from . import gantt, runtime, same
+from .endpoint import causal_loading, coded_state, exclusion
 from .forwards import outcome
-from .host import stale
 from .models import diffusion
 from .endpoint import precision as precisions
-from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, Cluster, memory_size, seconds, size
+from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, memory_size, seconds, size
 from .errors import ClusterError, shown
 
 CATEGORY = "distorch"
@@ -26,9 +25,6 @@ STABLE, ONE = "stable", "one"  # values of the input numerics
 
 log = logging.getLogger("distorch")
 
-CLUSTER = Cluster()
-GENERATIONS = stale.Generations(lambda forms: forms.refused or forms.watch.changes())
-
 
 def waits_for_cluster(load):
     """Decorates the function of a node, which is then repeated during an outage. A mistyped name waits for no PC."""
@@ -36,22 +32,22 @@ def waits_for_cluster(load):
     @functools.wraps(load)
     def load_or_wait(self, *args, **inputs):
         def needs_pc(e: ClusterError) -> bool:
-            return e.code != "not_found" or CLUSTER.has_checked([v for v in (*args, *inputs.values()) if isinstance(v, str)])
+            return e.code != "not_found" or runtime.cluster.has_checked([v for v in (*args, *inputs.values()) if isinstance(v, str)])
 
-        return outage.WAITER.retry(lambda: load(self, *args, **inputs), CLUSTER.client, needs_pc=needs_pc)
+        return runtime.waiter.retry(lambda: load(self, *args, **inputs), runtime.cluster.client, needs_pc=needs_pc)
 
     return load_or_wait
 
 
 def choice(*before: str):
     """The menu of deployments and models, as INPUT_TYPES gives it."""
-    known = CLUSTER.listing()
+    known = runtime.cluster.listing()
     return ([*before, *known.names()], known.menu_options())
 
 
 def loader_choice():
     """The loader's menu. It also has the files that run only as recorded graphs."""
-    known = CLUSTER.listing()
+    known = runtime.cluster.listing()
     names = [name for name in dict.fromkeys([*known.names(), *known.model_files()]) if name != NOTHING]
     names.sort(key=DEMO.__eq__)  # the first entry is the default, which should be one of the user's models
     return (names or [NOTHING], known.menu_options())
@@ -134,7 +130,7 @@ def replica_spec(numerics: str, run_on: str) -> dict:
         raise ClusterError(f"numerics {numerics!r} is unknown; use stable or one", "bad_request")
     spec = {"numerics": ONE} if numerics == ONE else {}
     if name := run_on.strip():
-        names = sorted(node["name"] for node in CLUSTER.client().get("/v1/nodes")["nodes"])
+        names = sorted(node["name"] for node in runtime.cluster.client().get("/v1/nodes")["nodes"])
         if name not in names:
             raise ClusterError(
                 f"run_on: the cluster has no running PC {name} ({', '.join(names) or 'it has none'}); start its agent, or clear run_on",
@@ -176,7 +172,7 @@ class LoadDiffusionModel:
             weights = revision(model)
         except ClusterError:
             return float("nan")  # load runs, and reports the reason
-        return f"{weights} {GENERATIONS.current(model)}"
+        return f"{weights} {runtime.loader_generations.current(model)}"
 
     @shown
     @waits_for_cluster
@@ -204,22 +200,22 @@ class LoadDiffusionModel:
         loaded = self._load(model, options, workload, instead_of)
         loaded[0].forms.records_apart = record_apart
         if loaded[0].forms.remote is not None:
-            GENERATIONS.track(model, loaded[0].forms)
+            runtime.loader_generations.track(model, loaded[0].forms)
         return loaded
 
     def _load(self, model, options, workload, instead_of):
         name, entry, file = find(model)
         if instead_of:
-            same.check(instead_of, file.header if file else entry or model_of(CLUSTER.deployment(name)))
+            same.check(instead_of, file.header if file else entry or model_of(runtime.cluster.deployment(name)))
         if file is not None:
             if workload:
                 log.info("distorch: %s is recorded and placed at its first step, so the workload does not apply", model)
-            return (diffusion.load_unknown(CLUSTER, file, options),)
+            return (diffusion.load_unknown(runtime.cluster, file, options),)
         if name is not None:
             return (load_deployment(name, options, workload),)
         if entry.get("problem"):
             raise ClusterError(f"model {entry['name']} cannot be used: {entry['problem']}", "bad_request")
-        return (diffusion.load_known(CLUSTER, entry, options, workload),)
+        return (diffusion.load_known(runtime.cluster, entry, options, workload),)
 
 
 def find(choice: str) -> tuple:
@@ -227,13 +223,13 @@ def find(choice: str) -> tuple:
     without a hand-written graph. The other two are None.
     """
     try:
-        name, entry = CLUSTER.find(choice)
+        name, entry = runtime.cluster.find(choice)
     except ClusterError as e:
         if e.code in ("not_found", "bad_request") and (file := find_file(choice)):
             return None, None, file
         raise
     if entry is not None and (entry.get("problem") or not entry.get("architecture")):
-        if file := diffusion.find_unknown(CLUSTER, entry["id"]):
+        if file := diffusion.find_unknown(runtime.cluster, entry["id"]):
             return None, None, file
     return name, entry, None
 
@@ -241,31 +237,31 @@ def find(choice: str) -> tuple:
 def find_file(choice: str):
     """Returns the diffusion model or checkpoint that a name means, or None. One request searches both folders."""
     try:
-        choice = (CLUSTER.check(choice) or {}).get("id", choice)
+        choice = (runtime.cluster.check(choice) or {}).get("id", choice)
     except ClusterError as e:
         if e.code == "not_found":
             return None
         if e.code != "bad_request":  # a short name may be ambiguous only among files of other kinds
             raise
-    return diffusion.find_unknown(CLUSTER, choice)
+    return diffusion.find_unknown(runtime.cluster, choice)
 
 
 def revision(choice: str) -> str:
     """Returns a text that changes whenever an entry of the loader's menu comes to mean other weights."""
-    if known := revisions.check_known(CLUSTER, "", choice):  # a file without a hand-written graph
+    if known := runtime.revisions.check_known(runtime.cluster, "", choice):  # a file without a hand-written graph
         return known
     try:
-        return CLUSTER.revision(choice)
+        return runtime.cluster.revision(choice)
     except ClusterError:
         file = find(choice)[2]
         if file is None:
             raise
-        return revisions.resolve(CLUSTER, "", choice, lambda: file.id)
+        return runtime.revisions.resolve(runtime.cluster, "", choice, lambda: file.id)
 
 
 def model_of(deployment: dict) -> dict:
     """By id where the coordinator gives one: the name may mean a newer file."""
-    return CLUSTER.model(deployment.get("model_id") or (deployment.get("spec") or {}).get("model", ""))
+    return runtime.cluster.model(deployment.get("model_id") or (deployment.get("spec") or {}).get("model", ""))
 
 
 def load_deployment(name: str, options: dict, workload):
@@ -276,13 +272,13 @@ def load_deployment(name: str, options: dict, workload):
             f"deployment {name} is already loaded, so dtype, virtual VRAM, allocation, kernels, numerics, run_on, state_bits and workload do not apply to it: reset these inputs, or choose the model file instead",
             "bad_request",
         )
-    found = CLUSTER.deployment(name)
+    found = runtime.cluster.deployment(name)
     spec, info = found.get("spec") or {}, model_of(found)
     if is_causal and not causal_loading.is_causal(info, spec):
         raise ClusterError(f"deployment {name} is not causal: deploy it with --causal, or choose the model file instead", "bad_request")
     if (own := spec.get("precision") or precisions.EXACT) != asked:
         log.info("distorch: deployment %s has precision %s, so the loader's %s does not apply", name, own, asked)
-    return diffusion.load_deployment(CLUSTER, name, spec, info)
+    return diffusion.load_deployment(runtime.cluster, name, spec, info)
 
 
 class Workload:
@@ -339,7 +335,7 @@ class ClusterStatus:
 
 
 def status_text() -> str:
-    client = CLUSTER.client()
+    client = runtime.cluster.client()
     hello = client.get("/v1")
     lines = [
         f"cluster {hello.get('cluster', '')} at {client.name}, distorch {hello.get('version', '')}, as client {(hello.get('client') or {}).get('name', '')}",
@@ -373,8 +369,8 @@ def status_text() -> str:
         )
         if machines := outcome.describe_machines(d):
             lines.append(f"    on {machines}")
-        if d["name"] in CLUSTER.last:
-            lines.append(f"    last run: {CLUSTER.last[d['name']]}")
+        if d["name"] in runtime.cluster.last:
+            lines.append(f"    last run: {runtime.cluster.last[d['name']]}")
     return "\n".join(lines)
 
 
@@ -410,10 +406,10 @@ class Plan:
     @waits_for_cluster
     def plan(self, model, dtype, virtual_vram_gb, allocation, workload=None, precision=precisions.EXACT, kernels=""):
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels)}
-        name, entry = CLUSTER.find(model)
+        name, entry = runtime.cluster.find(model)
         if name is not None:
             options.pop("precision", None)  # as in the loader, a deployment keeps its own
-            spec = CLUSTER.deployment(name).get("spec") or {}
+            spec = runtime.cluster.deployment(name).get("spec") or {}
             body = {
                 **{k: v for k, v in spec.items() if k != "loras"},
                 "workload": workload or spec.get("workload"),
@@ -422,7 +418,7 @@ class Plan:
         else:
             body = {"model": entry["id"], "workload": workload or USUAL, **options}
         instead = "?deployment=" + urllib.parse.quote(name) if name else ""  # it has its own memory again
-        answer, knows_precision = precisions.send(lambda spec: CLUSTER.client().send("POST", "/v1/plan" + instead, spec, 60), body)
+        answer, knows_precision = precisions.send(lambda spec: runtime.cluster.client().send("POST", "/v1/plan" + instead, spec, 60), body)
         text = answer.get("text", "").strip()
         if not knows_precision:
             text += "\n" + precisions.OLD_COORDINATOR

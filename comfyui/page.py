@@ -6,12 +6,11 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import uuid
 
 import nodes as comfy_nodes
 
-from . import connection, discovery, nodes
+from . import connection, discovery, runtime
 from .endpoint import unload
 from .node_classes import quality_prompt
 from .ui import comparison, sidebar
@@ -43,7 +42,7 @@ def connect(line: str) -> dict:
     finally:
         client.close()
     connection.save(line)
-    nodes.CLUSTER.client()  # another line: the menus begin anew
+    runtime.cluster.client()  # another line: the menus begin anew
     return {"cluster": hello.get("cluster", ""), "address": name}
 
 
@@ -53,7 +52,7 @@ def compare(model: str) -> dict:
     file_copy is the text about the one-time copy, if a PC needs one.
     """
     try:
-        found = comparison.for_model(nodes.CLUSTER, model)
+        found = comparison.for_model(runtime.cluster, model)
     except ClusterError:
         found = {}
     copy = {"file_copy": found["file_copy"]["text"]} if found.get("file_copy") else {}
@@ -66,16 +65,15 @@ def rewrite_for_quality(request: dict) -> dict:
     return quality_prompt.rewrite(request["prompt"], comfy_nodes.NODE_CLASS_MAPPINGS, method, f"compare-{uuid.uuid4().hex[:12]}")
 
 
-def serve():
+def serve(server):
     """Adds the routes to ComfyUI's server; without one, as in scripts, nobody asks."""
-    server = getattr(sys.modules.get("server"), "PromptServer", None)
-    if getattr(server, "instance", None) is None:
+    if server is None:
         return
     from aiohttp import web
 
-    report.serve(server.instance)
-    routes = server.instance.routes
-    unload.follow_queue(getattr(server.instance, "prompt_queue", None), lambda flags: nodes.CLUSTER.free(flags))
+    report.serve(server)
+    routes = server.routes
+    unload.follow_queue(getattr(server, "prompt_queue", None), lambda flags: runtime.cluster.free(flags))
 
     @routes.get("/distorch/clusters")
     async def _clusters(request):
@@ -83,7 +81,7 @@ def serve():
 
     @routes.get("/distorch/sidebar")
     async def _sidebar(request):
-        return web.json_response(await asyncio.to_thread(sidebar.describe, nodes.CLUSTER))
+        return web.json_response(await asyncio.to_thread(sidebar.describe, runtime.cluster))
 
     @routes.get("/distorch/comparison")
     async def _comparison(request):
@@ -101,7 +99,7 @@ def serve():
     @routes.post("/distorch/unload")
     async def _unload(request):
         try:
-            return web.json_response(await asyncio.to_thread(sidebar.unload, nodes.CLUSTER))
+            return web.json_response(await asyncio.to_thread(sidebar.unload, runtime.cluster))
         except ClusterError as e:
             return web.Response(status=502, text=str(e))
 

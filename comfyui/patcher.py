@@ -12,19 +12,18 @@ import torch
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from . import boundary, bypass, inside, late, lora, recording, refuse, sharing
+from . import boundary, bypass, inside, late, lora, recording, refuse, runtime, sharing
 from .endpoint import precision
 from .handwritten import lora_shapes
 from .sampling import batching, forms
 from .weights import merging
 from .handwritten import causal
-from .host import progress, speed, versions
+from .host import progress, speed
 from .sampling import hook_conditions, local_layers
 from .models.base_patcher import ClusterPatcher
 from .deferred import windows
 from .errors import ClusterError, shown
 from .handwritten.lora_hooks import HookLoras
-from .recording import reading
 from .remote import RemoteModel, Run, end, tokens
 
 log = logging.getLogger("distorch")
@@ -272,7 +271,7 @@ def sample_hand_written(guider, sample, headers: dict, video: causal.Video | Non
     run, outer = Run(least(guider.conds), headers), remote.run
     remote.run, run.video = run, video
     try:
-        with patcher.forms.using(forms.HAND_WRITTEN), reading.forbidding_downloads():
+        with patcher.forms.using(forms.HAND_WRITTEN), runtime.downloads.forbidden():
             return sample_and_report(sample, run, remote.target, patcher.load_device, "hand-written graph")
     finally:
         remote.run = outer
@@ -311,7 +310,7 @@ def sample_and_report(sample, run: Run, target, device: torch.device, form: str)
     share.before()
     run.routing.begin_sampling()
     log.info("distorch: %s: %s", target.part, form)
-    if notice := versions.take_notice():
+    if notice := runtime.version_notice.take():
         log.warning("distorch: %s", notice)
         run.notices.append(notice)
     late.show("\n".join(run.notices))  # replaces the previous image's line

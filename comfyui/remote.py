@@ -25,6 +25,7 @@ import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
+from . import runtime
 from . import inside, late, lora, refuse, wire
 from .endpoint import precision, released
 from .forwards import outcome, replicas
@@ -463,7 +464,7 @@ class Request:
 
     def run(self) -> list[torch.Tensor]:
         try:
-            return forward_cache.run(self, lambda: outage.WAITER.retry(self._attempt, lambda: self.client, self.call, self._needs_pc))
+            return runtime.forward_cache.run(self, lambda: runtime.waiter.retry(self._attempt, lambda: self.client, self.call, self._needs_pc))
         except Cancelled:
             raise
         except ClusterError as e:
@@ -627,10 +628,10 @@ def gather(forwards: list[Request], futures: list, stop: threading.Event | None)
         for _ in interrupt.until_done(futures):
             before, polled = polled, time.monotonic()
             if polled - before > outage.SLEEP_SECONDS:  # on Windows, the clock advances while the PC sleeps
-                outage.WAITER.record_outage()
+                runtime.waiter.record_outage()
                 for f in forwards:
                     f.end = f.end and f.end + polled - before
-            if not outage.WAITER.describe():
+            if not runtime.waiter.describe():
                 lookout.look()
             if stop is None:
                 comfy.model_management.throw_exception_if_processing_interrupted()

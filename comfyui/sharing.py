@@ -22,6 +22,7 @@ import comfy.model_management
 from .host import borrowing
 from .errors import ClusterError
 from .endpoint.machine import is_local
+from . import runtime
 
 log = logging.getLogger("distorch")
 
@@ -68,7 +69,7 @@ class Sharing:
         return {(s.get("node"), s.get("device")) for s in found.get("plan") or []}
 
     def before(self):
-        borrowing.disable()
+        runtime.borrower.disable()
         if not self.shared:
             return
         if self.spare_bytes:
@@ -99,7 +100,7 @@ class Sharing:
 
     def after(self):
         if self.shared:
-            borrowing.enable(borrowing.Lenders(self.device, self.shared, functools.partial(lend, self.target.cluster)))
+            runtime.borrower.enable(borrowing.Lenders(self.device, self.shared, functools.partial(lend, self.target.cluster)))
 
 
 @contextlib.contextmanager

@@ -22,14 +22,12 @@ from typing import Any
 
 import torch
 
-from .. import boundary, connection, nodes
-from ..endpoint import machine
+from .. import boundary, connection, nodes, runtime
 from ..errors import ClusterError
 from ..host import user_settings
 from ..lookahead.process import CHILD_VARIABLE
 from . import store
 from .report_redaction import redact
-from .workflow_results import open_results
 
 MAX_ERRORS = 40
 MAX_PROMPTS = 64  # of the history, and of the queue
@@ -86,7 +84,7 @@ def serve(server: Any) -> None:
         return
     from aiohttp import web
 
-    reporter = Reporter(server.prompt_queue, open_results(server).ended)
+    reporter = Reporter(server.prompt_queue, runtime.check_results.ended)
     logging.getLogger("distorch").addHandler(reporter)
 
     async def read_report(_: Any) -> Any:
@@ -126,7 +124,7 @@ def _describe_comfyui() -> dict[str, Any]:
 def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     try:
-        client = nodes.CLUSTER.client()
+        client = runtime.cluster.client()
         found["version"] = client.get("/v1", TIMEOUT_SECONDS).get("version")
         found["pcs"] = [_describe_pc(node, clean) for node in nodes.listed(client.get("/v1/nodes", TIMEOUT_SECONDS), "nodes")]
         listed = client.get("/v1/summary", TIMEOUT_SECONDS).get("machines") or []
@@ -140,7 +138,7 @@ def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
 def _describe_pc(node: dict[str, Any], clean: Callable[..., str]) -> dict[str, Any]:
     fields = "name", "kind", "model", "driver", "memory", "free", "class", "emulated_dtypes"
     devices = [{**_pick(device, *fields), "lost": clean(device.get("lost", ""))} for device in node.get("devices") or []]
-    return {**_pick(node, "name", "version", "condition"), "runs_comfyui": machine.is_local(node), "devices": devices}
+    return {**_pick(node, "name", "version", "condition"), "runs_comfyui": runtime.machine.is_local(node), "devices": devices}
 
 
 def _describe_outcome(outcome: store.Outcome) -> dict[str, Any]:

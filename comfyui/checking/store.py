@@ -16,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 import folder_paths
 
+from .. import runtime
 from ..host import private_file
 
 log = logging.getLogger("distorch")
@@ -145,7 +146,11 @@ def _parse(entry: Mapping[str, Any]) -> Outcome:
 
 def open_store() -> Store:
     """Returns the store in ComfyUI's user directory."""
-    return _open(os.path.join(folder_paths.get_user_directory(), FILE))
+    return runtime.check_stores.open(os.path.join(folder_paths.get_user_directory(), FILE))
 
 
-_open = functools.cache(Store)
+class Stores:
+    """Keeps one Store for each path, because ComfyUI's user directory can change after the start."""
+
+    def __init__(self) -> None:
+        self.open = functools.cache(Store)

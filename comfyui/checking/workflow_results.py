@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import functools
 from typing import Any
 
 from .workflow_measures import DIFFERENCE_GAIN, Times
@@ -61,9 +60,3 @@ class Results:
             self.ended.append(self.latest)
         if self._server.client_id is not None:
             self._server.send_sync(EVENT, self.latest, self._server.client_id)
-
-
-@functools.cache
-def open_results(server: Any) -> Results:
-    """Returns the results of ComfyUI's PromptServer."""
-    return Results(server)

@@ -11,15 +11,15 @@ from typing import Any
 import execution
 from aiohttp import web
 
+from .. import runtime
 from ..errors import ClusterError
 from ..lookahead import settings
-from .workflow_results import open_results
 from .workflow_turn import plan_check, read_other_pcs
 
 
 def serve(server: Any) -> None:
     async def read_latest(_: web.Request) -> web.Response:
-        return web.json_response(open_results(server).latest)
+        return web.json_response(runtime.check_results.latest)
 
     server.routes.get("/distorch/workflow-check")(read_latest)
     server.routes.post("/distorch/workflow-check/plan")(_plan)

@@ -15,10 +15,8 @@ from typing import Any
 import comfy.model_management
 import execution
 
-from .. import nodes
-from ..endpoint import outage
+from .. import runtime
 from ..errors import ClusterError
-from ..forwards import forward_cache
 from ..lookahead import catalog, files, machines, queued, schedule, settings, switch
 from ..lookahead.fallback import Call
 from ..lookahead.local import Evaluator, Inputs, Outputs, Unavailable, run_now
@@ -93,16 +91,16 @@ class CheckTurn(Turn):
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
         if self._active is None:
             return
-        self.is_evaluating, last_image = True, nodes.CLUSTER.last_image
+        self.is_evaluating, last_image = True, runtime.cluster.last_image
         try:
-            with outage.WAITER.disabled():
+            with runtime.waiter.disabled():
                 self._compare_all(self._active)
         except comfy.model_management.InterruptProcessingException:
             self._result.problem = "the check was cancelled"
         except Exception as e:
             self._result.problem = _log_failure(LOCAL, e)
         finally:
-            self.is_evaluating, nodes.CLUSTER.last_image = False, last_image  # the sidebar describes only ordinary prompts
+            self.is_evaluating, runtime.cluster.last_image = False, last_image  # the sidebar describes only ordinary prompts
 
     def end(self) -> None:
         if not self._result.rows and not self._result.problem:
@@ -153,7 +151,7 @@ class CheckTurn(Turn):
                 rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.excluded), None))
             finally:
                 with contextlib.suppress(ClusterError):  # an agent would otherwise keep a second copy on ComfyUI's GPU
-                    nodes.CLUSTER.free({"unload_models": True})
+                    runtime.cluster.free({"unload_models": True})
             if shared.pcs and pcs.keys().isdisjoint(shared.pcs):
                 shared.notes.append("No other PC took part.")
             self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, pcs)
@@ -161,7 +159,7 @@ class CheckTurn(Turn):
     def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, pc: store.PC | None) -> Row:
         """Renders on one PC, or on all if pc is None."""
         found, name = own.repetition, pc.name if pc else SHARED
-        forwards = forward_cache.handler = Forwards(self._dispatcher, pc.name if pc else "")
+        forwards = runtime.forward_cache.handler = Forwards(self._dispatcher, pc.name if pc else "")
         rendering = self._active = Rendering(found, forwards)
         self._dispatcher.serve(self._running, forwards)  # cancels that PC's jobs, and ends the forwards if it is lost
         try:

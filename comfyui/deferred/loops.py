@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from .. import boundary
+from .. import boundary, runtime
 from ..recording.deployment import Deployment
 from ..recording.overrides import override
 from ..sampling import known_code
@@ -37,14 +37,14 @@ LIST_NODES = {
 TILED_METHODS = ("decode_tiled_", "encode_tiled_")  # of a VAE. Each averages three passes with different tiles.
 CONVERTERS = ("process_input", "process_output", "__call__")  # of a VAE or an upscale model, around each model call
 
-_deployments: weakref.WeakKeyDictionary[torch.nn.Module, Deployment] = weakref.WeakKeyDictionary()
+Deployments = weakref.WeakKeyDictionary[torch.nn.Module, Deployment]  # of the modules that prefetch
 
 
 def connect(module: torch.nn.Module, deployment: Deployment) -> None:
     """Enables prefetching for the module of a VAE or an upscale model, whose calls go through prefetch.call."""
     if boundary.is_on(boundary.Feature.TILES):
         _install()
-        _deployments[module] = deployment
+        runtime.prefetching_parts[module] = deployment
 
 
 @functools.cache
@@ -65,11 +65,11 @@ def _find_deployment(owner: Any) -> Deployment | None:
     It also returns None if the model has unknown code, because a rehearsal would run that code twice.
     """
     module = getattr(getattr(owner, "patcher", None), "model", None)
-    if not isinstance(module, torch.nn.Module) or module not in _deployments:
+    if not isinstance(module, torch.nn.Module) or module not in runtime.prefetching_parts:
         return None
     if known_code.find_in_calls([getattr(owner, name, None) for name in CONVERTERS], [owner]):
         return None
-    return None if known_code.find_in_part(owner.patcher, ("decode", "encode")) else _deployments[module]
+    return None if known_code.find_in_part(owner.patcher, ("decode", "encode")) else runtime.prefetching_parts[module]
 
 
 def _run_loop(deployment: Deployment, loop: Callable[[], Any], probes: list[Probe]) -> Any:

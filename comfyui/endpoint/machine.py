@@ -28,26 +28,6 @@ TIMEOUT_SECONDS = 4.0
 log = logging.getLogger("distorch")
 
 
-def is_local(node: dict[str, Any]) -> bool:
-    """Returns whether a listed node runs on this machine."""
-    named = os.environ.get(VARIABLE)
-    if named is not None:
-        return node.get("name") in [n.strip() for n in named.split(",")]
-    if node.get("name") in THIS.beside_coordinator:
-        return True
-    host, _, _ = str(node.get("address") or "").rpartition(":")
-    try:
-        return _was_own_address(str(node.get("name")), str(ipaddress.ip_address(host.strip("[]"))))
-    except ValueError:  # a host name
-        return bool(host) and own_address(host)
-
-
-@functools.lru_cache(1024)
-def _was_own_address(name: str, host: str) -> bool:
-    """Keeps the first answer for a node's address. After a DHCP change, another PC may still be listed with this one's."""
-    return own_address(host)
-
-
 def own_address(host: str) -> bool:
     """Returns whether an address is this machine's. A socket can be bound only to those."""
     try:
@@ -71,6 +51,21 @@ class Machine:
         self._client: Client | None = None
         self._due = 0.0
         self._reported: tuple[str, ...] | None = None
+        # Keeps the first answer for a node's address. After a DHCP change, another PC may still be listed with this one's.
+        self._was_own_address = functools.lru_cache(1024)(lambda name, host: own_address(host))
+
+    def is_local(self, node: dict[str, Any]) -> bool:
+        """Returns whether a listed node runs on this machine."""
+        named = os.environ.get(VARIABLE)
+        if named is not None:
+            return node.get("name") in [n.strip() for n in named.split(",")]
+        if node.get("name") in self.beside_coordinator:
+            return True
+        host, _, _ = str(node.get("address") or "").rpartition(":")
+        try:
+            return self._was_own_address(str(node.get("name")), str(ipaddress.ip_address(host.strip("[]"))))
+        except ValueError:  # a host name
+            return bool(host) and own_address(host)
 
     def report(self, client: Client) -> None:
         """Updates nodes if they are outdated, and reports a change. A failure costs only speed, so it is not raised."""
@@ -90,10 +85,7 @@ class Machine:
         self.beside_coordinator = tuple(
             n["name"] for n in listed if n.get("coordinator_host") == socket.gethostname() and client.is_on_loopback
         )
-        self.nodes = tuple(sorted(n["name"] for n in listed if n.get("devices") and is_local(n)))
+        self.nodes = tuple(sorted(n["name"] for n in listed if n.get("devices") and self.is_local(n)))
         if self.nodes != self._reported:
             client.send("PUT", "/v1/client/machine", {"nodes": self.nodes}, TIMEOUT_SECONDS)
             self._reported = self.nodes
-
-
-THIS = Machine()

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-from .. import late
+from .. import late, runtime
 from ..client import PATIENCE_SECONDS, Call, Client
 from ..errors import ClusterError, Unreachable
 from ..host import running_prompt, user_settings
@@ -226,9 +226,6 @@ def _give_up(error: ClusterError, subject: str, limit_seconds: float, gives_back
     return result
 
 
-WAITER = Waiter()
-
-
 def get(find_client: Callable[[], Client], path: str) -> Any:
     """Returns the JSON answer of a route that the running node needs."""
-    return WAITER.retry(lambda: find_client().get(path), find_client)
+    return runtime.waiter.retry(lambda: find_client().get(path), find_client)

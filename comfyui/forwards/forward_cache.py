@@ -32,17 +32,19 @@ class Handler(Protocol):
         """Returns the outputs of a request. send gets them from the cluster. Several threads call it."""
 
 
-handler: Handler | None = None  # of the running prompt
+class ForwardCache:
+    """Passes each forward to the handler, if there is one."""
 
+    def __init__(self) -> None:
+        self.handler: Handler | None = None  # of the running prompt
 
-def run(request: Request, send: Send) -> list[torch.Tensor]:
-    current = handler
-    return send() if current is None else current.run(request, send)
+    def run(self, request: Request, send: Send) -> list[torch.Tensor]:
+        current = self.handler
+        return send() if current is None else current.run(request, send)
 
-
-def is_replaying() -> bool:
-    current = handler
-    return current is not None and current.is_replaying
+    def is_replaying(self) -> bool:
+        current = self.handler
+        return current is not None and current.is_replaying
 
 
 def digest(fields: list[Any], tensors: dict[str, torch.Tensor]) -> str:

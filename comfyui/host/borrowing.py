@@ -37,38 +37,38 @@ class Lenders:
     lend: Callable[[dict[str, Any]], object]  # sends the body of POST /v1/lend
 
 
-_lenders: Lenders | None = None
+class Borrower:
+    """Borrows memory for ComfyUI's own models between two samplings."""
 
+    def __init__(self) -> None:
+        self._lenders: Lenders | None = None
 
-def enable(lenders: Lenders) -> None:
-    """Borrows from the lenders for every model that ComfyUI loads, until disable is called."""
-    global _lenders
-    if not boundary.is_on(boundary.Feature.BORROWING):
-        return
-    _lenders = lenders
-    load = comfy.model_management.load_models_gpu
-    if getattr(load, "distorch_borrows", False):
-        return
+    def enable(self, lenders: Lenders) -> None:
+        """Borrows from the lenders for every model that ComfyUI loads, until disable is called."""
+        if not boundary.is_on(boundary.Feature.BORROWING):
+            return
+        self._lenders = lenders
+        load = comfy.model_management.load_models_gpu
+        if getattr(load, "distorch_borrows", False):
+            return
 
-    @functools.wraps(load)  # which also keeps the mark on another pack's wrapper around this one
-    def borrow_and_load(models: Any, *args: Any, **kwargs: Any) -> Any:
-        working_bytes = args[0] if args else kwargs.get("memory_required", 0)
-        if _lenders is not None and working_bytes:
-            try:
-                _borrow(_lenders, models, working_bytes)
-            except Exception as e:  # ComfyUI can still decode in tiles
-                log.warning("distorch: cannot borrow GPU memory from the agent: %s", e)
-                disable()
-        return load(models, *args, **kwargs)
+        @functools.wraps(load)  # which also keeps the mark on another pack's wrapper around this one
+        def borrow_and_load(models: Any, *args: Any, **kwargs: Any) -> Any:
+            working_bytes = args[0] if args else kwargs.get("memory_required", 0)
+            if self._lenders is not None and working_bytes:
+                try:
+                    _borrow(self._lenders, models, working_bytes)
+                except Exception as e:  # ComfyUI can still decode in tiles
+                    log.warning("distorch: cannot borrow GPU memory from the agent: %s", e)
+                    self.disable()
+            return load(models, *args, **kwargs)
 
-    vars(borrow_and_load)["distorch_borrows"] = True
-    comfy.model_management.load_models_gpu = borrow_and_load
+        vars(borrow_and_load)["distorch_borrows"] = True
+        comfy.model_management.load_models_gpu = borrow_and_load
 
-
-def disable() -> None:
-    """Stops borrowing. Loans that were made stay until they expire or are restored."""
-    global _lenders
-    _lenders = None
+    def disable(self) -> None:
+        """Stops borrowing. Loans that were made stay until they expire or are restored."""
+        self._lenders = None
 
 
 def _borrow(lenders: Lenders, models: Any, working_bytes: float) -> None:

@@ -15,7 +15,6 @@ import json
 import os
 import re
 import shutil
-import sys
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -32,9 +31,8 @@ FOLDER_COPY = re.compile(rf"([0-9a-f]{{16}})({re.escape(DELETED)})?")
 MAX_AGE_SECONDS = 24 * 3600
 
 
-def install() -> None:
+def install(server: Any) -> None:
     """Registers on_prompt with ComfyUI's server, if there is one."""
-    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
     if server is not None and boundary.is_on(boundary.Feature.INPUT_COPIES):
         server.add_on_prompt_handler(on_prompt)
 

@@ -15,12 +15,23 @@ from typing import Any
 
 import comfy.model_management
 
-from .. import boundary
+from .. import boundary, runtime
 
 POLL_SECONDS = 0.1  # for deadlines, and for a flag that was set in another way
 
-_lock = threading.Lock()
-_signal: concurrent.futures.Future[None] = concurrent.futures.Future()  # completed and replaced by each wake
+
+class Signal:
+    """Wakes all waiting threads. It is a future, so that a thread can wait for it together with forwards."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self.next: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    def send(self) -> None:
+        """Completes and replaces the future."""
+        with self._lock:
+            sent, self.next = self.next, concurrent.futures.Future()
+        sent.set_result(None)
 
 
 def install() -> None:
@@ -39,10 +50,7 @@ def install() -> None:
 
 def wake() -> None:
     """Makes every loop over until_done run its body again. Call it after setting the flag that the body checks."""
-    global _signal
-    with _lock:
-        signal, _signal = _signal, concurrent.futures.Future()
-    signal.set_result(None)
+    runtime.wake_signal.send()
 
 
 def until_done(futures: Iterable[concurrent.futures.Future[Any]]) -> Iterator[None]:
@@ -52,7 +60,7 @@ def until_done(futures: Iterable[concurrent.futures.Future[Any]]) -> Iterator[No
     """
     pending = set(futures)
     while pending:
-        signal = _signal  # taken before the body checks its flag, so that no wake is missed
+        signal = runtime.wake_signal.next  # taken before the body checks its flag, so that no wake is missed
         yield
         done, _ = concurrent.futures.wait([*pending, signal], POLL_SECONDS, concurrent.futures.FIRST_COMPLETED)
         for future in done:

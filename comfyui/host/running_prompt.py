@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Finds the prompt that ComfyUI is executing."""
+"""Finds ComfyUI's server, and the prompt that it is executing."""
 
 from __future__ import annotations
 
@@ -15,9 +15,14 @@ class Prompt(NamedTuple):
     extra_data: dict[str, Any] | None  # None in a child that samples ahead
 
 
+def find_server() -> Any:
+    """Returns ComfyUI's PromptServer, or None in a script."""
+    return getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
+
+
 def find() -> Prompt | None:
     """Returns the running prompt, or None if there is none."""
-    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
+    server = find_server()
     running = list(getattr(getattr(server, "prompt_queue", None), "currently_running", {}).values())
     if not running:
         return None

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import functools
 import sys
 
 from ..boundary.entry import parse_version
@@ -28,14 +27,16 @@ def describe_untested(version: object) -> str | None:
     )
 
 
-@functools.cache
-def _pending() -> list[str]:
-    module = sys.modules.get("comfyui_version")  # absent in scripts that import only parts of ComfyUI
-    notice = describe_untested(getattr(module, "__version__", "an unknown version")) if module else None
-    return [notice] if notice else []
+class Notice:
+    """The notice about an untested ComfyUI, which is shown once."""
 
+    def __init__(self) -> None:
+        self._is_taken = False
 
-def take_notice() -> str | None:
-    """Returns the notice for the running ComfyUI at the first call, and None afterwards."""
-    pending = _pending()
-    return pending.pop() if pending else None
+    def take(self) -> str | None:
+        """Returns the notice for the running ComfyUI at the first call, and None afterwards."""
+        was_taken, self._is_taken = self._is_taken, True
+        module = sys.modules.get("comfyui_version")  # absent in scripts that import only parts of ComfyUI
+        if was_taken or module is None:
+            return None
+        return describe_untested(getattr(module, "__version__", "an unknown version"))

@@ -23,24 +23,36 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .. import boundary
 from .process import CHILD_VARIABLE
+
+if TYPE_CHECKING:
+    from .dispatcher import Dispatcher
 
 log = logging.getLogger("distorch")
 
 OLD_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's cache is too old; update ComfyUI"
 UNKNOWN_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's executor is unknown; update the node pack"
 
-_read_status: Callable[[], dict[str, Any]] | None = None
+
+class Status:
+    """Reports which PC works on which prompt, and a sentence about what prevents sampling ahead."""
+
+    def __init__(self) -> None:
+        self.note = ""  # why there is no dispatcher
+        self.dispatcher: Dispatcher | None = None
+
+    def read(self) -> dict[str, Any]:
+        """Any thread may call it."""
+        if self.dispatcher is None:
+            return {"prompts": [], "note": self.note}
+        return {**self.dispatcher.status(), "checks": self.dispatcher.checker.describe()}
 
 
-def install() -> None:
+def install(server: Any, status: Status) -> None:
     """Connects to ComfyUI's server. It does nothing in a script, or in a child."""
-    global _read_status
-    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
     if getattr(server, "prompt_queue", None) is None or os.environ.get(CHILD_VARIABLE):
         return
     if not boundary.is_on(boundary.Feature.LOOKAHEAD):
@@ -48,7 +60,7 @@ def install() -> None:
     # The cache got this method together with cache providers.
     if not hasattr(getattr(sys.modules.get("comfy_execution.caching"), "BasicCache", None), "set_local"):
         log.info("distorch: %s", OLD_COMFYUI)
-        _read_status = lambda: {"prompts": [], "note": OLD_COMFYUI}  # noqa: E731
+        status.note = OLD_COMFYUI
         return
     try:
         from ..checking import workflow_routes
@@ -62,11 +74,6 @@ def install() -> None:
         retry.serve(server, hooks.dispatcher)
     except (ImportError, AttributeError) as e:  # ComfyUI would otherwise drop all nodes of the pack
         log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, e)
-        _read_status = lambda: {"prompts": [], "note": UNKNOWN_COMFYUI}  # noqa: E731
+        status.note = UNKNOWN_COMFYUI
         return
-    _read_status = lambda: {**hooks.dispatcher.status(), "checks": hooks.dispatcher.checker.describe()}  # noqa: E731
-
-
-def status() -> dict[str, Any]:
-    """Returns which PC works on which prompt, and a sentence about what prevents sampling ahead. Any thread may call it."""
-    return _read_status() if _read_status else {"prompts": [], "note": ""}
+    status.dispatcher = hooks.dispatcher

@@ -20,7 +20,7 @@ from typing import Any
 
 import folder_paths
 
-from .. import nodes
+from .. import runtime
 from ..checking.automatic import Checker
 from ..errors import ClusterError
 from ..forwards import replicas
@@ -416,11 +416,11 @@ class Dispatcher:
 
     def _start_child(self) -> Child:
         try:
-            certificate = nodes.CLUSTER.client().connection.ca
+            certificate = runtime.cluster.client().connection.ca
         except ClusterError as e:
             raise OSError(str(e)) from None
         setup = settings.describe_comfyui(self._state.catalog, certificate)
-        return Child(setup, folder_paths.get_temp_directory(), nodes.CLUSTER.client, self._on_message)
+        return Child(setup, folder_paths.get_temp_directory(), runtime.cluster.client, self._on_message)
 
     def _on_message(self, child: Child, message: Message, data: bytes) -> None:
         """Handles a child's message. It takes the lock."""

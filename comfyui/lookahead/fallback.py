@@ -20,8 +20,7 @@ from typing import Any
 import comfy.model_management
 import execution
 
-from .. import late
-from ..endpoint import outage
+from .. import late, runtime
 from ..prompts import graph
 from .local import Evaluator, Inputs, Outputs, Unavailable
 from .queued import Queued
@@ -51,7 +50,7 @@ class Fallback:
         is_moved = node in self._substitution.moved
         if not is_moved or not self.reason and node not in left_out:
             try:
-                with outage.WAITER.disabled() if is_moved else contextlib.nullcontext():
+                with runtime.waiter.disabled() if is_moved else contextlib.nullcontext():
                     result = await call(instance, inputs)
             except Exception as e:
                 if not is_moved or isinstance(e, comfy.model_management.InterruptProcessingException):

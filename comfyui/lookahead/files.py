@@ -13,7 +13,7 @@ from typing import Any
 
 import folder_paths
 
-from .. import nodes
+from .. import nodes, runtime
 from ..errors import ClusterError
 from ..node_classes import loaders
 from ..prompts import graph, moves, plan
@@ -64,7 +64,7 @@ def check_copies(prompt: graph.Prompt) -> None:
     """
     for value in plan.find_cluster_loaders(prompt).values():
         for name in _find_texts(value["inputs"].values()):
-            if warning := nodes.CLUSTER.find_warning(name):
+            if warning := runtime.cluster.find_warning(name):
                 raise ClusterError(warning, "conflict")
 
 

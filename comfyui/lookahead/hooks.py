@@ -14,11 +14,10 @@ from typing import Any
 
 import execution
 
+from .. import runtime
 from ..checking import status
 from ..checking.capture import Observer
-from ..checking.workflow_results import open_results
 from ..checking.workflow_turn import CheckTurn
-from ..forwards import forward_cache
 from ..prompts import graph
 from ..prompts.plan import Mode
 from . import cache_keys, queued
@@ -142,7 +141,7 @@ class Hooks:
                     self.dispatcher.reset()
                 running = self.dispatcher.begin(prompt, *args, **kwargs)
                 parts = self.dispatcher, self._substituter, running, executor.caches.outputs
-                turn = CheckTurn(open_results(self._server).publish, *parts) if queued.is_check(running.item.extra_data) else Turn(*parts)
+                turn = CheckTurn(runtime.check_results.publish, *parts) if queued.is_check(running.item.extra_data) else Turn(*parts)
                 self._prompt, self._turn = turn.prepare(), turn
         try:
             yield self._prompt
@@ -150,7 +149,7 @@ class Hooks:
             with _logging_errors():
                 if self._turn is not None:
                     self._turn.end()
-            self._turn = self._executor = forward_cache.handler = None
+            self._turn = self._executor = runtime.forward_cache.handler = None
             self._prompt = {}
             with _logging_errors():
                 if running is not None:

@@ -10,9 +10,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .. import nodes
+from .. import nodes, runtime
 from ..checking.store import PC, identify_pc, open_store
-from ..endpoint import machine
 from ..errors import ClusterError
 from ..forwards import replicas
 from ..models import parts
@@ -75,8 +74,8 @@ class Household:
 def read_household(listed: Sequence[dict[str, Any]]) -> Household:
     """listed are the nodes of /v1/nodes."""
     usable = find_usable(listed)
-    others = (node["name"] for node in listed if node["name"] in usable and not machine.is_local(node))
-    pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not machine.is_local(node))
+    others = (node["name"] for node in listed if node["name"] in usable and not runtime.machine.is_local(node))
+    pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not runtime.machine.is_local(node))
     return Household(tuple(sorted(node["name"] for node in listed)), tuple(sorted(others)), pcs=tuple(pcs)).apply_exclusions()
 
 
@@ -115,7 +114,7 @@ def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Machines:
 
 
 def list_nodes() -> list[dict[str, Any]]:
-    return nodes.listed(nodes.CLUSTER.client().get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
+    return nodes.listed(runtime.cluster.client().get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
 
 
 def find_usable(listed: Sequence[dict[str, Any]]) -> set[str]:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 import torch
@@ -12,20 +13,24 @@ import torch
 MAX_OUTPUTS = 64  # of a node
 
 
-class Input:
-    """Returns the outputs that the parent computed for a node, or fails if it sent none."""
+def make_input_node(find_outputs: Callable[[str], list[Any]]) -> type:
+    """Returns a node class. find_outputs takes the digest of the outputs' content."""
 
-    RETURN_TYPES, OUTPUT_IS_LIST, FUNCTION = ("*",) * MAX_OUTPUTS, (True,) * MAX_OUTPUTS, "get"
-    outputs: dict[str, list[Any]] = {}  # of the current job, by the digest of their content
+    class Input:
+        """Returns the outputs that the parent computed for a node, or fails if it sent none."""
 
-    @classmethod
-    def INPUT_TYPES(cls) -> dict[str, Any]:
-        return {"required": {}, "optional": {"digest": ("STRING", {}), "reason": ("STRING", {})}}
+        RETURN_TYPES, OUTPUT_IS_LIST, FUNCTION = ("*",) * MAX_OUTPUTS, (True,) * MAX_OUTPUTS, "get"
 
-    def get(self, digest: str = "", reason: str = "") -> tuple[Any, ...]:
-        if not digest:
-            raise RuntimeError(reason)
-        return tuple(self.outputs[digest])
+        @classmethod
+        def INPUT_TYPES(cls) -> dict[str, Any]:
+            return {"required": {}, "optional": {"digest": ("STRING", {}), "reason": ("STRING", {})}}
+
+        def get(self, digest: str = "", reason: str = "") -> tuple[Any, ...]:
+            if not digest:
+                raise RuntimeError(reason)
+            return tuple(find_outputs(digest))
+
+    return Input
 
 
 class AbsentEncoderLoader:

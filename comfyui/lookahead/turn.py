@@ -15,7 +15,8 @@ import comfy.model_management
 import execution
 from comfy_execution import progress
 
-from ..forwards import forward_cache, replicas
+from .. import runtime
+from ..forwards import replicas
 from ..prompts import graph
 from ..prompts.plan import INPUT_NODE, Mode
 from . import files, local, machines
@@ -65,7 +66,7 @@ class Turn(progress.ProgressHandler):
         if job is not None or placement is not None and placement.machine:
             replay = Replay(self._dispatcher, job, placement.machine if placement else "", self._describe_difference())
         self._dispatcher.serve(self._running, replay)
-        forward_cache.handler = replay
+        runtime.forward_cache.handler = replay
         return prompt
 
     def _describe_difference(self) -> str:
@@ -105,7 +106,7 @@ class Turn(progress.ProgressHandler):
         self._offer_outputs()
 
     def end(self) -> None:
-        forward_cache.handler = None
+        runtime.forward_cache.handler = None
         reason = self._running.fallback_reason = self._fallback.reason if self._fallback else ""
         self._substituter.record(self._plan, self._substitution, bool(reason), self._cache)
         self._offer_outputs()

@@ -10,7 +10,6 @@ import logging
 import os
 import queue
 import shutil
-import sys
 import threading
 from collections.abc import Callable
 from typing import IO, Any
@@ -21,10 +20,10 @@ import execution
 import folder_paths
 import nodes
 
-from .. import nodes as our_nodes
-from .. import sharing
+from .. import runtime, sharing
 from ..checking import repeat
-from ..forwards import forward_cache, replicas
+from ..forwards import replicas
+from ..host import running_prompt
 from ..prompts import graph, plan
 from . import cache_keys, channel, machines, memory, payload, stand_ins
 from .channel import Message
@@ -39,19 +38,21 @@ class Worker:
         """take_denial returns and forgets the latest action that the confinement denied to the calling thread."""
         self._pipe, self._pipe_lock, self._take_denial = pipe, threading.Lock(), take_denial
         self._job: Message = {"id": 0}
+        self._inputs: dict[str, list[Any]] = {}  # the parent's outputs for the job, by the digest of their content
         self._node = ""  # the running one
         self._failure: tuple[str, str] | None = None  # a node, and the rest of a sentence about it
         self._cancelled = 0  # the id of the latest job that the parent has cancelled
         self._has_listed_parts = False  # in this job
-        self._client = our_nodes.CLUSTER.fixed_client = PipeClient(certificate, self.report)
-        self._server = sys.modules["server"].PromptServer.instance
+        self._client = runtime.cluster.fixed_client = PipeClient(certificate, self.report)
+        self._server = running_prompt.find_server()
         self._server.send_sync = self._on_event
         # The classic cache keeps only the outputs of the latest job.
         limits = {"lru": 0, "ram": 0, "ram_inactive": 0}
         self._executor = execution.PromptExecutor(self._server, execution.CacheType.CLASSIC, limits)
-        nodes.NODE_CLASS_MAPPINGS.update({plan.INPUT_NODE: stand_ins.Input, plan.ABSENT_ENCODER_NODE: stand_ins.AbsentEncoderLoader})
+        nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
+        nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS[repeat.NODE] = repeat.make_node(self.report)
-        forward_cache.handler = naming = Naming()
+        runtime.forward_cache.handler = naming = Naming()
         sharing.Sharing.is_enabled = False
         self._shorten_final_nodes(naming)
         cache_keys.show_original_prompts()
@@ -121,8 +122,8 @@ class Worker:
 
     def _run(self, job: Message, inputs: dict[str, bytes]) -> None:
         prompt, name = graph.Rewritten(job["prompt"], job["original"], {}, {}), f"ahead-{job['id']}"
-        known = {digest: outputs for digest, outputs in stand_ins.Input.outputs.items() if digest in job["inputs"]}
-        stand_ins.Input.outputs = {**known, **{digest: payload.decode(data) for digest, data in inputs.items()}}
+        known = {digest: outputs for digest, outputs in self._inputs.items() if digest in job["inputs"]}
+        self._inputs = {**known, **{digest: payload.decode(data) for digest, data in inputs.items()}}
         if missing := [node for node, value in prompt.items() if value["class_type"] not in nodes.NODE_CLASS_MAPPINGS]:
             self._failure = missing[0], "does not exist in the process that samples ahead"
             return

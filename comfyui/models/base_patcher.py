@@ -7,21 +7,18 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import threading
 from collections.abc import Iterator
 from typing import Any
 
 import comfy.model_patcher
 import torch
 
-from .. import refuse
+from .. import refuse, runtime
 from ..errors import shown
 from ..recording import calls
 from ..weights import exporting
 from ..weights.merging import Merger
 from ..weights.weight_patches import keep_weight
-
-_keyframe_lock = threading.Lock()  # the conditions of a step run in threads, and share their keyframes
 
 
 class ClusterPatcher(comfy.model_patcher.ModelPatcher):
@@ -126,7 +123,7 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
 
     def prepare_hook_patches_current_keyframe(self, *args: Any, **kwargs: Any) -> None:
         # Its comparisons differ between steps. As events of a recording, they would defeat the prediction of inputs.
-        with _keyframe_lock, calls.unrecorded():
+        with runtime.keyframe_lock, calls.unrecorded():
             super().prepare_hook_patches_current_keyframe(*args, **kwargs)
 
     @shown

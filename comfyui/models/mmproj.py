@@ -23,9 +23,6 @@ log = logging.getLogger("distorch")
 FOLDER = "text_encoders"
 FORMAT_SUFFIX = re.compile(r"([-_.](ud[-_])?(i?q\d\w*|b?fp?(16|32)))?\.gguf$", re.IGNORECASE)  # such as -Q4_K_M.gguf
 
-# By the name and revision of a GGUF file: its name in the cluster's list if it is a Qwen2.5-VL, or else "".
-_encoders: dict[tuple[str, str], str] = {}
-
 
 def attach(cluster: Cluster, file: headers.File) -> None:
     """Sets the vision tower of a file that needs one, if the cluster has it."""
@@ -34,15 +31,22 @@ def attach(cluster: Cluster, file: headers.File) -> None:
         file.vision_tower = headers.path(cluster, FOLDER, name)
 
 
-def find_name(cluster: Cluster, name: str, revision: str) -> str | None:
-    """Returns the name of the mmproj file that attach() would use. Other encoders cause no repeated request."""
-    if not name.lower().endswith(".gguf"):
-        return None
-    if (name, revision) not in _encoders:
-        file = headers.path(cluster, FOLDER, name)
-        _encoders[name, revision] = file.header["name"] if _needs_tower(file) else ""
-    listed = _encoders[name, revision]
-    return choose(listed, _list_names(cluster)) if listed else None
+class TowerFinder:
+    """Remembers which GGUF files need a vision tower."""
+
+    def __init__(self) -> None:
+        # By the name and revision of a file: its name in the cluster's list if it is a Qwen2.5-VL, or else "".
+        self._encoders: dict[tuple[str, str], str] = {}
+
+    def find_name(self, cluster: Cluster, name: str, revision: str) -> str | None:
+        """Returns the name of the mmproj file that attach() would use. Other encoders cause no repeated request."""
+        if not name.lower().endswith(".gguf"):
+            return None
+        if (name, revision) not in self._encoders:
+            file = headers.path(cluster, FOLDER, name)
+            self._encoders[name, revision] = file.header["name"] if _needs_tower(file) else ""
+        listed = self._encoders[name, revision]
+        return choose(listed, _list_names(cluster)) if listed else None
 
 
 def choose(encoder: str, names: Iterable[str]) -> str | None:

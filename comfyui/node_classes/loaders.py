@@ -14,9 +14,9 @@ import comfy.utils
 import folder_paths
 import nodes as comfy_nodes
 
-from .. import nodes, same
+from .. import nodes, runtime, same
 from ..cluster import NOTHING, Target, deployment_name, memory_size
-from ..endpoint import coded_state, exclusion, precision, revisions
+from ..endpoint import coded_state, exclusion, precision
 from ..errors import ClusterError, NeedsLocalModel, shown
 from ..models import diffusion, mmproj, parts
 from ..recording import encoder_dtypes, headers, loading
@@ -81,7 +81,7 @@ class Loader:
 
     @classmethod
     def revision(cls, name: str) -> str:
-        return revisions.resolve(nodes.CLUSTER, cls.FOLDER, name, lambda: loading.path(nodes.CLUSTER, cls.FOLDER, name).id)
+        return runtime.revisions.resolve(runtime.cluster, cls.FOLDER, name, lambda: loading.path(runtime.cluster, cls.FOLDER, name).id)
 
     @classmethod
     def file_names(cls, inputs: dict[str, Any]) -> list[str]:
@@ -89,7 +89,7 @@ class Loader:
 
     @classmethod
     def menu(cls, *more: str) -> tuple[list[str], dict[str, Any]]:
-        known = nodes.CLUSTER.listing()
+        known = runtime.cluster.listing()
         names = list(dict.fromkeys([*more, *known.file_names(cls.FOLDER)]))
         tooltip = known.problem or f"A file in a {cls.FOLDER} folder of one of the cluster's machines."
         return names or [NOTHING if known.problem else NO_FILES], {"tooltip": tooltip}
@@ -99,7 +99,7 @@ class Loader:
     def load(self, **inputs: Any) -> tuple[Any, ...]:
         files = self.find_files(inputs)
         dtype = nodes.DTYPES[inputs.get("dtype", "default")]
-        with loading.loading(nodes.CLUSTER, dtype, wanted=placement(inputs)):
+        with loading.loading(runtime.cluster, dtype, wanted=placement(inputs)):
             loaded = self.build(files, inputs)
         self.attach(loaded, files, placement(inputs), dtype)
         return (loaded,)
@@ -112,13 +112,13 @@ class Loader:
         files = []
         for name in self.file_names(inputs):
             if name in ("", NOTHING, NO_FILES):
-                nodes.CLUSTER.client()  # reports a missing connection first
+                runtime.cluster.client()  # reports a missing connection first
                 raise ClusterError(
                     f"no file is chosen: put one into a {self.FOLDER} folder of a machine of the cluster, press R to "
                     "refresh the menus, and choose it",
                     "bad_request",
                 )
-            files.append(loading.path(nodes.CLUSTER, self.FOLDER, name))
+            files.append(loading.path(runtime.cluster, self.FOLDER, name))
             if inputs.get("compare_files"):
                 same.check(f"{self.FOLDER}/{name}", files[-1].header)
         return files
@@ -138,11 +138,11 @@ def placement(inputs: dict[str, Any]) -> dict[str, Any]:
 
 def create_deployment(part: str, file: dict[str, Any], wanted: dict[str, Any], prefix: str = "") -> Deployment:
     """Returns the backend of one part. The cluster places it at its first use, when the graph is known."""
-    client = (nodes.CLUSTER.client().get("/v1").get("client") or {}).get("name", "comfyui")
+    client = (runtime.cluster.client().get("/v1").get("client") or {}).get("name", "comfyui")
     name = deployment_name(client, f"{prefix}{part}-{os.path.splitext(os.path.basename(file['name']))[0]}")
     if part in FLOAT32_PARTS:
         wanted = {**wanted, "dtype": "f32"}
-    return Deployment(Target(nodes.CLUSTER, exclusion.extend_name(name, wanted), {"id": file["id"], "name": file["name"]}, wanted), part)
+    return Deployment(Target(runtime.cluster, exclusion.extend_name(name, wanted), {"id": file["id"], "name": file["name"]}, wanted), part)
 
 
 class LoadCLIP(Loader):
@@ -176,12 +176,12 @@ class LoadCLIP(Loader):
     @classmethod
     def revision(cls, name: str) -> str:
         own = super().revision(name)
-        tower = mmproj.find_name(nodes.CLUSTER, name, own)
+        tower = runtime.towers.find_name(runtime.cluster, name, own)
         return f"{own} {super().revision(tower)}" if tower else own
 
     def build(self, files: list[loading.File], inputs: dict[str, Any]) -> Any:
         for file in files:
-            mmproj.attach(nodes.CLUSTER, file)
+            mmproj.attach(runtime.cluster, file)
         clip_type = getattr(comfy.sd.CLIPType, inputs.get("type", "").upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
         return comfy.sd.load_clip(files, folder_paths.get_folder_paths("embeddings"), clip_type)
 
@@ -242,7 +242,7 @@ class UploadingLoader(Loader):
         name = name.replace("\\", "/")
         local = folder_paths.get_full_path(cls.FOLDER, name) if cls.can_upload(name) else None
         try:
-            if local and loading.path(nodes.CLUSTER, cls.FOLDER, name).header["name"] != name:
+            if local and loading.path(runtime.cluster, cls.FOLDER, name).header["name"] != name:
                 return local
         except ClusterError as e:
             if e.code not in ("not_found", "bad_request"):
@@ -269,7 +269,7 @@ class LoadControlNet(UploadingLoader):
         name = inputs.get(self.INPUT) or ""
         if not (local := self.find_local_file(name)):
             return super().find_files(inputs)
-        copies = 1 if nodes.CLUSTER.fixed_client is None else 2  # ComfyUI needs one too when it replays a child's job
+        copies = 1 if runtime.cluster.fixed_client is None else 2  # ComfyUI needs one too when it replays a child's job
         needed = copies * os.path.getsize(local) + SPARE_RAM_BYTES
         if comfy.model_management.get_free_memory(loading.CPU) < needed:
             raise NeedsLocalModel(f'uploading {name} needs {memory_size(needed)} of free RAM; use its safetensors version, or convert it with "distorch models convert"')
@@ -303,7 +303,7 @@ class LoadUpscaleModel(UploadingLoader):
             file = headers.bring(inputs[self.INPUT], tensors)
         else:
             (file,) = self.find_files(inputs)
-        with loading.loading(nodes.CLUSTER, allocate=True):
+        with loading.loading(runtime.cluster, allocate=True):
             upscaler = self.build([file], inputs)
         parts.connect_upscaler(upscaler, create_deployment(self.PART, file.header, placement(inputs)))
         return (upscaler,)
@@ -383,12 +383,12 @@ class LoadCheckpoint(Loader):
             **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", "")),
             **coded_state.spec_of(inputs.get(coded_state.FIELD, coded_state.OFF)),
         }
-        model = diffusion.load_file(nodes.CLUSTER, self.FOLDER, inputs[self.INPUT], options)
+        model = diffusion.load_file(runtime.cluster, self.FOLDER, inputs[self.INPUT], options)
         model.forms.records_apart = inputs.get("record_apart", False)
         embeddings = folder_paths.get_folder_paths("embeddings")
         excluded = exclusion.spec_of(inputs.get("excludes", ""))
         vae_wanted = {**nodes.wanted("default", 0, inputs.get("vae_allocation", "")), **excluded}
-        with loading.loading(nodes.CLUSTER, wanted=vae_wanted):
+        with loading.loading(runtime.cluster, wanted=vae_wanted):
             loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False)
         clip, vae = loaded[1:3]
         if clip is not None:

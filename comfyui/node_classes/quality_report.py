@@ -16,12 +16,10 @@ import folder_paths
 import torch
 from PIL import Image
 
-from .. import nodes, wire
+from .. import nodes, runtime, wire
 from ..cluster import lacks_route, seconds
-from ..endpoint import outage
 from ..errors import ClusterError, shown
 from .quality_prompt import EXACT, METHOD, timer_key
-from .quality_timer import take_seconds
 
 MAX_FRAMES = 8  # that the coordinator measures
 MAX_BYTES = 64 << 20  # of these frames, unless a single one is larger
@@ -44,7 +42,7 @@ class CompareRenderings:
 
     @shown
     def compare(self, key: list[str], name: list[str], **inputs: list[Any]) -> dict[str, Any]:
-        times = {side: take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)}
+        times = {side: runtime.sampling_times.take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)}
         if not all(times.values()):
             raise ClusterError("cannot compare: no sampling was timed; use one of ComfyUI's sampler nodes")
         exact, method = (_to_finite_frames(inputs[side], side) for side in (EXACT, METHOD))
@@ -95,10 +93,10 @@ def _request_report(model: str, rendering: dict[str, Any], chosen: list[int], si
     body, headers = wire.pack(tensors, metadata), {"Content-Type": "application/octet-stream"}
 
     def post() -> Any:
-        return nodes.CLUSTER.client().call("POST", "/v1/quality", body, headers, TIMEOUT_SECONDS)
+        return runtime.cluster.client().call("POST", "/v1/quality", body, headers, TIMEOUT_SECONDS)
 
     try:
-        return json.loads(outage.WAITER.retry(post, nodes.CLUSTER.client, needs_pc=lambda _: False))
+        return json.loads(runtime.waiter.retry(post, runtime.cluster.client, needs_pc=lambda _: False))
     except ClusterError as e:
         if lacks_route(e):
             raise ClusterError(OLD_COORDINATOR, "unsupported") from None

@@ -15,7 +15,7 @@ from typing import Any
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from .. import nodes
+from .. import nodes, runtime
 from ..forwards import replicas
 from ..sampling import hook_conditions
 
@@ -28,12 +28,19 @@ EXPECTED_IMAGES = 100  # the times are those of a long session, in which loading
 POLL_SECONDS = 0.5
 REPLICA_SECONDS = 600.0  # the longest wait for replicas to load
 
-_seconds: dict[str, float] = collections.defaultdict(float)  # by a timer's key
 
+class SamplingTimes:
+    """The measured times that wait for a comparison's report."""
 
-def take_seconds(key: str) -> float:
-    """Returns the time of all samplings under a key, or 0 if there were none, and forgets it."""
-    return _seconds.pop(key, 0.0)
+    def __init__(self) -> None:
+        self._seconds: dict[str, float] = collections.defaultdict(float)  # by a timer's key
+
+    def add(self, key: str, seconds: float) -> None:
+        self._seconds[key] += seconds
+
+    def take_seconds(self, key: str) -> float:
+        """Returns the time of all samplings under a key, or 0 if there were none, and forgets it."""
+        return self._seconds.pop(key, 0.0)
 
 
 class TimeSampling:
@@ -68,8 +75,8 @@ def _sample_timed(key: str, is_parallel: bool, executor: Any, /, *args: Any, **k
     if in_flight > 1 and _load_replicas(in_flight, EXPECTED_IMAGES * per_step * len(args[SIGMAS_AT])):
         _warm_up(steps, executor, args, kwargs)
     result = executor(*args, **kwargs)
-    if image := nodes.CLUSTER.last_image:
-        _seconds[key] += image.seconds
+    if image := runtime.cluster.last_image:
+        runtime.sampling_times.add(key, image.seconds)
     return result
 
 

@@ -19,10 +19,10 @@ import comfy.model_patcher
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import boundary, nodes, patcher, refuse
+from .. import boundary, nodes, patcher, refuse, runtime
 from ..endpoint import precision, uploads
 from ..errors import ClusterError, NeedsLocalModel, shown
-from ..host import entries, speed, stale
+from ..host import entries, speed
 from ..models.part_patcher import PartPatcher
 from ..recording import loading
 from ..recording.api import WEIGHT_DTYPES
@@ -43,9 +43,6 @@ MODULE_STATE = (
     *(*BACKUPS, "cached_hook_patches", "current_hooks"),
     *("pinned", "is_injected", "cached_patcher_init", "non_dynamic_delegate_model"),
 )
-# By kind of input, because IS_CHANGED sees only which inputs are connected. With the node's id as an input, ComfyUI
-# would not reuse the output in another workflow.
-GENERATIONS = stale.Generations(WeightGuard.has_refused)
 
 Inputs = dict[str, Any]
 
@@ -68,7 +65,9 @@ class RunOnCluster:
     @classmethod
     def IS_CHANGED(cls, **inputs: Any) -> int:
         """Has ComfyUI run the node again after a refusal of changed weights."""
-        return sum(GENERATIONS.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs)
+        # The key is the kind of input, because this method sees only which inputs are connected. With the node's id as
+        # an input, ComfyUI would not reuse the output in another workflow.
+        return sum(runtime.upload_generations.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs)
 
     @shown
     @nodes.waits_for_cluster
@@ -215,13 +214,13 @@ def _deploy(
 
     def send(files: list[Any]) -> None:
         _check_patcher(source, copies.label)  # after the weights' classes, which explain more
-        uploads.send(nodes.CLUSTER.client(), files)
+        uploads.send(runtime.cluster.client(), files)
 
     loading.install()
     guard = WeightGuard(copies.label, [getattr(source, name, ()) for name in BACKUPS])
     with guard.uploading(module, "" if module is source.model else "diffusion_model"):
         digest = copies.upload(module, choose_dtype, send)
-    GENERATIONS.track(copies.label, guard)
+    runtime.upload_generations.track(copies.label, guard)
     name = f"{digest[:NAME_DIGITS]}-{type(module).__name__}"
     deployment = loaders.create_deployment(part, {"id": "", "name": name}, wanted)
     deployment.surround = functools.partial(_surround_call, weakref.proxy(deployment), copies, guard)

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from .. import wire
+from .. import runtime, wire
 from . import calls, recorder, tensors
 from .graph import Graph, Value, Weight
 from .recorder import Backend, Recorder
@@ -80,7 +80,7 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
         return function(*args, **kwargs)
     if outer is None and (intercept := getattr(_parent(backend), "intercept", None)):
         return intercept(backend, function, args, kwargs)
-    with _collector.paused():  # until the recorded values are freed, so that no collection has to visit them
+    with runtime.collector.paused():  # until the recorded values are freed, so that no collection has to visit them
         return _record_and_compute(backend, function, args, kwargs)
 
 
@@ -136,7 +136,7 @@ def _record(
             results.append(t)
         return t
 
-    with _collector.paused(), getattr(active.backend, "attach", contextlib.nullcontext)(active):
+    with runtime.collector.paused(), getattr(active.backend, "attach", contextlib.nullcontext)(active):
         tensors.map_tensors(lambda t: type(t) is Remote or active.note(t), (args, kwargs))
         out = tensors.map_tensors(pin, active.enter(function, *args, **kwargs))
         active.has_returned.set()
@@ -150,7 +150,7 @@ def _record(
 _record.__code__ = _record.__code__.replace(co_stacksize=1 << 16)
 
 
-class _Collector:
+class Collector:
     """Pauses Python's garbage collector while any thread records.
 
     All objects of a recording then stay in the young generations, which are quick to collect.
@@ -175,6 +175,3 @@ class _Collector:
                 self._pauses -= 1
                 if not self._pauses and self._was_enabled:
                     gc.enable()
-
-
-_collector = _Collector()

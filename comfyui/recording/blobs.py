@@ -17,7 +17,7 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import wire
+from .. import runtime, wire
 from ..client import Call, Client, digest
 from ..endpoint import uploads
 from . import api, calls
@@ -82,19 +82,22 @@ class BroughtFile(uploads.WeightFile):
 
 Sender = Callable[[list[BroughtFile]], None]  # uploads files while it hashes them
 
-_brought: weakref.WeakValueDictionary[str, BroughtFile] = weakref.WeakValueDictionary()  # by name
-_by_memory: weakref.WeakValueDictionary[tuple[Any, ...], BroughtFile] = weakref.WeakValueDictionary()
 
+class BroughtFiles:
+    """An index of the files that are still in use."""
 
-def find_file(name: str) -> BroughtFile | None:
-    return _brought.get(name)
+    def __init__(self) -> None:
+        self._by_name: weakref.WeakValueDictionary[str, BroughtFile] = weakref.WeakValueDictionary()
+        self.by_memory: weakref.WeakValueDictionary[tuple[Any, ...], BroughtFile] = weakref.WeakValueDictionary()
 
+    def find(self, name: str) -> BroughtFile | None:
+        return self._by_name.get(name)
 
-def register(file: BroughtFile) -> BroughtFile:
-    """Returns the one object for a file's content. It gets these tensors, because older ones may be overwritten."""
-    known = _brought.setdefault(file.name, file)
-    known.tensors = file.tensors
-    return known
+    def register(self, file: BroughtFile) -> BroughtFile:
+        """Returns the one object for a file's content. It gets these tensors, because older ones may be overwritten."""
+        known = self._by_name.setdefault(file.name, file)
+        known.tensors = file.tensors
+        return known
 
 
 def _describe_memory(file: BroughtFile) -> tuple[Any, ...]:
@@ -121,15 +124,15 @@ def make_files(tensors: dict[str, torch.Tensor], send: Sender | None = None) -> 
         files = [BroughtFile(part) for part in ([tensors] if is_one_file else uploads.split(tensors))]
         crcs = [thread.submit(_compute_crc, file) for file in files]
         for file, crc in zip(files, crcs):
-            if (known := _by_memory.get(_describe_memory(file))) and known.crc == crc.result():
+            if (known := runtime.brought_files.by_memory.get(_describe_memory(file))) and known.crc == crc.result():
                 file.known_digest = known.digest
             if send is not None:
                 comfy.model_management.throw_exception_if_processing_interrupted()
         if send is not None:
             send(files)
-        files = [register(file) for file in files]
+        files = [runtime.brought_files.register(file) for file in files]
         for file, crc in zip(files, crcs):
-            file.crc, _by_memory[_describe_memory(file)] = crc.result(), file
+            file.crc, runtime.brought_files.by_memory[_describe_memory(file)] = crc.result(), file
     return {name: file for file in files for name in file.tensors}
 
 
@@ -152,7 +155,7 @@ class GraphBlob(Blob):
     def __init__(self, graph: Graph):
         super().__init__({"graph": torch.frombuffer(bytearray(graph.text), dtype=torch.uint8)})
         self.key, self.files = graph.digest, graph.files
-        self.brought = [_brought[file] for file in graph.files if file in _brought]
+        self.brought = [file for file in map(runtime.brought_files.find, graph.files) if file is not None]
 
 
 class _SeenInput:

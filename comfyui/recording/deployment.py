@@ -16,15 +16,14 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import remote, sharing
+from .. import remote, runtime, sharing
 from ..client import Call
 from ..cluster import Target
-from ..endpoint import outage, released, uploads
+from ..endpoint import released, uploads
 from ..errors import Cancelled, ClusterError
-from ..forwards import forward_cache
 from ..host import interrupt
 from . import blobs, pack_weights
-from .ahead import ChangingInputs, FirstStepPredictor, Prediction, Predictor
+from .ahead import FirstStepPredictor, Prediction, Predictor
 from .blobs import Blob, GraphBlob
 from .graph import Graph
 from .recorder import Recorder
@@ -35,8 +34,6 @@ log = logging.getLogger("distorch")
 MAX_GRAPHS = 8  # of one request for a deployment
 MIN_CHECKED_BYTES = 16 << 20  # of a forward's inputs; smaller ones are sent without asking for the limit
 OLD_COORDINATOR = "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
-
-_changing_inputs: ChangingInputs = {}  # shared by the predictors of all runs
 
 
 class NoRoom(ClusterError):
@@ -196,7 +193,7 @@ class _History:
     """What the forwards of one branch of a run teach about the next one."""
 
     def __init__(self) -> None:
-        self.kept, self.bundled, self.predictor = blobs.KeptInputs(), blobs.BundledInputs(), Predictor(_changing_inputs)
+        self.kept, self.bundled, self.predictor = blobs.KeptInputs(), blobs.BundledInputs(), Predictor(runtime.changing_inputs)
         self.has_stepped = False  # a forward has followed Deployment.begin_steps
 
 
@@ -213,7 +210,7 @@ class _Sampling:
         history = self.histories[branch]
         if self.first_steps is None or history.has_stepped:
             return history.predictor
-        return self.first_steps.setdefault(branch, FirstStepPredictor(_changing_inputs))
+        return self.first_steps.setdefault(branch, FirstStepPredictor(runtime.changing_inputs))
 
     def learn(self, branch: Hashable, graph: Graph, prediction: Prediction | None) -> bool:
         """Remembers a branch's recorded graph, and returns whether the prediction was right."""
@@ -239,7 +236,7 @@ class Branch:
     def observe(self) -> Iterator[Callable | None]:
         """Surrounds one recorded call. Yields the observer of its events, which sends a predicted forward ahead."""
         sampling = self.parent.sampling
-        if sampling is not None and not forward_cache.is_replaying():
+        if sampling is not None and not runtime.forward_cache.is_replaying():
             self._prediction = sampling.find_predictor(self.key).predict(self._send_ahead)
         try:
             yield self._prediction.observe if self._prediction else None
@@ -268,7 +265,7 @@ class Branch:
         """Uploads files of weights. It is cancelled in the same way as a forward."""
         self._cancel_ahead()  # its graph lacks these files
         client, call = self.parent.target.cluster.client(), Call()
-        sent = client.threads.submit(outage.WAITER.retry, lambda: uploads.send(client, files, call), lambda: client, call)
+        sent = client.threads.submit(runtime.waiter.retry, lambda: uploads.send(client, files, call), lambda: client, call)
         try:
             for _ in interrupt.until_done([sent]):
                 if self._stop is None:

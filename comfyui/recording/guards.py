@@ -348,20 +348,22 @@ def _find_module(value: Any) -> str:
     return str(value.__name__ if isinstance(value, types.ModuleType) else type(value).__module__)
 
 
-_code_snapshots: dict[frozenset[Function | type], CodeSnapshot] = {}
+class CodeSnapshots:
+    """A cache of snapshots by their sources."""
 
+    def __init__(self) -> None:
+        self._cache: dict[frozenset[Function | type], CodeSnapshot] = {}
 
-def snapshot_code(sources: Iterable[Function | type]) -> CodeSnapshot:
-    """Returns a current snapshot of functions and classes. Equal blocks share one."""
-    key = frozenset(sources)
-    found = _code_snapshots.get(key)
-    if found is None or not found.is_current():
-        if len(_code_snapshots) >= MAX_CODE_SNAPSHOTS:
-            _code_snapshots.clear()
-        found = _code_snapshots[key] = CodeSnapshot(key)
-    return found
+    def take(self, sources: Iterable[Function | type]) -> CodeSnapshot:
+        """Returns a current snapshot of functions and classes. Equal blocks share one."""
+        key = frozenset(sources)
+        found = self._cache.get(key)
+        if found is None or not found.is_current():
+            if len(self._cache) >= MAX_CODE_SNAPSHOTS:
+                self._cache.clear()
+            found = self._cache[key] = CodeSnapshot(key)
+        return found
 
-
-def clear_code_snapshots() -> None:
-    """Empties the cache of snapshot_code. It refers to other packs' classes and closures, which may hold whole models."""
-    _code_snapshots.clear()
+    def clear(self) -> None:
+        """Empties the cache. It refers to other packs' classes and closures, which may hold whole models."""
+        self._cache.clear()

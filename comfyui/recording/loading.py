@@ -22,13 +22,13 @@ from typing import Any, Callable
 
 import torch
 
-from .. import boundary, recording
+from .. import boundary, recording, runtime
 from ..cluster import Cluster
 from ..endpoint import outage
 from ..host import provenance
 from . import dtypes, reuse
 from .headers import File, Reader, path
-from .overrides import MANAGEMENT, override, override_flag, override_method, restore_management, returning
+from .overrides import MANAGEMENT, override, override_flag, override_method, returning
 from .recorder import building_weights
 
 __all__ = ["File", "assuming_memory", "install", "list_devices", "loading", "path"]
@@ -57,15 +57,14 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
-_install_lock = threading.Lock()
 
 
 def install() -> None:
     """Installs the replacements once. A model that loading() did not build needs them before it is recorded."""
     boundary.require(boundary.Feature.MODELS, boundary.Feature.RECORDING)
-    with _install_lock:
+    with runtime.overrides.install_lock:
         _install()
-        restore_management()
+        runtime.overrides.restore_management()
 
 
 @contextlib.contextmanager

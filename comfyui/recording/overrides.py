@@ -9,16 +9,42 @@ import functools
 import importlib
 import operator
 import sys
+import threading
 from typing import Any, Callable
 
-from .. import boundary
+from .. import boundary, runtime
 
 Predicate = Callable[[], bool]
 
 MANAGEMENT = "comfy.model_management"
 
-_overrides: dict[str, list[tuple[Predicate, Callable[..., Any]]]] = {}  # of the functions of MANAGEMENT, by name
-_latest: dict[str, Callable[..., Any]] = {}  # the function that has all overrides of a name
+
+class Overrides:
+    """The overrides of the functions of MANAGEMENT, by name."""
+
+    def __init__(self) -> None:
+        self.install_lock = threading.Lock()  # held while the loaders install or restore theirs
+        self._overrides: dict[str, list[tuple[Predicate, Callable[..., Any]]]] = {}
+        self._latest: dict[str, Callable[..., Any]] = {}
+
+    def record(self, name: str, applies: Predicate, replacement: Callable[..., Any], switch: Callable[..., Any]) -> None:
+        """Adds an override. switch is the function that has all overrides of the name."""
+        self._overrides.setdefault(name, []).append((applies, replacement))
+        self._latest[name] = switch
+
+    def restore_management(self) -> None:
+        """Overrides the functions of MANAGEMENT again that another pack has replaced since.
+
+        ComfyUI-MultiGPU replaces some when its loader first runs, and never calls the former ones. A pack that does call
+        them makes an override apply twice, which must be harmless.
+        """
+        for name, latest in list(self._latest.items()):
+            function = getattr(sys.modules[MANAGEMENT], name)
+            if function is not latest:
+                for applies, replacement in self._overrides[name]:
+                    function = _switch(function, applies, replacement)
+                self._latest[name] = function
+                setattr(sys.modules[MANAGEMENT], name, function)
 
 
 def override(module: str, name: str, applies: Predicate, replacement: Callable[..., Any]) -> None:
@@ -31,31 +57,15 @@ def override(module: str, name: str, applies: Predicate, replacement: Callable[.
     if original is None:
         return
     if module == MANAGEMENT:
-        restore_management()
+        runtime.overrides.restore_management()
         original = _find(module, name)
     switch = _switch(original, applies, replacement)
     if module == MANAGEMENT:
-        _overrides.setdefault(name, []).append((applies, replacement))
-        _latest[name] = switch
+        runtime.overrides.record(name, applies, replacement, switch)
     for loaded in list(sys.modules.values()):
         names = getattr(loaded, "__dict__", {})
         if names.get(name) is original:
             names[name] = switch
-
-
-def restore_management() -> None:
-    """Overrides the functions of MANAGEMENT again that another pack has replaced since.
-
-    ComfyUI-MultiGPU replaces some when its loader first runs, and never calls the former ones. A pack that does call
-    them makes an override apply twice, which must be harmless.
-    """
-    for name, latest in list(_latest.items()):
-        function = getattr(sys.modules[MANAGEMENT], name)
-        if function is not latest:
-            for applies, replacement in _overrides[name]:
-                function = _switch(function, applies, replacement)
-            _latest[name] = function
-            setattr(sys.modules[MANAGEMENT], name, function)
 
 
 def override_method(module: str, path: str, applies: Predicate, replacement: Callable[..., Any]) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
+from .. import runtime
 from . import calls, graph
 from .calls import TensorType
 from .graph import Value, Weight
@@ -22,22 +23,44 @@ MAX_CACHED_BYTES = 256 << 20  # of recent downloads, so that a patch may read a 
 
 Fetch = Callable[[], torch.Tensor]
 
-_lock = threading.Lock()  # guards _cache and _forbidding
-_cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = collections.OrderedDict()  # least recently used first
-_forbidding = 0  # open contexts of forbidding_downloads, which threads may leave in any order
 
+class Downloads:
+    """A cache of downloaded weights, and the permission to download large ones. Any thread may use it."""
 
-@contextlib.contextmanager
-def forbidding_downloads() -> Iterator[None]:
-    """Makes can_download false in all threads. A hand-written sampling uses it, because its modules lack the LoRAs."""
-    global _forbidding
-    with _lock:
-        _forbidding += 1
-    try:
-        yield
-    finally:
-        with _lock:
-            _forbidding -= 1
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = collections.OrderedDict()  # in LRU order
+        self._forbidding = 0  # open contexts of forbidden, which threads may leave in any order
+
+    @contextlib.contextmanager
+    def forbidden(self) -> Iterator[None]:
+        """Makes can_download false in all threads. A hand-written sampling uses it, because its modules lack the LoRAs."""
+        with self._lock:
+            self._forbidding += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._forbidding -= 1
+
+    def can_download(self, weights: Sequence[Value]) -> bool:
+        """Returns whether weights may be downloaded whatever their size."""
+        return not self._forbidding and all(v.source.fetch for v in weights)
+
+    def download(self, fetch: Fetch) -> torch.Tensor:
+        """Returns a weight's values, which the caller must not change."""
+        key = weakref.ref(fetch)
+        with self._lock:
+            if key in self._cache:
+                self._cache.move_to_end(key)
+                return self._cache[key]
+        data = fetch().detach().to(calls.CPU)
+        with self._lock:
+            self._cache[key] = data
+            size = sum(t.nbytes for t in self._cache.values())
+            while size > MAX_CACHED_BYTES:
+                size -= self._cache.popitem(last=False)[1].nbytes
+        return data
 
 
 def find_weights(roots: Sequence[Value]) -> list[Value]:
@@ -46,36 +69,15 @@ def find_weights(roots: Sequence[Value]) -> list[Value]:
     return list({(v.source.file, v.source.name): v for v in leaves if type(v.source) is Weight}.values())
 
 
-def can_download(weights: Sequence[Value]) -> bool:
-    """Returns whether weights may be downloaded whatever their size."""
-    return not _forbidding and all(v.source.fetch for v in weights)
-
-
 def compute(root: Value, of: TensorType, weights: Sequence[Value]) -> torch.Tensor:
     """Returns a new real tensor for a view of a root value. weights is the result of find_weights."""
     with calls.unrecorded():
         if type(root.source) is Weight:
             assert root.source.fetch is not None
-            data = _download(root.source.fetch).to(calls.NAMED[root.type.layout.dtype]).contiguous()
+            data = runtime.downloads.download(root.source.fetch).to(calls.NAMED[root.type.layout.dtype]).contiguous()
             start = of.layout.offset * calls.NAMED[of.layout.dtype].itemsize
             span = data.view(-1).view(torch.uint8)[start : start + of.layout.bytes].to(of.device, copy=True)
             return of.layout._replace(offset=0).view(span.untyped_storage())
         fetches = {(v.source.file, v.source.name): v.source.fetch for v in weights}
-        (data,) = graph.evaluate(graph.build([root]), lambda file, name: _download(fetches[file, name]))
+        (data,) = graph.evaluate(graph.build([root]), lambda file, name: runtime.downloads.download(fetches[file, name]))
         return of.layout.view(data.to(of.device).untyped_storage())
-
-
-def _download(fetch: Fetch) -> torch.Tensor:
-    """Returns a weight's values, which the caller must not change."""
-    key = weakref.ref(fetch)
-    with _lock:
-        if key in _cache:
-            _cache.move_to_end(key)
-            return _cache[key]
-    data = fetch().detach().to(calls.CPU)
-    with _lock:
-        _cache[key] = data
-        size = sum(t.nbytes for t in _cache.values())
-        while size > MAX_CACHED_BYTES:
-            size -= _cache.popitem(last=False)[1].nbytes
-    return data

@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from .. import boundary
+from .. import boundary, runtime
 from . import guards
 from .capture import Capture, Replay
 from .graph import GraphCache
@@ -38,8 +38,29 @@ MIN_USEFUL_REPLAYS = 2  # of a capture, which reset the backoff
 Runner = Callable[..., Any]
 
 _call_module: Any = getattr(torch.nn.Module, "_call_impl", None)  # without it, the feature is off
-_lock = threading.Lock()  # guards _recorders and the replacement of _call_impl
-_recorders: set[Recorder] = set()  # that use a cache now
+
+
+class ModuleCalls:
+    """Replaces PyTorch's Module._call_impl while any recorder uses a cache."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()  # guards _recorders and the replacement
+        self._recorders: set[Recorder] = set()
+
+    @contextlib.contextmanager
+    def intercepted_for(self, active: Recorder) -> Iterator[None]:
+        modules: Any = torch.nn.Module
+        with self._lock:
+            self._recorders.add(active)
+            if modules._call_impl is _call_module:
+                modules._call_impl = _intercept
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._recorders.discard(active)
+                if not self._recorders and modules._call_impl is _intercept:
+                    modules._call_impl = _call_module
 
 
 class _Variant:
@@ -91,7 +112,7 @@ class ModuleCache:
         """Evicts the modules that the sampling has not called, because their entries keep LoRAs in memory."""
         self._entries, self._earlier = {}, self._entries
         self.graphs.evict_unused()
-        guards.clear_code_snapshots()
+        runtime.code_snapshots.clear()
 
     @contextlib.contextmanager
     def attach(self, active: Recorder) -> Iterator[None]:
@@ -99,19 +120,9 @@ class ModuleCache:
         if not boundary.is_on(boundary.Feature.REUSE):
             yield
             return
-        modules: Any = torch.nn.Module
-        with _lock:
-            _recorders.add(active)
-            if modules._call_impl is _call_module:
-                modules._call_impl = _intercept
-        active.module_cache = self
-        try:
+        with runtime.module_calls.intercepted_for(active):
+            active.module_cache = self
             yield
-        finally:
-            with _lock:
-                _recorders.discard(active)
-                if not _recorders and modules._call_impl is _intercept:
-                    modules._call_impl = _call_module
 
     def call(self, active: Recorder, run: Runner, module: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Replays, captures or runs the call run(module, *args, **kwargs)."""

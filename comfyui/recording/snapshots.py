@@ -13,12 +13,15 @@ import logging
 import mmap
 import os
 import tempfile
+import threading
 import weakref
 from collections.abc import Hashable
+from concurrent.futures import ThreadPoolExecutor
 
 import folder_paths
 import torch
 
+from .. import runtime
 from .blobs import BroughtFile
 from .calls import CPU
 from .checksums import compute_checksum
@@ -41,14 +44,16 @@ class Snapshot:
         memory = mmap.mmap(-1, data.nbytes)  # malloc would keep it from the system after spill
         self.data = torch.frombuffer(memory, dtype=torch.uint8).view(data.dtype).view(data.shape).copy_(data)
         self.file, self.name = "", ""  # in graphs; empty until it is uploaded
-        self.checksum, _by_checksum[checksum] = checksum, self
+        self.checksum, runtime.snapshots.by_checksum[checksum] = checksum, self
 
 
-_by_checksum: weakref.WeakValueDictionary[Hashable, Snapshot] = weakref.WeakValueDictionary()
+class Snapshots:
+    """An index of the snapshots that are still in use."""
 
-
-def find(checksum: Hashable) -> Snapshot | None:
-    return _by_checksum.get(checksum)
+    def __init__(self) -> None:
+        self.lock = threading.RLock()  # guards all snapshots and histories, because branches find the same weights
+        self.by_checksum: weakref.WeakValueDictionary[Hashable, Snapshot] = weakref.WeakValueDictionary()
+        self.spiller = ThreadPoolExecutor(1, "distorch-spill")  # runs spill
 
 
 def spill(file: BroughtFile, named: dict[str, Snapshot]) -> None:

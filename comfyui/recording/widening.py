@@ -10,16 +10,14 @@ product with an input of ones, which is exact. Only the merged 16-bit weight the
 
 from __future__ import annotations
 
-import weakref
 from typing import Any
 
 import torch
 
-from .recorder import Recorder, thread
+from .recorder import thread
 from .tensors import Remote, root_of
 
 _HALF_DTYPES = (torch.float16, torch.bfloat16)
-_ones: weakref.WeakKeyDictionary[Recorder, dict[torch.device, torch.Tensor]] = weakref.WeakKeyDictionary()
 
 
 def install() -> None:
@@ -33,10 +31,9 @@ def install() -> None:
             return out
         if out.dtype != torch.float32 or out.device != self.device or not (out.dim() and out.is_contiguous()):
             return out
-        ones = _ones.setdefault(active, {})
-        if self.device not in ones:
-            ones[self.device] = torch.ones(1, dtype=torch.float32, device=self.device)
-        return self * ones[self.device]
+        if self.device not in active.ones:
+            active.ones[self.device] = torch.ones(1, dtype=torch.float32, device=self.device)
+        return self * active.ones[self.device]
 
     setattr(Remote, "to", to)  # noqa: B010 (mypy refuses the assignment)
 

@@ -20,7 +20,7 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import boundary, refuse
+from .. import boundary, refuse, runtime
 from ..host import entries, provenance
 from . import forms
 
@@ -32,9 +32,6 @@ IGNORED_METHODS = frozenset(("__init__", "memory_required"))  # they compute no 
 
 _COMFYUI_ORIGINS = (provenance.COMFYUI, provenance.COMFYUI_NODES)
 _KNOWN_ORIGINS = (*_COMFYUI_ORIGINS, provenance.TORCH, provenance.DISTORCH)
-
-# The result for each ControlNet's module, and a reference to the run that it was found in.
-_searched: weakref.WeakKeyDictionary[torch.nn.Module, tuple[object, str]] = weakref.WeakKeyDictionary()
 
 
 def is_known(value: Any) -> bool:
@@ -69,7 +66,7 @@ def find_in_step(model: Any, conds: list[Any], options: dict[str, Any]) -> str:
         return found
     run = getattr(forms.of(model), "recorded_run", None)
     modules = (v for control in _list_controls(conds) for v in vars(control).values() if isinstance(v, torch.nn.Module))
-    return next(filter(None, (_find_once_per_run(module, run) for module in modules)), "")
+    return next(filter(None, (runtime.code_searches.find_once_per_run(module, run) for module in modules)), "")
 
 
 def list_step_objects(model: Any, conds: list[Any]) -> list[Any]:
@@ -126,13 +123,19 @@ def find_in_part(patcher: Any, methods: Iterable[str]) -> str:
     return find_in_modules(patcher.model, methods)
 
 
-def _find_once_per_run(module: torch.nn.Module, run: object) -> str:
-    """A search of a module tree takes too long for every step."""
-    if run is None:
-        return find_in_modules(module)
-    if module not in _searched or _searched[module][0] != weakref.ref(run):
-        _searched[module] = weakref.ref(run), find_in_modules(module)
-    return _searched[module][1]
+class SearchCache:
+    """The result for each ControlNet's module, with a reference to the run that it was found in."""
+
+    def __init__(self) -> None:
+        self._searched: weakref.WeakKeyDictionary[torch.nn.Module, tuple[object, str]] = weakref.WeakKeyDictionary()
+
+    def find_once_per_run(self, module: torch.nn.Module, run: object) -> str:
+        """A search of a module tree takes too long for every step."""
+        if run is None:
+            return find_in_modules(module)
+        if module not in self._searched or self._searched[module][0] != weakref.ref(run):
+            self._searched[module] = weakref.ref(run), find_in_modules(module)
+        return self._searched[module][1]
 
 
 def _list_step_functions(patcher: Any, options: dict[str, Any]) -> Iterator[Any]:

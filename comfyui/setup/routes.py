@@ -22,9 +22,8 @@ LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "127.0.0.1": "127.0.0.1", "localhost":
 BAD_CLICK = f"The request must be a JSON object of at most {MAX_BODY_BYTES} bytes, with only the texts id and value."
 
 
-def install() -> None:
+def install(server: Any) -> None:
     """Adds the routes. It does nothing in a script, in a child that samples ahead, or when the pack is reloaded."""
-    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
     if os.environ.get(CHILD_VARIABLE) or server is None or not hasattr(server, "app") or server.app.frozen:
         return
     from aiohttp import web

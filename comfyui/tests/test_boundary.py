@@ -28,13 +28,13 @@ from comfy import LocalOnly, context_windows
 from test_loaders import FakeCluster
 
 import comfyui
-from comfyui import boundary, lookahead
+from comfyui import boundary, lookahead, runtime
 from comfyui.boundary import Feature, inspection
 from comfyui.boundary.entry import Use, declare
 from comfyui.deferred import loops, windows
 from comfyui.endpoint import unload
 from comfyui.errors import NeedsLocalModel
-from comfyui.host import borrowing, input_copies, interrupt, literals
+from comfyui.host import input_copies, interrupt, literals
 from comfyui.node_classes import run_on_cluster
 from comfyui.recording import dirty_flags, loading, overrides, recorder, reuse
 from comfyui.ui import sidebar
@@ -229,7 +229,7 @@ class TurnedOff(case.Connected):
         self.enterContext(mock.patch.dict(vars(comfy.utils)))
         for feature, install, owner, name in (
             (Feature.INTERRUPT, interrupt.install, mm, "interrupt_current_processing"),
-            (Feature.BORROWING, lambda: borrowing.enable(mock.Mock()), borrowing, "_lenders"),
+            (Feature.BORROWING, lambda: runtime.borrower.enable(mock.Mock()), runtime.borrower, "_lenders"),
             (Feature.UNLOAD, lambda: unload.follow_queue(queue, None), queue, "get_flags"),
             (Feature.WINDOWS, windows.install.__wrapped__, handler, "execute"),
             (Feature.LISTS, loops._install.__wrapped__, execution, "get_output_data"),
@@ -241,10 +241,11 @@ class TurnedOff(case.Connected):
                 self.assertEqual(getattr(owner, name), before)
 
     def test_the_server_is_left_alone(self):
-        with mock.patch("server.PromptServer", create=True) as server, self.assertNoLogs("distorch"):
+        server = mock.MagicMock()
+        with self.assertNoLogs("distorch"):
             with turned_off(Feature.LOOKAHEAD), turned_off(Feature.INPUT_COPIES):
-                lookahead.install()
-                input_copies.install()
+                lookahead.install(server, lookahead.Status())
+                input_copies.install(server)
         self.assertEqual(server.mock_calls, [])
 
     def test_pytorchs_slower_paths_are_used(self):

@@ -21,7 +21,7 @@ import torch
 
 import comfy.model_management as mm
 from comfy.samplers import Guider
-from comfyui import client, connection, nodes, wire
+from comfyui import client, connection, nodes, runtime, wire
 from comfyui.host import interrupt
 from comfyui.demo import DemoText
 from real.processes import free_port
@@ -145,8 +145,8 @@ def setUpModule():
 
 def tearDownModule():
     os.environ.pop("DISTORCH_CONNECTION", None)
-    if nodes.CLUSTER._client is not None:
-        nodes.CLUSTER._client.close()
+    if runtime.cluster._client is not None:
+        runtime.cluster._client.close()
     cluster.close()
 
 
@@ -285,10 +285,10 @@ class Picture(unittest.TestCase):
         cut = sample(
             load("cut (deployment)", "default"), noise[:1], cfg=3.0, steps=4, negative="small blue square on white"
         )
-        self.assertEqual([s["node"] for s in nodes.CLUSTER.deployment("cut")["plan"]], ["a", "b"])
+        self.assertEqual([s["node"] for s in runtime.cluster.deployment("cut")["plan"]], ["a", "b"])
         cluster.tell("undeploy", "cut")
         self.assertTrue(torch.equal(cut, together[:1]))
-        self.assertIn("equals one device", nodes.CLUSTER.last["cut"])
+        self.assertIn("equals one device", runtime.cluster.last["cut"])
 
     def test_coordinator_restarted_in_order(self):
         patcher = load()
@@ -545,7 +545,7 @@ class Picture(unittest.TestCase):
         """
         patcher = load()
         want = sample(patcher, self.noise, steps=6)
-        where = nodes.CLUSTER.deployment("tests-demo")["plan"][0]["node"]
+        where = runtime.cluster.deployment("tests-demo")["plan"][0]["node"]
 
         def lose(names, at):
             def callback(i, x0):

@@ -22,7 +22,7 @@ import test_cluster
 import torch
 from test_cluster import kohya, patches, sample
 
-from comfyui import client, cluster, connection, nodes, wire
+from comfyui import client, cluster, connection, nodes, runtime, wire
 from comfyui.endpoint import machine, unload
 from comfyui.ui import comparison
 
@@ -55,7 +55,7 @@ class ComfyUI(cluster.Cluster):
 
     def load(self, name: str) -> Any:
         """Runs the loader as ComfyUI does: only if IS_CHANGED has another value."""
-        with unittest.mock.patch.object(nodes, "CLUSTER", self):
+        with unittest.mock.patch.object(runtime, "cluster", self):
             key = nodes.LoadDiffusionModel.IS_CHANGED(model=name)
             if name not in self.cached or self.cached[name][0] != key:
                 self.cached[name] = key, test_cluster.load(name, "default")
@@ -206,7 +206,7 @@ class Daily(unittest.TestCase):
     def test_comparisons_are_with_comfyui_on_this_machine(self) -> None:
         with (
             unittest.mock.patch.dict(os.environ, {machine.VARIABLE: "b"}),
-            unittest.mock.patch.object(machine, "THIS", machine.Machine()),
+            unittest.mock.patch.object(runtime, "machine", machine.Machine()),
         ):
             image(self.studio.load("demo"))
             assert self.studio.last_image is not None

@@ -13,7 +13,7 @@ import stat
 import unittest.mock
 
 import case
-from comfyui import client, connection, discovery, nodes, page
+from comfyui import client, connection, discovery, page, runtime
 from comfyui.endpoint import machine
 from comfyui.errors import ClusterError
 
@@ -70,10 +70,10 @@ class Offers(case.Connected):
         with open(self.path, "w", encoding="utf-8") as f:  # which others may read
             f.write("\n")
         os.chmod(self.path, 0o644)
-        nodes.CLUSTER.listing()
+        runtime.cluster.listing()
         self.assertEqual(page.connect(f"  {line}\n")["address"], self.server.address)
         self.addCleanup(os.remove, self.path)
-        self.assertIn("there (deployment)", nodes.CLUSTER.listing().names())
+        self.assertIn("there (deployment)", runtime.cluster.listing().names())
         self.assertEqual(stat.S_IMODE(os.stat(self.path).st_mode), 0o600)
         self.assertEqual(connection.find().token, connection.parse(line, "").token)
         self.assertEqual(page.clusters(), {"connected": True, "clusters": []})
@@ -147,7 +147,7 @@ class WithoutNetwork(case.Connected):
             asked = unittest.mock.Mock(is_on_loopback=is_on_loopback)
             den = {"name": "den", "address": "192.0.2.1:7800", "devices": [{}], "coordinator_host": host}
             asked.get.return_value = {"nodes": [den]}
-            with unittest.mock.patch.object(machine, "THIS", machine.Machine()), unittest.mock.patch.dict(os.environ):
+            with unittest.mock.patch.object(runtime, "machine", machine.Machine()), unittest.mock.patch.dict(os.environ):
                 os.environ.pop(machine.VARIABLE, None)
-                machine.THIS.report(asked)
-                self.assertEqual(machine.THIS.nodes, want)
+                runtime.machine.report(asked)
+                self.assertEqual(runtime.machine.nodes, want)

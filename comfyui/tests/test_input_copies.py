@@ -5,7 +5,6 @@
 
 import os
 import pathlib
-import sys
 import tempfile
 import types
 import unittest
@@ -27,9 +26,7 @@ class InputCopies(unittest.TestCase):
         patch.start()
         self.addCleanup(patch.stop)
         handlers = []
-        instance = types.SimpleNamespace(add_on_prompt_handler=handlers.append)
-        with mock.patch.dict(sys.modules, server=types.SimpleNamespace(PromptServer=types.SimpleNamespace(instance=instance))):
-            input_copies.install()
+        input_copies.install(types.SimpleNamespace(add_on_prompt_handler=handlers.append))
         (self.handler,) = handlers
 
     def create(self, *names: str) -> None:

@@ -386,12 +386,10 @@ def poll(condition):
 
 class Processes(unittest.TestCase):
     def test_comfyui_without_cache_providers_gets_one_line(self):
-        instance = types.SimpleNamespace(prompt_queue=object())
-        modules = {"server": types.SimpleNamespace(PromptServer=types.SimpleNamespace(instance=instance))}
-        with unittest.mock.patch.dict(sys.modules, modules), unittest.mock.patch.object(lookahead, "_read_status", None):
-            with self.assertLogs("distorch", "INFO") as logs:
-                lookahead.install()
-            self.assertEqual(lookahead.status(), {"prompts": [], "note": lookahead.OLD_COMFYUI})
+        status = lookahead.Status()
+        with self.assertLogs("distorch", "INFO") as logs:
+            lookahead.install(types.SimpleNamespace(prompt_queue=object()), status)
+        self.assertEqual(status.read(), {"prompts": [], "note": lookahead.OLD_COMFYUI})
         self.assertEqual(len(logs.output), 1)
 
     def test_channel_checks_lengths(self):

@@ -21,7 +21,7 @@ import torch
 from prompts import CATALOG, CLASSES, node, plan, plan_of, prompt, sampler, unchanged
 from test_lookahead import READY, FakeChild
 
-from comfyui import lookahead
+from comfyui import lookahead, runtime
 from comfyui.forwards import replicas
 from comfyui.lookahead import answers, machines, substitution
 from comfyui.lookahead.replay import Replay
@@ -382,7 +382,7 @@ class Dispatching(Planning):
 
     def test_first_plan_is_requested_for_the_whole_queue(self):
         self.patch(mock.patch.object(self.module, "replicas", replicas))
-        self.patch(mock.patch.object(replicas, "_process", replicas._Process()))
+        self.patch(mock.patch.object(runtime, "replicas", replicas.Directory()))
         self.machines = machines.Machines(spare_count=1)
         self.start([self.prompt(1), self.prompt(2)])
         self.dispatcher.begin_sampling()
@@ -394,14 +394,14 @@ class Dispatching(Planning):
 
     def test_earlier_queues_count_towards_a_replica(self):
         self.patch(mock.patch.object(self.module, "replicas", replicas))
-        self.patch(mock.patch.object(replicas, "_process", replicas._Process()))
+        self.patch(mock.patch.object(runtime, "replicas", replicas.Directory()))
         target, answer = mock.Mock(part="flux"), {"timing": '{"stages": [{"node_name": "den", "device": "cpu", "compute_seconds": 1}]}'}
         self.start([self.prompt(1)])
         self.dispatcher.begin_sampling()
         replicas.Routing().record(target, 0, {}, answer, 4)
         self.dispatcher.end(self.state.running, is_success=True)
         replicas.Routing().record(target, 0, {}, answer, 4)  # outside a queue
-        self.assertIn("expected=9", replicas._deployment_of(target).query(replicas.Demand(2, 8, True)))
+        self.assertIn("expected=9", runtime.replicas.find(target).query(replicas.Demand(2, 8, True)))
 
     def test_prompt_that_is_about_to_begin_gets_no_job(self):
         """ComfyUI's PC would be idle meanwhile, and all rows of a batch would run on the other one."""
@@ -928,7 +928,7 @@ class Start(Case):
     def test_file_whose_copies_differ_is_not_substituted(self):
         files, nodes = self.load("files"), plan_of(unchanged()).child_prompt
         checked = {("vae", "ae.safetensors"): {"warning": ""}}
-        self.patch(mock.patch.object(files.nodes.CLUSTER, "_checked", checked))
+        self.patch(mock.patch.object(runtime.cluster, "_checked", checked))
         files.check_copies(nodes)
         checked["vae", "ae.safetensors"]["warning"] = "the copies on den and attic differ"
         self.assertRaisesRegex(files.ClusterError, "den and attic differ", files.check_copies, nodes)
@@ -960,7 +960,7 @@ class Start(Case):
 
     def test_unknown_executor_leaves_the_pack_usable(self):
         instance = types.SimpleNamespace(prompt_queue=object())  # it lacks queue_updated
-        sys.modules["server"] = types.SimpleNamespace(PromptServer=types.SimpleNamespace(instance=instance))
+        status = lookahead.Status()
         with self.assertLogs("distorch", "WARNING"):
-            lookahead.install()
-        self.assertEqual(lookahead.status(), {"prompts": [], "note": lookahead.UNKNOWN_COMFYUI})
+            lookahead.install(instance, status)
+        self.assertEqual(status.read(), {"prompts": [], "note": lookahead.UNKNOWN_COMFYUI})

@@ -17,7 +17,7 @@ import torch
 from comfy import model_base
 from comfy.patcher_extension import CallbacksMP
 
-from comfyui import late
+from comfyui import late, runtime
 from comfyui.host import versions
 
 
@@ -84,8 +84,7 @@ class Versions(case.Connected):
             self.assertRegex(versions.describe_untested(version), f"this is {version};.*update {update}$")
 
     def test_an_untested_version_gives_one_notice(self):
-        versions._pending.cache_clear()
-        self.addCleanup(versions._pending.cache_clear)
+        self.enterContext(mock.patch.object(runtime, "version_notice", versions.Notice()))
         with mock.patch.dict(sys.modules, comfyui_version=SimpleNamespace(__version__="0.45.1")):
             for want in (True, False):
                 with mock.patch.object(late, "show") as show, self.assertLogs("distorch", "INFO") as logs:

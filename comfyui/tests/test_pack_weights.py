@@ -18,7 +18,7 @@ import torch.nn.functional as F
 from local_backend import LocalBackend
 from test_recorder import foreign_kernel, noise
 
-from comfyui import recording, remote
+from comfyui import recording, remote, runtime
 from comfyui.cluster import Target
 from comfyui.errors import NeedsLocalModel
 from comfyui.node_classes import run_on_cluster
@@ -101,7 +101,7 @@ class Finding(Case):
             return self.graphs.pop().files
 
         files = find_files()
-        self.assertIsNone(blobs.find_file(files[1]))  # the copies are freed with their last graph
+        self.assertIsNone(runtime.brought_files.find(files[1]))  # the copies are freed with their last graph
         self.assertEqual(find_files(), files)
 
     def test_tensors_of_a_prompt_stay_inputs(self):
@@ -201,9 +201,9 @@ class Changes(Case):
     def test_uploaded_copies_leave_the_ram(self):
         own, folder = layer(1), self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         self.enterContext(mock.patch("folder_paths.get_temp_directory", return_value=folder, create=True))
-        with mock.patch.multiple(pack_weights, MIN_SPILLED_BYTES=0, _spiller=types.SimpleNamespace(submit=operator.call)):
+        with mock.patch.object(pack_weights, "MIN_SPILLED_BYTES", 0), mock.patch.object(runtime.snapshots.spiller, "submit", operator.call):
             self.sample(lambda h, x: own(h))
-        file = blobs.find_file(self.graphs[0].files[1])
+        file = runtime.brought_files.find(self.graphs[0].files[1])
         self.assertEqual(len({t.untyped_storage() for t in (*file.tensors.values(), *(s.data for s in file.snapshots))}), 1)
         self.assertEqual(blobs.BroughtFile(file.tensors).digest, file.digest)
 
@@ -277,7 +277,7 @@ class Guard(Case):
         def read_cache_keys():  # ComfyUI passes None for a connected input
             return [run_on_cluster.RunOnCluster.IS_CHANGED(**{name: None}) for name in ("model", "vae")]
 
-        run_on_cluster.GENERATIONS.track("MODEL", guard := self.watch(original := layer(1)))
+        runtime.upload_generations.track("MODEL", guard := self.watch(original := layer(1)))
         model_key, vae_key = read_cache_keys()
         original.weight.neg_()
         for _ in range(2):
@@ -314,7 +314,7 @@ class ModuleCopies(Case):
         made, _ = self.copy(original)
         self.assertTrue(torch.equal(recording.call(self.deployment, made, x), original(x)))
         self.assertEqual(len(json.loads(self.graphs[0].text)["weights"]), 3)
-        stored = blobs.find_file(self.graphs[0].files[0]).tensors
+        stored = runtime.brought_files.find(self.graphs[0].files[0]).tensors
         self.assertEqual(stored["0.weight"].data_ptr(), original[0].weight.data_ptr())
 
     def test_a_captured_layer_has_the_patches_of_its_copy(self):

@@ -12,7 +12,7 @@ from comfyui.errors import ClusterError
 
 class Revisions(unittest.TestCase):
     def setUp(self):
-        self.enterContext(mock.patch.dict(revisions._ids, clear=True))
+        self.revisions = revisions.Revisions()
         self.answers = {"a": {"id": "id1", "revision": "r1"}}
         self.cluster, self.find_id = mock.Mock(), mock.Mock(return_value="id1")
         self.cluster.check.side_effect = self.check
@@ -23,7 +23,7 @@ class Revisions(unittest.TestCase):
         return self.answers[name]
 
     def resolve(self):
-        return revisions.resolve(self.cluster, "vae", "a", self.find_id)
+        return self.revisions.resolve(self.cluster, "vae", "a", self.find_id)
 
     def test_an_unchanged_file_takes_one_request_and_no_header(self):
         self.assertEqual([self.resolve(), self.resolve()], ["id1:r1"] * 2)

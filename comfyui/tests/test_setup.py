@@ -281,10 +281,9 @@ class Routes(unittest.TestCase):
     def setUp(self):
         self.handlers, self.app = {}, types.SimpleNamespace(frozen=False, on_startup=[])
         table = {method: lambda _, method=method: lambda f: self.handlers.update({method: f}) for method in ("get", "post")}
-        server = types.SimpleNamespace(app=self.app, routes=types.SimpleNamespace(**table))
+        self.server = types.SimpleNamespace(app=self.app, routes=types.SimpleNamespace(**table))
         web = types.SimpleNamespace(Response=lambda status, text: status, json_response=lambda *_, **__: 200)
-        modules = {"aiohttp": mock.Mock(web=web), "server": mock.Mock(**{"PromptServer.instance": server})}
-        self.enterContext(mock.patch.dict(sys.modules, modules))
+        self.enterContext(mock.patch.dict(sys.modules, aiohttp=mock.Mock(web=web)))
         self.supervisor = self.enterContext(mock.patch.object(routes, "Supervisor")).return_value
 
     def send(self, method, body=b'{"id": "join", "value": " den "}', **fields):
@@ -293,15 +292,15 @@ class Routes(unittest.TestCase):
 
     def test_supervisor_starts_with_the_server_and_never_in_a_child(self):
         with mock.patch.dict(os.environ, {routes.CHILD_VARIABLE: "1"}):
-            routes.install()
+            routes.install(self.server)
         self.assertEqual((self.handlers, self.app.on_startup), ({}, []))
-        routes.install()
+        routes.install(self.server)
         self.supervisor.start.assert_not_called()
         asyncio.run(self.app.on_startup[0](None))
         self.supervisor.start.assert_called_once()
 
     def test_only_a_local_click_reaches_the_supervisor(self):
-        routes.install()
+        routes.install(self.server)
         self.assertEqual([self.send(method, remote="192.0.2.7") for method in self.handlers], [403, 403])
         self.assertEqual(self.send("post", content_type="text/plain"), 400)
         for body in (b"", b"[]", b"\xff", b'{"id": 1}', b'{"id": "a", "python": "b"}', b'{"id": "%s"}' % (b"a" * 2000)):

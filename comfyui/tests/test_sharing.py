@@ -13,9 +13,8 @@ import case
 import torch
 from comfy import model_management
 
-from comfyui import cluster, sharing
+from comfyui import cluster, runtime, sharing
 from comfyui.errors import ClusterError
-from comfyui.host import borrowing
 
 GPU = torch.device("cuda", 0)
 GB = 10**9
@@ -35,7 +34,7 @@ class Shared(case.Connected):
         ):
             patch.start()
             self.addCleanup(patch.stop)
-        self.addCleanup(borrowing.disable)
+        self.addCleanup(runtime.borrower.disable)
 
     def list_nodes(self, *_):
         nodes = (("a", "127.0.0.1:7800"), ("b", "192.0.2.1:7800"))

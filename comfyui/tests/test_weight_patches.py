@@ -17,7 +17,7 @@ from comfy.model_patcher import ModelPatcher
 from local_backend import LocalBackend
 from test_recorded import LAYER
 
-from comfyui import recording, refuse
+from comfyui import recording, refuse, runtime
 from comfyui.recording import reading
 from comfyui.weights import exporting
 
@@ -115,16 +115,16 @@ class Reads(unittest.TestCase):
             recording.call(backend, lambda x: torch.cholesky_inverse(self.weight[:8] * x), torch.ones(8))
 
     def test_hand_written_sampling_downloads_no_large_weight(self):
-        with reading.forbidding_downloads(), self.assertRaisesRegex(recording.Refused, "the weight table"):
+        with runtime.downloads.forbidden(), self.assertRaisesRegex(recording.Refused, "the weight table"):
             self.weight.tolist()
 
     def test_overlapping_samplings_allow_downloads_when_both_have_ended(self):
-        first, second = reading.forbidding_downloads(), reading.forbidding_downloads()
+        first, second = runtime.downloads.forbidden(), runtime.downloads.forbidden()
         first.__enter__()
         with second:
             first.__exit__(None, None, None)
-            self.assertFalse(reading.can_download([]))
-        self.assertTrue(reading.can_download([]))
+            self.assertFalse(runtime.downloads.can_download([]))
+        self.assertTrue(runtime.downloads.can_download([]))
 
     def test_a_refusal_in_another_node_has_the_documented_type(self):
         with self.assertRaises(recording.Refused) as raised, torch.inference_mode():

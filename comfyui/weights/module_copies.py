@@ -16,10 +16,10 @@ from typing import Any
 
 import torch
 
-from .. import wire
+from .. import runtime, wire
 from ..errors import NeedsLocalModel
 from ..recording import api, blobs, loading
-from ..recording.overrides import override, restore_management
+from ..recording.overrides import override
 
 FP8_DTYPES = (torch.float8_e4m3fn, torch.float8_e5m2)
 FP8_LAYOUTS = ("TensorCoreFP8Layout", "TensorCoreFP8E4M3Layout", "TensorCoreFP8E5M2Layout")  # with one scale
@@ -31,11 +31,6 @@ MEMORY_ATTRIBUTES = (
 )
 
 ChooseDtype = Callable[[torch.nn.Module, torch.Tensor], torch.dtype]  # of a stored tensor on the cluster
-
-# The latest uploaded weights of each original. A node that runs again for another LoRA does not hash them again.
-_uploaded: weakref.WeakKeyDictionary[torch.nn.Module, object] = weakref.WeakKeyDictionary()
-_lock = threading.RLock()  # guards _redirecting
-_redirecting: list[Copies] = []  # once for each open context, the innermost last
 
 
 class Copies:
@@ -86,7 +81,7 @@ class Copies:
                     slots.append((module, tensors, key, name, data, scale))
         if not self._stored:
             raise self._refuse("no weights")
-        files = _uploaded[original] = blobs.make_files(self._stored, send)
+        files = runtime.originals.uploaded[original] = blobs.make_files(self._stored, send)
         dtypes: dict[str, torch.dtype] = {}  # a graph reads a tied weight in one dtype
         for module, tensors, key, name, data, scale in slots:
             dtype = dtypes.setdefault(name, choose_dtype(module, data))
@@ -126,18 +121,9 @@ class Copies:
         A pack may reach an original through a closure or a global variable. It would lack the copy's LoRAs there.
         """
         _install()
-        restore_management()
-        with _lock:
-            if self not in _redirecting:
-                self._redirect()
-            _redirecting.append(self)
-        try:
+        runtime.overrides.restore_management()
+        with runtime.originals.redirected_to(self):
             yield
-        finally:
-            with _lock:
-                del _redirecting[-1 - _redirecting[::-1].index(self)]
-                if self not in _redirecting:
-                    self._restore()
 
     def _redirect(self) -> None:
         for original, made in ((a(), b()) for a, b in self._pairs.values()):
@@ -163,19 +149,46 @@ def _is_weight(module: torch.nn.Module, key: str, t: torch.Tensor) -> bool:
 @functools.cache
 def _install() -> None:
     for name in ("load_models_gpu", "free_memory"):
-        override("comfy.model_management", name, lambda: bool(_redirecting), _call_with_originals)
+        override("comfy.model_management", name, runtime.originals.is_redirected, runtime.originals.call_restored)
 
 
-def _call_with_originals(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Lets ComfyUI's memory manager load and unload the originals themselves."""
-    with _lock:
-        contexts = _redirecting.copy()
-        _redirecting.clear()
-        for copies in reversed(dict.fromkeys(contexts)):
-            copies._restore()
-        try:
-            return function(*args, **kwargs)
-        finally:
-            for copies in dict.fromkeys(contexts):
+class Originals:
+    """The uploads and the redirections of all original modules."""
+
+    def __init__(self) -> None:
+        # The latest uploaded weights of each. A node that runs again for another LoRA does not hash them again.
+        self.uploaded: weakref.WeakKeyDictionary[torch.nn.Module, object] = weakref.WeakKeyDictionary()
+        self._lock = threading.RLock()  # guards _redirecting
+        self._redirecting: list[Copies] = []  # once for each open context, the innermost last
+
+    def is_redirected(self) -> bool:
+        return bool(self._redirecting)
+
+    @contextlib.contextmanager
+    def redirected_to(self, copies: Copies) -> Iterator[None]:
+        """Redirects a model's originals until the last of its open contexts ends."""
+        with self._lock:
+            if copies not in self._redirecting:
                 copies._redirect()
-            _redirecting.extend(contexts)
+            self._redirecting.append(copies)
+        try:
+            yield
+        finally:
+            with self._lock:
+                del self._redirecting[-1 - self._redirecting[::-1].index(copies)]
+                if copies not in self._redirecting:
+                    copies._restore()
+
+    def call_restored(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Lets ComfyUI's memory manager load and unload the originals themselves."""
+        with self._lock:
+            contexts = self._redirecting.copy()
+            self._redirecting.clear()
+            for copies in reversed(dict.fromkeys(contexts)):
+                copies._restore()
+            try:
+                return function(*args, **kwargs)
+            finally:
+                for copies in dict.fromkeys(contexts):
+                    copies._redirect()
+                self._redirecting.extend(contexts)

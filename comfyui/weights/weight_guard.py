@@ -10,7 +10,6 @@ or a sampled element has changed. Weights without a clean flag are also compared
 from __future__ import annotations
 
 import contextlib
-import threading
 import weakref
 from collections.abc import Container, Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,14 +17,13 @@ from typing import Any
 
 import torch
 
+from .. import runtime
 from ..errors import NeedsLocalModel
 from ..recording import calls, dirty_flags
 from ..recording.checksums import compute_checksum
 
 SAMPLED_ELEMENTS = 32  # of a weight on the CPU that has no clean flag
 THREADS = 4  # that compute the checksums of a check
-
-_lock = threading.Lock()  # guards all slots; several guards may watch the same tensors
 
 
 class _Slot:
@@ -65,7 +63,7 @@ class WeightGuard:
 
     def check(self, is_last: bool) -> None:
         """Raises an error if a weight has changed. is_last marks the end of a run."""
-        with _lock, calls.unrecorded():
+        with runtime.weight_guard_lock, calls.unrecorded():
             if not self._changed:
                 self._changed = self._find_change(is_last)
         if self._changed:

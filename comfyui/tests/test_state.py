@@ -1,0 +1,137 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The pack's state is declared in runtime.py and created in startup.py. No other module or class holds any."""
+
+from __future__ import annotations
+
+import ast
+import pathlib
+import re
+import unittest
+from collections.abc import Iterator
+from unittest import mock
+
+from comfyui import runtime, startup
+
+PACK = pathlib.Path(runtime.__file__).parent
+
+# The variables that stay in their modules, by reason.
+EXCEPTIONS = {
+    "it belongs to the call that one thread or task is running": (
+        "confinement/audit.py:_latest",
+        "deferred/prefetch.py:_thread",
+        "gain/timing.py:_RUNNING",
+        "models/vae_batches.py:_thread",
+        "recording/loading.py:_thread",
+        "recording/pack_weights.py:_thread",
+        "recording/recorder.py:thread",
+    ),
+    "it only memoises a function for which functools.cache does not fit": (
+        "recording/graph.py:_recent",
+        "recording/recorder.py:chosen",
+        "same.py:_known",
+    ),
+    "it is filled once, before the other modules can be imported": ("boundary/__init__.py:notices",),
+    "the recorder uses only its order or identity": ("recording/recorder.py:_positions", "recording/recorder.py:OUTSIDE"),
+    "a child sets it once, at its start": ("lookahead/worker.py:sharing.Sharing.is_enabled",),
+}
+# The calls that may make a constant. The result of any other call counts as state.
+CONSTANT_CALLS = re.compile(
+    r"bytes|frozenset|getattr|object|property|staticmethod|tuple|(typing\.)?TypeVar|(dataclasses\.)?field|enum\.auto"
+    r"|c_void_p|logging\.getLogger|operator\.attrgetter|os\.path\.\w+|re\.compile|struct\.Struct|torch\.device"
+    r"|AnyType|Machines|Permissions"
+)
+MUTATORS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove", "setdefault", "update"}
+
+
+def read_sources() -> dict[str, str]:
+    paths = (path.relative_to(PACK) for path in PACK.rglob("*.py"))
+    return {path.as_posix(): (PACK / path).read_text(encoding="utf-8") for path in paths if path.parts[0] != "tests"}
+
+
+def list_assignments(scope: ast.AST) -> Iterator[tuple[str, ast.expr]]:
+    """Yields the variables of a module and of its classes, with their values."""
+    for node in ast.iter_child_nodes(scope):
+        if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value:
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                if not isinstance(target, ast.Attribute):
+                    yield ast.unparse(target), node.value
+        elif not isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
+            yield from list_assignments(node)
+
+
+def is_stateful(value: ast.expr) -> bool:
+    if isinstance(value, ast.Call):
+        return not CONSTANT_CALLS.fullmatch(ast.unparse(value.func))
+    return ast.unparse(value) in ("{}", "[]")
+
+
+def list_changed(function: ast.AST) -> Iterator[str]:
+    """Yields the attributes that a function assigns, and the methods by which it changes containers."""
+    for node in ast.walk(function):
+        if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load):
+            yield ast.unparse(node)
+        elif isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load):
+            yield f"{ast.unparse(node.value)}.__setitem__"
+        elif isinstance(node, ast.Attribute) and node.attr in MUTATORS:
+            yield ast.unparse(node)
+
+
+def find_state(source: str) -> set[str]:
+    """Returns the variables of modules and classes in which a source file keeps state."""
+    tree = ast.parse(source)
+    nodes = list(ast.walk(tree))
+    found = {name for name, value in list_assignments(tree) if is_stateful(value)}
+    found |= {name for node in nodes if isinstance(node, ast.Global) for name in node.names}
+    for node in tree.body:
+        if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Tuple) and isinstance(node.value, ast.Tuple):
+            found |= {ast.unparse(name) for name, value in zip(node.targets[0].elts, node.value.elts) if is_stateful(value)}
+    outside_classes = ast.Module([node for node in tree.body if not isinstance(node, ast.ClassDef)], [])
+    shared = {name for name, _ in list_assignments(outside_classes)} | {n.name for n in tree.body if isinstance(n, ast.ClassDef)}
+    shared |= {a.asname or a.name for node in nodes if isinstance(node, ast.ImportFrom) and node.level for a in node.names}
+    for function in (node for node in nodes if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))):
+        for changed in list_changed(function):
+            owner, *path = changed.split(".")
+            is_declared = owner in found or owner == "runtime" and len(path) > 1
+            if owner in shared and not is_declared:
+                found.add(changed)
+    return found
+
+
+class State(unittest.TestCase):
+    maxDiff = None
+
+    def test_only_the_start_creates_state(self) -> None:
+        found = {f"{file}:{name}" for file, source in read_sources().items() for name in find_state(source)}
+        allowed = {name for names in EXCEPTIONS.values() for name in names}
+        allowed |= {f"startup.py:runtime.{name}" for name in runtime.__annotations__}
+        self.assertEqual(found, allowed, "keep state in an object, and pass that or declare it in runtime.py")
+
+    def test_each_kind_of_state_is_found(self) -> None:
+        for source, expected in (
+            ("_lock = threading.Lock()", {"_lock"}),
+            ("_lock, LIMIT = threading.Lock(), 3", {"_lock"}),
+            ("if WINDOWS:\n KNOWN: dict = {}", {"KNOWN"}),
+            ("class Node:\n outputs = []", {"outputs"}),
+            ("class Node:\n def run(self): Node.runs += 1", {"Node.runs"}),
+            ("count = 0\ndef add():\n global count", {"count"}),
+            ("SIZES = {'a': 1}\ndef add(): SIZES['b'] = 2", {"SIZES.__setitem__"}),
+            ("SIZES = [1]\ndef add(): SIZES.append(2)", {"SIZES.append"}),
+            ("from . import runtime\ndef reset(): runtime.cluster = None", {"runtime.cluster"}),
+            ("from . import runtime\ndef reset(): runtime.cluster.last_image = None", set()),
+            ("SIZES = {'a': 1}\nNAME = re.compile('a')\ndef read(): found = {}", set()),
+        ):
+            with self.subTest(source):
+                self.assertEqual(find_state(source), expected)
+
+    def test_one_module_looks_up_the_server(self) -> None:
+        lookup = re.compile(r"PromptServer\b.*\binstance")
+        self.assertEqual([file for file, source in read_sources().items() if lookup.search(source)], ["host/running_prompt.py"])
+
+    def test_loading_the_pack_again_keeps_the_state(self) -> None:
+        before = dict(vars(runtime))
+        with mock.patch.multiple(startup, cfg_split=mock.DEFAULT, console=mock.DEFAULT, heap=mock.DEFAULT, interrupt=mock.DEFAULT):
+            startup.start()
+        for name in runtime.__annotations__:
+            self.assertIs(getattr(runtime, name), before[name], name)
