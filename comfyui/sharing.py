@@ -21,7 +21,6 @@ import comfy.model_management
 
 from .host import borrowing
 from .errors import ClusterError
-from .endpoint.machine import is_local
 from . import runtime
 
 log = logging.getLogger("distorch")
@@ -47,7 +46,7 @@ class Sharing:
         except ClusterError:
             return []
         allowed = [n for n in nodes.get("nodes") or [] if n["name"] not in self.target.wanted.get("excludes", ())]
-        found = [(n["name"], same_gpu(self.device, n.get("devices") or [])) for n in allowed if is_local(n)]
+        found = [(n["name"], same_gpu(self.device, n.get("devices") or [])) for n in allowed if runtime.machine.is_local(n)]
         # A GPU that ComfyUI has filled is listed as lost, and is in no plan until it is freed.
         shared = [(node, d) for node, d in found if d and (used is None or d.get("lost") or (node, d["name"]) in used)]
         if used is not None and len(shared) == 1:
