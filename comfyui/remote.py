@@ -31,7 +31,8 @@ from .forwards import outcome, replicas
 from .handwritten import inputs
 from .host import easycache, interrupt, speed
 from .endpoint import outage, uploads
-from .forwards import forward_cache
+from .forwards import forward_cache, model_calls
+from .handwritten.call import HandWrittenCall
 from .host import entries, provenance
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable
@@ -187,7 +188,6 @@ class RemoteModel:
         self.preparers = [n for n in entries.list_public_methods(type(own)) if n != "forward" and self.substitute(n)]
         self.code = provenance.CodeWatch(self.watch.classes, self.preparers)
         self.run: Run | None = None
-        self.intercept = None  # replaces _gather while it is set
         self.interrupts, self.digests = Interrupts(), lora.Digests()
         self._conditionings, self._lock = [], threading.Lock()
 
@@ -385,8 +385,8 @@ class RemoteModel:
 
     def _gather(self, rows, loras, run) -> list[list[torch.Tensor]]:
         """Runs the forwards together."""
-        if self.intercept is not None:
-            return self.intercept(rows, loras, run)
+        if scheduler := model_calls.find_scheduler(self):
+            return scheduler(HandWrittenCall(self, rows, loras, run))
         return gather(*self.start(rows, loras, run), self.interrupts.stop)
 
     def start(self, rows, loras, run) -> tuple[list["Forward"], list]:
@@ -394,6 +394,10 @@ class RemoteModel:
         client = self.target.cluster.client()
         forwards = [Forward(self, client, row, loras, run) for row in rows]
         return forwards, [client.threads.submit(f.run) for f in forwards]
+
+    def wait(self, forwards: list, futures: list, stop: threading.Event | None) -> list[list[torch.Tensor]]:
+        """Returns the outputs of the forwards that start has sent."""
+        return gather(forwards, futures, stop)
 
     def conditioning(self, row: "Row") -> tuple[str, dict]:
         """Digest of a row's conditioning. ComfyUI makes these tensors anew for each step

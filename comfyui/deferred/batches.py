@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -20,9 +21,10 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import CallbacksMP, WrappersMP
 
-from .. import cluster, remote
-from ..recording import deferral
-from ..recording.deployment import Branch, Deployment, RecordedForward
+from .. import remote
+from ..forwards import model_calls
+from ..forwards.model_calls import ModelCall
+from ..recording.deployment import Deployment
 from ..sampling import forms, known_code
 from ..sampling.known_code import OWN_WRAPPER, is_comfyui_code
 from . import arguments, pacing
@@ -30,67 +32,6 @@ from . import arguments, pacing
 MIN_BATCHES = 2  # in flight if memory allows, however many forwards each has
 
 Options = dict[str, Any]
-
-
-class _HandWrittenCall:
-    """The rows of one model call."""
-
-    def __init__(self, model: remote.RemoteModel, rows: list[remote.Row], loras: list, run: remote.Run):
-        self._model, self._rows, self._loras, self._run = model, rows, loras, run
-        self._forwards: list[Any] = []
-        self._futures: list[Any] = []
-        self.forwards = len(rows)
-        self.bytes = sum(2 * t.nbytes for row in rows for t in row.step.values())
-
-    def announce(self) -> None:
-        self._run.least = cluster.grown(*(self._model.need(row, self._run.least) for row in self._rows))
-
-    def send(self) -> None:
-        self._forwards, self._futures = self._model.start(self._rows, self._loras, self._run)
-
-    def cancel(self) -> None:
-        for forward in self._forwards:
-            forward.call.cancel()
-
-    def make_zeros(self) -> list[list[torch.Tensor]]:
-        """A single latent's answer may have fewer channels than its input, so one channel is left to broadcast."""
-        latents = [[t for name, t in row.step.items() if name.partition(".")[0] == "x"] for row in self._rows]
-        return [[torch.zeros_like(t if len(parts) > 1 else t[:, :1]) for t in parts] for parts in latents]
-
-    def matches(self, rows: list[remote.Row]) -> bool:
-        def describe(row: remote.Row) -> tuple:
-            return row.cond, row.index, row.dims, row.step, row.conditions
-
-        return arguments.are_identical(list(map(describe, rows)), list(map(describe, self._rows)))
-
-    def wait(self) -> list[list[torch.Tensor]]:
-        return remote.gather(self._forwards, self._futures, self._model.interrupts.stop)
-
-
-class _RecordedCall:
-    """The graph of some conditions of a batch."""
-
-    def __init__(self, branch: Branch, recorded: deferral.Recorded):
-        self._branch, self._recorded = branch, recorded
-        self._forward: RecordedForward | None = None
-        self.key, self.forwards, self.bytes = branch.key, 1, recorded.bytes
-
-    def announce(self) -> None:
-        if self._recorded.graph is not None:
-            self._branch.parent.start_with(self._recorded.graph)
-            self._branch.parent.target.remember(self._recorded.graph)
-
-    def send(self) -> None:
-        if self._recorded.graph is not None:
-            self._forward = self._branch.send(self._recorded.graph)
-
-    def cancel(self) -> None:
-        if self._forward is not None:
-            self._forward.call.cancel()
-
-    def wait(self, branch: Branch) -> Any:
-        """branch is that of the waiting thread."""
-        return self._recorded.result(branch.wait(self._forward) if self._forward else ())
 
 
 @dataclasses.dataclass
@@ -101,18 +42,17 @@ class _Batch:
     x: torch.Tensor
     timestep: torch.Tensor
     options: Options
-    calls: list[Any] = dataclasses.field(default_factory=list)
+    calls: list[ModelCall] = dataclasses.field(default_factory=list)
 
 
 class Queue:
-    """Independent batches, in order. Subclasses intercept the model calls, which may come from batching's threads."""
+    """Independent batches, in order. Their model calls may come from batching's threads."""
 
     def __init__(self, owner: remote.RemoteModel | Deployment, run: remote.Run):
         self._owner, self.run = owner, run
         self._waiting: collections.deque[_Batch] = collections.deque()
         self._started: collections.deque[_Batch] = collections.deque()
-        self._calls: list[Any] = []  # of the batch that is in calc_cond_batch
-        self._lock = threading.Lock()  # guards _calls
+        self._lock = threading.Lock()  # guards the calls of the batch that is in calc_cond_batch
         self.report_demand: Callable[[int], None] = lambda forwards: None  # gets the number of uncollected forwards
 
     def add(self, model: Any, conds: list[Any], x: torch.Tensor, timestep: Any, options: Options) -> list[Any]:
@@ -138,7 +78,7 @@ class Queue:
         self._started.clear()
         self._waiting.clear()
 
-    def _list_calls(self) -> list[Any]:
+    def _list_calls(self) -> list[ModelCall]:
         return [call for batch in self._started for call in batch.calls]
 
     def _send_ahead(self, calc: Callable, model: Any) -> None:
@@ -159,64 +99,28 @@ class Queue:
         forwards = sum(call.forwards for call in calls) if len(self._started) >= MIN_BATCHES else 0
         return pacing.has_capacity(self._owner.target, forwards, sum(call.bytes for call in calls))
 
-    def _calculate(self, calc: Callable, model: Any, batch: _Batch, intercept: Callable) -> Any:
-        self._calls, self._owner.intercept = batch.calls, intercept
-        try:
+    def _calculate(self, calc: Callable, model: Any, batch: _Batch, handle: Callable[[_Batch, ModelCall], Any]) -> Any:
+        with model_calls.scheduling(self._owner, functools.partial(handle, batch)):
             return calc(model, batch.conds, batch.x, batch.timestep, batch.options)
-        finally:
-            self._owner.intercept = None
 
-    def _add_call(self, call: Any) -> None:
+    def _rehearse(self, batch: _Batch, call: ModelCall) -> Any:
+        zeros = call.rehearse()
         with self._lock:
-            self._calls.append(call)
+            batch.calls.append(call)
+        return zeros
 
-    def _take_call(self, is_wanted: Callable[[Any], bool]) -> Any:
-        """Removes and returns the first such call of the present batch, or returns None."""
+    def _collect(self, batch: _Batch, call: ModelCall) -> Any:
+        """Returns the answer to the identical rehearsed call. Without one, it sends the call now.
+
+        A recorded call always has one, because batching.compute divides equal arguments into equal branches.
+        """
         with self._lock:
-            call = next(filter(is_wanted, self._calls), None)
-            if call is not None:
-                self._calls.remove(call)
-            return call
-
-    def _rehearse(self, *args: Any) -> Any:
-        raise NotImplementedError
-
-    def _collect(self, *args: Any) -> Any:
-        raise NotImplementedError
-
-
-class _HandWrittenQueue(Queue):
-    """The real pass builds the rows again, and gets an answer only for identical ones."""
-
-    _owner: remote.RemoteModel
-
-    def _rehearse(self, *args: Any) -> Any:
-        call = _HandWrittenCall(self._owner, *args)
-        self._add_call(call)
-        return call.make_zeros()
-
-    def _collect(self, *args: Any) -> Any:
-        call = self._take_call(lambda call: call.matches(args[0]))
-        if call is None:
-            call = _HandWrittenCall(self._owner, *args)
+            sent = next((c for c in batch.calls if arguments.are_identical(call.identity, c.identity)), None)
+            if sent is not None:
+                batch.calls.remove(sent)
+        if sent is None:
             call.send()
-        return call.wait()
-
-
-class _RecordedQueue(Queue):
-    """The model and its patches run only in the rehearsal. They see the batches once each, and in the usual order."""
-
-    def _rehearse(self, *args: Any) -> Any:
-        branch, function, positional, keywords = args
-        recorded = deferral.record(branch, function, *positional, **keywords)
-        self._add_call(_RecordedCall(branch, recorded))
-        return recorded.make_zeros()
-
-    def _collect(self, *args: Any) -> Any:
-        branch: Branch = args[0]
-        call = self._take_call(lambda call: call.key == branch.key)
-        assert call is not None, "batching.compute divides equal arguments into equal calls"
-        return call.wait(branch)
+        return (sent or call).wait(call.stop)
 
 
 def begin(state: forms.Forms, model: Any, conds: list[Any], options: Options) -> Queue | None:
@@ -227,10 +131,10 @@ def begin(state: forms.Forms, model: Any, conds: list[Any], options: Options) ->
     if run is None or [key for key, listed in outer.items() if listed] != [OWN_WRAPPER]:
         return None
     if state.is_recording:
-        return _RecordedQueue(state.deployment, run) if state.deployment else None
+        return Queue(state.deployment, run) if state.deployment else None
     if known_code.find_in_step(model, conds, options) or _is_patched_outside(model, options, wrappers):
         return None
-    return _HandWrittenQueue(state.remote, run) if state.remote else None
+    return Queue(state.remote, run) if state.remote else None
 
 
 def find_run(state: forms.Forms) -> remote.Run | None:

@@ -24,7 +24,7 @@ import torch
 
 from .. import recording
 from ..recording import calls, deferral
-from ..recording.deployment import Deployment, NoRoom, RecordedForward, Session
+from ..recording.deployment import Deployment, NoRoom, Session
 from . import arguments, pacing
 
 log = logging.getLogger("distorch")
@@ -51,13 +51,12 @@ class _Call:
     changed: Arguments | None  # the arguments afterwards, if the function has written into them
     random_before: torch.Tensor
     random_after: torch.Tensor
-    recorded: deferral.Recorded
-    forward: RecordedForward | None = None  # None if the call was computed while it was recorded
+    deferred: deferral.RecordedCall
 
     @property
     def bytes(self) -> int:
         copies = sum(calls.layout_of(t).bytes for t in arguments.list_tensors(self.given))
-        return copies + self.recorded.bytes
+        return copies + self.deferred.bytes
 
     @property
     def draws_noise(self) -> bool:
@@ -117,25 +116,24 @@ class Prefetcher:
 
     def cancel(self) -> list[concurrent.futures.Future]:
         """Discards all work that was done ahead. Returns the futures of the cancelled forwards."""
-        forwards = [call.forward for call in self._calls if call.forward is not None]
-        for forward in forwards:
-            forward.call.cancel()
+        cancelled = [call.deferred for call in self._calls]
+        for call in cancelled:
+            call.cancel()
         self._calls.clear()
         self._probes.clear()
-        return [forward.future for forward in forwards]
+        return [call.forward.future for call in cancelled if call.forward is not None]
 
     def _collect(self, given: Arguments) -> Any:
         call = self._calls.popleft()
         call.apply_effects(given)
-        if call.forward is None:
-            return call.recorded.result()
         try:
-            outputs = self._session.wait(call.forward)
+            return call.deferred.wait(None)
         except NoRoom:
             # A later and larger graph may be at fault. ComfyUI must not switch to smaller tiles because of that one.
             concurrent.futures.wait(self.cancel())
-            outputs = self._session.compute_without_others(call.forward.graph)
-        return call.recorded.result(outputs)
+            recorded = call.deferred.recorded
+            assert recorded.graph is not None, "only a call with a graph has a forward"
+            return recorded.result(self._session.compute_without_others(recorded.graph))
 
     def _send_ahead(self, record: OnCall) -> None:
         while self._probes and self._has_capacity():
@@ -182,20 +180,21 @@ class Prefetcher:
             return
         before, random = arguments.copy(given), torch.get_rng_state()
         used = real[1] if is_real else arguments.copy(given)
-        recorded = deferral.record(self._session, function, *used[0], **used[1])
+        deferred = self._session.defer(function, *used)
+        deferred.prepare()
         changed = None if arguments.are_identical(before, used) else used
         expected = used if is_real else before
-        self._calls.append(_Call(function, expected, changed, random, torch.get_rng_state(), recorded))
+        self._calls.append(_Call(function, expected, changed, random, torch.get_rng_state(), deferred))
 
     def _send(self, call: _Call, size: int) -> None:
-        if call.recorded.graph is None or call.changed is not None:
+        if call.deferred.recorded.graph is None or call.changed is not None:
             self._is_serial = True
             self._probes.clear()
-        if call.recorded.graph is not None:
+        if call.deferred.recorded.graph is not None:
             self._announce_largest_tile(size)
             left = len(self._calls) + len(self._probes)
             self._session.run.expect(left, left, any_class=False)
-            call.forward = self._session.send(call.recorded.graph)
+            call.deferred.send()
 
     def _announce_largest_tile(self, size: int) -> None:
         """Lets the plan for a tile of this size hold the larger tiles that follow. Smaller ones fit anyway."""

@@ -10,16 +10,20 @@ import gc
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
 from .. import wire
+from ..forwards import model_calls
 from . import calls, recorder, tensors
 from .graph import Graph, Value, Weight
 from .recorder import Backend, Recorder
 from .refusal import Refused
 from .tensors import Remote
+
+if TYPE_CHECKING:
+    from .deployment import Branch
 
 WEIGHT_DTYPES = (torch.float32, torch.bfloat16, torch.float16)  # agents convert between these when they load a weight
 # The causes of PyTorch's errors, by a part of their text. Without fullgraph, compiled code is recorded uncompiled.
@@ -78,8 +82,8 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
     outer = recorder.thread.recorder
     if outer is not None and (outer.backend is None or _parent(outer.backend) is _parent(backend)):
         return function(*args, **kwargs)
-    if outer is None and (intercept := getattr(_parent(backend), "intercept", None)):
-        return intercept(backend, function, args, kwargs)
+    if outer is None and (scheduler := model_calls.find_scheduler(_parent(backend))):
+        return scheduler(cast("Branch", backend).defer(function, args, kwargs))
     with _collector.paused():  # until the recorded values are freed, so that no collection has to visit them
         return _record_and_compute(backend, function, args, kwargs)
 

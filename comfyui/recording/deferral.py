@@ -5,16 +5,21 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
+from ..forwards.model_calls import ModelCall
 from . import api, calls, tensors
 from .calls import Layout
 from .graph import Graph, Value
 from .recorder import Backend, Recorder
 from .tensors import Remote
+
+if TYPE_CHECKING:
+    from .deployment import Branch, RecordedForward
 
 
 class _Slot(NamedTuple):
@@ -55,6 +60,47 @@ class Recorded:
         with torch.inference_mode():
             real = {marker: slot.layout.view(storages[slot.output]) for marker, slot in self._slots.items()}
         return tensors.map_tensors(lambda t: real.get(id(t), t), self._template)
+
+
+class RecordedCall(ModelCall):
+    """One forward of a recorded graph. The model and its patches run only once, so its branch is its identity."""
+
+    def __init__(self, branch: Branch, function: Callable, args: tuple[Any, ...], kwargs: dict[str, Any]):
+        self._branch, self._function, self._args, self._kwargs = branch, function, args, kwargs
+        self._recorded: Recorded | None = None
+        self.forward: RecordedForward | None = None  # None before send, and if the call was computed while it was recorded
+        self.identity, self.forwards, self.bytes, self.stop = branch.key, 1, 0, branch.stop
+
+    @property
+    def recorded(self) -> Recorded:
+        assert self._recorded is not None, "a recorded call is prepared before it is sent"
+        return self._recorded
+
+    def prepare(self) -> None:
+        """Records the call. The graph has copies of the inputs, so the arguments are released."""
+        self._recorded = record(self._branch, self._function, *self._args, **self._kwargs)
+        self.bytes = self._recorded.bytes
+        del self._function, self._args, self._kwargs
+
+    def rehearse(self) -> Any:
+        self.prepare()
+        return self.recorded.make_zeros()
+
+    def announce(self) -> None:
+        if (graph := self.recorded.graph) is not None:
+            self._branch.parent.start_with(graph)
+            self._branch.parent.target.remember(graph)
+
+    def send(self) -> None:
+        if (graph := self.recorded.graph) is not None:
+            self.forward = self._branch.send(graph)
+
+    def wait(self, stop: threading.Event | None) -> Any:
+        return self.recorded.result(self._branch.wait(self.forward, stop) if self.forward else ())
+
+    def cancel(self) -> None:
+        if self.forward is not None:
+            self.forward.call.cancel()
 
 
 def record(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> Recorded:

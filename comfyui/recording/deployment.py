@@ -26,6 +26,7 @@ from ..host import interrupt
 from . import blobs, pack_weights
 from .ahead import ChangingInputs, FirstStepPredictor, Prediction, Predictor
 from .blobs import Blob, GraphBlob
+from .deferral import RecordedCall
 from .graph import Graph
 from .recorder import Recorder
 from .reuse import ModuleCache
@@ -231,7 +232,7 @@ class Branch:
     """
 
     def __init__(self, parent: Deployment, key: Hashable, stop: threading.Event | None):
-        self.parent, self.key, self._stop = parent, key, stop
+        self.parent, self.key, self.stop = parent, key, stop
         self._prediction: Prediction | None = None
         self._ahead: RecordedForward | None = None  # the forward of the prediction
 
@@ -271,9 +272,9 @@ class Branch:
         sent = client.threads.submit(outage.WAITER.retry, lambda: uploads.send(client, files, call), lambda: client, call)
         try:
             for _ in interrupt.until_done([sent]):
-                if self._stop is None:
+                if self.stop is None:
                     comfy.model_management.throw_exception_if_processing_interrupted()
-                elif self._stop.is_set():
+                elif self.stop.is_set():
                     raise Cancelled("cancelled", "canceled")
         except BaseException:
             call.cancel()
@@ -306,7 +307,11 @@ class Branch:
             self._cancel_ahead()
         self.parent.start_with(graph)
         forward, self._ahead = self._ahead or self._send(graph, sampling), None
-        return self.wait(forward)
+        return self.wait(forward, self.stop)
+
+    def defer(self, function: Callable, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RecordedCall:
+        """Returns a call that its receiver records, sends and waits for."""
+        return RecordedCall(self, function, args, kwargs)
 
     def send(self, graph: Graph) -> RecordedForward:
         """Starts a forward of the running sampling, whose outputs wait returns."""
@@ -314,10 +319,10 @@ class Branch:
         self.parent.start_with(graph)
         return self._send(graph, self.parent.sampling)
 
-    def wait(self, forward: RecordedForward) -> list[torch.Tensor]:
+    def wait(self, forward: RecordedForward, stop: threading.Event | None) -> list[torch.Tensor]:
         """Returns the bytes of a forward's outputs. It raises NoRoom if the graph fits nowhere."""
         try:
-            return remote.gather([forward], [forward.future], self._stop)[0]
+            return remote.gather([forward], [forward.future], stop)[0]
         except ClusterError as e:
             is_too_large = e.details.get("feasible") is False or e.code in ("too_large", "out_of_memory")
             if is_too_large or e.code == "bad_request":  # it would spoil the next request for a deployment
@@ -349,7 +354,7 @@ class Session(Branch):
 
     def compute(self, graph: Graph) -> list[torch.Tensor]:
         try:
-            return self.wait(self.send(graph))
+            return self.wait(self.send(graph), self.stop)
         except NoRoom:
             if self._digests == {graph.digest}:
                 raise
@@ -360,7 +365,7 @@ class Session(Branch):
         self._digests.clear()
         self.parent.target.drop_graphs(lambda blob: blob.key != graph.digest)
         self.parent.target.forget()
-        return self.wait(self.send(graph))
+        return self.wait(self.send(graph), self.stop)
 
 
 class Deployment(Branch):
@@ -376,8 +381,6 @@ class Deployment(Branch):
         self._has_started = False
         self._setup: object = None  # of the latest call of begin_steps
         self._first_steps: dict[Hashable, FirstStepPredictor] = {}  # for that setup, by branch
-        # If set, recording.call returns intercept(backend, function, args, kwargs) for this deployment's branches.
-        self.intercept: Callable[..., Any] | None = None
         self.surround: Callable[[], Any] = contextlib.nullcontext  # makes a context for the Python of each call
         self.matrix_sides: set[int] = set()  # kept for pack_weights.Finder
         self.next_history: pack_weights.History | None = None  # replaces the default of the next sampling

@@ -20,7 +20,7 @@ from comfy.patcher_extension import WrappersMP
 
 from .. import recording, refuse
 from ..errors import shown
-from ..forwards import replicas
+from ..forwards import model_calls, replicas
 from ..host import easycache, interrupt
 from ..recording.deployment import Deployment
 from ..remote import RemoteModel, Run
@@ -277,7 +277,7 @@ def _overlap(compute_part: Callable[..., Any], parts: list[_Part], x_in: torch.T
         finally:
             started.set()
 
-    with concurrent.futures.ThreadPoolExecutor(min(len(parts), MAX_THREADS), "distorch-cond") as threads:
+    with concurrent.futures.ThreadPoolExecutor(min(len(parts), MAX_THREADS), "distorch-cond", model_calls.make_thread_initializer()) as threads:
         futures, previous = [], None
         for part in parts:
             started = threading.Event()

@@ -19,7 +19,7 @@ from test_recorder import noise
 
 from comfyui import remote
 from comfyui.deferred import batches
-from comfyui.forwards import replicas
+from comfyui.forwards import model_calls, replicas
 from comfyui.models import diffusion
 from comfyui.recording import headers
 from comfyui.sampling import batching
@@ -109,7 +109,7 @@ class HandWritten(HandWrittenCase):
             with self.assertRaises(mm.InterruptProcessingException):
                 sample(self.model)
         self.assertEqual([forward.call.cancelled.is_set() for forward in self.forwards], [True] * 4)
-        self.assertIsNone(self.model.remote.intercept)
+        self.assertIsNone(model_calls.find_scheduler(self.model.remote))
 
 
 class RecordedCase(case.Connected):
@@ -173,4 +173,4 @@ class Recorded(RecordedCase):
         with self.assertRaises(StopIteration):
             sample(self.patched(lambda h, sigma: h * next(counts)))
         self.assertEqual([f.call.cancelled.is_set() for f in self.forwards.sent], [False] * WINDOWS + [True] * 3)
-        self.assertIsNone(self.forwards.deployment.intercept)
+        self.assertIsNone(model_calls.find_scheduler(self.forwards.deployment))
