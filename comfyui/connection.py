@@ -24,7 +24,7 @@ import folder_paths
 
 from .host import private_file, user_settings
 from .errors import NEW_LINE, SEE_TAB, ClusterError, Unreachable
-from .setup import program
+from .host import bundle
 
 PREFIX = "distorch1."
 JOIN = "distorch-join-1."  # begins the other kind of token, which machines take
@@ -125,7 +125,7 @@ def find() -> Connection:
         raise Unreachable(f"distorch has not started on this PC yet; {SEE_TAB}", "unavailable")
     path = _file()
     if not os.path.exists(path):
-        if program.is_bundled():
+        if bundle.is_bundled():
             raise ClusterError("this ComfyUI uses no cluster; set one up in the distorch tab of its sidebar", "no_connection")
         raise ClusterError(
             f"no cluster is set: put a connection line into {path} or into ComfyUI's settings under distorch; {NEW_LINE}",

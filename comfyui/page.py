@@ -18,14 +18,14 @@ from .ui import comparison, sidebar
 from .checking import report
 from .client import Client
 from .errors import ClusterError
-from .setup import program
+from .host import bundle
 
 
 def clusters() -> dict:
     """What the local network offers a ComfyUI without a connection line."""
     if connection.given():
         return {"connected": True, "clusters": []}
-    if program.is_bundled():  # the sidebar offers pairing, and a PC that shares its GPU needs no line
+    if bundle.is_bundled():  # the sidebar offers pairing, and a PC that shares its GPU needs no line
         return {"connected": False, "clusters": []}
     found = [
         {"cluster": f.cluster, "machine": f.machine, "address": f"{f.address[0]}:{f.address[1]}"}

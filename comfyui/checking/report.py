@@ -26,7 +26,7 @@ from .. import boundary, connection, nodes
 from ..endpoint import machine
 from ..errors import ClusterError
 from ..host import user_settings
-from ..lookahead.process import CHILD_VARIABLE
+from ..host.running_prompt import CHILD_VARIABLE
 from . import store
 from .report_redaction import redact
 from .workflow_results import open_results

@@ -8,6 +8,8 @@ from __future__ import annotations
 import sys
 from typing import Any, NamedTuple
 
+CHILD_VARIABLE = "DISTORCH_LOOKAHEAD_CHILD"  # set in a child that samples ahead, where the pack must start no processes
+
 
 class Prompt(NamedTuple):
     server: object

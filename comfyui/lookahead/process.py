@@ -21,11 +21,11 @@ from .. import connection
 from ..client import Client
 from ..endpoint import machine
 from ..host import job_object
+from ..host.running_prompt import CHILD_VARIABLE
 from . import channel
 from .channel import Message
 from .relay import Relay
 
-CHILD_VARIABLE = "DISTORCH_LOOKAHEAD_CHILD"  # set in a child, where the pack must not start children of its own
 PROGRAM = os.path.join(os.path.dirname(os.path.abspath(__file__)), "child.py")
 # A child's environment. Libraries must not contact their makers, and a child cannot find out which nodes are local.
 VARIABLES = {

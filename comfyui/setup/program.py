@@ -16,9 +16,9 @@ import re
 import subprocess
 import sys
 
+from ..host import bundle
 from ..host.job_object import CREATION_FLAGS
 
-FOLDER = pathlib.Path(__file__).absolute().parents[1] / "bin"
 MANIFEST = "program.json"
 INSTALL_SECONDS = 120.0  # a virus scanner may first read the whole program
 # The program refuses variables that are not its settings.
@@ -46,11 +46,6 @@ class Crash(SetupError):
         super().__init__(what, "It is restarted automatically. ComfyUI's log has its last output.")
 
 
-def is_bundled() -> bool:
-    """Returns whether the pack came with a program, whether or not that can run."""
-    return os.path.isdir(FOLDER)
-
-
 def find_platform() -> tuple[str, str]:
     """Returns Go's names for this operating system and architecture."""
     machine = platform.machine().lower()
@@ -63,18 +58,18 @@ def advise_unpacking() -> str:
 
 def find() -> tuple[pathlib.Path, str]:
     """Returns the program's path and its expected SHA-256, or raises SetupError. It does not read the program."""
-    if not is_bundled():
+    if not bundle.is_bundled():
         raise SetupError("This node pack came without the distorch program.", advise_unpacking())
     try:
-        manifest = json.loads((FOLDER / MANIFEST).read_bytes())
+        manifest = json.loads((bundle.FOLDER / MANIFEST).read_bytes())
         its_system, its_arch, digest = manifest["os"], manifest["arch"], manifest["sha256"]
     except (OSError, KeyError, TypeError, ValueError):
-        raise SetupError(f"{FOLDER / MANIFEST} is missing or damaged.", advise_unpacking()) from None
+        raise SetupError(f"{bundle.FOLDER / MANIFEST} is missing or damaged.", advise_unpacking()) from None
     system, arch = find_platform()
     # Windows and macOS emulate other architectures, possibly for this Python.
     if its_system != system or (system == "linux" and its_arch != arch):
         raise SetupError(f"This archive is for {its_system}-{its_arch}, but this PC is {system}-{arch}.", advise_unpacking())
-    path = FOLDER / ("distorch.exe" if system == "windows" else "distorch")
+    path = bundle.FOLDER / ("distorch.exe" if system == "windows" else "distorch")
     if not os.path.isfile(path):
         raise explain_os_error(FileNotFoundError(), str(path))
     return path, digest

@@ -13,7 +13,7 @@ from typing import Any
 
 import folder_paths
 
-from ..lookahead.process import CHILD_VARIABLE
+from ..host.running_prompt import CHILD_VARIABLE
 from .guard import local_only
 from .supervisor import Supervisor
 

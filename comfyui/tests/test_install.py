@@ -50,6 +50,13 @@ class Clone(unittest.TestCase):
         self.assertEqual(self.check(), examples)
         self.assertEqual(self.check(), examples, "at the second start")
 
+    def test_unpacked_over_an_older_pack(self):
+        """Older packs had the modules of the layers in their root, and unpacking deletes no file."""
+        pack = pathlib.Path(self.folder, "comfyui")
+        for name in {file.name for file in pack.glob("*/*.py")} - set(os.listdir(pack)):
+            (pack / name).write_text("raise AssertionError('a stale module was imported')", encoding="utf-8")
+        self.assertGreater(self.check(), 0)
+
     def test_link_of_a_moved_folder(self):
         os.symlink(os.path.join(self.folder, "gone"), os.path.join(self.folder, "example_workflows"))
         self.assertGreater(self.check(), 0)

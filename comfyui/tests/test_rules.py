@@ -6,12 +6,11 @@ every ComfyUI has installed.
 """
 
 import ast
-import glob
-import os
 import sys
 import unittest
 
-PACK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+import sources
+
 INSTALLED = {"torch", "numpy", "PIL", "aiohttp", "comfy", "comfy_execution", "execution", "folder_paths", "nodes", "psutil", "spandrel"}
 UNIX = {"fcntl", "grp", "posix", "pty", "pwd", "resource", "syslog", "termios", "tty"}
 UNIX_CALLS = {
@@ -33,7 +32,7 @@ UNIX_CALLS = {
 class Imports(unittest.TestCase):
     def test_imports(self):
         found = set()
-        for path in [p for folder in ("", "boundary", "confinement", "deferred", "lookahead", "recording", "setup") for p in glob.glob(os.path.join(PACK, folder, "*.py"))]:
+        for path in sources.list_files():
             with open(path, encoding="utf-8") as f:
                 tree = ast.parse(f.read(), path)
             for node in ast.walk(tree):

@@ -23,7 +23,7 @@ import folder_paths
 from comfyui import connection, page
 from comfyui.client import Client
 from comfyui.errors import ClusterError
-from comfyui.host import private_file, user_settings
+from comfyui.host import bundle, private_file, user_settings
 from comfyui.setup import data_dirs, guard, marker, pipe, program, routes, screens, supervisor
 from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
 from comfyui.ui import sidebar
@@ -57,7 +57,7 @@ class Archive(case.Connected):
         self.user, self.program = self.root / "user", self.root / "bin" / "distorch"
         variables = {"DISTORCH_TEST_USER": str(self.user), "FAKE_MANAGER": str(self.root), "DISTORCH_CONNECTION": "", "DISTORCH_WAIT_MINUTES": "1"}
         self.enterContext(mock.patch.dict(os.environ, variables))
-        self.enterContext(mock.patch.object(program, "FOLDER", self.program.parent))
+        self.enterContext(mock.patch.object(bundle, "FOLDER", self.program.parent))
         self.log = self.enterContext(mock.patch.object(supervisor.log, "warning"))
         self.program.parent.mkdir()
         self.unpack(f"#!{sys.executable} -IS\n".encode() + (HERE / "fake_manager.py").read_bytes())

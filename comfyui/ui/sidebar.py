@@ -19,7 +19,8 @@ from ..endpoint.machine import is_local
 from ..errors import ClusterError, Unreachable
 from ..forwards import outcome
 from ..gain import queues, wording
-from ..setup import advice, program
+from ..host import bundle
+from ..setup import advice
 from . import comparison
 
 TIMEOUT_SECONDS = 10
@@ -36,7 +37,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     if not connection.given() and not connection.is_managed():
-        if program.is_bundled():  # the tab's setup part says what to do, and a PC that shares its GPU needs no connection
+        if bundle.is_bundled():  # the tab's setup part says what to do, and a PC that shares its GPU needs no connection
             return {"state": "no_connection"}
         return _problem(
             "no_connection",
