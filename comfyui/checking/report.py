@@ -25,7 +25,7 @@ import torch
 from .. import boundary, connection, nodes, runtime
 from ..errors import ClusterError
 from ..host import user_settings
-from ..lookahead.process import CHILD_VARIABLE
+from ..host.running_prompt import CHILD_VARIABLE
 from . import store
 from .report_redaction import redact
 
