@@ -19,9 +19,9 @@ import torch
 
 import comfy.model_management
 
+from . import runtime
 from .host import borrowing
 from .errors import ClusterError
-from . import runtime
 
 log = logging.getLogger("distorch")
 

@@ -10,3 +10,8 @@ PACK = pathlib.Path(__file__).resolve().parents[1]
 
 def list_files():
     return sorted(file for file in PACK.rglob("*.py") if PACK / "tests" not in file.parents)
+
+
+def read_files() -> dict[str, str]:
+    """Returns the text of each file by its path within the pack."""
+    return {file.relative_to(PACK).as_posix(): file.read_text(encoding="utf-8") for file in list_files()}

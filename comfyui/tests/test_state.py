@@ -6,23 +6,24 @@
 from __future__ import annotations
 
 import ast
-import pathlib
 import re
 import unittest
 from collections.abc import Iterator
 from unittest import mock
 
-from comfyui import runtime, startup
+import sources
 
-PACK = pathlib.Path(runtime.__file__).parent
+from comfyui import runtime, startup
 
 # The variables that stay in their modules, by reason.
 EXCEPTIONS = {
     "it belongs to the call that one thread or task is running": (
         "confinement/audit.py:_latest",
         "deferred/prefetch.py:_thread",
+        "forwards/model_calls.py:_scheduling",
         "gain/timing.py:_RUNNING",
         "models/vae_batches.py:_thread",
+        "recording/api.py:recorder.thread.recorder",
         "recording/loading.py:_thread",
         "recording/pack_weights.py:_thread",
         "recording/recorder.py:thread",
@@ -43,11 +44,6 @@ CONSTANT_CALLS = re.compile(
     r"|AnyType|Machines|Permissions"
 )
 MUTATORS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove", "setdefault", "update"}
-
-
-def read_sources() -> dict[str, str]:
-    paths = (path.relative_to(PACK) for path in PACK.rglob("*.py"))
-    return {path.as_posix(): (PACK / path).read_text(encoding="utf-8") for path in paths if path.parts[0] != "tests"}
 
 
 def list_assignments(scope: ast.AST) -> Iterator[tuple[str, ast.expr]]:
@@ -103,7 +99,7 @@ class State(unittest.TestCase):
     maxDiff = None
 
     def test_only_the_start_creates_state(self) -> None:
-        found = {f"{file}:{name}" for file, source in read_sources().items() for name in find_state(source)}
+        found = {f"{file}:{name}" for file, source in sources.read_files().items() for name in find_state(source)}
         allowed = {name for names in EXCEPTIONS.values() for name in names}
         allowed |= {f"startup.py:runtime.{name}" for name in runtime.__annotations__}
         self.assertEqual(found, allowed, "keep state in an object, and pass that or declare it in runtime.py")
@@ -127,7 +123,7 @@ class State(unittest.TestCase):
 
     def test_one_module_looks_up_the_server(self) -> None:
         lookup = re.compile(r"PromptServer\b.*\binstance")
-        self.assertEqual([file for file, source in read_sources().items() if lookup.search(source)], ["host/running_prompt.py"])
+        self.assertEqual([file for file, source in sources.read_files().items() if lookup.search(source)], ["host/running_prompt.py"])
 
     def test_loading_the_pack_again_keeps_the_state(self) -> None:
         before = dict(vars(runtime))
