@@ -4,13 +4,13 @@
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
 from . import boundary  # first, because other modules read private names while they are imported
-from . import cfg_split, console, heap, input_copies, interrupt, loaders, lookahead, page, quality_prompt, quality_report, quality_timer, run_on_cluster
+from . import startup
+from .node_classes import loaders, quality_prompt, quality_report, quality_timer, run_on_cluster
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
-from .parallel_steps import ParallelSteps, StepParallelSampler
-from .setup import routes as setup_routes
+from .node_classes.parallel_steps import ParallelSteps, StepParallelSampler
 from .text import SaveConditioning
-from .transfer import ExportText, Receive, Send
+from .node_classes.transfer import ExportText, Receive, Send
 
 WEB_DIRECTORY = "./web"
 
@@ -52,13 +52,6 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     **{name: title for name, (_, title) in loaders.NODES.items()},
 }
 
-cfg_split.install()
-console.escape_unencodable_characters()
-input_copies.install()
-interrupt.install()
-page.serve()
-setup_routes.install()
-lookahead.install()
-heap.freeze_startup_objects()
+startup.start()
 
 __all__ = ["NODE_CLASS_MAPPINGS", "NODE_DISPLAY_NAME_MAPPINGS", "WEB_DIRECTORY"]

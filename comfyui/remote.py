@@ -25,8 +25,16 @@ import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
-from . import easycache, inputs, inside, interrupt, late, lora, outcome, precision, refuse, released, replicas, speed, wire
-from . import entries, forward_cache, outage, provenance, uploads
+from . import runtime
+from . import inside, late, lora, refuse, wire
+from .endpoint import precision, released
+from .forwards import outcome, replicas
+from .handwritten import inputs
+from .host import easycache, interrupt, speed
+from .endpoint import outage, uploads
+from .forwards import forward_cache, model_calls
+from .handwritten.call import HandWrittenCall
+from .host import entries, provenance
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable
 
@@ -181,7 +189,6 @@ class RemoteModel:
         self.preparers = [n for n in entries.list_public_methods(type(own)) if n != "forward" and self.substitute(n)]
         self.code = provenance.CodeWatch(self.watch.classes, self.preparers)
         self.run: Run | None = None
-        self.intercept = None  # replaces _gather while it is set
         self.interrupts, self.digests = Interrupts(), lora.Digests()
         self._conditionings, self._lock = [], threading.Lock()
 
@@ -379,8 +386,8 @@ class RemoteModel:
 
     def _gather(self, rows, loras, run) -> list[list[torch.Tensor]]:
         """Runs the forwards together."""
-        if self.intercept is not None:
-            return self.intercept(rows, loras, run)
+        if scheduler := model_calls.find_scheduler(self):
+            return scheduler(HandWrittenCall(self, rows, loras, run))
         return gather(*self.start(rows, loras, run), self.interrupts.stop)
 
     def start(self, rows, loras, run) -> tuple[list["Forward"], list]:
@@ -388,6 +395,10 @@ class RemoteModel:
         client = self.target.cluster.client()
         forwards = [Forward(self, client, row, loras, run) for row in rows]
         return forwards, [client.threads.submit(f.run) for f in forwards]
+
+    def wait(self, forwards: list, futures: list, stop: threading.Event | None) -> list[list[torch.Tensor]]:
+        """Returns the outputs of the forwards that start has sent."""
+        return gather(forwards, futures, stop)
 
     def conditioning(self, row: "Row") -> tuple[str, dict]:
         """Digest of a row's conditioning. ComfyUI makes these tensors anew for each step
@@ -457,7 +468,7 @@ class Request:
 
     def run(self) -> list[torch.Tensor]:
         try:
-            return forward_cache.run(self, lambda: outage.WAITER.retry(self._attempt, lambda: self.client, self.call, self._needs_pc))
+            return runtime.forward_cache.run(self, lambda: runtime.waiter.retry(self._attempt, lambda: self.client, self.call, self._needs_pc))
         except Cancelled:
             raise
         except ClusterError as e:
@@ -621,10 +632,10 @@ def gather(forwards: list[Request], futures: list, stop: threading.Event | None)
         for _ in interrupt.until_done(futures):
             before, polled = polled, time.monotonic()
             if polled - before > outage.SLEEP_SECONDS:  # on Windows, the clock advances while the PC sleeps
-                outage.WAITER.record_outage()
+                runtime.waiter.record_outage()
                 for f in forwards:
                     f.end = f.end and f.end + polled - before
-            if not outage.WAITER.describe():
+            if not runtime.waiter.describe():
                 lookout.look()
             if stop is None:
                 comfy.model_management.throw_exception_if_processing_interrupted()

@@ -13,7 +13,8 @@ import torch
 import comfy.model_management as mm
 import server
 from comfy.samplers import Guider
-from comfyui import nodes
+from comfyui import nodes, runtime
+from comfyui.cluster import Cluster
 
 HANG_SECONDS = 60  # a deadline that only a hanging test reaches
 # These limits of a few seconds would expire on a busy machine. A test of one of them sets it itself.
@@ -21,8 +22,8 @@ SHORT_LIMITS = (
     "comfyui.cluster.FIRST_SECONDS",
     "comfyui.cluster.LIST_TIMEOUT",
     "comfyui.late.LONG_SECONDS",
-    "comfyui.machine.TIMEOUT_SECONDS",
-    "comfyui.replicas.TIMEOUT_SECONDS",
+    "comfyui.endpoint.machine.TIMEOUT_SECONDS",
+    "comfyui.forwards.replicas.TIMEOUT_SECONDS",
 )
 
 
@@ -50,7 +51,7 @@ class Connected(unittest.TestCase):
             "workload": {"width": 1024, "height": 1024, "text_tokens": 512, "in_flight": 2},
         }
         self.connect(self.server.line())
-        self.cluster = nodes.CLUSTER = nodes.Cluster()
+        self.cluster = runtime.cluster = Cluster()
         self.addCleanup(self.close_client)
         self.addCleanup(join_threads, "distorch-replicas")  # a late one would connect to the next test's server
         mm.interrupted.clear()

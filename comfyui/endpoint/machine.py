@@ -1,0 +1,91 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the cluster's nodes that run on this machine, and reports them to the coordinator.
+
+The coordinator then knows which transfers need no network, and with which GPU a plan has to be compared.
+"""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from ..client import Client
+from ..errors import ClusterError
+
+VARIABLE = "DISTORCH_LOCAL_NODES"  # names of nodes on this machine, where addresses cannot tell (containers); "none"
+REFRESH_SECONDS = 30.0  # an agent may start after ComfyUI
+TIMEOUT_SECONDS = 4.0
+
+log = logging.getLogger("distorch")
+
+
+def own_address(host: str) -> bool:
+    """Returns whether an address is this machine's. A socket can be bound only to those."""
+    try:
+        family, kind, proto, _, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind, proto) as s:
+            s.bind(where)
+    except OSError:
+        return False
+    return True
+
+
+class Machine:
+    """This machine in one cluster. Its methods may be called from any thread."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.nodes: tuple[str, ...] = ()  # names of the local nodes, as of the last report
+        # The node of `distorch up`, if that runs here. Without a network its address belongs to no machine.
+        self.beside_coordinator: tuple[str, ...] = ()
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._client: Client | None = None
+        self._due = 0.0
+        self._reported: tuple[str, ...] | None = None
+        # Keeps the first answer for a node's address. After a DHCP change, another PC may still be listed with this one's.
+        self._was_own_address = functools.lru_cache(1024)(lambda name, host: own_address(host))
+
+    def is_local(self, node: dict[str, Any]) -> bool:
+        """Returns whether a listed node runs on this machine."""
+        named = os.environ.get(VARIABLE)
+        if named is not None:
+            return node.get("name") in [n.strip() for n in named.split(",")]
+        if node.get("name") in self.beside_coordinator:
+            return True
+        host, _, _ = str(node.get("address") or "").rpartition(":")
+        try:
+            return self._was_own_address(str(node.get("name")), str(ipaddress.ip_address(host.strip("[]"))))
+        except ValueError:  # a host name
+            return bool(host) and own_address(host)
+
+    def report(self, client: Client) -> None:
+        """Updates nodes if they are outdated, and reports a change. A failure costs only speed, so it is not raised."""
+        with self._lock:
+            if client is not self._client:
+                self._client, self._reported, self.nodes, self.beside_coordinator = client, None, (), ()
+            elif self._clock() < self._due:
+                return
+            self._due = self._clock() + REFRESH_SECONDS
+            try:
+                self._update(client)
+            except ClusterError as e:  # an older coordinator has no such route
+                log.debug("distorch: this machine was not reported to the cluster: %s", e)
+
+    def _update(self, client: Client) -> None:
+        listed = client.get("/v1/nodes", TIMEOUT_SECONDS).get("nodes") or []
+        self.beside_coordinator = tuple(
+            n["name"] for n in listed if n.get("coordinator_host") == socket.gethostname() and client.is_on_loopback
+        )
+        self.nodes = tuple(sorted(n["name"] for n in listed if n.get("devices") and self.is_local(n)))
+        if self.nodes != self._reported:
+            client.send("PUT", "/v1/client/machine", {"nodes": self.nodes}, TIMEOUT_SECONDS)
+            self._reported = self.nodes

@@ -1,0 +1,171 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The content of the sidebar tab: the queue, measured and expected times, loaded models and machines.
+
+The browser gets only this content. The connection line and its token stay in this process.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from .. import boundary, connection, runtime
+from ..client import Client
+from ..cluster import Cluster, lacks_route, seconds
+from ..errors import ClusterError, Unreachable
+from ..forwards import outcome
+from ..gain import queues, wording
+from ..host import bundle
+from ..setup import advice
+from . import comparison
+
+TIMEOUT_SECONDS = 10
+MAX_LIMITS = 8  # problems of machines that the tab shows
+
+
+def describe(cluster: Cluster) -> dict[str, Any]:
+    """Returns the tab's content. Its state is ready, no_connection, old_coordinator or error."""
+    content = _describe_cluster(cluster)
+    if boundary.notices:
+        content["turned_off"] = [f"{notice[0].upper()}{notice[1:]}.".replace("`", "") for notice in boundary.notices.values()]
+    return content
+
+
+def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
+    if not connection.given() and not connection.is_managed():
+        if bundle.is_bundled():  # the tab's setup part says what to do, and a PC that shares its GPU needs no connection
+            return {"state": "no_connection"}
+        return _problem(
+            "no_connection",
+            "No cluster is connected.",
+            "Paste a connection line into ComfyUI's settings, under distorch. If you have none, run this command on the coordinator's machine.",
+            "distorch token create --client comfyui",
+        )
+    try:
+        client = cluster.client()
+        summary = client.get("/v1/summary", TIMEOUT_SECONDS)
+    except ClusterError as e:
+        if lacks_route(e):
+            fix = "Install this version of distorch on the coordinator's machine. Workflows run without the update."
+            return _problem("old_coordinator", "The coordinator is too old for this tab.", fix)
+        if waiting := runtime.waiter.describe():
+            return _problem("error", "The queue waits for the cluster, and continues when it answers.", waiting)
+        if isinstance(e, Unreachable) and connection.is_managed():  # the setup part shows the start or the failure
+            return {"state": "error"}
+        return _problem("error", "The cluster cannot be read.", str(e))
+    machines = summary.get("machines") or []
+    for machine in machines:
+        machine["local"] = runtime.machine.is_local(machine)
+        if connection.is_managed():
+            advice.replace_fixes(machine)
+    content: dict[str, Any] = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
+    content["limits"] = _describe_limits(machines)
+    if waiting := runtime.waiter.describe():  # the node shows only two lines of it, and may be off the screen
+        content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
+    content["lookahead"] = runtime.lookahead_status.read()
+    if queue := content["lookahead"].pop("last_queue", None):
+        content["last_queue"] = _describe_queue(queues.Summary(**queue), machines)
+    if image := cluster.last_image:
+        content["image"] = _describe_image(image)
+        content["comparison"] = _describe_comparison(client, image, machines)
+    return content
+
+
+def unload(cluster: Cluster) -> dict[str, str]:
+    """Unloads the models that clients loaded, and returns a sentence about the result."""
+    found = cluster.free({"unload_models": True, "free_memory": True})
+    if found.get("deferred"):
+        return {"text": "Models that are in use will be unloaded when their runs end."}
+    return {"text": "The models are unloaded." if found.get("freed") else "No model needed unloading."}
+
+
+def _problem(state: str, what: str, fix: str, command: str = "") -> dict[str, Any]:
+    return {"state": state, "problem": {"what": what, "fix": fix, "command": command}}
+
+
+def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
+    """Returns the problems of all machines, worst first. An older coordinator reports none."""
+    problems = [problem for machine in machines for problem in machine.get("problems") or []]
+    for name in (machine["name"] for machine in machines if machine.get("state") == "missing"):
+        fix = f"Switch {name} on and start distorch there. If it is running, run `distorch doctor` on both PCs."
+        if connection.is_managed():
+            fix = f"Switch {name} on, and start ComfyUI or distorch there."
+        problems.append({"severity": "note", "text": f"{name} is missing.", "fix": fix})
+    problems.sort(key=lambda problem: {"broken": 0, "note": 2}.get(problem["severity"], 1))
+    return [{"severity": p["severity"], "what": p["text"], "fix": p.get("fix", "")} for p in problems[:MAX_LIMITS]]
+
+
+def _make_row(label: str, time: float) -> dict[str, Any]:
+    return {"label": label, "time": time, "text": seconds(time)}
+
+
+def _compare_times(measured: float, alone: float | None) -> list[dict[str, Any]]:
+    return [_make_row("With distorch", measured), _make_row("ComfyUI alone, at its best", alone)] if alone else []
+
+
+def _describe_image(image: outcome.Image) -> dict[str, Any]:
+    """Returns the line after the last image in parts. Its rows are measured seconds."""
+    sentences = [image.shares, *(note[:1].upper() + note[1:] for note in image.notes.split("; "))]
+    if not image.alone_seconds and not image.is_ahead:
+        sentences.append(f"No comparison: {queues.UNMEASURED}. Run the workflow once with ComfyUI's own loaders")
+    return {
+        "headline": f"Sampling took {wording.describe_duration(image.total_seconds, image.alone_seconds)}",
+        "detail": " ".join(f"{sentence}." for sentence in sentences if sentence),
+        "rows": _compare_times(image.total_seconds, image.alone_seconds),
+    }
+
+
+def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the last finished queue with the fields of an image, and with each PC's number of prompts."""
+    local = [machine["name"] for machine in machines if machine["local"]]
+    counts: dict[str, float] = {}
+    for name, count in queue.shares.items():
+        label = name or (local[0] if len(local) == 1 else "This PC")
+        counts[label] = counts.get(label, 0.0) + count
+    total = sum(counts.values())
+    shares = ", ".join(f"{name} sampled {round(count, 1):g} ({100 * count / total:.0f} %)" for name, count in counts.items())
+    return {
+        "headline": f"{queue.prompts} prompts took {wording.describe_duration(queue.seconds, queue.alone_seconds)}",
+        "detail": f"{shares}." + (f" No comparison: {queue.obstacle}." if queue.obstacle else ""),
+        "rows": _compare_times(queue.seconds, queue.alone_seconds),
+        "prompts": queue.prompts,
+        "seconds": queue.seconds,
+        "shares": counts,
+    }
+
+
+def _describe_comparison(client: Client, image: outcome.Image, machines: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the forecast for a whole image and a queue of the last image's model. It is empty if there is none."""
+    ready = tuple(m["name"] for m in machines if m.get("state") == "ready" and not m.get("condition"))
+    if len(ready) < 2:
+        return {}
+    try:
+        found = _request_comparison(client, image.deployment, image.steps, (tuple(sorted(image.workload.items())), ready))
+    except ClusterError:  # the next poll asks again
+        return {}
+    if not found.get("comfyui_alone"):
+        return {}
+    rows = [
+        _make_row("One image", found["distorch"]["image_seconds"]),
+        _make_row("Each image of a queue", found["distorch"]["queue_image_seconds"]),
+        _make_row("ComfyUI alone", found["comfyui_alone"]["image_seconds"]),
+    ]
+    options = [
+        {"text": method["text"], "detail": f"{method['enable']} {method['compare']}".replace("`", "")}
+        for method in found.get("approximations") or []
+    ]
+    steps = f", at {found['steps']} step{'s' * (found['steps'] != 1)}" if found["steps"] else ""
+    return {"title": f"Expected for this model{steps}", "text": found["text"], "rows": rows, "options": options}
+
+
+@functools.lru_cache(maxsize=1)
+def _request_comparison(client: Client, deployment: str, steps: int, _inputs: object) -> dict[str, Any]:
+    """Caches the comparison until the image's size, its steps or the machines change, because it takes several searches."""
+    try:
+        return comparison.for_deployment(client, deployment, steps)
+    except ClusterError as e:
+        if e.code == "not_found":
+            return {}
+        raise
