@@ -145,6 +145,11 @@ function isDescriptionFolded(content) {
   return isCompact(content) && content.screen.actions.length > 0 && content.screen.state !== "waiting";
 }
 
+/** @param {Action} action */
+function isRare({ id, checked }) {
+  return id.startsWith("remove") || typeof checked === "boolean";
+}
+
 /** @param {Content} content */
 function drawStatus(content) {
   const { screen, notice } = content;
@@ -187,7 +192,7 @@ function makeView(root, click) {
   return (content) => {
     const { screen } = content;
     more.hidden = !isCompact(content) || screen.actions.length === 0;
-    const rare = more.hidden ? [] : screen.actions.filter((a) => a.id === "remove" || typeof a.checked === "boolean");
+    const rare = more.hidden ? [] : screen.actions.filter(isRare);
     root.dataset.setupState = screen.state;
     root.classList.toggle("distorch-compact", isCompact(content));
     paste.hidden = content.connected === true || !["new", "external", "failed"].includes(screen.state);

@@ -145,6 +145,12 @@ test("a second PC without ComfyUI", async (t) => {
 
   await openSetupPage(attic);
   await see(attic, "ready");
+  await den.page.locator("[data-setup-state] summary").click();
+  await click(den, "Remove attic");
+  await see(den, "consent", "loses its access");
+  await click(den, "Remove attic");
+  await see(den, "ready", "No other PC yet");
+  await see(attic, "failed", "Pair again");
   await remove(attic);
   await assertRemoved(attic, "");
 });

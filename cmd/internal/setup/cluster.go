@@ -6,6 +6,7 @@ package setup
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"net/netip"
 	"slices"
 	"time"
@@ -49,6 +50,20 @@ func (s *localSystem) invite(ctx context.Context, user pairing.Callbacks) (strin
 		return "", errCoordinatorLost
 	}
 	return name, err
+}
+
+func (s *localSystem) removePC(ctx context.Context, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, s.Config.Client.Timeout)
+	defer cancel()
+	conn, err := s.connect(ctx)
+	if err == nil {
+		defer conn.Close()
+		_, err = conn.Control.RemoveNode(ctx, &pb.RemoveNodeRequest{Name: name})
+	}
+	if err != nil && status.Code(err) != codes.NotFound {
+		return fmt.Errorf("cannot remove %s: %s", name, status.Convert(err).Message())
+	}
+	return nil
 }
 
 // discover omits this PC's own invitation. It returns nothing without multicast, and the user types an address.

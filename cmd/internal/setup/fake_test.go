@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -31,7 +32,7 @@ type fakeState struct {
 	others             []flow.Node
 	torchPlan          []string
 	firewall           []screen.Problem
-	failure            error // of installTorch, allowFirewall and deleteCreated
+	failure            error // of the methods that call try
 
 	starts, children, joins, invitations int
 }
@@ -87,6 +88,12 @@ func (p *fakePC) try(change func(*fakeState)) error {
 
 func (p *fakePC) allowFirewall(context.Context) error {
 	return p.try(func(s *fakeState) { s.firewall = nil })
+}
+
+func (p *fakePC) removePC(_ context.Context, name string) error {
+	return p.try(func(s *fakeState) {
+		s.others = slices.DeleteFunc(slices.Clone(s.others), func(n flow.Node) bool { return n.Name == name })
+	})
 }
 
 func (p *fakePC) installTorch(context.Context, func(screen.Progress)) error {

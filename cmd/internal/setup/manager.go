@@ -185,6 +185,11 @@ func (m *manager) act(request Request) error {
 		m.startJob(m.ctx, m.allowFirewall)
 	case flow.InstallTorch:
 		m.begin(flow.Installing, id, m.installTorch, m.runRole)
+	case flow.RemovePC:
+		m.begin(flow.AskingToRemovePC, request.Action)
+		m.facts.Dialog.Peer = argument
+	case flow.ConfirmRemovePC:
+		m.begin(flow.Preparing, request.Action, func(ctx context.Context) error { return m.system.removePC(ctx, argument) }, m.runRole)
 	case flow.Remove:
 		m.begin(flow.Listing, id, m.listCreated)
 	case flow.ConfirmRemove:

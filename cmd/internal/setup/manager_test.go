@@ -200,6 +200,22 @@ func TestRemovalThroughARunningManager(t *testing.T) {
 	})
 }
 
+func TestAnotherPCIsRemovedAfterConfirmation(t *testing.T) {
+	others := []flow.Node{{Name: "attic"}, {Name: "shed", IsAbsent: true}}
+	simulate(t, fakeState{others: others, failure: errors.New("no quorum")}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(pack)
+		u.click("Add a PC", screen.Inviting, "")
+		u.click("Cancel", screen.Ready, "shed")
+		u.requireRefusal(flow.ConfirmRemovePC+":shed", "")
+		u.click("Remove shed", screen.Consent, "loses its access")
+		u.requireRefusal(flow.ConfirmRemovePC+":attic", "")
+		u.click("Remove shed", screen.Failed, "No quorum")
+		pc.set(func(s *fakeState) { s.failure = nil })
+		u.click("Try again", screen.Ready, "attic")
+		u.requireRefusal(flow.RemovePC+":shed", "")
+	})
+}
+
 func TestMovedComfyUIIsStored(t *testing.T) {
 	simulate(t, fakeState{}, func(t *testing.T, pc *fakePC) {
 		u := pc.open(pack)

@@ -44,6 +44,7 @@ type system interface {
 	discover(context.Context) []flow.Inviter
 	join(ctx context.Context, address string, confirm pairing.Confirm) (inviter string, err error)
 	leave(context.Context) (notes []string, err error)
+	removePC(ctx context.Context, name string) error
 
 	// planTorch describes the installation that installTorch performs. It returns nil if none is needed.
 	planTorch(context.Context) ([]string, error)

@@ -59,6 +59,9 @@ func Describe(f Facts) screen.Screen {
 		return describeDigits(f)
 	case AskingToLeave:
 		return describeMembership(f)
+	case AskingToRemovePC:
+		return newScreen(screen.Consent, "Remove "+d.Peer+"?", "It loses its access to your PCs until you pair it again. Its files stay there, including its copies of your models.",
+			dangerButton(ConfirmRemovePC+":"+d.Peer, "Remove "+d.Peer), cancelButton)
 	case AskingToInstall, Installing:
 		return describeInstallation(d)
 	case Failed:

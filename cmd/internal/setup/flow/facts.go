@@ -17,7 +17,7 @@ const (
 	Second Role = "second" // runs `agent`
 )
 
-// The ids of the actions. Match, Differ and JoinFound are followed by a colon and an argument.
+// The ids of the actions. Match, Differ, JoinFound, RemovePC and ConfirmRemovePC are followed by a colon and an argument.
 const (
 	AddPC         = "add-pc"
 	ShareGPU      = "share-gpu"
@@ -38,6 +38,9 @@ const (
 	InstallTorch  = "install-pytorch"
 	Remove        = "remove"
 	ConfirmRemove = "confirm-remove"
+
+	RemovePC        = "remove-pc"
+	ConfirmRemovePC = "confirm-remove-pc"
 )
 
 // Step is the position in an operation that the user has started.
@@ -45,16 +48,17 @@ type Step int
 
 // The steps.
 const (
-	Idle          Step = iota
-	Preparing          // a short operation that cannot be cancelled
-	HandingOver        // the manager in another process does not answer
-	Opening            // the invitation waits for the coordinator
-	Inviting           // the invitation is open
-	Searching          // for invitations
-	Connecting         // to an inviting PC
-	Comparing          // the digits
-	Confirmed          // on this PC
-	AskingToLeave      // the PC's present cluster
+	Idle             Step = iota
+	Preparing             // a short operation that cannot be cancelled
+	HandingOver           // the manager in another process does not answer
+	Opening               // the invitation waits for the coordinator
+	Inviting              // the invitation is open
+	Searching             // for invitations
+	Connecting            // to an inviting PC
+	Comparing             // the digits
+	Confirmed             // on this PC
+	AskingToLeave         // the PC's present cluster
+	AskingToRemovePC      // another one
 	AskingToInstall
 	Installing
 	Listing // the files to remove

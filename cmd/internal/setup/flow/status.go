@@ -94,7 +94,10 @@ func addNodes(s screen.Screen, f Facts) screen.Screen {
 	}
 	for _, n := range f.Child.Cluster.Others {
 		if !n.IsAbsent && n.Version != self.Version {
-			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", "Unpack the newer archive on the PC with the older version.")
+			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", "Unpack the archives of one version on both PCs.")
+		}
+		if f.Role == First {
+			s.Actions = append(s.Actions, button(RemovePC+":"+n.Name, "Remove "+n.Name))
 		}
 		if f.Role != First || n.Name == f.Joining {
 			continue
