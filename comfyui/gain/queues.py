@@ -94,7 +94,7 @@ class Queues:
         alone = sum(queue.runs[key] * min(seconds, queue.max_seconds.get(key, seconds)) for key, seconds in known.items())
         obstacle = queue.obstacle
         if not queue.cluster_samplers:
-            obstacle = obstacle or "ComfyUI computed every prompt itself. Another PC can help once it is ready and has copied the model"
+            obstacle = obstacle or "ComfyUI computed every prompt itself. Another PC can help once distorch has started on both, and the model is copied"
         elif not queue.cluster_samplers <= known.keys():
             obstacle = obstacle or UNMEASURED
         return Summary(queue.prompts, self._clock() - queue.start, dict(queue.shares), None if obstacle else alone, obstacle)

@@ -46,7 +46,7 @@ def explain(found: Conditions, machines: Machines) -> str:
         (not machines.replica_count, "no other PC has the model. One loads it if it has the file and the memory"),
         (not machines.seconds, "the other PC is loading the model"),
         (not found.has_child and bool(found.shortage), found.shortage),
-        (not found.has_child, "the process that samples ahead is starting"),
+        (not found.has_child, "distorch is still starting, which takes about as long as the start of ComfyUI"),
         (not found.has_inputs, "ComfyUI encodes the queued texts before its next sampler"),
         (not found.has_forecast, "the first steps of this workflow are being timed"),
         (found.has_slow_replay, "ComfyUI needs as long to run this workflow with finished steps as to compute them"),

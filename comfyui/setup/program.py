@@ -43,7 +43,7 @@ class Crash(SetupError):
     """A failure that a restart may fix."""
 
     def __init__(self, what: str) -> None:
-        super().__init__(what, "It is restarted automatically. ComfyUI's log has its last output.")
+        super().__init__(what.removesuffix(".") + ".", "It is restarted automatically. ComfyUI's log has its last output.")
 
 
 def find_platform() -> tuple[str, str]:

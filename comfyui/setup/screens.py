@@ -12,7 +12,8 @@ from .program import SetupError
 Screen = dict[str, Any]
 
 RETRY, GIVE_UP = "pack-retry", "pack-give-up"  # the actions that the pack handles itself
-FIRST_ACTIONS = [{"id": "add-pc", "label": "Add a PC", "style": "primary"}, {"id": "share-gpu", "label": "Share this GPU"}]
+SHARE_GPU = "share-gpu"
+FIRST_ACTIONS = [{"id": "add-pc", "label": "Add a PC", "style": "primary"}, {"id": SHARE_GPU, "label": "Share this GPU"}]
 NEW: Screen = {
     "state": "new",
     "title": "Use your PCs together",

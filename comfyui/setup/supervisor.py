@@ -143,7 +143,8 @@ class Supervisor:
         reply = manager.ask(click.action, click.value) if click else manager.ask()
         if self._first_action and reply.screen["state"] != "starting":
             action, self._first_action = self._first_action, ""
-            if screens.is_offered(reply.screen, action):
+            is_sharing_already = action == screens.SHARE_GPU and reply.role == "second"  # the action then means "Pair again"
+            if screens.is_offered(reply.screen, action) and not is_sharing_already:
                 reply = manager.ask(action)
         screen = reply.screen
         if click or reply.error or screen["state"] != self._screen["state"]:
@@ -186,6 +187,8 @@ class Supervisor:
         try:
             connection.set_managed(None)
             marker.delete(deletes_results)
+            if deletes_results and not connection.given() and (user_settings.read() or {}).get(USE_OTHER_PCS):
+                user_settings.write(USE_OTHER_PCS, False)
         except OSError as e:
             screen = _add_storage_problem(screen, e)
         self._marker, self._screen, self._first_action = None, screen, ""

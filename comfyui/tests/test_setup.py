@@ -121,6 +121,16 @@ class Supervision(Archive):
         self.poll(reply("confirming"))
         self.assertEqual(self.supervisor.describe()["error"], "")
 
+    def test_first_click_does_not_pair_a_sharing_pc_again(self):
+        self.supervisor.step(Click("share-gpu", ""))
+        self.poll(reply("waiting", "share-gpu", role="second"))
+        self.assertEqual(self.read_requests(), [GREETING])
+
+    def test_removal_turns_the_switch_off(self):
+        self.begin(self.ready(pairings=1))
+        self.poll(reply("removed"))
+        self.assertIs(user_settings.read()[USE_OTHER_PCS], False)
+
     def test_failure_is_logged_once(self):
         failed = {"screen": {"state": "failed", "actions": [], "problems": [{"what": "The port is taken."}]}}
         self.begin(failed)

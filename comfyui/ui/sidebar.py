@@ -91,7 +91,7 @@ def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
     for name in (machine["name"] for machine in machines if machine.get("state") == "missing"):
         fix = f"Switch {name} on and start distorch there. If it is running, run `distorch doctor` on both PCs."
         if connection.is_managed():
-            fix = f"Switch {name} on, and start ComfyUI or distorch there."
+            fix = f"Switch {name} on, and start ComfyUI or distorch there. If it runs, finish the steps on its screen."
         problems.append({"severity": "note", "text": f"{name} is missing.", "fix": fix})
     problems.sort(key=lambda problem: {"broken": 0, "note": 2}.get(problem["severity"], 1))
     return [{"severity": p["severity"], "what": p["text"], "fix": p.get("fix", "")} for p in problems[:MAX_LIMITS]]
