@@ -435,7 +435,7 @@ class Dispatching(Planning):
             (machines.Machines(("den", "attic"), spare_count=1), "share each step"),
             (machines.Machines(("den",), spare_count=1), "no other PC has the model"),
             (machines.Machines(("den",), spare_count=1, replica_count=1), "is loading the model"),
-            (machines.Machines(("den",), 1.0, {"attic": 9.0}, {}, 1, 1), "is starting"),
+            (machines.Machines(("den",), 1.0, {"attic": 9.0}, {}, 1, 1), "is still starting"),
         ):
             self.machines = found
             self.dispatcher._plan()
