@@ -10,10 +10,12 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .. import machine, nodes, parts, replicas
+from .. import nodes, runtime
 from ..checking.store import PC, identify_pc, open_store
 from ..errors import ClusterError
-from . import graph, plan
+from ..forwards import replicas
+from ..models import parts
+from ..prompts import graph, plan
 
 NODES_SECONDS = 5.0  # between two readings of the cluster's PCs
 REPLICAS_SECONDS = 1.0  # between two attempts to list replicas
@@ -72,8 +74,8 @@ class Household:
 def read_household(listed: Sequence[dict[str, Any]]) -> Household:
     """listed are the nodes of /v1/nodes."""
     usable = find_usable(listed)
-    others = (node["name"] for node in listed if node["name"] in usable and not machine.is_local(node))
-    pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not machine.is_local(node))
+    others = (node["name"] for node in listed if node["name"] in usable and not runtime.machine.is_local(node))
+    pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not runtime.machine.is_local(node))
     return Household(tuple(sorted(node["name"] for node in listed)), tuple(sorted(others)), pcs=tuple(pcs)).apply_exclusions()
 
 
@@ -112,7 +114,7 @@ def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Machines:
 
 
 def list_nodes() -> list[dict[str, Any]]:
-    return nodes.listed(nodes.CLUSTER.client().get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
+    return nodes.listed(runtime.cluster.client().get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
 
 
 def find_usable(listed: Sequence[dict[str, Any]]) -> set[str]:

@@ -16,13 +16,16 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import forward_cache, interrupt, outage, released, remote, sharing, uploads
+from .. import remote, runtime, sharing
 from ..client import Call
 from ..cluster import Target
+from ..endpoint import released, uploads
 from ..errors import Cancelled, ClusterError
+from ..host import interrupt
 from . import blobs, pack_weights
-from .ahead import ChangingInputs, FirstStepPredictor, Prediction, Predictor
+from .ahead import FirstStepPredictor, Prediction, Predictor
 from .blobs import Blob, GraphBlob
+from .deferral import RecordedCall
 from .graph import Graph
 from .recorder import Recorder
 from .reuse import ModuleCache
@@ -32,8 +35,6 @@ log = logging.getLogger("distorch")
 MAX_GRAPHS = 8  # of one request for a deployment
 MIN_CHECKED_BYTES = 16 << 20  # of a forward's inputs; smaller ones are sent without asking for the limit
 OLD_COORDINATOR = "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
-
-_changing_inputs: ChangingInputs = {}  # shared by the predictors of all runs
 
 
 class NoRoom(ClusterError):
@@ -193,7 +194,7 @@ class _History:
     """What the forwards of one branch of a run teach about the next one."""
 
     def __init__(self) -> None:
-        self.kept, self.bundled, self.predictor = blobs.KeptInputs(), blobs.BundledInputs(), Predictor(_changing_inputs)
+        self.kept, self.bundled, self.predictor = blobs.KeptInputs(), blobs.BundledInputs(), Predictor(runtime.changing_inputs)
         self.has_stepped = False  # a forward has followed Deployment.begin_steps
 
 
@@ -210,7 +211,7 @@ class _Sampling:
         history = self.histories[branch]
         if self.first_steps is None or history.has_stepped:
             return history.predictor
-        return self.first_steps.setdefault(branch, FirstStepPredictor(_changing_inputs))
+        return self.first_steps.setdefault(branch, FirstStepPredictor(runtime.changing_inputs))
 
     def learn(self, branch: Hashable, graph: Graph, prediction: Prediction | None) -> bool:
         """Remembers a branch's recorded graph, and returns whether the prediction was right."""
@@ -228,7 +229,7 @@ class Branch:
     """
 
     def __init__(self, parent: Deployment, key: Hashable, stop: threading.Event | None):
-        self.parent, self.key, self._stop = parent, key, stop
+        self.parent, self.key, self.stop = parent, key, stop
         self._prediction: Prediction | None = None
         self._ahead: RecordedForward | None = None  # the forward of the prediction
 
@@ -236,7 +237,7 @@ class Branch:
     def observe(self) -> Iterator[Callable | None]:
         """Surrounds one recorded call. Yields the observer of its events, which sends a predicted forward ahead."""
         sampling = self.parent.sampling
-        if sampling is not None and not forward_cache.is_replaying():
+        if sampling is not None and not runtime.forward_cache.is_replaying():
             self._prediction = sampling.find_predictor(self.key).predict(self._send_ahead)
         try:
             yield self._prediction.observe if self._prediction else None
@@ -265,12 +266,12 @@ class Branch:
         """Uploads files of weights. It is cancelled in the same way as a forward."""
         self._cancel_ahead()  # its graph lacks these files
         client, call = self.parent.target.cluster.client(), Call()
-        sent = client.threads.submit(outage.WAITER.retry, lambda: uploads.send(client, files, call), lambda: client, call)
+        sent = client.threads.submit(runtime.waiter.retry, lambda: uploads.send(client, files, call), lambda: client, call)
         try:
             for _ in interrupt.until_done([sent]):
-                if self._stop is None:
+                if self.stop is None:
                     comfy.model_management.throw_exception_if_processing_interrupted()
-                elif self._stop.is_set():
+                elif self.stop.is_set():
                     raise Cancelled("cancelled", "canceled")
         except BaseException:
             call.cancel()
@@ -303,7 +304,11 @@ class Branch:
             self._cancel_ahead()
         self.parent.start_with(graph)
         forward, self._ahead = self._ahead or self._send(graph, sampling), None
-        return self.wait(forward)
+        return self.wait(forward, self.stop)
+
+    def defer(self, function: Callable, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RecordedCall:
+        """Returns a call that its receiver records, sends and waits for."""
+        return RecordedCall(self, function, args, kwargs)
 
     def send(self, graph: Graph) -> RecordedForward:
         """Starts a forward of the running sampling, whose outputs wait returns."""
@@ -311,10 +316,10 @@ class Branch:
         self.parent.start_with(graph)
         return self._send(graph, self.parent.sampling)
 
-    def wait(self, forward: RecordedForward) -> list[torch.Tensor]:
+    def wait(self, forward: RecordedForward, stop: threading.Event | None) -> list[torch.Tensor]:
         """Returns the bytes of a forward's outputs. It raises NoRoom if the graph fits nowhere."""
         try:
-            return remote.gather([forward], [forward.future], self._stop)[0]
+            return remote.gather([forward], [forward.future], stop)[0]
         except ClusterError as e:
             is_too_large = e.details.get("feasible") is False or e.code in ("too_large", "out_of_memory")
             if is_too_large or e.code == "bad_request":  # it would spoil the next request for a deployment
@@ -346,7 +351,7 @@ class Session(Branch):
 
     def compute(self, graph: Graph) -> list[torch.Tensor]:
         try:
-            return self.wait(self.send(graph))
+            return self.wait(self.send(graph), self.stop)
         except NoRoom:
             if self._digests == {graph.digest}:
                 raise
@@ -357,7 +362,7 @@ class Session(Branch):
         self._digests.clear()
         self.parent.target.drop_graphs(lambda blob: blob.key != graph.digest)
         self.parent.target.forget()
-        return self.wait(self.send(graph))
+        return self.wait(self.send(graph), self.stop)
 
 
 class Deployment(Branch):
@@ -373,8 +378,6 @@ class Deployment(Branch):
         self._has_started = False
         self._setup: object = None  # of the latest call of begin_steps
         self._first_steps: dict[Hashable, FirstStepPredictor] = {}  # for that setup, by branch
-        # If set, recording.call returns intercept(backend, function, args, kwargs) for this deployment's branches.
-        self.intercept: Callable[..., Any] | None = None
         self.surround: Callable[[], Any] = contextlib.nullcontext  # makes a context for the Python of each call
         self.matrix_sides: set[int] = set()  # kept for pack_weights.Finder
         self.next_history: pack_weights.History | None = None  # replaces the default of the next sampling

@@ -5,13 +5,12 @@
 
 import os
 import pathlib
-import sys
 import tempfile
 import types
 import unittest
 from unittest import mock
 
-from comfyui import input_copies
+from comfyui.host import input_copies
 
 A, B = "a" * 16, "b" * 16
 DAY = input_copies.MAX_AGE_SECONDS
@@ -27,9 +26,7 @@ class InputCopies(unittest.TestCase):
         patch.start()
         self.addCleanup(patch.stop)
         handlers = []
-        instance = types.SimpleNamespace(add_on_prompt_handler=handlers.append)
-        with mock.patch.dict(sys.modules, server=types.SimpleNamespace(PromptServer=types.SimpleNamespace(instance=instance))):
-            input_copies.install()
+        input_copies.install(types.SimpleNamespace(add_on_prompt_handler=handlers.append))
         (self.handler,) = handlers
 
     def create(self, *names: str) -> None:

@@ -1,0 +1,173 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The line that ends each sampling: each PC's share, the measured duration, and its ratio to ComfyUI alone.
+
+The shares come with the answers to the run's forwards. A forecast is never part of the ratio.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import json
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from .. import runtime
+from ..endpoint import coded_state
+from ..gain import timing, wording
+
+
+def _parse(metadata: dict[str, str], key: str, kind: type) -> Any:
+    """Returns a JSON value of an answer's metadata. It is empty if it is missing or malformed."""
+    try:
+        value = json.loads(metadata.get(key, ""))
+    except ValueError:
+        return kind()
+    return value if isinstance(value, kind) else kind()
+
+
+@dataclasses.dataclass(frozen=True)
+class Image:
+    """A finished sampling, for the sidebar tab."""
+
+    deployment: str
+    workload: dict[str, int]  # empty if the size is not known
+    seconds: float  # measured, from the first model call to the last answer
+    steps: int  # model calls for each condition; 0 if unknown
+    total_seconds: float  # also includes loading and waits
+    alone_seconds: float | None  # the baseline; None if there is no ratio
+    is_ahead: bool  # it was sampled before its prompt's turn
+    shares: str  # the machines that computed
+    notes: str  # the rest of the line
+
+
+class Outcome:
+    """Collects what the answers of one run report. Its methods may be called from any thread."""
+
+    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
+        self._clock, self._created = clock, clock()
+        self._duration = ""  # with its ratio; set by finish
+        self._answers = self._answers_ahead = 0
+        self.has_parallel_steps = False  # set before the first step
+        self._lock = threading.Lock()
+        self._shares: dict[str, float] = collections.defaultdict(float)  # summed over forwards, by node name
+        self._classes: dict[str, dict[str, None]] = collections.defaultdict(dict)  # node names, by numerics class
+        self._epochs: set[str] = set()
+        self._pipelines: set[str] = set()
+        self._last: dict[str, str] = {}  # metadata
+        self._start, self._end = math.inf, 0.0  # of the forwards
+        self._place = ""  # names another PC that computed in ComfyUI's place
+        self._ahead_start, self._ahead_end = math.inf, 0.0  # of the forwards that were computed ahead
+
+    def note_place(self, text: str) -> None:
+        """Names the PC that computed the whole image."""
+        self._place = text
+
+    def note_ahead(self, text: str, start: float, end: float) -> None:
+        """Does the same for a forward that was computed before its prompt's turn, between two times."""
+        with self._lock:
+            self._place, self._ahead_start, self._ahead_end = text, min(self._ahead_start, start), max(self._ahead_end, end)
+            self._answers_ahead += 1
+
+    def list_pcs(self) -> list[str]:
+        """Returns the PCs that the answers have named."""
+        with self._lock:
+            return list(self._shares)
+
+    def record(self, metadata: dict[str, str], seconds: float = 0.0) -> None:
+        """Adds one answer and the time that it took. An older coordinator reports the stages' nodes but no shares."""
+        nodes = _parse(metadata, "shares", list) or _parse(metadata, "timing", dict).get("stages") or []
+        numerics = metadata.get("replica_class") or metadata.get("class", "")
+        with self._lock:
+            self._last, self._end = metadata, self._clock()
+            self._answers += 1
+            self._start = min(self._start, self._end - seconds)
+            for node in nodes:
+                if isinstance(node, dict) and node.get("node_name"):
+                    self._shares[str(node["node_name"])] += node.get("share") or 0.0
+                    self._classes[numerics][str(node["node_name"])] = None
+            self._epochs.add(metadata.get("epoch", ""))
+            self._pipelines.add(metadata.get("pipeline", "0"))
+
+    def describe(self) -> str:
+        """Returns the line, which is empty if no answer named a node."""
+        with self._lock:
+            parts = self._describe_shares(), self._duration if self._shares else "", self._describe_notes()
+            return "; ".join(filter(None, parts))
+
+    def finish(self, deployment: str, workload: dict[str, int], steps: int) -> Image | None:
+        """Ends a sampling on its node's thread. Returns its record, or None if the cluster computed nothing."""
+        with self._lock:
+            if self._end <= self._start:
+                return None
+            weights = self._shares if any(self._shares.values()) else dict.fromkeys(self._shares, 1.0)
+            alone = timing.record_sampling({name: weight / sum(weights.values()) for name, weight in weights.items()})
+            seconds, total = self._end - self._start, self._clock() - self._created
+            if self._answers_ahead:  # it ran beside other prompts, so only its queue has a ratio
+                seconds, alone = self._ahead_end - self._ahead_start, None
+                total = seconds + (total if self._answers > self._answers_ahead else 0.0)
+            self._duration = wording.describe_duration(total, alone)
+            return Image(
+                deployment=deployment,
+                workload=dict(workload),
+                seconds=seconds,
+                steps=steps,
+                total_seconds=total,
+                alone_seconds=alone,
+                is_ahead=bool(self._answers_ahead),
+                shares=self._describe_shares(),
+                notes=self._describe_notes(),
+            )
+
+    def _describe_notes(self) -> str:
+        """Returns the placement, and the methods that change the output. The caller holds the lock."""
+        steps = "parallel steps, which change the output" if self.has_parallel_steps else ""
+        parts = self._describe_placement(), coded_state.describe_class(self._last.get("class", "")), steps
+        return "; ".join(filter(None, parts))
+
+    def _describe_shares(self) -> str:
+        """Returns each PC's share of the work. The caller holds the lock."""
+        shares = sorted(self._shares.items(), key=lambda item: -item[1])
+        total = sum(share for _, share in shares)
+        return ", ".join(f"{name} {100 * share / total:.0f} %" if total else name for name, share in shares)
+
+    def _describe_placement(self) -> str:
+        """Returns a remark about where the run was computed, or "". The caller holds the lock."""
+        if self._place and len(self._classes) < 2:
+            return self._place
+        if not self._shares:
+            return ""
+        if len(self._epochs) > 1:
+            return "the plan changed during the run"
+        if len(self._classes) > 1 or self._pipelines != {"0"}:
+            return self._describe_replicas()
+        if set(self._shares) <= set(runtime.machine.nodes):
+            return "this machine computed everything"
+        forwards = _parse(self._last, "comfyui", dict)
+        if known := [forwards[name] for name in runtime.machine.nodes if name in forwards]:
+            return "" if any(known) else "expected to be too large for ComfyUI alone"
+        return "expected to be too large for one PC" if _parse(self._last, "speedup", dict).get("fits") is False else ""
+
+    def _describe_replicas(self) -> str:
+        """Names the numerics classes if they differ, because equal seeds give equal images only within a class.
+
+        lookahead/replay.py names the class of a whole prompt that ran in another one than the first replica's.
+        """
+        if len(self._classes) > 1:
+            return "numerics class " + ", ".join(f"{c} on {' and '.join(on)}" for c, on in self._classes.items())
+        return "on a replica" if len(self._pipelines) == 1 else f"on {len(self._pipelines)} replicas"
+
+
+def describe_machines(deployment: dict[str, Any]) -> str:
+    """Returns the PCs and devices of a deployment's plan, such as "den (cuda:0), attic (cuda:0)"."""
+    devices: dict[str, dict[str, None]] = {}
+    for stage in deployment.get("plan") or []:
+        for member in stage.get("members") or [stage]:
+            for rank in member.get("ranks") or [member]:
+                devices.setdefault(member.get("node", ""), {})[rank.get("device", "")] = None
+    return ", ".join(f"{node} ({', '.join(names)})" for node, names in devices.items())
