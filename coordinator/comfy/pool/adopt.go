@@ -16,21 +16,21 @@ import (
 
 var _ comfy.Adopter = (*Pool)(nil)
 
-// savedRun is what another pool needs to follow a prompt on its worker.
+// savedRun is the checkpoint with which another pool can follow a prompt on its worker.
 type savedRun struct {
 	ID     string `json:"id"`     // of the prompt on the worker
 	Client string `json:"client"` // the client id to which the worker sends the prompt's frames
 	// IsAccepted is false until the worker is known to have the prompt.
-	IsAccepted bool      `json:"accepted,omitzero"`
-	Replacing  replacing `json:"replacing,omitzero"`
-	Inputs     placement `json:"inputs,omitzero"`
+	IsAccepted bool        `json:"accepted,omitzero"`
+	Replacing  replaceMode `json:"replacing,omitzero"`
+	Inputs     placement   `json:"inputs,omitzero"`
 
 	// The remaining fields are those of aliases.
-	Added   map[string]string `json:"added,omitempty"`
-	Classes map[string]string `json:"classes,omitempty"`
-	Ours    bool              `json:"ours,omitzero"`
-	Said    bool              `json:"said,omitzero"`
-	Own     bool              `json:"own,omitzero"`
+	Added          map[string]string `json:"added,omitempty"`
+	Classes        map[string]string `json:"classes,omitempty"`
+	UsesPackLoader bool              `json:"ours,omitzero"`
+	HasPlacement   bool              `json:"said,omitzero"`
+	HasOwnFiles    bool              `json:"own,omitzero"`
 }
 
 // saveCheckpoint records the run's current prompt id, if the sink is a journal.
@@ -41,8 +41,8 @@ func (r *run) saveCheckpoint(ctx context.Context, isAccepted bool) error {
 	}
 	a := r.alias
 	state, err := json.Marshal(savedRun{
-		ID: r.promptID(), Client: r.client, IsAccepted: isAccepted, Replacing: r.how, Inputs: r.placement,
-		Added: a.added, Classes: a.classes, Ours: a.ours, Said: a.said, Own: a.own,
+		ID: r.promptID(), Client: r.client, IsAccepted: isAccepted, Replacing: r.mode, Inputs: r.placement,
+		Added: a.added, Classes: a.classes, UsesPackLoader: a.usesPackLoader, HasPlacement: a.hasPlacement, HasOwnFiles: a.hasOwnFiles,
 	})
 	if err != nil {
 		return err
@@ -122,15 +122,15 @@ func (a *adoption) Run(ctx context.Context, sink comfy.Sink) error {
 	default:
 		return fmt.Errorf("%w: %s: %w", comfy.ErrWorkerLost, a.worker, err)
 	}
-	l.name(c.ID)
+	l.setPromptID(c.ID)
 	a.mu.Lock()
 	if a.lease = l; a.interrupted {
 		l.Interrupt()
 	}
 	a.mu.Unlock()
 	r := newRun(l, sink)
-	r.client, r.how, r.isAccepted, r.isAdopted = c.Client, c.Replacing, c.IsAccepted, true
-	r.alias = aliases{added: c.Added, classes: c.Classes, ours: c.Ours, said: c.Said, own: c.Own}
+	r.client, r.mode, r.isAccepted, r.isAdopted = c.Client, c.Replacing, c.IsAccepted, true
+	r.alias = aliases{added: c.Added, classes: c.Classes, usesPackLoader: c.UsesPackLoader, hasPlacement: c.HasPlacement, hasOwnFiles: c.HasOwnFiles}
 	r.placement = c.Inputs
 	r.restorePlaced()
 	return r.complete(ctx, r.resume(ctx))
@@ -193,8 +193,8 @@ func (r *run) resume(ctx context.Context) error {
 	return r.follow(ctx)
 }
 
-// recall gives the journal the frames that an adopted prompt began with.
-func (r *run) recall(kind string, raw json.RawMessage) {
+// replayToJournal gives the journal the frames that an adopted prompt began with.
+func (r *run) replayToJournal(kind string, raw json.RawMessage) {
 	if data, ok := asObject(raw); ok && r.isAdopted {
 		data = r.alias.apply(kind, data.With("prompt_id", quote(r.prompt.ID)))
 		r.journal.Recall(comfy.Message{Type: kind, Data: data.JSON()})

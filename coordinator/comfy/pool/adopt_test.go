@@ -117,7 +117,7 @@ func testStoppingThePoolLosesNoWorker(t *testing.T) {
 	poolCtx, stopPool := context.WithCancel(testContext(t))
 	defer stopPool()
 	go p.Run(poolCtx)
-	eventually(t, p, "the worker answers", func() bool { return len(p.living()) == 1 })
+	eventually(t, p, "the worker answers", func() bool { return len(p.liveWorkers()) == 1 })
 	journal := &testJournal{prompt: prompted(t, "p", basic)}
 	journal.on = func(comfy.Message) { stopPool() }
 	l, err := p.Reserve(journal.prompt)

@@ -27,16 +27,16 @@ import (
 	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
-// Sizes of a worker's answers.
+// Size limits of a worker's responses.
 const (
-	maxInfoBytes   = 256 << 20 // object_info of a ComfyUI with hundreds of packs has some 20 MB
-	maxAnswerBytes = 64 << 20
-	maxErrorBytes  = 64 << 10
-	maxNameLen     = 1024
+	maxInfoBytes     = 256 << 20 // object_info of a ComfyUI with hundreds of packs has some 20 MB
+	maxResponseBytes = 64 << 20
+	maxErrorBytes    = 64 << 10
+	maxNameLen       = 1024
 )
 
-// ParseURL checks the address of a ComfyUI and returns it in the one form that is
-// stored: scheme, host and port, and a path if a proxy serves it below one.
+// ParseURL validates the address of a ComfyUI and returns its canonical form: scheme, host, port and, behind a proxy,
+// a path.
 func ParseURL(text string) (string, error) {
 	if len(text) > 2048 {
 		return "", fmt.Errorf("the URL of a ComfyUI worker has %d characters; at most 2048", len(text))
@@ -66,7 +66,7 @@ func ParseURL(text string) (string, error) {
 	return (&url.URL{Scheme: u.Scheme, Host: strings.ToLower(u.Host), Path: u.Path}).String(), nil
 }
 
-// statusError is an answer that was not 200.
+// statusError is a response with a status other than 200.
 type statusError struct {
 	path   string
 	status int
@@ -90,7 +90,7 @@ type api struct {
 func newClient(t http.RoundTripper) *http.Client {
 	return &http.Client{
 		Transport: t,
-		// A worker is one machine; it does not send the coordinator elsewhere.
+		// A worker is one machine, and must not redirect the coordinator to another.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
 }
@@ -120,7 +120,7 @@ func (a api) request(ctx context.Context, method, path string, q url.Values, con
 	return a.http.Do(req)
 }
 
-// read makes a call whose answer is at most limit bytes.
+// read sends a request and returns the response's body, which may have at most limit bytes.
 func (a api) read(ctx context.Context, method, path string, q url.Values, body any, limit int64) ([]byte, error) {
 	var r io.Reader
 	contentType := ""
@@ -140,7 +140,7 @@ func (a api) read(ctx context.Context, method, path string, q url.Values, body a
 		return nil, err
 	}
 	if resp.StatusCode != http.StatusOK {
-		text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) //nolint:errcheck // what there is of it is shown
+		text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) //nolint:errcheck // a partial body is still shown
 		return nil, &statusError{path, resp.StatusCode, pyjson.Escape(text)}
 	}
 	raw, err := io.ReadAll(io.LimitReader(resp.Body, limit+1))
@@ -170,11 +170,11 @@ func (a api) connect(ctx context.Context, line string) error {
 	case http.StatusNotFound, http.StatusMethodNotAllowed:
 		return errors.New("it has no distorch node pack; `distorch comfy install DIR` installs one into its custom_nodes")
 	}
-	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) //nolint:errcheck // what there is of it is shown
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) //nolint:errcheck // a partial body is still shown
 	return &statusError{"/distorch/connection", resp.StatusCode, text}
 }
 
-// workerQueue is what stands in a worker's queue, by prompt id.
+// workerQueue has the ids of the prompts in a worker's queue.
 type workerQueue struct{ running, pending []string }
 
 func (q workerQueue) has(id string) bool {
@@ -182,7 +182,7 @@ func (q workerQueue) has(id string) bool {
 }
 
 func (a api) queue(ctx context.Context) (workerQueue, error) {
-	raw, err := a.read(ctx, http.MethodGet, "/queue", nil, nil, maxAnswerBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/queue", nil, nil, maxResponseBytes)
 	if err != nil {
 		return workerQueue{}, err
 	}
@@ -217,8 +217,8 @@ func (a api) stats(ctx context.Context) (json.RawMessage, error) {
 	return raw, nil
 }
 
-// features says whether a ComfyUI knows flags of features at all.
-func (a api) features(ctx context.Context) (bool, error) {
+// supportsFeatureFlags reports whether a ComfyUI supports feature flags.
+func (a api) supportsFeatureFlags(ctx context.Context) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	_, err := a.read(ctx, http.MethodGet, "/features", nil, nil, maxErrorBytes)
@@ -238,10 +238,9 @@ func (a api) modelSizes(ctx context.Context) map[modelFile]int64 {
 	return out
 }
 
-// replacements are the node classes that took the place of others; releases before
-// 0.14 have none.
+// replacements returns the successors of removed node classes. ComfyUI before 0.14 has none.
 func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replacement, err error) {
-	raw, err := a.read(ctx, http.MethodGet, "/node_replacements", nil, nil, maxAnswerBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/node_replacements", nil, nil, maxResponseBytes)
 	if s, ok := errors.AsType[*statusError](err); ok && s.status == http.StatusNotFound {
 		return nil, nil
 	}
@@ -256,7 +255,7 @@ func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replaceme
 
 // prompt queues a prompt and returns the id that the worker gave it.
 func (a api) prompt(ctx context.Context, body any) (string, error) {
-	raw, err := a.read(ctx, http.MethodPost, "/prompt", nil, body, maxAnswerBytes)
+	raw, err := a.read(ctx, http.MethodPost, "/prompt", nil, body, maxResponseBytes)
 	if err != nil {
 		return "", err
 	}
@@ -269,9 +268,9 @@ func (a api) prompt(ctx context.Context, body any) (string, error) {
 	return answer.PromptID, nil
 }
 
-// history is the entry of one prompt; ok says whether it has ended.
+// history returns the history entry of one prompt. ok is false until the prompt has ended.
 func (a api) history(ctx context.Context, id string) (entry *object, ok bool, err error) {
-	raw, err := a.read(ctx, http.MethodGet, "/history/"+url.PathEscape(id), nil, nil, maxAnswerBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/history/"+url.PathEscape(id), nil, nil, maxResponseBytes)
 	if err != nil {
 		return nil, false, err
 	}
@@ -335,8 +334,8 @@ func (a api) viewRequest(ctx context.Context, f file, v comfy.View) (*http.Reque
 	return req, nil
 }
 
-// upload gives the worker a file. The worker may know it by another name, which
-// is returned: it keeps a file of its own that has the name already.
+// upload sends a file and returns its name on the worker. The name differs if the worker keeps an existing file of
+// that name.
 func (a api) upload(ctx context.Context, route string, f file, overwrite bool, fields map[string]string, content io.Reader) (file, error) {
 	pr, pw := io.Pipe()
 	form := multipart.NewWriter(pw)
@@ -396,7 +395,7 @@ func fileDisposition(name string) string {
 	return `form-data; name="image"; filename="` + name + `"`
 }
 
-// contentType is by a file's name, as ComfyUI's own.
+// contentType derives a MIME type from a file's name, as ComfyUI does.
 func contentType(name string) string {
 	i := strings.LastIndexByte(name, '.')
 	if i < 0 {

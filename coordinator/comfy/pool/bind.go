@@ -68,7 +68,7 @@ func (g graph) upstream(ids []string) map[string]bool {
 		}
 		found[id] = true
 		for _, m := range n.inputs.Members() {
-			if from, _, isLink := link(m.Value); isLink {
+			if from, _, isLink := parseLink(m.Value); isLink {
 				pending = append(pending, from)
 			}
 		}

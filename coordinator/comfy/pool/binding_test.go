@@ -132,7 +132,7 @@ func TestOwnFileKeepsItsAcceptedContent(t *testing.T) {
 	f.accept(loading(t, "r", "ref.png"))
 	f.start(a, late)
 	f.requireImages("new", "old", "old")
-	if _, content := viewed(t, started(t, Config{}, late), comfy.View{File: annotated("ref.png")}); content != "odd" || len(late.Prompts()) == 0 {
+	if _, content := viewed(t, started(t, Config{}, late), comfy.View{File: parseAnnotated("ref.png")}); content != "odd" || len(late.Prompts()) == 0 {
 		t.Errorf("the late worker ran %d prompts, and its file is %q", len(late.Prompts()), content)
 	}
 }
@@ -217,7 +217,7 @@ func TestAdoptedRunChecksItsInputs(t *testing.T) {
 			t.Fatal(err)
 		}
 		if g, _ := parseGraph(w.Prompts()[0]); c.isOverwritten {
-			sent := annotated(g.nodes["1"].inputs.Text("image"))
+			sent := parseAnnotated(g.nodes["1"].inputs.Text("image"))
 			w.Put(sent.Type, sent.Subfolder, sent.Name, []byte("odd"))
 		}
 		close(proceed)
@@ -259,8 +259,8 @@ func TestUploadsInObjectsAndFolderMenus(t *testing.T) {
 	f.operate("/v1/queue/resume", "", http.StatusOK)
 	f.awaitHistory(t, f.pool, 1)
 	g, _ := parseGraph(w.Prompts()[0])
-	resp := f.pool.living()[0].tryView(t.Context(), annotated(g.nodes["1"].boundText(comfy.Binding{Input: "image", Member: "mask"})), comfy.View{})
-	defer drop(resp)
+	resp := f.pool.liveWorkers()[0].tryView(t.Context(), parseAnnotated(g.nodes["1"].boundText(comfy.Binding{Input: "image", Member: "mask"})), comfy.View{})
+	defer closeBody(resp)
 	if resp == nil || resp.ContentLength != int64(len("mask")) || lastInput(t, f.pool, w, "folder", "/0.png") != "first" || !bytes.Contains(w.Prompts()[0], []byte(`"zoom":2`)) {
 		t.Errorf("the worker got %s", w.Prompts()[0])
 	}

@@ -14,20 +14,20 @@ import (
 	"strings"
 )
 
-// maxBrowsed is how many files of a web page are asked for.
-const maxBrowsed = 5000
+// maxCrawledFiles limits the number of files that are fetched for a web page.
+const maxCrawledFiles = 5000
 
-// reference is a file's name in a page, a script or a style sheet.
-var reference = regexp.MustCompile(`["'(]((?:[\w@.-]+/|/)*[\w@.-]+\.(?:js|mjs|css|woff2?|ttf|svg|png|webp|jpg|ico|json|wasm))["')?]`)
+// fileReference matches a file name in a page, a script or a style sheet.
+var fileReference = regexp.MustCompile(`["'(]((?:[\w@.-]+/|/)*[\w@.-]+\.(?:js|mjs|css|woff2?|ttf|svg|png|webp|jpg|ico|json|wasm))["')?]`)
 
-// browse asks a scaled worker for its web page and its lists, as a browser would, so
-// that they are known when it is gone.
-func (w *worker) browse(ctx context.Context) {
-	m := w.pool.memory
+// crawlPages crawls the web page and the lists of a scaled worker, so that the pool can serve them while no such worker
+// runs.
+func (w *worker) crawlPages(ctx context.Context) {
+	m := w.pool.cache
 	if m == nil || !w.registration.Scaled {
 		return
 	}
-	before := body(m.page("/", nil))
+	before := readBody(m.loadPage("/", nil))
 	next := []string{
 		"/extensions", "/models", "/experiment/models", "/embeddings", "/workflow_templates", "/i18n", "/global_subgraphs", "/node_replacements",
 		"/internal/folder_paths", "/",
@@ -36,12 +36,12 @@ func (w *worker) browse(ctx context.Context) {
 	for _, path := range next {
 		seen[path] = true
 	}
-	for len(next) > 0 && len(seen) < maxBrowsed && ctx.Err() == nil {
+	for len(next) > 0 && len(seen) < maxCrawledFiles && ctx.Err() == nil {
 		path := next[0]
 		next = next[1:]
 		text := w.fetchAndCache(ctx, path)
 		if path == "/" && bytes.Equal(text, before) {
-			continue // so are its files
+			continue // the files of an unchanged page are unchanged too
 		}
 		for _, found := range linkedPaths(path, text) {
 			if !seen[found] {
@@ -52,7 +52,7 @@ func (w *worker) browse(ctx context.Context) {
 	}
 }
 
-// fetchAndCache is the answer to a GET, which is kept; nil where there is none.
+// fetchAndCache caches the response to a GET and returns its body, or nil if the request fails.
 func (w *worker) fetchAndCache(ctx context.Context, path string) []byte {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -61,16 +61,16 @@ func (w *worker) fetchAndCache(ctx context.Context, path string) []byte {
 		return nil
 	}
 	if resp.StatusCode != http.StatusOK {
-		drop(resp)
+		closeBody(resp)
 		return nil
 	}
-	if resp, err = w.pool.memory.keep(path, nil, resp); err != nil {
+	if resp, err = w.pool.cache.storePage(path, nil, resp); err != nil {
 		return nil
 	}
-	return body(resp)
+	return readBody(resp)
 }
 
-func body(resp *http.Response) []byte {
+func readBody(resp *http.Response) []byte {
 	if resp == nil {
 		return nil
 	}
@@ -82,7 +82,7 @@ func body(resp *http.Response) []byte {
 	return text
 }
 
-// linkedPaths are the paths that an answer names: folders of models, and files of a page.
+// linkedPaths returns the paths that a response refers to: model folders, or the files of a page.
 func linkedPaths(path string, text []byte) (out []string) {
 	switch path {
 	case "/models", "/experiment/models":
@@ -107,13 +107,13 @@ func linkedPaths(path string, text []byte) (out []string) {
 		}
 	}
 	at := &url.URL{Path: path}
-	for _, m := range reference.FindAllSubmatch(text, -1) {
+	for _, m := range fileReference.FindAllSubmatch(text, -1) {
 		name := string(m[1])
 		if strings.HasPrefix(name, "//") {
 			continue // on another host
 		}
 		out = append(out, at.ResolveReference(&url.URL{Path: name}).Path)
-		if strings.HasPrefix(name, "assets/") { // scripts name their neighbours from the top
+		if strings.HasPrefix(name, "assets/") { // scripts name other assets relative to the root
 			out = append(out, "/"+name)
 		}
 	}

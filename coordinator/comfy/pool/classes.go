@@ -21,18 +21,18 @@ type class struct {
 	outputs []string         // their types
 }
 
-// input is what is asked of a value. Options is nil for one that is no choice, or
-// a choice that is open: of files that clients bring, or filled elsewhere.
+// input describes the values that a node's input accepts. options is nil unless the input is a fixed menu. Menus of
+// uploads and remotely filled menus are not fixed.
 type input struct {
-	options map[string]bool // by canonical
-	brings  bool            // names a file that clients upload
-	files   []string        // that the worker offers, if it brings
+	options  map[string]bool // keyed by canonicalJSON
+	isUpload bool            // names a file that clients upload
+	files    []string        // the worker's own files, if isUpload is set
 
 	isRequired bool
 }
 
-// canonical is a JSON value's text, equal for equal strings however escaped.
-func canonical(raw json.RawMessage) string {
+// canonicalJSON returns a map key for a JSON value. Equal strings have equal keys, however they are escaped.
+func canonicalJSON(raw json.RawMessage) string {
 	if s, ok := asText(raw); ok {
 		return "s" + s
 	}
@@ -59,7 +59,7 @@ func parseClasses(raw []byte) (map[string]class, error) {
 		if !ok {
 			continue
 		}
-		eachInput(info, func(group, name string, spec json.RawMessage) json.RawMessage {
+		mapInputs(info, func(group, name string, spec json.RawMessage) json.RawMessage {
 			in := parseInput(spec)
 			in.isRequired = group == "required"
 			c.inputs[name] = in
@@ -76,9 +76,8 @@ func parseClasses(raw []byte) (map[string]class, error) {
 	return out, nil
 }
 
-// eachInput passes the required and optional inputs of a node class by fn, which
-// returns what stands in their place.
-func eachInput(info *object, fn func(group, name string, spec json.RawMessage) json.RawMessage) *object {
+// mapInputs replaces the spec of each required and optional input of a node class with the result of fn.
+func mapInputs(info *object, fn func(group, name string, spec json.RawMessage) json.RawMessage) *object {
 	raw, _ := info.Get("input")
 	groups, ok := asObject(raw)
 	if !ok {
@@ -105,26 +104,26 @@ func parseInput(spec json.RawMessage) input {
 	in := input{}
 	for _, m := range options.Members() {
 		if strings.HasSuffix(m.Name, "upload") && string(m.Value) == "true" {
-			in.brings = true
+			in.isUpload = true
 		}
 	}
 	for _, c := range choices {
-		if s, ok := asText(c); ok && in.brings {
+		if s, ok := asText(c); ok && in.isUpload {
 			in.files = append(in.files, s)
 		}
 	}
 	_, remote := options.Get("remote")
-	if choices == nil || in.brings || remote {
+	if choices == nil || in.isUpload || remote {
 		return in
 	}
 	in.options = make(map[string]bool, len(choices))
 	for _, c := range choices {
-		in.options[canonical(c)] = true
+		in.options[canonicalJSON(c)] = true
 	}
 	return in
 }
 
-// choicesOf is nil for an input that is no choice.
+// choicesOf returns the menu entries and the options of an input's spec. choices is nil if the input is no menu.
 func choicesOf(spec json.RawMessage) (choices []json.RawMessage, options *object) {
 	l, ok := asList(spec)
 	if !ok || len(l) == 0 {
@@ -145,7 +144,7 @@ func choicesOf(spec json.RawMessage) (choices []json.RawMessage, options *object
 	return nil, options
 }
 
-// withChoices puts choices into a spec, in the form that it has.
+// withChoices returns a spec with other menu entries, in the spec's original form.
 func withChoices(spec json.RawMessage, choices []json.RawMessage) json.RawMessage {
 	l, ok := asList(spec)
 	if !ok || len(l) == 0 {
@@ -168,22 +167,22 @@ func withChoices(spec json.RawMessage, choices []json.RawMessage) json.RawMessag
 	return out
 }
 
-// union is what all workers together offer: a class as the first of them has it,
-// its choices those of all.
-func union(workers []map[string]class) map[string]json.RawMessage {
+// mergeClasses returns the classes of all workers. A class has the description of the first worker that has it, and the menu
+// entries of all.
+func mergeClasses(workers []map[string]class) map[string]json.RawMessage {
 	out := map[string]json.RawMessage{}
 	for i, w := range workers {
 		for _, name := range slices.Sorted(maps.Keys(w)) {
 			if _, done := out[name]; done {
 				continue
 			}
-			out[name] = merged(name, w[name].raw, workers[i+1:])
+			out[name] = mergeClass(name, w[name].raw, workers[i+1:])
 		}
 	}
 	return out
 }
 
-func merged(name string, raw json.RawMessage, others []map[string]class) json.RawMessage {
+func mergeClass(name string, raw json.RawMessage, others []map[string]class) json.RawMessage {
 	extra := map[string][]json.RawMessage{}
 	for _, o := range others {
 		c, ok := o[name]
@@ -191,7 +190,7 @@ func merged(name string, raw json.RawMessage, others []map[string]class) json.Ra
 			continue
 		}
 		info, _ := asObject(c.raw)
-		eachInput(info, func(group, input string, spec json.RawMessage) json.RawMessage {
+		mapInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
 			choices, _ := choicesOf(spec)
 			extra[group+"/"+input] = append(extra[group+"/"+input], choices...)
 			return spec
@@ -200,28 +199,28 @@ func merged(name string, raw json.RawMessage, others []map[string]class) json.Ra
 	if len(extra) == 0 {
 		return raw
 	}
-	return withMore(raw, func(group, input string) []json.RawMessage { return extra[group+"/"+input] })
+	return withExtraChoices(raw, func(group, input string) []json.RawMessage { return extra[group+"/"+input] })
 }
 
-// withMore adds choices to the inputs of a class that have choices.
-func withMore(raw json.RawMessage, more func(group, input string) []json.RawMessage) json.RawMessage {
+// withExtraChoices returns a class with further entries in its menus.
+func withExtraChoices(raw json.RawMessage, more func(group, input string) []json.RawMessage) json.RawMessage {
 	info, ok := asObject(raw)
 	if !ok {
 		return raw
 	}
 	changed := false
-	info = eachInput(info, func(group, input string, spec json.RawMessage) json.RawMessage {
+	info = mapInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
 		choices, _ := choicesOf(spec)
 		if choices == nil {
 			return spec
 		}
 		seen := map[string]bool{}
 		for _, c := range choices {
-			seen[canonical(c)] = true
+			seen[canonicalJSON(c)] = true
 		}
 		before := len(choices)
 		for _, c := range more(group, input) {
-			if k := canonical(c); !seen[k] {
+			if k := canonicalJSON(c); !seen[k] {
 				seen[k] = true
 				choices = append(choices, c)
 			}

@@ -23,7 +23,7 @@ import (
 func packed(t *testing.T, cfg comfyworker.Config, models ...string) *comfyworker.Worker {
 	t.Helper()
 	cfg.Classes = mapsWith(cfg.Classes, DefaultLoader, json.RawMessage(strings.Replace(ours,
-		`"flux-demo (deployment)", "flux.safetensors", "sd.safetensors", "q.gguf"`, strings.Trim(string(quoted(models)), "[]"), 1)))
+		`"flux-demo (deployment)", "flux.safetensors", "sd.safetensors", "q.gguf"`, strings.Trim(string(toJSON(models)), "[]"), 1)))
 	return scripted(t, cfg)
 }
 
@@ -302,7 +302,7 @@ func TestLoadersOfOtherPacks(t *testing.T) {
 			continue
 		}
 		n := sentTo(t, w)["4"]
-		got := []any{n.Class, n.Inputs["model"], n.Inputs["allocation"], string(quoted(n.Inputs["virtual_vram_gb"]))}
+		got := []any{n.Class, n.Inputs["model"], n.Inputs["allocation"], string(toJSON(n.Inputs["virtual_vram_gb"]))}
 		if d := cmp.Diff([]any{DefaultLoader, tc.model, tc.allocation, tc.virtual}, got); d != "" {
 			t.Errorf("%s {%s}: %s", tc.class, tc.inputs, d)
 		}
@@ -411,7 +411,7 @@ func TestManyLoaders(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	out, _ := p.replaced(p.living()[0], g, asSaid)
+	out, _ := p.replaceLoaders(p.liveWorkers()[0], g, replaceWithPlacement)
 	if n := out.nodes["u19999"]; n.class != DefaultLoader {
 		t.Errorf("the last is %s", n.class)
 	}

@@ -17,9 +17,8 @@ import (
 // noCluster is the only choice of the node pack's loader when it lists no model.
 const noCluster = "(no cluster)"
 
-// connectionProblem says why a worker's node pack cannot use the cluster, and how to connect it.
-// loader is the pack's loader as /object_info describes it. The result is empty if the pack is
-// connected, or has not found out yet.
+// connectionProblem returns why a worker's node pack cannot use the cluster, and how to connect it. loader is the
+// pack's loader as /object_info describes it. The result is empty if the pack is connected, or has not checked yet.
 func connectionProblem(worker string, loader json.RawMessage) string {
 	if problem := menuProblemOf(loader); problem == problemNone || problem == problemPending {
 		return ""
@@ -30,7 +29,7 @@ func connectionProblem(worker string, loader json.RawMessage) string {
 // menuProblemOf returns why the pack's loader lists no model, or problemNone.
 func menuProblemOf(loader json.RawMessage) (problem menuProblem) {
 	info, _ := asObject(loader)
-	eachInput(info, func(_, name string, spec json.RawMessage) json.RawMessage {
+	mapInputs(info, func(_, name string, spec json.RawMessage) json.RawMessage {
 		if choices, options := choicesOf(spec); name == modelInput && len(choices) == 1 {
 			if only, _ := asText(choices[0]); only == noCluster {
 				problem = cmp.Or(menuProblem(options.Text(problemOption)), releasedMenuProblem(options.Text("tooltip")))
@@ -89,8 +88,8 @@ func (w *worker) connectRegistered(ctx context.Context) {
 	w.connectProblem = problem
 }
 
-// ConnectPack connects the node pack of the ComfyUI at a URL to the cluster, unless it has a line
-// of its own. It returns what is missing, or "".
+// ConnectPack connects the node pack of the ComfyUI at a URL to the cluster, unless it has a connection line of its
+// own. It returns the remaining problem, or "".
 func ConnectPack(ctx context.Context, worker, url string, connection func(context.Context) (string, error)) (problem string) {
 	t := newTransport()
 	defer t.CloseIdleConnections()
@@ -131,19 +130,19 @@ func connectAdvice(worker string) string {
 // packProblem is connectionProblem for a worker of the pool. It also notices a pack that is
 // connected to another cluster. The lock is held.
 func (p *Pool) packProblem(w *worker) string {
-	ours := p.ourLoader(w)
-	if ours == nil {
+	pack := p.packLoaderOf(w)
+	if pack == nil {
 		return ""
 	}
 	if w.connectProblem != "" {
 		return w.connectProblem
 	}
-	isListed := func(m offered) bool {
-		chosen, _ := p.choose(ours.models, m)
+	isListed := func(m offeredModel) bool {
+		chosen, _ := p.chooseMenuEntry(pack.models, m)
 		return chosen != ""
 	}
-	isEmpty := slices.Contains(ours.models, noCluster) || slices.Equal(ours.models, []string{naming.BuiltInDemo})
-	if len(p.models) > 0 && !isEmpty && !slices.ContainsFunc(p.cluster(), isListed) {
+	isEmpty := slices.Contains(pack.models, noCluster) || slices.Equal(pack.models, []string{naming.BuiltInDemo})
+	if len(p.models) > 0 && !isEmpty && !slices.ContainsFunc(p.offeredModels(), isListed) {
 		return "its node pack lists no model of this cluster; if it is connected to another one" + connectAdvice(w.registration.Name)
 	}
 	return connectionProblem(w.registration.Name, w.classes[p.cfg.Loader].raw)

@@ -44,7 +44,7 @@ func boundCopy(t *testing.T, p *Pool, prefix string) *comfy.Prompt {
 func lastInput(t *testing.T, p *Pool, w *comfyworker.Worker, input, below string) string {
 	t.Helper()
 	g, _ := parseGraph(w.Prompts()[len(w.Prompts())-1])
-	resp, err := p.living()[0].api.view(t.Context(), annotated(g.nodes["1"].inputs.Text(input)+below))
+	resp, err := p.liveWorkers()[0].api.view(t.Context(), parseAnnotated(g.nodes["1"].inputs.Text(input)+below))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -230,7 +230,7 @@ func TestFailedCopies(t *testing.T) {
 	status := func(code int) func(*http.Response) { return func(r *http.Response) { r.StatusCode = code } }
 	truncate := func(length int64, end error) func(*http.Response) {
 		return func(r *http.Response) {
-			drop(r)
+			closeBody(r)
 			r.ContentLength, r.Body = length, io.NopCloser(io.MultiReader(strings.NewReader(pngSignature), iotest.ErrReader(end)))
 		}
 	}

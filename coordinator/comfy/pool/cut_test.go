@@ -41,10 +41,10 @@ func assign(t *testing.T, text string, pairs ...string) *comfy.Prompt {
 		if name, ok := strings.CutPrefix(pair[1], "field:"); ok {
 			meta = objectOf(field("distorch_worker", quote(name)))
 		}
-		n.rest = n.rest.With("_meta", meta.JSON())
+		n.original = n.original.With("_meta", meta.JSON())
 		g.nodes[pair[0]] = n
 	}
-	pr := prompted(t, "split", string(g.raw()))
+	pr := prompted(t, "split", string(g.encode()))
 	pr.Assigned = comfy.AssignedWorkers(pr.Graph)
 	return pr
 }
@@ -286,7 +286,7 @@ func guided() string {
 func TestLiveObjectMovesTheSplit(t *testing.T) {
 	var refusals atomic.Int32
 	hook := func(_ context.Context, n comfyworker.Node, _ int) error {
-		if from, _, _ := link(n.Inputs["value"]); from == "7" {
+		if from, _, _ := parseLink(n.Inputs["value"]); from == "7" {
 			refusals.Add(1)
 			return comfyworker.ErrLiveObject
 		}
@@ -383,7 +383,7 @@ func TestLargeValuesAreUploadedInPieces(t *testing.T) {
 	names, err := v.upload(t.Context(), l, 4)
 	var pieces []string
 	for name := range strings.SplitSeq(names, "\n") {
-		_, content := viewed(t, p, comfy.View{File: annotated(name)})
+		_, content := viewed(t, p, comfy.View{File: parseAnnotated(name)})
 		pieces = append(pieces, content)
 	}
 	if got := fmt.Sprint(pieces); err != nil || got != "[0123 4567 89]" {

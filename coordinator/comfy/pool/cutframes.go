@@ -21,7 +21,7 @@ type frameMerger struct {
 	hasStarted bool
 	cached     []string        // nil until the first execution_cached
 	started    map[string]bool // nodes that have begun to run
-	finished   []string        // those of them that have finished
+	finished   []string        // started nodes that have finished
 	delivered  map[string]bool // nodes whose outputs the client has
 	states     object          // the nodes of progress_state
 }
@@ -109,7 +109,7 @@ func (f *frameMerger) mergeCached(part *partRun, data *object) bool {
 	return isNews
 }
 
-// mergeStates takes in the progress of a part's nodes.
+// mergeStates records the progress of a part's nodes.
 func (f *frameMerger) mergeStates(part *partRun, data *object) {
 	raw, _ := data.Get("nodes")
 	nodes, _ := asObject(raw)
@@ -142,7 +142,7 @@ func (f *frameMerger) finish(part *partRun) {
 			data = data.With("current_inputs", []byte("{}"))
 		}
 		data = data.With("node_id", quote(id)).With("node_type", quote(class)).With("executed", textList(f.finished))
-		m.Data = aliases{added: part.added}.prune(data, "current_outputs").JSON()
+		m.Data = aliases{added: part.added}.omitAdded(data, "current_outputs").JSON()
 	}
 	f.sink.Text(m)
 }

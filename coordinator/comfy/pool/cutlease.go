@@ -117,7 +117,7 @@ func (wp *waitingPart) candidates() []*worker {
 	if wp.offer != p.stale {
 		wp.planner.forgetWorkers()
 		wp.offer = p.stale
-		wp.workers = slices.DeleteFunc(p.alive(), func(w *worker) bool { return !wp.planner.canRun(w, wp.part) })
+		wp.workers = slices.DeleteFunc(p.liveWorkersLocked(), func(w *worker) bool { return !wp.planner.canRun(w, wp.part) })
 	}
 	open := slices.DeleteFunc(slices.Clone(wp.workers), func(w *worker) bool { return w.closing })
 	isOther := func(w *worker) bool { return !slices.Contains(wp.part.Workers, w.registration.Name) }
@@ -131,7 +131,7 @@ func (wp *waitingPart) candidates() []*worker {
 // a free worker, so a started prompt goes ahead of the queue. The lock is held.
 func (p *Pool) serveWaitingParts() {
 	p.cuts.waiting = slices.DeleteFunc(p.cuts.waiting, func(wp *waitingPart) bool {
-		free := slices.DeleteFunc(wp.candidates(), func(w *worker) bool { return !w.free() })
+		free := slices.DeleteFunc(wp.candidates(), func(w *worker) bool { return !w.isFree() })
 		if len(free) == 0 {
 			return false
 		}

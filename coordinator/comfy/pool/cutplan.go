@@ -53,7 +53,7 @@ func (p *Pool) newPlanner(pr *comfy.Prompt) *planner {
 }
 
 // forgetWorkers drops the cached views of the graph, which depend on the workers' classes.
-func (pl *planner) forgetWorkers() { pl.demand.views = map[*worker]*view{} }
+func (pl *planner) forgetWorkers() { pl.demand.views = map[*worker]*promptView{} }
 
 // missing returns the class or the files that a worker lacks for one node.
 func (pl *planner) missing(w *worker, id string) []string {
@@ -78,7 +78,7 @@ func (pl *planner) assigned(id string) string {
 	if len(pl.demand.Assigned) == 0 {
 		return ""
 	}
-	meta, _ := pl.graph.nodes[id].rest.Get("_meta")
+	meta, _ := pl.graph.nodes[id].original.Get("_meta")
 	a := cut.ReadAssignment(meta)
 	if a.InTitle && pl.pool.workers[a.Worker] == nil { // an ordinary title, such as "Style by @artist"
 		return ""
@@ -116,7 +116,7 @@ func (pl *planner) outputType(workers []*worker, v cut.Value) string {
 		return l.output
 	}
 	for _, w := range workers {
-		if name := w.output(class, v.Slot); name != "" {
+		if name := w.outputType(class, v.Slot); name != "" {
 			return name
 		}
 	}
@@ -126,7 +126,7 @@ func (pl *planner) outputType(workers []*worker, v cut.Value) string {
 // problem describes the prompt and the current workers to the partitioner.
 func (pl *planner) problem() *cut.Problem {
 	pl.forgetWorkers()
-	workers := pl.pool.known()
+	workers := pl.pool.knownWorkersLocked()
 	out := &cut.Problem{Outputs: pl.demand.Outputs, CanTransfer: map[string]bool{}, Suspected: pl.pool.cuts.suspected}
 	for _, w := range workers {
 		out.CanTransfer[w.registration.Name] = w.canTransfer()
@@ -135,7 +135,7 @@ func (pl *planner) problem() *cut.Problem {
 	for _, id := range pl.graph.ids {
 		n := cut.Node{ID: id, Class: pl.graph.nodes[id].class, Assigned: pl.assigned(id)}
 		for _, m := range pl.graph.nodes[id].inputs.Members() {
-			if from, slot, ok := link(m.Value); ok {
+			if from, slot, ok := parseLink(m.Value); ok {
 				v := cut.Value{Node: from, Slot: slot}
 				n.Links = append(n.Links, cut.Link{Input: m.Name, From: v, Type: pl.outputType(workers, v)})
 			}
@@ -185,7 +185,7 @@ type cutPlan struct {
 // the error of running it whole, or nil. The plan is nil if the prompt is not to be split, and
 // the error is then unsplit or a *comfy.NoWorkerError. The lock is held.
 func (p *Pool) planCut(pr *comfy.Prompt, unsplit error) (*cutPlan, error) {
-	if len(pr.Assigned) == 0 && (unsplit == nil || len(p.known()) < 2) {
+	if len(pr.Assigned) == 0 && (unsplit == nil || len(p.knownWorkersLocked()) < 2) {
 		return nil, unsplit
 	}
 	pl := p.newPlanner(pr)
@@ -217,7 +217,7 @@ func (p *Pool) findStart(pr *comfy.Prompt) ([]*worker, *cutPlan, error) {
 	if plan == nil {
 		return able, nil, nil
 	}
-	first := slices.DeleteFunc(p.known(), func(w *worker) bool { return !slices.Contains(plan.parts[0].Workers, w.registration.Name) })
+	first := slices.DeleteFunc(p.knownWorkersLocked(), func(w *worker) bool { return !slices.Contains(plan.parts[0].Workers, w.registration.Name) })
 	plan.isWhole = len(plan.parts) == 1 && !slices.ContainsFunc(first, func(w *worker) bool { return !slices.Contains(able, w) })
 	return first, plan, nil
 }

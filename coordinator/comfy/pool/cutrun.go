@@ -130,7 +130,7 @@ func (r *cutRun) startReady(ctx, waiting context.Context, held *lease) (isTaken 
 	return isTaken
 }
 
-// record takes in the result of a part.
+// record handles the result of a part.
 func (r *cutRun) record(part *partRun) {
 	failure, _ := errors.AsType[*comfy.PromptError](part.err)
 	switch {
@@ -297,7 +297,7 @@ func (r *partRun) prompt(files map[cut.Value]string) *comfy.Prompt {
 		r.sends[id], targets = v, append(targets, id)
 	}
 	return &comfy.Prompt{
-		ID: client.ID, Graph: g.raw(), Outputs: targets, ExtraData: client.ExtraData,
+		ID: client.ID, Graph: g.encode(), Outputs: targets, ExtraData: client.ExtraData,
 		Owner: client.Owner, Bindings: client.Bindings, IsBound: client.IsBound,
 	}
 }

@@ -33,7 +33,7 @@ func (g graph) separatePrefixDots() (_ graph, isChanged bool) {
 		prefix := g.nodes[id].inputs.Text("filename_prefix")
 		if separated := separateDots(prefix); separated != prefix {
 			if !isChanged {
-				g, isChanged = g.copied(), true
+				g, isChanged = g.clone(), true
 			}
 			g.nodes[id].inputs.Set("filename_prefix", quote(separated))
 		}

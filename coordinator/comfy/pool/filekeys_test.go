@@ -176,7 +176,7 @@ func TestStorableNames(t *testing.T) {
 
 func TestNamesReachTheWorkerUnchanged(t *testing.T) {
 	p := started(t, Config{}, scripted(t, comfyworker.Config{}))
-	w := p.living()[0]
+	w := p.liveWorkers()[0]
 	for _, name := range unusualParts() {
 		f := file{Type: kindInput, Name: name}
 		if got, err := w.api.upload(t.Context(), "/upload/image", f, true, nil, strings.NewReader(name)); err != nil || got != f {
@@ -189,6 +189,6 @@ func TestNamesReachTheWorkerUnchanged(t *testing.T) {
 		if content, _ := io.ReadAll(resp.Body); string(content) != name {
 			t.Errorf("%q: %d %q", name, resp.StatusCode, content)
 		}
-		drop(resp)
+		closeBody(resp)
 	}
 }

@@ -97,7 +97,7 @@ func started(t *testing.T, cfg Config, workers ...*comfyworker.Worker) *Pool {
 			t.Error(err)
 		}
 	})
-	eventually(t, p, "all workers answer", func() bool { return len(p.living()) == len(workers) })
+	eventually(t, p, "all workers answer", func() bool { return len(p.liveWorkers()) == len(workers) })
 	return p
 }
 

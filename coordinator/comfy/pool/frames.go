@@ -22,10 +22,10 @@ const (
 	eventPreviewMetadata = 4
 )
 
-// relayFrame passes one frame on if it is of this prompt.
+// relayFrame forwards a frame to the sink if it belongs to this prompt.
 func (r *run) relayFrame(ctx context.Context, f frame) error {
 	if f.binary {
-		if body, ok := r.binary(f.body); ok {
+		if body, ok := r.rewriteBinary(f.body); ok {
 			r.sink.Binary(body)
 		}
 		return nil
@@ -38,12 +38,12 @@ func (r *run) relayFrame(ctx context.Context, f frame) error {
 		}
 		return nil
 	}
-	return r.message(ctx, m)
+	return r.relayMessage(ctx, m)
 }
 
-// message passes a text frame on, with the front's ids, and returns how the run
-// ended if it was the last.
-func (r *run) message(ctx context.Context, m comfy.Message) error {
+// relayMessage forwards a text frame with the client's prompt and node ids. For the last frame it returns the run's
+// outcome.
+func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 	data, ok := asObject(m.Data)
 	id := r.promptID()
 	if !ok || id == "" || data.Text("prompt_id") != id {
@@ -59,7 +59,7 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 	case "status":
 		return nil
 	case "execution_start":
-		if r.again {
+		if r.isRetry {
 			return nil
 		}
 	case "execution_success":
@@ -78,16 +78,16 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		if err := r.findRetry(cause, text); err != nil {
 			return err
 		}
-		if r.alias.ours && cause.needsLocalModel {
+		if r.alias.usesPackLoader && cause.needsLocalModel {
 			data = data.With("exception_message", quote(withWorkerAdvice(text, cause)))
 		}
 	case "executing":
-		if node == "" { // the end; a ComfyUI before 2024 has no other
+		if node == "" { // the prompt has ended; ComfyUI before 2024 sends no other final message
 			return r.pollPrompt(ctx)
 		}
 	case "execution_cached":
 		r.markCached(data)
-		if r.again {
+		if r.isRetry {
 			return nil
 		}
 	case "executed":
@@ -141,9 +141,10 @@ func promptError(data *object) error {
 	return out
 }
 
-// binary puts the front's prompt id into a frame's metadata. Frames without say
-// not whose they are; the worker sends this socket those of its prompts alone.
-func (r *run) binary(body []byte) ([]byte, bool) {
+// rewriteBinary returns a binary frame with the client's ids in its metadata, and reports whether to forward it. A frame
+// without metadata does not name its prompt. It is forwarded, because the worker sends this socket only the frames of
+// the pool's own prompts.
+func (r *run) rewriteBinary(body []byte) ([]byte, bool) {
 	if len(body) < 8 || !r.started {
 		return nil, false
 	}
@@ -170,16 +171,16 @@ func (r *run) binary(body []byte) ([]byte, bool) {
 	return append(append(out, meta...), body[8+n:]...), true
 }
 
-// aliases are the nodes of a prompt that the worker has otherwise than the client.
+// aliases describes how the nodes of the worker's prompt differ from the client's.
 type aliases struct {
-	added   map[string]string // nodes that the client does not have: the one that they stand for
-	classes map[string]string // class that the client's node has
-	ours    bool              // some of them are our loader
-	said    bool              // the worker's have what the client's say of the placement
-	own     bool              // the worker has the files itself of all loaders that were replaced
+	added          map[string]string // by the id of an added node: the client's node that it stands for
+	classes        map[string]string // by the id of a replaced node: its class in the client's prompt
+	usesPackLoader bool              // a loader of the node pack replaces one of the client's
+	hasPlacement   bool              // such a loader carries the client's placement settings
+	hasOwnFiles    bool              // the worker has its own file for every replaced loader
 }
 
-// apply gives a message the client's nodes.
+// apply returns a message's data with the client's node ids and classes.
 func (a aliases) apply(kind string, data *object) *object {
 	if len(a.added) == 0 && len(a.classes) == 0 {
 		return data
@@ -198,10 +199,10 @@ func (a aliases) apply(kind string, data *object) *object {
 		if class, ok := a.classes[id]; ok {
 			data = data.With("node_type", quote(class))
 		}
-		data = a.prune(data, "executed")
-		return a.prune(data, "current_outputs")
+		data = a.omitAdded(data, "executed")
+		return a.omitAdded(data, "current_outputs")
 	case "execution_cached":
-		return a.prune(data, "nodes")
+		return a.omitAdded(data, "nodes")
 	case "progress_state":
 		raw, _ := data.Get("nodes")
 		nodes, ok := asObject(raw)
@@ -214,8 +215,8 @@ func (a aliases) apply(kind string, data *object) *object {
 	return data
 }
 
-// prune takes nodes that the client does not have off a list.
-func (a aliases) prune(data *object, name string) *object {
+// omitAdded removes the added nodes from the list with the given name.
+func (a aliases) omitAdded(data *object, name string) *object {
 	raw, _ := data.Get(name)
 	list, ok := asList(raw)
 	if !ok {
@@ -238,14 +239,14 @@ func (a aliases) prune(data *object, name string) *object {
 	return data.With(name, pruned)
 }
 
-// findRetry returns the error that has a failed prompt run again, or nil if that cannot help.
+// findRetry returns the error that triggers a retry of a failed prompt, or nil if a retry cannot help.
 func (r *run) findRetry(cause failureCause, text string) error {
 	switch {
 	case cause.isUnreachable: // it is queued again, as for a lost worker
 		return errors.New(text)
-	case r.alias.said && cause.isFirstStep:
+	case r.alias.hasPlacement && cause.isFirstStep:
 		return errUnplaced
-	case r.alias.ours && r.alias.own && cause.needsLocalModel:
+	case r.alias.usesPackLoader && r.alias.hasOwnFiles && cause.needsLocalModel:
 		return errRefused
 	}
 	return nil

@@ -98,7 +98,7 @@ func TestCallsUsePythonsJSON(t *testing.T) {
 	}))
 	defer server.Close()
 	body := objectOf(field("a", []byte(pyjson.NaN))).JSON()
-	raw, err := api{base: server.URL, http: server.Client()}.read(t.Context(), http.MethodPost, "/", nil, body, maxAnswerBytes)
+	raw, err := api{base: server.URL, http: server.Client()}.read(t.Context(), http.MethodPost, "/", nil, body, maxResponseBytes)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -19,23 +19,23 @@ func FuzzWorker(f *testing.F) {
 	f.Add([]byte(`[`))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		if classes, err := parseClasses(raw); err == nil {
-			for name, c := range union([]map[string]class{classes, classes}) {
+			for name, c := range mergeClasses([]map[string]class{classes, classes}) {
 				if !json.Valid(c) {
 					t.Errorf("%s: %s", name, c)
 				}
 			}
 			listedFiles(classes)
 			p := &Pool{cfg: Config{Loader: "A"}, models: []Model{{File: "m"}}}
-			p.loaderInputs(p.ourLoader(&worker{classes: classes}), offered{p.models[0], "m"}, loader{}, nil)
+			p.loaderInputs(p.packLoaderOf(&worker{classes: classes}), offeredModel{p.models[0], "m"}, loader{}, nil)
 			if g, err := parseGraph(raw); err == nil {
-				if out, _ := p.replaced(&worker{classes: classes}, g, asSaid); !json.Valid(out.raw()) {
-					t.Errorf("%s", out.raw())
+				if out, _ := p.replaceLoaders(&worker{classes: classes}, g, replaceWithPlacement); !json.Valid(out.encode()) {
+					t.Errorf("%s", out.encode())
 				}
 			}
 		}
 		r := &run{lease: &lease{id: "p", prompt: &comfy.Prompt{ID: "q"}}, started: true}
 		r.alias = aliases{added: map[string]string{"n_distorch": "n"}, classes: map[string]string{"n": "C"}}
-		if body, ok := r.binary(raw); ok && len(body) < 8 {
+		if body, ok := r.rewriteBinary(raw); ok && len(body) < 8 {
 			t.Errorf("%q", body)
 		}
 		if o, ok := asObject(raw); ok {
@@ -46,8 +46,8 @@ func FuzzWorker(f *testing.F) {
 			}
 			promptError(o)
 		}
-		refusal(&statusError{"/prompt", 400, raw})
-		if f := annotated(string(raw)); valid(f) == nil && f.Name == "" {
+		asPromptError(&statusError{"/prompt", 400, raw})
+		if f := parseAnnotated(string(raw)); valid(f) == nil && f.Name == "" {
 			t.Errorf("%+v", f)
 		}
 		numbered(string(raw))

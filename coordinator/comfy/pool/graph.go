@@ -12,12 +12,12 @@ import (
 
 // node is one node of a prompt in ComfyUI's API form.
 type node struct {
-	class  string
-	inputs *object
-	rest   *object // the node as it came
+	class    string
+	inputs   *object
+	original *object // the node's original JSON
 }
 
-// graph is a prompt, its nodes in their order.
+// graph is a parsed prompt. ids keeps the order of its nodes.
 type graph struct {
 	ids   []string
 	nodes map[string]node
@@ -35,7 +35,7 @@ func parseGraph(raw []byte) (graph, error) {
 		if !ok {
 			return graph{}, fmt.Errorf("prompt: node %.40q: %w", m.Name, jsonobject.ErrNotObject)
 		}
-		n := node{class: rest.Text("class_type"), rest: rest}
+		n := node{class: rest.Text("class_type"), original: rest}
 		if raw, ok := rest.Get("inputs"); ok {
 			n.inputs, _ = asObject(raw)
 		}
@@ -45,19 +45,19 @@ func parseGraph(raw []byte) (graph, error) {
 	return g, nil
 }
 
-// raw is the graph as JSON, what was not changed as it came.
-func (g graph) raw() json.RawMessage {
+// encode returns the graph as JSON. Unchanged values keep their original bytes.
+func (g graph) encode() json.RawMessage {
 	var out object
 	for _, id := range g.ids {
 		n := g.nodes[id]
-		o := n.rest.With("class_type", quote(n.class)).With("inputs", n.inputs.JSON())
+		o := n.original.With("class_type", quote(n.class)).With("inputs", n.inputs.JSON())
 		out.Set(id, o.JSON())
 	}
 	return out.JSON()
 }
 
-// copied can be changed without the original.
-func (g graph) copied() graph {
+// clone returns a copy whose nodes and inputs can be changed independently.
+func (g graph) clone() graph {
 	out := graph{ids: append([]string{}, g.ids...), nodes: make(map[string]node, len(g.nodes))}
 	for id, n := range g.nodes {
 		n.inputs = n.inputs.Clone()
@@ -66,8 +66,8 @@ func (g graph) copied() graph {
 	return out
 }
 
-// link is an input that is the output of another node.
-func link(raw json.RawMessage) (from string, slot int, ok bool) {
+// parseLink parses an input that is connected to another node's output.
+func parseLink(raw json.RawMessage) (from string, slot int, ok bool) {
 	l, isList := asList(raw)
 	if !isList || len(l) != 2 {
 		return "", 0, false

@@ -119,7 +119,7 @@ func (r *run) sendInputs(ctx context.Context, g graph, isFlat bool) (graph, erro
 	if bindings = slices.Concat(bindings, late); len(bindings) == 0 {
 		return g, nil
 	}
-	g = g.copied()
+	g = g.clone()
 	for i, b := range bindings {
 		n, ok := g.nodes[b.Node]
 		if !ok { // it belongs to another part of a split prompt
@@ -172,7 +172,7 @@ func (r *run) sendBinding(ctx context.Context, g graph, b comfy.Binding, value s
 	if at == b.Files[0].File && !strings.Contains(value, `\`) {
 		return value, nil
 	}
-	return annotation(at, value), nil
+	return formatAnnotated(at, value), nil
 }
 
 // place makes the worker hold one file of a binding, and returns its name there.
@@ -197,7 +197,7 @@ func inputError(ctx context.Context, b comfy.Binding, g graph, name string, err 
 	if _, ok := errors.AsType[storeError](err); ok && ctx.Err() == nil {
 		return lostInput(b, g, name, err.Error())
 	}
-	if refused, ok := errors.AsType[*comfy.PromptError](refusal(err)); ok {
+	if refused, ok := errors.AsType[*comfy.PromptError](asPromptError(err)); ok {
 		refused.Message = fmt.Sprintf("cannot send the input file %s: %s", name, refused.Message)
 		return refused
 	}

@@ -80,7 +80,7 @@ func (w *worker) fetchInventory(ctx context.Context, hasNewClasses bool) error {
 	defer p.mu.Unlock()
 	w.inventory = newInventory(embeddings, w.stats.System.OS, sizes)
 	if w.live && !isSame {
-		p.offer()
+		p.invalidateClasses()
 		p.notify()
 	}
 	return nil
@@ -102,12 +102,12 @@ func (w *worker) modelSizes() map[string]int64 {
 
 // embeddings returns the sorted names of the worker's embeddings.
 func (a api) embeddings(ctx context.Context) ([]string, error) {
-	raw, err := a.read(ctx, http.MethodGet, "/embeddings", nil, nil, maxAnswerBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/embeddings", nil, nil, maxResponseBytes)
 	list, _ := asList(raw)
 	var names []string
 	for _, item := range list {
 		if name, ok := asText(item); ok {
-			names = append(names, slashed(name))
+			names = append(names, withSlashes(name))
 		}
 	}
 	slices.Sort(names)
@@ -121,7 +121,7 @@ func (a api) folderSizes(ctx context.Context, folders []string) map[string]int64
 	defer cancel()
 	sizes := map[string]int64{}
 	for _, folder := range folders {
-		raw, err := a.read(ctx, http.MethodGet, "/experiment/models/"+folder, nil, nil, maxAnswerBytes)
+		raw, err := a.read(ctx, http.MethodGet, "/experiment/models/"+folder, nil, nil, maxResponseBytes)
 		var files []struct {
 			Name string
 			Size int64
@@ -130,7 +130,7 @@ func (a api) folderSizes(ctx context.Context, folders []string) map[string]int64
 			continue
 		}
 		for _, f := range slices.Backward(files) { // ComfyUI loads the first file of a name
-			sizes[folder+"/"+slashed(f.Name)] = f.Size
+			sizes[folder+"/"+withSlashes(f.Name)] = f.Size
 		}
 	}
 	return sizes

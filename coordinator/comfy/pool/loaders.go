@@ -12,17 +12,17 @@ import (
 // loader is a kind of node that loads the file of one model and can be replaced. Slot
 // 0 of each is the MODEL.
 type loader struct {
-	base  string // the class that it is made of
-	kind  string // what ComfyUI-MultiGPU makes of that, or ""
-	input string // names the file
-	part  string // begins the settings of the MODEL, of a loader that has others for CLIP
+	base           string // the stock class from which it is derived
+	suffix         string // ComfyUI-MultiGPU's suffix, or ""
+	input          string // names the file
+	settingsPrefix string // prefix of the MODEL's settings, if the loader has separate ones for CLIP
 }
 
-// Kinds of loaders that ComfyUI-MultiGPU makes of others, by the end of their names.
+// The suffixes of the loader classes that ComfyUI-MultiGPU derives from stock classes.
 const (
-	onDevice   = "MultiGPU"          // all on one device
-	spread     = "DisTorch2MultiGPU" // over devices
-	spreadGGUF = "DisTorchMultiGPU"  // the same, in its older form
+	suffixMultiGPU  = "MultiGPU"          // all on one device
+	suffixDisTorch2 = "DisTorch2MultiGPU" // spread over several devices
+	suffixDisTorch  = "DisTorchMultiGPU"  // the same, in its older form
 )
 
 const (
@@ -30,23 +30,23 @@ const (
 	ggufLoader       = "UnetLoaderGGUF"
 	ggufAdvanced     = "UnetLoaderGGUFAdvanced"
 	checkpointLoader = "CheckpointLoaderSimple"
-	// partsLoader is ComfyUI-MultiGPU's own, in the first two kinds: a checkpoint whose
-	// parts lie apart.
-	partsLoader = "CheckpointLoaderAdvanced"
-	modelPart   = "unet_" // begins what that says of the MODEL
+	// partsLoader is ComfyUI-MultiGPU's own checkpoint loader, which places each part separately. It exists with the
+	// first two suffixes.
+	partsLoader         = "CheckpointLoaderAdvanced"
+	modelSettingsPrefix = "unet_" // prefix of its settings for the MODEL
 )
 
-// loaderOf reads what a class loads; ok is false for others.
+// loaderOf describes a loader class. ok is false for any other class.
 func loaderOf(class string) (l loader, ok bool) {
 	l.base = class
-	for _, kind := range []string{spread, spreadGGUF, onDevice} {
+	for _, kind := range []string{suffixDisTorch2, suffixDisTorch, suffixMultiGPU} {
 		if base, cut := strings.CutSuffix(class, kind); cut {
-			l.base, l.kind = base, kind
+			l.base, l.suffix = base, kind
 			break
 		}
 	}
-	if l.base == partsLoader && (l.kind == onDevice || l.kind == spread) {
-		l.base, l.part = checkpointLoader, modelPart
+	if l.base == partsLoader && (l.suffix == suffixMultiGPU || l.suffix == suffixDisTorch2) {
+		l.base, l.settingsPrefix = checkpointLoader, modelSettingsPrefix
 	}
 	switch l.base {
 	case unetLoader, ggufLoader, ggufAdvanced:
@@ -57,7 +57,7 @@ func loaderOf(class string) (l loader, ok bool) {
 	return l, l.input != ""
 }
 
-// folder is ComfyUI's for the files that the loader lists.
+// folder returns the ComfyUI folder of the files that the loader lists.
 func (l loader) folder() string {
 	if l.base == checkpointLoader {
 		return "checkpoints"
@@ -65,21 +65,21 @@ func (l loader) folder() string {
 	return "diffusion_models"
 }
 
-// settings are what a loader says of where the model lies, as our loader takes it:
-// an allocation string, or gigabytes that rest off the compute device.
-func (l loader) settings(in *object) (allocation string, virtual float64) {
-	if l.kind != spread && l.kind != spreadGGUF {
-		return "", 0 // a device of the worker's says nothing of the cluster
+// placementSettings translates a loader's placement settings for the node pack's loader: an allocation string, or the
+// gigabytes to offload from the compute device.
+func (l loader) placementSettings(in *object) (allocation string, virtual float64) {
+	if l.suffix != suffixDisTorch2 && l.suffix != suffixDisTorch {
+		return "", 0 // a worker's device has no meaning in the cluster
 	}
-	compute := in.Text(l.part + "compute_device")
+	compute := in.Text(l.settingsPrefix + "compute_device")
 	if compute == "" {
 		compute = in.Text("device")
 	}
-	raw, given := in.Get(l.part + "virtual_vram_gb")
+	raw, given := in.Get(l.settingsPrefix + "virtual_vram_gb")
 	if json.Unmarshal(raw, &virtual) != nil && given {
 		virtual = 0
 	}
-	expert, donor := strings.TrimSpace(in.Text(l.part+"expert_mode_allocations")), in.Text(l.part+"donor_device")
+	expert, donor := strings.TrimSpace(in.Text(l.settingsPrefix+"expert_mode_allocations")), in.Text(l.settingsPrefix+"donor_device")
 	switch {
 	case expert != "":
 		if !strings.Contains(expert, "#") && compute != "" {
@@ -96,15 +96,15 @@ func (l loader) settings(in *object) (allocation string, virtual float64) {
 	return "", virtual
 }
 
-// described is object_info of a loader that no worker has but the cluster stands in
-// for, made of that of its base.
-func (l loader) described(class string, names []json.RawMessage, base json.RawMessage) json.RawMessage {
-	required := objectOf(field(l.input, quoted([]any{names})))
+// objectInfo builds the /object_info entry of a loader that the cluster emulates because no worker has it. base is the
+// entry of its stock class.
+func (l loader) objectInfo(class string, names []json.RawMessage, base json.RawMessage) json.RawMessage {
+	required := objectOf(field(l.input, toJSON([]any{names})))
 	if l.base == ggufAdvanced {
 		dtypes := []string{"default", "target", "float32", "float16", "bfloat16"}
-		required = required.Merge(field("dequant_dtype", quoted([]any{dtypes, map[string]any{"default": "default"}})),
-			field("patch_dtype", quoted([]any{dtypes, map[string]any{"default": "default"}})),
-			field("patch_on_device", quoted([]any{"BOOLEAN", map[string]any{"default": false}})))
+		required = required.Merge(field("dequant_dtype", toJSON([]any{dtypes, map[string]any{"default": "default"}})),
+			field("patch_dtype", toJSON([]any{dtypes, map[string]any{"default": "default"}})),
+			field("patch_on_device", toJSON([]any{"BOOLEAN", map[string]any{"default": false}})))
 	}
 	if info, ok := asObject(base); ok {
 		raw, _ := info.Get("input")
@@ -114,26 +114,26 @@ func (l loader) described(class string, names []json.RawMessage, base json.RawMe
 			required = of
 		}
 	}
-	text := func(value string) json.RawMessage { return quoted([]any{"STRING", map[string]any{"default": value}}) }
-	most := quoted([]any{"FLOAT", map[string]any{"default": 4.0, "min": 0.0, "max": 128.0, "step": 0.1}})
-	virtual := field("virtual_vram_gb", most)
-	flag := func(on bool) json.RawMessage { return quoted([]any{"BOOLEAN", map[string]any{"default": on}}) }
+	text := func(value string) json.RawMessage { return toJSON([]any{"STRING", map[string]any{"default": value}}) }
+	gigabytes := toJSON([]any{"FLOAT", map[string]any{"default": 4.0, "min": 0.0, "max": 128.0, "step": 0.1}})
+	virtual := field("virtual_vram_gb", gigabytes)
+	flag := func(on bool) json.RawMessage { return toJSON([]any{"BOOLEAN", map[string]any{"default": on}}) }
 	optional := objectOf()
-	switch l.kind + l.part {
-	case onDevice + modelPart:
+	switch l.suffix + l.settingsPrefix {
+	case suffixMultiGPU + modelSettingsPrefix:
 		required = required.Merge(field("unet_device", text("cuda:0")), field("clip_device", text("cuda:0")), field("vae_device", text("cuda:0")))
-	case spread + modelPart:
+	case suffixDisTorch2 + modelSettingsPrefix:
 		for _, part := range []string{"unet", "clip"} {
-			required = required.Merge(field(part+"_compute_device", text("cuda:0")), field(part+"_virtual_vram_gb", most), field(part+"_donor_device", text("cpu")))
+			required = required.Merge(field(part+"_compute_device", text("cuda:0")), field(part+"_virtual_vram_gb", gigabytes), field(part+"_donor_device", text("cpu")))
 			optional = optional.Merge(field(part+"_expert_mode_allocations", text("")))
 		}
 		required = required.Merge(field("vae_device", text("cuda:0")))
 		optional = optional.Merge(field("high_precision_loras", flag(true)), field("eject_models", flag(true)))
-	case onDevice:
+	case suffixMultiGPU:
 		optional = objectOf(field("device", text("cuda:0")))
-	case spread:
+	case suffixDisTorch2:
 		optional = objectOf(field("compute_device", text("cuda:0")), virtual, field("donor_device", text("cpu")), field("expert_mode_allocations", text("")), field("eject_models", flag(true)))
-	case spreadGGUF:
+	case suffixDisTorch:
 		optional = objectOf(field("device", text("cuda:0")), virtual, field("use_other_vram", flag(false)), field("expert_mode_allocations", text("")))
 	}
 	outputs := []string{"MODEL"}
@@ -144,16 +144,16 @@ func (l loader) described(class string, names []json.RawMessage, base json.RawMe
 	}
 	return objectOf(
 		field("input", objectOf(field("required", required.JSON()), field("optional", optional.JSON())).JSON()),
-		field("input_order", quoted(map[string][]string{"required": required.Names(), "optional": optional.Names()})),
-		field("output", quoted(outputs)), field("output_is_list", quoted(make([]bool, len(outputs)))), field("output_name", quoted(outputs)),
+		field("input_order", toJSON(map[string][]string{"required": required.Names(), "optional": optional.Names()})),
+		field("output", toJSON(outputs)), field("output_is_list", toJSON(make([]bool, len(outputs)))), field("output_name", toJSON(outputs)),
 		field("name", quote(class)), field("display_name", quote(class)),
 		field("description", quote("Loads a model on the distorch cluster.")), field("python_module", quote("distorch")),
-		field("category", quote("distorch")), field("output_node", quoted(false)),
+		field("category", quote("distorch")), field("output_node", toJSON(false)),
 	).JSON()
 }
 
-// quoted is v, of which JSON can be made, as JSON.
-func quoted(v any) json.RawMessage {
+// toJSON encodes v as JSON, or returns null if that fails.
+func toJSON(v any) json.RawMessage {
 	b, err := json.Marshal(v)
 	if err != nil {
 		return json.RawMessage("null")

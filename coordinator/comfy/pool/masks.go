@@ -45,7 +45,7 @@ func (p *Pool) uploadMask(ctx context.Context, u *comfy.Upload) (file, error) {
 	}
 	defer func() { _ = errors.Join(combined.Close(), os.Remove(combined.Name())) }() //nolint:errcheck // a leftover is harmless
 
-	workers := p.living()
+	workers := p.liveWorkers()
 	var failure error
 	if len(workers) == 0 {
 		failure = &comfy.NoWorkerError{}

@@ -39,7 +39,7 @@ type ownCopy struct {
 // ownInputs returns the inputs without a binding that may name a worker's own file.
 func (p *Pool) ownInputs(pr *comfy.Prompt, g graph, bound []comfy.Binding) (inputs []ownInput) {
 	for in := range g.textInputs(pr) {
-		f := annotated(in.value)
+		f := parseAnnotated(in.value)
 		isFile := in.isFileChoice || fileExtension.MatchString(f.Name) && !isModelName(f.Name) && (in.isChoice || mayNameFile(in.name(), ""))
 		if !isFile || g.nodes[in.node].class == receiveClass || !p.mayBeOwnFile(f) {
 			continue
@@ -122,14 +122,14 @@ func (in ownInput) binding(content ownFile) comfy.Binding {
 func (p *Pool) eligibleWorkers(pr *comfy.Prompt, g graph, id string) []*worker {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	meta, _ := g.nodes[id].rest.Get("_meta")
+	meta, _ := g.nodes[id].original.Get("_meta")
 	if w := p.workers[cut.ReadAssignment(meta).Worker]; w != nil {
 		return []*worker{w}
 	}
 	d := &demand{Prompt: pr}
-	able := slices.DeleteFunc(p.alive(), func(w *worker) bool { return len(p.missing(w, d)) > 0 })
+	able := slices.DeleteFunc(p.liveWorkersLocked(), func(w *worker) bool { return len(p.missing(w, d)) > 0 })
 	if len(able) == 0 || len(pr.Assigned) > 0 {
-		return p.alive()
+		return p.liveWorkersLocked()
 	}
 	return able
 }
@@ -194,7 +194,7 @@ func agreedCopy(in ownInput, copies []ownCopy) (agreed ownCopy, err error) {
 	return agreed, nil
 }
 
-// snapshot copies a worker's file of at most maxDigestBytes to its replacedFile, where openBound finds it.
+// snapshot stores a worker's file of at most maxDigestBytes, so that the store's OpenBound finds it.
 func (p *Pool) snapshot(ctx context.Context, w *worker, f comfy.StoredFile) error {
 	if f.Size > maxDigestBytes {
 		return nil

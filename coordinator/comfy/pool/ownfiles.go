@@ -82,7 +82,7 @@ func (p *Pool) LocateFile(ctx context.Context, f comfy.FileRef) bool {
 	var entries []*ownFileEntry
 	var pending []chan struct{}
 	p.mu.Lock()
-	for _, w := range p.alive() {
+	for _, w := range p.liveWorkersLocked() {
 		e := w.ownEntry(f)
 		w.queueProbe(f, e)
 		if entries = append(entries, e); e.done != nil && !e.isOverdue {
@@ -129,13 +129,13 @@ func (p *Pool) ownFile(w *worker, f file) (info ownFile, isKnown bool) {
 // canLoad reports whether a prompt whose input names a file may go to w. If no worker has the file, any may
 // take the prompt, because a node pack's loader can give the value another meaning. The lock is held.
 func (p *Pool) canLoad(w *worker, value string) bool {
-	f := annotated(value)
-	if p.store.has(f) || !p.mayBeOwnFile(f) || p.holds(w, f) {
+	f := parseAnnotated(value)
+	if p.store.has(f) || !p.mayBeOwnFile(f) || p.hasOwnFile(w, f) {
 		return true
 	}
 	isProbing := false
-	for _, other := range p.known() {
-		if p.holds(other, f) {
+	for _, other := range p.knownWorkersLocked() {
+		if p.hasOwnFile(other, f) {
 			return false
 		}
 		e := other.own.entries[f]
@@ -144,8 +144,8 @@ func (p *Pool) canLoad(w *worker, value string) bool {
 	return !isProbing
 }
 
-// holds reports whether w has its own file f. A probe's answer is more recent than the menus. The lock is held.
-func (p *Pool) holds(w *worker, f file) bool {
+// hasOwnFile reports whether w has its own file f. A probe's answer is more recent than the menus. The lock is held.
+func (p *Pool) hasOwnFile(w *worker, f file) bool {
 	info, isKnown := p.ownFile(w, f)
 	if isKnown && (info.exists || !w.lists(f)) {
 		return info.exists
@@ -154,7 +154,7 @@ func (p *Pool) holds(w *worker, f file) bool {
 }
 
 // lists reports whether a menu of the worker offers f. The pool's lock is held.
-func (w *worker) lists(f file) bool { return f.Type == kindInput && w.listed[annotation(f, "")] }
+func (w *worker) lists(f file) bool { return f.Type == kindInput && w.listed[formatAnnotated(f, "")] }
 
 // ownEntry returns the entry of f, which it creates if necessary, and marks it as used. The pool's lock is held.
 func (w *worker) ownEntry(f file) *ownFileEntry {
@@ -273,7 +273,7 @@ func (w *worker) probe(ctx context.Context, f file) {
 	close(e.done)
 	e.done, e.isOverdue, e.isAwaited = nil, err != nil, false
 	if hasChanged {
-		p.offer()
+		p.invalidateClasses()
 		p.notify()
 	}
 }

@@ -36,7 +36,7 @@ func TestPromptGoesToTheWorkerWithTheFile(t *testing.T) {
 				t.Fatalf("ran on %s: %v", worker, err)
 			}
 		}
-		if !p.LocateFile(t.Context(), annotated("pasted/own.png")) || p.LocateFile(t.Context(), annotated("pasted/none.png")) {
+		if !p.LocateFile(t.Context(), parseAnnotated("pasted/own.png")) || p.LocateFile(t.Context(), parseAnnotated("pasted/none.png")) {
 			t.Error("LocateFile is wrong")
 		}
 		a.Put("input", "pasted", "own.png", []byte("own"))
@@ -65,7 +65,7 @@ func TestUnresponsiveWorkerDelaysASubmissionOnce(t *testing.T) {
 		p := started(t, Config{Transport: stalledViews{transport}}, scripted(t, comfyworker.Config{}))
 		began := time.Now()
 		for range 3 {
-			if !p.LocateFile(t.Context(), annotated("sub/x.png")) {
+			if !p.LocateFile(t.Context(), parseAnnotated("sub/x.png")) {
 				t.Error("the file counts as missing without an answer")
 			}
 		}

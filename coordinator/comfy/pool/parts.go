@@ -14,15 +14,15 @@ import (
 // partLoader is one of ComfyUI-MultiGPU's loaders that a loader of recorded models can replace.
 type partLoader struct {
 	loader
-	ours   string   // the node pack's class
-	output string   // its type; empty for a checkpoint
-	files  []string // the inputs that name files
+	packClass string   // the node pack's class
+	output    string   // its type; empty for a checkpoint
+	files     []string // the inputs that name files
 }
 
 // The node pack's loaders of recorded models, and their inputs that the stock loaders lack.
 const (
-	ourCLIP       = "DistorchLoadCLIP"
-	ourCheckpoint = "DistorchLoadCheckpoint"
+	packCLIP       = "DistorchLoadCLIP"
+	packCheckpoint = "DistorchLoadCheckpoint"
 
 	firstCLIPInput      = "clip_name1" // also takes the file of a loader that has only clip_name
 	clipAllocationInput = "clip_allocation"
@@ -31,14 +31,14 @@ const (
 
 // partLoaders has the stock classes from which ComfyUI-MultiGPU makes its own.
 var partLoaders = map[string]partLoader{
-	"CLIPLoader":          {ours: ourCLIP, output: "CLIP", files: []string{"clip_name"}},
-	"DualCLIPLoader":      {ours: ourCLIP, output: "CLIP", files: clipInputs(2)},
-	"TripleCLIPLoader":    {ours: ourCLIP, output: "CLIP", files: clipInputs(3)},
-	"QuadrupleCLIPLoader": {ours: ourCLIP, output: "CLIP", files: clipInputs(4)},
-	"VAELoader":           {ours: "DistorchLoadVAE", output: "VAE", files: []string{"vae_name"}},
-	"CLIPVisionLoader":    {ours: "DistorchLoadCLIPVision", output: "CLIP_VISION", files: []string{"clip_name"}},
-	"ControlNetLoader":    {ours: "DistorchLoadControlNet", output: "CONTROL_NET", files: []string{"control_net_name"}},
-	checkpointLoader:      {ours: ourCheckpoint, files: []string{"ckpt_name"}},
+	"CLIPLoader":          {packClass: packCLIP, output: "CLIP", files: []string{"clip_name"}},
+	"DualCLIPLoader":      {packClass: packCLIP, output: "CLIP", files: clipInputs(2)},
+	"TripleCLIPLoader":    {packClass: packCLIP, output: "CLIP", files: clipInputs(3)},
+	"QuadrupleCLIPLoader": {packClass: packCLIP, output: "CLIP", files: clipInputs(4)},
+	"VAELoader":           {packClass: "DistorchLoadVAE", output: "VAE", files: []string{"vae_name"}},
+	"CLIPVisionLoader":    {packClass: "DistorchLoadCLIPVision", output: "CLIP_VISION", files: []string{"clip_name"}},
+	"ControlNetLoader":    {packClass: "DistorchLoadControlNet", output: "CONTROL_NET", files: []string{"control_net_name"}},
+	checkpointLoader:      {packClass: packCheckpoint, files: []string{"ckpt_name"}},
 }
 
 func clipInputs(count int) (names []string) {
@@ -53,12 +53,12 @@ func partLoaderOf(class string) (partLoader, bool) {
 	l, _ := loaderOf(class)
 	part, ok := partLoaders[strings.TrimSuffix(l.base, "GGUF")]
 	part.loader = l
-	return part, ok && l.kind != ""
+	return part, ok && l.suffix != ""
 }
 
-// ourInput returns the name that a file input has in the node pack's class.
-func (l partLoader) ourInput(name string) string {
-	if l.ours == ourCLIP && name == "clip_name" {
+// packInput returns the name that a file input has in the node pack's class.
+func (l partLoader) packInput(name string) string {
+	if l.packClass == packCLIP && name == "clip_name" {
 		return firstCLIPInput
 	}
 	return name
@@ -66,57 +66,57 @@ func (l partLoader) ourInput(name string) string {
 
 // canRecord reports whether a worker's node pack and the cluster both run recorded models. The lock is held.
 func (p *Pool) canRecord(w *worker) bool {
-	_, ok := w.classes[ourCheckpoint]
+	_, ok := w.classes[packCheckpoint]
 	return ok && p.runsRecorded
 }
 
 // placePart decides where the files of a part's loader are loaded. The lock is held.
-func (p *Pool) placePart(v *view, id string, l partLoader) (out place) {
+func (p *Pool) placePart(v *promptView, id string, l partLoader) (out loaderPlacement) {
 	w, n := v.worker, v.graph.nodes[id]
 	for _, name := range []string{n.class, l.base} {
 		if c, ok := w.classes[name]; ok {
 			out.class = name
-			out.own = !slices.ContainsFunc(l.files, func(input string) bool {
-				_, listed := c.inputs[input].spelt(n.inputs.Text(input))
+			out.hasOwnFile = !slices.ContainsFunc(l.files, func(input string) bool {
+				_, listed := c.inputs[input].findOption(n.inputs.Text(input))
 				return !listed && c.inputs[input].options != nil
 			})
 			break
 		}
 	}
-	if !v.runsRecorded || v.how == none || l.ours == ourCheckpoint && v.refused(id) != "" {
+	if !v.runsRecorded || v.mode == replaceNothing || l.packClass == packCheckpoint && v.refusedClass(id) != "" {
 		return out
 	}
-	inputs := objectOf(field(compareInput, quoted(true)))
+	inputs := objectOf(field(compareInput, toJSON(true)))
 	for _, input := range l.files {
 		// The menu of the worker's node pack lists the cluster's files.
-		menu, value := w.classes[l.ours].inputs[l.ourInput(input)], n.inputs.Text(input)
-		file, listed := menu.spelt(value)
+		menu, value := w.classes[l.packClass].inputs[l.packInput(input)], n.inputs.Text(input)
+		file, listed := menu.findOption(value)
 		if !listed {
-			if out.own || !menu.sharesPathEnd(value) {
+			if out.hasOwnFile || !menu.sharesPathEnd(value) {
 				return out
 			}
 			file = value // The loader resolves it, or reports that the file is missing.
 		}
-		inputs.Set(l.ourInput(input), quote(file))
+		inputs.Set(l.packInput(input), quote(file))
 	}
 	if kind, ok := n.inputs.Get("type"); ok {
 		inputs.Set("type", kind)
 	}
-	if l.ours == ourCheckpoint {
+	if l.packClass == packCheckpoint {
 		inputs = inputs.Merge(p.precisionInputs(n.inputs)...)
 	}
 	var placement []member
-	if v.how == asSaid {
+	if v.mode == replaceWithPlacement {
 		placement = l.placementInputs(n.inputs)
 	}
-	out.ours, out.inputs, out.said = l.ours, inputs.Merge(placement...), placement != nil
+	out.packClass, out.inputs, out.hasPlacement = l.packClass, inputs.Merge(placement...), placement != nil
 	return out
 }
 
 // sharesPathEnd reports whether a value and an option may be the ends of one path. Earlier releases listed
 // the shortest unique end of a file's path.
 func (in input) sharesPathEnd(value string) bool {
-	value = "/" + slashed(value)
+	value = "/" + withSlashes(value)
 	for option := range in.options {
 		if name := "/" + strings.TrimPrefix(option, "s"); strings.HasSuffix(name, value) || strings.HasSuffix(value, name) {
 			return true
@@ -127,16 +127,16 @@ func (in input) sharesPathEnd(value string) bool {
 
 // placementInputs translates a loader's DisTorch settings into inputs of the node pack's class.
 func (l partLoader) placementInputs(given *object) (out []member) {
-	if allocation, virtual := l.settings(given); allocation != "" {
+	if allocation, virtual := l.placementSettings(given); allocation != "" {
 		out = append(out, field(allocationInput, quote(allocation)))
 	} else if virtual > 0 {
-		out = append(out, field(virtualInput, quoted(virtual)))
+		out = append(out, field(virtualInput, toJSON(virtual)))
 	}
-	if l.part == "" {
+	if l.settingsPrefix == "" {
 		return out
 	}
-	l.part = "clip_"
-	if allocation, virtual := l.settings(given); allocation != "" {
+	l.settingsPrefix = "clip_"
+	if allocation, virtual := l.placementSettings(given); allocation != "" {
 		out = append(out, field(clipAllocationInput, quote(allocation)))
 	} else if virtual > 0 {
 		out = append(out, field(clipAllocationInput, quote("virtual_vram="+strconv.FormatFloat(virtual, 'f', -1, 64)+"gb")))
@@ -147,20 +147,20 @@ func (l partLoader) placementInputs(given *object) (out []member) {
 // offerParts lists the cluster's files in ComfyUI-MultiGPU's loaders of parts, and adds those loaders
 // if no worker has them. The lock is held.
 func (p *Pool) offerParts() {
-	workers := slices.DeleteFunc(p.known(), func(w *worker) bool { return !p.canRecord(w) })
+	workers := slices.DeleteFunc(p.knownWorkersLocked(), func(w *worker) bool { return !p.canRecord(w) })
 	if len(workers) == 0 {
 		return
 	}
 	for base := range partLoaders {
-		for _, kind := range []string{onDevice, spread} {
+		for _, kind := range []string{suffixMultiGPU, suffixDisTorch2} {
 			if l, ok := partLoaderOf(base + kind); ok && p.info[base+kind] == nil && p.info[base] != nil {
-				p.info[base+kind] = l.described(base+kind, nil, p.info[base])
+				p.info[base+kind] = l.objectInfo(base+kind, nil, p.info[base])
 			}
 		}
 	}
 	for class, raw := range p.info {
 		if l, ok := partLoaderOf(class); ok {
-			p.info[class] = withMore(raw, func(_, input string) []json.RawMessage { return l.clusterFiles(workers, input) })
+			p.info[class] = withExtraChoices(raw, func(_, input string) []json.RawMessage { return l.clusterFiles(workers, input) })
 		}
 	}
 }
@@ -171,7 +171,7 @@ func (l partLoader) clusterFiles(workers []*worker, input string) (files []json.
 		return nil
 	}
 	for _, w := range workers {
-		for _, option := range slices.Sorted(maps.Keys(w.classes[l.ours].inputs[l.ourInput(input)].options)) {
+		for _, option := range slices.Sorted(maps.Keys(w.classes[l.packClass].inputs[l.packInput(input)].options)) {
 			// Entries such as "(none)" are no files.
 			if name := strings.TrimPrefix(option, "s"); !strings.HasSuffix(name, ")") {
 				files = append(files, quote(name))

@@ -22,9 +22,9 @@ func recordingWorker(t *testing.T, cfg comfyworker.Config) *comfyworker.Worker {
 	t.Helper()
 	const clips = `[["(none)", "clip.safetensors", "t5/xxl.safetensors"]]`
 	cfg.Classes = map[string]json.RawMessage{
-		ourCLIP:            json.RawMessage(`{"input": {"required": {}, "optional": {"clip_name1": ` + clips + `, "clip_name2": ` + clips + `}}, "output": ["CLIP"]}`),
+		packCLIP:           json.RawMessage(`{"input": {"required": {}, "optional": {"clip_name1": ` + clips + `, "clip_name2": ` + clips + `}}, "output": ["CLIP"]}`),
 		"DistorchLoadVAE":  json.RawMessage(`{"input": {"required": {"vae_name": [["vae.safetensors", "remote.safetensors"]]}}, "output": ["VAE"]}`),
-		ourCheckpoint:      json.RawMessage(`{"input": {"required": {"ckpt_name": [["xl.safetensors"]]}}, "output": ["MODEL", "CLIP", "VAE"]}`),
+		packCheckpoint:     json.RawMessage(`{"input": {"required": {"ckpt_name": [["xl.safetensors"]]}}, "output": ["MODEL", "CLIP", "VAE"]}`),
 		"DualCLIPLoader":   json.RawMessage(`{"input": {"required": {"clip_name1": [[]], "clip_name2": [[]], "type": [["flux"]]}}, "output": ["CLIP"]}`),
 		"TomePatchModel":   json.RawMessage(patcher),
 		"ModelMergeSimple": json.RawMessage(patcher),
@@ -59,15 +59,15 @@ func TestPartLoadersAreReplaced(t *testing.T) {
 		{"10", "VAELoaderMultiGPU", `"vae_name": "remote.safetensors", "device": "cuda:1"`, "DistorchLoadVAE", `"vae_name": "remote.safetensors", "compare_files": true`},
 		{
 			"5", "CLIPLoaderDisTorch2MultiGPU", `"clip_name": "clip.safetensors", "type": "sd3", "device": "cuda:1", "virtual_vram_gb": 2, "donor_device": "cpu"`,
-			ourCLIP, `"clip_name1": "clip.safetensors", "type": "sd3", "virtual_vram_gb": 2, "compare_files": true`,
+			packCLIP, `"clip_name1": "clip.safetensors", "type": "sd3", "virtual_vram_gb": 2, "compare_files": true`,
 		},
 		{
 			"5", "DualCLIPLoaderDisTorch2MultiGPU", `"clip_name1": "clip.safetensors", "clip_name2": "t5\\xxl.safetensors", "type": "flux", "device": "cuda:1", "expert_mode_allocations": "cuda:1,1gb;cpu,*"`,
-			ourCLIP, `"clip_name1": "clip.safetensors", "clip_name2": "t5/xxl.safetensors", "type": "flux", "allocation": "cuda:1,1gb;cpu,*#cuda:1", "compare_files": true`,
+			packCLIP, `"clip_name1": "clip.safetensors", "clip_name2": "t5/xxl.safetensors", "type": "flux", "allocation": "cuda:1,1gb;cpu,*#cuda:1", "compare_files": true`,
 		},
 		{
 			"4", "CheckpointLoaderAdvancedDisTorch2MultiGPU", `"ckpt_name": "xl.safetensors", "unet_virtual_vram_gb": 3, "clip_virtual_vram_gb": 0.5`,
-			ourCheckpoint, `"ckpt_name": "xl.safetensors", "virtual_vram_gb": 3, "clip_allocation": "virtual_vram=0.5gb", "compare_files": true`,
+			packCheckpoint, `"ckpt_name": "xl.safetensors", "virtual_vram_gb": 3, "clip_allocation": "virtual_vram=0.5gb", "compare_files": true`,
 		},
 	} {
 		want := sentNode{Class: tc.wantClass}

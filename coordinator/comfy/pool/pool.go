@@ -39,18 +39,17 @@ const (
 type Registration struct {
 	Name string
 	URL  string // as ParseURL returns it
-	// Scaled is one of those that come and go with the queue.
+	// Scaled marks a worker that is started and stopped with the length of the queue.
 	Scaled bool
 	// Closing means that it gets no further prompt, because it is about to end or its node is paused.
 	Closing bool
 }
 
-// Config of a Pool. What is zero takes its default.
+// Config configures a Pool. Zero values select the defaults.
 type Config struct {
-	// Workers calls fn with all registrations, first as they are and then after
-	// every change, until ctx ends.
+	// Workers calls fn with all registrations, at once and after every change, until ctx ends.
 	Workers func(ctx context.Context, fn func([]Registration)) error
-	// Models are the cluster's models; nil: no loader is replaced.
+	// Models returns the cluster's models. If it is nil, no loader is replaced.
 	Models func() []Model
 	// RunsRecordedModels reports whether a device of the cluster runs recorded models; nil: none does.
 	RunsRecordedModels func() bool
@@ -66,56 +65,52 @@ type Config struct {
 	// Pinned reports whether a queued or running prompt names a file, which is then not evicted.
 	// It is called without the pool's locks, and may be nil.
 	Pinned func(comfy.FileRef) bool
-	// Memory is a folder for what scaled workers have, which stays on offer while none
-	// of them is there; empty: nothing does.
+	// Memory is a folder that caches the node classes and pages of scaled workers, for the time when none of them
+	// runs. Empty disables the cache.
 	Memory string
-	// Connection is the line by which the node pack of scaled workers reaches the
-	// cluster; nil: they have their own.
+	// Connection returns the connection line for the node packs of scaled workers. If it is nil, they use their own.
 	Connection func(ctx context.Context) (string, error)
 	// WorkerConnection returns a registered worker's own line. If it is nil, such workers get Connection.
 	WorkerConnection func(ctx context.Context, worker Registration) (string, error)
 	// ConnectRegistered gives Connection also to registered workers whose node pack has no line.
 	ConnectRegistered bool
-	// Storage bounds the bytes of files that are kept, the least recently used
-	// dropped.
+	// Storage limits the stored files in bytes. The least recently used files are evicted.
 	Storage int64
 	Loader  string        // class that loads a model of the cluster
-	Poll    time.Duration // between two looks at a worker's queue
-	Refresh time.Duration // between two looks at a worker's node classes
+	Poll    time.Duration // interval of polling a worker's queue
+	Refresh time.Duration // interval of fetching a worker's node classes
 	// Grace is how long a worker may be unreachable in the middle of a prompt. One
 	// that refuses connections is lost at once.
 	Grace time.Duration
-	// Silence is how long a worker may leave a ping unanswered: a ComfyUI that loads
-	// a model answers late.
+	// Silence is the timeout of a ping. It is long, because a ComfyUI that loads a model answers late.
 	Silence time.Duration
-	// Halt is how long a file that is on its way from or to a worker still has when
-	// the prompt is interrupted.
+	// Halt is how long a file transfer from or to a worker may continue after the prompt is interrupted.
 	Halt      time.Duration
 	Transport http.RoundTripper // for tests
-	Events    event.Sink        // is told of workers that come and go; may be nil
+	Events    event.Sink        // receives the connections and losses of workers; may be nil
 	Log       *slog.Logger
 }
 
-// Pool implements comfy.Backend. Run it.
+// Pool implements comfy.Backend. It has workers only while Run is running.
 type Pool struct {
-	cfg    Config
-	log    *slog.Logger
-	http   *http.Client
-	store  *fileStore
-	memory *workerCache // nil without Config.Memory
+	cfg   Config
+	log   *slog.Logger
+	http  *http.Client
+	store *fileStore
+	cache *workerCache // nil without Config.Memory
 
 	inputFailures inputFailures
 
 	mu           sync.Mutex
 	workers      map[string]*worker // by name
-	absent       *worker            // stands for the scaled ones while none answers; nil: nothing is known of them
-	changed      chan struct{}      // closed when a worker comes, goes or gets free
+	cachedWorker *worker            // stands for the scaled workers while none is connected; nil if none is cached
+	changed      chan struct{}      // closed when a worker connects, disconnects or becomes free
 	info         map[string]json.RawMessage
-	stale        chan struct{} // closed when info is no longer what workers offer
-	models       []Model       // as in info
-	runsRecorded bool          // the last result of Config.RunsRecordedModels
-	offers       []offered     // the same, named; nil: to be named
-	leases       int64         // given out so far: the order of use
+	stale        chan struct{}  // closed when info is out of date
+	models       []Model        // as in info
+	runsRecorded bool           // the last result of Config.RunsRecordedModels
+	offers       []offeredModel // cache of offeredModels; may be nil
+	leases       int64          // number of leases so far, which orders the workers by last use
 	origins      map[file]origin
 	cuts         cutState
 	uneven       unevenness // see Pool.unevenness
@@ -127,7 +122,7 @@ type Pool struct {
 	unloads   uint64        // of all workers, so that a worker that is registered again has a new count
 }
 
-// origin is where a file was made.
+// origin is the worker that produced a result, with the file's name there.
 type origin struct {
 	worker string
 	file   file
@@ -137,7 +132,7 @@ const maxOrigins = 100_000
 
 var _ comfy.Backend = (*Pool)(nil)
 
-// New checks the configuration and takes in the files of an earlier process.
+// New validates the configuration and opens the files that an earlier process has stored.
 func New(cfg Config) (*Pool, error) {
 	if cfg.Workers == nil || cfg.Dir == "" && cfg.Blobs == nil {
 		return nil, errors.New("comfy pool: workers and a folder are both needed")
@@ -175,10 +170,10 @@ func New(cfg Config) (*Pool, error) {
 		workers: map[string]*worker{}, changed: make(chan struct{}), stale: make(chan struct{}), origins: map[file]origin{},
 	}
 	if cfg.Memory != "" {
-		if p.memory, err = openWorkerCache(cfg.Memory); err != nil {
+		if p.cache, err = openWorkerCache(cfg.Memory); err != nil {
 			return nil, err
 		}
-		if err := p.restoreCachedWorker(); err != nil { // a worker says it again
+		if err := p.restoreCachedWorker(); err != nil { // the next scaled worker fills the cache again
 			p.log.Warn("cannot read the cached node classes of comfyui workers", "error", err)
 		}
 	}
@@ -190,7 +185,7 @@ func New(cfg Config) (*Pool, error) {
 func (p *Pool) Run(ctx context.Context) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
-		return p.cfg.Workers(gctx, func(all []Registration) { p.follow(gctx, g, all) })
+		return p.cfg.Workers(gctx, func(all []Registration) { p.syncWorkers(gctx, g, all) })
 	})
 	g.Go(func() error { return p.followModels(gctx) })
 	g.Go(func() error {
@@ -204,8 +199,8 @@ func (p *Pool) Run(ctx context.Context) error {
 	return err
 }
 
-// follow starts and stops workers so that they are those registered.
-func (p *Pool) follow(ctx context.Context, g *errgroup.Group, all []Registration) {
+// syncWorkers starts and stops workers to match the registrations.
+func (p *Pool) syncWorkers(ctx context.Context, g *errgroup.Group, all []Registration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	want := map[string]Registration{}
@@ -217,10 +212,10 @@ func (p *Pool) follow(ctx context.Context, g *errgroup.Group, all []Registration
 		want[r.Name] = r
 	}
 	for name, w := range p.workers {
-		if want[name].open() != w.registration {
+		if want[name].withoutClosing() != w.registration {
 			w.stop()
 			delete(p.workers, name)
-			p.offer()
+			p.invalidateClasses()
 			p.notify()
 		}
 	}
@@ -230,7 +225,7 @@ func (p *Pool) follow(ctx context.Context, g *errgroup.Group, all []Registration
 		}
 		wctx, stop := context.WithCancel(ctx)
 		w := &worker{
-			pool: p, registration: r.open(), closing: r.Closing, stop: stop, log: p.log.With("worker", r.Name),
+			pool: p, registration: r.withoutClosing(), closing: r.Closing, stop: stop, log: p.log.With("worker", r.Name),
 			api: api{base: r.URL, http: p.http}, client: newClientID(),
 			refresh: make(chan struct{}, 1), own: newOwnFiles(),
 		}
@@ -239,13 +234,13 @@ func (p *Pool) follow(ctx context.Context, g *errgroup.Group, all []Registration
 	}
 }
 
-// open is the registration as it began.
-func (r Registration) open() Registration {
+// withoutClosing returns the registration with Closing cleared.
+func (r Registration) withoutClosing() Registration {
 	r.Closing = false
 	return r
 }
 
-// followModels lets the union show models that come and go.
+// followModels polls the cluster's models, so that ObjectInfo lists the current ones.
 func (p *Pool) followModels(ctx context.Context) error {
 	t := time.NewTicker(p.cfg.Poll)
 	defer t.Stop()
@@ -256,7 +251,7 @@ func (p *Pool) followModels(ctx context.Context) error {
 		p.mu.Lock()
 		if !slices.EqualFunc(models, p.models, Model.equal) || runsRecorded != p.runsRecorded {
 			p.models, p.runsRecorded = models, runsRecorded
-			p.offer()
+			p.invalidateClasses()
 			p.notify()
 		}
 		p.mu.Unlock()
@@ -268,15 +263,15 @@ func (p *Pool) followModels(ctx context.Context) error {
 	}
 }
 
-// notify tells who waits for a worker. The lock is held.
+// notify wakes the parts and callers that wait for a worker. The lock is held.
 func (p *Pool) notify() {
 	p.serveWaitingParts()
 	close(p.changed)
 	p.changed = make(chan struct{})
 }
 
-// offer says that the node classes on offer are others. The lock is held.
-func (p *Pool) offer() {
+// invalidateClasses invalidates the cached node classes and model names. The lock is held.
+func (p *Pool) invalidateClasses() {
 	p.info, p.offers = nil, nil
 	close(p.stale)
 	p.stale = make(chan struct{})
@@ -289,8 +284,8 @@ func (p *Pool) Changed() <-chan struct{} {
 	return p.changed
 }
 
-// alive are the workers that answer, by name. The lock is held.
-func (p *Pool) alive() (out []*worker) {
+// liveWorkersLocked returns the connected workers, sorted by name. The lock is held.
+func (p *Pool) liveWorkersLocked() (out []*worker) {
 	for _, name := range slices.Sorted(maps.Keys(p.workers)) {
 		if w := p.workers[name]; w.live {
 			out = append(out, w)
@@ -299,10 +294,11 @@ func (p *Pool) alive() (out []*worker) {
 	return out
 }
 
-func (p *Pool) living() []*worker {
+// liveWorkers is liveWorkersLocked for callers that do not hold the lock.
+func (p *Pool) liveWorkers() []*worker {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.alive()
+	return p.liveWorkersLocked()
 }
 
 // ObjectInfo implements comfy.Backend. Loaders also list the cluster's models if a
@@ -313,12 +309,12 @@ func (p *Pool) ObjectInfo() (map[string]json.RawMessage, <-chan struct{}) {
 	if p.info == nil {
 		var all []map[string]class
 		replaces := false
-		for _, w := range p.known() {
+		for _, w := range p.knownWorkersLocked() {
 			all = append(all, w.classes)
 			_, has := w.classes[p.cfg.Loader]
 			replaces = replaces || has
 		}
-		p.info = union(all)
+		p.info = mergeClasses(all)
 		delete(p.info, sendClass)
 		delete(p.info, receiveClass)
 		hideWorkerCopies(p.info)
@@ -335,7 +331,7 @@ func (p *Pool) Replacements() map[string]comfy.Replacement {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	out := map[string]comfy.Replacement{}
-	for _, w := range p.known() {
+	for _, w := range p.knownWorkersLocked() {
 		for old := range w.renamed {
 			if by, ok := w.replacement(old); ok && out[old].Class == "" {
 				out[old] = by
@@ -345,7 +341,7 @@ func (p *Pool) Replacements() map[string]comfy.Replacement {
 	return out
 }
 
-// replacement is what a worker takes a class for that it has no more. The lock is held.
+// replacement returns the successor of a removed class, and whether the worker has it. The lock is held.
 func (w *worker) replacement(old string) (comfy.Replacement, bool) {
 	if all := w.renamed[old]; len(all) > 0 {
 		_, there := w.classes[all[0].Class]
@@ -354,15 +350,15 @@ func (w *worker) replacement(old string) (comfy.Replacement, bool) {
 	return comfy.Replacement{}, false
 }
 
-// WorkerState is what is known of a registered worker.
+// WorkerState describes a registered worker.
 type WorkerState struct {
 	Registration
 	Live     bool
 	Problem  string // why it is not live, or why its node pack cannot use the cluster
 	Version  string // of ComfyUI
 	Classes  int
-	Busy     bool // runs a prompt of ours
-	Queued   int  // prompts of others in its own queue
+	Busy     bool // runs a prompt of this pool
+	Queued   int  // prompts of other clients in its own queue
 	Prompts  int64
 	Lost     int64 // prompts that it lost
 	Replaces bool  // has the node that loads a model of the cluster, and is connected
@@ -371,7 +367,7 @@ type WorkerState struct {
 	Differences []string
 }
 
-// State is all workers by name.
+// State returns all workers, sorted by name.
 func (p *Pool) State() (out []WorkerState) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -24,9 +24,9 @@ func TestReplacedLoaderGetsThePrecision(t *testing.T) {
 			t.Fatal(err)
 		}
 		w := &worker{classes: classes}
-		model := offered{Model: Model{File: "flux.safetensors", Deployment: c.deployment}}
+		model := offeredModel{Model: Model{File: "flux.safetensors", Deployment: c.deployment}}
 		l, _ := loaderOf(unetLoader)
-		in, _ := p.loaderInputs(p.ourLoader(w), model, l, objectOf(field("weight_dtype", quote(c.weights))))
+		in, _ := p.loaderInputs(p.packLoaderOf(w), model, l, objectOf(field("weight_dtype", quote(c.weights))))
 		if got := in.Text(precisionInput) + "|" + in.Text(kernelsInput); in == nil || got != c.want {
 			t.Errorf("%s: got %s, want %q", c.name, in.JSON(), c.want)
 		}

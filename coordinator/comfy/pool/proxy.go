@@ -24,12 +24,12 @@ func (p *Pool) HasFile(f comfy.FileRef) bool {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return slices.ContainsFunc(p.known(), func(w *worker) bool { return w.lists(f) })
+	return slices.ContainsFunc(p.knownWorkersLocked(), func(w *worker) bool { return w.lists(f) })
 }
 
-func drop(resp *http.Response) {
+func closeBody(resp *http.Response) {
 	if resp != nil {
-		_ = resp.Body.Close() //nolint:errcheck // nobody reads it
+		_ = resp.Body.Close() //nolint:errcheck // the body is not needed
 	}
 }
 
@@ -44,12 +44,11 @@ func (p *Pool) Upload(ctx context.Context, u *comfy.Upload) (comfy.FileRef, erro
 	return p.store.keep(ctx, u)
 }
 
-// Get implements comfy.Backend. Lists of several workers are one list, each element
-// once.
+// Get implements comfy.Backend. It merges the lists of several workers, without duplicates.
 func (p *Pool) Get(ctx context.Context, path string, q url.Values) (*http.Response, error) {
-	workers := p.living()
+	workers := p.liveWorkers()
 	if len(workers) == 0 {
-		if kept := p.memory.page(path, q); kept != nil {
+		if kept := p.cache.loadPage(path, q); kept != nil {
 			return kept, nil
 		}
 		return nil, &comfy.NoWorkerError{}
@@ -58,11 +57,11 @@ func (p *Pool) Get(ctx context.Context, path string, q url.Values) (*http.Respon
 	if err != nil {
 		return nil, err
 	}
-	return p.memory.keep(path, q, resp)
+	return p.cache.storePage(path, q, resp)
 }
 
 func (p *Pool) proxyTo(ctx context.Context, workers []*worker, path string, q url.Values) (*http.Response, error) {
-	if !lists(path) {
+	if !isListRoute(path) {
 		return p.firstSuccess(ctx, workers, path, q)
 	}
 	answers := make([][]json.RawMessage, len(workers))
@@ -72,7 +71,7 @@ func (p *Pool) proxyTo(ctx context.Context, workers []*worker, path string, q ur
 		g.Go(func() error {
 			gctx, cancel := context.WithTimeout(gctx, callTimeout)
 			defer cancel()
-			raw, err := w.api.read(gctx, http.MethodGet, path, q, nil, maxAnswerBytes)
+			raw, err := w.api.read(gctx, http.MethodGet, path, q, nil, maxResponseBytes)
 			if err == nil {
 				answers[i], _ = asList(raw)
 			}
@@ -89,27 +88,27 @@ func (p *Pool) proxyTo(ctx context.Context, workers []*worker, path string, q ur
 			all = []json.RawMessage{}
 		}
 		for _, v := range list {
-			if k := canonical(v); !seen[k] {
+			if k := canonicalJSON(v); !seen[k] {
 				seen[k] = true
 				all = append(all, v)
 			}
 		}
 	}
-	if all == nil { // no lists after all
+	if all == nil { // no worker returned a list
 		return p.firstSuccess(ctx, workers, path, q)
 	}
 	raw, err := json.Marshal(all)
 	if err != nil {
 		return nil, err
 	}
-	return answer(http.StatusOK, "application/json; charset=utf-8", raw), nil
+	return newResponse(http.StatusOK, "application/json; charset=utf-8", raw), nil
 }
 
-func lists(path string) bool {
+func isListRoute(path string) bool {
 	return path == "/embeddings" || path == "/models" || strings.HasPrefix(path, "/models/") || path == "/extensions"
 }
 
-// firstSuccess is the first good answer, or the last bad one.
+// firstSuccess returns the first successful response of a worker, or else the last error response.
 func (p *Pool) firstSuccess(ctx context.Context, workers []*worker, path string, q url.Values) (*http.Response, error) {
 	var last *http.Response
 	var failed error
@@ -119,7 +118,7 @@ func (p *Pool) firstSuccess(ctx context.Context, workers []*worker, path string,
 			failed = err
 			continue
 		}
-		drop(last)
+		closeBody(last)
 		last = resp
 		if resp.StatusCode < http.StatusBadRequest {
 			return resp, nil
@@ -142,9 +141,9 @@ func (p *Pool) Free(ctx context.Context, body json.RawMessage) error {
 	if p.cfg.Free != nil { // there may be no worker, or none whose node pack passes it on
 		g.Go(func() error { return p.cfg.Free(ctx, isSet("unload_models"), isSet("free_memory")) })
 	}
-	for _, w := range p.living() {
+	for _, w := range p.liveWorkers() {
 		g.Go(func() error {
-			err := w.within(ctx, func(ctx context.Context) error {
+			err := w.withCallTimeout(ctx, func(ctx context.Context) error {
 				_, err := w.api.read(ctx, http.MethodPost, "/free", nil, body, maxErrorBytes)
 				return err
 			})
@@ -163,9 +162,9 @@ func (p *Pool) Free(ctx context.Context, body json.RawMessage) error {
 	return g.Wait()
 }
 
-// offline is the flag that keeps ComfyUI's page from calling out. The others may hold
-// paths and secrets.
-const offline = "--disable-api-nodes"
+// offlineFlag keeps ComfyUI's page from contacting outside services. Stats reports no other flag, because flags may
+// contain paths and secrets.
+const offlineFlag = "--disable-api-nodes"
 
 // Stats implements comfy.Backend: the versions of the first worker, the memory of
 // all, and their devices under the workers' names.
@@ -173,13 +172,13 @@ func (p *Pool) Stats() comfy.SystemStats {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	out := comfy.SystemStats{System: comfy.SystemInfo{Argv: []string{}}, Devices: []comfy.DeviceStats{}}
-	for i, w := range p.known() {
+	for i, w := range p.knownWorkersLocked() {
 		ram, free := out.System.RAMTotal, out.System.RAMFree
 		if i == 0 {
 			out.System = w.stats.System
 			out.System.Argv = []string{}
-			if slices.Contains(w.stats.System.Argv, offline) { // the page, which is this worker's, looks for it
-				out.System.Argv = []string{offline}
+			if slices.Contains(w.stats.System.Argv, offlineFlag) { // the page comes from this worker, and checks the flag
+				out.System.Argv = []string{offlineFlag}
 			}
 		}
 		out.System.RAMTotal, out.System.RAMFree = ram+w.stats.System.RAMTotal, free+w.stats.System.RAMFree
@@ -195,7 +194,7 @@ func (p *Pool) Stats() comfy.SystemStats {
 func (w *worker) tryView(ctx context.Context, f file, v comfy.View) *http.Response {
 	resp, err := w.api.viewRange(ctx, f, v)
 	if err != nil || resp.StatusCode >= http.StatusBadRequest {
-		drop(resp)
+		closeBody(resp)
 		return nil
 	}
 	return resp

@@ -12,8 +12,8 @@ import (
 	"sync"
 )
 
-// refusedNodes are the classes that the node pack refuses for a MODEL of the cluster,
-// with what they do; * stands for any end. What is not in it is found out by running.
+// refusedNodes lists the classes that the node pack refuses for a MODEL of the cluster, each with its reason. A
+// trailing * matches any suffix. Other unsupported classes are detected when the prompt runs.
 //
 //go:embed refused.json
 var refusedNodes []byte
@@ -32,13 +32,13 @@ var refusals = sync.OnceValue(func() (out refusalLists) {
 	return out
 })
 
-// refusalOf returns what a class does that a cluster without recorded models cannot, or "".
+// refusalOf returns why a cluster without recorded models cannot run a class, or "".
 func refusalOf(class string) string {
 	return cmp.Or(findClass(refusals().Always, class), findClass(refusals().Unrecorded, class))
 }
 
 // refuses reports whether the worker's node pack refuses a class on this cluster.
-func (v *view) refuses(class string) bool {
+func (v *promptView) refuses(class string) bool {
 	if v.runsRecorded {
 		return findClass(refusals().Always, class) != ""
 	}
@@ -57,13 +57,13 @@ func findClass(all map[string]string, class string) string {
 	return ""
 }
 
-// carries tells the types of outputs by which a change of a model reaches its sampler.
-func carries(kind string) bool {
+// carriesPatches reports whether an output of this type can carry a model patch to a sampler.
+func carriesPatches(kind string) bool {
 	return slices.Contains([]string{"MODEL", "GUIDER", "CONDITIONING", "CLIP", "HOOKS", "*", ""}, kind)
 }
 
-// output is the type of a class's output, "" where it is not known.
-func (w *worker) output(class string, slot int) string {
+// outputType returns the type of a class's output, or "" if it is unknown.
+func (w *worker) outputType(class string, slot int) string {
 	types := w.classes[class].outputs
 	if _, ok := loaderOf(class); ok {
 		types = []string{"MODEL", "CLIP", "VAE"}
@@ -76,92 +76,92 @@ func (w *worker) output(class string, slot int) string {
 
 // edge is a link, seen from one of its ends.
 type edge struct {
-	node string // at the other
+	node string // at the other end
 	kind string // of the output
 	slot int
 }
 
-// view is a prompt as one worker would run it, its links read once.
-type view struct {
+// promptView is a prompt as one worker would run it, with an index of its links.
+type promptView struct {
 	worker       *worker
 	graph        graph
-	ours         *ourLoader
+	packLoader   *packLoader
 	runsRecorded bool // the worker and the cluster run recorded models
-	how          replacing
-	to           map[string][]edge // who takes a node's outputs
-	from         map[string][]edge // whose outputs a node takes
-	fed          map[string]string // by node: the class that is refused at it or above it
-	meets        map[string]string // by node: the same of all that get its MODEL
+	mode         replaceMode
+	outgoing     map[string][]edge // by node: the links from its outputs
+	incoming     map[string][]edge // by node: the links to its inputs
+	upstream     map[string]string // cache of refusedUpstream: a refused class at or before the node
+	downstream   map[string]string // cache of refusedDownstream: the same for all nodes that receive its MODEL
 }
 
-func (p *Pool) view(w *worker, g graph) *view {
-	v := &view{worker: w, graph: g, ours: p.ourLoader(w), runsRecorded: p.canRecord(w), to: map[string][]edge{}, from: map[string][]edge{}, fed: map[string]string{}, meets: map[string]string{}}
+func (p *Pool) newPromptView(w *worker, g graph) *promptView {
+	v := &promptView{worker: w, graph: g, packLoader: p.packLoaderOf(w), runsRecorded: p.canRecord(w), outgoing: map[string][]edge{}, incoming: map[string][]edge{}, upstream: map[string]string{}, downstream: map[string]string{}}
 	for _, id := range g.ids {
 		for _, m := range g.nodes[id].inputs.Members() {
-			if from, slot, ok := link(m.Value); ok {
-				kind := w.output(g.nodes[from].class, slot)
-				v.to[from] = append(v.to[from], edge{id, kind, slot})
-				v.from[id] = append(v.from[id], edge{from, kind, slot})
+			if from, slot, ok := parseLink(m.Value); ok {
+				kind := w.outputType(g.nodes[from].class, slot)
+				v.outgoing[from] = append(v.outgoing[from], edge{id, kind, slot})
+				v.incoming[id] = append(v.incoming[id], edge{from, kind, slot})
 			}
 		}
 	}
 	return v
 }
 
-// slots are the outputs of a node that others use.
-func (v *view) slots(id string) (out []int) {
-	for _, e := range v.to[id] {
+// usedSlots returns the connected outputs of a node.
+func (v *promptView) usedSlots(id string) (out []int) {
+	for _, e := range v.outgoing[id] {
 		out = append(out, e.slot)
 	}
 	return out
 }
 
 // usesParts reports whether a loader's CLIP or VAE is connected.
-func (v *view) usesParts(id string) bool {
-	return slices.ContainsFunc(v.to[id], func(e edge) bool { return e.slot != 0 })
+func (v *promptView) usesParts(id string) bool {
+	return slices.ContainsFunc(v.outgoing[id], func(e edge) bool { return e.slot != 0 })
 }
 
-// refused is the class of a node that keeps the model of a loader from running on the
-// cluster, or "": one that gets the MODEL, or that changes what those get beside it.
-func (v *view) refused(id string) string { return v.below(id, 0) }
+// refusedClass returns the class of a node that keeps a loader's model from running on the cluster, or "". Such a node
+// receives the MODEL, or changes another input of a node that does.
+func (v *promptView) refusedClass(id string) string { return v.refusedDownstream(id, 0) }
 
-// maxLinkDepth is how long a chain of links may be; longer ones have no output that is run.
+// maxLinkDepth limits the search along links. The output of a longer chain never runs.
 const maxLinkDepth = 10_000
 
-func (v *view) below(id string, depth int) string {
-	if class, ok := v.meets[id]; ok || depth > maxLinkDepth {
+func (v *promptView) refusedDownstream(id string, depth int) string {
+	if class, ok := v.downstream[id]; ok || depth > maxLinkDepth {
 		return class
 	}
-	v.meets[id] = "" // of a cycle
-	for _, e := range v.to[id] {
+	v.downstream[id] = "" // ends the recursion in a cycle
+	for _, e := range v.outgoing[id] {
 		if e.kind != "MODEL" && e.kind != "GUIDER" && e.kind != "*" && e.kind != "" {
 			continue
 		}
-		if class := cmp.Or(v.above(e.node, 0), v.below(e.node, depth+1)); class != "" {
-			v.meets[id] = class
+		if class := cmp.Or(v.refusedUpstream(e.node, 0), v.refusedDownstream(e.node, depth+1)); class != "" {
+			v.downstream[id] = class
 			break
 		}
 	}
-	return v.meets[id]
+	return v.downstream[id]
 }
 
-func (v *view) above(id string, depth int) string {
-	if class, ok := v.fed[id]; ok || depth > maxLinkDepth {
+func (v *promptView) refusedUpstream(id string, depth int) string {
+	if class, ok := v.upstream[id]; ok || depth > maxLinkDepth {
 		return class
 	}
-	v.fed[id] = "" // of a cycle
+	v.upstream[id] = "" // ends the recursion in a cycle
 	if class := v.graph.nodes[id].class; v.refuses(class) {
-		v.fed[id] = class
+		v.upstream[id] = class
 		return class
 	}
-	for _, e := range v.from[id] {
-		if !carries(e.kind) {
+	for _, e := range v.incoming[id] {
+		if !carriesPatches(e.kind) {
 			continue
 		}
-		if class := v.above(e.node, depth+1); class != "" {
-			v.fed[id] = class
+		if class := v.refusedUpstream(e.node, depth+1); class != "" {
+			v.upstream[id] = class
 			break
 		}
 	}
-	return v.fed[id]
+	return v.upstream[id]
 }

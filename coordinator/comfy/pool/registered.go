@@ -66,11 +66,11 @@ func listRegistrations(workers map[string]*pb.ComfyWorkerRecord, nodes map[strin
 	return all
 }
 
-// Together follows all that each of them does, as Config.Workers.
+// Together merges several sources of registrations into one Config.Workers.
 func Together(all ...func(ctx context.Context, fn func([]Registration)) error) func(ctx context.Context, fn func([]Registration)) error {
 	return func(ctx context.Context, fn func([]Registration)) error {
 		g, gctx := errgroup.WithContext(ctx)
-		var mu sync.Mutex // guards lists, and fn from two calls at once
+		var mu sync.Mutex // guards lists, and serialises the calls of fn
 		lists := make([][]Registration, len(all))
 		for i, follow := range all {
 			g.Go(func() error {
@@ -104,7 +104,7 @@ func Probe(ctx context.Context, url string) (version string, err error) {
 	return stats.System.ComfyUIVersion, nil
 }
 
-// Prompts is how many prompts the ComfyUI at a URL of ParseURL's form has.
+// Prompts returns the number of running and pending prompts of the ComfyUI at a URL of ParseURL's form.
 func Prompts(ctx context.Context, url string) (int, error) {
 	t := newTransport()
 	defer t.CloseIdleConnections()
@@ -114,7 +114,7 @@ func Prompts(ctx context.Context, url string) (int, error) {
 	return len(q.running) + len(q.pending), err
 }
 
-// Proto is the state as an operator's command is told it.
+// Proto returns the state as a message of the control API.
 func (s WorkerState) Proto() *pb.ComfyWorker {
 	out := &pb.ComfyWorker{
 		Record: &pb.ComfyWorkerRecord{Name: s.Name, Url: s.URL}, Live: s.Live, Problem: s.Problem, Version: s.Version, Classes: uint32(s.Classes),

@@ -14,11 +14,11 @@ import (
 	"github.com/distorch/distorch/internal/kernels"
 )
 
-// demand is a prompt whose graph is read when it is needed.
+// demand is a prompt whose graph is parsed lazily.
 type demand struct {
 	*comfy.Prompt
 	graph *graph // empty if it cannot be read
-	views map[*worker]*view
+	views map[*worker]*promptView
 	node  string // the one node of the graph that is asked about; empty: all nodes
 }
 
@@ -29,43 +29,44 @@ func (d *demand) parsed() *graph {
 		if err != nil {
 			g = graph{}
 		}
-		d.graph, d.views = &g, map[*worker]*view{}
+		d.graph, d.views = &g, map[*worker]*promptView{}
 	}
 	return d.graph
 }
 
-func (d *demand) view(p *Pool, w *worker) *view {
+func (d *demand) view(p *Pool, w *worker) *promptView {
 	if g := d.parsed(); d.views[w] == nil {
-		d.views[w] = p.view(w, *g)
+		d.views[w] = p.newPromptView(w, *g)
 	}
 	return d.views[w]
 }
 
-// replacing is how loaders are replaced: at first as they say, then by what came of it.
-type replacing int
+// replaceMode selects how loaders are replaced. A run starts with the first mode, and falls back to the later ones.
+// Checkpoints store the numbers.
+type replaceMode int
 
 const (
-	asSaid   replacing = iota
-	unplaced           // without what they say of the placement
-	none               // not at all
+	replaceWithPlacement    replaceMode = iota
+	replaceWithoutPlacement             // ignore the loaders' placement settings
+	replaceNothing                      // keep the client's loaders
 )
 
-// after is the error of an earlier attempt that this one answers.
-func (how replacing) after() error {
-	if how == none {
+// trigger returns the error that makes a run fall back to this mode.
+func (how replaceMode) trigger() error {
+	if how == replaceNothing {
 		return errRefused
 	}
 	return errUnplaced
 }
 
-// place is where a loader's model runs.
-type place struct {
-	own    bool    // the worker has the file, and the class or that which it is made of
-	class  string  // of the two, as which it loads it
-	ours   string  // a loader of recorded models that replaces the whole node; empty: the diffusion model's loader
-	inputs *object // of our loader in its place; nil: it is not replaced
-	said   bool    // they have what the loader says of the placement
-	why    string  // it is not, though the cluster has the model
+// loaderPlacement records where a loader's model runs.
+type loaderPlacement struct {
+	hasOwnFile   bool    // the worker has the file, and the loader's class or its stock class
+	class        string  // the one of these two classes that the worker uses
+	packClass    string  // a loader of recorded models that replaces the whole node; empty: the diffusion model's loader
+	inputs       *object // of the node pack's loader; nil if the loader is not replaced
+	hasPlacement bool    // inputs include the client's placement settings
+	reason       string  // why the loader is not replaced although the cluster has the model
 }
 
 // isLoader reports whether nodes of a class can be replaced.
@@ -75,8 +76,8 @@ func isLoader(class string) bool {
 	return isModel || isPart
 }
 
-// placed decides where the models of a loader run. The lock is held.
-func (p *Pool) placed(v *view, id string) place {
+// placeLoader decides where the models of a loader run. The lock is held.
+func (p *Pool) placeLoader(v *promptView, id string) loaderPlacement {
 	class := v.graph.nodes[id].class
 	l, isPart := partLoaderOf(class)
 	if _, isModel := loaderOf(class); !isModel {
@@ -92,80 +93,79 @@ func (p *Pool) placed(v *view, id string) place {
 }
 
 // placeModel decides where the diffusion model of a loader runs. The lock is held.
-func (p *Pool) placeModel(v *view, id string) (out place) {
+func (p *Pool) placeModel(v *promptView, id string) (out loaderPlacement) {
 	w, n := v.worker, v.graph.nodes[id]
 	l, _ := loaderOf(n.class)
 	value := n.inputs.Text(l.input)
-	file := "" // of the worker's
+	file := "" // on the worker
 	for _, class := range []string{n.class, l.base} {
 		if c, there := w.classes[class]; there {
 			in := c.inputs[l.input]
 			listed := false
-			if file, listed = in.spelt(value); listed {
+			if file, listed = in.findOption(value); listed {
 				file = l.folder() + "/" + file
 			}
-			out.class, out.own = class, listed || in.options == nil
+			out.class, out.hasOwnFile = class, listed || in.options == nil
 			break
 		}
 	}
 	model, ok := p.resolveModel(w, l, value)
-	if !ok || v.how == none {
+	if !ok || v.mode == replaceNothing {
 		return out
 	}
-	if v.how == unplaced {
-		l.kind = ""
+	if v.mode == replaceWithoutPlacement {
+		l.suffix = ""
 	}
-	inputs, said := p.loaderInputs(v.ours, model, l, n.inputs)
+	inputs, said := p.loaderInputs(v.packLoader, model, l, n.inputs)
 	if inputs == nil {
 		return out
 	}
-	if class := v.refused(id); class != "" {
-		out.why = fmt.Sprintf("the cluster has it, but %s %s, which only a worker with the file does: remove that node, or copy the file to a worker", class, refusalOf(class))
+	if class := v.refusedClass(id); class != "" {
+		out.reason = fmt.Sprintf("the cluster has it, but %s %s, which only a worker with the file does: remove that node, or copy the file to a worker", class, refusalOf(class))
 		return out
 	}
-	if !out.own && v.usesParts(id) {
-		out.why = "the cluster runs its MODEL, and CLIP and VAE need the file on a worker"
+	if !out.hasOwnFile && v.usesParts(id) {
+		out.reason = "the cluster runs its MODEL, and CLIP and VAE need the file on a worker"
 		return out
 	}
-	if file != "" && v.ours.compares {
+	if file != "" && v.packLoader.canCompare {
 		inputs.Set(insteadInput, quote(file))
 	}
-	out.inputs, out.said = inputs, said
+	out.inputs, out.hasPlacement = inputs, said
 	return out
 }
 
-// replaced is the prompt with our loader in the place of those whose model the
-// cluster has. A loader that gives CLIP or VAE as well stays for those, and the
-// MODEL comes from a node beside it. Files are spelt as the worker lists them.
-func (p *Pool) replaced(w *worker, g graph, how replacing) (graph, aliases) {
+// replaceLoaders returns the prompt with the node pack's loader for each model that the cluster has. A loader whose CLIP or
+// VAE is used stays for these outputs, and an added node supplies the MODEL. File names get the worker's spelling.
+func (p *Pool) replaceLoaders(w *worker, g graph, how replaceMode) (graph, aliases) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	out, v := g.copied(), p.view(w, g)
-	v.how = how
-	a := aliases{added: map[string]string{}, classes: map[string]string{}, own: true}
+	out, v := g.clone(), p.newPromptView(w, g)
+	v.mode = how
+	a := aliases{added: map[string]string{}, classes: map[string]string{}, hasOwnFiles: true}
 	beside := map[string]string{} // by the loader that stays for CLIP and VAE
 	for _, id := range g.ids {
 		n := g.nodes[id]
 		if !isLoader(n.class) {
-			w.spell(out.nodes[id])
+			w.matchSlashes(out.nodes[id])
 			continue
 		}
-		at, slots := p.placed(v, id), v.slots(id)
-		ours := node{class: cmp.Or(at.ours, p.cfg.Loader), inputs: at.inputs}
+		at, slots := p.placeLoader(v, id), v.usedSlots(id)
+		ours := node{class: cmp.Or(at.packClass, p.cfg.Loader), inputs: at.inputs}
 		if at.inputs != nil {
 			a.classes[id] = n.class
-			a.ours, a.own, a.said = true, a.own && at.own, a.said || at.said
-			if at.ours != "" || !v.usesParts(id) {
-				ours.rest = n.rest
+			a.usesPackLoader, a.hasOwnFiles, a.hasPlacement = true, a.hasOwnFiles && at.hasOwnFile, a.hasPlacement || at.hasPlacement
+			if at.packClass != "" || !v.usesParts(id) {
+				ours.original = n.original
 				out.nodes[id] = ours
 				continue
 			}
 		}
-		if at.own && at.class != n.class {
+		if at.hasOwnFile && at.class != n.class {
 			a.classes[id] = n.class
-			out.nodes[id] = w.plain(n, at.class)
+			out.nodes[id] = w.toStockLoader(n, at.class)
 		}
-		w.spell(out.nodes[id])
+		w.matchSlashes(out.nodes[id])
 		if at.inputs != nil && slices.Contains(slots, 0) {
 			name := id + "_distorch"
 			for _, taken := out.nodes[name]; taken; _, taken = out.nodes[name] {
@@ -180,37 +180,37 @@ func (p *Pool) replaced(w *worker, g graph, how replacing) (graph, aliases) {
 	return out, a
 }
 
-// plain is a loader as the class that it is made of, which has fewer inputs.
-func (w *worker) plain(n node, class string) node {
+// toStockLoader converts a loader to its stock class, which has fewer inputs.
+func (w *worker) toStockLoader(n node, class string) node {
 	known := w.classes[class].inputs
 	n.class = class
 	n.inputs = n.inputs.Filter(func(name string) bool { _, ok := known[name]; return ok })
 	return n
 }
 
-// relink makes what took slot 0 of a node take it from the one beside it.
+// relink moves the links from slot 0 of each loader to the node that was added for it.
 func (g graph) relink(beside map[string]string) {
 	if len(beside) == 0 {
 		return
 	}
 	for _, n := range g.nodes {
 		for _, m := range n.inputs.Members() {
-			if source, slot, ok := link(m.Value); ok && slot == 0 && beside[source] != "" {
+			if source, slot, ok := parseLink(m.Value); ok && slot == 0 && beside[source] != "" {
 				n.inputs.Set(m.Name, json.RawMessage("["+string(quote(beside[source]))+",0]"))
 			}
 		}
 	}
 }
 
-// spelt is the option that a value is, whichever way its slashes lean.
-func (in input) spelt(value string) (string, bool) {
+// findOption returns the menu entry that equals a value, with either kind of slash.
+func (in input) findOption(value string) (string, bool) {
 	if in.options["s"+value] {
 		return value, true
 	}
 	if !strings.ContainsAny(value, `/\`) {
 		return "", false
 	}
-	for _, other := range []string{slashed(value), strings.ReplaceAll(value, "/", `\`)} {
+	for _, other := range []string{withSlashes(value), strings.ReplaceAll(value, "/", `\`)} {
 		if in.options["s"+other] {
 			return other, true
 		}
@@ -218,53 +218,53 @@ func (in input) spelt(value string) (string, bool) {
 	return "", false
 }
 
-// spell writes the choices of a node as the worker lists them.
-func (w *worker) spell(n node) {
+// matchSlashes rewrites a node's menu values with the worker's slashes.
+func (w *worker) matchSlashes(n node) {
 	c := w.classes[n.class]
 	for _, m := range n.inputs.Members() {
 		value, ok := asText(m.Value)
 		if !ok || !strings.ContainsAny(value, `/\`) {
 			continue
 		}
-		if other, ok := c.inputs[m.Name].spelt(value); ok && other != value {
+		if other, ok := c.inputs[m.Name].findOption(value); ok && other != value {
 			n.inputs.Set(m.Name, quote(other))
 		}
 	}
 }
 
-// Inputs of our loader that are not left at their defaults.
+// The inputs of the node pack's loader that the pool sets.
 const (
 	modelInput      = "model" // a model's or a deployment's name
 	virtualInput    = "virtual_vram_gb"
 	allocationInput = "allocation"
 	precisionInput  = "precision"
 	kernelsInput    = "kernels"
-	insteadInput    = "instead_of" // a file of the worker: another content is refused
+	insteadInput    = "instead_of" // the worker's file; a model with other content is refused
 )
 
-// ourLoader is our loader as a worker's version of it describes it.
-type ourLoader struct {
+// packLoaderOf describes a worker's version of the node pack's loader.
+type packLoader struct {
 	inputs       object   // at their defaults
 	models       []string // that it lists
 	hasPrecision bool     // it has the inputs precision and kernels, which earlier releases lack
-	compares     bool     // the model's content with a file's
+	canCompare   bool     // it can compare the model's content with a worker's file
 }
 
-// ourLoader is nil where the worker has none.
-func (p *Pool) ourLoader(w *worker) *ourLoader {
+// packLoaderOf returns the worker's version of the node pack's loader, or nil if it has none.
+func (p *Pool) packLoaderOf(w *worker) *packLoader {
 	c, ok := w.classes[p.cfg.Loader]
 	if !ok {
 		return nil
 	}
 	info, _ := asObject(c.raw)
-	out := &ourLoader{}
+	out := &packLoader{}
 	_, out.hasPrecision = c.inputs[precisionInput]
 	raw, _ := info.Get("input")
 	groups, _ := asObject(raw)
 	raw, _ = groups.Get("hidden")
 	hidden, _ := asObject(raw)
-	_, out.compares = hidden.Get(insteadInput)
-	eachInput(info, func(group, name string, spec json.RawMessage) json.RawMessage {
+	_, out.canCompare = hidden.Get(insteadInput)
+	mapInputs(info, func(group, name string, spec json.RawMessage) json.RawMessage {
 		choices, options := choicesOf(spec)
 		switch value, ok := options.Get("default"); {
 		case name == modelInput:
@@ -284,15 +284,14 @@ func (p *Pool) ourLoader(w *worker) *ourLoader {
 	return out
 }
 
-// loaderInputs are the inputs of our loader for a model, with what the client's loader
-// says of the placement: a deployment has its own. They are nil for a worker whose
-// loader lists neither the model nor its deployment: it is connected to another
-// cluster, or none.
-func (p *Pool) loaderInputs(ours *ourLoader, model offered, l loader, given *object) (out *object, said bool) {
+// loaderInputs returns the inputs of the node pack's loader for a model, and whether they include the client's
+// placement settings. An existing deployment keeps its own placement. The inputs are nil if the loader lists neither
+// the model nor its deployment, because the worker is not connected to this cluster.
+func (p *Pool) loaderInputs(ours *packLoader, model offeredModel, l loader, given *object) (out *object, said bool) {
 	if ours == nil {
 		return nil, false
 	}
-	chosen, deployed := p.choose(ours.models, model)
+	chosen, deployed := p.chooseMenuEntry(ours.models, model)
 	if chosen == "" {
 		return nil, false
 	}
@@ -301,7 +300,7 @@ func (p *Pool) loaderInputs(ours *ourLoader, model offered, l loader, given *obj
 	}
 	allocation, virtual := "", 0.0
 	if !deployed {
-		allocation, virtual = l.settings(given)
+		allocation, virtual = l.placementSettings(given)
 	}
 	out = ours.inputs.Clone()
 	for _, m := range out.Members() {
@@ -309,7 +308,7 @@ func (p *Pool) loaderInputs(ours *ourLoader, model offered, l loader, given *obj
 		case m.Name == modelInput:
 			out.Set(m.Name, quote(chosen))
 		case m.Name == virtualInput && virtual > 0:
-			out.Set(m.Name, quoted(virtual))
+			out.Set(m.Name, toJSON(virtual))
 		case m.Name == allocationInput && allocation != "":
 			out.Set(m.Name, quote(allocation))
 		}
@@ -320,8 +319,8 @@ func (p *Pool) loaderInputs(ours *ourLoader, model offered, l loader, given *obj
 	return out, allocation != "" || virtual > 0
 }
 
-// precisionInputs returns the inputs of our loader that choose its kernels. A client's loader that
-// asks for fp8 products gets them on the GPUs that have them.
+// precisionInputs returns the inputs of the node pack's loader that choose its kernels. A client's loader that asks
+// for fp8 products gets them on the GPUs that have them.
 func (p *Pool) precisionInputs(given *object) (out []member) {
 	if p.cfg.Precision != "" && p.cfg.Precision != string(kernels.Exact) {
 		out = append(out, field(precisionInput, quote(p.cfg.Precision)))
@@ -332,9 +331,9 @@ func (p *Pool) precisionInputs(given *object) (out []member) {
 	return out
 }
 
-// choose finds the entry of our loader's list that is a model's deployment, else the
-// model: by its name, or by its id where others have the name.
-func (p *Pool) choose(choices []string, model offered) (chosen string, deployed bool) {
+// chooseMenuEntry returns the entry of the pack loader's menu for a model's deployment, or else for the model. It returns the
+// model's id if the name is ambiguous.
+func (p *Pool) chooseMenuEntry(choices []string, model offeredModel) (chosen string, deployed bool) {
 	alike := 0
 	for _, m := range p.models {
 		if baseName(m.File) == baseName(model.File) {
@@ -356,17 +355,17 @@ func (p *Pool) choose(choices []string, model offered) (chosen string, deployed 
 	return chosen, false
 }
 
-// offerModels lists the cluster's models in the loaders that are replaced, and the
-// loaders that it stands in for. The lock is held.
+// offerModels adds the cluster's models to the menus of replaceable loaders, and adds the loaders that the cluster
+// emulates. The lock is held.
 func (p *Pool) offerModels() {
 	names := map[bool][]json.RawMessage{} // by whether it is a GGUF
-	for _, m := range p.cluster() {
+	for _, m := range p.offeredModels() {
 		gguf := strings.HasSuffix(strings.ToLower(m.File), ".gguf")
 		names[gguf] = append(names[gguf], quote(m.name))
 	}
 	for _, base := range []string{unetLoader, ggufLoader, ggufAdvanced, checkpointLoader, partsLoader} {
 		gguf := base == ggufLoader || base == ggufAdvanced
-		for _, kind := range []string{"", onDevice, spread, spreadGGUF} {
+		for _, kind := range []string{"", suffixMultiGPU, suffixDisTorch2, suffixDisTorch} {
 			class := base + kind
 			l, ok := loaderOf(class)
 			if !ok {
@@ -375,15 +374,15 @@ func (p *Pool) offerModels() {
 			raw, there := p.info[class]
 			switch {
 			case there && l.base != checkpointLoader:
-				p.info[class] = withMore(raw, func(_, name string) []json.RawMessage {
+				p.info[class] = withExtraChoices(raw, func(_, name string) []json.RawMessage {
 					if name != l.input {
 						return nil
 					}
 					return names[gguf]
 				})
-			case there || kind == spreadGGUF && !gguf, gguf && names[true] == nil, !gguf && p.info[l.base] == nil:
+			case there || kind == suffixDisTorch && !gguf, gguf && names[true] == nil, !gguf && p.info[l.base] == nil:
 			default:
-				p.info[class] = l.described(class, names[gguf], p.info[l.base])
+				p.info[class] = l.objectInfo(class, names[gguf], p.info[l.base])
 			}
 		}
 	}

@@ -14,10 +14,10 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 )
 
-// maxMissing bounds what an error lists.
+// maxMissing limits the number of items that an error lists.
 const maxMissing = 20
 
-// missing is what a worker lacks for a prompt. The lock is held.
+// missing returns the classes, files and inputs that a worker lacks for a prompt. The lock is held.
 func (p *Pool) missing(w *worker, d *demand) (out []string) {
 	for _, c := range d.Classes {
 		if _, ok := w.classes[c]; ok || p.replacesClass(w, d, c) {
@@ -31,7 +31,7 @@ func (p *Pool) missing(w *worker, d *demand) (out []string) {
 		if len(out) >= maxMissing {
 			return out[:maxMissing]
 		}
-		if why, ok := p.takes(w, d, c); !ok {
+		if why, ok := p.acceptsChoice(w, d, c); !ok {
 			lack := c.Class + "." + c.Input + "=" + c.Value
 			if why != "" {
 				lack += " (" + why + ")"
@@ -43,8 +43,8 @@ func (p *Pool) missing(w *worker, d *demand) (out []string) {
 	return out[:min(len(out), maxMissing)]
 }
 
-// replacesClass reports whether our loader, or the class that they are made of, takes the
-// place of all nodes of a class. The lock is held.
+// replacesClass reports whether the node pack's loader or a stock class can replace every node of a class. The lock
+// is held.
 func (p *Pool) replacesClass(w *worker, d *demand, class string) bool {
 	if !isLoader(class) {
 		return false
@@ -54,56 +54,55 @@ func (p *Pool) replacesClass(w *worker, d *demand, class string) bool {
 		if v.graph.nodes[id].class != class {
 			return false
 		}
-		at := p.placed(v, id)
-		return at.inputs == nil && !at.own
+		at := p.placeLoader(v, id)
+		return at.inputs == nil && !at.hasOwnFile
 	})
 }
 
-// takes reports whether a worker can take a value: it lists it, is given the file,
-// or runs the model on the cluster. why says what is in the way of that. The lock is
-// held.
-func (p *Pool) takes(w *worker, d *demand, c comfy.Choice) (why string, ok bool) {
+// acceptsChoice reports whether a worker accepts a menu value: it lists the value, receives the file, or runs the model on
+// the cluster. why may explain a refusal. The lock is held.
+func (p *Pool) acceptsChoice(w *worker, d *demand, c comfy.Choice) (why string, ok bool) {
 	class, there := w.classes[c.Class]
 	if !there {
 		return "", true // the class itself is missing
 	}
 	in := class.inputs[c.Input]
-	if in.brings || c.File {
+	if in.isUpload || c.File {
 		return "", p.canLoad(w, c.Value)
 	}
-	if _, listed := in.spelt(c.Value); listed || in.options == nil {
+	if _, listed := in.findOption(c.Value); listed || in.options == nil {
 		return "", true
 	}
 	l, isPart := partLoaderOf(c.Class)
 	if l.input == c.Input || isPart && slices.Contains(l.files, c.Input) {
-		at := p.placed(d.view(p, w), c.Node)
-		return at.why, at.inputs != nil
+		at := p.placeLoader(d.view(p, w), c.Node)
+		return at.reason, at.inputs != nil
 	}
 	return "", false
 }
 
-// find lists the workers that can run a prompt, or the first part of a split one. The lock is held.
-func (p *Pool) find(pr *comfy.Prompt) ([]*worker, error) {
+// findWorkers lists the workers that can run a prompt, or the first part of a split one. The lock is held.
+func (p *Pool) findWorkers(pr *comfy.Prompt) ([]*worker, error) {
 	able, _, err := p.findStart(pr)
 	return able, err
 }
 
-// findWhole lists the workers that have all classes and files of a prompt. Without one, the error
-// says what the nearest worker lacks. The lock is held.
+// findWhole lists the workers that have all classes and files of a prompt. If there is none, the error lists the
+// missing items of the closest match. The lock is held.
 func (p *Pool) findWhole(pr *comfy.Prompt) (able []*worker, err error) {
-	known, d := p.known(), &demand{Prompt: pr}
-	var least []string
+	known, d := p.knownWorkersLocked(), &demand{Prompt: pr}
+	var fewest []string
 	for i, w := range known {
 		lacks := p.missing(w, d)
 		if len(lacks) == 0 {
 			able = append(able, w)
 		}
-		if i == 0 || len(lacks) < len(least) {
-			least = lacks
+		if i == 0 || len(lacks) < len(fewest) {
+			fewest = lacks
 		}
 	}
 	if len(able) == 0 {
-		return nil, &comfy.NoWorkerError{Classes: least}
+		return nil, &comfy.NoWorkerError{Classes: fewest}
 	}
 	return able, nil
 }
@@ -112,29 +111,28 @@ func (p *Pool) findWhole(pr *comfy.Prompt) (able []*worker, err error) {
 func (p *Pool) Check(pr *comfy.Prompt) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	_, err := p.find(pr)
+	_, err := p.findWorkers(pr)
 	return err
 }
 
-// free says whether a worker takes a prompt. The lock is held.
-func (w *worker) free() bool {
+// isFree reports whether a worker can take a prompt now. The lock is held.
+func (w *worker) isFree() bool {
 	return w.live && w.lease == nil && !w.closing && w.pool.adoptions[w.registration.Name] == 0
 }
 
-// Reserve implements comfy.Backend. Of the free workers that can run the prompt it
-// takes the one with the fewest prompts of others, then the one that was idle
-// longest.
+// Reserve implements comfy.Backend. Among the free workers that can run the prompt, it prefers the one with the
+// fewest prompts of other clients, and then the least recently used.
 func (p *Pool) Reserve(pr *comfy.Prompt) (comfy.Lease, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if all := p.alive(); len(all) > 0 && !slices.ContainsFunc(all, (*worker).free) {
+	if all := p.liveWorkersLocked(); len(all) > 0 && !slices.ContainsFunc(all, (*worker).isFree) {
 		return nil, comfy.ErrNoneFree
 	}
-	able, err := p.find(pr)
+	able, err := p.findWorkers(pr)
 	if err != nil {
 		return nil, err
 	}
-	able = slices.DeleteFunc(able, func(w *worker) bool { return !w.free() })
+	able = slices.DeleteFunc(able, func(w *worker) bool { return !w.isFree() })
 	if len(able) == 0 {
 		return nil, comfy.ErrBusy
 	}
@@ -152,7 +150,7 @@ func (p *Pool) newLease(w *worker, pr *comfy.Prompt) *lease {
 	w.prompts++
 	w.lease = &lease{
 		pool: p, worker: w, prompt: pr, session: w.session,
-		frames: make(chan frame, 4096), taken: make(chan struct{}, 1), done: make(chan struct{}), woken: make(chan struct{}, 1), stopping: make(chan struct{}, 1), halted: make(chan struct{}),
+		frames: make(chan frame, 4096), dequeued: make(chan struct{}, 1), done: make(chan struct{}), woken: make(chan struct{}, 1), stopping: make(chan struct{}, 1), halted: make(chan struct{}),
 	}
 	return w.lease
 }
@@ -163,20 +161,20 @@ type lease struct {
 	worker *worker
 	prompt *comfy.Prompt
 
-	frames   chan frame
-	waiting  atomic.Int64  // bytes in frames
-	taken    chan struct{} // holds a token when a frame was taken
-	done     chan struct{} // closed by Release
-	woken    chan struct{} // holds a token when the worker's connection changed
-	stopping chan struct{} // holds a token when the prompt is to be interrupted
-	halted   chan struct{} // closed by the first interrupt
+	frames      chan frame
+	queuedBytes atomic.Int64  // bytes in frames
+	dequeued    chan struct{} // holds a token when a frame was taken
+	done        chan struct{} // closed by Release
+	woken       chan struct{} // holds a token when the worker's connection changed
+	stopping    chan struct{} // holds a token when the prompt is to be interrupted
+	halted      chan struct{} // closed by the first interrupt
 
 	mu          sync.Mutex
 	id          string // of the prompt on the worker
 	interrupted bool
 	released    bool
 
-	session int // of the worker's connection that the prompt was given on
+	session int // of the worker's connection when the prompt was submitted
 }
 
 // Worker implements comfy.Lease.
@@ -190,7 +188,7 @@ func (l *lease) Interrupt() {
 		close(l.halted)
 	}
 	l.mu.Unlock()
-	token(l.stopping)
+	wakeReceiver(l.stopping)
 }
 
 // Release implements comfy.Lease.
@@ -211,22 +209,22 @@ func (l *lease) Release() {
 	p.notify()
 }
 
-func (l *lease) wake() { token(l.woken) }
+func (l *lease) wake() { wakeReceiver(l.woken) }
 
-// enqueueFrame puts a frame behind those that wait for the run, when there is room: a run
-// that copies a file takes none meanwhile. Only ctx makes it fail.
+// enqueueFrame queues a frame for the run. It blocks while the queue is full, because a run reads no frames while it
+// copies a file. It fails only if ctx ends.
 func (l *lease) enqueueFrame(ctx context.Context, f frame) error {
 	n := int64(len(f.body))
-	for l.waiting.Load() > 0 && l.waiting.Load()+n > maxFrame {
+	for l.queuedBytes.Load() > 0 && l.queuedBytes.Load()+n > maxFrame {
 		select {
-		case <-l.taken:
+		case <-l.dequeued:
 		case <-l.done:
 			return nil
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
-	l.waiting.Add(n)
+	l.queuedBytes.Add(n)
 	select {
 	case l.frames <- f:
 	case <-l.done:
@@ -236,13 +234,14 @@ func (l *lease) enqueueFrame(ctx context.Context, f frame) error {
 	return nil
 }
 
-// releaseFrame makes room for another frame.
+// releaseFrame frees a frame's space in the queue.
 func (l *lease) releaseFrame(f frame) {
-	l.waiting.Add(-int64(len(f.body)))
-	token(l.taken)
+	l.queuedBytes.Add(-int64(len(f.body)))
+	wakeReceiver(l.dequeued)
 }
 
-func token(c chan struct{}) {
+// wakeReceiver wakes the receiver of a channel with capacity 1. It never blocks.
+func wakeReceiver(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:
@@ -261,15 +260,15 @@ func (l *lease) isInterrupted() bool {
 	return l.interrupted
 }
 
-// annotated returns the file that a loader's input names, such as "sub/name.png [output]".
+// parseAnnotated returns the file that a loader's input names, such as "sub/name.png [output]".
 // The result is not valid if the input names no file.
-func annotated(value string) file {
-	f, _ := comfy.ParseFileName(value, kindInput) //nolint:errcheck // valid reports the same error
+func parseAnnotated(value string) file {
+	f, _ := comfy.ParseFileName(value, kindInput) //nolint:errcheck // Check reports the same error
 	return f
 }
 
-// annotation is the other way round.
-func annotation(f file, like string) string {
+// formatAnnotated is the inverse of parseAnnotated. It appends the type only if like has one.
+func formatAnnotated(f file, like string) string {
 	out := f.Name
 	if f.Subfolder != "" {
 		out = f.Subfolder + "/" + out
@@ -280,7 +279,7 @@ func annotation(f file, like string) string {
 	return out
 }
 
-// listedFiles are the input files that a worker's nodes offer.
+// listedFiles returns the input files that a worker's nodes offer.
 func listedFiles(classes map[string]class) map[string]bool {
 	out := map[string]bool{}
 	for _, c := range classes {

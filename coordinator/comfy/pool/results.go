@@ -363,7 +363,7 @@ func (g graph) uncached(ids []string) graph {
 	if len(ids) == 0 {
 		return g
 	}
-	g = g.copied()
+	g = g.clone()
 	for _, id := range ids {
 		if n, ok := g.nodes[id]; ok {
 			n.inputs = n.inputs.With(rerunInput, quote(rand.Text()))

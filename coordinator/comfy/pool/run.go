@@ -17,10 +17,10 @@ import (
 
 const (
 	submitTimeout = 2 * time.Minute // a worker that loads a model answers late
-	// quietPolls of silence make a run look whether its prompt is still there.
+	// quietPolls is the number of poll intervals without a frame after which a run checks for its prompt.
 	quietPolls = 5
-	// absences in a row that mean that the worker forgot the prompt.
-	absences = 2
+	// maxAbsences is the number of consecutive failed checks after which the prompt counts as lost.
+	maxAbsences = 2
 )
 
 // run is one prompt on one worker. Only the goroutine of Run uses it.
@@ -29,7 +29,7 @@ type run struct {
 	api    api
 	sink   comfy.Sink
 	alias  aliases
-	how    replacing
+	mode   replaceMode
 	client string // the client id under which the prompt was submitted
 
 	journal      comfy.Journal // nil: the run cannot be adopted
@@ -41,7 +41,7 @@ type run struct {
 	cached    map[string]bool // nodes that the worker did not run again
 	delivered map[string]bool // nodes whose outputs went to the sink
 	started   bool
-	again     bool // the client knows that it began
+	isRetry   bool // the client has already received the start of an earlier attempt
 	quiet     int  // polls without a frame
 	absent    int  // times in a row that the worker did not know the prompt
 
@@ -57,13 +57,13 @@ type run struct {
 }
 
 var (
-	// errRefused ends a run that the cluster cannot do, with a model that the worker has.
+	// errRefused ends an attempt that the cluster cannot run, if the worker has the model itself.
 	errRefused = errors.New("a node rejects the cluster's model, or the model does not fit there; the worker loads its own copy")
-	// errUnplaced ends one whose loader says of the placement what the cluster cannot do.
+	// errUnplaced ends an attempt whose placement settings the cluster cannot satisfy.
 	errUnplaced = errors.New("the cluster cannot place the model as the client's loader says; it is placed automatically")
 )
 
-// errDone ends a run that was executed.
+// errDone ends a run that has succeeded.
 var errDone = errors.New("executed")
 
 func newRun(l *lease, sink comfy.Sink) *run {
@@ -77,47 +77,47 @@ func (l *lease) Run(ctx context.Context, sink comfy.Sink) error {
 		return comfy.ErrInterrupted
 	}
 	r := newRun(l, sink)
-	return r.complete(ctx, r.attempt(ctx, asSaid))
+	return r.complete(ctx, r.attempt(ctx, replaceWithPlacement))
 }
 
 // complete takes the result of a first attempt. It retries with fewer loaders replaced where that can help,
 // and runs the nodes with stale outputs again.
 func (r *run) complete(ctx context.Context, err error) error {
 	defer r.releaseResults()
-	retry := func(how replacing) error {
+	retry := func(how replaceMode) error {
 		r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
-		r.cached, r.stale, r.started, r.again, r.isAdopted, r.isConcluding = map[string]bool{}, nil, false, true, false, false
+		r.cached, r.stale, r.started, r.isRetry, r.isAdopted, r.isConcluding = map[string]bool{}, nil, false, true, false, false
 		return r.attempt(ctx, how)
 	}
-	for _, how := range []replacing{unplaced, none} {
-		if how > r.how && errors.Is(err, how.after()) {
+	for _, how := range []replaceMode{replaceWithoutPlacement, replaceNothing} {
+		if how > r.mode && errors.Is(err, how.trigger()) {
 			err = retry(how)
 		}
 	}
 	if errors.Is(err, errStaleOutput) {
 		r.rerun = r.stale
-		err = retry(r.how)
+		err = retry(r.mode)
 	}
-	return r.ended(ctx, err)
+	return r.finish(ctx, err)
 }
 
 // attempt runs the prompt with its loaders replaced.
-func (r *run) attempt(ctx context.Context, how replacing) error {
+func (r *run) attempt(ctx context.Context, how replaceMode) error {
 	g, err := parseGraph(r.prompt.Graph)
 	if err != nil {
 		return &comfy.PromptError{Type: "invalid_prompt", Message: err.Error()}
 	}
-	r.how, r.client = how, r.worker.client
-	g, r.alias = r.pool.replaced(r.worker, g, how)
+	r.mode, r.client = how, r.worker.client
+	g, r.alias = r.pool.replaceLoaders(r.worker, g, how)
 	if err := r.submit(ctx, g.uncached(r.rerun)); err != nil {
 		return err
 	}
 	return r.follow(ctx)
 }
 
-// ended sorts out how a run ended. What the worker may still be doing for it is
-// withdrawn, now or when it is back. A prompt that the next server can adopt is left running.
-func (r *run) ended(ctx context.Context, err error) error {
+// finish converts a run's last error into the result of Run. It withdraws a prompt that may still be running, now or
+// when the worker reconnects. A prompt that the next server can adopt is left running.
+func (r *run) finish(ctx context.Context, err error) error {
 	if errors.Is(err, errDone) {
 		return nil
 	}
@@ -135,7 +135,7 @@ func (r *run) ended(ctx context.Context, err error) error {
 		return context.Cause(ctx)
 	}
 	r.worker.abandon(id)
-	if id != "" && r.removed() { // nobody connects to it again to do so
+	if id != "" && r.isWorkerRemoved() { // there will be no reconnection that withdraws the prompt
 		r.withdraw(ctx)
 	}
 	if r.isAdopted && !r.isAccepted && !r.started {
@@ -145,8 +145,8 @@ func (r *run) ended(ctx context.Context, err error) error {
 	return fmt.Errorf("%w: %s: %w", comfy.ErrWorkerLost, r.Worker(), err)
 }
 
-// removed reports whether the worker is no longer registered, or under another URL.
-func (r *run) removed() bool {
+// isWorkerRemoved reports whether the worker is no longer registered, or under another URL.
+func (r *run) isWorkerRemoved() bool {
 	r.pool.mu.Lock()
 	defer r.pool.mu.Unlock()
 	return r.pool.workers[r.Worker()] != r.worker
@@ -160,29 +160,29 @@ func (r *run) withdraw(ctx context.Context) {
 	}
 }
 
-// uuid is random, in the form that ComfyUI takes for a prompt.
-func uuid() string {
+// newUUID returns a random UUID, the form that ComfyUI requires of a prompt id.
+func newUUID() string {
 	var b [16]byte
 	_, _ = rand.Read(b[:]) //nolint:errcheck // it does not fail
 	b[6], b[8] = b[6]&0x0f|0x40, b[8]&0x3f|0x80
 	return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
 }
 
-func (l *lease) name(id string) {
+func (l *lease) setPromptID(id string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.id = id
 }
 
-// submit gives the worker the input files and the prompt. Each try has an id of its
-// own, so that nothing of an earlier one is taken for it.
+// submit sends the input files and the prompt to the worker. Each attempt has its own id, so that it ignores the
+// messages of earlier ones.
 func (r *run) submit(ctx context.Context, g graph) error {
 	for try := range 2 {
 		ready, err := r.sendInputs(ctx, g, try > 0)
 		if err != nil {
 			return err
 		}
-		r.name(uuid())
+		r.setPromptID(newUUID())
 		if err := r.saveCheckpoint(ctx, false); err != nil {
 			return err
 		}
@@ -191,14 +191,14 @@ func (r *run) submit(ctx context.Context, g graph) error {
 			return r.saveCheckpoint(ctx, true)
 		}
 		refused, ok := errors.AsType[*statusError](err)
-		if !ok { // it may be queued all the same, and the connection tells whether the worker is gone
+		if !ok { // it may still be queued, and the socket detects a lost worker
 			r.worker.log.Info("no answer to a prompt", "prompt_id", r.prompt.ID, "error", err)
 			return nil
 		}
 		if refused.status != http.StatusBadRequest || try > 0 || len(r.placed) == 0 {
-			r.name("") // it was not queued
+			r.setPromptID("") // it was not queued
 			r.worker.refetchClassesSoon()
-			return refusal(err)
+			return asPromptError(err)
 		}
 	}
 	return nil
@@ -215,7 +215,7 @@ func (r *run) post(ctx context.Context, g graph) error {
 		PromptID  string          `json:"prompt_id"`
 		ExtraData json.RawMessage `json:"extra_data"`
 		Targets   []string        `json:"partial_execution_targets,omitempty"`
-	}{g.raw(), r.client, r.promptID(), extra, r.prompt.Outputs}
+	}{g.encode(), r.client, r.promptID(), extra, r.prompt.Outputs}
 	p := r.pool
 	p.mu.Lock()
 	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
@@ -224,14 +224,14 @@ func (r *run) post(ctx context.Context, g graph) error {
 	defer cancel()
 	id, err := r.api.prompt(ctx, body)
 	if err == nil {
-		r.name(id) // an old ComfyUI chooses its own
+		r.setPromptID(id) // an old ComfyUI chooses its own
 	}
 	return err
 }
 
-// refusal is a worker's answer that another try would get again; a gateway's is
-// none.
-func refusal(err error) error {
+// asPromptError converts a worker's error response into a *comfy.PromptError, because a retry would fail too. It returns
+// other errors unchanged, including a gateway's.
+func asPromptError(err error) error {
 	s, ok := errors.AsType[*statusError](err)
 	if !ok || s.status >= http.StatusBadGateway {
 		return err
@@ -267,9 +267,9 @@ func (r *run) follow(ctx context.Context) error {
 	defer poll.Stop()
 	var grace <-chan time.Time
 	if r.isInterrupted() {
-		r.Interrupt() // it came while the prompt was on its way
+		r.Interrupt() // the interrupt arrived during the submission
 	}
-	r.wake() // as may the worker have gone
+	r.wake() // the worker may also have disconnected meanwhile
 	for {
 		var err error
 		select {
@@ -320,7 +320,7 @@ func (r *run) connection() (live, refused bool, session int) {
 func (r *run) interrupt(ctx context.Context) error {
 	r.withdraw(ctx)
 	if r.started || ctx.Err() != nil {
-		return nil // its last frame comes
+		return nil // its final frame will follow
 	}
 	return r.findPrompt(ctx, func() error { return comfy.ErrInterrupted })
 }
@@ -328,7 +328,7 @@ func (r *run) interrupt(ctx context.Context) error {
 // pollPrompt asks the worker for the prompt, whose frames may have been missed.
 func (r *run) pollPrompt(ctx context.Context) error {
 	return r.findPrompt(ctx, func() error {
-		if r.absent++; r.absent >= absences {
+		if r.absent++; r.absent >= maxAbsences {
 			return errors.New("it does not know the prompt any more")
 		}
 		return nil
@@ -340,7 +340,7 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 	defer cancel()
 	q, err := r.api.queue(call)
 	if err != nil {
-		return nil //nolint:nilerr // the connection tells when it is gone
+		return nil //nolint:nilerr // the socket detects a lost worker
 	}
 	if q.has(r.promptID()) {
 		r.absent = 0
@@ -353,7 +353,7 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 	if err != nil {
 		return nil //nolint:nilerr // as above
 	}
-	for { // what came before the end
+	for { // relay the frames that arrived before the end
 		select {
 		case f := <-r.frames:
 			r.releaseFrame(f)
@@ -368,11 +368,11 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 	if !ok {
 		return absent()
 	}
-	return r.conclude(ctx, entry)
+	return r.finishFromHistory(ctx, entry)
 }
 
-// conclude ends a run whose last frames were missed, by its history.
-func (r *run) conclude(ctx context.Context, entry *object) error {
+// finishFromHistory ends a run from the worker's history, because its last frames were missed.
+func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	r.isConcluding = true
 	raw, _ := entry.Get("status")
 	status, _ := asObject(raw)
@@ -391,7 +391,7 @@ func (r *run) conclude(ctx context.Context, entry *object) error {
 			continue
 		}
 		data := objectOf(field("node", quote(m.Name)), field("display_node", quote(m.Name)), field("output", m.Value), field("prompt_id", quote(r.promptID())))
-		if err := r.message(ctx, comfy.Message{Type: "executed", Data: data.JSON()}); err != nil {
+		if err := r.relayMessage(ctx, comfy.Message{Type: "executed", Data: data.JSON()}); err != nil {
 			return err
 		}
 	}
@@ -402,9 +402,9 @@ func (r *run) conclude(ctx context.Context, entry *object) error {
 		}
 		switch kind, _ := asText(pair[0]); kind {
 		case "execution_start", "execution_cached":
-			r.recall(kind, pair[1])
+			r.replayToJournal(kind, pair[1])
 		case "execution_success", "execution_error", "execution_interrupted":
-			return r.message(ctx, comfy.Message{Type: kind, Data: pair[1]})
+			return r.relayMessage(ctx, comfy.Message{Type: kind, Data: pair[1]})
 		}
 	}
 	switch state := status.Text("status_str"); state {

@@ -26,7 +26,7 @@ import (
 // in bytes.
 func TestFramesThatNobodyTakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := &lease{frames: make(chan frame, 8), taken: make(chan struct{}, 1), done: make(chan struct{})}
+		l := &lease{frames: make(chan frame, 8), dequeued: make(chan struct{}, 1), done: make(chan struct{})}
 		half := frame{binary: true, body: make([]byte, maxFrame/2)}
 		var handed atomic.Int64
 		want := func(n int64, when string) {
@@ -215,7 +215,7 @@ func TestInterrupt(t *testing.T) {
 	}
 
 	// In the worker's own queue, behind a prompt of somebody else.
-	if _, err := p.living()[0].api.prompt(t.Context(), map[string]any{"prompt": json.RawMessage(seeded(2))}); err != nil {
+	if _, err := p.liveWorkers()[0].api.prompt(t.Context(), map[string]any{"prompt": json.RawMessage(seeded(2))}); err != nil {
 		t.Fatal(err)
 	}
 	<-inStep
@@ -333,7 +333,7 @@ func TestWorkerLost(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(again.Kill)
-	eventually(t, p, "the worker is back", func() bool { return len(p.living()) == 1 })
+	eventually(t, p, "the worker is back", func() bool { return len(p.liveWorkers()) == 1 })
 	if _, _, err := ran(t, p, prompted(t, "p", basic)); err != nil {
 		t.Error(err)
 	}

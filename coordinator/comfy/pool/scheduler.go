@@ -56,7 +56,7 @@ func (p *Pool) Workers() (all []comfy.WorkerStatus, revision uint64) {
 func (p *Pool) Candidates(pr *comfy.Prompt) (out []comfy.Candidate, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	able, err := p.find(pr)
+	able, err := p.findWorkers(pr)
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +71,7 @@ func (p *Pool) Candidates(pr *comfy.Prompt) (out []comfy.Candidate, err error) {
 				c.Shared, c.StepSeconds = m.deviceGroup(groups), max(c.StepSeconds, m.StepSeconds)
 				continue
 			}
-			c.ModelBytes += w.sizes[modelFile{choice.Input, slashed(choice.Value)}]
+			c.ModelBytes += w.sizes[modelFile{choice.Input, withSlashes(choice.Value)}]
 		}
 		out = append(out, c)
 	}
@@ -83,7 +83,7 @@ func (p *Pool) ReserveOn(pr *comfy.Prompt, name string) (comfy.Lease, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	w := p.workers[name]
-	if w == nil || !w.free() {
+	if w == nil || !w.isFree() {
 		return nil, comfy.ErrBusy
 	}
 	return p.leaseFor(w, pr)
@@ -96,7 +96,7 @@ func (p *Pool) clusterModel(w *worker, d *demand, c comfy.Choice) (Model, bool) 
 		return Model{}, false
 	}
 	m, ok := p.resolveModel(w, l, c.Value)
-	return m.Model, ok && p.placed(d.view(p, w), c.Node).inputs != nil
+	return m.Model, ok && p.placeLoader(d.view(p, w), c.Node).inputs != nil
 }
 
 // groupDevices returns a group name for each device that a model computes on. Devices have the same

@@ -13,8 +13,7 @@ import (
 	"github.com/coder/websocket"
 )
 
-// maxFrame is of one frame: a preview, a final picture as PNG, or the progress of
-// a large graph.
+// maxFrame limits one frame, such as a preview, a final PNG image or the progress of a large graph.
 const maxFrame = 256 << 20
 
 // frame is one message of a worker's socket.
@@ -23,12 +22,12 @@ type frame struct {
 	body   []byte
 }
 
-// socket is the one connection over which a worker says what it does.
+// socket is the WebSocket on which a worker reports its progress.
 type socket struct{ conn *websocket.Conn }
 
-// dial opens the socket and says that previews may carry the node's id. It waits for
-// the worker's first words: before those it does not know the socket yet, and what it
-// says of a prompt would be lost. With flags it answers what is said here.
+// dial opens the socket and announces support for preview metadata. It waits for the worker's first message, because
+// the worker drops a prompt's frames until it has registered the socket. If the worker supports feature flags, it
+// waits for the reply to the announcement.
 func dial(ctx context.Context, client *http.Client, base, id string, flags bool) (*socket, error) {
 	dctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()

@@ -93,7 +93,7 @@ func (p *Pool) lackedByNodes(w *worker, d *demand) (out []string) {
 			out = append(out, lackedInputs(w, n, u.peers)...)
 		}
 		for _, name := range n.embeddings() {
-			if other := firstName(u.peers, func(o *worker) bool { return o.inventory.hasEmbedding(name) }); other != "" && w != p.absent && !w.inventory.hasEmbedding(name) {
+			if other := firstName(u.peers, func(o *worker) bool { return o.inventory.hasEmbedding(name) }); other != "" && w != p.cachedWorker && !w.inventory.hasEmbedding(name) {
 				out = append(out, fmt.Sprintf("embedding:%s (worker %s has it)", name, other))
 			}
 		}

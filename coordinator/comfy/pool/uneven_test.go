@@ -59,7 +59,7 @@ func TestPromptWaitsForTheWorkerThatDeclaresItsInput(t *testing.T) {
 	newer := scripted(t, withResize(`"optional": {"mirror": ["BOOLEAN"]}`))
 	p := started(t, Config{}, scripted(t, withResize("")), newer)
 	newer.Kill()
-	eventually(t, p, "b is disconnected", func() bool { return len(p.living()) == 1 })
+	eventually(t, p, "b is disconnected", func() bool { return len(p.liveWorkers()) == 1 })
 	if err := p.Check(resizePrompt(t, `"mirror": true`)); err == nil || !strings.Contains(err.Error(), "Resize with the input mirror (worker b has it)") {
 		t.Errorf("Check returned %v, want an error that names the input and the worker", err)
 	}
@@ -76,7 +76,7 @@ func TestUnknownInputWaitsForAWorkerThatIsConnecting(t *testing.T) {
 		t.Fatalf("while b connects: %v, want ErrBusy", err)
 	}
 	changed := p.Changed()
-	connecting.down(context.DeadlineExceeded, false)
+	connecting.markDown(context.DeadlineExceeded, false)
 	<-changed
 	if _, err := p.ReserveOn(pr, "a"); err != nil {
 		t.Errorf("after b has failed to connect: %v", err)

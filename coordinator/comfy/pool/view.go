@@ -25,7 +25,7 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 	}
 	view := p.preview
 	if v.Query.Get("preview") == "" && v.Query.Get("channel") == "" ||
-		p.memory != nil && len(p.living()) == 0 { // the whole image is better than no preview
+		p.cache != nil && len(p.liveWorkers()) == 0 { // the whole image is better than no preview
 		view = p.serveStored
 	}
 	resp, err := view(ctx, v)
@@ -40,13 +40,13 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 		return nil, err
 	}
 	if !isIssued && !isRelocated(f) {
-		for _, w := range p.living() {
+		for _, w := range p.liveWorkers() {
 			if resp := w.tryView(ctx, f, v); resp != nil {
 				return resp, nil
 			}
 		}
 	}
-	return answer(http.StatusNotFound, "", nil), nil
+	return newResponse(http.StatusNotFound, "", nil), nil
 }
 
 func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, error) {
@@ -61,7 +61,7 @@ func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, e
 	if err != nil {
 		return nil, errors.Join(err, r.Close())
 	}
-	out := answer(http.StatusOK, contentType(v.File.Name), nil)
+	out := newResponse(http.StatusOK, contentType(v.File.Name), nil)
 	out.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", v.File.Name))
 	out = serveRange(out, r, size, v.Range)
 	out.Header.Set("Content-Length", strconv.FormatInt(out.ContentLength, 10)) // so that a client notices an early end
@@ -75,7 +75,7 @@ func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error
 		return nil, err
 	}
 	p.mu.Lock()
-	made, workers := p.origins[v.File], p.alive()
+	made, workers := p.origins[v.File], p.liveWorkersLocked()
 	p.mu.Unlock()
 	if len(workers) == 0 {
 		return nil, &comfy.NoWorkerError{}
@@ -112,7 +112,7 @@ func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error
 			return resp, nil
 		}
 	}
-	return answer(http.StatusNotFound, "", nil), nil
+	return newResponse(http.StatusNotFound, "", nil), nil
 }
 
 // serveRange gives a response a file as body, or the one range of it that was asked for.
@@ -157,8 +157,8 @@ func serveRange(out *http.Response, f io.ReadSeekCloser, size int64, asked strin
 	return out
 }
 
-// answer is a response that the coordinator makes itself.
-func answer(status int, contentType string, body []byte) *http.Response {
+// newResponse builds a response that comes from the coordinator itself.
+func newResponse(status int, contentType string, body []byte) *http.Response {
 	h := http.Header{}
 	if contentType != "" {
 		h.Set("Content-Type", contentType)

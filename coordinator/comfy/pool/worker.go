@@ -30,8 +30,7 @@ const (
 	maxNames        = 100_000
 )
 
-// worker is one registered ComfyUI. What is below api is guarded by the pool's
-// mutex.
+// worker is one registered ComfyUI. The pool's mutex guards the fields after api.
 type worker struct {
 	pool         *Pool
 	registration Registration
@@ -42,7 +41,7 @@ type worker struct {
 	api          api
 
 	live    bool
-	closing bool // gets no other prompt
+	closing bool // gets no further prompt
 	refused bool // it refuses connections: its process is gone
 	session int  // grows with each connection
 	problem string
@@ -51,33 +50,33 @@ type worker struct {
 	classes        map[string]class
 	digest         [sha256.Size]byte              // of the answer that classes come from
 	listed         map[string]bool                // input files that its nodes offer
-	has            map[modelFile]bool             // model files that its loaders list
-	sizes          map[modelFile]int64            // of those, where it says
-	renamed        map[string][]comfy.Replacement // of its node classes, by the old one
+	modelFiles     map[modelFile]bool             // model files that its loaders list
+	sizes          map[modelFile]int64            // of these files in bytes, if the worker reports them
+	renamed        map[string][]comfy.Replacement // successors of removed node classes
 	inventory      inventory
 	own            ownFiles
 	stats          comfy.SystemStats
-	foreign        int      // prompts in its queue that are not ours
+	foreign        int      // prompts of other clients in its queue
 	recent         []string // ids of our last prompts on it
 	loaded         []string // see comfy.WorkerStatus.Models; replaced, never modified
 	unloads        uint64   // see comfy.WorkerStatus.Unloads
 	lease          *lease
-	used           int64 // when it was last leased, in leases
+	used           int64 // Pool.leases at its last lease
 	prompts        int64
 	lost           int64
-	orphans        []string // prompts that were given up: to be withdrawn
+	orphans        []string // abandoned prompts, which are withdrawn after a reconnection
 
 	outputs map[file]storedOutput // its results on this connection, by its own name; may be nil
 	copies  map[file]workerCopy   // files that were sent to it or copied from it; may be nil
 }
 
-// run connects and polls until ctx ends, waiting longer after each failure.
+// run connects and polls until ctx ends. It reconnects with exponential backoff.
 func (w *worker) run(ctx context.Context) error {
 	delay := backoff.Retry{First: firstDelay, Max: maxDelay}
 	for {
 		began := time.Now()
 		err := w.runConnection(ctx)
-		w.down(err, ctx.Err() != nil)
+		w.markDown(err, ctx.Err() != nil)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -90,9 +89,9 @@ func (w *worker) run(ctx context.Context) error {
 	}
 }
 
-// down records that a worker does not answer. final means that it was removed, or that the pool stops.
+// markDown records that a worker does not answer. final means that it was removed, or that the pool stops.
 // A pool that stops does not count its workers as gone, because the next pool adopts their runs.
-func (w *worker) down(err error, final bool) {
+func (w *worker) markDown(err error, final bool) {
 	p := w.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -109,13 +108,13 @@ func (w *worker) down(err error, final bool) {
 		p.cfg.Events.Emit(event.WorkerChanged{Worker: w.registration.Name, URL: w.registration.URL, Lost: w.problem})
 	}
 	if wasLive || wasConnecting { // see awaitsPeer
-		p.offer()
+		p.invalidateClasses()
 		p.notify()
 	}
 }
 
-// up records that a worker answers, and returns the prompts to withdraw.
-func (w *worker) up() []string {
+// markUp records that a worker answers, and returns the prompts to withdraw.
+func (w *worker) markUp() []string {
 	p := w.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -129,12 +128,12 @@ func (w *worker) up() []string {
 		w.lease.wake()
 	}
 	p.cfg.Events.Emit(event.WorkerChanged{Worker: w.registration.Name, URL: w.registration.URL, Version: w.stats.System.ComfyUIVersion})
-	p.offer()
+	p.invalidateClasses()
 	p.notify()
 	return orphans
 }
 
-// runConnection is one connection, from its begin to its end.
+// runConnection connects to the worker and serves that connection until it fails.
 func (w *worker) runConnection(ctx context.Context) error {
 	if err := w.fetchStatus(ctx); err != nil {
 		return err
@@ -144,7 +143,7 @@ func (w *worker) runConnection(ctx context.Context) error {
 		return err
 	}
 	w.connectRegistered(ctx)
-	flags, err := w.api.features(ctx)
+	flags, err := w.api.supportsFeatureFlags(ctx)
 	if err != nil {
 		return err
 	}
@@ -153,7 +152,7 @@ func (w *worker) runConnection(ctx context.Context) error {
 		return fmt.Errorf("open socket: %w", err)
 	}
 	g, gctx := errgroup.WithContext(ctx)
-	g.Go(func() error { // closes what the others read
+	g.Go(func() error { // unblocks the goroutines that use the socket
 		<-gctx.Done()
 		s.close()
 		return nil
@@ -162,24 +161,24 @@ func (w *worker) runConnection(ctx context.Context) error {
 	g.Go(func() error { return w.ping(gctx, s) })
 	g.Go(func() error { return w.probeFiles(gctx) })
 	g.Go(func() error {
-		for _, id := range w.up() {
-			if err := w.within(gctx, func(ctx context.Context) error { return w.api.withdraw(ctx, id) }); err != nil {
+		for _, id := range w.markUp() {
+			if err := w.withCallTimeout(gctx, func(ctx context.Context) error { return w.api.withdraw(ctx, id) }); err != nil {
 				w.log.Warn("cannot withdraw an abandoned prompt", "prompt_id", id, "error", err)
 			}
 		}
 		return w.poll(gctx)
 	})
-	g.Go(func() error { w.browse(gctx); return nil })
+	g.Go(func() error { w.crawlPages(gctx); return nil })
 	return g.Wait()
 }
 
-func (w *worker) within(ctx context.Context, call func(context.Context) error) error {
+func (w *worker) withCallTimeout(ctx context.Context, call func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return call(ctx)
 }
 
-// listen hands frames to the lease of the moment.
+// listen passes frames to the current lease.
 func (w *worker) listen(ctx context.Context, s *socket) error {
 	for {
 		f, err := s.read(ctx)
@@ -198,7 +197,7 @@ func (w *worker) listen(ctx context.Context, s *socket) error {
 	}
 }
 
-// ping finds out that a machine is gone without a word.
+// ping detects a worker that has become unresponsive without closing its socket.
 func (w *worker) ping(ctx context.Context, s *socket) error {
 	t := time.NewTicker(w.pool.cfg.Silence / 3)
 	defer t.Stop()
@@ -217,7 +216,7 @@ func (w *worker) ping(ctx context.Context, s *socket) error {
 	}
 }
 
-// poll looks at the worker's queue and classes from time to time.
+// poll periodically fetches the worker's queue and node classes.
 func (w *worker) poll(ctx context.Context) error {
 	t := time.NewTicker(w.pool.cfg.Poll)
 	defer t.Stop()
@@ -250,7 +249,7 @@ func (w *worker) poll(ctx context.Context) error {
 	}
 }
 
-// fetchStatus asks for stats and queue.
+// fetchStatus fetches the worker's system statistics and queue.
 func (w *worker) fetchStatus(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -274,8 +273,8 @@ func (w *worker) fetchStatus(ctx context.Context) error {
 	return nil
 }
 
-// connectPack connects the node pack of a scaled worker to the cluster. One that cannot be
-// still runs what needs no cluster.
+// connectPack connects the node pack of a scaled worker to the cluster. If that fails, the worker still runs prompts
+// that need no cluster.
 func (w *worker) connectPack(ctx context.Context) {
 	if !w.registration.Scaled || w.pool.cfg.Connection == nil {
 		return
@@ -317,9 +316,9 @@ func (w *worker) fetchClasses(ctx context.Context) error {
 	sizes := w.api.modelSizes(ctx)
 	p.mu.Lock()
 	w.classes, w.digest, w.listed, w.renamed = classes, sha256.Sum256(raw), listedFiles(classes), renamed
-	w.has, w.sizes = modelFiles(classes), sizes
+	w.modelFiles, w.sizes = modelFiles(classes), sizes
 	if w.live {
-		p.offer()
+		p.invalidateClasses()
 		p.notify()
 	}
 	p.mu.Unlock()
@@ -327,7 +326,8 @@ func (w *worker) fetchClasses(ctx context.Context) error {
 	return nil
 }
 
-// refetchClassesSoon asks for the node classes soon: the worker refused what they allow.
+// refetchClassesSoon schedules a fetch of the node classes, such as after the worker has refused a prompt that they
+// allow.
 func (w *worker) refetchClassesSoon() {
 	select {
 	case w.refresh <- struct{}{}:
@@ -335,7 +335,7 @@ func (w *worker) refetchClassesSoon() {
 	}
 }
 
-// abandon remembers a prompt whose outcome nobody waits for any more.
+// abandon records a prompt whose outcome is no longer needed, so that it is withdrawn later.
 func (w *worker) abandon(id string) {
 	w.pool.mu.Lock()
 	defer w.pool.mu.Unlock()

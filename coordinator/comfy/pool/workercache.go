@@ -25,21 +25,20 @@ import (
 )
 
 const (
-	maxPages     = 1 << 30 // bytes of answers that are kept
-	maxPageBytes = 64 << 20
+	maxCacheBytes = 1 << 30 // total size of the cached responses
+	maxPageBytes  = 64 << 20
 )
 
-// workerCache is what workers that come and go with the queue have said, for the time in
-// which none of them is there. It outlives the process.
+// workerCache stores the node classes and pages of scaled workers on disk, for the time when none of them runs.
 type workerCache struct {
 	dir   string
-	pages *filecache.Cache // their answers to GETs
+	pages *filecache.Cache // their responses to GET requests
 }
 
-// openWorkerCache finds what an earlier process kept.
+// openWorkerCache opens the cache, with the entries of earlier processes.
 func openWorkerCache(dir string) (*workerCache, error) {
 	pages, err := filecache.Open(filecache.Config{
-		Dir: filepath.Join(dir, "pages", kindOutput), Limit: maxPages, Temp: "*" + partial, Owns: func(string) bool { return true },
+		Dir: filepath.Join(dir, "pages", kindOutput), Limit: maxCacheBytes, Temp: "*" + partial, Owns: func(string) bool { return true },
 	})
 	if err != nil {
 		return nil, err
@@ -47,7 +46,7 @@ func openWorkerCache(dir string) (*workerCache, error) {
 	return &workerCache{dir: dir, pages: pages}, nil
 }
 
-// cachedWorker is what a file says of a worker before its answer to /object_info.
+// cachedWorker is the first line of the cache's file. The worker's /object_info follows it.
 type cachedWorker struct {
 	Stats   comfy.SystemStats              `json:"stats"`
 	Renamed map[string][]comfy.Replacement `json:"renamed,omitempty"`
@@ -62,7 +61,7 @@ type modelSize struct {
 
 func (m *workerCache) file() string { return filepath.Join(m.dir, "nodes") }
 
-// save keeps what a worker said.
+// save stores a worker's description.
 func (m *workerCache) save(k cachedWorker, objectInfo []byte) error {
 	head, err := json.Marshal(k)
 	if err != nil {
@@ -74,7 +73,7 @@ func (m *workerCache) save(k cachedWorker, objectInfo []byte) error {
 	})
 }
 
-// load is nil without an error where nothing was kept.
+// load returns the stored description. objectInfo is nil if there is none.
 func (m *workerCache) load() (k cachedWorker, objectInfo []byte, err error) {
 	raw, err := wholefile.Read(m.file())
 	if errors.Is(err, fs.ErrNotExist) {
@@ -90,32 +89,32 @@ func (m *workerCache) load() (k cachedWorker, objectInfo []byte, err error) {
 	return k, objectInfo, nil
 }
 
-// restoreCachedWorker has the worker that stands for the scaled ones be what was kept of them.
+// restoreCachedWorker sets p.cachedWorker from the cache.
 func (p *Pool) restoreCachedWorker() error {
-	k, raw, err := p.memory.load()
+	k, raw, err := p.cache.load()
 	if err != nil || raw == nil {
 		return err
 	}
 	classes, err := parseClasses(raw)
 	if err != nil {
-		return fmt.Errorf("%s: %w", p.memory.file(), err)
+		return fmt.Errorf("%s: %w", p.cache.file(), err)
 	}
 	sizes := map[modelFile]int64{}
 	for _, s := range k.Sizes {
 		sizes[modelFile{s.Input, s.Name}] = s.Bytes
 	}
-	p.absent = &worker{
+	p.cachedWorker = &worker{
 		pool: p, registration: Registration{Name: "at rest", Scaled: true}, classes: classes, digest: sha256.Sum256(raw),
-		listed: listedFiles(classes), has: modelFiles(classes), sizes: sizes, renamed: k.Renamed, stats: k.Stats,
+		listed: listedFiles(classes), modelFiles: modelFiles(classes), sizes: sizes, renamed: k.Renamed, stats: k.Stats,
 	}
 	return nil
 }
 
-// cacheWorker keeps what a scaled worker has, if that is news.
+// cacheWorker stores the description of a scaled worker if it has changed.
 func (p *Pool) cacheWorker(w *worker, objectInfo []byte) {
 	p.mu.Lock()
-	old := p.absent
-	if p.memory == nil || !w.registration.Scaled || old != nil && old.digest == w.digest && old.stats.System.ComfyUIVersion == w.stats.System.ComfyUIVersion {
+	old := p.cachedWorker
+	if p.cache == nil || !w.registration.Scaled || old != nil && old.digest == w.digest && old.stats.System.ComfyUIVersion == w.stats.System.ComfyUIVersion {
 		p.mu.Unlock()
 		return
 	}
@@ -123,41 +122,41 @@ func (p *Pool) cacheWorker(w *worker, objectInfo []byte) {
 	for f, n := range w.sizes {
 		k.Sizes = append(k.Sizes, modelSize{f.input, f.name, n})
 	}
-	p.absent = &worker{
+	p.cachedWorker = &worker{
 		pool: p, registration: Registration{Name: "at rest", Scaled: true}, classes: w.classes, digest: w.digest,
-		listed: w.listed, has: w.has, sizes: w.sizes, renamed: w.renamed, stats: w.stats,
+		listed: w.listed, modelFiles: w.modelFiles, sizes: w.sizes, renamed: w.renamed, stats: w.stats,
 	}
 	p.mu.Unlock()
-	if err := p.memory.save(k, objectInfo); err != nil {
+	if err := p.cache.save(k, objectInfo); err != nil {
 		p.log.Warn("cannot cache the node classes of comfyui workers", "error", err)
 	}
 }
 
-// known are the workers whose nodes are on offer: those that answer, and one that
-// stands for the scaled workers while none of them does. The lock is held.
-func (p *Pool) known() []*worker {
-	out := p.alive()
-	if p.absent != nil && !slices.ContainsFunc(out, func(w *worker) bool { return w.registration.Scaled }) {
-		out = append(out, p.absent)
+// knownWorkersLocked returns the workers whose node classes are offered: the connected ones, and p.cachedWorker while no scaled
+// worker is connected. The lock is held.
+func (p *Pool) knownWorkersLocked() []*worker {
+	out := p.liveWorkersLocked()
+	if p.cachedWorker != nil && !slices.ContainsFunc(out, func(w *worker) bool { return w.registration.Scaled }) {
+		out = append(out, p.cachedWorker)
 	}
 	return out
 }
 
-// Knows says whether a scaled worker has ever told what it has.
+// Knows reports whether the node classes of a scaled worker are cached.
 func (p *Pool) Knows() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.absent != nil
+	return p.cachedWorker != nil
 }
 
-// Resting says whether no scaled worker answers.
+// Resting reports whether no scaled worker is connected.
 func (p *Pool) Resting() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return !slices.ContainsFunc(p.alive(), func(w *worker) bool { return w.registration.Scaled })
+	return !slices.ContainsFunc(p.liveWorkersLocked(), func(w *worker) bool { return w.registration.Scaled })
 }
 
-// pageHeaders are those of an answer that are kept with it.
+// pageHeaders returns the headers that are cached with a response.
 func pageHeaders() []string {
 	return []string{"Content-Type", "Cache-Control", "Last-Modified", "Etag", "Content-Disposition", "Content-Security-Policy"}
 }
@@ -167,14 +166,14 @@ func pageFile(path string, q url.Values) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// keep is the response, which it remembers as that of a path.
-func (m *workerCache) keep(path string, q url.Values, resp *http.Response) (*http.Response, error) {
+// storePage caches the response for a path, and returns it with its body still readable.
+func (m *workerCache) storePage(path string, q url.Values, resp *http.Response) (*http.Response, error) {
 	if m == nil || resp.StatusCode != http.StatusOK || resp.ContentLength > maxPageBytes {
 		return resp, nil
 	}
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxPageBytes+1))
 	if err != nil {
-		drop(resp)
+		closeBody(resp)
 		return nil, err
 	}
 	rest := resp.Body
@@ -193,7 +192,7 @@ func (m *workerCache) keep(path string, q url.Values, resp *http.Response) (*htt
 	}
 	head, err := json.Marshal(headers)
 	if err != nil {
-		return resp, nil //nolint:nilerr // texts are always written
+		return resp, nil //nolint:nilerr // strings can always be encoded
 	}
 	f, content := pageFile(path, q), slices.Concat(head, []byte("\n"), body)
 	if sum, err := m.pages.Digest(f); err == nil && sum == fmt.Sprintf("%x", sha256.Sum256(content)) {
@@ -207,8 +206,8 @@ func (m *workerCache) keep(path string, q url.Values, resp *http.Response) (*htt
 	return resp, nil
 }
 
-// page is the last answer to a GET, or nil.
-func (m *workerCache) page(path string, q url.Values) *http.Response {
+// loadPage returns the cached response to a GET, or nil.
+func (m *workerCache) loadPage(path string, q url.Values) *http.Response {
 	if m == nil {
 		return nil
 	}
@@ -225,7 +224,7 @@ func (m *workerCache) page(path string, q url.Values) *http.Response {
 	if err != nil || !found || json.Unmarshal(head, &headers) != nil {
 		return nil
 	}
-	resp := answer(http.StatusOK, "", body)
+	resp := newResponse(http.StatusOK, "", body)
 	for name, v := range headers {
 		resp.Header.Set(name, v)
 	}

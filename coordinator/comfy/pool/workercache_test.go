@@ -61,12 +61,12 @@ func TestScaledWorkersAreRemembered(t *testing.T) {
 		t.Errorf("before the first worker: %v, knows %t", err, p.Knows())
 	}
 	here <- []Registration{{Name: "pod-0", URL: w.URL(), Scaled: true}}
-	eventually(t, p, "the worker answers", func() bool { return len(p.living()) == 1 })
+	eventually(t, p, "the worker answers", func() bool { return len(p.liveWorkers()) == 1 })
 	offered, _ := p.ObjectInfo()
 	models, version := got(t, p, "/models/diffusion_models"), p.Stats().System.ComfyUIVersion
-	eventually(t, p, "its page was looked at", func() bool { return p.memory.page("/assets/style-3.css", nil) != nil })
+	eventually(t, p, "its page was looked at", func() bool { return p.cache.loadPage("/assets/style-3.css", nil) != nil })
 	here <- nil
-	eventually(t, p, "the worker is gone", func() bool { return len(p.living()) == 0 })
+	eventually(t, p, "the worker is gone", func() bool { return len(p.liveWorkers()) == 0 })
 
 	next := started(t, Config{Workers: make(roster).follow, Dir: t.TempDir(), Memory: dir})
 	for name, p := range map[string]*Pool{"the same process": p, "the next process": next} {
@@ -112,7 +112,7 @@ func TestClosingWorker(t *testing.T) {
 	p := started(t, Config{Workers: here.follow, Memory: t.TempDir()})
 	pod := Registration{Name: "pod-0", URL: w.URL(), Scaled: true}
 	here <- []Registration{pod}
-	eventually(t, p, "the worker answers", func() bool { return len(p.living()) == 1 })
+	eventually(t, p, "the worker answers", func() bool { return len(p.liveWorkers()) == 1 })
 	pr := prompted(t, "p", basic)
 	l, err := p.Reserve(pr)
 	if err != nil {
