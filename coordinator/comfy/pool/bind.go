@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
 
 // parallelBinds is the number of records of one folder that are read at a time.
@@ -22,12 +23,12 @@ var _ comfy.FileStore = (*Pool)(nil)
 
 // Stat implements comfy.FileStore.
 func (p *Pool) Stat(ctx context.Context, f comfy.FileRef) (comfy.StoredFile, error) {
-	return p.store.stat(ctx, f)
+	return p.store.Stat(ctx, f)
 }
 
 // RetryWhenFull implements comfy.FileStore.
 func (p *Pool) RetryWhenFull(ctx context.Context, size int64, write func() error) error {
-	return p.store.retryWhenFull(ctx, func() (int64, error) { return size, write() })
+	return p.store.RetryWhenFull(ctx, func() (int64, error) { return size, write() })
 }
 
 // Bind implements comfy.FileStore. Node packs take the names of files and folders as plain text. If the
@@ -108,16 +109,16 @@ func (p *Pool) bindFile(ctx context.Context, value, owner string) ([]comfy.Store
 		return nil, nil //nolint:nilerr // the value is not a name
 	}
 	unavailable := []comfy.StoredFile{{File: f}}
-	bound, err := p.store.identifyStored(ctx, f, true)
+	bound, err := p.store.Identify(ctx, f, true)
 	switch {
 	case err == nil && bound.IsUsableBy(owner):
 		return []comfy.StoredFile{bound}, nil
 	case err == nil:
 		return []comfy.StoredFile{{File: f, Owner: bound.Owner}}, nil
-	case !isLost(err):
+	case !filestore.IsLost(err):
 		return nil, err
 	}
-	if isIssued, err := p.store.checkIssued(ctx, f); err != nil || !isIssued && !isRelocated(f) {
+	if isIssued, err := p.store.CheckIssued(ctx, f); err != nil || !isIssued && !isRelocated(f) {
 		return nil, err
 	}
 	return unavailable, nil
@@ -144,16 +145,16 @@ func (p *Pool) bindFolder(ctx context.Context, value, owner string) ([]comfy.Sto
 	if !ok {
 		return nil, nil
 	}
-	if err := p.store.awaitIndex(ctx, file{Type: kindInput, Name: path.Base(folder)}); err != nil {
+	if err := p.store.AwaitIndex(ctx, file{Type: kindInput, Name: path.Base(folder)}); err != nil {
 		return nil, err
 	}
-	names := p.store.filesBelow(folder)
+	names := p.store.FilesBelow(folder)
 	files := make([]comfy.StoredFile, len(names))
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(parallelBinds)
 	for i, f := range names {
 		g.Go(func() (err error) {
-			if files[i], err = p.store.identifyStored(ctx, f, true); isLost(err) {
+			if files[i], err = p.store.Identify(ctx, f, true); filestore.IsLost(err) {
 				files[i], err = comfy.StoredFile{File: f}, nil
 			}
 			return err

@@ -239,7 +239,7 @@ func TestNamesWithTwoDots(t *testing.T) {
 		f.accept(loading(t, prefix, "cat..png"))
 	}
 	if f.requireImages("cat", "cat"); w.Uploads() != 1 || !f.pool.HasFile(file{Type: kindOutput, Subfolder: "c..d", Name: "wait__._00001_.png"}) {
-		t.Errorf("%d uploads, and the store has %v", w.Uploads(), f.pool.store.files)
+		t.Errorf("want 1 upload and the result c..d/wait__._00001_.png; got %d uploads", w.Uploads())
 	}
 }
 

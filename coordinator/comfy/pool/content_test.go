@@ -20,6 +20,7 @@ import (
 	"testing/iotest"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
@@ -158,23 +159,23 @@ func TestUploadedFolderIsSent(t *testing.T) {
 }
 
 func TestDamagedBlockIsNeverServed(t *testing.T) {
-	dir, content := t.TempDir(), strings.Repeat("0123456789", blockBytes/4)
+	dir, content := t.TempDir(), strings.Repeat("0123456789", filestore.BlockBytes/4)
 	p := started(t, Config{Dir: dir})
 	uploaded(t, p, catFile, false, content)
-	if err := os.WriteFile(filepath.Join(dir, "input", "cat.png"), []byte(content[:blockBytes+5]+"x"+content[blockBytes+6:]), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, "input", "cat.png"), []byte(content[:filestore.BlockBytes+5]+"x"+content[filestore.BlockBytes+6:]), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, tail := viewed(t, p, comfy.View{File: catFile, Range: "bytes=-3"}); tail != "789" {
 		t.Errorf("an intact range has %q", tail)
 	}
-	for _, asked := range []string{"", fmt.Sprintf("bytes=%d-%d", blockBytes, blockBytes+9)} {
+	for _, asked := range []string{"", fmt.Sprintf("bytes=%d-%d", filestore.BlockBytes, filestore.BlockBytes+9)} {
 		p := started(t, Config{Dir: dir})
 		resp, err := p.View(t.Context(), comfy.View{File: catFile, Range: asked})
 		if err != nil {
 			t.Fatal(err)
 		}
 		got, err := io.ReadAll(resp.Body)
-		if resp.Body.Close(); !errors.Is(err, errDamaged) || bytes.Contains(got, []byte("x")) || resp.Header.Get("Content-Length") == "" {
+		if resp.Body.Close(); !errors.Is(err, filestore.ErrDamaged) || bytes.Contains(got, []byte("x")) || resp.Header.Get("Content-Length") == "" {
 			t.Errorf("range %q: %d bytes, %v", asked, len(got), err)
 		}
 	}
@@ -282,7 +283,7 @@ func TestFullDiskEvictsOldResultsFirst(t *testing.T) {
 		results = append(results, h.image())
 	}
 	if !p.HasFile(catFile) || p.HasFile(results[0]) || !p.HasFile(results[3]) {
-		t.Errorf("stored: %v", p.store.files)
+		t.Errorf("stored: upload %t, oldest result %t, newest result %t", p.HasFile(catFile), p.HasFile(results[0]), p.HasFile(results[3]))
 	}
 }
 

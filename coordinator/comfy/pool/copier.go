@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
@@ -154,7 +155,7 @@ func (c copier) compare(ctx context.Context, at file, want comfy.StoredFile, isJ
 	case isJustSent && seen.etag != "" && resp.ContentLength == want.Size:
 		seen.digest = want.Digest
 	default:
-		found, err := recordOf(io.LimitReader(&progressReader{resp.Body, stalled, c.pool.cfg.Silence}, want.Size+1))
+		found, err := filestore.RecordOf(io.LimitReader(&progressReader{resp.Body, stalled, c.pool.cfg.Silence}, want.Size+1))
 		if err != nil {
 			return copyUnknown, cmp.Or(context.Cause(ctx), err)
 		}
@@ -202,7 +203,7 @@ func (c copier) supply(ctx context.Context, at file, f comfy.StoredFile) error {
 	}
 	isStored, err := c.send(ctx, at, f, true)
 	if err == nil && !isStored {
-		err = fmt.Errorf("the worker's copy %s differs from the file that was sent; check its disk", nameOf(at))
+		err = fmt.Errorf("the worker's copy %s differs from the file that was sent; check its disk", filestore.PathOf(at))
 	}
 	return err
 }

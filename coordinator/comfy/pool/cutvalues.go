@@ -20,6 +20,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/cut"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
@@ -59,7 +60,7 @@ func (s *valueSpool) create() (*os.File, error) {
 			return nil, err
 		}
 	}
-	f, err := os.CreateTemp(s.dir, "value-*"+partial)
+	f, err := os.CreateTemp(s.dir, "value-*"+filestore.PartialSuffix)
 	if err != nil {
 		return nil, err
 	}

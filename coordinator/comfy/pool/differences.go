@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
 
 // maxDifferences is how many differences of one kind are listed for a worker.
@@ -94,7 +96,7 @@ func differingOwnFiles(w *worker, earlier []*worker) (out []string) {
 			return theirs != nil && theirs.exists && ours.exists && theirs.differsFrom(ours.ownFile)
 		})
 		if other != "" {
-			out = append(out, fmt.Sprintf("%s has other content than on %s", nameOf(f), other))
+			out = append(out, fmt.Sprintf("%s has other content than on %s", filestore.PathOf(f), other))
 		}
 	}
 	return out

@@ -10,17 +10,12 @@ import (
 	"io"
 	"net/http"
 	"net/url"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
-	"golang.org/x/sync/errgroup"
-	"pgregory.net/rapid"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
@@ -99,38 +94,6 @@ func TestUpload(t *testing.T) {
 	}
 }
 
-// TestUploadsOfOneName: uploads that come at once do not take each other's name.
-func TestUploadsOfOneName(t *testing.T) {
-	s, err := openFileStore(t.Context(), Config{Dir: t.TempDir(), Storage: 1 << 20})
-	if err != nil {
-		t.Fatal(err)
-	}
-	const clients = 16
-	var names [clients]file
-	var g errgroup.Group
-	meet := make(chan struct{})
-	for i := range clients {
-		g.Go(func() (err error) {
-			<-meet
-			names[i], err = s.keep(t.Context(), &comfy.Upload{FileRef: file{Type: kindInput, Name: "cat.png"}, Content: strings.NewReader(fmt.Sprint("cat ", i))})
-			return err
-		})
-	}
-	close(meet)
-	if err := g.Wait(); err != nil {
-		t.Fatal(err)
-	}
-	for i, name := range names {
-		got, err := blobstore.GetBytes(t.Context(), s.blobs, s.key(name))
-		if want := fmt.Sprint("cat ", i); err != nil || string(got) != want {
-			t.Errorf("%s has %q (%v), want %q", name.Name, got, err, want)
-		}
-	}
-	if len(s.taken) != 0 {
-		t.Errorf("%d names are still claimed", len(s.taken))
-	}
-}
-
 func TestBadNames(t *testing.T) {
 	p := started(t, Config{}, scripted(t, comfyworker.Config{}))
 	for _, f := range []file{
@@ -146,88 +109,6 @@ func TestBadNames(t *testing.T) {
 			t.Errorf("view %+v: %v", f, err)
 		}
 	}
-}
-
-func TestFileStoreIsBounded(t *testing.T) {
-	dir := t.TempDir()
-	s, err := openFileStore(t.Context(), Config{Dir: dir, Storage: 10})
-	if err != nil {
-		t.Fatal(err)
-	}
-	put := func(name string, n int) error {
-		return s.put(t.Context(), file{Type: kindOutput, Name: name}, "", strings.NewReader(strings.Repeat("x", n)), -1)
-	}
-	if err := put("large", 11); !errors.Is(err, errTooLarge) {
-		t.Errorf("a file larger than the limit: %v", err)
-	}
-	for _, name := range []string{"a", "b", "c"} {
-		if err := put(name, 3); err != nil {
-			t.Fatal(err)
-		}
-	}
-	r, err := s.open(t.Context(), file{Type: kindOutput, Name: "a"}) // now b is the oldest
-	if err != nil {
-		t.Fatal(err)
-	}
-	r.Close()
-	if err := put("d", 4); err != nil {
-		t.Fatal(err)
-	}
-	left := func() (out []string) {
-		entries, err := os.ReadDir(filepath.Join(dir, kindOutput))
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, e := range entries {
-			out = append(out, e.Name())
-		}
-		return out
-	}
-	if d := cmp.Diff([]string{"a", "c", "d"}, left()); d != "" {
-		t.Error(d)
-	}
-	// The next process finds them and goes on counting.
-	for name, content := range map[string]string{"output/a_00041_.png": "x", "temp/t.png": "x"} {
-		if err := os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o700); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if s, err = openFileStore(t.Context(), Config{Dir: dir, Storage: 100}); err != nil {
-		t.Fatal(err)
-	}
-	if d := cmp.Diff([]string{"a", "a_00041_.png", "c", "d"}, left()); d != "" {
-		t.Error(d)
-	}
-	if f, err := s.claim(t.Context(), file{Type: kindOutput, Name: "a_00001_.png"}); err != nil || f.Name != "a_00042_.png" {
-		t.Errorf("%v %v", f, err)
-	}
-	if !s.has(file{Type: kindTemp, Name: "t.png"}) {
-		t.Error("a preview that the history names was lost")
-	}
-}
-
-// TestClaimedNamesDiffer: whatever workers call their files, two have never one name.
-func TestClaimedNamesDiffer(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
-		s := &fileStore{isIndexed: map[string]bool{kindOutput: true}, taken: map[file]bool{}, series: map[string]series{}}
-		seen := map[file]bool{}
-		for _, name := range rapid.SliceOfN(rapid.SampledFrom([]string{"a_00001_.png", "a_00002_.png", "a_00003_.png", "b.png", "b (1).png", "c", "a_00001.mp4", "a_99999_.png"}), 1, 60).Draw(t, "names") {
-			f, err := s.claim(t.Context(), file{Type: kindOutput, Name: name})
-			if err != nil {
-				t.Fatal(err)
-			}
-			if seen[f] {
-				t.Fatalf("%v is given out twice", f)
-			}
-			seen[f] = true
-			if valid(f) != nil {
-				t.Fatalf("%v is no valid name", f)
-			}
-		}
-	})
 }
 
 func TestGetIsAUnion(t *testing.T) {

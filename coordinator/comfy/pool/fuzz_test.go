@@ -5,9 +5,11 @@ package pool
 
 import (
 	"encoding/json"
+	"strings"
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
 
 // FuzzWorker gives what a worker may answer to everything that reads it.
@@ -47,10 +49,11 @@ func FuzzWorker(f *testing.F) {
 			promptError(o)
 		}
 		asPromptError(&statusError{"/prompt", 400, raw})
-		if f := parseAnnotated(string(raw)); valid(f) == nil && f.Name == "" {
+		if f := parseAnnotated(string(raw)); f.Check() == nil && f.Name == "" {
 			t.Errorf("%+v", f)
 		}
-		numbered(string(raw))
+		// A name that must be shortened reaches the parser of ComfyUI's counter.
+		filestore.StorableName(file{Name: strings.Repeat("x", 255) + string(raw)}, false)
 		ParseURL(string(raw))
 	})
 }

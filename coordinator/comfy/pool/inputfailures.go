@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
@@ -52,7 +53,7 @@ func (b *inputFailures) check(f comfy.StoredFile) error {
 
 // record counts a failed read, and returns the error for its caller. A slow failure is not repeated.
 func (b *inputFailures) record(ctx context.Context, f comfy.StoredFile, err error, isSlow bool) error {
-	if ctx.Err() != nil || isLost(err) || errors.Is(err, blobstore.ErrUnreachable) {
+	if ctx.Err() != nil || filestore.IsLost(err) || errors.Is(err, blobstore.ErrUnreachable) {
 		return storeError{err}
 	}
 	b.mu.Lock()
@@ -84,7 +85,7 @@ func (c copier) openInput(ctx context.Context, cancel context.CancelCauseFunc, f
 	isSlow := false
 	watch.Go(func() {
 		if isSlow = backoff.Sleep(waiting, slowOpen); isSlow {
-			reportStall(c.sink, fmt.Errorf("%s has not sent the input file %s yet", c.pool.store.blobs, nameOf(f.File)))
+			reportStall(c.sink, fmt.Errorf("%s has not sent the input file %s yet", c.pool.store, filestore.PathOf(f.File)))
 		}
 	})
 	watch.Go(func() {
@@ -96,7 +97,7 @@ func (c copier) openInput(ctx context.Context, cancel context.CancelCauseFunc, f
 		case <-waiting.Done():
 		}
 	})
-	content, err := c.pool.store.openBound(ctx, f)
+	content, err := c.pool.store.OpenBound(ctx, f)
 	endWait()
 	watch.Wait()
 	switch {

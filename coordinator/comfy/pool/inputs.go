@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
@@ -38,7 +39,7 @@ func isRelocated(f file) bool {
 // the worker's name, because two ComfyUIs may share one input folder.
 func (c copier) relocate(f file, identity string, isFlat bool) file {
 	f = c.storableName(f)
-	hash := shortHash(c.registration.Name + " " + identity)
+	hash := filestore.ShortHash(c.registration.Name + " " + identity)
 	if isFlat && f.Subfolder == "" {
 		f.Name = relocatedFolder + "-" + hash + "-" + f.Name
 		return c.storableName(f)
@@ -78,9 +79,9 @@ func (c copier) nameOn(b comfy.Binding, f file, identity string, isFlat bool) fi
 func identityOf(b comfy.Binding) string {
 	var identity strings.Builder
 	for _, f := range b.Files {
-		fmt.Fprintf(&identity, "%q %s ", nameOf(f.File), f.Digest)
+		fmt.Fprintf(&identity, "%q %s ", filestore.PathOf(f.File), f.Digest)
 	}
-	return shortHash(identity.String())
+	return filestore.ShortHash(identity.String())
 }
 
 // restorePlaced sets the inputs of an adopted run from its placement.
@@ -146,7 +147,7 @@ func (r *run) sendBinding(ctx context.Context, g graph, b comfy.Binding, value s
 	c := r.copier()
 	for _, f := range b.Files {
 		if f.Digest == "" {
-			return "", lostInput(b, g, nameOf(f.File), "it was evicted, lost, or belongs to another client")
+			return "", lostInput(b, g, filestore.PathOf(f.File), "it was evicted, lost, or belongs to another client")
 		}
 	}
 	id := identityOf(b)
@@ -156,11 +157,11 @@ func (r *run) sendBinding(ctx context.Context, g graph, b comfy.Binding, value s
 			at, err = c.place(ctx, b, f, id, isFlat)
 			return err
 		})
-		if b.IsWorkerFile && isLost(err) {
-			return "", lostInput(b, g, nameOf(f.File), "worker "+r.Worker()+" does not have the content that it had when the prompt was accepted")
+		if b.IsWorkerFile && filestore.IsLost(err) {
+			return "", lostInput(b, g, filestore.PathOf(f.File), "worker "+r.Worker()+" does not have the content that it had when the prompt was accepted")
 		}
 		if err != nil {
-			return "", inputError(ctx, b, g, nameOf(f.File), err)
+			return "", inputError(ctx, b, g, filestore.PathOf(f.File), err)
 		}
 		r.placed = append(r.placed, placedInput{at, f, b.IsFolder})
 	}
@@ -218,7 +219,7 @@ func (r *run) recheckInputs(ctx context.Context) error {
 		var state copyState
 		err := r.retryWorker(ctx, func() (err error) {
 			if state, err = r.copier().compare(ctx, in.at, in.file, false); err == nil && state == copyUnknown {
-				return fmt.Errorf("it does not serve its copy of the input file %s", nameOf(in.file.File))
+				return fmt.Errorf("it does not serve its copy of the input file %s", filestore.PathOf(in.file.File))
 			}
 			return err
 		})
@@ -226,7 +227,7 @@ func (r *run) recheckInputs(ctx context.Context) error {
 			return err
 		}
 		if state == copyDifferent || state == copyAbsent && in.isInFolder {
-			return fmt.Errorf("its copy of the input file %s was overwritten or deleted during the prompt", nameOf(in.file.File))
+			return fmt.Errorf("its copy of the input file %s was overwritten or deleted during the prompt", filestore.PathOf(in.file.File))
 		}
 	}
 	return nil
@@ -242,7 +243,7 @@ func (r *run) retryStore(ctx context.Context, op func() error) error {
 		if !errors.Is(err, blobstore.ErrUnreachable) {
 			failures++
 		}
-		if !isStore || isLost(err) || errors.Is(err, blobstore.ErrFull) || errors.Is(err, blobstore.ErrBadKey) ||
+		if !isStore || filestore.IsLost(err) || errors.Is(err, blobstore.ErrFull) || errors.Is(err, blobstore.ErrBadKey) ||
 			errors.Is(err, errKeepsFailing) || failures >= maxStoreFailures {
 			return err
 		}
@@ -250,7 +251,7 @@ func (r *run) retryStore(ctx context.Context, op func() error) error {
 			r.worker.log.Warn("a prompt waits for the blob store", "prompt_id", r.prompt.ID, "error", err)
 		}
 		reportStall(r.sink, err)
-		if err := r.pause(ctx, storeRetry); err != nil {
+		if err := r.pause(ctx, filestore.RetryInterval); err != nil {
 			return err
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
 
 // maskTimeout limits one worker's attempt to apply a mask.
@@ -25,7 +26,7 @@ const maskTimeout = 2 * time.Minute
 // uploadMask stores the image u.Original with the alpha channel of u.Content. A worker combines the two,
 // because the coordinator decodes no images. The original is a stored file, or else a worker's own.
 func (p *Pool) uploadMask(ctx context.Context, u *comfy.Upload) (file, error) {
-	original, record, err := p.store.openWithRecord(ctx, *u.Original)
+	original, record, err := p.store.OpenWithRecord(ctx, *u.Original)
 	switch {
 	case err == nil:
 		defer original.Close()
@@ -39,7 +40,7 @@ func (p *Pool) uploadMask(ctx context.Context, u *comfy.Upload) (file, error) {
 	default:
 		original = nil
 	}
-	combined, err := os.CreateTemp(p.cfg.Dir, "mask-*"+partial)
+	combined, err := os.CreateTemp(p.cfg.Dir, "mask-*"+filestore.PartialSuffix)
 	if err != nil {
 		return file{}, err
 	}
@@ -53,14 +54,14 @@ func (p *Pool) uploadMask(ctx context.Context, u *comfy.Upload) (file, error) {
 	for _, w := range workers { // in the order of View, so that the mask is on the image that the user saw
 		size, err := w.applyMask(ctx, u, original, combined)
 		if err == nil {
-			return p.store.keep(ctx, &comfy.Upload{FileRef: u.FileRef, Overwrite: u.Overwrite, Owner: u.Owner, Content: combined, Size: size})
+			return p.store.Upload(ctx, &comfy.Upload{FileRef: u.FileRef, Overwrite: u.Overwrite, Owner: u.Owner, Content: combined, Size: size})
 		}
 		if !errors.Is(err, errNoOriginal) {
 			failure = fmt.Errorf("worker %s: %w", w.registration.Name, err)
 		}
 	}
 	if failure != nil {
-		return file{}, fmt.Errorf("apply a mask to %s: %w", nameOf(*u.Original), failure)
+		return file{}, fmt.Errorf("apply a mask to %s: %w", filestore.PathOf(*u.Original), failure)
 	}
 	return u.FileRef, nil // ComfyUI also answers 200 and stores nothing if the original is missing
 }
@@ -117,8 +118,8 @@ func (w *worker) provideOriginal(ctx context.Context, f file, content io.ReadSee
 // scratchName returns a temporary file on a worker that no concurrent request uses. It keeps the extension
 // of name, by which ComfyUI chooses the image format.
 func scratchName(name string) file {
-	_, ext := splitExtension(name)
-	return storableName(file{Type: kindTemp, Subfolder: "distorch", Name: rand.Text() + ext}, true)
+	_, ext := filestore.SplitExtension(name)
+	return filestore.StorableName(file{Type: kindTemp, Subfolder: "distorch", Name: rand.Text() + ext}, true)
 }
 
 func rewind(s io.Seeker) error {

@@ -11,10 +11,10 @@ import (
 	"net/http"
 	"regexp"
 	"slices"
-	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/cut"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
 
 // A prompt binds a worker's own file like an upload. At acceptance, the workers that could run the prompt must
@@ -70,7 +70,7 @@ func (p *Pool) BindWorkerFiles(ctx context.Context, pr *comfy.Prompt) (bindings 
 		}
 		b := in.binding(agreed.ownFile)
 		if err := p.snapshot(ctx, agreed.worker, b.Files[0]); err != nil { // the prompt needs it only if the file changes
-			agreed.worker.log.Warn("cannot copy an input file of a comfyui worker", "file", nameOf(in.file), "error", err)
+			agreed.worker.log.Warn("cannot copy an input file of a comfyui worker", "file", filestore.PathOf(in.file), "error", err)
 		}
 		bindings = append(bindings, b)
 	}
@@ -185,7 +185,7 @@ func agreedCopy(in ownInput, copies []ownCopy) (agreed ownCopy, err error) {
 	for i, c := range copies {
 		if j := slices.IndexFunc(copies[:i], func(o ownCopy) bool { return o.differsFrom(c.ownFile) }); j >= 0 {
 			return ownCopy{}, fmt.Errorf("%w: %s (input %s of node %s) differs between %s and %s; upload the file that you mean, or make the two copies equal",
-				comfy.ErrAmbiguousFile, nameOf(in.file), in.name(), in.node, copies[j].worker.registration.Name, c.worker.registration.Name)
+				comfy.ErrAmbiguousFile, filestore.PathOf(in.file), in.name(), in.node, copies[j].worker.registration.Name, c.worker.registration.Name)
 		}
 		if agreed.digest == "" && c.digest != "" {
 			agreed = c
@@ -199,45 +199,17 @@ func (p *Pool) snapshot(ctx context.Context, w *worker, f comfy.StoredFile) erro
 	if f.Size > maxDigestBytes {
 		return nil
 	}
-	s, kept := p.store, replacedFile(f.Digest)
-	unlock := s.lockFile(kept)
-	if _, isStored := s.entry(kept); isStored {
-		s.update(kept, func(stored *storedFile) { stored.modified = time.Now() }) // see replacedGrace
-		unlock()
-		return nil
-	}
-	err := s.checkFit(kept, f.Size)
-	if err == nil {
-		err = w.copyToStore(ctx, f, s.key(kept))
-	}
-	if err == nil {
-		s.add(&storedFile{file: kept, size: f.Size, modified: time.Now()})
-	}
-	if unlock(); err == nil {
-		s.evict(ctx, kept)
-	}
-	return err
-}
-
-// copyToStore writes the worker's file to a blob. It writes nothing unless the content is that of f.
-func (w *worker) copyToStore(storeCtx context.Context, f comfy.StoredFile, key string) error {
-	ctx, stalled, end := copier{worker: w}.transfer(storeCtx)
-	defer end()
-	resp, err := w.api.view(ctx, f.File)
-	if err != nil {
-		return cmp.Or(context.Cause(ctx), err)
-	}
-	defer resp.Body.Close()
-	if resp.StatusCode != http.StatusOK {
-		return &statusError{"/view", resp.StatusCode, nil}
-	}
-	body := io.LimitReader(&progressReader{resp.Body, stalled, w.pool.cfg.Silence}, f.Size)
-	source := &sourceReader{r: body, size: f.Size, limit: f.Size, recorder: newRecorder()}
-	source.atEnd = func() error {
-		if source.recorder.record("").Digest != f.Digest {
-			return fmt.Errorf("%s changed while it was copied", nameOf(f.File))
+	return p.store.Snapshot(ctx, f, func(write func(io.Reader) error) error {
+		ctx, stalled, end := copier{worker: w}.transfer(ctx)
+		defer end()
+		resp, err := w.api.view(ctx, f.File)
+		if err != nil {
+			return cmp.Or(context.Cause(ctx), err)
 		}
-		return nil
-	}
-	return w.pool.store.blobs.Put(storeCtx, key, source, f.Size)
+		defer resp.Body.Close()
+		if resp.StatusCode != http.StatusOK {
+			return &statusError{"/view", resp.StatusCode, nil}
+		}
+		return write(&progressReader{resp.Body, stalled, p.cfg.Silence})
+	})
 }

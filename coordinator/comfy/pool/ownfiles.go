@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
 
 // A worker's own files are those that its user put into its folders. Its menus list only the top level of
@@ -71,7 +72,7 @@ var _ comfy.FileLocator = (*Pool)(nil)
 
 // mayBeOwnFile reports whether a name can mean a worker's own file. The farm's names and its copies on workers cannot.
 func (p *Pool) mayBeOwnFile(f file) bool {
-	return valid(f) == nil && !isRelocated(f) && !p.store.isIssued(f)
+	return f.Check() == nil && !isRelocated(f) && !p.store.IsIssued(f)
 }
 
 // LocateFile implements comfy.FileLocator.
@@ -130,7 +131,7 @@ func (p *Pool) ownFile(w *worker, f file) (info ownFile, isKnown bool) {
 // take the prompt, because a node pack's loader can give the value another meaning. The lock is held.
 func (p *Pool) canLoad(w *worker, value string) bool {
 	f := parseAnnotated(value)
-	if p.store.has(f) || !p.mayBeOwnFile(f) || p.hasOwnFile(w, f) {
+	if p.store.Has(f) || !p.mayBeOwnFile(f) || p.hasOwnFile(w, f) {
 		return true
 	}
 	isProbing := false
@@ -259,7 +260,7 @@ func (w *worker) probe(ctx context.Context, f file) {
 
 	info, etag, err := w.statFile(ctx, f, cached, etag, maxSize)
 	if err != nil {
-		w.log.Debug("cannot probe a file of a comfyui worker", "file", nameOf(f), "error", err)
+		w.log.Debug("cannot probe a file of a comfyui worker", "file", filestore.PathOf(f), "error", err)
 	} else if info.digest != "" { // so that a run need not download it again
 		copier{worker: w}.remember(f, workerCopy{digest: info.digest, etag: etag})
 	}
@@ -306,7 +307,7 @@ func (w *worker) statFile(ctx context.Context, f file, cached ownFile, etag stri
 	}
 	info := ownFile{exists: true, size: resp.ContentLength}
 	if info.size <= maxSize {
-		found, err := recordOf(io.LimitReader(&progressReader{resp.Body, stalled, w.pool.cfg.Silence}, maxSize+1))
+		found, err := filestore.RecordOf(io.LimitReader(&progressReader{resp.Body, stalled, w.pool.cfg.Silence}, maxSize+1))
 		if err != nil {
 			return ownFile{}, "", err
 		}

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
@@ -96,7 +97,7 @@ type Pool struct {
 	cfg   Config
 	log   *slog.Logger
 	http  *http.Client
-	store *fileStore
+	store *filestore.Store
 	cache *workerCache // nil without Config.Memory
 
 	inputFailures inputFailures
@@ -161,7 +162,7 @@ func New(cfg Config) (*Pool, error) {
 	if cfg.Transport == nil {
 		cfg.Transport = newTransport()
 	}
-	s, err := openFileStore(context.Background(), cfg)
+	s, err := filestore.New(context.Background(), filestore.Config{Blobs: cfg.Blobs, Dir: cfg.Dir, Limit: cfg.Storage, Pinned: cfg.Pinned, Log: cfg.Log})
 	if err != nil {
 		return nil, err
 	}
@@ -189,7 +190,7 @@ func (p *Pool) Run(ctx context.Context) error {
 	})
 	g.Go(func() error { return p.followModels(gctx) })
 	g.Go(func() error {
-		p.store.loadIndex(gctx)
+		p.store.LoadIndex(gctx)
 		return nil
 	})
 	err := g.Wait()

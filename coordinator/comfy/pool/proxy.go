@@ -19,7 +19,7 @@ import (
 
 // HasFile implements comfy.Backend.
 func (p *Pool) HasFile(f comfy.FileRef) bool {
-	if isStored := p.store.has(f); isStored || p.store.isIssued(f) {
+	if isStored := p.store.Has(f); isStored || p.store.IsIssued(f) {
 		return isStored
 	}
 	p.mu.Lock()
@@ -35,13 +35,13 @@ func closeBody(resp *http.Response) {
 
 // Upload implements comfy.Backend.
 func (p *Pool) Upload(ctx context.Context, u *comfy.Upload) (comfy.FileRef, error) {
-	if err := valid(u.FileRef); err != nil {
+	if err := u.FileRef.Check(); err != nil {
 		return comfy.FileRef{}, err
 	}
 	if u.Original != nil {
 		return p.uploadMask(ctx, u)
 	}
-	return p.store.keep(ctx, u)
+	return p.store.Upload(ctx, u)
 }
 
 // Get implements comfy.Backend. It merges the lists of several workers, without duplicates.

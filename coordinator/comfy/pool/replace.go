@@ -52,8 +52,8 @@ const (
 )
 
 // trigger returns the error that makes a run fall back to this mode.
-func (how replaceMode) trigger() error {
-	if how == replaceNothing {
+func (mode replaceMode) trigger() error {
+	if mode == replaceNothing {
 		return errRefused
 	}
 	return errUnplaced
@@ -99,7 +99,7 @@ func (p *Pool) placeModel(v *promptView, id string) (out loaderPlacement) {
 	value := n.inputs.Text(l.input)
 	file := "" // on the worker
 	for _, class := range []string{n.class, l.base} {
-		if c, there := w.classes[class]; there {
+		if c, exists := w.classes[class]; exists {
 			in := c.inputs[l.input]
 			listed := false
 			if file, listed = in.findOption(value); listed {
@@ -116,7 +116,7 @@ func (p *Pool) placeModel(v *promptView, id string) (out loaderPlacement) {
 	if v.mode == replaceWithoutPlacement {
 		l.suffix = ""
 	}
-	inputs, said := p.loaderInputs(v.packLoader, model, l, n.inputs)
+	inputs, hasPlacement := p.loaderInputs(v.packLoader, model, l, n.inputs)
 	if inputs == nil {
 		return out
 	}
@@ -131,19 +131,19 @@ func (p *Pool) placeModel(v *promptView, id string) (out loaderPlacement) {
 	if file != "" && v.packLoader.canCompare {
 		inputs.Set(insteadInput, quote(file))
 	}
-	out.inputs, out.hasPlacement = inputs, said
+	out.inputs, out.hasPlacement = inputs, hasPlacement
 	return out
 }
 
 // replaceLoaders returns the prompt with the node pack's loader for each model that the cluster has. A loader whose CLIP or
 // VAE is used stays for these outputs, and an added node supplies the MODEL. File names get the worker's spelling.
-func (p *Pool) replaceLoaders(w *worker, g graph, how replaceMode) (graph, aliases) {
+func (p *Pool) replaceLoaders(w *worker, g graph, mode replaceMode) (graph, aliases) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	out, v := g.clone(), p.newPromptView(w, g)
-	v.mode = how
+	v.mode = mode
 	a := aliases{added: map[string]string{}, classes: map[string]string{}, hasOwnFiles: true}
-	beside := map[string]string{} // by the loader that stays for CLIP and VAE
+	addedFor := map[string]string{} // by the loader that stays for CLIP and VAE
 	for _, id := range g.ids {
 		n := g.nodes[id]
 		if !isLoader(n.class) {
@@ -151,13 +151,13 @@ func (p *Pool) replaceLoaders(w *worker, g graph, how replaceMode) (graph, alias
 			continue
 		}
 		at, slots := p.placeLoader(v, id), v.usedSlots(id)
-		ours := node{class: cmp.Or(at.packClass, p.cfg.Loader), inputs: at.inputs}
+		pack := node{class: cmp.Or(at.packClass, p.cfg.Loader), inputs: at.inputs}
 		if at.inputs != nil {
 			a.classes[id] = n.class
 			a.usesPackLoader, a.hasOwnFiles, a.hasPlacement = true, a.hasOwnFiles && at.hasOwnFile, a.hasPlacement || at.hasPlacement
 			if at.packClass != "" || !v.usesParts(id) {
-				ours.original = n.original
-				out.nodes[id] = ours
+				pack.original = n.original
+				out.nodes[id] = pack
 				continue
 			}
 		}
@@ -172,11 +172,11 @@ func (p *Pool) replaceLoaders(w *worker, g graph, how replaceMode) (graph, alias
 				name += "_"
 			}
 			out.ids = append(out.ids, name)
-			out.nodes[name] = ours
-			a.added[name], beside[id] = id, name
+			out.nodes[name] = pack
+			a.added[name], addedFor[id] = id, name
 		}
 	}
-	out.relink(beside)
+	out.relink(addedFor)
 	return out, a
 }
 
@@ -189,14 +189,14 @@ func (w *worker) toStockLoader(n node, class string) node {
 }
 
 // relink moves the links from slot 0 of each loader to the node that was added for it.
-func (g graph) relink(beside map[string]string) {
-	if len(beside) == 0 {
+func (g graph) relink(addedFor map[string]string) {
+	if len(addedFor) == 0 {
 		return
 	}
 	for _, n := range g.nodes {
 		for _, m := range n.inputs.Members() {
-			if source, slot, ok := parseLink(m.Value); ok && slot == 0 && beside[source] != "" {
-				n.inputs.Set(m.Name, json.RawMessage("["+string(quote(beside[source]))+",0]"))
+			if source, slot, ok := parseLink(m.Value); ok && slot == 0 && addedFor[source] != "" {
+				n.inputs.Set(m.Name, json.RawMessage("["+string(quote(addedFor[source]))+",0]"))
 			}
 		}
 	}
@@ -287,11 +287,11 @@ func (p *Pool) packLoaderOf(w *worker) *packLoader {
 // loaderInputs returns the inputs of the node pack's loader for a model, and whether they include the client's
 // placement settings. An existing deployment keeps its own placement. The inputs are nil if the loader lists neither
 // the model nor its deployment, because the worker is not connected to this cluster.
-func (p *Pool) loaderInputs(ours *packLoader, model offeredModel, l loader, given *object) (out *object, said bool) {
-	if ours == nil {
+func (p *Pool) loaderInputs(pack *packLoader, model offeredModel, l loader, given *object) (out *object, hasPlacement bool) {
+	if pack == nil {
 		return nil, false
 	}
-	chosen, deployed := p.chooseMenuEntry(ours.models, model)
+	chosen, deployed := p.chooseMenuEntry(pack.models, model)
 	if chosen == "" {
 		return nil, false
 	}
@@ -302,7 +302,7 @@ func (p *Pool) loaderInputs(ours *packLoader, model offeredModel, l loader, give
 	if !deployed {
 		allocation, virtual = l.placementSettings(given)
 	}
-	out = ours.inputs.Clone()
+	out = pack.inputs.Clone()
 	for _, m := range out.Members() {
 		switch {
 		case m.Name == modelInput:
@@ -313,7 +313,7 @@ func (p *Pool) loaderInputs(ours *packLoader, model offeredModel, l loader, give
 			out.Set(m.Name, quote(allocation))
 		}
 	}
-	if ours.hasPrecision && !deployed {
+	if pack.hasPrecision && !deployed {
 		out = out.Merge(p.precisionInputs(given)...)
 	}
 	return out, allocation != "" || virtual > 0
@@ -334,10 +334,10 @@ func (p *Pool) precisionInputs(given *object) (out []member) {
 // chooseMenuEntry returns the entry of the pack loader's menu for a model's deployment, or else for the model. It returns the
 // model's id if the name is ambiguous.
 func (p *Pool) chooseMenuEntry(choices []string, model offeredModel) (chosen string, deployed bool) {
-	alike := 0
+	namesakes := 0
 	for _, m := range p.models {
 		if baseName(m.File) == baseName(model.File) {
-			alike++
+			namesakes++
 		}
 	}
 	for _, s := range choices {
@@ -346,7 +346,7 @@ func (p *Pool) chooseMenuEntry(choices []string, model offeredModel) (chosen str
 		case isDeployment && bare == model.Deployment:
 			return s, true
 		case isDeployment || baseName(s) != baseName(model.File):
-		case (alike > 1 || chosen != "") && model.ID != "": // The menu also has files without a graph.
+		case (namesakes > 1 || chosen != "") && model.ID != "": // The menu also has files without a graph.
 			chosen = model.ID
 		case chosen == "":
 			chosen = s
@@ -371,16 +371,16 @@ func (p *Pool) offerModels() {
 			if !ok {
 				continue
 			}
-			raw, there := p.info[class]
+			raw, exists := p.info[class]
 			switch {
-			case there && l.base != checkpointLoader:
+			case exists && l.base != checkpointLoader:
 				p.info[class] = withExtraChoices(raw, func(_, name string) []json.RawMessage {
 					if name != l.input {
 						return nil
 					}
 					return names[gguf]
 				})
-			case there || kind == suffixDisTorch && !gguf, gguf && names[true] == nil, !gguf && p.info[l.base] == nil:
+			case exists || kind == suffixDisTorch && !gguf, gguf && names[true] == nil, !gguf && p.info[l.base] == nil:
 			default:
 				p.info[class] = l.objectInfo(class, names[gguf], p.info[l.base])
 			}

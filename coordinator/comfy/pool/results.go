@@ -18,6 +18,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
@@ -89,7 +90,7 @@ func (r *run) storeOutput(ctx context.Context, output json.RawMessage, n outputN
 			theirs := file{Name: o.Text("filename"), Subfolder: o.Text("subfolder"), Type: cmp.Or(o.Text("type"), kindOutput)}
 			ours, err := r.fetch(ctx, theirs, n)
 			if err != nil {
-				return nil, fmt.Errorf("copy %s: %w", nameOf(theirs), err)
+				return nil, fmt.Errorf("copy %s: %w", filestore.PathOf(theirs), err)
 			}
 			if ours.Name != theirs.Name {
 				o = o.With("filename", quote(ours.Name))
@@ -115,7 +116,7 @@ func (r *run) fetch(ctx context.Context, theirs file, n outputNode) (file, error
 	if joined := path.Join(theirs.Subfolder, theirs.Name); relocation.MatchString(joined) {
 		wanted.Subfolder, wanted.Name = "", relocation.ReplaceAllString(joined, "")
 	}
-	wanted, err := resultName(wanted)
+	wanted, err := filestore.ResultName(wanted)
 	if err != nil {
 		return theirs, nil //nolint:nilerr // ComfyUI does not serve it either
 	}
@@ -163,10 +164,10 @@ func (r *run) findStored(ctx context.Context, theirs file, n outputNode) (file, 
 	if n.signature == "" || stored.signature != n.signature {
 		return file{}, false
 	}
-	r.holds = append(r.holds, r.pool.store.hold(stored.ours))
-	content, record, err := r.pool.store.openWithRecord(ctx, stored.ours)
+	r.holds = append(r.holds, r.pool.store.Hold(stored.ours))
+	content, record, err := r.pool.store.OpenWithRecord(ctx, stored.ours)
 	seen, _ := r.copier().lastSeen(theirs)
-	return stored.ours, readToEnd(content, err) == nil && record.Owner == r.prompt.Owner && record.Digest == seen.digest
+	return stored.ours, filestore.ReadToEnd(content, err) == nil && record.Owner == r.prompt.Owner && record.Digest == seen.digest
 }
 
 // resultError converts the last error of a copy into the outcome of the run.
@@ -178,17 +179,17 @@ func (r *run) resultError(ctx context.Context, theirs file, n outputNode, err er
 	refused, _ := errors.AsType[*statusError](err)
 	switch {
 	case ctx.Err() != nil:
-	case errors.Is(err, blobstore.ErrFull) || errors.Is(err, errTooLarge): // a retry on another worker would fail too
-		return fail("storage_full", "cannot store %s: %v", nameOf(theirs), err)
+	case errors.Is(err, blobstore.ErrFull) || errors.Is(err, filestore.ErrTooLarge): // a retry on another worker would fail too
+		return fail("storage_full", "cannot store %s: %v", filestore.PathOf(theirs), err)
 	case isStore:
-		return fail("ResultLost", "cannot store %s: %v", nameOf(theirs), err)
+		return fail("ResultLost", "cannot store %s: %v", filestore.PathOf(theirs), err)
 	case refused == nil:
 	case refused.status == http.StatusBadRequest && strings.Contains(theirs.Name, ".."):
-		return fail("ResultLost", `ComfyUI does not serve %s, because its name contains "..": change the name, or enter filename_prefix directly instead of linking it`, nameOf(theirs))
+		return fail("ResultLost", `ComfyUI does not serve %s, because its name contains "..": change the name, or enter filename_prefix directly instead of linking it`, filestore.PathOf(theirs))
 	case refused.status == http.StatusNotFound && r.rerun == nil:
 		return errStaleOutput
 	case refused.status == http.StatusNotFound && !n.isCached:
-		return fail("ResultLost", "the node reported the file %s, but worker %s does not have it; check that worker's output folder", nameOf(theirs), r.Worker())
+		return fail("ResultLost", "the node reported the file %s, but worker %s does not have it; check that worker's output folder", filestore.PathOf(theirs), r.Worker())
 	}
 	return err
 }
@@ -200,7 +201,7 @@ func (r *run) retryWorker(ctx context.Context, op func() error) error {
 		err := op()
 		_, isStore := errors.AsType[storeError](err)
 		refused, _ := errors.AsType[*statusError](err)
-		isFinal := isStore || errors.Is(err, errTooLarge) || errors.Is(err, errWorkerReset) || errors.Is(err, comfy.ErrInterrupted) ||
+		isFinal := isStore || errors.Is(err, filestore.ErrTooLarge) || errors.Is(err, errWorkerReset) || errors.Is(err, comfy.ErrInterrupted) ||
 			refused != nil && (refused.status == http.StatusNotFound || refused.status == http.StatusBadRequest)
 		if err == nil || isFinal || attempt == maxCopyAttempts {
 			return err
@@ -218,13 +219,13 @@ func (r *run) retryWorker(ctx context.Context, op func() error) error {
 func (r *run) storeResult(ctx context.Context, theirs, wanted file) (ours file, err error) {
 	store := r.pool.store
 	for err = blobstore.ErrExists; errors.Is(err, blobstore.ErrExists); {
-		err = store.retryWhenFull(ctx, func() (size int64, err error) {
-			if ours, err = store.claim(ctx, wanted); err != nil {
+		err = store.RetryWhenFull(ctx, func() (size int64, err error) {
+			if ours, err = store.Claim(ctx, wanted); err != nil {
 				return 0, storeError{err}
 			}
-			r.holds = append(r.holds, store.hold(ours))
+			r.holds = append(r.holds, store.Hold(ours))
 			if size, err = r.copyResult(ctx, theirs, ours); err != nil {
-				store.release(ours)
+				store.Release(ours)
 			}
 			return size, err
 		})
@@ -262,22 +263,22 @@ func (r *run) copyResult(storeCtx context.Context, theirs, ours file) (int64, er
 		isEdited = removed > 0
 	}
 	if source.err == nil {
-		err = r.pool.store.put(storeCtx, ours, r.prompt.Owner, content, size) // the store has its own timeout
+		err = r.pool.store.Put(storeCtx, ours, r.prompt.Owner, content, size) // the store has its own timeout
 	}
 	if size < 0 && errors.Is(err, blobstore.ErrFull) { // the size decides whether eviction can help
-		_, _ = io.CopyN(io.Discard, source, r.pool.store.limit) //nolint:errcheck // source.err has it
+		_, _ = io.CopyN(io.Discard, source, r.pool.cfg.Storage) //nolint:errcheck // source.err has it
 		size = source.read
 	}
 	switch {
 	case source.err != nil:
 		return size, cmp.Or(context.Cause(ctx), source.err)
-	case errors.Is(err, errTooLarge) || errors.Is(err, blobstore.ErrExists):
+	case errors.Is(err, filestore.ErrTooLarge) || errors.Is(err, blobstore.ErrExists):
 		return size, err
 	case err != nil:
 		return size, storeError{err}
 	}
-	if known, _ := r.pool.store.entry(ours); known.record != nil {
-		seen := workerCopy{digest: known.record.Digest}
+	if record := r.pool.store.CachedRecord(ours); record != nil {
+		seen := workerCopy{digest: record.Digest}
 		if !isEdited {
 			seen.etag = resp.Header.Get("Etag")
 		}

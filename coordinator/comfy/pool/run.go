@@ -84,14 +84,14 @@ func (l *lease) Run(ctx context.Context, sink comfy.Sink) error {
 // and runs the nodes with stale outputs again.
 func (r *run) complete(ctx context.Context, err error) error {
 	defer r.releaseResults()
-	retry := func(how replaceMode) error {
+	retry := func(mode replaceMode) error {
 		r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
 		r.cached, r.stale, r.started, r.isRetry, r.isAdopted, r.isConcluding = map[string]bool{}, nil, false, true, false, false
-		return r.attempt(ctx, how)
+		return r.attempt(ctx, mode)
 	}
-	for _, how := range []replaceMode{replaceWithoutPlacement, replaceNothing} {
-		if how > r.mode && errors.Is(err, how.trigger()) {
-			err = retry(how)
+	for _, mode := range []replaceMode{replaceWithoutPlacement, replaceNothing} {
+		if mode > r.mode && errors.Is(err, mode.trigger()) {
+			err = retry(mode)
 		}
 	}
 	if errors.Is(err, errStaleOutput) {
@@ -102,13 +102,13 @@ func (r *run) complete(ctx context.Context, err error) error {
 }
 
 // attempt runs the prompt with its loaders replaced.
-func (r *run) attempt(ctx context.Context, how replaceMode) error {
+func (r *run) attempt(ctx context.Context, mode replaceMode) error {
 	g, err := parseGraph(r.prompt.Graph)
 	if err != nil {
 		return &comfy.PromptError{Type: "invalid_prompt", Message: err.Error()}
 	}
-	r.mode, r.client = how, r.worker.client
-	g, r.alias = r.pool.replaceLoaders(r.worker, g, how)
+	r.mode, r.client = mode, r.worker.client
+	g, r.alias = r.pool.replaceLoaders(r.worker, g, mode)
 	if err := r.submit(ctx, g.uncached(r.rerun)); err != nil {
 		return err
 	}

@@ -7,16 +7,13 @@ import (
 	"context"
 	"errors"
 	"io"
-	"os"
-	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
@@ -75,7 +72,7 @@ func TestFailingInputReleasesTheWorker(t *testing.T) {
 					t.Fatalf("delay %v: %v", delay, err)
 				}
 			}
-			if reason, _ := sink.reason.Load().(string); !strings.Contains(reason, wantReason) || time.Since(began) > delay+maxStoreFailures*storeRetry {
+			if reason, _ := sink.reason.Load().(string); !strings.Contains(reason, wantReason) || time.Since(began) > delay+maxStoreFailures*filestore.RetryInterval {
 				t.Errorf("delay %v: 20 prompts held the worker for %v, with the reason %q", delay, time.Since(began), reason)
 			}
 			if _, _, err := ran(t, p, prompted(t, "other", basic)); err != nil {
@@ -103,44 +100,4 @@ func TestInterruptEndsTheWaitForAnInput(t *testing.T) {
 			t.Errorf("got %v", err)
 		}
 	})
-}
-
-func TestEvictionStopsWhenItFreesNothing(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := openedFiles(t, Config{Blobs: blobstore.NewMemory(), Storage: 1 << 20})
-		for range 10 {
-			storedResult(t, s, "a_00001_.png", "12345")
-		}
-		require := func(when string, size int64, kept int) {
-			t.Helper()
-			err := s.retryWhenFull(t.Context(), func() (int64, error) { return size, blobstore.ErrFull })
-			if !errors.Is(err, blobstore.ErrFull) || len(s.files) != kept {
-				t.Errorf("%s: %d files are kept, want %d; error %v", when, len(s.files), kept, err)
-			}
-		}
-		require("more is missing than all files have", 51, 10)
-		require("the store stays full", 5, 10-maxFutileEvictions)
-		require("the next write", 5, 10-maxFutileEvictions)
-		time.Sleep(evictionPause)
-		require("after the pause", 5, 10-2*maxFutileEvictions)
-		storedResult(t, s, "a_00001_.png", "12345")
-		require("after a successful write", 5, 11-3*maxFutileEvictions)
-	})
-}
-
-func TestBackupsCanVerifyStoredFiles(t *testing.T) {
-	dir := t.TempDir()
-	blobs := blobFolder(t, dir)
-	s := openedFiles(t, Config{Blobs: blobs, Storage: 1 << 20})
-	f := storedResult(t, s, "a.png", "right")
-	if err := errors.Join(blobcheck.Verify(t.Context(), blobs, s.key(f)), blobcheck.Verify(t.Context(), blobs, s.recordKey(f))); err != nil {
-		t.Error(err)
-	}
-	os.WriteFile(filepath.Join(dir, s.key(f)), []byte("wrong"), 0o600)
-	if err := blobcheck.Verify(t.Context(), blobs, s.key(f)); !errors.Is(err, blobstore.ErrDamaged) {
-		t.Errorf("a damaged file: %v", err)
-	}
-	if name, _ := blobcheck.FileName(s.key(f)); blobcheck.TombstonePrefix+name != s.tombstoneKey(f) {
-		t.Errorf("the tombstone is %s", s.tombstoneKey(f))
-	}
 }

@@ -14,13 +14,14 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
 
 // View implements comfy.Backend. A name that the farm has given out returns its own content or 404. Only
 // other names are looked up on the workers. The body fails instead of ending if a large file is damaged.
 func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 	f := v.File
-	if err := valid(f); err != nil {
+	if err := f.Check(); err != nil {
 		return nil, err
 	}
 	view := p.preview
@@ -29,13 +30,13 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 		view = p.serveStored
 	}
 	resp, err := view(ctx, v)
-	if !isLost(err) {
+	if !filestore.IsLost(err) {
 		return resp, err
 	}
-	if errors.Is(err, errDamaged) {
+	if errors.Is(err, filestore.ErrDamaged) {
 		p.log.Warn("cannot serve a comfyui file", "error", err)
 	}
-	isIssued, err := p.store.checkIssued(ctx, f)
+	isIssued, err := p.store.CheckIssued(ctx, f)
 	if err != nil {
 		return nil, err
 	}
@@ -50,7 +51,7 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 }
 
 func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, error) {
-	r, err := p.store.open(ctx, v.File)
+	r, err := p.store.Open(ctx, v.File)
 	if err != nil {
 		return nil, err
 	}
@@ -70,7 +71,7 @@ func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, e
 
 // preview has a worker convert a stored file: the worker that made it, if its copy is unchanged, or else any.
 func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error) {
-	f, err := p.store.identifyStored(ctx, v.File, false)
+	f, err := p.store.Identify(ctx, v.File, false)
 	if err != nil {
 		return nil, err
 	}
@@ -99,7 +100,7 @@ func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error
 	}
 	for _, w := range workers {
 		c := copier{worker: w}
-		_, extension := splitExtension(v.File.Name)
+		_, extension := filestore.SplitExtension(v.File.Name)
 		at := c.relocate(file{Type: kindTemp, Name: "preview" + extension}, f.Digest, true)
 		err := c.supply(ctx, at, f)
 		if _, ok := errors.AsType[storeError](err); ok {

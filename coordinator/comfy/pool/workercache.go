@@ -20,6 +20,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/base/filecache"
 	"github.com/distorch/distorch/internal/base/wholefile"
 )
@@ -38,7 +39,7 @@ type workerCache struct {
 // openWorkerCache opens the cache, with the entries of earlier processes.
 func openWorkerCache(dir string) (*workerCache, error) {
 	pages, err := filecache.Open(filecache.Config{
-		Dir: filepath.Join(dir, "pages", kindOutput), Limit: maxCacheBytes, Temp: "*" + partial, Owns: func(string) bool { return true },
+		Dir: filepath.Join(dir, "pages", kindOutput), Limit: maxCacheBytes, Temp: "*" + filestore.PartialSuffix, Owns: func(string) bool { return true },
 	})
 	if err != nil {
 		return nil, err

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package pool
+package filestore
 
 import (
 	"context"
@@ -15,8 +15,8 @@ import (
 // replacedGrace is how long a replacedFile is kept without a pin. A prompt pins its files just after it has bound them.
 const replacedGrace = time.Minute
 
-// hold keeps a file from being evicted until the returned function is called.
-func (s *fileStore) hold(f file) (release func()) {
+// Hold keeps a file from being evicted until the returned function is called.
+func (s *Store) Hold(f file) (release func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.held[f]++
@@ -30,8 +30,8 @@ func (s *fileStore) hold(f file) (release func()) {
 }
 
 // isPinned reports whether a prompt needs f. s.mu is not held, because the callback takes the queue's
-// lock, under which has is called.
-func (s *fileStore) isPinned(f file) bool {
+// lock, under which Has is called.
+func (s *Store) isPinned(f file) bool {
 	s.mu.Lock()
 	isHeld := s.held[f] > 0
 	s.mu.Unlock()
@@ -39,7 +39,7 @@ func (s *fileStore) isPinned(f file) bool {
 }
 
 // excess returns the bytes by which the store would exceed its limit if f had the given size.
-func (s *fileStore) excess(f file, size int64) int64 {
+func (s *Store) excess(f file, size int64) int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if stored := s.files[f]; stored != nil {
@@ -50,7 +50,7 @@ func (s *fileStore) excess(f file, size int64) int64 {
 
 // chooseVictims returns the least recently used candidates that together have the given size in bytes, and
 // whether there are enough. Pinned files count as used now, so that later calls do not visit them again.
-func (s *fileStore) chooseVictims(size int64, isCandidate func(file) bool) (victims []*storedFile, isEnough bool) {
+func (s *Store) chooseVictims(size int64, isCandidate func(file) bool) (victims []*storedFile, isEnough bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	seen := map[file]bool{}
@@ -86,7 +86,7 @@ func (s *fileStore) chooseVictims(size int64, isCandidate func(file) bool) (vict
 
 // evict deletes files until the store is within its limit, except pinned files and the one just stored.
 // It runs only after a write, because pins are unknown while a restarted queue is being recovered.
-func (s *fileStore) evict(ctx context.Context, stored file) {
+func (s *Store) evict(ctx context.Context, stored file) {
 	s.evicting.Lock()
 	defer s.evicting.Unlock()
 	s.deleteAll(ctx, s.expiredReplacements())
@@ -96,7 +96,7 @@ func (s *fileStore) evict(ctx context.Context, stored file) {
 
 // expiredReplacements returns the replaced files that are older than replacedGrace. It searches at most once
 // in that time. s.evicting is held.
-func (s *fileStore) expiredReplacements() (expired []*storedFile) {
+func (s *Store) expiredReplacements() (expired []*storedFile) {
 	if time.Since(s.lastSweep) < replacedGrace {
 		return nil
 	}
@@ -112,7 +112,7 @@ func (s *fileStore) expiredReplacements() (expired []*storedFile) {
 }
 
 // deleteAll evicts the victims that were neither replaced nor pinned meanwhile, and returns their number.
-func (s *fileStore) deleteAll(ctx context.Context, victims []*storedFile) (deleted int) {
+func (s *Store) deleteAll(ctx context.Context, victims []*storedFile) (deleted int) {
 	for _, victim := range victims {
 		isDeleted, err := s.delete(ctx, victim)
 		if isDeleted {
@@ -120,7 +120,7 @@ func (s *fileStore) deleteAll(ctx context.Context, victims []*storedFile) (delet
 			err = errors.Join(err, s.trimTombstones(ctx))
 		}
 		if err != nil && ctx.Err() == nil {
-			s.log.Warn("cannot evict a comfyui file", "file", nameOf(victim.file), "error", err)
+			s.log.Warn("cannot evict a comfyui file", "file", PathOf(victim.file), "error", err)
 			if errors.Is(err, blobstore.ErrUnreachable) {
 				break
 			}
@@ -129,7 +129,7 @@ func (s *fileStore) deleteAll(ctx context.Context, victims []*storedFile) (delet
 	return deleted
 }
 
-func (s *fileStore) delete(ctx context.Context, victim *storedFile) (isDeleted bool, err error) {
+func (s *Store) delete(ctx context.Context, victim *storedFile) (isDeleted bool, err error) {
 	f := victim.file
 	defer s.lockFile(f)()
 	s.mu.Lock()
@@ -143,12 +143,12 @@ func (s *fileStore) delete(ctx context.Context, victim *storedFile) (isDeleted b
 
 // evictLocked deletes an indexed file, and records its name unless a higher number of its series does that.
 // With isMissing, the blob is gone already. f is locked.
-func (s *fileStore) evictLocked(ctx context.Context, f file, isMissing bool) (isDeleted bool, err error) {
+func (s *Store) evictLocked(ctx context.Context, f file, isMissing bool) (isDeleted bool, err error) {
 	s.mu.Lock()
 	victim := s.files[f]
 	s.remove(f) // from now on, prompts that name the file are refused
-	before, n, _, isNumbered := numbered(f.Name)
-	needsTombstone := f.Type != comfy.ReplacedType && (f.Type == kindInput || !isNumbered || n >= s.series[counter(f, before)].stored)
+	before, n, _, isNumbered := splitNumber(f.Name)
+	needsTombstone := f.Type != comfy.ReplacedType && (f.Type == Input || !isNumbered || n >= s.series[seriesKey(f, before)].stored)
 	if needsTombstone {
 		s.tombstones.add(f)
 	}
@@ -166,7 +166,7 @@ func (s *fileStore) evictLocked(ctx context.Context, f file, isMissing bool) (is
 		err = blobstore.PutBytes(ctx, s.blobs, s.tombstoneKey(f), nil)
 	}
 	// The record of an upload lets the same content get its name back. Any record stands in for a tombstone.
-	if err == nil && (f.Type == kindOutput || f.Type == kindTemp) {
+	if err == nil && (f.Type == Output || f.Type == Temp) {
 		err = s.blobs.Delete(ctx, s.recordKey(f))
 	}
 	if !needsTombstone {
@@ -176,7 +176,7 @@ func (s *fileStore) evictLocked(ctx context.Context, f file, isMissing bool) (is
 }
 
 // trimTombstones forgets the oldest names beyond maxTombstones, two at most, to bound one eviction's work.
-func (s *fileStore) trimTombstones(ctx context.Context) (err error) {
+func (s *Store) trimTombstones(ctx context.Context) (err error) {
 	s.mu.Lock()
 	dropped := s.tombstones.trim()
 	s.mu.Unlock()

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package pool
+package filestore
 
 import (
 	"cmp"
@@ -24,8 +24,8 @@ import (
 const (
 	// maxTombstones bounds the names of evicted files that are remembered. A numbered series needs one.
 	maxTombstones = 100_000
-	// storeRetry is the interval between attempts to use an unreachable blob store.
-	storeRetry = time.Second
+	// RetryInterval is the interval between attempts to use an unreachable blob store.
+	RetryInterval = time.Second
 )
 
 // tombstones are the names of evicted and lost files. History entries may still refer to them.
@@ -60,42 +60,42 @@ type series struct {
 	stored  int // the highest number that has a blob or a tombstone
 }
 
-// count records the number of a result in its series, so that claim assigns only higher numbers. s.mu is held.
-func (s *fileStore) count(f file, isStored bool) {
-	before, n, _, ok := numbered(f.Name)
-	if !ok || f.Type == kindInput {
+// count records the number of a result in its series, so that Claim assigns only higher numbers. s.mu is held.
+func (s *Store) count(f file, isStored bool) {
+	before, n, _, ok := splitNumber(f.Name)
+	if !ok || f.Type == Input {
 		return
 	}
-	one := s.series[counter(f, before)]
+	one := s.series[seriesKey(f, before)]
 	if one.claimed = max(one.claimed, n); isStored {
 		one.stored = max(one.stored, n)
 	}
-	s.series[counter(f, before)] = one
+	s.series[seriesKey(f, before)] = one
 }
 
 // wasUsed reports whether the name has or had content. s.mu is held.
-func (s *fileStore) wasUsed(f file) bool {
-	before, n, _, isNumbered := numbered(f.Name)
-	one, isKnown := s.series[counter(f, before)]
+func (s *Store) wasUsed(f file) bool {
+	before, n, _, isNumbered := splitNumber(f.Name)
+	one, isKnown := s.series[seriesKey(f, before)]
 	return s.files[f] != nil || s.tombstones.has(f) || isNumbered && isKnown && n <= one.stored
 }
 
-// isIssued reports whether the farm may have given the name out, so that a worker's file of that name must not
+// IsIssued reports whether the farm may have given the name out, so that a worker's file of that name must not
 // stand in for it. That holds for a whole series, because a restored backup does not know its later numbers.
 // A store that was rebuilt from a backup lacks later series too, so there it holds for every numbered result.
 // It never waits for the store.
-func (s *fileStore) isIssued(f file) bool {
+func (s *Store) IsIssued(f file) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	before, _, _, isNumbered := numbered(f.Name)
-	_, isKnown := s.series[counter(f, before)]
-	mayBeForgotten := f.Type != kindInput && s.tombstones.has(file{Type: kindOutput, Name: blobcheck.RestoredName})
+	before, _, _, isNumbered := splitNumber(f.Name)
+	_, isKnown := s.series[seriesKey(f, before)]
+	mayBeForgotten := f.Type != Input && s.tombstones.has(file{Type: Output, Name: blobcheck.RestoredName})
 	return s.wasUsed(f) || isNumbered && (isKnown || mayBeForgotten) || !s.isIndexed[f.Type]
 }
 
-// checkIssued is isIssued, but also finds a result whose blob vanished from a bucket before this process started.
-func (s *fileStore) checkIssued(ctx context.Context, f file) (bool, error) {
-	if isIssued := s.isIssued(f); isIssued || s.listsRecords(f.Type) {
+// CheckIssued is IsIssued, but also finds a result whose blob vanished from a bucket before this process started.
+func (s *Store) CheckIssued(ctx context.Context, f file) (bool, error) {
+	if isIssued := s.IsIssued(f); isIssued || s.listsRecords(f.Type) {
 		return isIssued, nil
 	}
 	_, err := blobstore.GetBytes(ctx, s.blobs, s.recordKey(f))
@@ -107,17 +107,17 @@ func (s *fileStore) checkIssued(ctx context.Context, f file) (bool, error) {
 
 // listsRecords reports whether the index knows the records of a kind that have no blob. For the results in a
 // bucket that would double the time of a start, and a conditional write of the record protects their names.
-func (s *fileStore) listsRecords(kind string) bool { return kind == kindInput || !s.blobs.IsShared() }
+func (s *Store) listsRecords(kind string) bool { return kind == Input || !s.blobs.IsShared() }
 
-// filesBelow returns the input files at or below a subfolder, sorted.
-func (s *fileStore) filesBelow(folder string) (files []file) {
+// FilesBelow returns the input files at or below a subfolder, sorted.
+func (s *Store) FilesBelow(folder string) (files []file) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.folders[folder] == 0 {
 		return nil
 	}
 	for f := range s.files {
-		if f.Type == kindInput && (f.Subfolder == folder || strings.HasPrefix(f.Subfolder, folder+"/")) {
+		if f.Type == Input && (f.Subfolder == folder || strings.HasPrefix(f.Subfolder, folder+"/")) {
 			files = append(files, f)
 		}
 	}
@@ -126,16 +126,16 @@ func (s *fileStore) filesBelow(folder string) (files []file) {
 }
 
 // countInFolders adds delta to the folders of an input file. s.mu is held.
-func (s *fileStore) countInFolders(f file, delta int) {
-	for folder := f.Subfolder; f.Type == kindInput && folder != "" && folder != "."; folder = path.Dir(folder) {
+func (s *Store) countInFolders(f file, delta int) {
+	for folder := f.Subfolder; f.Type == Input && folder != "" && folder != "."; folder = path.Dir(folder) {
 		if s.folders[folder] += delta; s.folders[folder] == 0 {
 			delete(s.folders, folder)
 		}
 	}
 }
 
-// loadIndex lists the store until that succeeds or ctx ends.
-func (s *fileStore) loadIndex(ctx context.Context) {
+// LoadIndex lists the store until that succeeds or ctx ends.
+func (s *Store) LoadIndex(ctx context.Context) {
 	for failures := 0; ; failures++ {
 		err := s.listAll(ctx)
 		if err == nil {
@@ -148,22 +148,22 @@ func (s *fileStore) loadIndex(ctx context.Context) {
 		if failures == 0 && ctx.Err() == nil {
 			s.log.Warn("cannot list the stored comfyui files, retrying", "error", err)
 		}
-		if !backoff.Sleep(ctx, storeRetry) {
+		if !backoff.Sleep(ctx, RetryInterval) {
 			return
 		}
 	}
 }
 
 // listAll indexes the kinds of files that are not indexed yet, concurrently.
-func (s *fileStore) listAll(ctx context.Context) error {
+func (s *Store) listAll(ctx context.Context) error {
 	var g errgroup.Group
-	for _, kind := range []string{kindInput, kindOutput, kindTemp} {
+	for _, kind := range []string{Input, Output, Temp} {
 		g.Go(func() error { return s.listKind(ctx, kind) })
 	}
 	return g.Wait()
 }
 
-func (s *fileStore) listKind(ctx context.Context, kind string) error {
+func (s *Store) listKind(ctx context.Context, kind string) error {
 	s.mu.Lock()
 	done := s.isIndexed[kind]
 	s.mu.Unlock()
@@ -204,7 +204,7 @@ func fileAt(e *list.Element) *storedFile { return e.Value.(*storedFile) } //noli
 
 // listBlobs returns the files of a kind, and its tombstones and records, each oldest first.
 // Replaced files count as inputs.
-func (s *fileStore) listBlobs(ctx context.Context, kind string) (stored, retired []*storedFile, err error) {
+func (s *Store) listBlobs(ctx context.Context, kind string) (stored, retired []*storedFile, err error) {
 	list := func(to *[]*storedFile, folder, kind string) error {
 		return blobstore.ListReadable(ctx, s.blobs, s.prefix+folder+kind+"/", func(info blobstore.Info) error {
 			key := strings.TrimPrefix(info.Key, s.prefix+folder)
@@ -222,7 +222,7 @@ func (s *fileStore) listBlobs(ctx context.Context, kind string) (stored, retired
 	if err == nil && s.listsRecords(kind) {
 		err = list(&retired, recordFolder, kind)
 	}
-	if err == nil && kind == kindInput {
+	if err == nil && kind == Input {
 		err = list(&stored, "", comfy.ReplacedType)
 	}
 	if err == nil {
@@ -234,15 +234,15 @@ func (s *fileStore) listBlobs(ctx context.Context, kind string) (stored, retired
 	return stored, retired, err
 }
 
-// notifyIndexed wakes the callers of awaitIndex. s.mu is held.
-func (s *fileStore) notifyIndexed() {
+// notifyIndexed wakes the callers of AwaitIndex. s.mu is held.
+func (s *Store) notifyIndexed() {
 	close(s.indexed)
 	s.indexed = make(chan struct{})
 }
 
-// awaitIndex validates f and waits until its kind is indexed. It returns the error of a listing that fails meanwhile.
-func (s *fileStore) awaitIndex(ctx context.Context, f file) error {
-	if err := valid(f); err != nil {
+// AwaitIndex validates f and waits until its kind is indexed. It returns the error of a listing that fails meanwhile.
+func (s *Store) AwaitIndex(ctx context.Context, f file) error {
+	if err := f.Check(); err != nil {
 		return err
 	}
 	var before error
@@ -267,7 +267,7 @@ func (s *fileStore) awaitIndex(ctx context.Context, f file) error {
 }
 
 // insert indexes a file at the position that place gives it. s.mu is held.
-func (s *fileStore) insert(stored *storedFile, place func(any) *list.Element) {
+func (s *Store) insert(stored *storedFile, place func(any) *list.Element) {
 	s.remove(stored.file)
 	s.files[stored.file], stored.at = stored, place(stored)
 	s.bytes += stored.size
@@ -276,7 +276,7 @@ func (s *fileStore) insert(stored *storedFile, place func(any) *list.Element) {
 }
 
 // remove deletes a file from the index. s.mu is held.
-func (s *fileStore) remove(f file) {
+func (s *Store) remove(f file) {
 	if stored := s.files[f]; stored != nil {
 		s.order.Remove(stored.at)
 		s.bytes -= stored.size

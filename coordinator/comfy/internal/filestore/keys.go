@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package pool
+package filestore
 
 import (
 	"fmt"
@@ -79,14 +79,14 @@ func (t *keyTable) load(key string) (file, bool) {
 		rest = unescaped
 	}
 	f, err := comfy.NewFileRef(kind, "", rest)
-	if err != nil || nameOf(f) != kind+"/"+rest {
+	if err != nil || PathOf(f) != kind+"/"+rest {
 		return file{}, false
 	}
 	t.lock()
 	defer t.mu.Unlock()
 	// If a file has both keys, an older release wrote the plain one later.
 	switch _, isKnown := t.others[f]; {
-	case isEscaped && (isKnown || t.hasPath(nameOf(f))):
+	case isEscaped && (isKnown || t.hasPath(PathOf(f))):
 	case !isEscaped && isPortable(key) && !t.conflicts(key):
 		delete(t.others, f)
 		t.addPath(key)
@@ -101,10 +101,10 @@ func (t *keyTable) forget(f file) {
 	t.lock()
 	defer t.mu.Unlock()
 	delete(t.others, f)
-	if !t.hasPath(nameOf(f)) {
+	if !t.hasPath(PathOf(f)) {
 		return
 	}
-	for folded := range t.prefixes(nameOf(f)) {
+	for folded := range t.prefixes(PathOf(f)) {
 		use := t.paths[folded]
 		if use.files--; use.files > 0 {
 			t.paths[folded] = use
@@ -127,7 +127,7 @@ func (t *keyTable) choose(f file) (key string, isPlain bool) {
 	if key, ok := t.others[f]; ok {
 		return key, false
 	}
-	if key := nameOf(f); isPortable(key) && !t.conflicts(key) {
+	if key := PathOf(f); isPortable(key) && !t.conflicts(key) {
 		return key, true
 	}
 	return escapedKey(f), false
@@ -181,7 +181,7 @@ func isPortable(key string) bool {
 		return false
 	}
 	for part := range strings.SplitSeq(rest, "/") {
-		if len(part) > maxKeyPart || !isWindowsName(part) || strings.HasSuffix(part, partial) || mayBeShortName(part) {
+		if len(part) > maxKeyPart || !isWindowsName(part) || strings.HasSuffix(part, PartialSuffix) || mayBeShortName(part) {
 			return false
 		}
 	}
@@ -203,7 +203,7 @@ func escapedKey(f file) string {
 	path := strings.TrimPrefix(f.Subfolder+"/"+f.Name, "/")
 	var key strings.Builder
 	key.WriteString(f.Type + "/" + escapedFolder)
-	for rest := shortHash(path) + "_" + escapePath(path); ; {
+	for rest := ShortHash(path) + "_" + escapePath(path); ; {
 		part := cutAtRune(rest, maxKeyPart-len("__"))
 		key.WriteString(part)
 		if rest = rest[len(part):]; rest == "" {
@@ -221,7 +221,7 @@ func unescapeKey(key string) (string, bool) {
 	}
 	hash, escaped, _ := strings.Cut(strings.ReplaceAll(rest, "_/_", ""), "_")
 	path, err := url.PathUnescape(escaped)
-	return path, err == nil && hash == shortHash(path)
+	return path, err == nil && hash == ShortHash(path)
 }
 
 // escapePath percent-encodes the slashes of a path, and the characters that a key must not contain or end in.
@@ -229,7 +229,7 @@ func escapePath(path string) string {
 	var out strings.Builder
 	for path != "" {
 		r, size := utf8.DecodeRuneInString(path)
-		isBadEnd := path == "." || path == " " || path == partial
+		isBadEnd := path == "." || path == " " || path == PartialSuffix
 		if isBadEnd || r == '%' || r == '/' || isForbidden(r) || isInvalidInXML(r) {
 			for _, b := range []byte(path[:size]) {
 				fmt.Fprintf(&out, "%%%02X", b)

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package pool
+package filestore
 
 import (
 	"crypto/sha256"
@@ -17,13 +17,13 @@ import (
 
 // Kinds of files, as ComfyUI names its folders.
 const (
-	kindInput  = "input"
-	kindOutput = "output"
-	kindTemp   = "temp"
+	Input  = "input"
+	Output = "output"
+	Temp   = "temp"
 )
 
-// partial ends the name of a file that is being written.
-const partial = ".distorch-part"
+// PartialSuffix ends the name of a file that is being written.
+const PartialSuffix = ".distorch-part"
 
 const (
 	// maxResultPath limits a result's escaped path in bytes, so that its key fits S3's 1,024 bytes below a prefix.
@@ -42,15 +42,12 @@ const windowsForbidden = `\:*?"<>|`
 // file names one file of a ComfyUI. It is canonical (see comfy.NewFileRef), unless a worker reported it.
 type file = comfy.FileRef
 
-// nameOf returns the path of a file below ComfyUI's base folder.
-func nameOf(f file) string { return path.Join(f.Type, f.Subfolder, f.Name) }
+// PathOf returns the path of a file below ComfyUI's base folder.
+func PathOf(f file) string { return path.Join(f.Type, f.Subfolder, f.Name) }
 
-// valid returns comfy.ErrBadFile unless f is canonical and stays inside its folder on every system.
-func valid(f file) error { return f.Check() }
-
-// resultName returns the canonical name under which to store a file that a worker reported.
+// ResultName returns the canonical name under which to store a file that a worker reported.
 // It shortens a path that is too long for a blob key, and keeps the counter and the extension.
-func resultName(theirs file) (file, error) {
+func ResultName(theirs file) (file, error) {
 	subfolder, name := strings.ToValidUTF8(theirs.Subfolder, "_"), strings.ToValidUTF8(theirs.Name, "_")
 	if len(escapePath(subfolder+"/"+name)) > maxResultPath {
 		const maxPart = maxResultPath / 7 // escaping at most triples each of the two parts
@@ -59,20 +56,8 @@ func resultName(theirs file) (file, error) {
 	return comfy.NewFileRef(theirs.Type, subfolder, name)
 }
 
-// storableName returns the name under which to send f to the worker. It differs from f only if the
-// worker's system cannot hold that name. Files of one subfolder stay together. The pool's lock is not held.
-func (w *worker) storableName(f file) file {
-	w.pool.mu.Lock()
-	isWindows := w.isWindows()
-	w.pool.mu.Unlock()
-	return storableName(f, isWindows)
-}
-
-// isWindows reports whether the worker runs on Windows. Older ComfyUIs report os.name, and newer
-// ones sys.platform. The pool's lock is held.
-func (w *worker) isWindows() bool { return w.stats.System.OS == "nt" || w.stats.System.OS == "win32" }
-
-func storableName(f file, isWindows bool) file {
+// StorableName returns a name for f that Windows, or else Linux, can store. Distinct names stay distinct.
+func StorableName(f file, isWindows bool) file {
 	convert := func(part string) string { return shorten(part, maxLinuxPart) }
 	if isWindows {
 		convert = func(part string) string { return shorten(windowsName(part), maxWindowsPart) }
@@ -86,7 +71,7 @@ func storableName(f file, isWindows bool) file {
 		parts[i] = convert(part)
 	}
 	if f.Subfolder = strings.Join(parts, "/"); isWindows && len(f.Subfolder) > maxWindowsPart {
-		f.Subfolder = shortHash(f.Subfolder)
+		f.Subfolder = ShortHash(f.Subfolder)
 	}
 	return f
 }
@@ -122,13 +107,13 @@ func windowsName(part string) string {
 	if isWindowsName(part) {
 		return part
 	}
-	stem, ext := splitExtension(strings.TrimRight(strings.Map(func(r rune) rune {
+	stem, ext := SplitExtension(strings.TrimRight(strings.Map(func(r rune) rune {
 		if isForbidden(r) {
 			return '_'
 		}
 		return r
 	}, part), ". "))
-	return strings.ReplaceAll(stem, ".", "_") + "-" + shortHash(part) + ext
+	return strings.ReplaceAll(stem, ".", "_") + "-" + ShortHash(part) + ext
 }
 
 // shorten replaces the middle of a name by a hash if the name exceeds limit bytes. It keeps ComfyUI's
@@ -137,14 +122,14 @@ func shorten(name string, limit int) string {
 	if len(name) <= limit {
 		return name
 	}
-	stem, tail := splitExtension(name)
-	if before, _, _, ok := numbered(name); ok {
+	stem, tail := SplitExtension(name)
+	if before, _, _, ok := splitNumber(name); ok {
 		stem, tail = before, name[len(before)-1:]
 	}
 	if len(tail) > maxExtension+len("_000000000_") {
 		stem, tail = name, ""
 	}
-	tail = "-" + shortHash(stem) + tail
+	tail = "-" + ShortHash(stem) + tail
 	return cutAtRune(stem, limit-len(tail)) + tail
 }
 
@@ -160,30 +145,32 @@ func cutAtRune(s string, limit int) string {
 	return s[:end]
 }
 
-// shortHashLen is the length of the result of shortHash.
+// shortHashLen is the length of the result of ShortHash.
 const shortHashLen = 16
 
-func shortHash(s string) string {
+// ShortHash returns the first 16 hexadecimal digits of the SHA-256 of s.
+func ShortHash(s string) string {
 	sum := sha256.Sum256([]byte(s))
 	return hex.EncodeToString(sum[:shortHashLen/2])
 }
 
 // withCopyNumber turns a.png into "a (n).png".
 func withCopyNumber(name string, n int) string {
-	stem, ext := splitExtension(name)
+	stem, ext := SplitExtension(name)
 	return fmt.Sprintf("%s (%d)%s", stem, n, ext)
 }
 
-func splitExtension(name string) (stem, ext string) {
+// SplitExtension splits a name before its last dot. A leading dot begins no extension.
+func SplitExtension(name string) (stem, ext string) {
 	if i := strings.LastIndexByte(name, '.'); i > 0 {
 		return name[:i], name[i:]
 	}
 	return name, ""
 }
 
-// numbered splits golden/a_00012_.png into a_, 12 and _.png.
-func numbered(name string) (before string, n int, after string, ok bool) {
-	stem, ext := splitExtension(name)
+// splitNumber splits golden/a_00012_.png into a_, 12 and _.png.
+func splitNumber(name string) (before string, n int, after string, ok bool) {
+	stem, ext := SplitExtension(name)
 	tail := ""
 	if strings.HasSuffix(stem, "_") {
 		stem, tail = stem[:len(stem)-1], "_"
@@ -201,5 +188,5 @@ func numbered(name string) (before string, n int, after string, ok bool) {
 	return stem[:i], n, tail + ext, err == nil
 }
 
-// counter returns the key of a file's series in fileStore.series. before is the name up to the number.
-func counter(f file, before string) string { return f.Type + "/" + f.Subfolder + "/" + before }
+// seriesKey returns the key of a file's series in Store.series. before is the name up to the number.
+func seriesKey(f file, before string) string { return f.Type + "/" + f.Subfolder + "/" + before }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package pool
+package filestore
 
 import (
 	"crypto/sha256"
@@ -16,36 +16,37 @@ import (
 	"github.com/distorch/distorch/internal/farm/blobcheck"
 )
 
-// blockBytes is the unit in which a stored file is verified. It is part of the stored format.
-const blockBytes = 1 << 20
+// BlockBytes is the unit in which a stored file is verified. It is part of the stored format.
+const BlockBytes = 1 << 20
 
-var errDamaged = errors.New("damaged")
+// ErrDamaged is wrapped by the error for a file or record whose size or checksum is wrong.
+var ErrDamaged = errors.New("damaged")
 
-// fileRecord describes the content of one stored file. It is immutable once it is in the index.
+// Record describes the content of one stored file. It is immutable once it is in the index.
 //
 // A record is a small blob of its own, so that the file's blob stays a plain image that 0.2.0-beta.2 reads.
 // A file of that release has no record.
-type fileRecord struct {
+type Record struct {
 	Digest string `json:"sha256"` // in hexadecimal; empty: unknown
 	Size   int64  `json:"size"`   // in bytes
 	Owner  string `json:"owner,omitzero"`
 	// Blocks has the CRC-32 of each block, so that a range can be verified without the rest of the file.
 	Blocks []uint32 `json:"blocks,omitzero"`
 	// Previous is set while an overwrite is in progress. The blob then has either content.
-	Previous *fileRecord `json:"previous,omitzero"`
+	Previous *Record `json:"previous,omitzero"`
 }
 
 // encode returns the record's blob: a CRC-32 in hexadecimal, a space and JSON.
-func (r *fileRecord) encode() []byte {
+func (r *Record) encode() []byte {
 	text, _ := json.Marshal(r) //nolint:errcheck // all fields can be encoded
 	return blobcheck.Seal(text)
 }
 
-func decodeRecord(blob []byte) (*fileRecord, error) {
+func decodeRecord(blob []byte) (*Record, error) {
 	text, isIntact := blobcheck.Unseal(blob)
-	r := &fileRecord{}
+	r := &Record{}
 	if !isIntact || json.Unmarshal(text, r) != nil {
-		return nil, errDamaged
+		return nil, ErrDamaged
 	}
 	return r, nil
 }
@@ -62,23 +63,23 @@ func newRecorder() *recorder { return &recorder{hash: sha256.New()} }
 func (r *recorder) Write(p []byte) (int, error) {
 	r.hash.Write(p)
 	for rest := p; len(rest) > 0; {
-		used := int(r.size % blockBytes)
+		used := int(r.size % BlockBytes)
 		if used == 0 {
 			r.blocks = append(r.blocks, 0)
 		}
-		n, last := min(len(rest), blockBytes-used), &r.blocks[len(r.blocks)-1]
+		n, last := min(len(rest), BlockBytes-used), &r.blocks[len(r.blocks)-1]
 		*last = crc32.Update(*last, crc32.IEEETable, rest[:n])
 		rest, r.size = rest[n:], r.size+int64(n)
 	}
 	return len(p), nil
 }
 
-func (r *recorder) record(owner string) *fileRecord {
-	return &fileRecord{Digest: hex.EncodeToString(r.hash.Sum(nil)), Size: r.size, Owner: owner, Blocks: r.blocks}
+func (r *recorder) record(owner string) *Record {
+	return &Record{Digest: hex.EncodeToString(r.hash.Sum(nil)), Size: r.size, Owner: owner, Blocks: r.blocks}
 }
 
-// recordOf reads content to its end and returns its record, without an owner.
-func recordOf(content io.Reader) (*fileRecord, error) {
+// RecordOf reads content to its end and returns its record, without an owner.
+func RecordOf(content io.Reader) (*Record, error) {
 	r := newRecorder()
 	if _, err := io.Copy(r, content); err != nil {
 		return nil, err
@@ -86,13 +87,13 @@ func recordOf(content io.Reader) (*fileRecord, error) {
 	return r.record(""), nil
 }
 
-// verifiedReader reads a blob one block at a time, and fails with errDamaged instead of returning a block
+// verifiedReader reads a blob one block at a time, and fails with ErrDamaged instead of returning a block
 // whose checksum is wrong. When it is read from the start, it also withholds the last block unless the
 // SHA-256 is right. A record without block checksums thus allows only sequential reads.
 type verifiedReader struct {
 	blob      io.ReadSeekCloser
 	name      string
-	record    *fileRecord
+	record    *Record
 	onDamaged func() // may be nil
 
 	offset     int64  // of the next Read
@@ -103,14 +104,14 @@ type verifiedReader struct {
 }
 
 // verify wraps a blob, and closes it on an error. It checks the size at once, and a file of one block completely.
-func verify(blob io.ReadSeekCloser, name string, record *fileRecord) (*verifiedReader, error) {
+func verify(blob io.ReadSeekCloser, name string, record *Record) (*verifiedReader, error) {
 	v := &verifiedReader{blob: blob, name: name, record: record, hash: sha256.New()}
 	size, err := blob.Seek(0, io.SeekEnd)
 	switch {
 	case err != nil:
 	case size != record.Size:
-		err = fmt.Errorf("the stored file %s is %w: it has %d bytes instead of %d", name, errDamaged, size, record.Size)
-	case size <= blockBytes:
+		err = fmt.Errorf("the stored file %s is %w: it has %d bytes instead of %d", name, ErrDamaged, size, record.Size)
+	case size <= BlockBytes:
 		err = v.loadBlock(0)
 	}
 	if err != nil {
@@ -123,7 +124,7 @@ func (v *verifiedReader) Read(p []byte) (int, error) {
 	if v.offset >= v.record.Size {
 		return 0, io.EOF
 	}
-	if start := v.offset - v.offset%blockBytes; start != v.blockStart || len(v.block) == 0 {
+	if start := v.offset - v.offset%BlockBytes; start != v.blockStart || len(v.block) == 0 {
 		if err := v.loadBlock(start); err != nil {
 			return 0, err
 		}
@@ -135,9 +136,9 @@ func (v *verifiedReader) Read(p []byte) (int, error) {
 
 func (v *verifiedReader) loadBlock(start int64) error {
 	if v.block == nil {
-		v.block = make([]byte, min(blockBytes, v.record.Size))
+		v.block = make([]byte, min(BlockBytes, v.record.Size))
 	}
-	block := v.block[:min(blockBytes, v.record.Size-start)]
+	block := v.block[:min(BlockBytes, v.record.Size-start)]
 	v.block = block[:0]
 	if _, err := v.blob.Seek(start, io.SeekStart); err != nil {
 		return err
@@ -151,14 +152,14 @@ func (v *verifiedReader) loadBlock(start int64) error {
 		if v.onDamaged != nil {
 			v.onDamaged()
 		}
-		return fmt.Errorf("the stored file %s is %w: its checksum is wrong", v.name, errDamaged)
+		return fmt.Errorf("the stored file %s is %w: its checksum is wrong", v.name, ErrDamaged)
 	}
 	v.block, v.blockStart = block, start
 	return nil
 }
 
 func (v *verifiedReader) isIntact(start int64, block []byte) bool {
-	index := int(start / blockBytes)
+	index := int(start / BlockBytes)
 	hasChecksum := index < len(v.record.Blocks)
 	if hasChecksum && crc32.ChecksumIEEE(block) != v.record.Blocks[index] {
 		return false

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package pool
+package filestore
 
 import (
 	"context"
@@ -19,15 +19,15 @@ const (
 	evictionPause = 10 * time.Minute
 )
 
-// evictionState shows whether evictions help against a full store. fileStore.mu guards it.
+// evictionState shows whether evictions help against a full store. Store.mu guards it.
 type evictionState struct {
 	writes      uint64 // of files
 	pausedUntil time.Time
 }
 
-// retryWhenFull calls write, and evicts files and calls it again while the store is full below its limit.
+// RetryWhenFull calls write, and evicts files and calls it again while the store is full below its limit.
 // write returns the size of its blob in bytes. The result is write's last error.
-func (s *fileStore) retryWhenFull(ctx context.Context, write func() (int64, error)) error {
+func (s *Store) RetryWhenFull(ctx context.Context, write func() (int64, error)) error {
 	var seenWrites uint64
 	for futile := 0; ; futile++ {
 		size, err := write()
@@ -51,7 +51,7 @@ func (s *fileStore) retryWhenFull(ctx context.Context, write func() (int64, erro
 }
 
 // resumeEviction records that the store has accepted a new file.
-func (s *fileStore) resumeEviction() {
+func (s *Store) resumeEviction() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.eviction = evictionState{writes: s.eviction.writes + 1}
@@ -59,11 +59,11 @@ func (s *fileStore) resumeEviction() {
 
 // freeSpace evicts files of at least size bytes, and reports whether there were enough. Uploads go only if
 // the results do not suffice. If all files do not, none is evicted.
-func (s *fileStore) freeSpace(ctx context.Context, size int64) bool {
+func (s *Store) freeSpace(ctx context.Context, size int64) bool {
 	s.evicting.Lock()
 	defer s.evicting.Unlock()
 	size = max(size, 1)
-	victims, isEnough := s.chooseVictims(size, func(f file) bool { return f.Type != kindInput })
+	victims, isEnough := s.chooseVictims(size, func(f file) bool { return f.Type != Input })
 	if !isEnough {
 		victims, isEnough = s.chooseVictims(size, func(file) bool { return true })
 	}

@@ -1,7 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package pool
+// Package filestore stores the uploads and results of the ComfyUI API in a blob store. It assigns their names,
+// verifies their content and evicts the least recently used files.
+//
+// Package pool imports it. It knows nothing of workers, and must not import pool.
+package filestore
 
 import (
 	"container/list"
@@ -20,18 +24,29 @@ import (
 )
 
 const (
-	// recordFolder holds a fileRecord for each file, under the file's own key. An evicted upload keeps its record.
+	// recordFolder holds a Record for each file, under the file's own key. An evicted upload keeps its record.
 	recordFolder = blobstore.RecordFolder
 	// tombstoneFolder holds an empty blob for each evicted file whose name could otherwise be assigned again.
 	tombstoneFolder = blobstore.TombstoneFolder
 )
 
-// fileStore stores uploads and results in a blob store under ComfyUI's own names, verifies them when they
+// Config configures a Store.
+type Config struct {
+	// Blobs holds the files. If it is nil, they are stored in the folder Dir.
+	Blobs blobstore.Store
+	Dir   string
+	Limit int64 // for all files, in bytes
+	// Pinned reports whether a file must not be evicted. It may call Has, and may be nil.
+	Pinned func(comfy.FileRef) bool
+	Log    *slog.Logger // may be nil
+}
+
+// Store stores uploads and results in a blob store under ComfyUI's own names, verifies them when they
 // are read, assigns unique names to new files, and evicts the least recently used files.
 //
-// Its index is in memory and comes from listings (see fileindex.go). A file's record is read on first use,
+// Its index is in memory and comes from listings (see index.go). A file's record is read on first use,
 // so a start needs no request per file.
-type fileStore struct {
+type Store struct {
 	blobs  blobstore.Store
 	prefix string // of all keys
 	limit  int64  // in bytes
@@ -58,24 +73,24 @@ type fileStore struct {
 	indexed    chan struct{}   // closed and replaced when isIndexed or indexErr changes
 }
 
-// storedFile is an entry of the index. fileStore.mu guards it.
+// storedFile is an entry of the index. Store.mu guards it.
 type storedFile struct {
 	file
 	size     int64
 	at       *list.Element
-	modified time.Time   // from the listing; zero for a file that this process wrote
-	record   *fileRecord // nil until it is read
+	modified time.Time // from the listing; zero for a file that this process wrote
+	record   *Record   // nil until it is read
 	// isBound is true once a prompt has bound the content, which must then survive an overwrite.
 	isBound bool
 	// isDamaged is true once a read has failed midway, so that later requests fail before they start.
 	isDamaged bool
 }
 
-// openFileStore opens the files in cfg.Blobs, or else in cfg.Dir. It indexes a folder at once.
-// A shared store is indexed by loadIndex, because listing 100,000 objects takes many seconds.
-func openFileStore(ctx context.Context, cfg Config) (s *fileStore, err error) {
-	s = &fileStore{
-		blobs: cfg.Blobs, prefix: blobstore.FilesPrefix, limit: cfg.Storage, pinned: cfg.Pinned, log: cfg.Log,
+// New opens the files in cfg.Blobs, or else in cfg.Dir. It indexes a folder at once.
+// A shared store is indexed by LoadIndex, because listing 100,000 objects takes many seconds.
+func New(ctx context.Context, cfg Config) (s *Store, err error) {
+	s = &Store{
+		blobs: cfg.Blobs, prefix: blobstore.FilesPrefix, limit: cfg.Limit, pinned: cfg.Pinned, log: cfg.Log,
 		files: map[file]*storedFile{}, folders: map[string]int{}, taken: map[file]bool{}, held: map[file]int{},
 		changing: map[file]chan struct{}{}, series: map[string]series{}, isIndexed: map[string]bool{}, indexed: make(chan struct{}),
 	}
@@ -97,16 +112,19 @@ func openFileStore(ctx context.Context, cfg Config) (s *fileStore, err error) {
 	return s, nil
 }
 
-func (s *fileStore) key(f file) string          { return s.prefix + s.keys.key(f) }
-func (s *fileStore) recordKey(f file) string    { return s.prefix + recordFolder + s.keys.key(f) }
-func (s *fileStore) tombstoneKey(f file) string { return s.prefix + tombstoneFolder + s.keys.key(f) }
+// String names the blob store, for messages.
+func (s *Store) String() string { return s.blobs.String() }
+
+func (s *Store) key(f file) string          { return s.prefix + s.keys.key(f) }
+func (s *Store) recordKey(f file) string    { return s.prefix + recordFolder + s.keys.key(f) }
+func (s *Store) tombstoneKey(f file) string { return s.prefix + tombstoneFolder + s.keys.key(f) }
 
 // replacedFile names the copy that keeps the content of an overwritten upload for the prompts that bound it.
 func replacedFile(digest string) file { return file{Type: comfy.ReplacedType, Name: digest} }
 
 // lockFile gives exclusive access to the blob and the record of f, so that they and the index agree.
 // Its holder must not evict.
-func (s *fileStore) lockFile(f file) (unlock func()) {
+func (s *Store) lockFile(f file) (unlock func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for other := s.changing[f]; other != nil; other = s.changing[f] {
@@ -124,10 +142,10 @@ func (s *fileStore) lockFile(f file) (unlock func()) {
 	}
 }
 
-// has reports whether a file is stored, and marks it as used. While its kind is not indexed yet, has
+// Has reports whether a file is stored, and marks it as used. While its kind is not indexed yet, Has
 // reports true, so that no valid prompt is refused after a restart. It never waits for the store.
-func (s *fileStore) has(f file) bool {
-	if valid(f) != nil {
+func (s *Store) Has(f file) bool {
+	if f.Check() != nil {
 		return false
 	}
 	s.mu.Lock()
@@ -140,7 +158,7 @@ func (s *fileStore) has(f file) bool {
 }
 
 // entry returns a copy of the index entry of f, and reports whether there is one.
-func (s *fileStore) entry(f file) (storedFile, bool) {
+func (s *Store) entry(f file) (storedFile, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if stored := s.files[f]; stored != nil {
@@ -149,8 +167,14 @@ func (s *fileStore) entry(f file) (storedFile, bool) {
 	return storedFile{}, false
 }
 
+// CachedRecord returns the record of f if it is in memory, as it is after Put, and otherwise nil.
+func (s *Store) CachedRecord(f file) *Record {
+	known, _ := s.entry(f)
+	return known.record
+}
+
 // update changes the index entry of f, if there is one.
-func (s *fileStore) update(f file, change func(*storedFile)) {
+func (s *Store) update(f file, change func(*storedFile)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if stored := s.files[f]; stored != nil {
@@ -159,15 +183,15 @@ func (s *fileStore) update(f file, change func(*storedFile)) {
 }
 
 // readRecord returns the record of f. A file without one gets a record without a digest. f is locked.
-func (s *fileStore) readRecord(ctx context.Context, f file) (*fileRecord, error) {
+func (s *Store) readRecord(ctx context.Context, f file) (*Record, error) {
 	if known, _ := s.entry(f); known.record != nil {
 		return known.record, nil
 	}
-	record := &fileRecord{}
+	record := &Record{}
 	blob, err := blobstore.GetBytes(ctx, s.blobs, s.recordKey(f))
 	if err == nil {
 		if record, err = decodeRecord(blob); err != nil {
-			return nil, fmt.Errorf("the record of the stored file %s is %w", nameOf(f), err)
+			return nil, fmt.Errorf("the record of the stored file %s is %w", PathOf(f), err)
 		}
 	} else if !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
@@ -185,7 +209,7 @@ func (s *fileStore) readRecord(ctx context.Context, f file) (*fileRecord, error)
 	return record, nil
 }
 
-func (s *fileStore) cacheRecord(f file, record *fileRecord) {
+func (s *Store) cacheRecord(f file, record *Record) {
 	s.update(f, func(stored *storedFile) {
 		if stored.record = record; record.Digest != "" {
 			s.bytes += record.Size - stored.size
@@ -194,9 +218,9 @@ func (s *fileStore) cacheRecord(f file, record *fileRecord) {
 	})
 }
 
-// identify returns the record of f like readRecord. If a stored file has no record, as in 0.2.0-beta.2,
-// identify hashes the file and writes one. f is locked.
-func (s *fileStore) identify(ctx context.Context, f file) (*fileRecord, error) {
+// ensureRecord returns the record of f like readRecord. If a stored file has no record, as in 0.2.0-beta.2,
+// it hashes the file and writes one. f is locked.
+func (s *Store) ensureRecord(ctx context.Context, f file) (*Record, error) {
 	record, err := s.readRecord(ctx, f)
 	if _, isStored := s.entry(f); err != nil || record.Digest != "" || !isStored {
 		return record, err
@@ -205,68 +229,69 @@ func (s *fileStore) identify(ctx context.Context, f file) (*fileRecord, error) {
 		return nil, err
 	}
 	if err := blobstore.PutBytes(ctx, s.blobs, s.recordKey(f), record.encode()); err != nil {
-		s.log.Warn("cannot store the digest of a comfyui file", "file", nameOf(f), "error", err)
+		s.log.Warn("cannot store the digest of a comfyui file", "file", PathOf(f), "error", err)
 	}
 	s.cacheRecord(f, record)
 	return record, nil
 }
 
-func (s *fileStore) hashBlob(ctx context.Context, f file) (*fileRecord, error) {
+func (s *Store) hashBlob(ctx context.Context, f file) (*Record, error) {
 	blob, err := s.openBlob(ctx, f)
 	if err != nil {
 		return nil, err
 	}
 	defer blob.Close()
-	return recordOf(blob)
+	return RecordOf(blob)
 }
 
 // openBlob opens the blob of f unverified. If another program has removed it, the name is retired. f is locked.
-func (s *fileStore) openBlob(ctx context.Context, f file) (io.ReadSeekCloser, error) {
+func (s *Store) openBlob(ctx context.Context, f file) (io.ReadSeekCloser, error) {
 	blob, err := s.blobs.Get(ctx, s.key(f))
 	if !errors.Is(err, fs.ErrNotExist) {
 		return blob, err
 	}
 	if _, isStored := s.entry(f); isStored {
-		s.log.Warn("a stored comfyui file is missing", "file", nameOf(f))
+		s.log.Warn("a stored comfyui file is missing", "file", PathOf(f))
 		if _, err := s.evictLocked(ctx, f, true); err != nil {
-			s.log.Warn("cannot record a missing comfyui file", "file", nameOf(f), "error", err)
+			s.log.Warn("cannot record a missing comfyui file", "file", PathOf(f), "error", err)
 		}
 	}
 	return nil, err
 }
 
 // openVerified opens the blob of f, which has the given record. f is locked.
-func (s *fileStore) openVerified(ctx context.Context, f file, record *fileRecord) (io.ReadSeekCloser, error) {
+func (s *Store) openVerified(ctx context.Context, f file, record *Record) (io.ReadSeekCloser, error) {
 	if known, _ := s.entry(f); known.isDamaged {
-		return nil, fmt.Errorf("the stored file %s is %w", nameOf(f), errDamaged)
+		return nil, fmt.Errorf("the stored file %s is %w", PathOf(f), ErrDamaged)
 	}
 	blob, err := s.openBlob(ctx, f)
 	if err != nil || record.Digest == "" {
 		return blob, err
 	}
-	r, err := verify(blob, nameOf(f), record)
+	r, err := verify(blob, PathOf(f), record)
 	if err != nil {
 		return nil, err
 	}
 	r.onDamaged = func() {
-		s.log.Warn("a stored comfyui file is damaged", "file", nameOf(f))
+		s.log.Warn("a stored comfyui file is damaged", "file", PathOf(f))
 		s.update(f, func(stored *storedFile) { stored.isDamaged = stored.isDamaged || stored.record == record })
 	}
 	return r, nil
 }
 
-// open opens a file and marks it as used. It returns fs.ErrNotExist if the file is not stored. It or the
-// reader returns errDamaged instead of wrong bytes.
-func (s *fileStore) open(ctx context.Context, f file) (io.ReadSeekCloser, error) {
-	r, _, err := s.openWithRecord(ctx, f)
+// Open opens a file and marks it as used. It returns fs.ErrNotExist if the file is not stored. It or the
+// reader returns ErrDamaged instead of wrong bytes.
+func (s *Store) Open(ctx context.Context, f file) (io.ReadSeekCloser, error) {
+	r, _, err := s.OpenWithRecord(ctx, f)
 	return r, err
 }
 
-func (s *fileStore) openWithRecord(ctx context.Context, f file) (r io.ReadSeekCloser, record *fileRecord, err error) {
-	if err := valid(f); err != nil {
+// OpenWithRecord is like Open, and also returns the file's record.
+func (s *Store) OpenWithRecord(ctx context.Context, f file) (r io.ReadSeekCloser, record *Record, err error) {
+	if err := f.Check(); err != nil {
 		return nil, nil, err
 	}
-	if !s.has(f) {
+	if !s.Has(f) {
 		return nil, nil, fs.ErrNotExist
 	}
 	_, isIndexed := s.entry(f)
@@ -276,24 +301,24 @@ func (s *fileStore) openWithRecord(ctx context.Context, f file) (r io.ReadSeekCl
 	}
 	unlock()
 	if errors.Is(err, fs.ErrNotExist) && !isIndexed { // the listing may show another key for f
-		if err := s.awaitIndex(ctx, f); err != nil {
+		if err := s.AwaitIndex(ctx, f); err != nil {
 			return nil, nil, err
 		}
-		return s.openWithRecord(ctx, f)
+		return s.OpenWithRecord(ctx, f)
 	}
 	return r, record, err
 }
 
-// stat describes a stored file. The digest of a file of 0.2.0-beta.2 may be empty.
-func (s *fileStore) stat(ctx context.Context, f file) (comfy.StoredFile, error) {
+// Stat describes a stored file. The digest of a file of 0.2.0-beta.2 may be empty.
+func (s *Store) Stat(ctx context.Context, f file) (comfy.StoredFile, error) {
 	if known, _ := s.entry(f); known.record != nil {
 		return comfy.StoredFile{File: f, Digest: known.record.Digest, Size: known.size, Owner: known.record.Owner}, nil
 	}
-	r, record, err := s.openWithRecord(ctx, f)
-	if errors.Is(err, errDamaged) && record != nil {
+	r, record, err := s.OpenWithRecord(ctx, f)
+	if errors.Is(err, ErrDamaged) && record != nil {
 		return comfy.StoredFile{File: f, Digest: record.Digest, Size: record.Size, Owner: record.Owner}, nil
 	}
-	if errors.Is(err, errDamaged) { // its owner is unknown, and nothing can read it
+	if errors.Is(err, ErrDamaged) { // its owner is unknown, and nothing can read it
 		err = fmt.Errorf("%w: %w", fs.ErrNotExist, err)
 	}
 	if err != nil {
@@ -303,16 +328,16 @@ func (s *fileStore) stat(ctx context.Context, f file) (comfy.StoredFile, error) 
 	return comfy.StoredFile{File: f, Digest: record.Digest, Size: size, Owner: record.Owner}, errors.Join(err, r.Close())
 }
 
-// identifyStored returns the current content of a stored file. With bind, that content survives an overwrite.
-func (s *fileStore) identifyStored(ctx context.Context, f file, bind bool) (comfy.StoredFile, error) {
-	if err := s.awaitIndex(ctx, f); err != nil {
+// Identify returns the current content of a stored file. With bind, that content survives an overwrite.
+func (s *Store) Identify(ctx context.Context, f file, bind bool) (comfy.StoredFile, error) {
+	if err := s.AwaitIndex(ctx, f); err != nil {
 		return comfy.StoredFile{}, err
 	}
 	defer s.lockFile(f)()
-	if !s.has(f) {
+	if !s.Has(f) {
 		return comfy.StoredFile{}, fs.ErrNotExist
 	}
-	record, err := s.identify(ctx, f)
+	record, err := s.ensureRecord(ctx, f)
 	if err != nil {
 		return comfy.StoredFile{}, err
 	}
@@ -320,10 +345,10 @@ func (s *fileStore) identifyStored(ctx context.Context, f file, bind bool) (comf
 	return comfy.StoredFile{File: f, Digest: record.Digest, Size: record.Size, Owner: record.Owner}, nil
 }
 
-// openBound opens the content that identifyStored returned, even if its name has been overwritten since.
+// OpenBound opens the content that Identify returned, even if its name has been overwritten since.
 // The reader must be read from its start.
-func (s *fileStore) openBound(ctx context.Context, bound comfy.StoredFile) (io.ReadSeekCloser, error) {
-	r, record, err := s.openWithRecord(ctx, bound.File)
+func (s *Store) OpenBound(ctx context.Context, bound comfy.StoredFile) (io.ReadSeekCloser, error) {
+	r, record, err := s.OpenWithRecord(ctx, bound.File)
 	switch {
 	case err == nil && record.Digest == bound.Digest:
 		return r, nil
@@ -331,7 +356,7 @@ func (s *fileStore) openBound(ctx context.Context, bound comfy.StoredFile) (io.R
 		return s.verifyBound(r, bound)
 	case err == nil:
 		_ = r.Close() //nolint:errcheck // it was only read
-		err = fmt.Errorf("%s was overwritten, and its earlier content: %w", nameOf(bound.File), fs.ErrNotExist)
+		err = fmt.Errorf("%s was overwritten, and its earlier content: %w", PathOf(bound.File), fs.ErrNotExist)
 	}
 	blob, replacedErr := s.blobs.Get(ctx, s.key(replacedFile(bound.Digest)))
 	if errors.Is(replacedErr, fs.ErrNotExist) {
@@ -343,16 +368,16 @@ func (s *fileStore) openBound(ctx context.Context, bound comfy.StoredFile) (io.R
 	return s.verifyBound(blob, bound)
 }
 
-func (*fileStore) verifyBound(blob io.ReadSeekCloser, bound comfy.StoredFile) (io.ReadSeekCloser, error) {
-	r, err := verify(blob, nameOf(bound.File), &fileRecord{Digest: bound.Digest, Size: bound.Size})
+func (*Store) verifyBound(blob io.ReadSeekCloser, bound comfy.StoredFile) (io.ReadSeekCloser, error) {
+	r, err := verify(blob, PathOf(bound.File), &Record{Digest: bound.Digest, Size: bound.Size})
 	if err != nil {
 		return nil, err
 	}
 	return r, nil
 }
 
-// readToEnd verifies all of a file that an open function returned, and closes it.
-func readToEnd(r io.ReadSeekCloser, err error) error {
+// ReadToEnd verifies all of a file that an open function returned, and closes it.
+func ReadToEnd(r io.ReadSeekCloser, err error) error {
 	if err != nil {
 		return err
 	}
@@ -360,5 +385,5 @@ func readToEnd(r io.ReadSeekCloser, err error) error {
 	return errors.Join(err, r.Close())
 }
 
-// isLost reports whether an error means that a stored file is missing or damaged, so that a retry cannot help.
-func isLost(err error) bool { return errors.Is(err, fs.ErrNotExist) || errors.Is(err, errDamaged) }
+// IsLost reports whether an error means that a stored file is missing or damaged, so that a retry cannot help.
+func IsLost(err error) bool { return errors.Is(err, fs.ErrNotExist) || errors.Is(err, ErrDamaged) }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package pool
+package filestore
 
 import (
 	"bytes"
@@ -19,25 +19,26 @@ import (
 )
 
 var (
-	errTooLarge = errors.New("larger than the storage limit for all ComfyUI files")
+	// ErrTooLarge means that one file exceeds Config.Limit.
+	ErrTooLarge = errors.New("larger than the storage limit for all ComfyUI files")
 	// errNameInUse means that an upload needs another name.
 	errNameInUse = errors.New("the name belongs to other content")
 	// errPinnedFiles is a blobstore.ErrFull against which eviction cannot help.
 	errPinnedFiles = fmt.Errorf("%w: the files of queued prompts fill comfy.storage", blobstore.ErrFull)
 )
 
-// claim reserves a name that no other file has or had: the file's own if that is free, else
+// Claim reserves a name that no other file has or had: the file's own if that is free, else
 // ComfyUI's next number, or a number in parentheses.
-func (s *fileStore) claim(ctx context.Context, f file) (file, error) {
-	if err := s.awaitIndex(ctx, f); err != nil {
+func (s *Store) Claim(ctx context.Context, f file) (file, error) {
+	if err := s.AwaitIndex(ctx, f); err != nil {
 		return file{}, err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	wanted := f
-	before, n, after, ok := numbered(f.Name)
+	before, n, after, ok := splitNumber(f.Name)
 	if ok {
-		n = max(n, s.series[counter(f, before)].claimed+1)
+		n = max(n, s.series[seriesKey(f, before)].claimed+1)
 		f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
 	}
 	for i := 1; s.taken[f] || s.files[f] != nil || s.tombstones.has(f); i++ {
@@ -53,22 +54,22 @@ func (s *fileStore) claim(ctx context.Context, f file) (file, error) {
 	return f, nil
 }
 
-// release frees a reserved name whose file was not stored. The next claim of its series may get it.
-func (s *fileStore) release(f file) {
+// Release frees a reserved name whose file was not stored. The next claim of its series may get it.
+func (s *Store) Release(f file) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.taken, f)
-	if before, n, _, ok := numbered(f.Name); ok {
-		if one := s.series[counter(f, before)]; one.claimed == n && one.stored < n {
+	if before, n, _, ok := splitNumber(f.Name); ok {
+		if one := s.series[seriesKey(f, before)]; one.claimed == n && one.stored < n {
 			one.claimed--
-			s.series[counter(f, before)] = one
+			s.series[seriesKey(f, before)] = one
 		}
 	}
 }
 
-// put stores a file durably under a name that claim has reserved, and then evicts others. size is negative
-// if it is unknown. put returns blobstore.ErrExists if an earlier dispatcher has written that name meanwhile.
-func (s *fileStore) put(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
+// Put stores a file durably under a name that Claim has reserved, and then evicts others. size is negative
+// if it is unknown. Put returns blobstore.ErrExists if an earlier dispatcher has written that name meanwhile.
+func (s *Store) Put(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
 	unlock := s.lockFile(f)
 	err := s.create(ctx, f, owner, content, size)
 	unlock()
@@ -82,12 +83,12 @@ func (s *fileStore) put(ctx context.Context, f file, owner string, content io.Re
 //
 // A blob without a record counts as shared, so the record of an owned file is durable before the blob is
 // committed. Otherwise both are written at once.
-func (s *fileStore) create(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
+func (s *Store) create(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
 	if size > s.limit {
 		return s.tooLarge(f)
 	}
 	s.keys.assign(f)
-	var record *fileRecord
+	var record *Record
 	var recording errgroup.Group
 	source := &sourceReader{r: content, size: size, limit: s.limit, recorder: newRecorder()}
 	source.atEnd = func() error {
@@ -116,14 +117,14 @@ func (s *fileStore) create(ctx context.Context, f file, owner string, content io
 		s.resumeEviction()
 	case errors.Is(err, blobstore.ErrExists):
 		s.add(&storedFile{file: f}) // the size is set when the record is first read
-	case errors.Is(err, errTooLarge):
+	case errors.Is(err, ErrTooLarge):
 		return s.tooLarge(f)
 	}
 	return err
 }
 
 // undoCreate deletes the blob or the record of a new file after the write of the other one has failed.
-func (s *fileStore) undoCreate(ctx context.Context, f file, blobErr, recordErr error) {
+func (s *Store) undoCreate(ctx context.Context, f file, blobErr, recordErr error) {
 	var err error
 	if !errors.Is(blobErr, blobstore.ErrExists) && (blobErr == nil || recordErr == nil) {
 		err = s.blobs.Delete(ctx, s.key(f))
@@ -132,19 +133,19 @@ func (s *fileStore) undoCreate(ctx context.Context, f file, blobErr, recordErr e
 		err = s.blobs.Delete(ctx, s.recordKey(f))
 	}
 	if err != nil && ctx.Err() == nil {
-		s.log.Warn("cannot delete an incomplete comfyui file", "file", nameOf(f), "error", err)
+		s.log.Warn("cannot delete an incomplete comfyui file", "file", PathOf(f), "error", err)
 	}
 }
 
-func (s *fileStore) add(stored *storedFile) {
+func (s *Store) add(stored *storedFile) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.taken, stored.file)
 	s.insert(stored, s.order.PushBack)
 }
 
-func (s *fileStore) tooLarge(f file) error {
-	return fmt.Errorf("%s is %w: raise comfy.storage, which is %d bytes", nameOf(f), errTooLarge, s.limit)
+func (s *Store) tooLarge(f file) error {
+	return fmt.Errorf("%s is %w: raise comfy.storage, which is %d bytes", PathOf(f), ErrTooLarge, s.limit)
 }
 
 // sourceReader records the content of a new file, and calls atEnd before it returns the last bytes.
@@ -163,7 +164,7 @@ func (s *sourceReader) Read(p []byte) (int, error) {
 	case err != nil && !isEOF:
 		s.err = err
 	case read > s.limit:
-		s.err = errTooLarge
+		s.err = ErrTooLarge
 	case isEOF && read < s.size:
 		s.err = io.ErrUnexpectedEOF
 	case isEOF || read == s.size:
@@ -182,14 +183,14 @@ func (s *sourceReader) finish() {
 	}
 }
 
-// keep stores an upload, and returns its name. It reuses a file of the same name and content. A name that has
+// Upload stores an upload, and returns its name. It reuses a file of the same name and content. A name that has
 // or had other content is numbered, unless the owner overwrites it. A full store evicts old files first.
-func (s *fileStore) keep(ctx context.Context, u *comfy.Upload) (file, error) {
+func (s *Store) Upload(ctx context.Context, u *comfy.Upload) (file, error) {
 	f := u.FileRef
-	if err := s.awaitIndex(ctx, f); err != nil {
+	if err := s.AwaitIndex(ctx, f); err != nil {
 		return file{}, err
 	}
-	record, err := recordOf(u.Content)
+	record, err := RecordOf(u.Content)
 	if err != nil {
 		return file{}, err
 	}
@@ -197,11 +198,11 @@ func (s *fileStore) keep(ctx context.Context, u *comfy.Upload) (file, error) {
 		return file{}, s.tooLarge(f)
 	}
 	for copies := 0; ; {
-		err := s.retryWhenFull(ctx, func() (int64, error) {
+		err := s.RetryWhenFull(ctx, func() (int64, error) {
 			if _, err := u.Content.Seek(0, io.SeekStart); err != nil {
 				return 0, err
 			}
-			return record.Size, s.keepAs(ctx, f, record, u.Content, u.Overwrite && copies == 0)
+			return record.Size, s.uploadAs(ctx, f, record, u.Content, u.Overwrite && copies == 0)
 		})
 		switch {
 		case err == nil:
@@ -217,8 +218,8 @@ func (s *fileStore) keep(ctx context.Context, u *comfy.Upload) (file, error) {
 	}
 }
 
-// keepAs stores an upload under exactly the name f, or returns errNameInUse.
-func (s *fileStore) keepAs(ctx context.Context, f file, record *fileRecord, content io.Reader, overwrite bool) error {
+// uploadAs stores an upload under exactly the name f, or returns errNameInUse.
+func (s *Store) uploadAs(ctx context.Context, f file, record *Record, content io.Reader, overwrite bool) error {
 	defer s.lockFile(f)()
 	s.mu.Lock()
 	isTaken, wasUsed := s.taken[f], s.wasUsed(f)
@@ -232,15 +233,15 @@ func (s *fileStore) keepAs(ctx context.Context, f file, record *fileRecord, cont
 		}
 		return s.create(ctx, f, record.Owner, content, record.Size)
 	}
-	old, err := s.identify(ctx, f)
-	if isLost(err) {
-		old, err = &fileRecord{Owner: record.Owner}, nil
+	old, err := s.ensureRecord(ctx, f)
+	if IsLost(err) {
+		old, err = &Record{Owner: record.Owner}, nil
 	}
 	switch {
 	case err != nil:
 		return err
 	case old.Digest == record.Digest && (comfy.StoredFile{Owner: old.Owner}).IsUsableBy(record.Owner):
-		if _, isStored := s.entry(f); isStored && s.has(f) && readToEnd(s.openVerified(ctx, f, old)) == nil {
+		if _, isStored := s.entry(f); isStored && s.Has(f) && ReadToEnd(s.openVerified(ctx, f, old)) == nil {
 			return nil
 		}
 		record = old // the upload repairs the file
@@ -254,7 +255,7 @@ func (s *fileStore) keepAs(ctx context.Context, f file, record *fileRecord, cont
 }
 
 // checkFit returns errPinnedFiles if eviction cannot free enough space for f to have the given size in bytes.
-func (s *fileStore) checkFit(f file, size int64) error {
+func (s *Store) checkFit(f file, size int64) error {
 	if _, fits := s.chooseVictims(s.excess(f, size), func(other file) bool { return other != f }); !fits {
 		return fmt.Errorf("%w, which is %d bytes: raise it, or wait for the queue", errPinnedFiles, s.limit)
 	}
@@ -263,7 +264,7 @@ func (s *fileStore) checkFit(f file, size int64) error {
 
 // replace overwrites a name that has been used. f is locked. The record names both contents meanwhile,
 // so that the name keeps one of them if the write fails or the process dies.
-func (s *fileStore) replace(ctx context.Context, f file, old, record *fileRecord, content io.Reader) error {
+func (s *Store) replace(ctx context.Context, f file, old, record *Record, content io.Reader) error {
 	s.keys.assign(f)
 	known, isStored := s.entry(f)
 	isChange := isStored && old.Digest != "" && old.Digest != record.Digest
@@ -272,7 +273,7 @@ func (s *fileStore) replace(ctx context.Context, f file, old, record *fileRecord
 		first.Previous = old
 	}
 	if isChange && (known.isBound || s.isPinned(replacedFile(old.Digest))) {
-		if err := s.preserve(ctx, f, old); err != nil && !isLost(err) {
+		if err := s.preserve(ctx, f, old); err != nil && !IsLost(err) {
 			return err
 		}
 	}
@@ -291,7 +292,7 @@ func (s *fileStore) replace(ctx context.Context, f file, old, record *fileRecord
 }
 
 // preserve copies the content of f to its replacedFile. f is locked.
-func (s *fileStore) preserve(ctx context.Context, f file, record *fileRecord) error {
+func (s *Store) preserve(ctx context.Context, f file, record *Record) error {
 	content, err := s.openVerified(ctx, f, record)
 	if err != nil {
 		return err
@@ -304,4 +305,39 @@ func (s *fileStore) preserve(ctx context.Context, f file, record *fileRecord) er
 	}
 	s.add(&storedFile{file: replaced, size: record.Size, modified: time.Now()})
 	return nil
+}
+
+// Snapshot stores content from elsewhere under its digest, where OpenBound finds it. Unless the store has that
+// content already, it calls download, which must pass the content to write.
+func (s *Store) Snapshot(ctx context.Context, f comfy.StoredFile, download func(write func(io.Reader) error) error) error {
+	kept := replacedFile(f.Digest)
+	unlock := s.lockFile(kept)
+	if _, isStored := s.entry(kept); isStored {
+		s.update(kept, func(stored *storedFile) { stored.modified = time.Now() }) // see replacedGrace
+		unlock()
+		return nil
+	}
+	err := s.checkFit(kept, f.Size)
+	if err == nil {
+		err = download(func(content io.Reader) error { return s.putVerified(ctx, s.key(kept), f, content) })
+	}
+	if err == nil {
+		s.add(&storedFile{file: kept, size: f.Size, modified: time.Now()})
+	}
+	if unlock(); err == nil {
+		s.evict(ctx, kept)
+	}
+	return err
+}
+
+// putVerified writes a blob. It writes nothing unless the content is that of f.
+func (s *Store) putVerified(ctx context.Context, key string, f comfy.StoredFile, content io.Reader) error {
+	source := &sourceReader{r: io.LimitReader(content, f.Size), size: f.Size, limit: f.Size, recorder: newRecorder()}
+	source.atEnd = func() error {
+		if source.recorder.record("").Digest != f.Digest {
+			return fmt.Errorf("%s changed while it was copied", PathOf(f.File))
+		}
+		return nil
+	}
+	return s.blobs.Put(ctx, key, source, f.Size)
 }
