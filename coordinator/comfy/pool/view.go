@@ -5,6 +5,7 @@ package pool
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
@@ -64,7 +66,20 @@ func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, e
 	}
 	out := newResponse(http.StatusOK, contentType(v.File.Name), nil)
 	out.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", v.File.Name))
-	out = serveRange(out, r, size, v.Range)
+	out.Header.Set("Accept-Ranges", "bytes")
+	out.ContentLength = size
+	if isSingleRange(v.Range) {
+		length, contentRange := selectRange(r, v.Range)
+		out.StatusCode, out.Status, out.ContentLength = http.StatusPartialContent, "", length
+		if length == 0 {
+			out.StatusCode, contentRange = http.StatusRequestedRangeNotSatisfiable, fmt.Sprintf("bytes */%d", size)
+		}
+		out.Header.Set("Content-Range", contentRange)
+	}
+	out.Body = struct {
+		io.Reader
+		io.Closer
+	}{io.LimitReader(r, out.ContentLength), r}
 	out.Header.Set("Content-Length", strconv.FormatInt(out.ContentLength, 10)) // so that a client notices an early end
 	return out, nil
 }
@@ -116,46 +131,33 @@ func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error
 	return newResponse(http.StatusNotFound, "", nil), nil
 }
 
-// serveRange gives a response a file as body, or the one range of it that was asked for.
-func serveRange(out *http.Response, f io.ReadSeekCloser, size int64, asked string) *http.Response {
-	out.Body, out.ContentLength = f, size
-	out.Header.Set("Accept-Ranges", "bytes")
-	from, to, ok := strings.Cut(strings.TrimPrefix(asked, "bytes="), "-")
-	if !ok || !strings.HasPrefix(asked, "bytes=") {
-		return out
+// headRecorder is an http.ResponseWriter that keeps only the status and the headers.
+type headRecorder struct{ resp *http.Response }
+
+func (h headRecorder) Header() http.Header       { return h.resp.Header }
+func (h headRecorder) WriteHeader(status int)    { h.resp.StatusCode = status }
+func (headRecorder) Write(p []byte) (int, error) { return len(p), nil }
+
+// selectRange seeks to the range that a Range header selects, and returns its length and Content-Range.
+// The length is 0 if the range is unsatisfiable. It passes a HEAD request to http.ServeContent, which would
+// hide the read error of a damaged file if it copied the body.
+func selectRange(f io.ReadSeeker, header string) (length int64, contentRange string) {
+	head := newResponse(http.StatusOK, "application/octet-stream", nil) // without a type, ServeContent reads the file
+	http.ServeContent(headRecorder{head}, &http.Request{Method: http.MethodHead, Header: http.Header{"Range": {header}}}, "", time.Time{}, f)
+	length, err := strconv.ParseInt(head.Header.Get("Content-Length"), 10, 64)
+	if err != nil || head.StatusCode != http.StatusPartialContent {
+		return 0, ""
 	}
-	first, err := strconv.ParseInt(from, 10, 64)
-	last := size - 1
-	switch {
-	case from == "": // the last bytes
-		n, e := strconv.ParseInt(to, 10, 64)
-		first, err = max(0, size-n), e
-	case to != "" && err == nil:
-		var n int64
-		n, err = strconv.ParseInt(to, 10, 64)
-		last = min(last, n)
-	}
-	if err != nil || first < 0 {
-		return out // not one range: all of it
-	}
-	if first > last {
-		out.StatusCode, out.Status = http.StatusRequestedRangeNotSatisfiable, ""
-		out.Header.Set("Content-Range", fmt.Sprintf("bytes */%d", size))
-		_ = f.Close() //nolint:errcheck // it was not read
-		out.Body, out.ContentLength = http.NoBody, 0
-		return out
-	}
-	if _, err := f.Seek(first, io.SeekStart); err != nil {
-		return out
-	}
-	out.StatusCode, out.Status = http.StatusPartialContent, ""
-	out.Header.Set("Content-Range", fmt.Sprintf("bytes %d-%d/%d", first, last, size))
-	out.ContentLength = last - first + 1
-	out.Body = struct {
-		io.Reader
-		io.Closer
-	}{io.LimitReader(f, out.ContentLength), f}
-	return out
+	return length, head.Header.Get("Content-Range")
+}
+
+// isSingleRange reports whether a Range header has exactly one byte range. Any other header is ignored.
+func isSingleRange(header string) bool {
+	spec, isBytes := strings.CutPrefix(header, "bytes=")
+	from, to, hasDash := strings.Cut(spec, "-")
+	_, fromErr := strconv.ParseInt(cmp.Or(from, to), 10, 64)
+	_, toErr := strconv.ParseInt(cmp.Or(to, from), 10, 64)
+	return isBytes && hasDash && fromErr == nil && toErr == nil
 }
 
 // newResponse builds a response that comes from the coordinator itself.
