@@ -225,6 +225,20 @@ func TestRoutesOfAWorker(t *testing.T) {
 	}
 }
 
+func TestAPIV2RefusalNamesTheProxy(t *testing.T) {
+	_, base := serve(t, Config{Backend: newFake(t, 1, succeed)})
+	for _, path := range []string{"/api/v2/jobs", "/api/v2/assets"} {
+		var got map[string]map[string]string
+		body := post(t, base+path, []byte("{}"), http.StatusMethodNotAllowed)
+		if err := json.Unmarshal(body, &got); err != nil || !strings.Contains(got["error"]["message"], "comfy-api-proxy") {
+			t.Errorf("%s: %s (%v)", path, body, err)
+		}
+	}
+	if got := string(post(t, base+"/api/other", nil, http.StatusMethodNotAllowed)); got != "405: Method Not Allowed" {
+		t.Errorf("another path must get ComfyUI's text, but gets %q", got)
+	}
+}
+
 // TestLogs: what happens to prompts is told to those who ask.
 func TestLogs(t *testing.T) {
 	s, base := serve(t, Config{Backend: newFake(t, 1, succeed)})

@@ -239,7 +239,7 @@ func (s *Server) features() []byte {
 func (s *Server) elsewhere(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
-		plain(w, http.StatusMethodNotAllowed, "405: Method Not Allowed")
+		refuseMethod(w, r)
 	case r.URL.Path == "/" || frontendFile(r.URL.Path):
 		s.passOn(func(w http.ResponseWriter) {
 			if r.URL.Path == "/" {
@@ -258,6 +258,19 @@ func (s *Server) elsewhere(w http.ResponseWriter, r *http.Request) {
 	default:
 		empty(w, http.StatusNotFound)
 	}
+}
+
+// apiV2Refusal has the error format of Comfy API v2, so that the official SDKs show its message.
+const apiV2Refusal = `{"error":{"code":"method_not_allowed","message":"distorch serves ComfyUI's own API, not Comfy API v2. ` +
+	`Run the official comfy-api-proxy with --comfyui set to this address, and use the proxy's address. See docs/guides/comfy-api.md#use-comfy-api-v2"}}`
+
+// refuseMethod responds with ComfyUI's 405, or with advice if the request is for Comfy API v2.
+func refuseMethod(w http.ResponseWriter, r *http.Request) {
+	if strings.HasPrefix(r.URL.Path, "/api/v2/") {
+		answer(w, http.StatusMethodNotAllowed, []byte(apiV2Refusal))
+		return
+	}
+	plain(w, http.StatusMethodNotAllowed, "405: Method Not Allowed")
 }
 
 const landing = `<!doctype html><title>distorch</title><p>ComfyUI's API on a distorch cluster. No ComfyUI worker is there to give the web page; add one with <code>distorch comfy add URL</code>.`
