@@ -104,7 +104,7 @@ func loadMachines(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec,
 		nodes, err = readCluster(f.cluster)
 		return nodes, false, err
 	}
-	o, err := env.Connect(cmd)
+	o, err := connectForForecast(env, cmd)
 	if err != nil {
 		return nodes, false, err
 	}

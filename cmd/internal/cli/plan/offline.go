@@ -79,7 +79,7 @@ func offlineInputs(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.
 		}
 		return m, nodes, err
 	}
-	o, err := env.Connect(cmd)
+	o, err := connectForForecast(env, cmd)
 	if err != nil {
 		return nil, nodes, err
 	}

@@ -120,9 +120,18 @@ func planSpec(cmd *cobra.Command, f deployspec.Flags, more *planFlags) (*pb.Depl
 // searchTimeout is the minimum timeout for a question that takes many searches, which is slow on dozens of nodes.
 const searchTimeout = 3 * time.Minute
 
+// connectForForecast connects to the coordinator. Its error names --cluster, which needs none.
+func connectForForecast(env *cmdutil.Env, cmd *cobra.Command) (*cmdutil.Client, error) {
+	o, err := env.Connect(cmd)
+	if err != nil && cmdutil.ExitCode(err) != cmdutil.ExitUsage && cmd.Context().Err() == nil {
+		err = fmt.Errorf("%w\nTo forecast without a running cluster, describe your machines in a file and add --cluster FILE", err)
+	}
+	return o, err
+}
+
 // livePlan prints the coordinator's answer.
 func livePlan(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, asked *pb.DeploymentSpec) error {
-	o, err := env.Connect(cmd)
+	o, err := connectForForecast(env, cmd)
 	if err != nil {
 		return err
 	}

@@ -95,7 +95,7 @@ func writeStreamPlan(p *cmdutil.Printer, title string, plan *streamplan.Plan) {
 
 // askStreamForecast returns the coordinator's forecast. It changes spec.
 func askStreamForecast(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.DeploymentSpec) (*streamplan.Report, error) {
-	o, err := env.Connect(cmd)
+	o, err := connectForForecast(env, cmd)
 	if err != nil {
 		return nil, err
 	}
