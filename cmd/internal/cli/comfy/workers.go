@@ -52,7 +52,7 @@ type comfyListView struct {
 func newComfy(env *cmdutil.Env) *cobra.Command {
 	root := cmdutil.Group(&cobra.Command{
 		Use:   "comfy",
-		Short: "Install the node pack, and manage the queue, batches and workers",
+		Short: "Add distorch to ComfyUI (comfy install), or manage the queue",
 		Long: `To use the cluster from your own ComfyUI, you only need "comfy install".
 
 A coordinator that runs with --comfy-listen serves ComfyUI's API itself. It keeps one

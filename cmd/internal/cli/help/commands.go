@@ -13,9 +13,8 @@ import (
 // groups orders the top-level commands. A command that is not named here is listed
 // under "Other commands".
 var groups = []struct{ title, commands string }{
-	{"Start here", "quickstart setup plan up open pair token agent run status doctor"},
+	{"Start here", "quickstart comfy setup plan up open pair token agent run status doctor"},
 	{"Deployments", "deploy undeploy deployments apply models stream"},
-	{"ComfyUI", "comfy"},
 	{"Cluster", "nodes events cordon uncordon drain lend coordinator coordinators"},
 	{"This machine", "pause resume service firewall config backup restore leave remove"},
 	{"Measuring and testing", "devices allocation calibrate bench forecast verify compare"},
