@@ -13,17 +13,17 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Alternative is another plan for the same problem and what it costs.
+// Alternative is another plan for the same problem, with its step time.
 type Alternative struct {
 	What        string   `json:"what"` // "on one host", "without b"
 	StepSeconds float64  `json:"step_seconds"`
-	Factor      float64  `json:"factor"` // of the plan's step
+	Factor      float64  `json:"factor"` // StepSeconds divided by the chosen plan's
 	Nodes       []string `json:"nodes"`
 	Stages      int      `json:"stages"`
 	Pipelines   int      `json:"pipelines"`
 	Cut         string   `json:"cut"` // "a 0-20, b 21-39"
 
-	Kind string `json:"kind,omitempty"`      // What for programs; docs/schema/plan.schema.json lists the values
+	Kind string `json:"kind,omitempty"`      // the machine-readable form of What; docs/schema/plan.schema.json lists the values
 	Node string `json:"node_name,omitempty"` // the node that the kind without_node leaves out
 }
 
@@ -38,13 +38,13 @@ const (
 	maxWithout      = 8
 )
 
-// alternatives are the best plans under one more constraint each, the cheapest first; equal cuts count once, and the
-// plan itself not at all.
+// alternatives returns the best plan under each of several changed constraints, fastest first. It omits duplicates
+// and the chosen plan.
 func (s *searcher) alternatives() []Alternative {
 	type found struct {
 		plan *placement.Plan
 		what Alternative // only What, Kind and Node
-		kind bool        // of another way to use several machines, which is told whatever it takes
+		kind bool        // uses another kind of parallelism, and is listed however slow it is
 	}
 	var all []found
 	try := func(what Alternative, p placement.Problem) {
@@ -70,7 +70,7 @@ func (s *searcher) alternatives() []Alternative {
 	}
 	if s.problem.Constraints.Split == placement.SplitAuto {
 		known := len(all)
-		for _, k := range kinds() {
+		for _, k := range splitKinds() {
 			try(Alternative{What: k.what, Kind: string(k.split)}, with(func(c *placement.Constraints) { free(c); c.Cut(k.split) }))
 		}
 		for i := range all[known:] {
@@ -94,7 +94,7 @@ func (s *searcher) alternatives() []Alternative {
 	if slices.ContainsFunc(s.plan.Stages, func(g placement.Stage) bool { return g.Degree > 1 }) {
 		try(Alternative{What: "without tensor parallelism", Kind: "no_tensor"}, with(func(c *placement.Constraints) { free(c); c.MaxDegree = 1 }))
 	}
-	if slices.ContainsFunc(s.plan.Stages, streams) {
+	if slices.ContainsFunc(s.plan.Stages, isOffloaded) {
 		try(Alternative{What: "with all weights resident", Kind: "resident"}, with(func(c *placement.Constraints) { free(c); c.Fit = placement.FitStrict }))
 	}
 	if strings.HasPrefix(s.plan.Numerics(), "stable") {
@@ -120,22 +120,22 @@ func (s *searcher) alternatives() []Alternative {
 	}
 	out := []Alternative{}
 	for _, f := range all {
-		out = append(out, alternative(f.what, f.plan, s.plan.StepSeconds))
+		out = append(out, newAlternative(f.what, f.plan, s.plan.StepSeconds))
 	}
 	return out
 }
 
-// kind is a way to use several devices.
-type kind struct {
+// splitKind is a kind of parallelism, with its released text for Alternative.What.
+type splitKind struct {
 	split placement.Split
 	what  string
 }
 
-func kinds() []kind {
-	return []kind{{placement.SplitLayers, "cut by layers"}, {placement.SplitTokens, "sharing tokens"}, {placement.SplitTensor, "sharing weights"}}
+func splitKinds() []splitKind {
+	return []splitKind{{placement.SplitLayers, "cut by layers"}, {placement.SplitTokens, "sharing tokens"}, {placement.SplitTensor, "sharing weights"}}
 }
 
-// otherObjectives are those whose plans may be runners-up under this one.
+// otherObjectives returns the objectives whose plans may be runners-up under the current one.
 func (s *searcher) otherObjectives() []placement.Objective {
 	if s.plan.Forced || len(s.plan.Pipelines) > 1 {
 		return nil
@@ -149,7 +149,7 @@ func (s *searcher) otherObjectives() []placement.Objective {
 	return out
 }
 
-func streams(g placement.Stage) bool {
+func isOffloaded(g placement.Stage) bool {
 	return g.Stream > 0 || slices.ContainsFunc(g.Tiers, func(t placement.Tier) bool { return t.Kind != placement.TierDevice && t.Bytes > 0 })
 }
 
@@ -160,7 +160,7 @@ func samePlan(a, b *placement.Plan) bool {
 	})
 }
 
-func alternative(what Alternative, plan *placement.Plan, step float64) Alternative {
+func newAlternative(what Alternative, plan *placement.Plan, step float64) Alternative {
 	a := Alternative{
 		What: what.What, Kind: what.Kind, Node: what.Node, StepSeconds: plan.StepSeconds, Factor: plan.StepSeconds / step,
 		Stages: len(plan.Stages), Pipelines: max(1, len(plan.Pipelines)), Nodes: []string{},
@@ -179,19 +179,19 @@ func alternative(what Alternative, plan *placement.Plan, step float64) Alternati
 	return a
 }
 
-// used is a node of a plan.
-type used struct {
+// usedNode is a node of a plan.
+type usedNode struct {
 	id   placement.NodeID
 	name string
 }
 
-// usedNodes are a plan's nodes in the order of its stages.
-func usedNodes(plan *placement.Plan) []used {
-	var out []used
+// usedNodes returns a plan's nodes in the order of its stages.
+func usedNodes(plan *placement.Plan) []usedNode {
+	var out []usedNode
 	for _, g := range plan.Stages {
-		all := []used{{g.Node, g.Name}}
+		all := []usedNode{{g.Node, g.Name}}
 		for _, m := range g.Members[min(1, len(g.Members)):] {
-			all = append(all, used{m.Node, m.Name})
+			all = append(all, usedNode{m.Node, m.Name})
 		}
 		for _, u := range all {
 			if !slices.Contains(out, u) {
@@ -203,29 +203,29 @@ func usedNodes(plan *placement.Plan) []used {
 }
 
 const (
-	maxReasons = 12 // kinds of unused nodes that get a number
-	maxDonors  = 8  // nodes that may give blocks away
+	maxReasons     = 12 // distinct unused nodes that get a forecast
+	maxSourceNodes = 8  // used nodes whose blocks are tried on an unused one
 )
 
-// reasons are the plan's unused nodes; those that are only slower get a number: the best of the cuts in which a node
-// gives some of its blocks to the node.
-func (s *searcher) reasons() []placement.Unused {
+// explainUnused returns the plan's unused nodes. A node that would only slow the plan gets a forecast: the best step time
+// if it took over some blocks of one used node.
+func (s *searcher) explainUnused() []placement.Unused {
 	out := slices.Clone(s.plan.Unused)
 	parts := nodeParts(s.plan)
 	if s.plan.Forced || len(s.plan.Pipelines) > 1 || len(parts) != len(usedNodes(s.plan)) {
 		return out
 	}
-	details := map[string]string{} // of nodes with equal figures
+	details := map[string]string{} // by hardwareKey
 	for i := range out {
 		u := &out[i]
 		at := slices.IndexFunc(s.problem.Nodes, func(n placement.Node) bool { return n.ID == u.Node })
 		if u.Reason.Kind != placement.ReasonSlower || at < 0 {
 			continue
 		}
-		kind := figures(s.problem.Nodes[at])
+		kind := hardwareKey(s.problem.Nodes[at])
 		if _, known := details[kind]; !known && len(details) < maxReasons {
 			details[kind] = ""
-			blocks, plan := s.including(parts, u.Node)
+			blocks, plan := s.bestPlanWith(parts, u.Node)
 			if plan != nil && plan.StepSeconds > s.plan.StepSeconds {
 				details[kind] = fmt.Sprintf("with %s on it %s instead of %s", blocks, placement.PerStep(plan.StepSeconds), placement.PerStep(s.plan.StepSeconds))
 			}
@@ -237,7 +237,7 @@ func (s *searcher) reasons() []placement.Unused {
 	return out
 }
 
-// nodeParts are the contiguous blocks that each node runs, in order; stages inside one node are one part.
+// nodeParts returns the contiguous blocks that each node runs, in order. It merges adjacent stages of one node.
 func nodeParts(plan *placement.Plan) []placement.Stage {
 	var out []placement.Stage
 	for _, g := range plan.Stages {
@@ -250,15 +250,16 @@ func nodeParts(plan *placement.Plan) []placement.Stage {
 	return out
 }
 
-// including is the best plan in which one part gives its first or last blocks to a node, one or half of them.
-func (s *searcher) including(parts []placement.Stage, node placement.NodeID) (blocks string, best *placement.Plan) {
+// bestPlanWith returns the best plan in which a node takes one block, or half of the blocks, from the start or the end
+// of one part.
+func (s *searcher) bestPlanWith(parts []placement.Stage, node placement.NodeID) (blocks string, best *placement.Plan) {
 	p := s.problem
 	p.Nodes = slices.DeleteFunc(slices.Clone(p.Nodes), func(n placement.Node) bool {
 		return n.ID != node && !slices.ContainsFunc(parts, func(g placement.Stage) bool { return g.Node == n.ID })
 	})
 	p.Constraints.MaxNodes, p.Constraints.MaxPipelines = 0, 1
 	for i, g := range parts {
-		if i == maxDonors {
+		if i == maxSourceNodes {
 			break
 		}
 		for _, n := range slices.Compact([]int{1, g.Blocks / 2}) {
@@ -266,14 +267,14 @@ func (s *searcher) including(parts []placement.Stage, node placement.NodeID) (bl
 				if n < 1 || n >= g.Blocks {
 					continue
 				}
-				p.Constraints.Pins = give(parts, i, n, front, node)
+				p.Constraints.Pins = pinsMovingBlocks(parts, i, n, front, node)
 				plan := s.place(p)
 				if plan != nil && (best == nil || plan.StepSeconds < best.StepSeconds) {
 					first := g.First
 					if !front {
 						first += g.Blocks - n
 					}
-					blocks, best = span(first, n), plan
+					blocks, best = formatBlocks(first, n), plan
 				}
 			}
 		}
@@ -281,16 +282,16 @@ func (s *searcher) including(parts []placement.Stage, node placement.NodeID) (bl
 	return blocks, best
 }
 
-// span names blocks: "block 4", "blocks 4-7".
-func span(first, n int) string {
+// formatBlocks names blocks: "block 4", "blocks 4-7".
+func formatBlocks(first, n int) string {
 	if n == 1 {
 		return fmt.Sprintf("block %d", first)
 	}
 	return fmt.Sprintf("blocks %d-%d", first, first+n-1)
 }
 
-// give is the cut with n blocks of part i on another node, before or behind it.
-func give(parts []placement.Stage, i, n int, front bool, node placement.NodeID) []placement.Pin {
+// pinsMovingBlocks returns the pins that move the first or last n blocks of part i to another node.
+func pinsMovingBlocks(parts []placement.Stage, i, n int, front bool, node placement.NodeID) []placement.Pin {
 	var out []placement.Pin
 	for j, g := range parts {
 		own := placement.Pin{Node: string(g.Node), Count: g.Blocks}

@@ -11,25 +11,25 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Seat is what every answer says of a device that runs a stage, or shares one: `distorch plan`, `distorch status` and
-// HTTPS have these fields by these names, beside older ones of their own.
+// Seat is a device assignment: one device that runs a stage, alone or with others. `distorch plan`, `distorch status`
+// and the HTTPS API all report these common fields, beside their own older ones.
 type Seat struct {
 	NodeName string `json:"node_name"`
 	NodeID   string `json:"node_id"`
 	Device   string `json:"device"`
 	Class    string `json:"numerics_class"`
 
-	Slots uint32 `json:"slots"` // staging buffers for expansion
-	Ring  uint32 `json:"ring"`  // staging buffers for blocks that rest elsewhere
+	Slots uint32 `json:"slots"` // staging buffers for dequantisation
+	Ring  uint32 `json:"ring"`  // staging buffers for offloaded blocks
 
 	Compute   float64 `json:"compute_seconds"` // per forward
-	Expand    float64 `json:"expand_seconds"`  // what compute does not hide of expanding stored weights
-	Stream    float64 `json:"stream_seconds"`  // copies of weights per forward, hidden or not
+	Expand    float64 `json:"expand_seconds"`  // dequantisation time that does not overlap with compute
+	Stream    float64 `json:"stream_seconds"`  // time of weight transfers per forward, overlapped or not
 	Load      float64 `json:"load_seconds"`    // 0: a rate is not known
 	PeakBytes uint64  `json:"peak_bytes"`
 }
 
-// Stage is what every answer says of a stage.
+// Stage has the common fields of a stage.
 type Stage struct {
 	Seat
 	Pipeline   uint32  `json:"pipeline"`
@@ -37,41 +37,41 @@ type Stage struct {
 	Blocks     uint32  `json:"blocks"`
 	Head       bool    `json:"head"`
 	Tail       bool    `json:"tail"`
-	Stall      float64 `json:"stall_seconds"` // the part of Stream that compute does not hide
+	Stall      float64 `json:"stall_seconds"` // the part of Stream that does not overlap with compute
 	Hop        float64 `json:"hop_seconds"`
-	Split      string  `json:"split,omitempty"` // what members share: tokens
+	Split      string  `json:"split,omitempty"` // the members' kind of parallelism, such as tokens
 	Exchange   string  `json:"exchange,omitempty"`
-	KV         string  `json:"kv,omitempty"`    // int8: members give each other K and V in 8 bits
-	Ranks      []Rank  `json:"ranks,omitempty"` // devices that share its weights, its own first; none where it is alone
+	KV         string  `json:"kv,omitempty"`    // int8: members exchange K and V in 8 bits
+	Ranks      []Rank  `json:"ranks,omitempty"` // tensor-parallel devices, its own first; empty for one device
 }
 
-// Rank is one of several devices that share the weights of a stage.
+// Rank is one device of a tensor-parallel stage.
 type Rank struct {
 	Device    string  `json:"device"`
 	Share     float64 `json:"share"` // of the weights
 	PeakBytes uint64  `json:"peak_bytes"`
 }
 
-// Member is what every answer says of one of several devices that share a stage.
+// Member has the common fields of one of several devices that run a stage together.
 type Member struct {
 	Seat
 	Share float64 `json:"share"` // of the tokens; of the weights where the split is tensor
 }
 
-// Forecast is what every answer says of a plan's time.
+// Forecast has the common fields of a plan's predicted times.
 type Forecast struct {
-	Step    float64 `json:"step_seconds"` // what the objective makes small
+	Step    float64 `json:"step_seconds"` // the time that the objective minimises
 	Pair    float64 `json:"pair_seconds"` // cond and uncond, both in flight
 	Compute float64 `json:"compute_seconds"`
 	Expand  float64 `json:"expand_seconds"`
 	Hop     float64 `json:"hop_seconds"`
 	Waiting float64 `json:"waiting_seconds"`
 	Load    float64 `json:"load_seconds"`
-	Switch  float64 `json:"switch_seconds,omitempty"` // until it can compute when the other model of a pair did
-	Forward float64 `json:"forward_seconds"`          // of one alone
+	Switch  float64 `json:"switch_seconds,omitempty"` // delay after the other model of a pair has run
+	Forward float64 `json:"forward_seconds"`          // of a single forward
 }
 
-// NewForecast sums up a plan's time.
+// NewForecast summarises a plan's times.
 func NewForecast(p *placement.Plan) Forecast {
 	f := Forecast{
 		Step: p.StepSeconds, Pair: p.Pair.StepSeconds, Forward: p.StepSeconds,
@@ -93,7 +93,7 @@ func NewForecast(p *placement.Plan) Forecast {
 	return f
 }
 
-// newStage is a stage of a plan as every answer has it.
+// newStage returns the common fields of a plan's stage.
 func newStage(s *placement.Stage) Stage {
 	return Stage{
 		Seat: Seat{
@@ -126,8 +126,8 @@ func newMember(m *placement.Member) Member {
 	}}
 }
 
-// In JSON a plan has the solver's fields beside those of every answer. Where both have one of the same name, Go writes
-// the one that is embedded less deeply, which has the same value.
+// A plan's JSON has both the solver's fields and the common fields. If two have one name, Go writes the less deeply
+// embedded one. Their values are equal.
 type (
 	stage        struct{ placement.Stage }
 	solverStage  struct{ stage }
@@ -202,7 +202,7 @@ func (r Report) MarshalJSON() ([]byte, error) {
 	}
 	var text bytes.Buffer
 	enc := json.NewEncoder(&text)
-	enc.SetEscapeHTML(false) // as whoever writes it likes
+	enc.SetEscapeHTML(false) // the caller's encoder decides on escaping
 	err := enc.Encode(out)
 	return text.Bytes(), err
 }

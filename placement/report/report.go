@@ -25,11 +25,11 @@ import (
 	"github.com/distorch/distorch/placement/whatif"
 )
 
-// Schema names the version of the JSON form. A field that is added leaves it as it is; one that changes its meaning or
-// goes away counts it up.
+// Schema is the version of the JSON form. It increases when a field is removed or changes its meaning, but not when
+// one is added.
 const Schema = "distorch.plan/1"
 
-// Report is a plan and what is to be said of it. Lists are never null in JSON.
+// Report is a plan with its explanations and comparisons. Lists are never null in JSON.
 type Report struct {
 	Schema string `json:"schema"`
 	placement.Plan
@@ -43,7 +43,7 @@ type Report struct {
 	IfLost       []Loss           `json:"if_lost"`
 	Notes        []string         `json:"notes"`
 	Numerics     string           `json:"numerics"`  // "equals one device (...)"; empty where a class is not known
-	Published    []string         `json:"published"` // figures of the plan that nobody measured here
+	Published    []string         `json:"published"` // devices and links whose rates are specifications, not measurements
 	Queue        *Queue           `json:"queue,omitempty"`
 	Alternatives []Alternative    `json:"alternatives"`
 	Rivals       []rivals.Outcome `json:"rivals"`
@@ -55,13 +55,13 @@ type Report struct {
 	ComfyUIAlone *ComfyUIAlone `json:"comfyui_alone,omitempty"`
 }
 
-// LoRA is one on the planned model.
+// LoRA describes a LoRA that is applied to the planned model.
 type LoRA struct {
 	Name       string   `json:"name"`
 	ID         string   `json:"id"`
 	Mode       string   `json:"mode"` // add, merge
 	Strength   float32  `json:"strength"`
-	Layers     uint32   `json:"layers,omitempty"`      // of the file, applied
+	Layers     uint32   `json:"layers,omitempty"`      // number of the file's layers that are applied
 	NotApplied []string `json:"not_applied,omitempty"` // tensors of the file, and why
 }
 
@@ -73,23 +73,23 @@ type Unused struct {
 	Detail string               `json:"detail,omitempty"`
 }
 
-// Loss is what happens when a node of the plan dies.
+// Loss describes the effect of losing one node of the plan.
 type Loss struct {
 	placement.Loss
 	Text string `json:"text"`
 }
 
-// Queue is what a queue of requests would get from the best plan for it, beside this plan.
+// Queue compares this plan's throughput with that of the best plan for a queue of requests.
 type Queue struct {
 	Pipelines   int     `json:"pipelines"`
 	Seconds     float64 `json:"seconds"`           // between two outputs
 	PlanSeconds float64 `json:"this_plan_seconds"` // between two outputs of this plan
 }
 
-// Options say what is worth searching for.
+// Options select the optional parts of a report, each of which costs further searches.
 type Options struct {
 	Queue        bool // compare with the best plan for a queue
-	Alternatives bool // runner-up plans, and numbers for unused nodes
+	Alternatives bool // runner-up plans, and forecasts for unused nodes
 	Rivals       bool
 	Sensitivity  bool
 	Variants     []Variant // other tables of the model that sensitivity may try
@@ -103,13 +103,13 @@ type Variant struct {
 	Problem placement.Problem
 }
 
-// New completes a plan of [placement.Place]. Errors are those of Place for problems that are wrong; one that does not
-// fit is only left out.
+// New builds the report for a plan of [placement.Place]. It returns Place's errors for invalid problems, and omits
+// variations that do not fit.
 func New(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error) {
 	r, s := startReport(p, plan, opt)
 	if opt.Alternatives {
 		r.Alternatives = s.alternatives()
-		r.Plan.Unused = s.reasons()
+		r.Plan.Unused = s.explainUnused()
 	}
 	if opt.Rivals && s.err == nil {
 		r.Rivals, s.err = rivals.Compare(p, plan.StepSeconds)
@@ -121,7 +121,8 @@ func New(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error
 	return r, s.err
 }
 
-// NewBrief is [New] without alternatives, rivals and sensitivity. A program that calls only NewBrief does not link them.
+// NewBrief is [New] without alternatives, baselines and sensitivity. A program that calls only NewBrief does not link
+// them.
 func NewBrief(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error) {
 	r, s := startReport(p, plan, opt)
 	r.complete()
@@ -130,7 +131,7 @@ func NewBrief(p placement.Problem, plan *placement.Plan, opt Options) (*Report, 
 
 // startReport returns a report with the plan and its queue, and the searcher for further parts.
 func startReport(p placement.Problem, plan *placement.Plan, opt Options) (*Report, *searcher) {
-	r := &Report{Schema: Schema, Plan: *plan, Notes: slices.Clone(plan.Notes), Numerics: plan.Numerics(), Published: published(p, plan)}
+	r := &Report{Schema: Schema, Plan: *plan, Notes: slices.Clone(plan.Notes), Numerics: plan.Numerics(), Published: listUnmeasured(p, plan)}
 	if p.Objective.Kind == placement.ObjectiveBatch {
 		r.Size = max(p.Objective.Size, 1)
 	}
@@ -147,7 +148,7 @@ func startReport(p placement.Problem, plan *placement.Plan, opt Options) (*Repor
 	return r, s
 }
 
-// complete fills in what JSON shows in another form than the plan, and makes no list null.
+// complete fills in the fields whose JSON form differs from the plan's, and replaces nil lists with empty ones.
 func (r *Report) complete() {
 	r.Unused, r.IfLost = []Unused{}, []Loss{}
 	for _, u := range r.Plan.Unused {
@@ -163,22 +164,22 @@ func (r *Report) complete() {
 			s.Devices = []string{s.Device}
 		}
 		s.Degree = max(s.Degree, 1)
-		fill(&s.Tiers)
-		fill(&s.Runs)
+		ensureNonNil(&s.Tiers)
+		ensureNonNil(&s.Runs)
 	}
 	if len(r.Pipelines) == 0 {
 		forward := r.Parts.Compute + r.Parts.Streaming + r.Parts.Hops
 		r.Pipelines = []placement.Pipeline{{Stages: len(r.Stages), Forward: forward, Bottleneck: r.Pair.Bottleneck, Where: r.Pair.Where, StepSeconds: r.StepSeconds}}
 	}
-	fill(&r.Stages)
-	fill(&r.Notes)
-	fill(&r.Published)
-	fill(&r.Alternatives)
-	fill(&r.Rivals)
-	fill(&r.Sensitivity)
+	ensureNonNil(&r.Stages)
+	ensureNonNil(&r.Notes)
+	ensureNonNil(&r.Published)
+	ensureNonNil(&r.Alternatives)
+	ensureNonNil(&r.Rivals)
+	ensureNonNil(&r.Sensitivity)
 }
 
-func fill[T any](list *[]T) {
+func ensureNonNil[T any](list *[]T) {
 	if *list == nil {
 		*list = []T{}
 	}
@@ -203,8 +204,8 @@ func Parse(data []byte) (*Report, error) {
 	return r, nil
 }
 
-// published names the figures that the plan rests on and nobody measured.
-func published(p placement.Problem, plan *placement.Plan) []string {
+// listUnmeasured lists the plan's devices and links whose rates come from specifications instead of measurements.
+func listUnmeasured(p placement.Problem, plan *placement.Plan) []string {
 	used := map[placement.NodeID][]string{}
 	for _, s := range plan.Stages {
 		devices := s.Devices
@@ -251,15 +252,15 @@ func published(p placement.Problem, plan *placement.Plan) []string {
 	return out
 }
 
-// searcher places variations of a problem beside its plan.
+// searcher plans variations of a problem, to compare them with its plan.
 type searcher struct {
 	problem placement.Problem
 	plan    *placement.Plan
 	search  func(placement.Problem) (*placement.Plan, error)
-	err     error // the first that is not a lack of room
+	err     error // the first error, other than a variation that does not fit
 }
 
-// place is the plan of a variation, or nil where it does not fit.
+// place returns the plan of a variation, or nil if it does not fit.
 func (s *searcher) place(p placement.Problem) *placement.Plan {
 	if s.err != nil {
 		return nil
@@ -304,14 +305,14 @@ func (q *Queue) String() string {
 	}
 }
 
-// Summary is the plan for people, without reasons and comparisons.
-func (r *Report) Summary() string { return r.Plan.Summary() + r.closing() }
+// Summary returns the plan as text, without reasons and comparisons.
+func (r *Report) Summary() string { return r.Plan.Summary() + r.footer() }
 
-// Explain is all of the report for people.
+// Explain returns the whole report as text.
 func (r *Report) Explain() string {
 	var b strings.Builder
 	b.WriteString(r.Plan.Explain())
-	b.WriteString(r.closing())
+	b.WriteString(r.footer())
 	section := func(title string, n int, line func(i int) string) {
 		if n > 0 {
 			fmt.Fprintf(&b, "%s:\n", title)
@@ -326,7 +327,7 @@ func (r *Report) Explain() string {
 	return b.String()
 }
 
-func (r *Report) closing() string {
+func (r *Report) footer() string {
 	var b strings.Builder
 	b.WriteString(r.ComfyUIAlone.Line())
 	if r.Queue != nil {

@@ -13,7 +13,7 @@ import (
 	"github.com/distorch/distorch/placement/cluster"
 )
 
-// Gain is what a change of the hardware or of the model's table would bring.
+// Gain is the predicted speed-up from a change of the hardware or of the model's table.
 type Gain struct {
 	Change      string  `json:"change"` // "8 GB more on a/cuda:0"
 	StepSeconds float64 `json:"step_seconds"`
@@ -32,17 +32,17 @@ func (g Gain) String() string {
 }
 
 const (
-	moreMemory  = placement.Bytes(8e9)
-	gigabit     = 1e9 / 8 * cluster.LineShare // bytes/s of payload
-	maxGains    = 3
-	maxTries    = 24
-	leastSaved  = 0.001
-	leastNarrow = 0.02 // for values that are others
-	unusedToTry = 4
+	moreMemory       = placement.Bytes(8e9)
+	gigabit          = 1e9 / 8 * cluster.LineShare // bytes/s of payload
+	maxGains         = 3
+	maxTries         = 24
+	minSaved         = 0.001
+	minSavedByInt8KV = 0.02 // higher, because int8 changes the output
+	unusedToTry      = 4
 )
 
-// sensitivity tries more memory on each device, more RAM and twice the network of each node (at most 10 Gbit/s more),
-// and the model's other tables. Of nodes with equal figures the first is tried.
+// sensitivity returns the most useful upgrades. It tries more memory on each device, more RAM and twice the bandwidth
+// on each node (at most 10 Gbit/s more), and the model's other tables. It tries only the first of identical nodes.
 func (s *searcher) sensitivity(variants []Variant) []Gain {
 	var gains []Gain
 	tries := 0
@@ -55,7 +55,7 @@ func (s *searcher) sensitivity(variants []Variant) []Gain {
 		if plan == nil {
 			return
 		}
-		if saved := 1 - plan.StepSeconds/s.plan.StepSeconds; saved >= leastSaved {
+		if saved := 1 - plan.StepSeconds/s.plan.StepSeconds; saved >= minSaved {
 			g.StepSeconds, g.Saved = plan.StepSeconds, saved
 			gains = append(gains, g)
 		}
@@ -74,17 +74,17 @@ func (s *searcher) sensitivity(variants []Variant) []Gain {
 		if slowest >= better*0.99 {
 			better = 25 * gigabit
 		}
-		for i := range p.Nodes { // what shares tokens leans on all of its links
+		for i := range p.Nodes { // sequence parallelism depends on every link of its group
 			p.Nodes[i].Link.BytesPerSecond = math.Max(p.Nodes[i].Link.BytesPerSecond, better)
 		}
 		p.Links = nil
-		try(Gain{Change: gigabits(better) + " on every network", Kind: "network", BytesPerSecond: better}, p)
+		try(Gain{Change: formatGigabits(better) + " on every network", Kind: "network", BytesPerSecond: better}, p)
 	}
-	for _, i := range s.interesting() {
+	for _, i := range s.upgradeCandidates() {
 		s.upgradeNode(i, try)
 	}
 	slices.SortStableFunc(gains, func(a, b Gain) int { return cmp.Compare(a.StepSeconds, b.StepSeconds) })
-	return append(s.narrow(), gains[:min(len(gains), maxGains)]...)
+	return append(s.int8KVGain(), gains[:min(len(gains), maxGains)]...)
 }
 
 // upgradeNode calls try with a faster network, more device memory and more RAM for node i.
@@ -100,7 +100,7 @@ func (s *searcher) upgradeNode(i int, try func(Gain, placement.Problem)) {
 	}
 	if b := n.Link.BytesPerSecond; !math.IsInf(b, 1) && len(s.problem.Nodes) > 1 {
 		faster := b + math.Min(b, 10*gigabit)
-		change := fmt.Sprintf("%s instead of %s on %s's network", gigabits(faster), gigabits(b), n.Label())
+		change := fmt.Sprintf("%s instead of %s on %s's network", formatGigabits(faster), formatGigabits(b), n.Label())
 		try(Gain{Change: change, Kind: "network", Node: n.Label(), BytesPerSecond: faster}, changed(func(n *placement.Node) { n.Link.BytesPerSecond = faster }))
 	}
 	seen := map[string]bool{}
@@ -118,8 +118,8 @@ func (s *searcher) upgradeNode(i int, try func(Gain, placement.Problem)) {
 	}
 }
 
-// narrow is what K and V in 8 bits would bring, which costs a word and no hardware.
-func (s *searcher) narrow() []Gain {
+// int8KVGain returns the gain from exchanging K and V in 8 bits, which needs only a flag and no hardware.
+func (s *searcher) int8KVGain() []Gain {
 	c := s.problem.Constraints
 	if c.KV != "" || c.Numerics == placement.NumericsOne || len(s.problem.Nodes) < 2 || c.Split != placement.SplitAuto && c.Split != placement.SplitTokens {
 		return nil
@@ -127,19 +127,20 @@ func (s *searcher) narrow() []Gain {
 	p := s.problem
 	p.Constraints.KV = placement.KVInt8
 	plan := s.place(p)
-	if plan == nil || plan.NotNarrow() != "" || 1-plan.StepSeconds/s.plan.StepSeconds < leastNarrow {
+	if plan == nil || plan.NotNarrow() != "" || 1-plan.StepSeconds/s.plan.StepSeconds < minSavedByInt8KV {
 		return nil
 	}
 	return []Gain{{Change: "with --kv int8, which changes values", Kind: "kv_int8", StepSeconds: plan.StepSeconds, Saved: 1 - plan.StepSeconds/s.plan.StepSeconds}}
 }
 
-// interesting are indices of nodes whose figures may matter: the plan's, then a few of the others, each kind once.
-func (s *searcher) interesting() []int {
+// upgradeCandidates returns the indices of the nodes worth upgrading: the plan's, and then a few others. Identical nodes
+// count once.
+func (s *searcher) upgradeCandidates() []int {
 	var out []int
 	seen := map[string]bool{}
 	add := func(i int) bool {
 		n := s.problem.Nodes[i]
-		key := figures(n)
+		key := hardwareKey(n)
 		if seen[key] || n.Rejected.Kind != "" || !n.HasModel || slices.Contains(s.problem.Constraints.Exclude, string(n.ID)) || slices.Contains(s.problem.Constraints.Exclude, n.Name) {
 			return false
 		}
@@ -166,13 +167,13 @@ func (s *searcher) interesting() []int {
 	return out
 }
 
-// figures is equal for nodes that differ in their names alone.
-func figures(n placement.Node) string {
+// hardwareKey returns a key that is equal for nodes that differ only in name and id.
+func hardwareKey(n placement.Node) string {
 	n.ID, n.Name = "", ""
 	return fmt.Sprint(n)
 }
 
-// gigabits shows payload bytes per second as the link's bits.
-func gigabits(b float64) string {
+// formatGigabits formats a payload rate in bytes per second as the link's nominal rate.
+func formatGigabits(b float64) string {
 	return fmt.Sprintf("%.3g Gbit/s", b/gigabit)
 }
