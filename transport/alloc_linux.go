@@ -12,10 +12,8 @@ import (
 
 const hugePage = 2 << 20
 
-// Alloc gives n zeroed bytes for a region, on huge pages where the kernel has
-// them: copying from a socket into small pages costs a third of the
-// throughput. free unmaps the memory; nothing may use it any more. The bytes
-// are 64-byte aligned.
+// Alloc returns n zeroed, 64-byte aligned bytes for a region. It uses huge pages if possible, because copying from a
+// socket into small pages costs a third of the throughput. free unmaps the memory, which must no longer be in use.
 func Alloc(n int) (buf []byte, free func(), err error) {
 	if n < 0 {
 		return nil, nil, fmt.Errorf("allocate %d bytes: %w", n, ErrOutOfRange)
@@ -32,7 +30,7 @@ func Alloc(n int) (buf []byte, free func(), err error) {
 		return nil, nil, fmt.Errorf("allocate %d bytes: %w", n, err)
 	}
 	if n >= hugePage {
-		_ = unix.Madvise(m, unix.MADV_HUGEPAGE) // advice; the kernel may have none
+		_ = unix.Madvise(m, unix.MADV_HUGEPAGE) // only a hint; the kernel may have no huge pages
 	}
 	var once sync.Once
 	return m[:n:n], func() { once.Do(func() { _ = unix.Munmap(m) }) }, nil

@@ -10,8 +10,7 @@ import (
 	"unsafe"
 )
 
-// Alloc gives n zeroed, 64-byte aligned bytes for a region. free lets the
-// garbage collector have them.
+// Alloc returns n zeroed, 64-byte aligned bytes for a region. free leaves them to the garbage collector.
 func Alloc(n int) (buf []byte, free func(), err error) {
 	if n < 0 {
 		return nil, nil, fmt.Errorf("allocate %d bytes: %w", n, ErrOutOfRange)

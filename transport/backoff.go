@@ -20,8 +20,8 @@ const (
 // peerBackoffs tracks the peers with which a faster transport (shared memory or RDMA) has failed. Rails avoid
 // it with exponential backoff. The zero value is ready to use.
 type peerBackoffs struct {
-	mu sync.Mutex
-	of map[NodeID]peerBackoff
+	mu     sync.Mutex
+	byPeer map[NodeID]peerBackoff
 }
 
 type peerBackoff struct {
@@ -33,9 +33,9 @@ type peerBackoff struct {
 func (l *peerBackoffs) recordFailure(peer NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	now, last := time.Now(), l.of[peer]
+	now, last := time.Now(), l.byPeer[peer]
 	switch {
-	case now.Before(last.until): // with another rail of the same session
+	case now.Before(last.until): // another rail of the same session has failed already
 		return last.until.Sub(now)
 	case now.Before(last.until.Add(last.pause)):
 		last.pause = backoff.Double(last.pause, firstPeerBackoff, maxPeerBackoff)
@@ -43,10 +43,10 @@ func (l *peerBackoffs) recordFailure(peer NodeID) time.Duration {
 		last.pause = firstPeerBackoff
 	}
 	last.until = now.Add(last.pause)
-	if l.of == nil {
-		l.of = map[NodeID]peerBackoff{}
+	if l.byPeer == nil {
+		l.byPeer = map[NodeID]peerBackoff{}
 	}
-	l.of[peer] = last
+	l.byPeer[peer] = last
 	return last.pause
 }
 
@@ -54,11 +54,11 @@ func (l *peerBackoffs) recordFailure(peer NodeID) time.Duration {
 func (l *peerBackoffs) remaining(peer NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return max(0, time.Until(l.of[peer].until))
+	return max(0, time.Until(l.byPeer[peer].until))
 }
 
-// begin is called when both ends have agreed on a session. Probes are over before anything
-// is tried again.
+// begin is called when both ends have agreed on a session. Probes need no renewal, because they end before any
+// backoff does.
 func (r *rail) begin(session uint64, server bool) {
 	r.openBounceBuffer(session, server)
 	if session <= helloReads {
@@ -66,8 +66,8 @@ func (r *rail) begin(session uint64, server bool) {
 	}
 }
 
-// renewAfter ends the rail after a while, if that is not 0: transfers resume on the next
-// one, which tries what this one does without.
+// renewAfter closes the rail after d, unless d is 0. Transfers resume on a new rail, which tries the faster transport
+// again.
 func (r *rail) renewAfter(d time.Duration) {
 	if d <= 0 {
 		return

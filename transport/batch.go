@@ -16,13 +16,11 @@ import (
 	"github.com/distorch/distorch/internal/base/network"
 )
 
-// batchBytes is how much goes to or comes from a socket in one system call
-// under TLS, whose records are 16 KiB.
+// batchBytes is the size of one socket read or write below TLS, whose records have 16 KiB.
 const batchBytes = 256 << 10
 
-// Listen opens a TCP listener as the transport wants it: congestion control
-// as SocketControl sets it, and few system calls when a TLS connection above
-// it reads its records.
+// Listen opens a TCP listener with SocketControl's congestion control. Its connections read ahead, so that TLS needs
+// few system calls.
 func Listen(ctx context.Context, addr string) (net.Listener, error) {
 	lc := network.ListenConfig{Control: SocketControl}
 	ln, err := lc.Listen(ctx, "tcp", addr)
@@ -56,13 +54,13 @@ func newBatchConn(c net.Conn) *batchConn {
 	return &batchConn{Conn: c, r: bufio.NewReaderSize(c, batchBytes)}
 }
 
-// bare is the connection below a batchConn that has read nothing ahead.
-func bare(c net.Conn) net.Conn {
+// unwrapBatchConn returns the connection below a batchConn with an empty read buffer, and otherwise c.
+func unwrapBatchConn(c net.Conn) net.Conn {
 	b, ok := c.(*batchConn)
 	if !ok || b.r.Buffered() > 0 {
 		return c
 	}
-	b.r = bufio.NewReaderSize(b.Conn, 0) // gives its memory back
+	b.r = bufio.NewReaderSize(b.Conn, 0) // frees the read buffer
 	return b.Conn
 }
 
@@ -131,8 +129,8 @@ func (c *batchedTLS) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// ServerCredentials make a server's TLS connections over a listener of Listen
-// write many records in one system call: a READ's bytes come from the server.
+// ServerCredentials wraps c, so that TLS connections from Listen write many records per system call. That matters
+// because the server sends the bytes of a READ.
 func ServerCredentials(c credentials.TransportCredentials) credentials.TransportCredentials {
 	return serverCredentials{c}
 }

@@ -8,11 +8,11 @@ import "sync"
 // frameBytes is the longest frame of any carrier.
 const frameBytes = ChunkBytes + 1<<10
 
-// chunkPool keeps buffers for the frames under way on all connections of a Host: an idle
-// connection keeps none, and idle buffers go to the garbage collector.
+// chunkPool holds the frame buffers for all connections of a Host. An idle connection thus has none, and the garbage
+// collector frees unused ones.
 type chunkPool struct{ pool sync.Pool }
 
-// Get gives n bytes that hold anything.
+// Get returns n bytes with arbitrary content.
 func (p *chunkPool) Get(n int) *[]byte {
 	b, ok := p.pool.Get().(*[]byte)
 	if !ok {
@@ -23,7 +23,7 @@ func (p *chunkPool) Get(n int) *[]byte {
 	return b
 }
 
-// Put takes a buffer back.
+// Put returns a buffer to the pool.
 func (p *chunkPool) Put(b *[]byte) {
 	if cap(*b) == frameBytes {
 		p.pool.Put(b)

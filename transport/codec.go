@@ -15,8 +15,8 @@ import (
 // frameSubtype is the gRPC content-subtype of raw frames.
 const frameSubtype = "distorch-frame"
 
-// rawMessage is a message that is its own wire format. Sending hands the
-// references in buffers to gRPC; receiving takes references that free returns.
+// rawMessage is a gRPC message that needs no encoding. Sending passes the references in buffers to gRPC. Receiving
+// acquires references, which free releases.
 type rawMessage struct {
 	buffers mem.BufferSlice
 }
@@ -26,15 +26,15 @@ func (m *rawMessage) free() {
 	m.buffers = nil
 }
 
-// land makes a message whose first bytes are a header the payload of that.
-func (m *rawMessage) land(h *header, dst []byte) error {
-	if n := scatter(dst, m.buffers, headerBytes); n != len(dst) || xxh3.Hash(dst) != h.sum {
+// copyTo copies the bytes after the header to dst, and verifies their checksum.
+func (m *rawMessage) copyTo(h *header, dst []byte) error {
+	if n := copyAfter(dst, m.buffers, headerBytes); n != len(dst) || xxh3.Hash(dst) != h.sum {
 		return errPayload
 	}
 	return nil
 }
 
-func (m *rawMessage) interrupt() {} // it is here
+func (m *rawMessage) interrupt() {} // copyTo never waits for the peer
 
 // codec moves rawMessages without copying and every other message as
 // protobuf. The message type belongs to the method, so the choice is made per
@@ -77,9 +77,9 @@ func protoCodec() (encoding.CodecV2, error) {
 	return p, nil
 }
 
-// fetch copies the first len(dst) bytes of s into dst and returns how many
+// copyPrefix copies the first len(dst) bytes of s into dst and returns how many
 // there were.
-func fetch(dst []byte, s mem.BufferSlice) int {
+func copyPrefix(dst []byte, s mem.BufferSlice) int {
 	n := 0
 	for _, b := range s {
 		if n == len(dst) {
@@ -90,9 +90,9 @@ func fetch(dst []byte, s mem.BufferSlice) int {
 	return n
 }
 
-// scatter copies the bytes of s after the first skip into dst and returns how
+// copyAfter copies the bytes of s after the first skip into dst and returns how
 // many there were.
-func scatter(dst []byte, s mem.BufferSlice, skip int) int {
+func copyAfter(dst []byte, s mem.BufferSlice, skip int) int {
 	n := 0
 	for _, b := range s {
 		d := b.ReadOnlyData()

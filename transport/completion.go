@@ -5,8 +5,7 @@ package transport
 
 import "sync"
 
-// Completion says that one transfer has been placed completely. It appears
-// exactly once per transfer.
+// Completion reports that all bytes of a transfer are in the region. It appears exactly once per transfer.
 type Completion struct {
 	Region *Region
 	Peer   Peer
@@ -15,11 +14,9 @@ type Completion struct {
 	Length uint64
 }
 
-// Queue is a completion queue. Pushing never waits for the consumer: the
-// goroutine that pushes reads a connection, and a wait there would stall every
-// stream on it. Its length is bounded by what the peers may have outstanding,
-// one write per slot region, since a sender needs the slot's answer before it
-// writes that slot again; 32 slots of 16 peers are 512 entries of 200 bytes.
+// Queue is a completion queue. A push never waits for the consumer, because the pushing goroutine reads a connection
+// and would stall all its streams. The length is still bounded by one write per slot region, because a sender needs a
+// slot's answer before it writes that slot again. For example, 32 slots of 16 peers give 512 entries of 200 bytes.
 type Queue struct {
 	out  chan Completion
 	wake chan struct{}
@@ -37,8 +34,7 @@ func newQueue() *Queue {
 	}
 }
 
-// Completions delivers in the order of completion. The channel is closed when
-// the Host is.
+// Completions returns the channel that delivers completions in order. It is closed when the Host closes.
 func (q *Queue) Completions() <-chan Completion { return q.out }
 
 func (q *Queue) push(c Completion) {
@@ -66,7 +62,7 @@ func (q *Queue) run() {
 		for _, c := range q.take() {
 			select {
 			case q.out <- c:
-				c.Region.unseen.Add(-1)
+				c.Region.queued.Add(-1)
 			case <-q.stop:
 				return
 			}

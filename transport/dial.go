@@ -29,8 +29,8 @@ const (
 	keepaliveTimeout = 3 * time.Second
 )
 
-// ServerOptions are what a gRPC server needs that serves Bulk, or that Host
-// dials: the codec, windows for long links, buffers, sizes, keepalive.
+// ServerOptions returns the options for a gRPC server that serves Bulk or that a Host dials: the codec, flow-control
+// windows for high latencies, buffers, message sizes and keepalive.
 func ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(codec{name: "proto"}),
@@ -44,9 +44,8 @@ func ServerOptions() []grpc.ServerOption {
 	}
 }
 
-// Dial gives the control connection to a node, shared by all callers and
-// closed by the Host. It connects at the first RPC; bulk bytes travel on
-// connections of their own.
+// Dial returns the control connection to a node. All callers share it, and the Host closes it. It connects at the
+// first RPC. Bulk data uses separate connections.
 func (h *Host) Dial(addr string, node NodeID) (*grpc.ClientConn, error) {
 	t := target{addr, node}
 	h.mu.Lock()
@@ -79,9 +78,8 @@ func (h *Host) closeFailedConns(current target) {
 	}
 }
 
-// Reaches says whether a node's process answers on a connection of its own. The shared
-// one may hang where the node is well: a machine has changed its network, or a router
-// has forgotten the connection.
+// Reaches returns nil if a node accepts a new connection. The shared connection may hang although the node is
+// healthy, after a machine has changed its network or a router has dropped the connection's state.
 func (h *Host) Reaches(ctx context.Context, addr string, node NodeID) error {
 	c, err := h.newConn(target{addr, node}, h.dialContext)
 	if err != nil {
@@ -94,7 +92,7 @@ func (h *Host) Reaches(ctx context.Context, addr string, node NodeID) error {
 	return nil
 }
 
-// Connects says whether a connection is made before ctx ends.
+// Connects reports whether c becomes ready before ctx ends.
 func Connects(ctx context.Context, c *grpc.ClientConn) bool {
 	c.Connect()
 	for state := c.GetState(); state != connectivity.Ready; state = c.GetState() {
@@ -149,8 +147,8 @@ func (h *Host) dialContext(ctx context.Context, addr string) (net.Conn, error) {
 	return dialHedged(ctx, func(ctx context.Context) (net.Conn, error) { return d.DialContext(ctx, "tcp", addr) })
 }
 
-// frameCallOptions send rawMessages. A committed RPC keeps no copy of what was
-// sent, so a source buffer is let go when it has been written.
+// frameCallOptions returns the options for sending rawMessages. Without a retry buffer, gRPC releases a source buffer
+// as soon as it has been written.
 func frameCallOptions() []grpc.CallOption {
 	return []grpc.CallOption{
 		grpc.ForceCodecV2(codec{name: frameSubtype}),

@@ -53,7 +53,7 @@ func (h *Host) TryWrite(ctx context.Context, addr string, peer NodeID, dst Remot
 // t is too large or would overtake another frame. The caller holds mu, and calls send without it.
 func (l *link) enqueueEager(t *transfer) (send func()) {
 	r := l.eagerRail
-	if r == nil || t.total > maxEagerBytes || l.sending.Load() > 0 || len(l.aborts) > 0 || slices.ContainsFunc(l.pending, l.due) || !r.sending.TryLock() {
+	if r == nil || t.total > maxEagerBytes || l.sending.Load() > 0 || len(l.aborts) > 0 || slices.ContainsFunc(l.pending, l.hasFrameToSend) || !r.sending.TryLock() {
 		return nil
 	}
 	l.enqueue(t)

@@ -8,8 +8,8 @@ import (
 	"fmt"
 )
 
-// Why a peer refuses a transfer. WriteImm and Read return them wrapped in a
-// RefusedError; an Accept function returns them to refuse.
+// The reasons for which a peer refuses a transfer. WriteImm and Read wrap them in a RefusedError. An AcceptFunc
+// returns them to refuse a transfer.
 var (
 	ErrMalformed        = errors.New("frame is malformed")
 	ErrVersion          = errors.New("frame version is not supported")
@@ -82,7 +82,7 @@ func (c code) sentinel() error {
 	}
 }
 
-// codeOf is the wire code of an error that names one of the sentinels.
+// codeOf returns the wire code of the sentinel that an error wraps, or codeRefused.
 func codeOf(err error) code {
 	for c := codeMalformed; c <= lastCode; c++ {
 		if errors.Is(err, c.sentinel()) {
@@ -92,14 +92,13 @@ func codeOf(err error) code {
 	return codeRefused
 }
 
-// RefusedError is a peer's answer to a transfer that it did not complete.
-// errors.Is finds the sentinel that says why.
+// RefusedError is a peer's refusal of a transfer. It wraps the sentinel error with the reason.
 type RefusedError struct {
 	Op     string // "write to", "read from"
 	Node   NodeID
 	Addr   string
 	Region uint64
-	Reason string // the peer's words
+	Reason string // the peer's message
 	Kind   error  // one of the sentinels
 }
 
@@ -109,8 +108,8 @@ func (e *RefusedError) Error() string {
 
 func (e *RefusedError) Unwrap() error { return e.Kind }
 
-// ErrPeerUnreachable says that no connection to a peer could be kept or made
-// within Config.RedialFor. errors.As takes a value or a pointer to it.
+// ErrPeerUnreachable reports that no working connection to a peer was established within Config.RedialFor. errors.As
+// accepts it as a value or as a pointer.
 type ErrPeerUnreachable struct {
 	Node NodeID
 	Addr string

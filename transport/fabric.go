@@ -18,70 +18,69 @@ import (
 
 // fabric writes into the memory of other machines, as RDMA devices do (package ucx).
 type fabric interface {
-	// Version is of what two processes must have alike.
+	// Version returns the library's version, which must be equal in both processes.
 	Version() string
-	// Address is what a peer must know to connect.
+	// Address returns the address that a peer passes to Connect.
 	Address() []byte
-	// Map makes memory that whoever has the key can write, until Unmap or Close.
+	// Map allocates memory that any holder of the key can write, until Unmap or Close.
 	Map(n int) (data, key []byte, err error)
 	Unmap(data []byte)
-	// Connect leads into the memory of a peer's key.
-	Connect(address, key []byte) (fabricWay, error)
+	// Connect opens a connection to the peer's memory with that key.
+	Connect(address, key []byte) (fabricConn, error)
 	Close() error
 }
 
-type fabricWay interface {
-	// Put writes data, which lies in memory of Map, at an offset of the peer's memory. The
-	// channel says when it is there, or why not.
+type fabricConn interface {
+	// Put writes data, which must be in memory from Map, at an offset of the peer's memory. The channel receives the
+	// result.
 	Put(data []byte, at int) <-chan error
-	// End fails what is under way and returns when nothing is.
+	// End fails the writes in progress and waits for them.
 	End()
 }
 
 const (
-	// leastByFabric is worth more than what a frame with its payload takes.
-	leastByFabric = 16 << 10
-	// maxBounceBuffers is how many rails of one peer may write here by the fabric at a time.
+	// minRDMABytes is the smallest payload for which RDMA is faster than sending it in its frame.
+	minRDMABytes = 16 << 10
+	// maxBounceBuffers limits the rails of one peer that use RDMA at a time.
 	maxBounceBuffers = 16
-	// bounceIdleTimeout is how long a bounce buffer is kept that no rail uses. What its peer has sent before
-	// is not under way any more by then.
+	// bounceIdleTimeout is how long an unused bounce buffer is kept. No late write of its peer is still in flight by
+	// then.
 	bounceIdleTimeout = 5 * time.Minute
-	// slotShift: the number of a frame whose payload lies in a bounce buffer has the slot above it.
+	// slotShift is the position of a bounce buffer's slot in the frame number.
 	slotShift = 60
 )
 
-// port is a Host's end of the fabric; nil where there is none.
+// rdmaPort is a Host's RDMA endpoint. It is nil without RDMA.
 //
-// Nobody writes into a region by the fabric: a device asks neither for an epoch nor for a
-// policy, and a write may be late. The sender writes to a bounce buffer that its peer has for it,
-// and then sends the head over the rail. So the other end checks the head as ever, before
-// it copies the payload to where that belongs.
-type port struct {
-	fabric fabric
-	log    *slog.Logger
-	limit  time.Duration // of a write
+// RDMA never writes directly into a region, because a device checks neither epoch nor policy, and a write may arrive
+// late. The sender writes to a bounce buffer of the receiver, and then sends the head over the rail. The receiver
+// checks the head as usual before it copies the payload to its destination.
+type rdmaPort struct {
+	fabric  fabric
+	log     *slog.Logger
+	timeout time.Duration // of a write
 
-	unfit       peerBackoffs
+	backoffs    peerBackoffs
 	mu          sync.Mutex
 	closed      bool
-	bouncePools map[NodeID]*bouncePool // each is for one peer, or, without a name, for what is sent
-	sweep       *time.Timer            // nil: none is idle
-	inUse       sync.WaitGroup         // crossings
+	bouncePools map[NodeID]*bouncePool // by peer; the empty id has the buffers for sending
+	sweep       *time.Timer            // nil if no buffer is idle
+	inUse       sync.WaitGroup         // counts the rdmaPaths
 }
 
 // bounceBuffer is an RDMA bounce buffer: registered memory that a peer writes to or, on the sender, the memory
 // that it writes from.
 type bounceBuffer struct {
 	data, key []byte
-	left      time.Time // when it was used last
+	idleSince time.Time // when it was released
 }
 
 type bouncePool struct {
 	used int
-	idle []bounceBuffer // the one that was used last at the end
+	idle []bounceBuffer // least recently used first
 }
 
-func newPort(cfg *Config, log *slog.Logger) *port {
+func newRDMAPort(cfg *Config, log *slog.Logger) *rdmaPort {
 	if !cfg.Clear || cfg.Secure == nil || cfg.NoRDMA {
 		return nil
 	}
@@ -96,10 +95,10 @@ func newPort(cfg *Config, log *slog.Logger) *port {
 		log.Warn("payloads do without RDMA: there are too many devices for a greeting; name some in UCX_NET_DEVICES", "bytes", n, "error", f.Close())
 		return nil
 	}
-	return &port{fabric: f, log: log, limit: cfg.SilentFor / 2, bouncePools: map[NodeID]*bouncePool{}}
+	return &rdmaPort{fabric: f, log: log, timeout: cfg.SilentFor / 2, bouncePools: map[NodeID]*bouncePool{}}
 }
 
-func (p *port) close() error {
+func (p *rdmaPort) close() error {
 	if p == nil {
 		return nil
 	}
@@ -113,35 +112,36 @@ func (p *port) close() error {
 	return p.fabric.Close()
 }
 
-// greeting is what a peer must know to write to this port: the version, a zero, the address.
-func (p *port) greeting(peer NodeID) []byte {
-	if p == nil || p.unfit.remaining(peer) > 0 {
+// greeting returns the RDMA part of a greeting: the version, a zero byte and the address. It returns nil if the peer
+// must not use RDMA.
+func (p *rdmaPort) greeting(peer NodeID) []byte {
+	if p == nil || p.backoffs.remaining(peer) > 0 {
 		return nil
 	}
 	return slices.Concat([]byte(p.fabric.Version()), []byte{0}, p.fabric.Address())
 }
 
-// ByRDMA is whether payloads for a node may go by RDMA, as far as this end knows.
-func (h *Host) ByRDMA(peer NodeID) bool { return h.port.greeting(peer) != nil }
+// ByRDMA reports whether this end currently allows RDMA for a node.
+func (h *Host) ByRDMA(peer NodeID) bool { return h.rdma.greeting(peer) != nil }
 
 // backoffRemaining returns how long rails to a peer still avoid RDMA.
-func (p *port) backoffRemaining(peer NodeID) time.Duration {
+func (p *rdmaPort) backoffRemaining(peer NodeID) time.Duration {
 	if p == nil {
 		return 0
 	}
-	return p.unfit.remaining(peer)
+	return p.backoffs.remaining(peer)
 }
 
-// fail keeps rails to a peer off the fabric for a while.
-func (p *port) fail(r *rail, peer NodeID, err error) {
-	pause := p.unfit.recordFailure(peer)
+// fail disables RDMA to a peer, with exponential backoff.
+func (p *rdmaPort) fail(r *rail, peer NodeID, err error) {
+	pause := p.backoffs.recordFailure(peer)
 	r.renewAfter(pause)
 	p.log.Warn("payloads for a node do without RDMA", "node_id", string(peer), "for", pause, "error", err)
 }
 
 var errTooManyBounceBuffers = errors.New("a node has too many connections to write by all of them")
 
-func (p *port) acquireBounce(peer NodeID) (bounceBuffer, error) {
+func (p *rdmaPort) acquireBounce(peer NodeID) (bounceBuffer, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	d := p.bouncePools[peer]
@@ -165,13 +165,13 @@ func (p *port) acquireBounce(peer NodeID) (bounceBuffer, error) {
 	return bounceBuffer{data: data, key: key}, err
 }
 
-func (p *port) giveBack(peer NodeID, d bounceBuffer) {
+func (p *rdmaPort) releaseBounce(peer NodeID, d bounceBuffer) {
 	if d.data == nil {
 		return
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	d.left = time.Now()
+	d.idleSince = time.Now()
 	of := p.bouncePools[peer]
 	of.used--
 	of.idle = append(of.idle, d)
@@ -180,8 +180,8 @@ func (p *port) giveBack(peer NodeID, d bounceBuffer) {
 	}
 }
 
-// expire gives the memory of bounce buffers back that nobody has used for bounceIdleTimeout.
-func (p *port) expire() {
+// expire frees the bounce buffers that have been idle for bounceIdleTimeout.
+func (p *rdmaPort) expire() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
@@ -189,7 +189,7 @@ func (p *port) expire() {
 	}
 	p.sweep = nil
 	for peer, d := range p.bouncePools {
-		for len(d.idle) > 0 && time.Since(d.idle[0].left) >= bounceIdleTimeout {
+		for len(d.idle) > 0 && time.Since(d.idle[0].idleSince) >= bounceIdleTimeout {
 			p.fabric.Unmap(d.idle[0].data)
 			d.idle = d.idle[1:]
 		}
@@ -205,23 +205,23 @@ func (p *port) expire() {
 // rdmaPath is a rail's RDMA state, or nil if its ends share no fabric. Payloads flow in one direction on a
 // rail, so one end opens a bounce buffer and the other writes to it.
 type rdmaPath struct {
-	port    *port
+	port    *rdmaPort
 	peer    NodeID
 	address []byte // of the other end
 
-	in bounceBuffer // where payloads come
+	in bounceBuffer // receives payloads
 
-	to   atomic.Pointer[[]byte] // the key of the other end's bounce buffer; nil: there is none yet, or it cannot be reached
-	told bool                   // the other end has said so
-	free chan uint64            // its slots
-	gone chan struct{}
-	once sync.Once
-	out  bounceBuffer // what payloads are sent from
-	way  fabricWay    // nil before the first
+	remoteKey atomic.Pointer[[]byte] // of the peer's bounce buffer; nil before it arrives, and after a failure
+	hasKey    bool                   // the peer has sent that key
+	free      chan uint64            // free slots of the peer's bounce buffer
+	gone      chan struct{}
+	once      sync.Once
+	out       bounceBuffer // holds outgoing payloads
+	conn      fabricConn   // nil before the first payload
 }
 
 // newRDMAPath returns a rail's RDMA state after both greetings.
-func (p *port) newRDMAPath(peer NodeID, ours, their []byte) *rdmaPath {
+func (p *rdmaPort) newRDMAPath(peer NodeID, ours, their []byte) *rdmaPath {
 	version, _, _ := bytes.Cut(ours, []byte{0})
 	theirs, address, ok := bytes.Cut(their, []byte{0})
 	if p == nil || len(ours) == 0 || !ok {
@@ -240,32 +240,32 @@ func (p *port) newRDMAPath(peer NodeID, ours, their []byte) *rdmaPath {
 	return &rdmaPath{port: p, peer: peer, address: address, free: make(chan uint64, shmSlots), gone: make(chan struct{})}
 }
 
-// end lets a sender go that waits for the other end.
+// end wakes a sender that waits for the peer.
 func (c *rdmaPath) end() {
 	if c != nil {
 		c.once.Do(func() { close(c.gone) })
 	}
 }
 
-// remove is for when nobody uses the rail any more.
+// remove releases the connection and the buffers. The rail must no longer be in use.
 func (c *rdmaPath) remove() {
 	if c == nil {
 		return
 	}
-	if c.way != nil {
-		c.way.End()
+	if c.conn != nil {
+		c.conn.End()
 	}
-	c.port.giveBack(c.peer, c.in)
-	c.port.giveBack("", c.out)
+	c.port.releaseBounce(c.peer, c.in)
+	c.port.releaseBounce("", c.out)
 	c.port.inUse.Done()
 }
 
-// ready is whether the other end has a bounce buffer.
-func (c *rdmaPath) ready() bool { return c != nil && c.to.Load() != nil }
+// isReady reports whether the peer has a usable bounce buffer.
+func (c *rdmaPath) isReady() bool { return c != nil && c.remoteKey.Load() != nil }
 
 // openBounceBuffer tells the peer where to write payloads, if this kind of session receives any.
 func (r *rail) openBounceBuffer(session uint64, server bool) {
-	c := r.crossing
+	c := r.rdma
 	if c == nil || session == helloRaw || (session == helloReads) == server {
 		return
 	}
@@ -278,7 +278,7 @@ func (r *rail) openBounceBuffer(session uint64, server bool) {
 	}
 	b := r.chunks.Get(frameBytes)
 	defer r.chunks.Put(b)
-	// An error would come again at once.
+	// After an error, the rail's next operation fails too.
 	_ = r.write((*b)[:0], &frame{header: header{kind: kindBounceKey, payload: uint32(len(c.in.key))}, pieces: [][]byte{c.in.key}})
 }
 
@@ -287,26 +287,26 @@ func (c *rdmaPath) handleFrame(a *arrival) (bool, error) {
 	switch {
 	case c == nil:
 		return false, nil
-	case a.header.kind == kindTaken:
+	case a.header.kind == kindSlotFreed:
 		c.release(a.header.transfer % shmSlots)
 		return true, nil
-	case a.header.kind != kindBounceKey || c.told || a.header.payload > maxGreeting:
+	case a.header.kind != kindBounceKey || c.hasKey || a.header.payload > maxGreeting:
 		return false, nil
 	}
-	c.told = true
+	c.hasKey = true
 	key := make([]byte, a.header.payload)
 	defer a.payload.free()
-	if err := a.payload.land(&a.header, key); err != nil {
+	if err := a.payload.copyTo(&a.header, key); err != nil {
 		return false, err
 	}
 	for slot := range uint64(shmSlots) {
 		c.release(slot)
 	}
-	c.to.Store(&key)
+	c.remoteKey.Store(&key)
 	return true, nil
 }
 
-// release frees a slot. The other end may say so of one that is free.
+// release frees a slot. It never blocks, because the peer may release a slot that is already free.
 func (c *rdmaPath) release(slot uint64) {
 	select {
 	case c.free <- slot:
@@ -317,7 +317,7 @@ func (c *rdmaPath) release(slot uint64) {
 // sendViaRDMA writes the payload to the peer's bounce buffer and sends only the header. If RDMA fails, this and
 // all later payloads follow their headers on the rail.
 func (r *rail) sendViaRDMA(b []byte, f *frame) error {
-	c := r.crossing
+	c := r.rdma
 	var slot uint64
 	select {
 	case slot = <-c.free:
@@ -328,18 +328,18 @@ func (r *rail) sendViaRDMA(b []byte, f *frame) error {
 		var err error
 		if c.out, err = c.port.acquireBounce(""); err != nil {
 			c.port.fail(r, c.peer, err)
-			c.to.Store(nil)
+			c.remoteKey.Store(nil)
 			return r.sendDirect(b, f)
 		}
 	}
 	at := int(slot) * railChunkBytes
 	data := c.out.data[at : at+int(f.header.payload)]
-	if f.lend == nil {
+	if f.withPayload == nil {
 		rest := data
 		for _, p := range f.pieces {
 			rest = rest[copy(rest, p):]
 		}
-	} else if !f.borrow(nil, func(p []byte) { copy(data, p) }) {
+	} else if !f.usePayload(nil, func(p []byte) { copy(data, p) }) {
 		c.release(slot)
 		return r.write(b, f)
 	}
@@ -350,34 +350,34 @@ func (r *rail) sendViaRDMA(b []byte, f *frame) error {
 			return err
 		}
 		c.port.fail(r, c.peer, err)
-		c.to.Store(nil)
-		f.pieces, f.lend = [][]byte{data}, nil
+		c.remoteKey.Store(nil)
+		f.pieces, f.withPayload = [][]byte{data}, nil
 		return r.writeClear(b, f)
 	}
 	r.sending.Lock()
 	defer r.sending.Unlock()
-	b, err = r.out.seal(b, f.head(wayShm|slot<<slotShift))
+	b, err = r.out.seal(b, f.head(modeShm|slot<<slotShift))
 	if err == nil {
 		_, err = r.conn.Write(b)
 	}
 	if err == nil {
-		r.heard()
+		r.markActive()
 	}
 	return err
 }
 
 var errSlowFabric = errors.New("a write takes too long")
 
-// put writes data to the other end's bounce buffer, and makes its checksum meanwhile.
+// put writes data to the peer's bounce buffer, and computes its checksum meanwhile.
 func (c *rdmaPath) put(data []byte, at int) (sum uint64, err error) {
-	if c.way == nil {
-		if c.way, err = c.port.fabric.Connect(c.address, *c.to.Load()); err != nil {
+	if c.conn == nil {
+		if c.conn, err = c.port.fabric.Connect(c.address, *c.remoteKey.Load()); err != nil {
 			return 0, err
 		}
 	}
-	done := c.way.Put(data, at)
+	done := c.conn.Put(data, at)
 	sum = xxh3.Hash(data)
-	late := time.NewTimer(c.port.limit)
+	late := time.NewTimer(c.port.timeout)
 	defer late.Stop()
 	select {
 	case err := <-done:
@@ -395,13 +395,13 @@ type bouncePayload struct {
 	slot uint64
 }
 
-// arrived splits the number of a frame.
-func (r *rail) arrived(number uint64) (payload, uint64) {
+// newBouncePayload splits a frame's number field into the payload in its slot and the sequence number.
+func (r *rail) newBouncePayload(number uint64) (payload, uint64) {
 	return &bouncePayload{r, number >> slotShift}, number & (1<<slotShift - 1)
 }
 
-func (d *bouncePayload) land(h *header, dst []byte) error {
-	in := d.rail.crossing.in.data
+func (d *bouncePayload) copyTo(h *header, dst []byte) error {
+	in := d.rail.rdma.in.data
 	if in == nil || len(dst) > railChunkBytes {
 		return ErrUnexpectedFrame
 	}
@@ -412,9 +412,9 @@ func (d *bouncePayload) land(h *header, dst []byte) error {
 	return nil
 }
 
-func (*bouncePayload) interrupt() {} // it is here
+func (*bouncePayload) interrupt() {} // copyTo never waits for the peer
 
-// free tells the sender. Where that fails, the rail has ended.
+// free releases the slot to the sender. If that fails, the rail has closed.
 func (d *bouncePayload) free() {
-	_ = d.rail.send(&frame{header: header{kind: kindTaken, transfer: d.slot}})
+	_ = d.rail.send(&frame{header: header{kind: kindSlotFreed, transfer: d.slot}})
 }

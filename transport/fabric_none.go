@@ -5,8 +5,8 @@
 
 package transport
 
-// UCX is the version of the library in this build, none, and why it finds no device.
+// UCX returns an empty version and no error, because this build has no UCX library.
 func UCX() (version string, err error) { return "", nil }
 
-// openFabric has nothing: this build does without UCX.
+// openFabric returns nil, because this build has no UCX library.
 func openFabric() (fabric, error) { return nil, nil }

@@ -79,7 +79,7 @@ type nearWay struct {
 	to   []byte
 }
 
-func (f *nearFabric) Connect(address, key []byte) (fabricWay, error) {
+func (f *nearFabric) Connect(address, key []byte) (fabricConn, error) {
 	peer, ok := near.Load(binary.LittleEndian.Uint64(address))
 	if !ok {
 		return nil, errors.New("no such address")
@@ -213,7 +213,7 @@ func TestFrameLongerThanASlot(t *testing.T) {
 	parallel(t)
 	f, opened := crossed(t)
 	a, _, addr := f.pair(nil, nil)
-	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)
+	r, err := a.openRail(t.Context(), target{addr, "b"}, newSequencer(), header{kind: kindHello, offset: helloProbe}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -227,7 +227,7 @@ func TestFrameLongerThanASlot(t *testing.T) {
 			t.Fatalf("answer %d: %v", i, err)
 		}
 	}
-	if !r.crossing.ready() || (*opened)[1].puts.Load() != 0 {
+	if !r.rdma.isReady() || (*opened)[1].puts.Load() != 0 {
 		t.Error("it went by the fabric")
 	}
 }
@@ -262,15 +262,15 @@ func TestNoFabricInCommon(t *testing.T) {
 
 func TestGreetingWithPort(t *testing.T) {
 	parallel(t)
-	want := greeting{features: featureClear, port: []byte("1.13\x00address")}
+	want := greeting{features: featureClear, rdmaAddress: []byte("1.13\x00address")}
 	text := want.encode()
-	if g, err := parseGreeting(text); err != nil || string(g.port) != string(want.port) {
+	if g, err := parseGreeting(text); err != nil || string(g.rdmaAddress) != string(want.rdmaAddress) {
 		t.Errorf("%+v, %v", g, err)
 	}
 	if _, err := parseGreeting(text[:len(text)-1]); !errors.Is(err, ErrMalformed) {
 		t.Errorf("a port that is cut: %v", err)
 	}
-	if g, err := parseGreeting(text[:greetingBytes]); err != nil || g.port != nil {
+	if g, err := parseGreeting(text[:greetingBytes]); err != nil || g.rdmaAddress != nil {
 		t.Errorf("greeting of an older build: %+v, %v", g, err)
 	}
 }
@@ -281,7 +281,7 @@ func TestDocksGoBack(t *testing.T) {
 	parallel(t)
 	synctest.Test(t, func(t *testing.T) {
 		f := newNearFabric()
-		p := newPort(&Config{Clear: true, Secure: func(context.Context, net.Conn, NodeID) (*tls.Conn, error) { return nil, ErrNoRails },
+		p := newRDMAPort(&Config{Clear: true, Secure: func(context.Context, net.Conn, NodeID) (*tls.Conn, error) { return nil, ErrNoRails },
 			openFabric: func() (fabric, error) { return f, nil }}, slog.New(slog.DiscardHandler))
 		kept := func() (n int) {
 			f.mu.Lock()
@@ -308,7 +308,7 @@ func TestDocksGoBack(t *testing.T) {
 			t.Errorf("for another peer: %v", err)
 		}
 		for _, d := range used {
-			p.giveBack("a", d)
+			p.releaseBounce("a", d)
 		}
 		<-time.After(bounceIdleTimeout / 2)
 		synctest.Wait()
@@ -321,7 +321,7 @@ func TestDocksGoBack(t *testing.T) {
 		if kept() != 2 {
 			t.Errorf("%d docks are kept, 2 are in use", kept())
 		}
-		p.giveBack("a", again)
+		p.releaseBounce("a", again)
 		<-time.After(2 * bounceIdleTimeout)
 		synctest.Wait()
 		if kept() != 1 || len(p.bouncePools) != 1 {
@@ -337,10 +337,10 @@ func TestDocksGoBack(t *testing.T) {
 // there already, and the checksum would tell the peer of it.
 func TestPayloadLongerThanASlot(t *testing.T) {
 	parallel(t)
-	r := &rail{crossing: &rdmaPath{in: bounceBuffer{data: make([]byte, shmBufferBytes)}}}
+	r := &rail{rdma: &rdmaPath{in: bounceBuffer{data: make([]byte, shmBufferBytes)}}}
 	dst := pattern(railChunkBytes+1, 1)
 	h := header{sum: xxh3.Hash(append(make([]byte, railChunkBytes), dst[railChunkBytes]))}
-	if err := (&bouncePayload{r, shmSlots - 1}).land(&h, dst); !errors.Is(err, ErrUnexpectedFrame) {
+	if err := (&bouncePayload{r, shmSlots - 1}).copyTo(&h, dst); !errors.Is(err, ErrUnexpectedFrame) {
 		t.Errorf("got %v", err)
 	}
 }

@@ -7,7 +7,7 @@ package transport
 
 import "github.com/distorch/distorch/transport/ucx"
 
-// UCX is the version of the library in this build, and why it finds no device.
+// UCX returns the version of the UCX library, and an error if it finds no device.
 func UCX() (version string, err error) {
 	f, err := ucx.Open()
 	if err == nil {
@@ -21,14 +21,14 @@ func openFabric() (fabric, error) {
 	if err != nil {
 		return nil, err
 	}
-	return byUCX{f}, nil
+	return ucxFabric{f}, nil
 }
 
-type byUCX struct{ *ucx.Fabric }
+type ucxFabric struct{ *ucx.Fabric }
 
-func (byUCX) Version() string { return ucx.Version() }
+func (ucxFabric) Version() string { return ucx.Version() }
 
-func (f byUCX) Connect(address, key []byte) (fabricWay, error) {
+func (f ucxFabric) Connect(address, key []byte) (fabricConn, error) {
 	w, err := f.Fabric.Connect(address, key)
 	if err != nil {
 		return nil, err

@@ -16,8 +16,8 @@ type NodeID string
 // ChunkBytes is the largest payload of one frame.
 const ChunkBytes = 1 << 20
 
-// MaxTransferBytes bounds one transfer; a region of this size never exists, so
-// that sums of offsets and lengths cannot overflow.
+// MaxTransferBytes limits one transfer, so that sums of offsets and lengths cannot overflow. No real region is this
+// large.
 const MaxTransferBytes = 1 << 46
 
 const (
@@ -40,13 +40,13 @@ const (
 	kindAck
 	kindRefusal
 	kindRead
-	// On rails alone.
-	kindReply    // the payload is a reply
-	kindGreeting // the payload is a greeting
-	kindTaken    // a slot of a shared-memory buffer is free again; transfer: which
-	kindReturned // payloads that were passed by reference may change again; position: how many, since the beginning. A kindReply says it, too
+	// The remaining kinds occur only on rails.
+	kindReply     // the payload is a reply
+	kindGreeting  // the payload is a greeting
+	kindSlotFreed // releases the buffer slot in header.transfer
+	kindRefsFreed // releases payloads that were passed by reference; header.position is their total, as in a kindReply
 
-	kindBounceKey frameKind = 64 // the payload is the key of memory that payloads go to by RDMA
+	kindBounceKey frameKind = 64 // the payload is the RDMA key of a bounce buffer
 )
 
 const (
@@ -54,8 +54,8 @@ const (
 	flagLast
 )
 
-// Immediate travels with a WRITE and appears in its Completion. Of a READ's the
-// epoch and the incarnation are compared with the region's.
+// Immediate is the metadata of a WRITE, which appears in its Completion. For a READ, only the epoch and the
+// incarnation are used, and compared with the region's.
 type Immediate struct {
 	DeploymentID      [16]byte
 	Epoch             uint64
@@ -128,8 +128,8 @@ type header struct {
 	imm      Immediate
 }
 
-// mark sets the flags of a chunk.
-func (h *header) mark() {
+// setFlags sets the flags of a chunk.
+func (h *header) setFlags() {
 	h.flags = 0
 	if h.position == 0 {
 		h.flags |= flagFirst
@@ -165,9 +165,8 @@ func parseHeader(b []byte, frame int) (h header, err error) {
 	return parseHeaderOf(b, frame, ChunkBytes)
 }
 
-// parseHeaderOf is parseHeader for chunks of at most so many bytes. Other payloads have
-// ChunkBytes at most.
-func parseHeaderOf(b []byte, frame int, most uint32) (h header, err error) {
+// parseHeaderOf is parseHeader for chunks of at most maxBytes. Other payloads are also limited to ChunkBytes.
+func parseHeaderOf(b []byte, frame int, maxBytes uint32) (h header, err error) {
 	le := binary.LittleEndian
 	if len(b) < headerBytes || frame < headerBytes {
 		return h, fmt.Errorf("%d bytes hold no header: %w", frame, ErrMalformed)
@@ -198,10 +197,10 @@ func parseHeaderOf(b []byte, frame int, most uint32) (h header, err error) {
 		imm:      parseImmediate(b[80:168]),
 	}
 	if h.kind != kindChunk {
-		most = min(most, ChunkBytes)
+		maxBytes = min(maxBytes, ChunkBytes)
 	}
-	if h.payload > most {
-		return h, fmt.Errorf("payload of %d bytes, at most %d go this way: %w", h.payload, most, ErrMalformed)
+	if h.payload > maxBytes {
+		return h, fmt.Errorf("payload of %d bytes, at most %d go this way: %w", h.payload, maxBytes, ErrMalformed)
 	}
 	return h, h.check(frame)
 }
@@ -213,7 +212,7 @@ func (h *header) check(frame int) error {
 	switch h.kind {
 	case kindRead:
 		return h.checkRead()
-	case kindHello, kindAbort, kindTaken, kindReturned:
+	case kindHello, kindAbort, kindSlotFreed, kindRefsFreed:
 		if h.payload != 0 {
 			return fmt.Errorf("payload of %d bytes on a frame of kind %d: %w", h.payload, h.kind, ErrMalformed)
 		}
@@ -256,7 +255,7 @@ func (h *header) checkRead() error {
 	return nil
 }
 
-// reply is what a receiver says about a transfer:
+// reply is a receiver's acknowledgement or refusal of a transfer:
 //
 //	 0 magic u32   4 version u8   5 kind u8   6 header length u16
 //	 8 code u32   12 message length u32

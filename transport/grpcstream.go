@@ -13,14 +13,14 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// messages is what both ends of a gRPC stream can do.
+// messages has the methods that both ends of a gRPC stream share.
 type messages interface {
 	SendMsg(m any) error
 	RecvMsg(m any) error
 }
 
-// grpcStream carries each frame as a message: through proxies, and to peers that know
-// nothing else.
+// grpcStream carries each frame as a gRPC message. It works through proxies, and with peers that do not support
+// rails.
 type grpcStream struct {
 	messages
 	chunks *chunkPool
@@ -28,14 +28,14 @@ type grpcStream struct {
 
 func (grpcStream) end() {}
 
-func (grpcStream) most(uint64) uint64 { return ChunkBytes }
+func (grpcStream) maxPayload(uint64) uint64 { return ChunkBytes }
 
 func (grpcStream) refBytes(uint64) uint64 { return 0 }
 
 func (s grpcStream) send(f *frame) error {
-	if f.lend != nil {
+	if f.withPayload != nil {
 		b := s.chunks.Get(headerBytes + int(f.header.payload))
-		if f.borrow(nil, func(p []byte) {
+		if f.usePayload(nil, func(p []byte) {
 			f.header.sum = xxh3.Hash((*b)[headerBytes : headerBytes+copy((*b)[headerBytes:], p)]) // of the copy: the region may be written meanwhile
 		}) {
 			f.header.put(*b)
@@ -53,7 +53,7 @@ func (s grpcStream) receive() (*arrival, error) {
 	}
 	a := &arrival{payload: &m}
 	var raw [replyBytes + maxMessage]byte
-	n := fetch(raw[:], m.buffers)
+	n := copyPrefix(raw[:], m.buffers)
 	if n > 5 && (frameKind(raw[5]) == kindAck || frameKind(raw[5]) == kindRefusal) {
 		if m.buffers.Len() > len(raw) {
 			a.err = fmt.Errorf("reply of %d bytes: %w", m.buffers.Len(), ErrMalformed)
@@ -86,15 +86,15 @@ func (l *link) openGRPC(ctx context.Context) ([]stream, error) {
 	}
 	s := grpcStream{st, &l.host.chunks}
 	if !l.reads {
-		if err := s.send(&frame{header: l.hello()}); err != nil && !errors.Is(err, io.EOF) { // io.EOF: the reader learns why
+		if err := s.send(&frame{header: l.hello()}); err != nil && !errors.Is(err, io.EOF) { // after io.EOF, the receiving goroutine gets the cause
 			return nil, err
 		}
 	}
 	return []stream{s}, nil
 }
 
-// message makes the frame a message and lets go of its hold. Pieces that gRPC would not
-// report as released are copied behind the header, larger ones are referenced.
+// message converts the frame to a gRPC message and releases its hold. Large pieces are referenced. Small ones are
+// copied after the header, because gRPC would not report their release.
 func (f *frame) message() *rawMessage {
 	if f.reply != nil {
 		return &rawMessage{mem.BufferSlice{mem.SliceBuffer(f.reply.encode())}}

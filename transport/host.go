@@ -18,47 +18,43 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// Config of a Host.
+// Config configures a Host.
 type Config struct {
 	// PeerFrom names the authenticated peer of a server's RPC. Required.
 	PeerFrom func(ctx context.Context) (nodeID, role string, err error)
-	// Credentials for dialling a node; they must refuse any other identity.
-	// Required.
+	// Credentials returns the credentials for dialling a node. They must refuse any other identity. Required.
 	Credentials func(node NodeID) (credentials.TransportCredentials, error)
-	// Secure makes the TLS connection of bulk frames to a node over raw; its error is
-	// ErrNoRails where the node does not know them. nil: gRPC streams carry everything.
+	// Secure performs the TLS handshake of a rail over raw. It returns ErrNoRails if the node does not support rails.
+	// If it is nil, all transfers use gRPC streams.
 	Secure func(ctx context.Context, raw net.Conn, node NodeID) (*tls.Conn, error)
-	// Rails is how many connections share the bulk frames to a node; 0 is one for each
-	// core, four at most.
+	// Rails is the number of parallel bulk connections to a node. 0 means one per core, and at most four.
 	Rails int
-	// Clear lets payloads of bulk frames travel unencrypted to and from nodes that allow
-	// it too: for networks that nobody else can listen to. Their heads stay encrypted,
-	// remote keys with them; payloads have TCP's checksums.
+	// Clear sends payloads unencrypted to and from nodes that also allow it. Use it only on networks without
+	// eavesdroppers. Headers, including remote keys, stay encrypted. Payloads rely on TCP's checksums.
 	Clear bool
-	// Apart treats processes of this host as those of others: no shared memory.
+	// Apart disables shared memory between processes on this host.
 	Apart bool
-	// Memory is what peers of this host may look at; nil: nothing, and payloads cost a
-	// copy more.
+	// Memory has the buffers that peers on this host may read directly. If it is nil, each payload needs one more
+	// copy.
 	Memory *Memory
-	// NoRDMA keeps payloads off RDMA devices, which Clear lets them take where this build
-	// and the peer's know them.
+	// NoRDMA disables RDMA. Otherwise Clear enables it if both builds support it.
 	NoRDMA bool
 	// DialContext opens a connection; nil dials TCP with SocketControl.
 	DialContext func(ctx context.Context, addr string) (net.Conn, error)
 	// Route returns the address to dial for a node that advertises addr. Nil dials addr.
 	Route func(node NodeID, addr string) string
-	// Accept is the policy of regions registered without WithAccept; nil
-	// accepts whatever key, peer, epoch and range allow.
+	// Accept is the policy of regions registered without WithAccept. Nil accepts every transfer with a valid key,
+	// peer, epoch and range.
 	Accept AcceptFunc
 	// RedialFor is how long a broken connection is dialled again before its
 	// transfers fail with ErrPeerUnreachable; 0 is 1 s.
 	RedialFor time.Duration
-	// SilentFor is how long no byte may come from a peer while something is being
-	// read from it before its connection is taken for broken; 0 is 1 s.
+	// SilentFor is how long a peer may send nothing during a READ before its connection counts as broken. 0 means 1
+	// s.
 	SilentFor time.Duration
 	Logger    *slog.Logger // nil logs nothing
 
-	openFabric func() (fabric, error) // nil: RDMA, where this build knows it
+	openFabric func() (fabric, error) // nil: UCX, if this build has it
 	// releaseTimeout replaces sourceGrace after a failed transfer, in tests that count connections.
 	releaseTimeout time.Duration
 	// afterFunc replaces time.AfterFunc for the renewal of rails, in tests.
@@ -81,24 +77,24 @@ type Host struct {
 	wg     sync.WaitGroup
 	chunks chunkPool
 
-	mu         sync.Mutex
-	closed     bool
-	regions    map[uint64]*Region
-	lastRegion uint64
-	inbound    map[linkKey]*inboundLink
-	linkClock  uint64
-	links      map[target]*link
-	readers    map[target]*link
-	conns      map[target]*grpc.ClientConn
-	queues     []*Queue
-	traffic    map[NodeID]*traffic
-	givers     map[linkKey]*giver // of sessions of rails
-	railsOf    map[NodeID]int     // that nodes have opened to this one
-	place      [16]byte           // the same for processes that can share memory
-	lender     *shmServer         // nil before the first rail
-	far        peerBackoffs       // peers on this host that share none; without a name: this process
+	mu           sync.Mutex
+	closed       bool
+	regions      map[uint64]*Region
+	lastRegion   uint64
+	inbound      map[linkKey]*inboundLink
+	linkClock    uint64
+	links        map[target]*link
+	readers      map[target]*link
+	conns        map[target]*grpc.ClientConn
+	queues       []*Queue
+	traffic      map[NodeID]*traffic
+	readSessions map[linkKey]*readSession // only sessions on rails
+	railsOf      map[NodeID]int           // number of incoming rails
+	shmDomain    [16]byte                 // the same for processes that can share memory
+	shmServer    *shmServer               // nil before the first rail
+	shmBackoffs  peerBackoffs             // by peer on this host; the empty id stands for this process
 
-	port *port // nil: none
+	rdma *rdmaPort // nil without RDMA
 }
 
 // target is one peer at one address.
@@ -107,7 +103,7 @@ type target struct {
 	node NodeID
 }
 
-// New makes a Host. Close it, or let Run do so.
+// New returns a Host. The caller must call Close or Run.
 func New(cfg Config) (*Host, error) {
 	if cfg.PeerFrom == nil || cfg.Credentials == nil {
 		return nil, errors.New("transport: Config needs PeerFrom and Credentials")
@@ -127,24 +123,24 @@ func New(cfg Config) (*Host, error) {
 	}
 	ctx, cancel := context.WithCancelCause(context.Background())
 	h := &Host{
-		cfg:     cfg,
-		log:     log,
-		ctx:     ctx,
-		cancel:  cancel,
-		regions: map[uint64]*Region{},
-		inbound: map[linkKey]*inboundLink{},
-		links:   map[target]*link{},
-		readers: map[target]*link{},
-		conns:   map[target]*grpc.ClientConn{},
-		traffic: map[NodeID]*traffic{},
-		givers:  map[linkKey]*giver{},
-		railsOf: map[NodeID]int{},
-		place:   place(),
+		cfg:          cfg,
+		log:          log,
+		ctx:          ctx,
+		cancel:       cancel,
+		regions:      map[uint64]*Region{},
+		inbound:      map[linkKey]*inboundLink{},
+		links:        map[target]*link{},
+		readers:      map[target]*link{},
+		conns:        map[target]*grpc.ClientConn{},
+		traffic:      map[NodeID]*traffic{},
+		readSessions: map[linkKey]*readSession{},
+		railsOf:      map[NodeID]int{},
+		shmDomain:    localShmDomain(),
 	}
 	if cfg.openFabric == nil {
 		cfg.openFabric = openFabric
 	}
-	h.port = newPort(&cfg, log)
+	h.rdma = newRDMAPort(&cfg, log)
 	h.queue = h.NewQueue()
 	return h, nil
 }
@@ -158,9 +154,8 @@ func (h *Host) Run(ctx context.Context) error {
 	return h.Close()
 }
 
-// Close fails what is in flight with ErrClosed, closes connections and
-// queues, and waits for every goroutine of the Host. Handlers of RPCs belong to
-// the gRPC server; stop that too.
+// Close fails the transfers in flight with ErrClosed, closes connections and queues, and waits for the Host's
+// goroutines. RPC handlers belong to the gRPC server, which the caller must stop too.
 func (h *Host) Close() error {
 	h.mu.Lock()
 	if h.closed {
@@ -184,11 +179,10 @@ func (h *Host) Close() error {
 		}
 	}
 	h.wg.Wait()
-	return errors.Join(append(errs, h.port.close())...)
+	return errors.Join(append(errs, h.rdma.close())...)
 }
 
-// NewQueue makes a completion queue of its own, for OnQueue. It ends with the
-// Host.
+// NewQueue returns a separate completion queue for OnQueue. It is closed with the Host.
 func (h *Host) NewQueue() *Queue {
 	q := newQueue()
 	h.mu.Lock()
@@ -205,14 +199,11 @@ func (h *Host) NewQueue() *Queue {
 // Completions delivers the completions of regions registered without OnQueue.
 func (h *Host) Completions() <-chan Completion { return h.queue.out }
 
-// WriteImm writes the concatenation of src to dst at offset off and lets imm
-// appear on the target's completion queue. It returns nil when the receiver
-// has acknowledged the last byte; a RefusedError when it refused;
-// ErrPeerUnreachable when no connection could be kept; or the context's error,
-// in which case the target may or may not have completed the transfer. The
-// bytes of src must not change before it returns. A cancelled context returns
-// as soon as gRPC has let go of src: at once, or within 2*sourceGrace if the
-// peer has stopped reading, whose connection is then broken on purpose.
+// WriteImm writes the concatenation of src to dst at offset off, and posts imm to the target's completion queue. It
+// returns nil when the receiver has acknowledged the last byte. The error is a RefusedError, an ErrPeerUnreachable or
+// the context's error. After the context's error, the target may or may not have completed the transfer. src must not
+// change before WriteImm returns. A cancelled call returns when gRPC has released src. That is at once, or within
+// 2*sourceGrace if the peer has stopped reading, in which case its connection is closed.
 func (h *Host) WriteImm(ctx context.Context, addr string, peer NodeID, dst RemoteKey, off uint64, src [][]byte, imm Immediate) error {
 	t := newTransfer(dst, off, imm)
 	t.src = src
@@ -222,7 +213,7 @@ func (h *Host) WriteImm(ctx context.Context, addr string, peer NodeID, dst Remot
 	if t.total > MaxTransferBytes || off > dst.Bytes || t.total > dst.Bytes-off {
 		return fmt.Errorf("write %d bytes at %d to region %d of node %s, which has %d: %w", t.total, off, dst.Region, peer, dst.Bytes, ErrOutOfRange)
 	}
-	if err := h.carry(ctx, target{addr, peer}, t); err != nil {
+	if err := h.runTransfer(ctx, target{addr, peer}, t); err != nil {
 		return fmt.Errorf("write %d bytes to node %s: %w", t.total, peer, err)
 	}
 	return nil

@@ -14,7 +14,7 @@ func TestCompletionsThatNobodySees(t *testing.T) {
 	a, b, addr := (&fixture{t: t}).pair(nil, nil)
 	r, _ := register(t, b, 10, OnQueue(newQueue())) // which nobody runs
 	write := func() error { return a.WriteImm(t.Context(), addr, "b", r.Key(), 0, nil, Immediate{}) }
-	r.unseen.Store(maxUnseen - 1)
+	r.queued.Store(maxQueuedCompletions - 1)
 	if err := write(); err != nil {
 		t.Error(err)
 	}
@@ -44,7 +44,7 @@ func TestRailsOfOneNode(t *testing.T) {
 }
 
 // Acknowledgements that bring nothing do not make up for damage: a peer that goes on with
-// both keeps a transfer no longer than maxIntegrity allows.
+// both keeps a transfer no longer than maxDamageRetries allows.
 func TestAcknowledgedButDamaged(t *testing.T) {
 	parallel(t)
 	a, _, _ := (&fixture{t: t}).pair(nil, nil)
@@ -52,14 +52,14 @@ func TestAcknowledgedButDamaged(t *testing.T) {
 	l.slots <- struct{}{}
 	w := &transfer{id: 1, total: 10, done: make(chan struct{})}
 	l.pending = []*transfer{w}
-	for range maxIntegrity + 1 {
-		l.answer(&reply{kind: kindAck, transfer: 1})
-		l.answer(&reply{kind: kindRefusal, code: codeChecksum, transfer: 1})
+	for range maxDamageRetries + 1 {
+		l.handleReply(&reply{kind: kindAck, transfer: 1})
+		l.handleReply(&reply{kind: kindRefusal, code: codeChecksum, transfer: 1})
 	}
 	select {
 	case <-w.done:
 	default:
-		t.Errorf("it goes on after %d times", w.integrity)
+		t.Errorf("it goes on after %d times", w.damageCount)
 	}
 }
 

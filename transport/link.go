@@ -26,19 +26,18 @@ var (
 	errOpening = errors.New("no connection")
 )
 
-// link is this side of what is written to one target, or read from it: a queue of
-// transfers, one goroutine that makes sessions while there is something to do, and
-// two per stream of a session. What a session did not finish the next one resumes.
-// A link sleeps when there is nothing to do.
+// link is the initiating side of all writes to one target, or of all reads from it. It has a queue of transfers, one
+// goroutine that opens sessions while the queue is not empty, and two goroutines per stream of a session. A new
+// session resumes the unfinished transfers of the previous one.
 type link struct {
-	host    *Host
-	target  target
-	reads   bool // it READs; else it WRITEs
-	traffic *traffic
-	id      [16]byte
-	slots   chan struct{} // one per transfer in pending
-	born    time.Time
-	heard   atomic.Int64 // when the last byte came, in nanoseconds after born
+	host       *Host
+	target     target
+	reads      bool // true for READs, false for WRITEs
+	traffic    *traffic
+	id         [16]byte
+	slots      chan struct{} // one per transfer in pending
+	created    time.Time
+	lastActive atomic.Int64 // when the last byte arrived, in nanoseconds after created
 
 	sending     atomic.Int32 // frames that the senders have taken and not yet written
 	eagerWrites sync.WaitGroup
@@ -47,25 +46,25 @@ type link struct {
 	conn       *grpc.ClientConn
 	generation uint64
 
-	mu          sync.Mutex
-	work        sync.Cond // there is something to send, or an end
-	closed      bool
-	lastID      uint64
-	pending     []*transfer // in order of id, none finished
-	aborts      []uint64
-	landings    landings[*transfer]
-	number      uint64                  // of the last frame that was taken for the session
-	breakStream context.CancelCauseFunc // nil between sessions
-	railed      bool                    // the session's streams are rails
-	eagerRail   *rail                   // carries eager writes; nil if the session has none
-	raw         *heardConn              // newest connection that gRPC dialled
-	broken      []*heardConn            // connections that this link broke, and that gRPC may not have closed yet
-	outage      outage                  // since when nothing was acknowledged
-	busy        time.Time               // since when something is expected of the peer
-	watch       *time.Timer             // breaks the session of a silent peer; nil: not armed
+	mu           sync.Mutex
+	work         sync.Cond // signals a frame to send, or the end of a session
+	closed       bool
+	lastID       uint64
+	pending      []*transfer // in order of id, none finished
+	aborts       []uint64
+	copies       copyQueue[*transfer]
+	number       uint64                  // of the last frame that was taken for the session
+	breakStream  context.CancelCauseFunc // nil between sessions
+	usesRails    bool                    // the session's streams are rails
+	eagerRail    *rail                   // carries eager writes; nil if the session has none
+	raw          *activityConn           // newest connection that gRPC dialled
+	broken       []*activityConn         // connections that this link broke, and that gRPC may not have closed yet
+	outage       outage                  // the current period without acknowledgements
+	waitingSince time.Time               // start of the wait for the peer
+	silenceTimer *time.Timer             // closes the session of an unresponsive peer; nil if not armed
 }
 
-// linkTo finds or makes this side of a target.
+// linkTo returns the link to a target, and creates it if necessary.
 func (h *Host) linkTo(t target, reads bool) (*link, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -79,7 +78,7 @@ func (h *Host) linkTo(t target, reads bool) (*link, error) {
 	if l := links[t]; l != nil {
 		return l, nil
 	}
-	l := &link{host: h, target: t, reads: reads, traffic: h.with(t.node), born: time.Now(), slots: make(chan struct{}, maxOutstanding)}
+	l := &link{host: h, target: t, reads: reads, traffic: h.trafficOf(t.node), created: time.Now(), slots: make(chan struct{}, maxOutstanding)}
 	l.work.L = &l.mu
 	if _, err := rand.Read(l.id[:]); err != nil {
 		return nil, err
@@ -89,8 +88,8 @@ func (h *Host) linkTo(t target, reads bool) (*link, error) {
 	return l, nil
 }
 
-// carry does a transfer from its beginning to its end.
-func (h *Host) carry(ctx context.Context, to target, t *transfer) error {
+// runTransfer submits a transfer, and waits until it has ended and its buffers are released.
+func (h *Host) runTransfer(ctx context.Context, to target, t *transfer) error {
 	if err := ctx.Err(); err != nil {
 		return context.Cause(ctx)
 	}
@@ -110,7 +109,7 @@ func (h *Host) carry(ctx context.Context, to target, t *transfer) error {
 	return t.err
 }
 
-// submit queues t; it waits for its turn when maxOutstanding are under way.
+// submit queues t. It blocks while maxOutstanding transfers are pending.
 func (l *link) submit(ctx context.Context, t *transfer) error {
 	select {
 	case l.slots <- struct{}{}:
@@ -143,7 +142,7 @@ func (l *link) enqueue(t *transfer) {
 		t.holds = append(t.holds, &hold{})
 	}
 	if len(l.pending) == 0 {
-		l.busy, l.outage = time.Now(), outage{} // an outage of cancelled transfers must not count against t
+		l.waitingSince, l.outage = time.Now(), outage{} // an outage of cancelled transfers must not count against t
 	}
 	l.pending = append(l.pending, t)
 	l.armSilenceTimer()
@@ -164,16 +163,15 @@ func (l *link) finish(t *transfer, err error) {
 	}
 }
 
-// failAll needs the mutex.
+// failAll ends all pending transfers with err. It needs the mutex.
 func (l *link) failAll(err error) {
 	for len(l.pending) > 0 {
 		l.finish(l.pending[0], err)
 	}
 }
 
-// cancel ends t for its caller and tells the peer if it knows of t. A gRPC peer cannot
-// be told to stop what was asked of it: there the stream is broken, and other transfers
-// resume on the next one.
+// cancel ends t, and sends an abort if t has started. A READ over gRPC cannot be aborted, so its stream is closed,
+// and the other transfers resume on the next one.
 func (l *link) cancel(t *transfer, cause error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -184,7 +182,7 @@ func (l *link) cancel(t *transfer, cause error) {
 	}
 	switch {
 	case l.breakStream == nil || !t.begun:
-	case l.reads && !l.railed:
+	case l.reads && !l.usesRails:
 		l.breakStream(errResume)
 	default:
 		l.aborts = append(l.aborts, t.id)
@@ -197,7 +195,7 @@ func (l *link) cancel(t *transfer, cause error) {
 func (l *link) release(t *transfer) {
 	l.mu.Lock()
 	holds, waitLimit := slices.Clone(t.holds), cmp.Or(l.host.cfg.releaseTimeout, sourceGrace)
-	if t.err == nil { // the peer is there, and says soon that it has done with what was passed by reference
+	if t.err == nil { // the peer is alive, and will soon release the payloads that were passed by reference
 		waitLimit = l.host.cfg.SilentFor
 	}
 	l.mu.Unlock()
@@ -236,13 +234,13 @@ func (l *link) run() {
 	stop := context.AfterFunc(l.host.ctx, l.wakeAll)
 	defer stop()
 	for l.waitForWork() {
-		l.host.rest(l.settle(l.session()))
+		l.host.sleep(l.endSession(l.session()))
 	}
 	l.mu.Lock()
 	l.closed = true
 	l.failAll(ErrClosed)
-	if l.watch != nil {
-		l.watch.Stop()
+	if l.silenceTimer != nil {
+		l.silenceTimer.Stop()
 	}
 	l.mu.Unlock()
 	l.closeConn()
@@ -256,7 +254,7 @@ func (l *link) wakeAll() {
 
 func (l *link) closeConn() {
 	if l.conn != nil {
-		_ = l.conn.Close() // only says that it was closed before
+		_ = l.conn.Close() // fails only if it is already closed
 		l.conn = nil
 	}
 }
@@ -270,12 +268,11 @@ func (l *link) waitForWork() bool {
 	return l.host.ctx.Err() == nil
 }
 
-// hello opens a session: the receiver resumes what the link left open, and takes nothing
-// more from its older sessions.
+// hello returns the header that opens a session. The receiver then resumes the link's open transfers, and rejects
+// frames of older sessions.
 func (l *link) hello() header { return header{kind: kindHello, transfer: l.generation, key: l.id} }
 
-// session opens streams, resumes what is pending and sends until one of them ends. It
-// returns why it did.
+// session opens streams, resumes the pending transfers and sends until a stream ends. It returns the cause.
 func (l *link) session() error {
 	ctx, cancel := context.WithCancelCause(l.host.ctx)
 	defer cancel(nil)
@@ -284,9 +281,9 @@ func (l *link) session() error {
 	l.mu.Unlock()
 	opening := time.AfterFunc(left, func() { cancel(errOpening) })
 	l.generation++
-	streams, railed, err := l.open(ctx)
+	streams, usesRails, err := l.open(ctx)
 	if !opening.Stop() {
-		endAll(streams) // they may have been ready just then
+		endAll(streams) // they may have opened just as the timeout expired
 		return fmt.Errorf("%w: %w", errOpening, errors.Join(err, context.Cause(ctx)))
 	}
 	if err != nil {
@@ -294,19 +291,19 @@ func (l *link) session() error {
 	}
 	stop := context.AfterFunc(ctx, l.wakeAll)
 	defer stop()
-	l.attach(cancel, railed)
+	l.attach(cancel, usesRails)
 	endEagerWrites := l.setEagerRail(streams[0])
 	var wg sync.WaitGroup
 	for _, st := range streams {
 		wg.Go(func() {
-			err := pump(st, l.accept)
+			err := receiveLoop(st, l.accept)
 			if errors.Is(err, io.EOF) {
 				err = errors.New("peer ended the stream")
 			}
 			cancel(err)
 		})
 		wg.Go(func() {
-			if err := l.send(ctx, st); !errors.Is(err, io.EOF) { // io.EOF: the reader learns why
+			if err := l.send(ctx, st); !errors.Is(err, io.EOF) { // after io.EOF, the receiving goroutine gets the cause
 				cancel(err)
 			}
 		})
@@ -317,14 +314,14 @@ func (l *link) session() error {
 	return context.Cause(ctx)
 }
 
-// open makes a session's streams by the best carrier that the target knows.
-func (l *link) open(ctx context.Context) (streams []stream, railed bool, err error) {
+// open opens a session's streams with the fastest carrier that the target supports.
+func (l *link) open(ctx context.Context) (streams []stream, usesRails bool, err error) {
 	if l.host.cfg.Secure != nil {
 		hello := l.hello()
 		if l.reads {
 			hello.offset = helloReads
 		}
-		if streams, err = l.host.openRails(ctx, l.target, hello, l.alive); !errors.Is(err, ErrNoRails) {
+		if streams, err = l.host.openRails(ctx, l.target, hello, l.markActive); !errors.Is(err, ErrNoRails) {
 			return streams, true, err
 		}
 	}
@@ -332,16 +329,16 @@ func (l *link) open(ctx context.Context) (streams []stream, railed bool, err err
 	return streams, false, err
 }
 
-// attach resets pending transfers to what is where it belongs.
-func (l *link) attach(cancel context.CancelCauseFunc, railed bool) {
+// attach starts a session. It rewinds each pending transfer to its last confirmed byte.
+func (l *link) attach(cancel context.CancelCauseFunc, usesRails bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.breakStream, l.railed, l.number = cancel, railed, 0
+	l.breakStream, l.usesRails, l.number = cancel, usesRails, 0
 	for _, t := range l.pending {
-		t.taken, t.begun = t.got, false
+		t.issued, t.begun = t.confirmed, false
 		t.holds = append(t.holds, &hold{})
 	}
-	l.busy = time.Now()
+	l.waitingSince = time.Now()
 	l.armSilenceTimer()
 }
 
@@ -361,13 +358,12 @@ func (l *link) send(ctx context.Context, st stream) error {
 	}
 }
 
-// next waits for something to send: an abort, or the next frame in order; nil when ctx
-// has ended.
+// next waits for the next frame to send, aborts first. It returns nil when ctx has ended.
 func (l *link) next(ctx context.Context, st stream) *frame {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for ctx.Err() == nil {
-		f := l.take(st)
+		f := l.takeFrame(st)
 		if f == nil {
 			l.work.Wait()
 			continue
@@ -375,19 +371,19 @@ func (l *link) next(ctx context.Context, st stream) *frame {
 		l.number++
 		f.number = l.number
 		l.sending.Add(1)
-		if l.railed && slices.ContainsFunc(l.pending, l.due) {
-			l.work.Signal() // there is more, for another rail
+		if l.usesRails && slices.ContainsFunc(l.pending, l.hasFrameToSend) {
+			l.work.Signal() // another rail can send the next frame
 		}
 		return f
 	}
 	return nil
 }
 
-// due says whether a frame of t is to be sent. It needs the mutex.
-func (l *link) due(t *transfer) bool { return !t.begun || !l.reads && t.taken < t.total }
+// hasFrameToSend reports whether t has a frame to send. It needs the mutex.
+func (l *link) hasFrameToSend(t *transfer) bool { return !t.begun || !l.reads && t.issued < t.total }
 
-// take needs the mutex.
-func (l *link) take(st stream) *frame {
+// takeFrame returns the next frame to send, or nil. It needs the mutex.
+func (l *link) takeFrame(st stream) *frame {
 	if len(l.aborts) > 0 {
 		f := &frame{header: header{kind: kindAbort, transfer: l.aborts[0]}}
 		l.aborts = slices.Delete(l.aborts, 0, 1)
@@ -395,34 +391,34 @@ func (l *link) take(st stream) *frame {
 	}
 	for _, t := range l.pending {
 		switch {
-		case !l.due(t):
+		case !l.hasFrameToSend(t):
 		case l.reads:
 			return t.request()
 		default:
-			if n := st.refBytes(l.host.cfg.Memory.ahead(t)); n > 0 {
+			if n := st.refBytes(l.host.cfg.Memory.contiguousBytes(t)); n > 0 {
 				return t.next(n)
 			}
-			return t.next(l.share(t, st.most(t.total)))
+			return t.next(l.stripeBytes(t, st.maxPayload(t.total)))
 		}
 	}
 	return nil
 }
 
-// leastShare is worth a frame of its own.
-const leastShare = 128 << 10
+// minStripeBytes is the smallest part of a transfer that is worth a separate frame.
+const minStripeBytes = 128 << 10
 
-// share gives every rail its part of a transfer that is shorter than a frame for each, so
-// that every core encrypts. Frames that are longer need none to.
-func (l *link) share(t *transfer, most uint64) uint64 {
-	if !l.railed || most > railChunkBytes {
-		return most
+// stripeBytes returns the payload size for t's frames. It divides a short transfer among all rails, so that every core
+// encrypts. A limit above railChunkBytes is kept, because that transfer is long or unencrypted.
+func (l *link) stripeBytes(t *transfer, maxBytes uint64) uint64 {
+	if !l.usesRails || maxBytes > railChunkBytes {
+		return maxBytes
 	}
 	part := (t.total/uint64(l.host.cfg.Rails) + 4095) &^ 4095
-	return min(max(part, leastShare), most)
+	return min(max(part, minStripeBytes), maxBytes)
 }
 
-// accept takes a frame that came. The answers to a WRITE are what is interesting;
-// a READ's bytes are placed where they belong.
+// accept handles a received frame: a reply, or a chunk of a READ. For a chunk it returns the function that copies the
+// payload to its destination.
 func (l *link) accept(a *arrival) (func(payload) error, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -431,105 +427,104 @@ func (l *link) accept(a *arrival) (func(payload) error, error) {
 	switch {
 	case err != nil:
 	case a.reply != nil:
-		if !l.answer(a.reply) {
+		if !l.handleReply(a.reply) {
 			return nil, errResume
 		}
 		return nil, nil
 	case a.header.kind != kindChunk || !l.reads:
 		err = fmt.Errorf("frame of kind %d: %w", a.header.kind, ErrUnexpectedFrame)
 	default:
-		t, err = l.wanted(&a.header)
+		t, err = l.findRead(&a.header)
 	}
 	if err != nil {
-		l.damaged(nil, err)
+		l.recordDamage(nil, err)
 		return nil, errResume
 	}
 	if t == nil {
 		return nil, nil // cancelled
 	}
 	h := a.header
-	t.taken += uint64(h.payload)
-	landing := &landing[*transfer]{of: t, from: h.position, end: t.taken}
-	l.landings = append(l.landings, landing)
+	t.issued += uint64(h.payload)
+	pending := &pendingCopy[*transfer]{transfer: t, from: h.position, end: t.issued}
+	l.copies = append(l.copies, pending)
 	held := t.holds[len(t.holds)-1]
 	held.add(1)
 	return func(p payload) error {
-		err := p.land(&h, t.dst[h.position:h.position+uint64(h.payload)])
+		err := p.copyTo(&h, t.dst[h.position:h.position+uint64(h.payload)])
 		held.add(-1)
-		return l.landed(landing, err)
+		return l.finishCopy(pending, err)
 	}, nil
 }
 
-// wanted is the read that a chunk belongs to; nil if that was cancelled. It needs the
-// mutex.
-func (l *link) wanted(h *header) (*transfer, error) {
+// findRead returns the READ that a chunk belongs to, or nil if it was cancelled. It needs the mutex.
+func (l *link) findRead(h *header) (*transfer, error) {
 	i := slices.IndexFunc(l.pending, func(t *transfer) bool { return t.id == h.transfer })
-	if i < 0 && l.railed && h.transfer <= l.lastID {
+	if i < 0 && l.usesRails && h.transfer <= l.lastID {
 		return nil, nil
 	}
 	if i >= 0 {
 		t := l.pending[i]
-		if t.begun && h.region == t.key.Region && h.offset == t.off && h.position == t.taken && h.total == t.total {
+		if t.begun && h.region == t.key.Region && h.offset == t.off && h.position == t.issued && h.total == t.total {
 			return t, nil
 		}
 	}
 	return nil, fmt.Errorf("bytes %d to %d of transfer %d: %w", h.position, h.position+uint64(h.payload), h.transfer, ErrUnexpectedFrame)
 }
 
-// landed counts what is placed.
-func (l *link) landed(done *landing[*transfer], err error) error {
+// finishCopy records the result of copying a chunk, and finishes the READs that are complete.
+func (l *link) finishCopy(done *pendingCopy[*transfer], err error) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, p := range l.landings.settle(done, err) {
-		t := p.of
+	for _, p := range l.copies.finish(done, err) {
+		t := p.transfer
 		if p.err != nil && !errors.Is(p.err, errPayload) {
 			return p.err
 		}
 		if p.err != nil {
-			l.damaged(t, fmt.Errorf("transfer %d behind byte %d: %w", t.id, t.got, ErrChecksum))
+			l.recordDamage(t, fmt.Errorf("transfer %d behind byte %d: %w", t.id, t.confirmed, ErrChecksum))
 			return errResume
 		}
-		l.traffic.received.Add(p.end - t.got)
-		t.got = p.end
-		t.integrity, l.outage = 0, outage{}
-		if t.got == t.total {
+		l.traffic.received.Add(p.end - t.confirmed)
+		t.confirmed = p.end
+		t.damageCount, l.outage = 0, outage{}
+		if t.confirmed == t.total {
 			l.finish(t, nil)
 		}
 	}
 	return nil
 }
 
-// answer takes a reply; false when the session must be restarted. It needs the mutex.
-func (l *link) answer(r *reply) bool {
+// handleReply handles a reply. It returns false if the session must be restarted. It needs the mutex.
+func (l *link) handleReply(r *reply) bool {
 	i := slices.IndexFunc(l.pending, func(t *transfer) bool { return t.id == r.transfer })
 	if i < 0 {
 		if r.kind == kindRefusal && r.code == codeMalformed && len(l.pending) > 0 {
-			return l.damaged(l.pending[0], l.refused(l.pending[0], r))
+			return l.recordDamage(l.pending[0], l.refusedError(l.pending[0], r))
 		}
 		return true // cancelled, or answered before
 	}
 	t := l.pending[i]
 	if r.kind == kindAck {
 		if r.position > t.total || l.reads {
-			return l.damaged(t, fmt.Errorf("acknowledged %d of %d bytes: %w", r.position, t.total, ErrMalformed))
+			return l.recordDamage(t, fmt.Errorf("acknowledged %d of %d bytes: %w", r.position, t.total, ErrMalformed))
 		}
-		if r.position > t.got {
-			t.got, t.integrity = r.position, 0
+		if r.position > t.confirmed {
+			t.confirmed, t.damageCount = r.position, 0
 		}
 		l.outage = outage{}
-		if t.got == t.total {
+		if t.confirmed == t.total {
 			l.finish(t, nil)
 		}
 		return true
 	}
-	err := l.refused(t, r)
+	err := l.refusedError(t, r)
 	switch r.code {
 	case codeChecksum, codeMalformed:
-		return l.damaged(t, err)
+		return l.recordDamage(t, err)
 	case codeGap:
-		if r.position >= t.got && r.position < t.total {
-			t.got = r.position
-			return l.damaged(t, err)
+		if r.position >= t.confirmed && r.position < t.total {
+			t.confirmed = r.position
+			return l.recordDamage(t, err)
 		}
 	}
 	l.outage = outage{}
@@ -544,40 +539,40 @@ func (l *link) op() string {
 	return "write to"
 }
 
-func (l *link) refused(t *transfer, r *reply) error {
+func (l *link) refusedError(t *transfer, r *reply) error {
 	return &RefusedError{Op: l.op(), Node: l.target.node, Addr: l.target.addr, Region: t.key.Region, Reason: r.message, Kind: r.code.sentinel()}
 }
 
-// damaged counts damage against t, or the oldest transfer, which fails when there is too
-// much of it. The session must be restarted in any case, since what follows the damaged
-// frame was sent in vain; it needs the mutex and returns false.
-func (l *link) damaged(t *transfer, err error) bool {
+// recordDamage counts a corrupt frame against t, or against the oldest transfer if t is nil. That transfer fails after
+// maxDamageRetries retries. The result is always false: the session must restart, because the frames after a corrupt one
+// are discarded. It needs the mutex.
+func (l *link) recordDamage(t *transfer, err error) bool {
 	if t == nil && len(l.pending) > 0 {
 		t = l.pending[0]
 	}
 	if t == nil {
 		return false
 	}
-	t.integrity++
-	l.host.log.Warn("bulk transfer damaged", "node_id", string(l.target.node), "transfer", t.id, "times", t.integrity, "error", err)
-	if t.integrity > maxIntegrity {
+	t.damageCount++
+	l.host.log.Warn("bulk transfer damaged", "node_id", string(l.target.node), "transfer", t.id, "times", t.damageCount, "error", err)
+	if t.damageCount > maxDamageRetries {
 		l.finish(t, err)
 	}
 	return false
 }
 
-// settle decides after a session whether pending transfers go on, and after what pause.
-func (l *link) settle(cause error) time.Duration {
+// endSession decides after a session whether the pending transfers fail or resume. It returns the delay before the next
+// session.
+func (l *link) endSession(cause error) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.breakStream, l.aborts, l.landings = nil, nil, nil
+	l.breakStream, l.aborts, l.copies = nil, nil, nil
 	if errors.Is(cause, errResume) {
 		return 0
 	}
 	if c := status.Code(cause); c == codes.Unavailable || errors.Is(cause, errStalled) {
-		// The HTTP/2 connection is gone. gRPC does not count down what such a
-		// connection had queued, but nothing reads it any more either. TLS would
-		// first say farewell to a peer that takes nothing.
+		// The HTTP/2 connection is gone. gRPC never releases the buffers that it had queued, but no longer reads
+		// them. Close the socket directly, because the TLS close alert would block on a peer that does not read.
 		l.breakRaw()
 		for _, t := range l.pending {
 			for _, h := range t.holds {
@@ -595,12 +590,12 @@ func (l *link) settle(cause error) time.Duration {
 		return 0
 	}
 	// The session may have begun to dial for transfers that were cancelled since.
-	isTimedOut := errors.Is(cause, errOpening) && time.Since(l.busy) >= l.host.cfg.RedialFor
-	pause, spent := l.outage.again(l.host.cfg.RedialFor, isTimedOut)
+	isTimedOut := errors.Is(cause, errOpening) && time.Since(l.waitingSince) >= l.host.cfg.RedialFor
+	pause, spent := l.outage.recordFailure(l.host.cfg.RedialFor, isTimedOut)
 	if spent {
 		l.failAll(ErrPeerUnreachable{Node: l.target.node, Addr: l.target.addr, Err: cause})
 		l.outage = outage{}
-		l.closeConn() // or gRPC would dial on for ever
+		l.closeConn() // otherwise gRPC would redial for ever
 		return 0
 	}
 	l.host.log.Info("bulk connection broken, dialling again", "node_id", string(l.target.node), "error", cause)

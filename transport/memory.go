@@ -10,36 +10,33 @@ import (
 	"unsafe"
 )
 
-// Memory is where buffers come from that peers of the same host may look at: what is
-// written from them, or read out of a region in them, is copied once, by the peer, from
-// there to where it belongs. Other buffers cost a copy more. A peer to which any part of
-// a buffer goes may look at all of that buffer, never change it. The zero value is ready;
-// it serves any number of Hosts.
+// Memory allocates buffers that peers on the same host can map. A transfer from such a buffer needs one copy, which
+// the peer makes. Other buffers need two. A peer that receives any part of a buffer can read all of it, but cannot
+// change it. The zero value is ready to use, and can serve several Hosts.
 type Memory struct {
 	mu    sync.RWMutex
 	areas []*area // by address
 }
 
-// area is one buffer.
+// area is one buffer of a Memory.
 type area struct {
 	data  []byte
-	fd    int // of the memory's file, to be read
+	fd    int // read-only descriptor of the memory's file
 	unmap func()
 
-	mu    sync.Mutex
-	gone  []func() // told before the file is closed
-	times []uint8  // that each huge page's bytes were passed by reference, up to 2
+	mu        sync.Mutex
+	onFree    []func() // called before the file is closed
+	refCounts []uint8  // how often each huge page was passed by reference, up to 2
 }
 
-func (a *area) at() uintptr { return uintptr(unsafe.Pointer(unsafe.SliceData(a.data))) }
+func (a *area) address() uintptr { return uintptr(unsafe.Pointer(unsafe.SliceData(a.data))) }
 
-// smallestArea is worth a file of its own.
-const smallestArea = 256 << 10
+// minAreaBytes is the smallest buffer that is worth a separate file.
+const minAreaBytes = 256 << 10
 
-// Alloc gives n zeroed, 64-byte aligned bytes. free takes them back: nothing may use them
-// any more.
+// Alloc returns n zeroed, 64-byte aligned bytes. free releases them, and they must no longer be in use.
 func (m *Memory) Alloc(n int) (buf []byte, free func(), err error) {
-	if m == nil || n < smallestArea {
+	if m == nil || n < minAreaBytes {
 		return Alloc(n)
 	}
 	a, err := newArea(n)
@@ -48,24 +45,24 @@ func (m *Memory) Alloc(n int) (buf []byte, free func(), err error) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	i, _ := m.find(a.at())
+	i, _ := m.find(a.address())
 	m.areas = slices.Insert(m.areas, i, a)
 	var once sync.Once
 	return a.data[:n:n], func() { once.Do(func() { m.remove(a) }) }, nil
 }
 
-// find needs the mutex.
+// find searches the areas for a start address. It needs the mutex.
 func (m *Memory) find(at uintptr) (int, bool) {
-	return slices.BinarySearchFunc(m.areas, at, func(a *area, at uintptr) int { return cmp.Compare(a.at(), at) })
+	return slices.BinarySearchFunc(m.areas, at, func(a *area, at uintptr) int { return cmp.Compare(a.address(), at) })
 }
 
 func (m *Memory) remove(a *area) {
 	m.mu.Lock()
-	i, _ := m.find(a.at())
+	i, _ := m.find(a.address())
 	m.areas = slices.Delete(m.areas, i, i+1)
 	m.mu.Unlock()
 	a.mu.Lock()
-	gone := a.gone
+	gone := a.onFree
 	a.mu.Unlock()
 	for _, f := range gone {
 		f()
@@ -73,8 +70,8 @@ func (m *Memory) remove(a *area) {
 	a.end()
 }
 
-// of is the area that p lies in, and where; nil for other memory.
-func (m *Memory) of(p []byte) (*area, uint64) {
+// areaOf returns the area that contains p, and p's offset in it. It returns nil for other memory.
+func (m *Memory) areaOf(p []byte) (*area, uint64) {
 	if m == nil || len(p) == 0 {
 		return nil, 0
 	}
@@ -89,21 +86,21 @@ func (m *Memory) of(p []byte) (*area, uint64) {
 		return nil, 0
 	}
 	a := m.areas[i]
-	if skip := uint64(at - a.at()); skip+uint64(len(p)) <= uint64(len(a.data)) {
+	if skip := uint64(at - a.address()); skip+uint64(len(p)) <= uint64(len(a.data)) {
 		return a, skip
 	}
 	return nil, 0
 }
 
-// ahead is how much of what a WRITE sends next lies in one area. It needs the link's mutex.
-func (m *Memory) ahead(t *transfer) uint64 {
+// contiguousBytes returns how many of a WRITE's next bytes are contiguous in one area. It needs the link's mutex.
+func (m *Memory) contiguousBytes(t *transfer) uint64 {
 	if m == nil {
 		return 0
 	}
-	skip := t.taken
+	skip := t.issued
 	for _, p := range t.src {
 		if skip < uint64(len(p)) {
-			if a, _ := m.of(p); a == nil {
+			if a, _ := m.areaOf(p); a == nil {
 				return 0
 			}
 			return uint64(len(p)) - skip

@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// newArea makes memory whose file others are given to read: who has it cannot change what
-// is there, cut it, or open it again to do so.
+// newArea allocates memory with a read-only file descriptor for peers. A peer cannot write to the file, truncate it,
+// or reopen it for writing.
 func newArea(n int) (_ *area, err error) {
 	fd, err := unix.MemfdCreate("distorch-memory", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {
@@ -36,45 +36,45 @@ func newArea(n int) (_ *area, err error) {
 	if a.data, a.unmap, err = mapHuge(fd, size, unix.PROT_READ|unix.PROT_WRITE); err != nil {
 		return nil, errors.Join(err, unix.Close(a.fd))
 	}
-	a.times = make([]uint8, size/hugePage)
+	a.refCounts = make([]uint8, size/hugePage)
 	return a, nil
 }
 
-// mapHuge maps a file where huge pages fit.
+// mapHuge maps a file at an address that is aligned for huge pages.
 func mapHuge(fd, size, prot int) (data []byte, unmap func(), err error) {
-	room := uintptr(size + hugePage)
-	reserved, err := unix.MmapPtr(-1, 0, nil, room, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS)
+	reservedBytes := uintptr(size + hugePage)
+	reserved, err := unix.MmapPtr(-1, 0, nil, reservedBytes, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS)
 	if err != nil {
 		return nil, nil, fmt.Errorf("find room for %d bytes of shared memory: %w", size, err)
 	}
-	unmap = func() { _ = unix.MunmapPtr(reserved, room) }
+	unmap = func() { _ = unix.MunmapPtr(reserved, reservedBytes) }
 	at := unsafe.Add(reserved, -uintptr(reserved)&(hugePage-1))
 	if _, err := unix.MmapPtr(fd, 0, at, uintptr(size), prot, unix.MAP_SHARED|unix.MAP_FIXED); err != nil {
 		unmap()
 		return nil, nil, fmt.Errorf("map shared memory of %d bytes: %w", size, err)
 	}
 	data = unsafe.Slice((*byte)(at), size)
-	_ = unix.Madvise(data, unix.MADV_HUGEPAGE) // advice; the kernel may have none
+	_ = unix.Madvise(data, unix.MADV_HUGEPAGE) // only a hint; the kernel may have no huge pages
 	return data, unmap, nil
 }
 
-// gather puts what is passed by reference a second time on huge pages, which copies a third faster.
-// Most kernels give a file none by themselves.
-func (a *area) gather(at uint64, n int) {
+// promoteToHugePages moves a range to huge pages when it is passed by reference for the second time, which makes copies a third
+// faster. Most kernels do not use huge pages for files by default.
+func (a *area) promoteToHugePages(at uint64, n int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for i := at / hugePage; i <= (at+uint64(n)-1)/hugePage; i++ {
-		if a.times[i] < 2 {
-			if a.times[i]++; a.times[i] == 2 {
-				_ = unix.Madvise(a.data[i*hugePage:(i+1)*hugePage], unix.MADV_COLLAPSE) // else it stays as it is
+		if a.refCounts[i] < 2 {
+			if a.refCounts[i]++; a.refCounts[i] == 2 {
+				_ = unix.Madvise(a.data[i*hugePage:(i+1)*hugePage], unix.MADV_COLLAPSE) // on failure it keeps its small pages
 			}
 		}
 	}
 }
 
-// end gives the memory back, also where others have it mapped.
+// end frees the memory, even if peers still map it.
 func (a *area) end() {
-	_ = unix.Madvise(a.data, unix.MADV_REMOVE) // else it is free when the last has unmapped it
+	_ = unix.Madvise(a.data, unix.MADV_REMOVE) // on failure it is freed with the last mapping
 	a.unmap()
 	_ = unix.Close(a.fd)
 }

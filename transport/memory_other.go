@@ -9,4 +9,4 @@ func newArea(int) (*area, error) { return nil, errNoSharedMemory }
 
 func (*area) end() {}
 
-func (*area) gather(uint64, int) {}
+func (*area) promoteToHugePages(uint64, int) {}

@@ -10,9 +10,9 @@ import (
 	"time"
 )
 
-// order lets the frames of a session's rails be taken in the order in which they were
-// sent. The session ends as a whole.
-type order struct {
+// sequencer delivers the frames of a session's rails in the order in which they were sent. It also closes all of these
+// rails together.
+type sequencer struct {
 	mu     sync.Mutex
 	turn   sync.Cond
 	next   uint64 // number of the frame whose turn it is
@@ -20,48 +20,48 @@ type order struct {
 	closer []io.Closer
 }
 
-func newOrder() *order {
-	o := &order{next: 1}
+func newSequencer() *sequencer {
+	o := &sequencer{next: 1}
 	o.turn.L = &o.mu
 	return o
 }
 
 // join adds a connection, which is closed with the others.
-func (o *order) join(c io.Closer) {
+func (o *sequencer) join(c io.Closer) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.ended { // a peer may come again and again
+	if o.ended { // do not collect the connections of a peer that keeps redialling
 		_ = c.Close()
 		return
 	}
 	o.closer = append(o.closer, c)
 }
 
-// lookEvery is how often a rail whose frame waits for its turn looks whether its peer is
-// still there: it reads nothing meanwhile.
-const lookEvery = time.Second
+// hangUpPollInterval is how often a rail checks for a closed connection while its frame waits, because it reads nothing
+// meanwhile.
+const hangUpPollInterval = time.Second
 
-// wait returns when it is the frame's turn, or the session's end, which comes when gone
-// says that the peer is.
-func (o *order) wait(number uint64, gone func() bool) error {
+// wait blocks until it is the frame's turn or the session ends. It ends the session if gone reports that the peer has
+// disconnected.
+func (o *sequencer) wait(number uint64, gone func() bool) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if !o.ended && o.next != number {
 		waiting := true
-		var look *time.Timer
-		look = time.AfterFunc(lookEvery, func() {
+		var poll *time.Timer
+		poll = time.AfterFunc(hangUpPollInterval, func() {
 			if gone() {
 				o.end()
 			}
 			o.mu.Lock()
 			defer o.mu.Unlock()
 			if waiting {
-				look.Reset(lookEvery)
+				poll.Reset(hangUpPollInterval)
 			}
 		})
 		defer func() {
 			waiting = false
-			look.Stop()
+			poll.Stop()
 		}()
 	}
 	for !o.ended && o.next != number {
@@ -73,7 +73,7 @@ func (o *order) wait(number uint64, gone func() bool) error {
 	return nil
 }
 
-func (o *order) pass() {
+func (o *sequencer) advance() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.next++
@@ -81,7 +81,7 @@ func (o *order) pass() {
 }
 
 // end closes the session's connections.
-func (o *order) end() {
+func (o *sequencer) end() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.ended {
@@ -89,7 +89,7 @@ func (o *order) end() {
 	}
 	o.ended = true
 	for _, c := range o.closer {
-		_ = c.Close() // whoever uses it learns of it
+		_ = c.Close() // its user gets an error from the next read or write
 	}
 	o.turn.Broadcast()
 }

@@ -14,13 +14,13 @@ const (
 	maxPause   = 100 * time.Millisecond
 )
 
-// outage is how long a target has given no sign of life; the zero value is none.
+// outage is a period in which a target is unresponsive. The zero value means no outage.
 type outage struct {
 	since time.Time
 	retry backoff.Retry
 }
 
-// remaining is how long the outage may still last.
+// remaining returns the time until the outage reaches limit.
 func (o *outage) remaining(limit time.Duration) time.Duration {
 	if o.since.IsZero() {
 		return limit
@@ -28,9 +28,9 @@ func (o *outage) remaining(limit time.Duration) time.Duration {
 	return max(0, limit-time.Since(o.since))
 }
 
-// again takes a try that failed, one that dialled for all of limit included: how
-// long to wait before the next, or that the limit is spent.
-func (o *outage) again(limit time.Duration, dialled bool) (pause time.Duration, spent bool) {
+// recordFailure records a failed attempt. It returns the delay before the next one, and whether the outage has reached limit.
+// dialled means that this attempt already took all of limit.
+func (o *outage) recordFailure(limit time.Duration, dialled bool) (pause time.Duration, spent bool) {
 	now := time.Now()
 	if o.since.IsZero() {
 		o.since, o.retry = now, backoff.Retry{First: firstPause, Max: maxPause}
@@ -44,8 +44,8 @@ func (o *outage) again(limit time.Duration, dialled bool) (pause time.Duration, 
 	return o.retry.Next(), false
 }
 
-// rest waits, at most until the Host closes.
-func (h *Host) rest(pause time.Duration) {
+// sleep waits for pause, or until the Host closes.
+func (h *Host) sleep(pause time.Duration) {
 	if pause > 0 {
 		backoff.Sleep(h.ctx, pause)
 	}

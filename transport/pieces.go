@@ -8,43 +8,42 @@ import (
 	"time"
 )
 
-// pieceBytes of an encrypted payload are sealed, sent, received and opened at a time, so
-// that they stay in a core's cache meanwhile. A payload that is longer is not read before
-// its turn, and the other rails' turns need not wait until it is here.
+// pieceBytes is the unit in which a payload is encrypted, sent, received and decrypted, so that it stays in a core's
+// cache. A longer payload is not read before its turn, and the other rails need not wait until it has arrived.
 const pieceBytes = 256 << 10
 
-// clock notes how long a payload took that might go in pieces. It does not where the link is
-// slow: then it is sealed whole, so that who cancels need not wait until it is sent.
-func (r *rail) clock(f *frame, began time.Time) {
+// recordSendTime records whether a long payload was slow to send. On a slow link, payloads are encrypted whole instead of in
+// pieces, so that a cancellation need not wait for the network.
+func (r *rail) recordSendTime(f *frame, began time.Time) {
 	if f.header.payload > pieceBytes {
 		r.slow.Store(time.Since(began) > sourceGrace/2)
 	}
 }
 
-// writePieces sends the payload in messages of pieceBytes, from where it lies.
+// writePieces sends the payload directly from its source buffers, in messages of pieceBytes.
 func (r *rail) writePieces(b []byte, f *frame) error {
 	r.sending.Lock()
 	defer r.sending.Unlock()
-	defer r.clock(f, time.Now())
-	b, err := r.out.seal(b, f.head(wayDirect))
+	defer r.recordSendTime(f, time.Now())
+	b, err := r.out.seal(b, f.head(modeDirect))
 	for rest := f.pieces; err == nil && len(rest) > 0; b = b[:0] {
 		var piece []byte
-		if piece, rest = cut(b, rest); len(piece) == 0 {
+		if piece, rest = nextPiece(b, rest); len(piece) == 0 {
 			continue
 		}
 		if b, err = r.out.seal(b, piece); err == nil {
 			_, err = r.conn.Write(b)
 		}
 		if err == nil {
-			r.heard()
+			r.markActive()
 		}
 	}
 	return err
 }
 
-// cut gives the next pieceBytes of a payload and what is left of it. Bytes that do not lie
-// together are copied to where b ends: there they are sealed.
-func cut(b []byte, from [][]byte) (piece []byte, rest [][]byte) {
+// nextPiece returns the next pieceBytes of a payload, and the rest. It copies non-contiguous bytes to the end of b, where
+// they are encrypted in place.
+func nextPiece(b []byte, from [][]byte) (piece []byte, rest [][]byte) {
 	first := from[0]
 	if len(first) > pieceBytes {
 		rest = append([][]byte{first[pieceBytes:]}, from[1:]...)
@@ -66,13 +65,13 @@ func cut(b []byte, from [][]byte) (piece []byte, rest [][]byte) {
 	return piece, from
 }
 
-// inPieces is a payload of writePieces that has not been read.
-type inPieces struct {
+// piecewisePayload is a payload of writePieces that has not been read.
+type piecewisePayload struct {
 	rail *rail
 	left int // bytes of the payload
 }
 
-func (p *inPieces) land(_ *header, dst []byte) error {
+func (p *piecewisePayload) copyTo(_ *header, dst []byte) error {
 	b := p.rail.chunks.Get(pieceBytes + sealBytes)
 	defer p.rail.chunks.Put(b)
 	for len(dst) > 0 {
@@ -82,8 +81,8 @@ func (p *inPieces) land(_ *header, dst []byte) error {
 			p.left = 0
 			return err
 		}
-		p.rail.heard()
-		nonce, err := p.rail.in.take()
+		p.rail.markActive()
+		nonce, err := p.rail.in.nextNonce()
 		if err != nil {
 			return err
 		}
@@ -96,14 +95,14 @@ func (p *inPieces) land(_ *header, dst []byte) error {
 	return nil
 }
 
-func (p *inPieces) interrupt() { p.rail.interrupt() }
+func (p *piecewisePayload) interrupt() { p.rail.interrupt() }
 
-// free skips what nobody wants. Where that fails, the next read does too.
-func (p *inPieces) free() {
+// free discards the unread bytes. If that fails, so does the next read.
+func (p *piecewisePayload) free() {
 	for p.left > 0 {
 		n := min(p.left, pieceBytes)
 		p.left -= n
-		if _, err := p.rail.in.take(); err != nil {
+		if _, err := p.rail.in.nextNonce(); err != nil {
 			return
 		}
 		if _, err := p.rail.reader.Discard(n + sealBytes); err != nil {

@@ -27,7 +27,7 @@ func TestCut(t *testing.T) {
 		var got []byte
 		for len(from) > 0 {
 			var piece []byte
-			piece, from = cut(head, from)
+			piece, from = nextPiece(head, from)
 			got = append(got, piece...)
 			if len(piece) != pieceBytes && len(got) != len(whole) {
 				t.Fatalf("a piece of %d bytes ends at %d of %d", len(piece), len(got), len(whole))
@@ -63,7 +63,7 @@ func TestRefusedPieces(t *testing.T) {
 func TestNoPiecesOnSlowLinks(t *testing.T) {
 	parallel(t)
 	a, _, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
-	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)
+	r, err := a.openRail(t.Context(), target{addr, "b"}, newSequencer(), header{kind: kindHello, offset: helloProbe}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func TestNoPiecesOnSlowLinks(t *testing.T) {
 			t.Errorf("slow is %v: %d messages", slow, n)
 		}
 	}
-	r.clock(&frame{header: header{payload: pieceBytes + 1}}, time.Now().Add(-sourceGrace))
+	r.recordSendTime(&frame{header: header{payload: pieceBytes + 1}}, time.Now().Add(-sourceGrace))
 	if !r.slow.Load() {
 		t.Error("a payload that took long does not count")
 	}

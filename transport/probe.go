@@ -24,40 +24,36 @@ import (
 
 const (
 	probeEchoes = 11
-	// probePause lets both ends fall asleep between echoes, as they do between
-	// the hops of a forward.
-	probePause   = 2 * time.Millisecond
-	probeDiscard = 2 << 20 // lets token buckets of 1 MB run dry
-	probeLimit   = 1200 * time.Millisecond
-	probeBurst   = 150 * time.Millisecond
-	// probeDry ends the discarding on links so slow that a bucket matters less
-	// than the time.
-	probeDry      = 400 * time.Millisecond
-	probeSmall    = 64 << 10
-	probeInFlight = 16 << 20
-	probeMeasured = 4 // acknowledgements at least
+	// probePause lets both ends become idle between echoes, as they do between the hops of a forward.
+	probePause       = 2 * time.Millisecond
+	probeWarmUpBytes = 2 << 20 // warm-up that drains token buckets of 1 MB
+	probeLimit       = 1200 * time.Millisecond
+	probeBurst       = 150 * time.Millisecond
+	// probeMaxWarmUp limits the warm-up on slow links, where the time matters more than a token bucket.
+	probeMaxWarmUp = 400 * time.Millisecond
+	probeSmall     = 64 << 10
+	probeInFlight  = 16 << 20
+	probeMinAcks   = 4 // per stream
 )
 
-// ProbeResult is what a link did.
+// ProbeResult is the measured latency and bandwidth of a link.
 type ProbeResult struct {
 	RoundTrip      time.Duration // median of small frames
 	BytesPerSecond float64       // in steady state, through codec, checksum and copy
-	Bytes          uint64        // that the rate is made of
-	Elapsed        time.Duration // that the rate is made of
+	Bytes          uint64        // in the measured interval
+	Elapsed        time.Duration // length of the measured interval
 	Carrier        Carrier
 }
 
-// Probe measures the round trip and the bandwidth to a peer, on connections
-// of its own. It takes at most 1.2 s after the connection stands. The rate is
-// that of acknowledgements after the first 2 MB, over at least 150 ms where
-// time allows; on a link that moves less than a frame in the time, what was
-// acknowledged at all.
+// Probe measures the round trip and the bandwidth to a peer, on separate connections. It takes at most 1.2 s after
+// connecting. The rate counts the bytes acknowledged after the first 2 MB, over at least 150 ms if time allows. If
+// the link moves less than a frame in that interval, the rate counts all acknowledged bytes.
 func (h *Host) Probe(ctx context.Context, addr string, peer NodeID) (ProbeResult, error) {
 	return h.ProbeBy(ctx, addr, peer, Best)
 }
 
-// ProbeBy is Probe by one carrier: Best, GRPC or RawTCP, which a node of an older build
-// does not know (ErrNoRails).
+// ProbeBy is Probe with a given carrier: Best, GRPC or RawTCP. RawTCP fails with ErrNoRails for a node of an older
+// build.
 func (h *Host) ProbeBy(ctx context.Context, addr string, peer NodeID, by Carrier) (ProbeResult, error) {
 	ctx, cancel := context.WithCancel(network.ForProbe(ctx))
 	defer cancel()
@@ -67,7 +63,7 @@ func (h *Host) ProbeBy(ctx context.Context, addr string, peer NodeID, by Carrier
 	streams, end, err := h.openProbe(ctx, target{addr, peer}, by)
 	defer end()
 	if !opening.Stop() || err != nil {
-		endAll(streams) // they may have been ready just then
+		endAll(streams) // they may have opened just as the timeout expired
 		return ProbeResult{}, fmt.Errorf("probe: %w", ErrPeerUnreachable{Node: peer, Addr: addr, Err: err})
 	}
 	p := prober{streams: streams, cancel: cancel, payload: make([]byte, ChunkBytes)}
@@ -113,8 +109,7 @@ func (h *Host) openProbe(ctx context.Context, to target, by Carrier) (streams []
 	return []stream{grpcStream{st, &h.chunks}}, end, nil
 }
 
-// prober is the asking side. Its payload is not constant, in case something on
-// the way compresses.
+// prober is the sending side of a probe. Its payload is pseudo-random, in case the network compresses.
 type prober struct {
 	streams []stream
 	cancel  context.CancelFunc
@@ -124,7 +119,7 @@ type prober struct {
 
 // ack is the arrival of an acknowledgement.
 type ack struct {
-	bytes uint64 // acknowledged in all
+	bytes uint64 // total acknowledged so far
 	at    time.Time
 }
 
@@ -171,7 +166,7 @@ func (p *prober) send(st stream, n int) error {
 	})
 }
 
-// receive takes an acknowledgement and says how many bytes are new in it.
+// receive reads an acknowledgement and returns the number of newly acknowledged bytes.
 func (p *prober) receive(st stream, taken *uint64) (uint64, error) {
 	a, err := st.receive()
 	if err != nil {
@@ -189,11 +184,10 @@ func (p *prober) receive(st stream, taken *uint64) (uint64, error) {
 	return fresh, nil
 }
 
-// stream keeps the link full until the limit and returns the acknowledgements
-// between which the rate is taken. Other goroutines send and receive within a window
-// that grows with the rate seen.
+// stream saturates the link for at most probeLimit, and returns the first and last acknowledgement of the measured
+// interval. Other goroutines send and receive, within a window that grows with the observed rate.
 func (p *prober) stream(taken []uint64) (from, to ack, err error) {
-	w := newProbeWindow(int(p.streams[0].most(longTransfer)))
+	w := newProbeWindow(int(p.streams[0].maxPayload(longTransfer)))
 	ended := make(chan struct{})
 	acks, errs := make(chan uint64), make(chan error, len(p.streams))
 	var wg sync.WaitGroup
@@ -201,7 +195,7 @@ func (p *prober) stream(taken []uint64) (from, to ack, err error) {
 		wg.Go(func() {
 			for n := w.reserve(); n > 0; n = w.reserve() {
 				if p.send(st, n) != nil {
-					return // the reader learns why
+					return // the receiving side gets the error
 				}
 			}
 		})
@@ -244,44 +238,43 @@ func (p *prober) stream(taken []uint64) (from, to ack, err error) {
 		}
 		w.acknowledge(to.bytes, to.at.Sub(begin.at))
 		if from.at.IsZero() {
-			if to.bytes >= probeDiscard || to.at.Sub(begin.at) >= probeDry {
+			if to.bytes >= probeWarmUpBytes || to.at.Sub(begin.at) >= probeMaxWarmUp {
 				from = to
 			}
 			continue
 		}
 		measured++
-		if measured >= probeMeasured*len(p.streams) && to.at.Sub(from.at) >= probeBurst {
+		if measured >= probeMinAcks*len(p.streams) && to.at.Sub(from.at) >= probeBurst {
 			return from, to, nil
 		}
 	}
 }
 
-// probeWindow says how much may be under way: about a tenth of a second of
-// what the link moves, in frames of about ten milliseconds, so that slow links
-// are measured finely and fast ones as transfers use them.
+// probeWindow limits the bytes in flight to about 100 ms of traffic, in frames of about 10 ms. Slow links are thus
+// measured finely, and fast ones with the frames of real transfers.
 type probeWindow struct {
-	mu     sync.Mutex
-	room   sync.Cond
-	sent   uint64
-	acked  uint64
-	limit  uint64
-	frame  int
-	most   int // bytes of a frame
-	closed bool
+	mu       sync.Mutex
+	hasSpace sync.Cond
+	sent     uint64
+	acked    uint64
+	limit    uint64
+	frame    int
+	maxFrame int // bytes of a frame
+	closed   bool
 }
 
-func newProbeWindow(most int) *probeWindow {
-	w := &probeWindow{limit: probeDiscard, frame: probeSmall, most: most}
-	w.room.L = &w.mu
+func newProbeWindow(maxBytes int) *probeWindow {
+	w := &probeWindow{limit: probeWarmUpBytes, frame: probeSmall, maxFrame: maxBytes}
+	w.hasSpace.L = &w.mu
 	return w
 }
 
-// reserve waits for room and gives the length of the next frame, 0 at the end.
+// reserve waits for space in the window, and returns the length of the next frame. It returns 0 after close.
 func (w *probeWindow) reserve() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for !w.closed && w.sent-w.acked+uint64(w.frame) > w.limit {
-		w.room.Wait()
+		w.hasSpace.Wait()
 	}
 	if w.closed {
 		return 0
@@ -294,21 +287,21 @@ func (w *probeWindow) acknowledge(total uint64, since time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.acked = total
-	if total >= probeDiscard || since >= probeDry {
+	if total >= probeWarmUpBytes || since >= probeMaxWarmUp {
 		rate := float64(total) / max(since.Seconds(), 1e-6)
 		w.limit = uint64(min(max(rate/10, 4*probeSmall), probeInFlight))
-		for w.frame = probeSmall; w.frame < w.most && float64(w.frame) < rate/100; w.frame *= 2 {
+		for w.frame = probeSmall; w.frame < w.maxFrame && float64(w.frame) < rate/100; w.frame *= 2 {
 		}
 		w.limit = max(w.limit, 4*uint64(w.frame))
 	}
-	w.room.Broadcast()
+	w.hasSpace.Broadcast()
 }
 
 func (w *probeWindow) close() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.closed = true
-	w.room.Broadcast()
+	w.hasSpace.Broadcast()
 }
 
 // serveProbe answers a probe over gRPC.
@@ -317,25 +310,25 @@ func (h *Host) serveProbe(s grpc.ServerStream) error {
 		return err
 	}
 	st := grpcStream{s, &h.chunks}
-	if err := pump(st, newProbed(st).accept); !errors.Is(err, io.EOF) {
+	if err := receiveLoop(st, newProbeReceiver(st).accept); !errors.Is(err, io.EOF) {
 		return err
 	}
 	return nil
 }
 
-// probed takes frames as a write does, into a scratch region, and acknowledges the bytes
-// so far.
-type probed struct {
+// probeReceiver is the receiving side of a probe. It copies frames into a scratch region like a WRITE, and acknowledges the
+// running total.
+type probeReceiver struct {
 	stream  stream
 	scratch *Region
 	taken   uint64
 }
 
-func newProbed(st stream) *probed {
-	return &probed{stream: st, scratch: &Region{buf: make([]byte, ChunkBytes)}}
+func newProbeReceiver(st stream) *probeReceiver {
+	return &probeReceiver{stream: st, scratch: &Region{buf: make([]byte, ChunkBytes)}}
 }
 
-func (p *probed) accept(a *arrival) (func(payload) error, error) {
+func (p *probeReceiver) accept(a *arrival) (func(payload) error, error) {
 	hd, err := a.header, a.err
 	if err == nil && hd.kind != kindProbe {
 		err = fmt.Errorf("frame of kind %d: %w", hd.kind, ErrUnexpectedFrame)

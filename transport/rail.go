@@ -17,56 +17,54 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// A rail is one connection of bulk frames. It begins as a TLS connection of the protocol
-// distorch-bulk/1, by which both ends know each other, and over which the target says
-// that it is ready. Then each end speaks to the socket itself: a head and its payload are
-// messages of their own, sealed under keys of the TLS connection. So a payload is encrypted
-// from where it lies into the buffer of one system call, and decrypted into where it
-// belongs, a piece that fits a core's cache at a time (pieces.go); and every rail has a core
-// at either end. That makes it twice as fast as a stream of TLS records.
+// A rail is one connection for bulk frames. It starts as a TLS connection with the protocol distorch-bulk/1, which
+// authenticates both ends and carries the target's greeting. Both ends then use the socket directly. A head and its
+// payload are separate messages, encrypted with keys exported from TLS. A payload is thus encrypted from its source
+// into the buffer of one system call, and decrypted into its destination, in cache-sized pieces (pieces.go). Each
+// rail also uses its own core at both ends. That is twice as fast as a stream of TLS records.
 //
-// A head is the frame's number, with the way of its payload in the top bits, and a header;
-// a reply is the payload of a header of kindReply.
+// A head is the frame's sequence number, with the payload's mode in the top bits, followed by a header. A reply is
+// the payload of a frame of kindReply.
 const (
 	numberBytes = 8
 	headBytes   = numberBytes + headerBytes
-	peekBytes   = 4 << 10 // a small frame comes in one system call, a payload directly
-	// railChunkBytes gives two rails something to do in a transfer of 1 MiB.
+	peekBytes   = 4 << 10 // a small frame takes one system call, and a large payload bypasses the buffer
+	// railChunkBytes spreads a transfer of 1 MiB over two rails.
 	railChunkBytes = 512 << 10
-	// longTransfer has enough frames for all rails, also where they are longer.
+	// longTransfer is the size from which a transfer occupies all rails even with frames of ChunkBytes.
 	longTransfer = 8 * ChunkBytes
 )
 
-// The ways of a payload.
+// The modes in which a payload is sent.
 const (
-	waySealed uint64 = iota << 62
-	wayDirect        // from where it lies to where it belongs: not encrypted, or in pieces
-	wayShm           // in shared memory; the checksum is the shared-memory buffer's id and the place on it
-	wayShmRef        // it stays where it lies; a shmRef follows
-	wayBits   = 3 << 62
+	modeSealed uint64 = iota << 62
+	modeDirect        // from source to destination: unencrypted, or encrypted in pieces
+	modeShm           // in shared memory; the checksum field holds the buffer's id and the offset
+	modeShmRef        // by reference; a shmRef follows
+	modeMask   = 3 << 62
 )
 
 type rail struct {
-	conn   net.Conn  // under TLS
-	secure *tls.Conn // identity knows the connection as long as this lives
-	chunks *chunkPool
-	alive  func() // told when bytes went or came; may be nil
-	order  *order // of what comes
+	conn       net.Conn  // under TLS
+	secure     *tls.Conn // keeps package identity's weak pointer to the connection valid
+	chunks     *chunkPool
+	onActivity func()     // called when bytes were sent or received; may be nil
+	order      *sequencer // of received frames
 
-	clear      bool       // payloads need not be encrypted
-	pieced     bool       // those that are may come in pieces
-	summed     bool       // those that are not have checksums: an older build is there
-	shm        *shmBuffer // where payloads go; may be nil
-	peerMemory peerMemory // where they come from
+	clear        bool       // payloads need not be encrypted
+	allowsPieces bool       // encrypted payloads may be sent in pieces
+	hasChecksums bool       // unencrypted payloads have checksums, for a peer of an older build
+	shm          *shmBuffer // for outgoing payloads; may be nil
+	peerMemory   peerMemory // for incoming payloads
 	shmRefs
-	crossing *rdmaPath // both by RDMA; may be nil
+	rdma *rdmaPath // may be nil
 
-	renewDelay time.Duration // after which another rail may do better
+	renewDelay time.Duration // until a new rail may get a faster transport
 	renewal    atomic.Pointer[time.Timer]
 	afterFunc  func(time.Duration, func()) *time.Timer // starts renewal; nil for time.AfterFunc
 
 	sending  sync.Mutex
-	slow     atomic.Bool // the last long payload took a while
+	slow     atomic.Bool // see recordSendTime
 	out      sealer
 	writeNow func([]byte) int // see nonBlockingWriter; may be nil
 
@@ -74,9 +72,9 @@ type rail struct {
 	in     sealer
 }
 
-// newRail takes over a TLS connection that has nothing under way.
-func newRail(c *tls.Conn, server bool, o *order, chunks *chunkPool, alive func()) *rail {
-	r := &rail{conn: bare(c.NetConn()), secure: c, chunks: chunks, alive: alive, order: o}
+// newRail takes over a TLS connection that has no data in flight.
+func newRail(c *tls.Conn, server bool, o *sequencer, chunks *chunkPool, onActivity func()) *rail {
+	r := &rail{conn: unwrapBatchConn(c.NetConn()), secure: c, chunks: chunks, onActivity: onActivity, order: o}
 	r.reader = bufio.NewReaderSize(r.conn, peekBytes)
 	r.writeNow = nonBlockingWriter(r.conn)
 	keys := c.ConnectionState()
@@ -84,7 +82,7 @@ func newRail(c *tls.Conn, server bool, o *order, chunks *chunkPool, alive func()
 	return r
 }
 
-// Close ends both directions; whoever waits learns of it.
+// Close closes both directions and wakes all blocked calls.
 func (r *rail) Close() error {
 	if t := r.renewal.Load(); t != nil {
 		t.Stop()
@@ -93,11 +91,11 @@ func (r *rail) Close() error {
 		r.shm.end()
 	}
 	r.shmRefs.end()
-	r.crossing.end()
+	r.rdma.end()
 	return r.conn.Close()
 }
 
-// interrupt ends what waits for the peer.
+// interrupt unblocks the calls that wait for the peer.
 func (r *rail) interrupt() { _ = r.Close() }
 
 func (r *rail) end() {
@@ -107,17 +105,17 @@ func (r *rail) end() {
 	}
 	r.peerMemory.unmapBuffer()
 	r.peerMemory.unmapAreas()
-	r.crossing.remove()
+	r.rdma.remove()
 }
 
-func (r *rail) heard() {
-	if r.alive != nil {
-		r.alive()
+func (r *rail) markActive() {
+	if r.onActivity != nil {
+		r.onActivity()
 	}
 }
 
-func (r *rail) most(total uint64) uint64 {
-	if r.shm == nil && r.crossing == nil && (r.clear || r.pieced && total >= longTransfer) {
+func (r *rail) maxPayload(total uint64) uint64 {
+	if r.shm == nil && r.rdma == nil && (r.clear || r.allowsPieces && total >= longTransfer) {
 		return ChunkBytes
 	}
 	return railChunkBytes
@@ -135,35 +133,35 @@ func (r *rail) send(f *frame) error {
 		return r.write((*b)[:0], f)
 	case r.shm != nil && f.header.payload <= railChunkBytes:
 		return r.sendViaShm((*b)[:0], f)
-	case r.crossing.ready() && f.header.payload >= leastByFabric && f.header.payload <= railChunkBytes:
+	case r.rdma.isReady() && f.header.payload >= minRDMABytes && f.header.payload <= railChunkBytes:
 		return r.sendViaRDMA((*b)[:0], f)
-	case r.clear || r.pieced && f.header.payload > pieceBytes && !r.slow.Load():
+	case r.clear || r.allowsPieces && f.header.payload > pieceBytes && !r.slow.Load():
 		return r.sendDirect((*b)[:0], f)
 	}
 	return r.write((*b)[:0], f)
 }
 
-// write sends a sealed frame. Nobody but the caller waits for the peer.
+// write sends an encrypted frame. It releases the source first, so that only the caller waits for the peer.
 func (r *rail) write(b []byte, f *frame) error {
 	r.sending.Lock()
 	defer r.sending.Unlock()
 	b, err := r.pack(b, f)
 	f.release()
 	if err == nil {
-		defer r.clock(f, time.Now())
+		defer r.recordSendTime(f, time.Now())
 		_, err = r.conn.Write(b)
 	}
 	if err == nil {
-		r.heard()
+		r.markActive()
 	}
 	return err
 }
 
-// pack appends the sealed frame to b, which has room for it.
+// pack appends the encrypted frame to b, which has enough capacity.
 func (r *rail) pack(b []byte, f *frame) ([]byte, error) {
-	if f.lend != nil && f.reply == nil {
+	if f.withPayload != nil && f.reply == nil {
 		var err error
-		if f.borrow(nil, func(p []byte) {
+		if f.usePayload(nil, func(p []byte) {
 			f.pieces = [][]byte{p}
 			b, err = r.seal(b, f)
 		}) {
@@ -172,17 +170,17 @@ func (r *rail) pack(b []byte, f *frame) ([]byte, error) {
 		}
 	}
 	if f.reply == nil {
-		if f.header.kind == kindReturned {
-			f.header.position = r.count()
+		if f.header.kind == kindRefsFreed {
+			f.header.position = r.reportConsumed()
 		}
 		return r.seal(b, f)
 	}
 	text := f.reply.encode()
-	return r.seal(b, &frame{number: f.number, header: header{kind: kindReply, payload: uint32(len(text)), position: r.count()}, pieces: [][]byte{text}})
+	return r.seal(b, &frame{number: f.number, header: header{kind: kindReply, payload: uint32(len(text)), position: r.reportConsumed()}, pieces: [][]byte{text}})
 }
 
 func (r *rail) seal(b []byte, f *frame) ([]byte, error) {
-	b, err := r.out.seal(b, f.head(waySealed))
+	b, err := r.out.seal(b, f.head(modeSealed))
 	if err != nil || f.header.payload == 0 {
 		return b, err
 	}
@@ -196,24 +194,24 @@ func (r *rail) seal(b []byte, f *frame) ([]byte, error) {
 	return r.out.seal(b[:at], b[at:])
 }
 
-func (f *frame) head(way uint64) []byte {
+func (f *frame) head(mode uint64) []byte {
 	head := make([]byte, headBytes)
-	binary.LittleEndian.PutUint64(head, f.number|way)
+	binary.LittleEndian.PutUint64(head, f.number|mode)
 	f.header.put(head[numberBytes:])
 	return head
 }
 
-// sendDirect sends the payload from where it lies.
+// sendDirect sends the payload directly from its source buffers.
 func (r *rail) sendDirect(b []byte, f *frame) error {
 	write := r.writePieces
 	if r.clear {
 		write = r.writeClear
 	}
-	if f.lend == nil {
+	if f.withPayload == nil {
 		return write(b, f)
 	}
 	var err error
-	if f.borrow(r, func(p []byte) {
+	if f.usePayload(r, func(p []byte) {
 		f.pieces = [][]byte{p}
 		err = write(b, f)
 	}) {
@@ -223,12 +221,12 @@ func (r *rail) sendDirect(b []byte, f *frame) error {
 }
 
 func (r *rail) writeClear(b []byte, f *frame) error {
-	if r.summed {
+	if r.hasChecksums {
 		f.header.sum = f.sum()
 	}
 	r.sending.Lock()
 	defer r.sending.Unlock()
-	b, err := r.out.seal(b, f.head(wayDirect))
+	b, err := r.out.seal(b, f.head(modeDirect))
 	if err != nil {
 		return err
 	}
@@ -236,7 +234,7 @@ func (r *rail) writeClear(b []byte, f *frame) error {
 	if _, err := parts.WriteTo(r.conn); err != nil {
 		return err
 	}
-	r.heard()
+	r.markActive()
 	return nil
 }
 
@@ -246,17 +244,17 @@ func (r *rail) sendViaShm(b []byte, f *frame) error {
 	if err != nil {
 		return err
 	}
-	if f.lend == nil {
+	if f.withPayload == nil {
 		r.shm.fill(at, f.pieces...)
-	} else if !f.borrow(nil, func(p []byte) { r.shm.fill(at, p) }) {
-		r.shm.releaseSlot(at) // never waits, whatever the other end has said of the slot
+	} else if !f.usePayload(nil, func(p []byte) { r.shm.fill(at, p) }) {
+		r.shm.releaseSlot(at) // never blocks, even if the peer has released the slot too
 		return r.write(b, f)
 	}
 	f.release()
 	f.header.sum = uint64(r.shm.id)<<32 | uint64(at)
 	r.sending.Lock()
 	defer r.sending.Unlock()
-	if b, err = r.out.seal(b, f.head(wayShm)); err == nil {
+	if b, err = r.out.seal(b, f.head(modeShm)); err == nil {
 		_, err = r.conn.Write(b)
 	}
 	return err
@@ -268,19 +266,19 @@ func (r *rail) receive() (*arrival, error) {
 		if err != nil {
 			return nil, err
 		}
-		if ours, err := r.crossing.handleFrame(a); ours || err != nil {
+		if ours, err := r.rdma.handleFrame(a); ours || err != nil {
 			if err != nil {
 				return nil, err
 			}
 			continue
 		}
 		switch {
-		case a.header.kind == kindTaken:
+		case a.header.kind == kindSlotFreed:
 			if r.shm != nil {
 				r.shm.releaseSlot(uint32(a.header.transfer))
 			}
 			continue
-		case a.header.kind == kindReturned:
+		case a.header.kind == kindRefsFreed:
 			continue
 		case number > 0 && r.order == nil:
 			a.payload.free()
@@ -293,20 +291,20 @@ func (r *rail) receive() (*arrival, error) {
 			a.order = r.order
 		}
 		if a.header.kind == kindReply {
-			return r.replied(a)
+			return r.readReply(a)
 		}
 		return a, nil
 	}
 }
 
-// read reads the next frame, but for a payload that can wait.
+// read reads the next frame. It leaves a direct payload in the socket, for copyTo.
 func (r *rail) read() (a *arrival, number uint64, err error) {
 	var head [headBytes + sealBytes]byte
 	if _, err := io.ReadFull(r.reader, head[:]); err != nil {
 		return nil, 0, err
 	}
-	r.heard()
-	nonce, err := r.in.take()
+	r.markActive()
+	nonce, err := r.in.nextNonce()
 	if err != nil {
 		return nil, 0, err
 	}
@@ -315,39 +313,39 @@ func (r *rail) read() (a *arrival, number uint64, err error) {
 	}
 	number, raw := binary.LittleEndian.Uint64(head[:]), head[numberBytes:headBytes]
 	n := int(binary.LittleEndian.Uint32(raw[12:]))
-	a = &arrival{payload: empty{}}
-	way := number & wayBits
-	number &^= wayBits
-	most := uint32(ChunkBytes)
-	if way == wayShmRef {
-		most = maxShmRefBytes
+	a = &arrival{payload: emptyPayload{}}
+	mode := number & modeMask
+	number &^= modeMask
+	maxBytes := uint32(ChunkBytes)
+	if mode == modeShmRef {
+		maxBytes = maxShmRefBytes
 	}
-	if a.header, err = parseHeaderOf(raw, headerBytes+n, most); err != nil {
-		return nil, 0, err // nothing behind it can be found
+	if a.header, err = parseHeaderOf(raw, headerBytes+n, maxBytes); err != nil {
+		return nil, 0, err // the start of the next frame is unknown
 	}
-	if k := a.header.kind; k == kindReply || k == kindReturned {
+	if k := a.header.kind; k == kindReply || k == kindRefsFreed {
 		r.acknowledge(a.header.position)
 	}
 	switch {
-	case way == wayShm && a.header.kind != kindReply && r.peerMemory.isSameHost():
+	case mode == modeShm && a.header.kind != kindReply && r.peerMemory.isSameHost():
 		a.payload = &shmPayload{rail: r, id: uint32(a.header.sum >> 32), at: uint32(a.header.sum)}
-	case way == wayShm && a.header.kind != kindReply && r.crossing != nil:
-		a.payload, number = r.arrived(number)
-	case way == wayDirect && a.header.kind != kindReply && r.clear:
-		a.payload = &inClear{rail: r, left: n}
-	case way == wayDirect && a.header.kind != kindReply && r.pieced:
-		a.payload = &inPieces{rail: r, left: n}
-	case way == wayShmRef && a.header.kind != kindReply && r.sees:
+	case mode == modeShm && a.header.kind != kindReply && r.rdma != nil:
+		a.payload, number = r.newBouncePayload(number)
+	case mode == modeDirect && a.header.kind != kindReply && r.clear:
+		a.payload = &clearPayload{rail: r, left: n}
+	case mode == modeDirect && a.header.kind != kindReply && r.allowsPieces:
+		a.payload = &piecewisePayload{rail: r, left: n}
+	case mode == modeShmRef && a.header.kind != kindReply && r.acceptsRefs:
 		a.payload, err = r.readRef()
 		return a, number, err
-	case way != waySealed:
+	case mode != modeSealed:
 		return nil, 0, fmt.Errorf("payload that goes another way than agreed: %w", ErrUnexpectedFrame)
 	case n > 0:
-		s := &sealed{rail: r, buf: r.chunks.Get(n + sealBytes)}
+		s := &sealedPayload{rail: r, buf: r.chunks.Get(n + sealBytes)}
 		a.payload = s
 		if _, err = io.ReadFull(r.reader, *s.buf); err == nil {
-			r.heard()
-			s.nonce, err = r.in.take()
+			r.markActive()
+			s.nonce, err = r.in.nextNonce()
 		}
 		if err != nil {
 			s.free()
@@ -357,54 +355,54 @@ func (r *rail) read() (a *arrival, number uint64, err error) {
 	return a, number, nil
 }
 
-// replied reads the reply in a's payload.
-func (r *rail) replied(a *arrival) (*arrival, error) {
+// readReply reads the reply in a's payload.
+func (r *rail) readReply(a *arrival) (*arrival, error) {
 	if a.header.payload == 0 || a.header.payload > replyBytes+maxMessage {
 		return nil, fmt.Errorf("reply of %d bytes: %w", a.header.payload, ErrMalformed)
 	}
 	text := make([]byte, a.header.payload)
-	err := a.payload.land(&a.header, text)
+	err := a.payload.copyTo(&a.header, text)
 	a.payload.free()
 	if err != nil {
 		return nil, err
 	}
 	answer, err := parseReply(text)
-	return &arrival{reply: &answer, err: err, payload: empty{}, order: a.order}, nil
+	return &arrival{reply: &answer, err: err, payload: emptyPayload{}, order: a.order}, nil
 }
 
-// sealed is a payload that has come.
-type sealed struct {
+// sealedPayload is a payload that has been received but not decrypted.
+type sealedPayload struct {
 	rail  *rail
 	buf   *[]byte
 	nonce []byte
 }
 
-func (s *sealed) land(_ *header, dst []byte) error {
+func (s *sealedPayload) copyTo(_ *header, dst []byte) error {
 	return s.rail.in.open(dst, *s.buf, s.nonce)
 }
 
-func (s *sealed) interrupt() {} // it is here
+func (s *sealedPayload) interrupt() {} // copyTo never waits for the peer
 
-func (s *sealed) free() { s.rail.chunks.Put(s.buf) }
+func (s *sealedPayload) free() { s.rail.chunks.Put(s.buf) }
 
-// inClear is a payload that has not been read: it goes from the socket to where it belongs.
-type inClear struct {
+// clearPayload is an unencrypted payload that is still in the socket. It is read directly into its destination.
+type clearPayload struct {
 	rail *rail
 	left int
 }
 
-func (c *inClear) land(h *header, dst []byte) error {
-	c.left = 0 // or the connection is broken
+func (c *clearPayload) copyTo(h *header, dst []byte) error {
+	c.left = 0 // an incomplete read means a broken connection
 	if _, err := io.ReadFull(c.rail.reader, dst); err != nil {
 		return err
 	}
-	c.rail.heard()
-	if c.rail.summed && xxh3.Hash(dst) != h.sum {
+	c.rail.markActive()
+	if c.rail.hasChecksums && xxh3.Hash(dst) != h.sum {
 		return errPayload
 	}
 	return nil
 }
 
-func (c *inClear) interrupt() { c.rail.interrupt() }
+func (c *clearPayload) interrupt() { c.rail.interrupt() }
 
-func (c *inClear) free() { _, _ = c.rail.reader.Discard(c.left) } // the next read would fail too
+func (c *clearPayload) free() { _, _ = c.rail.reader.Discard(c.left) } // the next read would fail too

@@ -16,14 +16,14 @@ import (
 	"google.golang.org/grpc/peer"
 )
 
-// openingLimit is how long a connection may take from its handshake to its hello.
-const openingLimit = 5 * time.Second
+// helloTimeout is how long a connection may take from its handshake to its hello.
+const helloTimeout = 5 * time.Second
 
-// maxRails bounds what one node can make this side keep: each has a socket, a shared-memory buffer and two
-// goroutines. A node has a dozen, and for a moment those before its network changed.
+// maxRails limits the incoming rails of one node, each of which costs a socket, a shared-memory buffer and two
+// goroutines. A node has about a dozen, and briefly also its old ones after a network change.
 const maxRails = 256
 
-// What a session of rails is for stands in the offset of its hello.
+// The kinds of sessions on rails. A hello carries the kind in its offset field.
 const (
 	helloWrites uint64 = iota
 	helloReads
@@ -32,14 +32,14 @@ const (
 )
 
 // openRails opens all connections of a session. They end with ctx.
-func (h *Host) openRails(ctx context.Context, to target, hello header, alive func()) ([]stream, error) {
-	o := newOrder()
+func (h *Host) openRails(ctx context.Context, to target, hello header, onActivity func()) ([]stream, error) {
+	o := newSequencer()
 	n := h.cfg.Rails
 	streams, errs := make([]stream, n), make([]error, n)
 	var wg sync.WaitGroup
 	for i := range n {
 		wg.Go(func() {
-			r, err := h.openRail(ctx, to, o, hello, alive)
+			r, err := h.openRail(ctx, to, o, hello, onActivity)
 			if err == nil {
 				streams[i] = r
 			}
@@ -59,7 +59,7 @@ func (h *Host) openRails(ctx context.Context, to target, hello header, alive fun
 	return streams, nil
 }
 
-func (h *Host) openRail(ctx context.Context, to target, o *order, hello header, alive func()) (*rail, error) {
+func (h *Host) openRail(ctx context.Context, to target, o *sequencer, hello header, onActivity func()) (*rail, error) {
 	raw, err := h.dialContext(ctx, h.route(to))
 	if err != nil {
 		return nil, err
@@ -67,16 +67,16 @@ func (h *Host) openRail(ctx context.Context, to target, o *order, hello header, 
 	o.join(raw)
 	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
 	defer stop()
-	watchSocket(raw)
+	enableKeepalive(raw)
 	c, err := h.cfg.Secure(ctx, raw, to.node)
 	if err != nil {
 		return nil, errors.Join(err, raw.Close())
 	}
-	their, err := greeted(c)
+	their, err := readGreeting(c)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrNoRails, errors.Join(err, raw.Close()))
 	}
-	r := newRail(c, false, o, &h.chunks, alive)
+	r := newRail(c, false, o, &h.chunks, onActivity)
 	ours := h.greeting(to.node)
 	text := ours.encode()
 	err = r.send(&frame{header: header{kind: kindGreeting, payload: uint32(len(text))}, pieces: [][]byte{text}})
@@ -86,21 +86,21 @@ func (h *Host) openRail(ctx context.Context, to target, o *order, hello header, 
 	if err != nil {
 		return nil, errors.Join(err, raw.Close())
 	}
-	h.agree(r, to.node, ours, their)
+	h.negotiate(r, to.node, ours, their)
 	r.begin(hello.offset, false)
 	o.join(r)
 	return r, nil
 }
 
-// watchSocket has the kernel find out that a machine is gone while nothing is sent.
-func watchSocket(c net.Conn) {
+// enableKeepalive enables TCP keepalive, which detects a lost machine on an idle connection.
+func enableKeepalive(c net.Conn) {
 	if t, ok := c.(*net.TCPConn); ok {
 		_ = t.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: keepaliveTime, Interval: time.Second, Count: int(keepaliveTimeout / time.Second)})
 	}
 }
 
-// ServeRails takes connections of bulk frames from ln, whose Accept gives *tls.Conn with
-// the handshake done, until ln is closed or the Host.
+// ServeRails serves bulk connections until ln or the Host is closed. ln must return a *tls.Conn with a completed
+// handshake.
 func (h *Host) ServeRails(ln net.Listener) error {
 	stop := context.AfterFunc(h.ctx, func() { _ = ln.Close() })
 	defer stop()
@@ -118,7 +118,7 @@ func (h *Host) ServeRails(ln net.Listener) error {
 		}
 		h.mu.Lock()
 		if h.closed {
-			_ = t.NetConn().Close() // Close itself may wait for the peer
+			_ = t.NetConn().Close() // closing the TLS connection could wait for the peer
 		} else {
 			h.wg.Go(func() { h.serveRail(t) })
 		}
@@ -143,15 +143,15 @@ func (h *Host) serveRail(c *tls.Conn) {
 		return
 	}
 	defer h.countRail(p.Node, -1)
-	_ = raw.SetDeadline(time.Now().Add(openingLimit)) // an error would come again below
+	_ = raw.SetDeadline(time.Now().Add(helloTimeout)) // after an error, the write below fails too
 	ours := h.greeting(p.Node)
-	if greet(c, &ours) != nil {
+	if writeGreeting(c, &ours) != nil {
 		return
 	}
 	r := newRail(c, true, nil, &h.chunks, nil)
 	defer r.end()
-	watchSocket(r.conn)
-	a, err := h.opened(r, p.Node, ours)
+	enableKeepalive(r.conn)
+	a, err := h.readHello(r, p.Node, ours)
 	if err != nil {
 		h.log.Info("bulk connection refused", "node_id", string(p.Node), "error", err)
 		return
@@ -160,27 +160,27 @@ func (h *Host) serveRail(c *tls.Conn) {
 	r.begin(a.header.offset, true)
 	switch a.header.offset {
 	case helloReads:
-		h.giveOn(r, p, &a.header)
+		h.serveReadsOn(r, p, &a.header)
 		return
 	case helloProbe:
-		_ = pump(r, newProbed(r).accept) // who probes learns why
+		_ = receiveLoop(r, newProbeReceiver(r).accept) // the prober gets the error
 		return
 	case helloRaw:
-		_ = takeRaw(r)
+		_ = serveRaw(r)
 		return
 	}
-	k := &sink{host: h, peer: p, stream: r}
+	k := &writeReceiver{host: h, peer: p, stream: r}
 	defer k.close()
 	o, err := k.begin(&a.header, true)
 	if err != nil {
 		return
 	}
-	defer h.inOrder(r, o)()
+	defer h.joinSession(r, o)()
 	defer o.end()
-	_ = pump(r, k.accept) // the sender resumes
+	_ = receiveLoop(r, k.accept) // the sender resumes
 }
 
-// countRail counts a node's connections; false: one more is too many.
+// countRail adds n to a node's number of rails. It returns false if that would exceed maxRails.
 func (h *Host) countRail(node NodeID, n int) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -193,16 +193,16 @@ func (h *Host) countRail(node NodeID, n int) bool {
 	return true
 }
 
-// inOrder has r take its frames in the order of a session, which ends with the Host: who
-// waits for a turn does not learn that the connection is closed.
-func (h *Host) inOrder(r *rail, o *order) (stop func() bool) {
+// joinSession adds r to a session's sequencer. It ends the session with the Host, because a rail that waits for its turn
+// does not notice a closed connection.
+func (h *Host) joinSession(r *rail, o *sequencer) (stop func() bool) {
 	r.order = o
 	o.join(r)
 	return context.AfterFunc(h.ctx, o.end)
 }
 
-// opened takes the greeting and the hello of the other end.
-func (h *Host) opened(r *rail, peer NodeID, ours greeting) (*arrival, error) {
+// readHello reads the peer's greeting and hello, and returns the hello.
+func (h *Host) readHello(r *rail, peer NodeID, ours greeting) (*arrival, error) {
 	a, err := r.receive()
 	if err != nil {
 		return nil, err
@@ -212,7 +212,7 @@ func (h *Host) opened(r *rail, peer NodeID, ours greeting) (*arrival, error) {
 		return nil, fmt.Errorf("frame of kind %d: %w", a.header.kind, ErrUnexpectedFrame)
 	}
 	text := make([]byte, a.header.payload)
-	if err := a.payload.land(&a.header, text); err != nil {
+	if err := a.payload.copyTo(&a.header, text); err != nil {
 		return nil, err
 	}
 	their, err := parseGreeting(text)
@@ -226,31 +226,32 @@ func (h *Host) opened(r *rail, peer NodeID, ours greeting) (*arrival, error) {
 	if err != nil {
 		return nil, err
 	}
-	h.agree(r, peer, ours, their)
+	h.negotiate(r, peer, ours, their)
 	return hello, nil
 }
 
-// giveOn answers the READs of a session of which r is one rail.
-func (h *Host) giveOn(r *rail, p Peer, hello *header) {
-	g := h.joinGiver(p, hello)
+// serveReadsOn answers the READs of a session of which r is one rail.
+func (h *Host) serveReadsOn(r *rail, p Peer, hello *header) {
+	g := h.joinReadSession(p, hello)
 	if g == nil {
 		return
 	}
-	defer h.leaveGiver(g)
-	defer h.inOrder(r, g.order)()
+	defer h.leaveReadSession(g)
+	defer h.joinSession(r, g.order)()
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer g.end()
-	wg.Go(func() { g.give(r) })
-	_ = pump(r, g.accept) // the reader resumes
+	wg.Go(func() { g.sendChunks(r) })
+	_ = receiveLoop(r, g.accept) // the reader resumes
 }
 
-// joinGiver finds or makes what a session's rails share; nil if there is a newer session.
-func (h *Host) joinGiver(p Peer, hello *header) *giver {
+// joinReadSession returns the state that a session's rails share, and creates it if necessary. It returns nil if a newer
+// session exists.
+func (h *Host) joinReadSession(p Peer, hello *header) *readSession {
 	key := linkKey{p.Node, hello.key}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	g := h.givers[key]
+	g := h.readSessions[key]
 	switch {
 	case g != nil && hello.transfer < g.generation:
 		return nil
@@ -258,18 +259,18 @@ func (h *Host) joinGiver(p Peer, hello *header) *giver {
 		if g != nil {
 			g.order.end()
 		}
-		g = h.newGiver(p)
-		g.key, g.generation, g.order = key, hello.transfer, newOrder()
-		h.givers[key] = g
+		g = h.newReadSession(p)
+		g.key, g.generation, g.order = key, hello.transfer, newSequencer()
+		h.readSessions[key] = g
 	}
 	g.rails++
 	return g
 }
 
-func (h *Host) leaveGiver(g *giver) {
+func (h *Host) leaveReadSession(g *readSession) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if g.rails--; g.rails == 0 && h.givers[g.key] == g {
-		delete(h.givers, g.key)
+	if g.rails--; g.rails == 0 && h.readSessions[g.key] == g {
+		delete(h.readSessions, g.key)
 	}
 }

@@ -13,7 +13,7 @@ import (
 func TestPeerGoesWhileAFrameWaitsForItsTurn(t *testing.T) {
 	parallel(t)
 	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
-	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, transfer: 1}, nil)
+	r, err := a.openRail(t.Context(), target{addr, "b"}, newSequencer(), header{kind: kindHello, transfer: 1}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -80,7 +80,7 @@ func TestRailsThatSayNonsense(t *testing.T) {
 		}
 		c, err := a.cfg.Secure(t.Context(), raw, "b")
 		if err == nil {
-			_, err = greeted(c)
+			_, err = readGreeting(c)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -106,7 +106,7 @@ func TestRailsThatSayNonsense(t *testing.T) {
 		"no hello":      {header: frameFor(r, 1, 0, 10), pieces: [][]byte{pattern(10, 1)}},
 		"a long header": {header: header{kind: kindChunk, payload: 1 << 31, total: 1 << 31}},
 	} {
-		c := newRail(dial(), false, newOrder(), &a.chunks, nil)
+		c := newRail(dial(), false, newSequencer(), &a.chunks, nil)
 		if first.pieces != nil {
 			first.header.payload, first.header.flags = 10, flagFirst|flagLast
 		}
@@ -125,7 +125,7 @@ func TestRailsThatSayNonsense(t *testing.T) {
 		"hello":    {greeting, hello},
 		"probe":    {greeting, hello, {header: header{kind: kindProbe}}},
 	} {
-		c := newRail(dial(), false, newOrder(), &a.chunks, nil)
+		c := newRail(dial(), false, newSequencer(), &a.chunks, nil)
 		frames[len(frames)-1].number = 1
 		for i := range frames {
 			if err := c.send(&frames[i]); err != nil {
@@ -147,7 +147,7 @@ func TestCloseWhileAFrameWaitsForItsTurn(t *testing.T) {
 	}{"writes": {helloWrites, kindChunk}, "reads": {helloReads, kindRead}} {
 		t.Run(name, func(t *testing.T) {
 			a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
-			r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, transfer: 1, offset: c.session}, nil)
+			r, err := a.openRail(t.Context(), target{addr, "b"}, newSequencer(), header{kind: kindHello, transfer: 1, offset: c.session}, nil)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -174,7 +174,7 @@ func TestCloseWhileTooMuchIsAsked(t *testing.T) {
 	parallel(t)
 	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
 	region, _ := register(t, b, 32<<20, Readable())
-	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, transfer: 1, offset: helloReads}, nil)
+	r, err := a.openRail(t.Context(), target{addr, "b"}, newSequencer(), header{kind: kindHello, transfer: 1, offset: helloReads}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -188,9 +188,9 @@ func TestCloseWhileTooMuchIsAsked(t *testing.T) {
 	asked := func() (n int) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		for _, g := range b.givers {
+		for _, g := range b.readSessions {
 			g.mu.Lock()
-			n += len(g.asked)
+			n += len(g.pending)
 			g.mu.Unlock()
 		}
 		return n

@@ -10,13 +10,13 @@ import (
 	"net"
 )
 
-// Carrier is what moves the frames between two nodes.
+// Carrier is a mechanism that moves frames between two nodes.
 type Carrier string
 
-// The carriers. RawTCP moves no transfers: it is what a Probe of another is
-// compared with, the bytes of the probe alone on an authenticated connection.
+// The carriers. RawTCP carries no transfers. It is the baseline for probes, and sends only their bytes on an
+// authenticated connection.
 const (
-	Best        Carrier = "" // that the two nodes agree on
+	Best        Carrier = "" // the one that the two nodes negotiate
 	Shared      Carrier = "shared memory"
 	Encrypted   Carrier = "encrypted"
 	Unencrypted Carrier = "unencrypted"
@@ -25,12 +25,12 @@ const (
 	RawTCP      Carrier = "raw TCP"
 )
 
-// carrier is what a rail does with payloads.
+// carrier returns the carrier of the rail's payloads.
 func (r *rail) carrier() Carrier {
 	switch {
 	case r.shm != nil:
 		return Shared
-	case r.crossing.ready():
+	case r.rdma.isReady():
 		return RDMA
 	case r.clear:
 		return Unencrypted
@@ -38,39 +38,38 @@ func (r *rail) carrier() Carrier {
 	return Encrypted
 }
 
-// bareStream sends the payloads of a probe as they are, each behind its length, and gets
-// the number of bytes so far.
-type bareStream struct{ *rail }
+// rawProbeStream sends a probe's payloads with only a length prefix, and receives the running total of bytes.
+type rawProbeStream struct{ *rail }
 
-func (s bareStream) most(uint64) uint64 { return ChunkBytes }
+func (s rawProbeStream) maxPayload(uint64) uint64 { return ChunkBytes }
 
-func (s bareStream) send(f *frame) error {
+func (s rawProbeStream) send(f *frame) error {
 	parts := append(net.Buffers{binary.LittleEndian.AppendUint32(nil, f.header.payload)}, f.pieces...)
 	_, err := parts.WriteTo(s.conn)
 	return err
 }
 
-func (s bareStream) receive() (*arrival, error) {
+func (s rawProbeStream) receive() (*arrival, error) {
 	var taken [8]byte
 	_, err := io.ReadFull(s.conn, taken[:])
-	return &arrival{payload: empty{}, reply: &reply{kind: kindAck, position: binary.LittleEndian.Uint64(taken[:])}}, err
+	return &arrival{payload: emptyPayload{}, reply: &reply{kind: kindAck, position: binary.LittleEndian.Uint64(taken[:])}}, err
 }
 
-// openRaw opens one connection that leaves encryption behind.
+// openRaw opens one connection that is unencrypted after its handshake.
 func (h *Host) openRaw(ctx context.Context, to target) ([]stream, error) {
 	if h.cfg.Secure == nil {
 		return nil, ErrNoRails
 	}
-	r, err := h.openRail(ctx, to, newOrder(), header{kind: kindHello, offset: helloRaw}, nil)
+	r, err := h.openRail(ctx, to, newSequencer(), header{kind: kindHello, offset: helloRaw}, nil)
 	if err != nil {
 		return nil, err
 	}
 	context.AfterFunc(ctx, r.interrupt)
-	return []stream{bareStream{r}}, nil
+	return []stream{rawProbeStream{r}}, nil
 }
 
-// takeRaw is the other end of a bareStream. It reads what r has read ahead first.
-func takeRaw(r *rail) error {
+// serveRaw is the receiving end of a rawProbeStream. It starts with the bytes that r has buffered.
+func serveRaw(r *rail) error {
 	buf := make([]byte, ChunkBytes)
 	var taken uint64
 	for {

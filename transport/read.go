@@ -8,14 +8,11 @@ import (
 	"fmt"
 )
 
-// Read fills dst with the bytes of src from offset off on. It returns nil when
-// every byte is there, checked as its carrier does; a RefusedError when
-// the peer refused; ErrPeerUnreachable when no connection could be kept, or the
-// peer sent nothing for SilentFor and then for RedialFor; or the context's
-// error. dst may not be touched before Read returns, and after an error holds
-// anything. Of imm the epoch and the incarnation matter, where the region was
-// registered for one. Reads of one Host from one (address, node) are answered
-// in order; several may be under way.
+// Read fills dst from src, starting at offset off. It returns nil when all bytes have arrived and passed the
+// carrier's checks. The error is a RefusedError, an ErrPeerUnreachable or the context's error. A peer is also
+// unreachable if it sends nothing for SilentFor plus RedialFor. dst must not be used before Read returns, and is
+// undefined after an error. Only the epoch and the incarnation of imm matter, if the region is restricted to them. A
+// Host's reads from one address and node may be concurrent, and are answered in order.
 func (h *Host) Read(ctx context.Context, addr string, peer NodeID, src RemoteKey, off uint64, dst []byte, imm Immediate) error {
 	total := uint64(len(dst))
 	if total > MaxTransferBytes || off > src.Bytes || total > src.Bytes-off {
@@ -26,7 +23,7 @@ func (h *Host) Read(ctx context.Context, addr string, peer NodeID, src RemoteKey
 	}
 	t := newTransfer(src, off, imm)
 	t.dst, t.total = dst, total
-	if err := h.carry(ctx, target{addr, peer}, t); err != nil {
+	if err := h.runTransfer(ctx, target{addr, peer}, t); err != nil {
 		return fmt.Errorf("read %d bytes from node %s: %w", total, peer, err)
 	}
 	return nil

@@ -253,7 +253,7 @@ func TestReadFromDamagedLink(t *testing.T) {
 			if c.want == nil {
 				requireEqual(t, dst, buf)
 			}
-			if n := flips.Load(); n < min(c.flips, maxIntegrity+1) {
+			if n := flips.Load(); n < min(c.flips, maxDamageRetries+1) {
 				t.Errorf("%d flips", n)
 			}
 		})
@@ -546,9 +546,9 @@ func TestReadOfWhatWasNotAsked(t *testing.T) {
 		r.id, r.dst, r.total, r.begun, r.holds = 1, make([]byte, 4), 4, true, []*hold{{}}
 		l.pending, l.traffic = []*transfer{r}, &traffic{}
 		l.slots <- struct{}{}
-		for i := range maxIntegrity + 1 {
-			r.taken = r.got
-			if err := pump(grpcStream{&once{frame: frame}, nil}, l.accept); !errors.Is(err, errResume) {
+		for i := range maxDamageRetries + 1 {
+			r.issued = r.confirmed
+			if err := receiveLoop(grpcStream{&once{frame: frame}, nil}, l.accept); !errors.Is(err, errResume) {
 				t.Errorf("%s: try %d was taken: %v", name, i, err)
 			}
 		}

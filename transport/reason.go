@@ -9,14 +9,14 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Reason says for people why a call failed, without gRPC's words around it.
+// Reason returns why a call failed, for users, without the text that gRPC adds.
 func Reason(err error) string {
 	text := status.Convert(err).Message()
 	if _, inner, ok := strings.Cut(text, `desc = "transport: `); ok {
 		text = strings.TrimSuffix(inner, `"`)
 	}
 	text = strings.TrimPrefix(text, "Error while dialing: ")
-	for _, call := range []string{": connect: ", ": read: ", ": write: "} { // behind both ends' addresses
+	for _, call := range []string{": connect: ", ": read: ", ": write: "} { // these follow the addresses of both ends
 		if _, why, ok := strings.Cut(text, call); ok {
 			text = why
 		}

@@ -22,11 +22,11 @@ const (
 	methodRead  = "/" + serviceName + "/Read"
 	methodProbe = "/" + serviceName + "/Probe"
 
-	// outcomes is how many finished transfers a link remembers, so that a
+	// maxStoredReplies is how many finished transfers a link remembers, so that a
 	// replay is answered and not placed again. A sender has at most
 	// maxOutstanding unanswered ones.
-	outcomes       = 256
-	maxOutstanding = 128
+	maxStoredReplies = 256
+	maxOutstanding   = 128
 	// linksPerPeer bounds the state that one peer can make this side keep.
 	linksPerPeer = 16
 )
@@ -47,32 +47,32 @@ func (h *Host) RegisterService(s grpc.ServiceRegistrar) {
 
 // inbound is a transfer that has begun to arrive.
 type inbound struct {
-	header  header // of its first frame
-	region  *Region
-	got     uint64 // bytes that are placed, and all before them
-	taken   uint64 // got, and what is being placed
-	resumed uint64 // got at the beginning of this session
-	damaged bool   // until its sender resumes it
+	header    header // of its first frame
+	region    *Region
+	confirmed uint64 // length of the prefix that is in the region
+	accepted  uint64 // confirmed, plus the bytes being copied
+	resumed   uint64 // confirmed at the start of this session
+	damaged   bool   // until its sender resumes it
 }
 
-// inboundLink is what this side knows about one sender's link. It outlives the
-// sessions: a resumed one continues the open transfers.
+// inboundLink is the receiver's state for one link of a sender. It outlives sessions, so that a new session can
+// resume the open transfers.
 type inboundLink struct {
 	peer    Peer
 	id      [16]byte
 	traffic *traffic
 
 	mu         sync.Mutex
-	landed     sync.Cond  // a payload is placed
+	copied     sync.Cond  // signals that a payload has been copied
 	generation uint64     // of the newest session; older ones may place nothing
-	fresh      bool       // nothing was taken in this generation
-	order      *order     // of the newest session's rails; nil: it has a gRPC stream
+	fresh      bool       // no frame of this generation was accepted yet
+	order      *sequencer // of the newest session's rails; nil: it has a gRPC stream
 	last       uint64     // newest transfer begun
-	open       []*inbound // in order of id; all but the newest are taken completely
-	landings   landings[*inbound]
-	done       [outcomes]reply // answers to finished transfers, by id
-	streams    int             // guarded by the Host's mutex
-	used       uint64          // guarded by the Host's mutex
+	open       []*inbound // in order of id; all but the newest have all their chunks
+	copies     copyQueue[*inbound]
+	done       [maxStoredReplies]reply // answers to finished transfers, by id
+	streams    int                     // guarded by the Host's mutex
+	used       uint64                  // guarded by the Host's mutex
 }
 
 type linkKey struct {
@@ -80,7 +80,7 @@ type linkKey struct {
 	link [16]byte
 }
 
-// attach finds or makes the state of a link and counts the stream in.
+// attach returns the state of a link, which it creates if necessary, and counts one more stream.
 func (h *Host) attach(p Peer, id [16]byte) *inboundLink {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -88,8 +88,8 @@ func (h *Host) attach(p Peer, id [16]byte) *inboundLink {
 	l := h.inbound[key]
 	if l == nil {
 		h.evict(p.Node)
-		l = &inboundLink{peer: p, id: id, traffic: h.with(p.Node)}
-		l.landed.L = &l.mu
+		l = &inboundLink{peer: p, id: id, traffic: h.trafficOf(p.Node)}
+		l.copied.L = &l.mu
 		h.inbound[key] = l
 	}
 	h.linkClock++
@@ -104,8 +104,8 @@ func (h *Host) detach(l *inboundLink) {
 	l.streams--
 }
 
-// evict drops the peer's least recently used links without a stream while it
-// has too many: links of processes that have ended.
+// evict removes a peer's least recently used links without a stream while it has too many. They belong to processes
+// that have ended.
 func (h *Host) evict(node NodeID) {
 	for {
 		n := 0
@@ -126,7 +126,7 @@ func (h *Host) evict(node NodeID) {
 	}
 }
 
-// peerOf is the authenticated peer of a call.
+// peerOf returns the authenticated peer of a call.
 func (h *Host) peerOf(ctx context.Context) (Peer, error) {
 	node, role, err := h.cfg.PeerFrom(ctx)
 	if err != nil {
@@ -144,17 +144,16 @@ func (h *Host) serveWrite(s grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
-	k := &sink{host: h, peer: p, stream: grpcStream{s, &h.chunks}}
+	k := &writeReceiver{host: h, peer: p, stream: grpcStream{s, &h.chunks}}
 	defer k.close()
-	if err := pump(k.stream, k.accept); !errors.Is(err, io.EOF) {
+	if err := receiveLoop(k.stream, k.accept); !errors.Is(err, io.EOF) {
 		return err
 	}
 	return nil
 }
 
-// sink takes the frames of one stream of a sender's link. A frame that is refused is
-// answered and the stream goes on.
-type sink struct {
+// writeReceiver receives the frames of one stream of a sender's link. The stream continues after a refused frame.
+type writeReceiver struct {
 	host       *Host
 	peer       Peer
 	stream     stream
@@ -162,23 +161,23 @@ type sink struct {
 	generation uint64
 }
 
-func (k *sink) close() {
+func (k *writeReceiver) close() {
 	if k.link != nil {
 		k.host.detach(k.link)
 	}
 }
 
-// begin takes a session's hello; a session of rails has an order.
-func (k *sink) begin(hello *header, railed bool) (*order, error) {
+// begin handles a session's hello. It returns the sequencer if the session uses rails.
+func (k *writeReceiver) begin(hello *header, usesRails bool) (*sequencer, error) {
 	k.link, k.generation = k.host.attach(k.peer, hello.key), hello.transfer
-	o, ok := k.link.begin(k.generation, railed)
+	o, ok := k.link.begin(k.generation, usesRails)
 	if !ok {
 		return nil, errSuperseded
 	}
 	return o, nil
 }
 
-func (k *sink) accept(a *arrival) (func(payload) error, error) {
+func (k *writeReceiver) accept(a *arrival) (func(payload) error, error) {
 	hd := a.header
 	if a.err == nil && hd.kind == kindHello && k.link == nil {
 		_, err := k.begin(&hd, false)
@@ -191,22 +190,22 @@ func (k *sink) accept(a *arrival) (func(payload) error, error) {
 	case k.link == nil || hd.kind != kindChunk && hd.kind != kindAbort:
 		r = refusal(hd.transfer, 0, fmt.Errorf("frame of kind %d: %w", hd.kind, ErrUnexpectedFrame))
 	default:
-		var l *landing[*inbound]
+		var l *pendingCopy[*inbound]
 		var ok bool
 		if l, r, ok = k.host.receive(k.link, k.generation, &hd); !ok {
 			return nil, errSuperseded
 		}
 		if l != nil {
-			return func(p payload) error { return k.answer(k.link.settle(l, l.of.region.place(&hd, p))...) }, nil
+			return func(p payload) error { return k.sendReplies(k.link.finishCopy(l, l.transfer.region.place(&hd, p))...) }, nil
 		}
 	}
 	if r.kind == 0 {
 		return nil, nil
 	}
-	return func(payload) error { return k.answer(r) }, nil
+	return func(payload) error { return k.sendReplies(r) }, nil
 }
 
-func (k *sink) answer(replies ...reply) error {
+func (k *writeReceiver) sendReplies(replies ...reply) error {
 	for i := range replies {
 		if err := k.stream.send(&frame{reply: &replies[i]}); err != nil {
 			return err
@@ -219,13 +218,12 @@ func refusal(transfer, position uint64, err error) reply {
 	return reply{kind: kindRefusal, code: codeOf(err), transfer: transfer, position: position, message: err.Error()}
 }
 
-// begin makes a session the link's newest; a session of rails begins once for each. From
-// then on older ones place nothing, so bytes that still sit in a cut connection's
-// buffers cannot overwrite what the newer session placed.
-func (l *inboundLink) begin(generation uint64, railed bool) (*order, bool) {
+// begin makes a session the link's newest. It is called once per rail. Older sessions can then write nothing, so
+// bytes from a broken connection's buffers cannot overwrite newer ones.
+func (l *inboundLink) begin(generation uint64, usesRails bool) (*sequencer, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if generation < l.generation || generation == l.generation && (!railed || l.order == nil) {
+	if generation < l.generation || generation == l.generation && (!usesRails || l.order == nil) {
 		return nil, false
 	}
 	if generation > l.generation {
@@ -233,12 +231,12 @@ func (l *inboundLink) begin(generation uint64, railed bool) (*order, bool) {
 			l.order.end()
 		}
 		l.generation, l.order, l.fresh = generation, nil, true
-		if railed {
-			l.order = newOrder()
+		if usesRails {
+			l.order = newSequencer()
 		}
 	}
-	for l.fresh && len(l.landings) > 0 {
-		l.landed.Wait()
+	for l.fresh && len(l.copies) > 0 {
+		l.copied.Wait()
 	}
 	if l.generation != generation {
 		return nil, false
@@ -246,15 +244,15 @@ func (l *inboundLink) begin(generation uint64, railed bool) (*order, bool) {
 	if l.fresh {
 		l.fresh = false
 		for _, o := range l.open {
-			o.taken, o.resumed, o.damaged = o.got, o.got, false
+			o.accepted, o.resumed, o.damaged = o.confirmed, o.confirmed, false
 		}
 	}
 	return l.order, true
 }
 
-// receive handles a chunk or an abort; ok is false when the session has been superseded.
-// What it returns is to be placed; or answered, unless the reply is of kind 0.
-func (h *Host) receive(l *inboundLink, generation uint64, hd *header) (place *landing[*inbound], r reply, ok bool) {
+// receive handles a chunk or an abort. It returns either a copy to perform or a reply to send. A reply of kind 0 is
+// not sent. ok is false if the session has been superseded.
+func (h *Host) receive(l *inboundLink, generation uint64, hd *header) (place *pendingCopy[*inbound], r reply, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.generation != generation {
@@ -267,7 +265,7 @@ func (h *Host) receive(l *inboundLink, generation uint64, hd *header) (place *la
 	i := slices.IndexFunc(l.open, func(o *inbound) bool { return o.header.transfer == hd.transfer })
 	if i < 0 {
 		if hd.transfer <= l.last {
-			return nil, l.replayed(hd), true
+			return nil, l.answerReplay(hd), true
 		}
 		if hd.position != 0 {
 			return nil, reply{kind: kindRefusal, code: codeGap, transfer: hd.transfer, message: "transfer has no beginning here"}, true
@@ -277,16 +275,16 @@ func (h *Host) receive(l *inboundLink, generation uint64, hd *header) (place *la
 		}
 		i = len(l.open) - 1
 	}
-	place, r = l.chunk(l.open[i], hd)
+	place, r = l.acceptChunk(l.open[i], hd)
 	return place, r, true
 }
 
-// giveUp ends open transfers that are not taken completely: senders begin one only after
-// the one before was sent.
-func (l *inboundLink) giveUp() {
+// abortIncomplete aborts the open transfers that lack chunks, because a sender starts a transfer only after it has sent the
+// previous one.
+func (l *inboundLink) abortIncomplete() {
 	for _, o := range slices.Clone(l.open) {
-		if o.taken < o.header.total {
-			l.finish(refusal(o.header.transfer, o.got, ErrAborted))
+		if o.accepted < o.header.total {
+			l.finish(refusal(o.header.transfer, o.confirmed, ErrAborted))
 		}
 	}
 }
@@ -294,7 +292,7 @@ func (l *inboundLink) giveUp() {
 // abort ends the transfer, or makes sure that it never begins.
 func (l *inboundLink) abort(transfer uint64) {
 	if transfer > l.last {
-		l.giveUp()
+		l.abortIncomplete()
 		l.last = transfer
 	} else if !slices.ContainsFunc(l.open, func(o *inbound) bool { return o.header.transfer == transfer }) {
 		return
@@ -302,16 +300,16 @@ func (l *inboundLink) abort(transfer uint64) {
 	l.finish(refusal(transfer, 0, ErrAborted))
 }
 
-// finish remembers the answer to a transfer and closes it.
+// finish closes a transfer and records its reply.
 func (l *inboundLink) finish(r reply) reply {
-	l.done[r.transfer%outcomes] = r
+	l.done[r.transfer%maxStoredReplies] = r
 	l.open = slices.DeleteFunc(l.open, func(o *inbound) bool { return o.header.transfer == r.transfer })
 	return r
 }
 
-// replayed answers a chunk of a finished transfer without placing it.
-func (l *inboundLink) replayed(hd *header) reply {
-	if r := l.done[hd.transfer%outcomes]; r.kind != 0 && r.transfer == hd.transfer {
+// answerReplay answers a chunk of a finished transfer without placing it.
+func (l *inboundLink) answerReplay(hd *header) reply {
+	if r := l.done[hd.transfer%maxStoredReplies]; r.kind != 0 && r.transfer == hd.transfer {
 		return r
 	}
 	return refusal(hd.transfer, 0, fmt.Errorf("transfer %d ended long ago: %w", hd.transfer, ErrUnexpectedFrame))
@@ -322,7 +320,7 @@ func (h *Host) start(l *inboundLink, hd *header) (reply, bool) {
 	if slices.ContainsFunc(l.open, func(o *inbound) bool { return o.damaged }) {
 		return reply{kind: kindRefusal, code: codeGap, transfer: hd.transfer, message: "the transfer before is damaged"}, false
 	}
-	l.giveUp()
+	l.abortIncomplete()
 	l.last = hd.transfer
 	h.mu.Lock()
 	region := h.regions[hd.region]
@@ -334,10 +332,10 @@ func (h *Host) start(l *inboundLink, hd *header) (reply, bool) {
 		return l.finish(refusal(hd.transfer, 0, err)), false
 	}
 	generation := l.generation
-	for slices.ContainsFunc(l.landings, func(p *landing[*inbound]) bool {
-		return p.of.region == region && hd.offset < p.of.header.offset+p.end && p.of.header.offset+p.from < hd.offset+hd.total
+	for slices.ContainsFunc(l.copies, func(p *pendingCopy[*inbound]) bool {
+		return p.transfer.region == region && hd.offset < p.transfer.header.offset+p.end && p.transfer.header.offset+p.from < hd.offset+hd.total
 	}) {
-		l.landed.Wait() // what was sent before must not come on top
+		l.copied.Wait() // an earlier write must not overwrite this one
 	}
 	if l.generation != generation {
 		return reply{}, false
@@ -346,63 +344,63 @@ func (h *Host) start(l *inboundLink, hd *header) (reply, bool) {
 	return reply{}, true
 }
 
-// chunk takes the next bytes of an open transfer.
-func (l *inboundLink) chunk(o *inbound, hd *header) (*landing[*inbound], reply) {
+// acceptChunk accepts the next bytes of an open transfer.
+func (l *inboundLink) acceptChunk(o *inbound, hd *header) (*pendingCopy[*inbound], reply) {
 	if f := &o.header; hd.total != f.total {
-		return nil, l.finish(refusal(hd.transfer, o.got, fmt.Errorf("total of %d bytes after %d: %w", hd.total, f.total, ErrLength)))
+		return nil, l.finish(refusal(hd.transfer, o.confirmed, fmt.Errorf("total of %d bytes after %d: %w", hd.total, f.total, ErrLength)))
 	} else if hd.region != f.region || hd.key != f.key || hd.offset != f.offset || hd.imm != f.imm {
-		return nil, l.finish(refusal(hd.transfer, o.got, fmt.Errorf("transfer %d changed its destination: %w", hd.transfer, ErrUnexpectedFrame)))
+		return nil, l.finish(refusal(hd.transfer, o.confirmed, fmt.Errorf("transfer %d changed its destination: %w", hd.transfer, ErrUnexpectedFrame)))
 	}
 	end := hd.position + uint64(hd.payload)
 	switch {
-	case hd.position > o.taken:
-		return nil, reply{kind: kindRefusal, code: codeGap, transfer: hd.transfer, position: o.got, message: fmt.Sprintf("byte %d before byte %d", hd.position, o.taken)}
-	case end <= o.taken && hd.total != 0:
-		return nil, reply{kind: kindAck, transfer: hd.transfer, position: o.got}
-	case hd.position < o.resumed: // its frames had another length before, and the last answer was lost
-		return nil, reply{kind: kindRefusal, code: codeGap, transfer: hd.transfer, position: o.got, message: fmt.Sprintf("bytes from %d on are here up to %d", hd.position, o.got)}
-	case hd.position < o.taken:
-		return nil, l.finish(refusal(hd.transfer, o.got, fmt.Errorf("bytes %d to %d after %d: %w", hd.position, end, o.taken, ErrUnexpectedFrame)))
+	case hd.position > o.accepted:
+		return nil, reply{kind: kindRefusal, code: codeGap, transfer: hd.transfer, position: o.confirmed, message: fmt.Sprintf("byte %d before byte %d", hd.position, o.accepted)}
+	case end <= o.accepted && hd.total != 0:
+		return nil, reply{kind: kindAck, transfer: hd.transfer, position: o.confirmed}
+	case hd.position < o.resumed: // the frame size has changed, and the last acknowledgement was lost
+		return nil, reply{kind: kindRefusal, code: codeGap, transfer: hd.transfer, position: o.confirmed, message: fmt.Sprintf("bytes from %d on are here up to %d", hd.position, o.confirmed)}
+	case hd.position < o.accepted:
+		return nil, l.finish(refusal(hd.transfer, o.confirmed, fmt.Errorf("bytes %d to %d after %d: %w", hd.position, end, o.accepted, ErrUnexpectedFrame)))
 	}
-	o.taken = end
-	p := &landing[*inbound]{of: o, from: hd.position, end: end}
-	l.landings = append(l.landings, p)
+	o.accepted = end
+	p := &pendingCopy[*inbound]{transfer: o, from: hd.position, end: end}
+	l.copies = append(l.copies, p)
 	return p, reply{}
 }
 
-// settle counts what is placed, or notes why it is not, and gives the answers.
-func (l *inboundLink) settle(p *landing[*inbound], err error) (answers []reply) {
+// finishCopy records the result of a copy, and returns the replies that are due.
+func (l *inboundLink) finishCopy(p *pendingCopy[*inbound], err error) (answers []reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, p := range l.landings.settle(p, err) {
-		if r := l.count(p); r.kind != 0 {
+	for _, p := range l.copies.finish(p, err) {
+		if r := l.confirmCopy(p); r.kind != 0 {
 			answers = append(answers, r)
 		}
 	}
-	l.landed.Broadcast()
+	l.copied.Broadcast()
 	return answers
 }
 
-func (l *inboundLink) count(p *landing[*inbound]) reply {
-	o := p.of
+func (l *inboundLink) confirmCopy(p *pendingCopy[*inbound]) reply {
+	o := p.transfer
 	id := o.header.transfer
 	switch {
-	case !slices.Contains(l.open, o), p.from != o.got: // it was ended, or is damaged
+	case !slices.Contains(l.open, o), p.from != o.confirmed: // it was ended, or is damaged
 		return reply{}
 	case errors.Is(p.err, ErrChecksum):
-		o.taken, o.damaged = o.got, true
-		return refusal(id, o.got, p.err) // stays open, the sender resumes
+		o.accepted, o.damaged = o.confirmed, true
+		return refusal(id, o.confirmed, p.err) // stays open, the sender resumes
 	case p.err != nil:
-		return l.finish(refusal(id, o.got, p.err))
+		return l.finish(refusal(id, o.confirmed, p.err))
 	}
 	l.traffic.received.Add(p.end - p.from)
-	o.got, o.damaged = p.end, false
-	ack := reply{kind: kindAck, transfer: id, position: o.got}
-	if o.got < o.header.total {
+	o.confirmed, o.damaged = p.end, false
+	ack := reply{kind: kindAck, transfer: id, position: o.confirmed}
+	if o.confirmed < o.header.total {
 		return ack
 	}
 	if err := o.region.complete(l.peer, &o.header); err != nil {
-		return l.finish(refusal(id, o.got, err))
+		return l.finish(refusal(id, o.confirmed, err))
 	}
 	return l.finish(ack)
 }

@@ -183,7 +183,7 @@ func TestAbortAndGivenUpTransfers(t *testing.T) {
 	s.expect(encode(last(frameFor(r, 3, 10, 20)), ten), kindRefusal, codeAborted, 10)
 	s.send(encode(header{kind: kindAbort, transfer: 4}, nil)) // too late
 	s.expect(encode(last(frameFor(r, 4, 0, 10)), ten), kindAck, codeOK, 10)
-	s.expect(encode(last(frameFor(r, 4+outcomes, 0, 10)), ten), kindAck, codeOK, 10)
+	s.expect(encode(last(frameFor(r, 4+maxStoredReplies, 0, 10)), ten), kindAck, codeOK, 10)
 	s.expect(encode(last(frameFor(r, 4, 0, 10)), ten), kindRefusal, codeUnexpected, 0) // forgotten, never repeated
 	if c := next(t, b.Completions()); c.Length != 10 {
 		t.Fatalf("%+v", c)

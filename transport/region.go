@@ -14,13 +14,13 @@ import (
 	"time"
 )
 
-// Peer is who the other end of a connection is, by its certificate.
+// Peer is the identity in the certificate of a connection's other end.
 type Peer struct {
 	Node NodeID
 	Role string
 }
 
-// RemoteKey lets a peer write one region, or read it if that may be read. It travels in control messages.
+// RemoteKey lets a peer write one region, and read it if it is Readable. It is sent in control messages.
 type RemoteKey struct {
 	Region uint64
 	Key    [16]byte
@@ -32,21 +32,19 @@ type RegionInfo struct {
 	ID    uint64
 	Bytes uint64
 	Peer  NodeID // the only peer that may write or read; empty: any that has the key
-	Epoch uint64 // the only epoch that may, if Scoped
+	Epoch uint64 // the only epoch with access, if Scoped
 	// Scoped is true for a region registered with AtEpoch.
 	Scoped bool
-	// Incarnation is the only process that may; zero: any.
+	// Incarnation is the only process with access. Zero means any.
 	Incarnation [16]byte
 	// Readable is true for a region registered with Readable.
 	Readable bool
-	Tag      any // what WithTag gave
+	Tag      any // set by WithTag
 }
 
-// AcceptFunc is asked before the first byte of a transfer is placed: whether
-// this peer may write total bytes with this immediate now. Its error goes back
-// to the sender; return one of this package's sentinels, wrapped, so that the
-// sender can tell them apart. It runs on the connection's reader and must not
-// block. A transfer that resumes after a broken connection is not asked again.
+// AcceptFunc decides whether a peer may write total bytes with this immediate, before the first byte is placed. Its
+// error is sent to the sender, and should wrap one of this package's sentinels so that the sender can identify it. It
+// runs on the connection's reader and must not block. It is not called again for a resumed transfer.
 type AcceptFunc func(peer Peer, region RegionInfo, imm Immediate, total uint64) error
 
 // Region is registered memory. The bytes belong to the peers from Register
@@ -59,25 +57,25 @@ type Region struct {
 	key    [16]byte
 	accept AcceptFunc
 	whole  bool
-	queue  *Queue // nil: nobody asks for completions
+	queue  *Queue // nil after NoCompletions
 
-	// fence is held shared while a receive puts bytes into buf or a read takes some.
+	// fence is read-locked while a transfer copies into or out of buf.
 	fence  sync.RWMutex
 	buf    []byte
 	source io.ReaderAt // instead of buf: read when a peer reads, never written
-	sink   Sink        // instead of buf: takes what a peer writes, never read
-	area   *area       // that buf lies in; nil: it is other memory
+	sink   Sink        // instead of buf: receives a peer's writes, never read
+	area   *area       // contains buf; nil for other memory
 	areaAt uint64
 	closed bool
 
-	unseen   atomic.Int64  // completions in the queue
+	queued   atomic.Int64  // completions in the queue
 	received atomic.Uint64 // see Received
 
-	waits  sync.Mutex
-	onPeer []interrupter // what may wait for a peer with the fence held
+	waitersMu sync.Mutex
+	waiters   []interrupter // operations that may wait for a peer while they hold the fence
 }
 
-// RegionOption refines Register.
+// RegionOption is an option of Register.
 type RegionOption func(*Region)
 
 // ForPeer makes the key valid for one peer only.
@@ -97,8 +95,7 @@ func ForIncarnation(id [16]byte) RegionOption {
 // Readable lets a peer with the key READ the region too.
 func Readable() RegionOption { return func(r *Region) { r.info.Readable = true } }
 
-// Whole refuses writes that begin behind the region's first byte, where bytes of an earlier
-// write would stay in front of them.
+// Whole refuses writes at a nonzero offset, which would leave bytes of an earlier write in front of them.
 func Whole() RegionOption { return func(r *Region) { r.whole = true } }
 
 // SkipCompletions queues no completion for the writes that skip selects. skip must not block.
@@ -106,20 +103,20 @@ func SkipCompletions(skip func(Immediate) bool) RegionOption {
 	return func(r *Region) { r.skipsCompletion = skip }
 }
 
-// NoCompletions makes writes of the region complete for their senders alone.
+// NoCompletions queues no completions for the region. Senders still get acknowledgements.
 func NoCompletions() RegionOption { return func(r *Region) { r.queue = nil } }
 
 // OnQueue sends the region's completions to q instead of the Host's queue.
 func OnQueue(q *Queue) RegionOption { return func(r *Region) { r.queue = q } }
 
-// WithAccept asks f instead of Config.Accept.
+// WithAccept uses f instead of Config.Accept.
 func WithAccept(f AcceptFunc) RegionOption { return func(r *Region) { r.accept = f } }
 
-// WithTag puts a value of the caller's into RegionInfo.
+// WithTag sets RegionInfo.Tag.
 func WithTag(tag any) RegionOption { return func(r *Region) { r.info.Tag = tag } }
 
-// maxUnseen bounds what a peer can queue by writing nothing again and again.
-const maxUnseen = 1 << 16
+// maxQueuedCompletions limits a region's queued completions, which a peer could otherwise flood with empty writes.
+const maxQueuedCompletions = 1 << 16
 
 // Register makes buf writable, and with Readable readable, for peers that are given the region's key.
 func (h *Host) Register(buf []byte, opts ...RegionOption) (*Region, error) {
@@ -127,7 +124,7 @@ func (h *Host) Register(buf []byte, opts ...RegionOption) (*Region, error) {
 		return nil, fmt.Errorf("register a region of %d bytes: %w", len(buf), ErrOutOfRange)
 	}
 	r := &Region{buf: buf}
-	r.area, r.areaAt = h.cfg.Memory.of(buf)
+	r.area, r.areaAt = h.cfg.Memory.areaOf(buf)
 	return h.register(r, uint64(len(buf)), opts)
 }
 
@@ -160,7 +157,7 @@ func (h *Host) register(r *Region, n uint64, opts []RegionOption) (*Region, erro
 	return r, nil
 }
 
-// Key is what a peer needs to write or read the region.
+// Key returns the key with which a peer writes or reads the region.
 func (r *Region) Key() RemoteKey {
 	return RemoteKey{Region: r.info.ID, Key: r.key, Bytes: r.info.Bytes}
 }
@@ -171,7 +168,7 @@ func (r *Region) Info() RegionInfo { return r.info }
 // Received returns how many bytes peers have written so far, including those of unfinished transfers.
 func (r *Region) Received() uint64 { return r.received.Load() }
 
-// Completions is the channel of the region's queue; nil after NoCompletions.
+// Completions returns the channel of the region's queue, or nil after NoCompletions.
 func (r *Region) Completions() <-chan Completion {
 	if r.queue == nil {
 		return nil
@@ -179,10 +176,9 @@ func (r *Region) Completions() <-chan Completion {
 	return r.queue.out
 }
 
-// Deregister ends the peers' right to the memory. It is a fence: when it
-// returns no receive is copying into the buffer and no read out of it, none
-// will, and no further completion will be queued; transfers still under way are
-// answered with ErrUnknownRegion. It may be called more than once, and by Accept never.
+// Deregister revokes the peers' access to the memory. It is a fence: after it returns, no transfer copies into or out
+// of the buffer, and no further completion is queued. Transfers in progress fail with ErrUnknownRegion. It may be
+// called more than once, but never from an AcceptFunc.
 func (r *Region) Deregister() {
 	r.host.mu.Lock()
 	delete(r.host.regions, r.info.ID)
@@ -195,26 +191,26 @@ func (r *Region) Deregister() {
 	r.fence.Unlock()
 }
 
-// interrupt ends what waits for a peer with the fence held.
+// interrupt unblocks the operations that wait for a peer while they hold the fence.
 func (r *Region) interrupt() {
-	r.waits.Lock()
-	all := slices.Clone(r.onPeer) // they let go meanwhile
-	r.waits.Unlock()
+	r.waitersMu.Lock()
+	all := slices.Clone(r.waiters) // they remove themselves concurrently
+	r.waitersMu.Unlock()
 	for _, w := range all {
 		w.interrupt()
 	}
 }
 
-// mayWait notes what may wait for a peer until done is called.
-func (r *Region) mayWait(w interrupter) (done func()) {
-	r.waits.Lock()
-	defer r.waits.Unlock()
-	r.onPeer = append(r.onPeer, w)
+// addWaiter registers an operation that may wait for a peer, until done is called.
+func (r *Region) addWaiter(w interrupter) (done func()) {
+	r.waitersMu.Lock()
+	defer r.waitersMu.Unlock()
+	r.waiters = append(r.waiters, w)
 	return func() {
-		r.waits.Lock()
-		defer r.waits.Unlock()
-		i := slices.Index(r.onPeer, w)
-		r.onPeer = slices.Delete(r.onPeer, i, i+1)
+		r.waitersMu.Lock()
+		defer r.waitersMu.Unlock()
+		i := slices.Index(r.waiters, w)
+		r.waiters = slices.Delete(r.waiters, i, i+1)
 	}
 }
 
@@ -235,7 +231,7 @@ func (r *Region) admit(p Peer, h *header) error {
 	return r.accept(p, r.info, h.imm, h.total)
 }
 
-// check compares a frame with what the region is registered for.
+// check validates a frame's key, peer, epoch, incarnation and range.
 func (r *Region) check(p Peer, h *header) error {
 	if subtle.ConstantTimeCompare(r.key[:], h.key[:]) != 1 {
 		return fmt.Errorf("region %d: %w", r.info.ID, ErrWrongKey)
@@ -255,27 +251,27 @@ func (r *Region) check(p Peer, h *header) error {
 	return nil
 }
 
-// place puts a chunk's payload into the region and compares the checksum of
-// what was placed. It returns ErrUnknownRegion after Deregister.
+// place copies a chunk's payload into the region and verifies the checksum of the copy. It returns ErrUnknownRegion
+// after Deregister.
 func (r *Region) place(h *header, p payload) error {
 	r.fence.RLock()
 	defer r.fence.RUnlock()
 	if r.closed {
 		return fmt.Errorf("region %d was deregistered: %w", r.info.ID, ErrUnknownRegion)
 	}
-	defer r.mayWait(p)()
+	defer r.addWaiter(p)()
 	at := h.offset + h.position
-	land := func(dst []byte) error {
-		if err := p.land(h, dst); err != nil {
+	fill := func(dst []byte) error {
+		if err := p.copyTo(h, dst); err != nil {
 			return fmt.Errorf("bytes %d to %d of transfer %d: %w: %w", h.position, h.position+uint64(h.payload), h.transfer, err, ErrChecksum)
 		}
 		r.received.Add(uint64(h.payload))
 		return nil
 	}
 	if r.sink != nil {
-		return r.sink.Place(h.imm, at, int(h.payload), land)
+		return r.sink.Place(h.imm, at, int(h.payload), fill)
 	}
-	return land(r.buf[at : at+uint64(h.payload)])
+	return fill(r.buf[at : at+uint64(h.payload)])
 }
 
 // complete queues the completion unless the region is gone.
@@ -288,9 +284,9 @@ func (r *Region) complete(p Peer, h *header) error {
 	if r.queue == nil || r.skipsCompletion != nil && r.skipsCompletion(h.imm) {
 		return nil
 	}
-	if r.unseen.Add(1) > maxUnseen {
-		r.unseen.Add(-1)
-		return fmt.Errorf("region %d has %d completions that wait to be seen: %w", r.info.ID, maxUnseen, ErrRefused)
+	if r.queued.Add(1) > maxQueuedCompletions {
+		r.queued.Add(-1)
+		return fmt.Errorf("region %d has %d completions that wait to be seen: %w", r.info.ID, maxQueuedCompletions, ErrRefused)
 	}
 	r.queue.push(Completion{Region: r, Peer: p, Imm: h.imm, Offset: h.offset, Length: h.total})
 	return nil
@@ -304,9 +300,9 @@ func (r *Region) refBytes(st stream, n uint64) uint64 {
 	return st.refBytes(n)
 }
 
-// keep lets the bytes from at on stay as they are registered until release is called: a
-// peer looks at them.
-func (r *Region) keep(at uint64, by interrupter) (_ *area, areaAt uint64, release func()) {
+// pin keeps the region registered until release is called, while a peer reads it by reference. It returns the
+// location of offset at, or nil if the region is closed or not in an area.
+func (r *Region) pin(at uint64, by interrupter) (_ *area, areaAt uint64, release func()) {
 	if r.area == nil {
 		return nil, 0, nil
 	}
@@ -315,23 +311,23 @@ func (r *Region) keep(at uint64, by interrupter) (_ *area, areaAt uint64, releas
 		r.fence.RUnlock()
 		return nil, 0, nil
 	}
-	done := r.mayWait(by)
+	done := r.addWaiter(by)
 	return r.area, r.areaAt + at, func() {
 		done()
 		r.fence.RUnlock()
 	}
 }
 
-// lend gives the n bytes from at on to use, which may wait for a peer if by is given. It
-// returns ErrUnknownRegion after Deregister.
-func (r *Region) lend(at uint64, n int, by interrupter, use func([]byte)) error {
+// withBytes calls use with the n bytes at offset at. use may wait for a peer only if by is not nil. It returns
+// ErrUnknownRegion after Deregister.
+func (r *Region) withBytes(at uint64, n int, by interrupter, use func([]byte)) error {
 	r.fence.RLock()
 	defer r.fence.RUnlock()
 	if r.closed {
 		return fmt.Errorf("region %d was deregistered: %w", r.info.ID, ErrUnknownRegion)
 	}
 	if by != nil {
-		defer r.mayWait(by)()
+		defer r.addWaiter(by)()
 	}
 	if r.source == nil {
 		use(r.buf[at : at+uint64(n)])

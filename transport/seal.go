@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	sealBytes = 16 // that a message is longer for being sealed
-	// messagesPerKey bounds what one key encrypts to 2^40 bytes.
+	sealBytes = 16 // size of the authentication tag
+	// messagesPerKey limits the data under one key to 2^40 bytes.
 	messagesPerKey = 1 << 20
 )
 
@@ -24,7 +24,7 @@ type sealer struct {
 	session *tls.ConnectionState
 	label   string
 	aead    cipher.AEAD
-	count   uint64 // messages taken
+	count   uint64 // messages so far
 }
 
 func newSealer(session *tls.ConnectionState, server bool) sealer {
@@ -34,8 +34,8 @@ func newSealer(session *tls.ConnectionState, server bool) sealer {
 	return sealer{session: session, label: "EXPORTER-distorch-bulk-client"}
 }
 
-// take is the nonce of the next message.
-func (s *sealer) take() ([]byte, error) {
+// nextNonce returns the nonce of the next message, and derives a new key when one is due.
+func (s *sealer) nextNonce() ([]byte, error) {
 	if s.count%messagesPerKey == 0 {
 		key, err := s.session.ExportKeyingMaterial(s.label, binary.BigEndian.AppendUint64(nil, s.count/messagesPerKey), 16)
 		if err != nil {
@@ -57,14 +57,14 @@ func (s *sealer) take() ([]byte, error) {
 
 // seal appends the encrypted message to b.
 func (s *sealer) seal(b, message []byte) ([]byte, error) {
-	nonce, err := s.take()
+	nonce, err := s.nextNonce()
 	if err != nil {
 		return b, err
 	}
 	return s.aead.Seal(b, nonce, message, nil), nil
 }
 
-// open decrypts the newest message into dst, which is as long, or has room behind it.
+// open decrypts the latest message into dst, whose capacity must hold the plain text.
 func (s *sealer) open(dst, sealed, nonce []byte) error {
 	if _, err := s.aead.Open(dst[:0], nonce, sealed, nil); err != nil {
 		return errPayload

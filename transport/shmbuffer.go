@@ -18,7 +18,7 @@ import (
 const (
 	shmSlots       = 4
 	shmBufferBytes = shmSlots * railChunkBytes
-	shmFileBytes   = shmBufferBytes + 4<<10 // with the mark of its end
+	shmFileBytes   = shmBufferBytes + 4<<10 // includes the close mark
 )
 
 // shmPeer is how to get the shared-memory buffers of another process on this host: an abstract Unix socket, and
@@ -31,7 +31,7 @@ type shmBuffer struct {
 	free   chan uint32 // offsets of slots
 	gone   chan struct{}
 	once   sync.Once
-	remove func() // when nobody uses it any more
+	remove func() // call it when the buffer is no longer in use
 }
 
 func newShmBuffer(data []byte) *shmBuffer {
@@ -87,7 +87,7 @@ type peerMemory struct {
 	id    uint32
 	data  []byte
 	unmap func()
-	fail  func() // told when there is no way to the shared-memory buffer
+	fail  func() // called if the peer's memory cannot be mapped
 
 	areas map[uint32]mapping
 }
@@ -99,12 +99,12 @@ func (t *peerMemory) buffer(id uint32) ([]byte, error) {
 		return t.data, nil
 	}
 	t.unmapBuffer()
-	data, give, err := t.from.mapFile(id, shmBufferBytes)
+	data, unmap, err := t.from.mapFile(id, shmBufferBytes)
 	if err != nil {
 		t.fail()
 		return nil, err
 	}
-	t.id, t.data, t.unmap = id, data, give
+	t.id, t.data, t.unmap = id, data, unmap
 	return data, nil
 }
 
@@ -114,7 +114,7 @@ type mapping struct {
 	unmap func()
 }
 
-// area maps a file of the other end, or has it.
+// area returns one of the peer's areas, and maps it on first use.
 func (t *peerMemory) area(id uint32) ([]byte, error) {
 	if b, ok := t.areas[id]; ok {
 		return b.data, nil
@@ -122,14 +122,14 @@ func (t *peerMemory) area(id uint32) ([]byte, error) {
 	if len(t.areas) == maxMappedAreas {
 		t.unmapAreas()
 	}
-	data, give, err := t.from.mapFile(id, 0)
+	data, unmap, err := t.from.mapFile(id, 0)
 	if err != nil {
 		return nil, err
 	}
 	if t.areas == nil {
 		t.areas = map[uint32]mapping{}
 	}
-	t.areas[id] = mapping{data, give}
+	t.areas[id] = mapping{data, unmap}
 	return data, nil
 }
 
@@ -155,7 +155,7 @@ type shmPayload struct {
 	done bool
 }
 
-func (p *shmPayload) land(_ *header, dst []byte) error {
+func (p *shmPayload) copyTo(_ *header, dst []byte) error {
 	data, err := p.rail.peerMemory.buffer(p.id)
 	if err != nil {
 		return err
@@ -167,12 +167,12 @@ func (p *shmPayload) land(_ *header, dst []byte) error {
 	return nil
 }
 
-func (p *shmPayload) interrupt() {} // it is here
+func (p *shmPayload) interrupt() {} // copyTo never waits for the peer
 
 // free tells the sender that the slot is free. If that fails, the rail has closed, and its buffer with it.
 func (p *shmPayload) free() {
 	if !p.done {
 		p.done = true
-		_ = p.rail.send(&frame{header: header{kind: kindTaken, transfer: uint64(p.at)}})
+		_ = p.rail.send(&frame{header: header{kind: kindSlotFreed, transfer: uint64(p.at)}})
 	}
 }

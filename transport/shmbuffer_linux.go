@@ -23,15 +23,15 @@ import (
 )
 
 const (
-	// lendingLimit is how long giving a shared-memory buffer may take.
-	lendingLimit = 2 * time.Second
-	// maxBorrowers is how many may ask for one at a time.
-	maxBorrowers = 64
+	// shmRequestTimeout limits one request for a shared-memory buffer.
+	shmRequestTimeout = 2 * time.Second
+	// maxShmClients limits the concurrent requests.
+	maxShmClients = 64
 )
 
-// place is the same for processes that can share memory: those of one boot of one
-// machine, in one network namespace; zero if that cannot be told.
-func place() (id [16]byte) {
+// localShmDomain returns an id that is equal for processes that can share memory: those in one network namespace during one
+// boot of a machine. It returns zero if that is unknown.
+func localShmDomain() (id [16]byte) {
 	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	if err != nil {
 		return id
@@ -47,39 +47,39 @@ func place() (id [16]byte) {
 // shmServer passes each shared-memory buffer of a Host to the peer that it is meant for.
 type shmServer struct {
 	socket   [16]byte
-	secret   [32]byte // the peers' tokens come from it
+	secret   [32]byte // derives the peers' tokens
 	listener *net.UnixListener
 
 	mu      sync.Mutex
 	lastID  uint32
-	shelves map[uint32]lent // and areas that are passed by reference
-	shown   map[view]uint32
+	files   map[uint32]sharedFile // buffers, and areas that are passed by reference
+	areaIDs map[sharedArea]uint32
 }
 
-// view is an area as one peer sees it.
-type view struct {
+// sharedArea identifies an area that is shared with one peer.
+type sharedArea struct {
 	area *area
 	peer NodeID
 }
 
-type lent struct {
+type sharedFile struct {
 	token [16]byte // of the peer that may have it
 	fd    int
 }
 
-// to is what a peer must know to get its shared-memory buffers.
-func (l *shmServer) to(peer NodeID) shmPeer {
+// accessFor returns the socket and the token with which a peer requests its buffers.
+func (l *shmServer) accessFor(peer NodeID) shmPeer {
 	mac := hmac.New(sha256.New, l.secret[:])
 	mac.Write([]byte(peer))
 	return shmPeer{socket: l.socket, token: [16]byte(mac.Sum(nil))}
 }
 
-func abstract(socket [16]byte) *net.UnixAddr {
+func abstractAddress(socket [16]byte) *net.UnixAddr {
 	return &net.UnixAddr{Net: "unix", Name: "@distorch-" + hex.EncodeToString(socket[:])}
 }
 
 func newShmServer() (*shmServer, error) {
-	l := &shmServer{shelves: map[uint32]lent{}, shown: map[view]uint32{}}
+	l := &shmServer{files: map[uint32]sharedFile{}, areaIDs: map[sharedArea]uint32{}}
 	if _, err := rand.Read(l.socket[:]); err != nil {
 		return nil, err
 	}
@@ -87,7 +87,7 @@ func newShmServer() (*shmServer, error) {
 		return nil, err
 	}
 	var err error
-	l.listener, err = net.ListenUnix("unix", abstract(l.socket))
+	l.listener, err = net.ListenUnix("unix", abstractAddress(l.socket))
 	return l, err
 }
 
@@ -98,19 +98,18 @@ type shmClient struct {
 }
 
 func (b *shmClient) end() {
-	_ = b.conn.Close() // or it was closed before
+	_ = b.conn.Close() // fails only if it is already closed
 	<-b.served
 }
 
-// run answers until ctx ends. Every process of the machine can call, and ours say at once
-// what they want: where too many call, the oldest makes room, so nobody waits for one that
-// is silent.
+// run serves requests until ctx ends. Any local process can connect, but real peers send their request at once. At
+// the limit the oldest connection is therefore closed, so that an idle client blocks no other.
 func (l *shmServer) run(ctx context.Context) {
 	stop := context.AfterFunc(ctx, func() { _ = l.listener.Close() })
 	defer stop()
-	var borrowers []*shmClient // oldest first
+	var clients []*shmClient // oldest first
 	defer func() {
-		for _, b := range borrowers {
+		for _, b := range clients {
 			b.end()
 		}
 	}()
@@ -119,22 +118,22 @@ func (l *shmServer) run(ctx context.Context) {
 		if err != nil {
 			return
 		}
-		if len(borrowers) == maxBorrowers {
-			borrowers[0].end()
-			borrowers = borrowers[1:]
+		if len(clients) == maxShmClients {
+			clients[0].end()
+			clients = clients[1:]
 		}
 		b := &shmClient{conn: c, served: make(chan struct{})}
-		borrowers = append(borrowers, b)
+		clients = append(clients, b)
 		go func() {
 			defer close(b.served)
-			_ = l.lend(c) // who asked learns that there is nothing
+			_ = l.sendFile(c) // the client sees the closed connection
 			_ = c.Close()
 		}()
 	}
 }
 
-func (l *shmServer) lend(c *net.UnixConn) error {
-	if err := c.SetDeadline(time.Now().Add(lendingLimit)); err != nil {
+func (l *shmServer) sendFile(c *net.UnixConn) error {
+	if err := c.SetDeadline(time.Now().Add(shmRequestTimeout)); err != nil {
 		return err
 	}
 	var ask [20]byte
@@ -143,7 +142,7 @@ func (l *shmServer) lend(c *net.UnixConn) error {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	s, ok := l.shelves[binary.LittleEndian.Uint32(ask[16:])]
+	s, ok := l.files[binary.LittleEndian.Uint32(ask[16:])]
 	if !ok {
 		return ErrUnknownRegion
 	}
@@ -176,10 +175,10 @@ func (l *shmServer) newBuffer(peer NodeID) (*shmBuffer, error) {
 	defer l.mu.Unlock()
 	l.lastID++
 	s.id = l.lastID
-	l.shelves[s.id] = lent{token: l.to(peer).token, fd: fd}
+	l.files[s.id] = sharedFile{token: l.accessFor(peer).token, fd: fd}
 	s.remove = func() {
 		l.mu.Lock()
-		delete(l.shelves, s.id)
+		delete(l.files, s.id)
 		l.mu.Unlock()
 		_ = unix.Close(fd)
 		_ = unix.Munmap(data)
@@ -191,25 +190,25 @@ func (l *shmServer) newBuffer(peer NodeID) (*shmBuffer, error) {
 func (l *shmServer) shareArea(a *area, peer NodeID) uint32 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	v := view{a, peer}
-	if id, ok := l.shown[v]; ok {
+	v := sharedArea{a, peer}
+	if id, ok := l.areaIDs[v]; ok {
 		return id
 	}
 	l.lastID++
 	id := l.lastID
-	l.shown[v], l.shelves[id] = id, lent{token: l.to(peer).token, fd: a.fd}
+	l.areaIDs[v], l.files[id] = id, sharedFile{token: l.accessFor(peer).token, fd: a.fd}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.gone = append(a.gone, func() {
+	a.onFree = append(a.onFree, func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		delete(l.shown, v)
-		delete(l.shelves, id)
+		delete(l.areaIDs, v)
+		delete(l.files, id)
 	})
 	return id
 }
 
-// memoryBytes is all memory of the machine, with what it swaps to.
+// memoryBytes returns the machine's RAM plus swap.
 func memoryBytes() int64 {
 	var all unix.Sysinfo_t
 	if unix.Sysinfo(&all) != nil {
@@ -218,14 +217,14 @@ func memoryBytes() int64 {
 	return int64((all.Totalram + all.Totalswap) * uint64(all.Unit))
 }
 
-// mapFile maps a peer's shared-memory buffer or area, which must have at least so many bytes.
-func (n shmPeer) mapFile(id uint32, least int64) (data []byte, give func(), err error) {
-	c, err := net.DialUnix("unix", nil, abstract(n.socket))
+// mapFile maps a peer's shared-memory buffer or area, which must have at least the given number of bytes.
+func (n shmPeer) mapFile(id uint32, minBytes int64) (data []byte, unmap func(), err error) {
+	c, err := net.DialUnix("unix", nil, abstractAddress(n.socket))
 	if err != nil {
 		return nil, nil, fmt.Errorf("ask for shared memory: %w", err)
 	}
 	defer c.Close()
-	if err := c.SetDeadline(time.Now().Add(lendingLimit)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(shmRequestTimeout)); err != nil {
 		return nil, nil, err
 	}
 	if _, err := c.Write(binary.LittleEndian.AppendUint32(n.token[:len(n.token):len(n.token)], id)); err != nil {
@@ -247,16 +246,16 @@ func (n shmPeer) mapFile(id uint32, least int64) (data []byte, give func(), err 
 	if err != nil || len(fds) != 1 {
 		return nil, nil, fmt.Errorf("neighbour gave no shared memory: %w", errors.Join(err, ErrRefused))
 	}
-	// Without this seal the neighbour could cut the memory under who reads it.
+	// Without this seal, the peer could truncate the file while it is being read.
 	if seals, err := unix.FcntlInt(uintptr(fds[0]), unix.F_GET_SEALS, 0); err != nil || seals&unix.F_SEAL_SHRINK == 0 {
 		return nil, nil, fmt.Errorf("neighbour's shared memory is not sealed: %w", errors.Join(err, ErrRefused))
 	}
-	// Whoever reads behind the end of a file ends with the process.
+	// A read beyond the end of a mapped file kills the process.
 	var file unix.Stat_t
-	if err := unix.Fstat(fds[0], &file); err != nil || file.Size < least || file.Size == 0 {
-		return nil, nil, fmt.Errorf("neighbour's shared memory has %d bytes, not %d: %w", file.Size, least, errors.Join(err, ErrRefused))
+	if err := unix.Fstat(fds[0], &file); err != nil || file.Size < minBytes || file.Size == 0 {
+		return nil, nil, fmt.Errorf("neighbour's shared memory has %d bytes, not %d: %w", file.Size, minBytes, errors.Join(err, ErrRefused))
 	}
-	// Nor may it take all addresses, or be of a pool that has nothing left when it is read.
+	// The file must not exhaust the address space, or come from a pool that may have no pages left when it is read.
 	var on unix.Statfs_t
 	if err := unix.Fstatfs(fds[0], &on); err != nil || on.Type != unix.TMPFS_MAGIC || file.Size > memoryBytes() {
 		return nil, nil, fmt.Errorf("neighbour's shared memory of %d bytes is none that this machine has: %w", file.Size, errors.Join(err, ErrRefused))

@@ -47,14 +47,14 @@ func TestShelfThatIsTooShort(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.mu.Lock()
-	l.shelves[s.id+1] = lent{token: l.to("b").token, fd: short}
+	l.files[s.id+1] = sharedFile{token: l.accessFor("b").token, fd: short}
 	l.mu.Unlock()
-	if _, give, err := l.to("b").mapFile(s.id, shmBufferBytes); err != nil {
+	if _, give, err := l.accessFor("b").mapFile(s.id, shmBufferBytes); err != nil {
 		t.Error(err)
 	} else {
 		give()
 	}
-	if _, _, err := l.to("b").mapFile(s.id+1, shmBufferBytes); !errors.Is(err, ErrRefused) {
+	if _, _, err := l.accessFor("b").mapFile(s.id+1, shmBufferBytes); !errors.Is(err, ErrRefused) {
 		t.Errorf("got %v", err)
 	}
 }
@@ -69,7 +69,7 @@ func TestShelfIsForOnePeer(t *testing.T) {
 		}
 		defer s.remove()
 		for _, peer := range []NodeID{"b", "c"} {
-			_, give, err := l.to(peer).mapFile(s.id, shmBufferBytes)
+			_, give, err := l.accessFor(peer).mapFile(s.id, shmBufferBytes)
 			if (err == nil) != (peer == owner) {
 				t.Errorf("shelf of %s for %s: %v", owner, peer, err)
 			}
@@ -89,14 +89,14 @@ func TestSilentBorrowers(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.remove()
-	for range maxBorrowers + 3 {
-		c, err := net.DialUnix("unix", nil, abstract(l.socket))
+	for range maxShmClients + 3 {
+		c, err := net.DialUnix("unix", nil, abstractAddress(l.socket))
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer c.Close()
 	}
-	_, give, err := l.to("b").mapFile(s.id, shmBufferBytes)
+	_, give, err := l.accessFor("b").mapFile(s.id, shmBufferBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -108,12 +108,12 @@ func TestSlotThatIsFreeTwice(t *testing.T) {
 	parallel(t)
 	f := &fixture{t: t, ca: newTestCA(t), rails: true, near: true}
 	a, _, addr := f.pair(nil, nil)
-	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)
+	r, err := a.openRail(t.Context(), target{addr, "b"}, newSequencer(), header{kind: kindHello, offset: helloProbe}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer r.end()
-	err = r.send(&frame{header: header{kind: kindChunk, payload: 10, total: 10}, lend: func(interrupter, func([]byte)) error {
+	err = r.send(&frame{header: header{kind: kindChunk, payload: 10, total: 10}, withPayload: func(interrupter, func([]byte)) error {
 		for at := uint32(0); at < shmBufferBytes; at += railChunkBytes {
 			r.shm.releaseSlot(at)
 		}
@@ -163,10 +163,10 @@ func TestShelvesGoBack(t *testing.T) {
 			if _, unreachable := errors.AsType[ErrPeerUnreachable](err); unreachable != (c.edit != nil) {
 				t.Fatal(err)
 			}
-			l := a.lends()
+			l := a.ensureShmServer()
 			l.mu.Lock()
 			defer l.mu.Unlock()
-			if n := len(l.shelves); n > 0 {
+			if n := len(l.files); n > 0 {
 				t.Errorf("%d shelves are left", n)
 			}
 		})
@@ -190,9 +190,9 @@ func TestSharedMemoryAgain(t *testing.T) {
 	})
 	r, _ := register(t, b, 10)
 	setBackoff := func(d time.Duration) {
-		b.far.mu.Lock()
-		defer b.far.mu.Unlock()
-		b.far.of = map[NodeID]peerBackoff{"a": {until: time.Now().Add(d)}}
+		b.shmBackoffs.mu.Lock()
+		defer b.shmBackoffs.mu.Unlock()
+		b.shmBackoffs.byPeer = map[NodeID]peerBackoff{"a": {until: time.Now().Add(d)}}
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -200,10 +200,10 @@ func TestSharedMemoryAgain(t *testing.T) {
 		if err := a.WriteImm(ctx, addr, "b", r.Key(), 0, [][]byte{{1}}, Immediate{}); err != nil {
 			t.Fatal("waiting for shared memory:", err)
 		}
-		l := a.lends()
+		l := a.ensureShmServer()
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		return len(l.shelves)
+		return len(l.files)
 	}
 	setBackoff(backoff)
 	if n := buffersAfterWrite(); n > 0 {
@@ -221,11 +221,11 @@ func TestSharedMemoryAgain(t *testing.T) {
 func TestBackoffEndsDuringHandshake(t *testing.T) {
 	parallel(t)
 	a, b, _ := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true}).pair(nil, nil)
-	b.far.recordFailure("a")
+	b.shmBackoffs.recordFailure("a")
 	ours := b.greeting("a")
-	clear(b.far.of)
+	clear(b.shmBackoffs.byPeer)
 	var r rail
-	if b.agree(&r, "a", ours, a.greeting("b")); r.shm != nil || r.renewDelay <= 0 {
+	if b.negotiate(&r, "a", ours, a.greeting("b")); r.shm != nil || r.renewDelay <= 0 {
 		t.Errorf("the rail has the buffer %v and is renewed after %v, want no buffer and a renewal", r.shm, r.renewDelay)
 	}
 }
@@ -245,8 +245,8 @@ func TestSharedMemoryThatIsTooLong(t *testing.T) {
 	if _, err := unix.FcntlInt(uintptr(long), unix.F_ADD_SEALS, unix.F_SEAL_SHRINK); err != nil {
 		t.Fatal(err)
 	}
-	l.shelves[1] = lent{token: l.to("b").token, fd: long}
-	if _, _, err := l.to("b").mapFile(1, 0); !errors.Is(err, ErrRefused) {
+	l.files[1] = sharedFile{token: l.accessFor("b").token, fd: long}
+	if _, _, err := l.accessFor("b").mapFile(1, 0); !errors.Is(err, ErrRefused) {
 		t.Errorf("got %v", err)
 	}
 }

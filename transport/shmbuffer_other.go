@@ -10,8 +10,8 @@ import (
 	"errors"
 )
 
-// place is zero: processes of one host use the network here.
-func place() (id [16]byte) { return id }
+// localShmDomain returns zero, because processes on this system share no memory and use the network.
+func localShmDomain() (id [16]byte) { return id }
 
 var errNoSharedMemory = errors.New("processes share no memory on this system")
 
@@ -22,7 +22,7 @@ func newShmServer() (*shmServer, error) { return nil, errNoSharedMemory }
 
 func (*shmServer) run(context.Context) {}
 
-func (*shmServer) to(NodeID) shmPeer { return shmPeer{} }
+func (*shmServer) accessFor(NodeID) shmPeer { return shmPeer{} }
 
 // shareArea lets a peer map an area until the area is freed.
 func (*shmServer) shareArea(*area, NodeID) uint32 { return 0 }
@@ -31,5 +31,5 @@ func (*shmServer) shareArea(*area, NodeID) uint32 { return 0 }
 // the only writable one.
 func (*shmServer) newBuffer(NodeID) (*shmBuffer, error) { return nil, errNoSharedMemory }
 
-// mapFile maps a peer's shared-memory buffer or area, which must have at least so many bytes.
+// mapFile maps a peer's shared-memory buffer or area, which must have at least the given number of bytes.
 func (shmPeer) mapFile(uint32, int64) ([]byte, func(), error) { return nil, nil, errNoSharedMemory }

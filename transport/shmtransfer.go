@@ -20,15 +20,15 @@ import (
 const (
 	maxShmRefBytes = 8 << 20        // of one frame, at most
 	minShmRefBytes = 64 << 10       // below it a shared-memory buffer is as fast
-	shmRefBytes    = 16             // behind the frame's head, sealed
+	shmRefBytes    = 16             // encrypted, after the frame's head
 	maxMappedAreas = 1 << 10        // files of the other end that a rail keeps mapped
-	endedAt        = shmBufferBytes // of the mark in a shared-memory buffer
+	endedAt        = shmBufferBytes // offset of the close mark in a shared-memory buffer
 )
 
 // shmRef locates a payload in the sender's shared memory.
 type shmRef struct {
-	area   uint32 // as the sender's shmServer counts them
-	buffer uint32 // that says whether it counts
+	area   uint32 // id in the sender's shmServer
+	buffer uint32 // id of the buffer whose close mark invalidates the reference
 	at     uint64 // in the area
 }
 
@@ -44,17 +44,17 @@ func parseShmRef(b []byte) shmRef {
 
 // shmRefs tracks the references that a rail has sent, and counts those that it has received.
 type shmRefs struct {
-	memory    *Memory            // nil: nothing is passed by reference
-	shareArea func(*area) uint32 // lets the peer look at it
-	sees      bool               // the other end may show
+	memory      *Memory            // nil: nothing is passed by reference
+	shareArea   func(*area) uint32 // lets the peer map an area
+	acceptsRefs bool               // the peer may send references
 
-	mu    sync.Mutex
-	ended bool
-	kept  []func() // let go of what is passed by reference, oldest first
-	back  uint64   // how many are let go
+	mu       sync.Mutex
+	ended    bool
+	releases []func() // release the referenced payloads, oldest first
+	released uint64   // number of payloads released so far
 
-	seen atomic.Uint64 // payloads of the other end that this one has done with
-	told uint64        // what the other end knows of that; guarded by the rail's sending
+	consumed atomic.Uint64 // number of the peer's references that this end has finished reading
+	reported uint64        // the last such number sent to the peer; guarded by rail.sending
 }
 
 // refBytes returns how many of n bytes in one area a frame passes by reference, or 0 if they are copied.
@@ -73,7 +73,7 @@ func (s *shmRefs) add(release func()) error {
 		release()
 		return net.ErrClosed
 	}
-	s.kept = append(s.kept, release)
+	s.releases = append(s.releases, release)
 	return nil
 }
 
@@ -81,9 +81,9 @@ func (s *shmRefs) add(release func()) error {
 func (s *shmRefs) acknowledge(n uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for ; s.back < n && len(s.kept) > 0; s.back++ {
-		s.kept[0]()
-		s.kept = s.kept[1:]
+	for ; s.released < n && len(s.releases) > 0; s.released++ {
+		s.releases[0]()
+		s.releases = s.releases[1:]
 	}
 }
 
@@ -92,10 +92,10 @@ func (s *shmRefs) end() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.ended = true
-	for _, release := range s.kept {
+	for _, release := range s.releases {
 		release()
 	}
-	s.kept = nil
+	s.releases = nil
 }
 
 // referenceTo returns the location of the frame's payload and a function that releases it. It returns nil
@@ -104,13 +104,13 @@ func (r *rail) referenceTo(f *frame) (a *area, at uint64, release func()) {
 	if r.refBytes(uint64(f.header.payload)) == 0 || f.reply != nil {
 		return nil, 0, nil
 	}
-	if f.keep != nil {
-		return f.keep(r)
+	if f.pin != nil {
+		return f.pin(r)
 	}
 	if len(f.pieces) != 1 || f.hold == nil {
 		return nil, 0, nil
 	}
-	if a, at = r.memory.of(f.pieces[0]); a == nil {
+	if a, at = r.memory.areaOf(f.pieces[0]); a == nil {
 		return nil, 0, nil
 	}
 	h := f.hold
@@ -120,14 +120,14 @@ func (r *rail) referenceTo(f *frame) (a *area, at uint64, release func()) {
 
 // sendRef sends the location of a payload instead of its bytes.
 func (r *rail) sendRef(b []byte, f *frame, a *area, at uint64, release func()) error {
-	a.gather(at, int(f.header.payload))
+	a.promoteToHugePages(at, int(f.header.payload))
 	s := shmRef{area: r.shareArea(a), buffer: r.shm.id, at: at}
 	r.sending.Lock()
 	defer r.sending.Unlock()
 	if err := r.add(release); err != nil {
 		return err
 	}
-	b, err := r.out.seal(b, f.head(wayShmRef))
+	b, err := r.out.seal(b, f.head(modeShmRef))
 	if err == nil {
 		b, err = r.out.seal(b, s.encode())
 	}
@@ -137,11 +137,11 @@ func (r *rail) sendRef(b []byte, f *frame, a *area, at uint64, release func()) e
 	return err
 }
 
-// count is how many payloads this end has done with; it needs sending, and a frame that
-// says so.
-func (r *rail) count() uint64 {
-	r.told = r.seen.Load()
-	return r.told
+// reportConsumed returns the number of consumed references, and marks it as reported. The caller holds r.sending, and must
+// send the number.
+func (r *rail) reportConsumed() uint64 {
+	r.reported = r.consumed.Load()
+	return r.reported
 }
 
 // shmRefPayload is a payload that the peer has passed by reference.
@@ -155,19 +155,19 @@ type shmRefPayload struct {
 func (r *rail) readRef() (payload, error) {
 	var text [shmRefBytes + sealBytes]byte
 	if _, err := io.ReadFull(r.reader, text[:]); err != nil {
-		return empty{}, err
+		return emptyPayload{}, err
 	}
-	nonce, err := r.in.take()
+	nonce, err := r.in.nextNonce()
 	if err != nil {
-		return empty{}, err
+		return emptyPayload{}, err
 	}
 	if err := r.in.open(text[:shmRefBytes], text[:], nonce); err != nil {
-		return empty{}, fmt.Errorf("where a payload lies: %w", err)
+		return emptyPayload{}, fmt.Errorf("where a payload lies: %w", err)
 	}
 	return &shmRefPayload{rail: r, ref: parseShmRef(text[:])}, nil
 }
 
-func (p *shmRefPayload) land(_ *header, dst []byte) error {
+func (p *shmRefPayload) copyTo(_ *header, dst []byte) error {
 	t := &p.rail.peerMemory
 	buffer, err := t.buffer(p.ref.buffer)
 	if err != nil {
@@ -183,7 +183,7 @@ func (p *shmRefPayload) land(_ *header, dst []byte) error {
 	if err == nil {
 		copy(dst, data[p.ref.at:])
 	}
-	p.finish() // a barrier, too: the mark is read after all bytes are
+	p.finish() // also a memory barrier: the close mark is read after all bytes
 	if hasEnded(buffer) {
 		return fmt.Errorf("the sender has withdrawn it: %w", net.ErrClosed)
 	}
@@ -193,23 +193,23 @@ func (p *shmRefPayload) land(_ *header, dst []byte) error {
 	return err
 }
 
-func (p *shmRefPayload) interrupt() {} // it is here
+func (p *shmRefPayload) interrupt() {} // copyTo never waits for the peer
 
 func (p *shmRefPayload) finish() {
 	if !p.done {
 		p.done = true
-		p.rail.seen.Add(1)
+		p.rail.consumed.Add(1)
 	}
 }
 
-// free tells the owner, if no answer has. Where that fails, the rail has ended.
+// free releases the payload to its owner, unless a reply has done so. If that fails, the rail has closed.
 func (p *shmRefPayload) free() {
 	p.finish()
 	r := p.rail
 	r.sending.Lock()
-	told := r.told == r.seen.Load()
+	isReported := r.reported == r.consumed.Load()
 	r.sending.Unlock()
-	if !told {
-		_ = r.send(&frame{header: header{kind: kindReturned}})
+	if !isReported {
+		_ = r.send(&frame{header: header{kind: kindRefsFreed}})
 	}
 }

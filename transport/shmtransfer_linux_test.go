@@ -104,7 +104,7 @@ func TestAreaIsItsOwners(t *testing.T) {
 		t.Fatal(err)
 	}
 	buf[5] = 7
-	a, at := m.of(buf[5:6])
+	a, at := m.areaOf(buf[5:6])
 	if a == nil || at != 5 {
 		t.Fatalf("%v at %d", a, at)
 	}
@@ -115,10 +115,10 @@ func TestAreaIsItsOwners(t *testing.T) {
 	if l.shareArea(a, "b") != id || l.shareArea(a, "c") == id {
 		t.Error("ids are not for one peer each")
 	}
-	if _, _, err := l.to("c").mapFile(id, 0); err == nil {
+	if _, _, err := l.accessFor("c").mapFile(id, 0); err == nil {
 		t.Error("another peer has it")
 	}
-	seen, give, err := l.to("b").mapFile(id, 0)
+	seen, give, err := l.accessFor("b").mapFile(id, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,10 +130,10 @@ func TestAreaIsItsOwners(t *testing.T) {
 	if seen[5] != 0 {
 		t.Error("the peer keeps the memory")
 	}
-	if other, _ := m.of(buf[:1]); other != nil || len(m.areas) != 0 {
+	if other, _ := m.areaOf(buf[:1]); other != nil || len(m.areas) != 0 {
 		t.Error("the memory is remembered")
 	}
-	if _, _, err := l.to("b").mapFile(id, 0); err == nil {
+	if _, _, err := l.accessFor("b").mapFile(id, 0); err == nil {
 		t.Error("what is free can be had")
 	}
 }
@@ -143,7 +143,7 @@ func TestShownProbeThatIsTooLong(t *testing.T) {
 	parallel(t)
 	f := nearby(t)
 	a, b, addr := f.pair(nil, nil)
-	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)
+	r, err := a.openRail(t.Context(), target{addr, "b"}, newSequencer(), header{kind: kindHello, offset: helloProbe}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

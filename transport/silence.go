@@ -12,30 +12,29 @@ import (
 	"time"
 )
 
-// heardConn notes when bytes come. A frozen process's kernel acknowledges
-// packets, but nothing comes from it.
-type heardConn struct {
+// activityConn records when bytes arrive. That detects a frozen process, whose kernel still acknowledges packets.
+type activityConn struct {
 	net.Conn
 	link *link
 	once sync.Once
 	done chan struct{} // closed when gRPC has closed the connection
 }
 
-func (c *heardConn) Read(p []byte) (int, error) {
+func (c *activityConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if n > 0 {
-		c.link.alive()
+		c.link.markActive()
 	}
 	return n, err
 }
 
 // Close is called by gRPC after its writer has stopped, and so has stopped reading source buffers.
-func (c *heardConn) Close() error {
+func (c *activityConn) Close() error {
 	defer c.once.Do(func() { close(c.done) })
 	return c.Conn.Close()
 }
 
-func (c *heardConn) isDone() bool {
+func (c *activityConn) isDone() bool {
 	select {
 	case <-c.done:
 		return true
@@ -50,7 +49,7 @@ func (l *link) breakRaw() {
 		return
 	}
 	_ = l.raw.Conn.Close() // gRPC's reader reports the error
-	l.broken = append(slices.DeleteFunc(l.broken, (*heardConn).isDone), l.raw)
+	l.broken = append(slices.DeleteFunc(l.broken, (*activityConn).isDone), l.raw)
 	l.raw = nil
 }
 
@@ -65,8 +64,8 @@ func (l *link) awaitBroken() {
 	}
 }
 
-// alive notes a sign of life.
-func (l *link) alive() { l.heard.Store(int64(time.Since(l.born))) }
+// markActive records that the peer is responsive now.
+func (l *link) markActive() { l.lastActive.Store(int64(time.Since(l.created))) }
 
 // dial makes gRPC's connection and remembers it so that breakConnection can close it.
 func (l *link) dial(ctx context.Context, addr string) (net.Conn, error) {
@@ -76,7 +75,7 @@ func (l *link) dial(ctx context.Context, addr string) (net.Conn, error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.raw = &heardConn{Conn: c, link: l, done: make(chan struct{})}
+	l.raw = &activityConn{Conn: c, link: l, done: make(chan struct{})}
 	return l.raw, nil
 }
 
@@ -86,7 +85,7 @@ func (l *link) silenceTimeout() time.Duration {
 	switch {
 	case l.reads:
 		return l.host.cfg.SilentFor
-	case l.railed:
+	case l.usesRails:
 		return keepaliveTime + keepaliveTimeout
 	}
 	return 0
@@ -96,22 +95,22 @@ func (l *link) silenceTimeout() time.Duration {
 // It requires the mutex.
 func (l *link) armSilenceTimer() {
 	limit := l.silenceTimeout()
-	if l.watch != nil || limit == 0 || l.breakStream == nil || len(l.pending) == 0 {
+	if l.silenceTimer != nil || limit == 0 || l.breakStream == nil || len(l.pending) == 0 {
 		return
 	}
-	l.watch = time.AfterFunc(limit, l.listen)
+	l.silenceTimer = time.AfterFunc(limit, l.checkSilence)
 }
 
-func (l *link) listen() {
+func (l *link) checkSilence() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.watch = nil
+	l.silenceTimer = nil
 	if l.breakStream == nil || len(l.pending) == 0 {
 		return
 	}
-	last := l.born.Add(time.Duration(l.heard.Load()))
-	if l.busy.After(last) {
-		last = l.busy
+	last := l.created.Add(time.Duration(l.lastActive.Load()))
+	if l.waitingSince.After(last) {
+		last = l.waitingSince
 	}
 	limit := l.silenceTimeout()
 	left := limit - time.Since(last)
@@ -119,5 +118,5 @@ func (l *link) listen() {
 		l.breakStream(fmt.Errorf("%w: nothing came for %v", errStalled, limit))
 		return
 	}
-	l.watch = time.AfterFunc(left, l.listen)
+	l.silenceTimer = time.AfterFunc(left, l.checkSilence)
 }

@@ -20,8 +20,7 @@ func SocketControl(_, _ string, c syscall.RawConn) error {
 	})
 }
 
-// hungUp says whether the other end has closed a connection, or its machine is gone. What
-// has come and is not read does not matter.
+// hungUp reports whether the peer has closed a connection or its machine is lost, even if unread data remains.
 func hungUp(c net.Conn) (gone bool) {
 	s, ok := c.(syscall.Conn)
 	if !ok {
@@ -29,7 +28,7 @@ func hungUp(c net.Conn) (gone bool) {
 	}
 	raw, err := s.SyscallConn()
 	if err != nil {
-		return true // it is closed here
+		return true // this end has closed it
 	}
 	err = raw.Control(func(fd uintptr) {
 		polled := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLRDHUP}}

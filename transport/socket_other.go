@@ -10,10 +10,11 @@ import (
 	"syscall"
 )
 
-// SocketControl leaves sockets as the system makes them.
+// SocketControl keeps the system's defaults.
 func SocketControl(_, _ string, _ syscall.RawConn) error { return nil }
 
-// hungUp is not known here: a session whose peer is gone ends with the next one, or the Host.
+// hungUp always returns false on this system. The session of a lost peer ends when the next one starts, or when the
+// Host closes.
 func hungUp(net.Conn) bool { return false }
 
 // nonBlockingWriter returns nil, so the link's goroutines send all frames.

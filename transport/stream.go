@@ -10,26 +10,23 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// stream carries frames both ways between a link and its target. A carrier is what
-// makes streams: gRPC (grpcstream.go) gives a session one, bulk connections
-// (rail.go) give it several, which share the work. One goroutine sends on a stream
+// stream carries frames in both directions between a link and its target. A gRPC session has one stream
+// (grpcstream.go). A session on rails has several, which share the work (rail.go). One goroutine sends on a stream,
 // and one receives.
 type stream interface {
-	// most is how many bytes a frame of a transfer of total bytes should carry.
-	most(total uint64) uint64
-	// refBytes is how many of the next n bytes, which lie in one buffer of Memory, a frame
-	// should carry; 0: they are like any others.
+	// maxPayload returns the payload size for the frames of a transfer of total bytes.
+	maxPayload(total uint64) uint64
+	// refBytes returns how many of n contiguous bytes in Memory a frame passes by reference, or 0 if they are copied.
 	refBytes(n uint64) uint64
 	send(f *frame) error
-	// receive gives the next frame. Where a session has several streams, it gives
-	// the frames of all in the order in which they were taken for sending: the next
-	// one waits until pass is called.
+	// receive returns the next frame. The streams of a session together return their frames in sending order. Each
+	// frame waits until advance is called on the previous one.
 	receive() (*arrival, error)
 	// end is called when neither goroutine uses the stream any more.
 	end()
 }
 
-// endAll ends the streams of a session, or of one that did not begin.
+// endAll ends the streams of a session, which may be only partly open.
 func endAll(streams []stream) {
 	for _, st := range streams {
 		if st != nil {
@@ -38,21 +35,22 @@ func endAll(streams []stream) {
 	}
 }
 
-// frame is on its way out.
+// frame is an outgoing frame.
 type frame struct {
-	number uint64 // in the order of a session's frames; 0: in no order
+	number uint64 // sequence number in the session; 0 if unordered
 	header header
 	pieces [][]byte
 	hold   *hold  // has a reference for this frame; may be nil
-	reply  *reply // instead of all this
-	// lend gives the payload to use, instead of pieces; where it fails, the frame becomes
-	// a refusal. A use that may wait for the peer says how that is ended.
-	lend func(by interrupter, use func(payload []byte)) error
-	// keep gives the payload where it may stay until release is called; nil: it may not.
-	keep func(by interrupter) (a *area, at uint64, release func())
+	reply  *reply // if set, replaces the header and the payload
+	// withPayload replaces pieces, and calls use with the payload. If it fails, the frame becomes a refusal. If use may wait
+	// for the peer, by must be able to interrupt it.
+	withPayload func(by interrupter, use func(payload []byte)) error
+	// pin returns the payload's location in shared memory, which stays valid until release is called. A nil area
+	// means that the payload must be copied.
+	pin func(by interrupter) (a *area, at uint64, release func())
 }
 
-// release lets go of the pieces.
+// release drops the frame's reference to its pieces.
 func (f *frame) release() {
 	if f.hold != nil {
 		f.hold.add(-1)
@@ -60,12 +58,13 @@ func (f *frame) release() {
 	}
 }
 
-// interrupter can end what waits for a peer.
+// interrupter can unblock an operation that waits for a peer.
 type interrupter interface{ interrupt() }
 
-// borrow runs use with what lend gives.
-func (f *frame) borrow(by interrupter, use func([]byte)) bool {
-	err := f.lend(by, use)
+// usePayload calls use with the payload from withPayload. If that fails, it turns the frame into a refusal and returns
+// false.
+func (f *frame) usePayload(by interrupter, use func([]byte)) bool {
+	err := f.withPayload(by, use)
 	if err != nil {
 		r := refusal(f.header.transfer, f.header.position, err)
 		f.reply = &r
@@ -73,7 +72,7 @@ func (f *frame) borrow(by interrupter, use func([]byte)) bool {
 	return err == nil
 }
 
-// sum is the checksum of the payload.
+// sum returns the checksum of the payload.
 func (f *frame) sum() uint64 {
 	if len(f.pieces) == 1 {
 		return xxh3.Hash(f.pieces[0])
@@ -85,48 +84,47 @@ func (f *frame) sum() uint64 {
 	return x.Sum64()
 }
 
-// arrival is a frame that has come.
+// arrival is a received frame.
 type arrival struct {
 	header  header
 	reply   *reply // instead of the header
-	err     error  // what is wrong with either
+	err     error  // from parsing the header or the reply
 	payload payload
-	order   *order // may be nil
+	order   *sequencer // may be nil
 }
 
-// payload is what follows a header.
+// payload is the data that follows a received header.
 type payload interface {
-	// land puts the payload into dst, which is as long, and compares its checksum.
-	land(h *header, dst []byte) error
+	// copyTo copies the payload into dst, which has the same length, and verifies it.
+	copyTo(h *header, dst []byte) error
 	interrupter
 	free()
 }
 
-// empty is the payload of a frame without one.
-type empty struct{}
+// emptyPayload is the payload of a frame without one.
+type emptyPayload struct{}
 
-func (empty) land(*header, []byte) error { return nil }
-func (empty) interrupt()                 {}
-func (empty) free()                      {}
+func (emptyPayload) copyTo(*header, []byte) error { return nil }
+func (emptyPayload) interrupt()                   {}
+func (emptyPayload) free()                        {}
 
-// pass lets the next frame come.
-func (a *arrival) pass() {
+// advance lets the session's next frame be received.
+func (a *arrival) advance() {
 	if a.order != nil {
-		a.order.pass()
+		a.order.advance()
 	}
 }
 
-// pump takes the frames of a stream until it ends. accept is called in the order in
-// which the frames of all streams of the session were sent, what it returns at any
-// time: that puts the payload where it belongs.
-func pump(st stream, accept func(*arrival) (place func(payload) error, err error)) error {
+// receiveLoop receives a stream's frames until it ends. Across all streams of a session, accept is called in sending order.
+// The function that it returns copies the payload, and runs concurrently with those of other streams.
+func receiveLoop(st stream, accept func(*arrival) (place func(payload) error, err error)) error {
 	for {
 		a, err := st.receive()
 		if err != nil {
 			return err
 		}
 		place, err := accept(a)
-		a.pass()
+		a.advance()
 		if err == nil && place != nil {
 			err = place(a.payload)
 		}
@@ -137,20 +135,19 @@ func pump(st stream, accept func(*arrival) (place func(payload) error, err error
 	}
 }
 
-// landing is a payload of a transfer that is being placed.
-type landing[T any] struct {
-	of        T
+// pendingCopy is a payload that is being copied to its destination.
+type pendingCopy[T any] struct {
+	transfer  T
 	from, end uint64 // in the transfer
 	done      bool
 	err       error
 }
 
-// landings are payloads that are placed at one time. They count in the order in which they
-// were sent.
-type landings[T any] []*landing[T]
+// copyQueue holds concurrent copies, so that their results are handled in sending order.
+type copyQueue[T any] []*pendingCopy[T]
 
-// settle notes that l is placed, or why not, and returns those whose turn it is.
-func (q *landings[T]) settle(l *landing[T], err error) []*landing[T] {
+// finish records the result of l. It removes and returns the finished copies at the front of the queue.
+func (q *copyQueue[T]) finish(l *pendingCopy[T], err error) []*pendingCopy[T] {
 	l.done, l.err = true, err
 	n := 0
 	for n < len(*q) && (*q)[n].done {

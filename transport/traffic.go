@@ -5,18 +5,17 @@ package transport
 
 import "sync/atomic"
 
-// Traffic is what a Host has sent to a peer by WRITE and READ, and received from it,
-// without frames' headers; what was sent again after a cut counts again.
+// Traffic counts the payload bytes of WRITEs and READs between a Host and a peer. Retransmitted bytes count again.
 type Traffic struct {
 	Peer           NodeID
 	Sent, Received uint64 // bytes
 }
 
-// traffic counts.
+// traffic holds the counters behind Traffic.
 type traffic struct{ sent, received atomic.Uint64 }
 
-// with is what was exchanged with a peer. Callers hold h.mu.
-func (h *Host) with(peer NodeID) *traffic {
+// trafficOf returns the counters of a peer. The caller holds h.mu.
+func (h *Host) trafficOf(peer NodeID) *traffic {
 	t := h.traffic[peer]
 	if t == nil {
 		t = &traffic{}
@@ -25,7 +24,7 @@ func (h *Host) with(peer NodeID) *traffic {
 	return t
 }
 
-// Traffic is what was exchanged with each peer since the Host was made, in no order.
+// Traffic returns the totals for each peer since the Host was created, in no particular order.
 func (h *Host) Traffic() []Traffic {
 	h.mu.Lock()
 	defer h.mu.Unlock()

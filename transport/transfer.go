@@ -8,13 +8,12 @@ import (
 	"time"
 )
 
-// sourceGrace is how long a source buffer may stay in gRPC's hands after its
-// transfer ended before the stream is broken to get it back.
+// sourceGrace is how long gRPC may hold a source buffer after its transfer has ended. The stream is then closed to
+// release the buffer.
 const sourceGrace = 50 * time.Millisecond
 
-// maxIntegrity is how many times a transfer is resumed after a checksum that
-// differs.
-const maxIntegrity = 3
+// maxDamageRetries is how often a transfer is resumed after a wrong checksum.
+const maxDamageRetries = 3
 
 // transfer is one WriteImm or one Read. Its positions are guarded by the link's mutex.
 type transfer struct {
@@ -26,11 +25,11 @@ type transfer struct {
 	src   [][]byte // of a WRITE
 	dst   []byte   // of a READ
 
-	got       uint64 // bytes that are where they belong
-	taken     uint64 // got, and what is on its way on the current streams
-	begun     bool   // its first frame was taken for the current streams
-	integrity int
-	holds     []*hold // of src or dst, one per session that had to do with it
+	confirmed   uint64 // bytes that have reached the destination
+	issued      uint64 // confirmed, plus the bytes in flight in this session
+	begun       bool   // its first frame was issued in this session
+	damageCount int
+	holds       []*hold // of src or dst, one for each session of the transfer
 
 	done   chan struct{} // closed with err set
 	err    error
@@ -41,7 +40,7 @@ func newTransfer(key RemoteKey, off uint64, imm Immediate) *transfer {
 	return &transfer{key: key, off: off, imm: imm, done: make(chan struct{})}
 }
 
-// request asks for what is missing of a READ. It needs the link's mutex.
+// request returns the frame that requests the rest of a READ. It needs the link's mutex.
 func (t *transfer) request() *frame {
 	t.begun = true
 	return &frame{header: header{
@@ -50,16 +49,15 @@ func (t *transfer) request() *frame {
 		region:   t.key.Region,
 		key:      t.key.Key,
 		offset:   t.off,
-		position: t.got,
+		position: t.confirmed,
 		total:    t.total,
 		imm:      t.imm,
 	}}
 }
 
-// next makes the frame of a WRITE's next chunk and moves taken. It needs the link's
-// mutex.
-func (t *transfer) next(most uint64) *frame {
-	n := min(t.total-t.taken, most)
+// next returns the frame of a WRITE's next chunk, and advances issued. It needs the link's mutex.
+func (t *transfer) next(maxBytes uint64) *frame {
+	n := min(t.total-t.issued, maxBytes)
 	f := &frame{hold: t.holds[len(t.holds)-1], header: header{
 		kind:     kindChunk,
 		payload:  uint32(n),
@@ -67,12 +65,12 @@ func (t *transfer) next(most uint64) *frame {
 		region:   t.key.Region,
 		key:      t.key.Key,
 		offset:   t.off,
-		position: t.taken,
+		position: t.issued,
 		total:    t.total,
 		imm:      t.imm,
 	}}
-	f.header.mark()
-	skip := t.taken
+	f.header.setFlags()
+	skip := t.issued
 	for _, s := range t.src {
 		if n == 0 {
 			break
@@ -85,21 +83,21 @@ func (t *transfer) next(most uint64) *frame {
 		f.pieces = append(f.pieces, s[skip:skip+k:skip+k])
 		skip, n = 0, n-k
 	}
-	t.taken += uint64(f.header.payload)
+	t.issued += uint64(f.header.payload)
 	t.begun = true
 	f.hold.add(1)
 	return f
 }
 
-// hold counts the references to a transfer's bytes that one session has: its own, which
-// always end soon after the connection does, and those of gRPC's buffers, whose pool it
-// is: gRPC puts each back when it has been written or dropped.
+// hold counts one session's references to a transfer's bytes. The session's own references end soon after its
+// connection. For gRPC's references, hold acts as the buffer pool, to which gRPC returns each written or dropped
+// buffer.
 type hold struct {
-	mu   sync.Mutex
-	own  int
-	lent int
-	void bool          // gRPC's connection is gone and reads nothing any more
-	idle chan struct{} // made by a waiter, closed when nothing is left
+	mu          sync.Mutex
+	own         int
+	lent        int
+	isAbandoned bool          // gRPC's connection is gone and reads nothing any more
+	idle        chan struct{} // created by a waiter, closed when no reference is left
 }
 
 func (h *hold) add(n int) {
@@ -119,18 +117,17 @@ func (h *hold) lend(n int) {
 // Put is called by gRPC when a buffer's last reference is gone.
 func (h *hold) Put(*[]byte) { h.lend(-1) }
 
-// Get is never called; mem.BufferPool wants it.
+// Get implements mem.BufferPool. It is never called.
 func (h *hold) Get(n int) *[]byte {
 	b := make([]byte, n)
 	return &b
 }
 
-// abandon gives up what is lent: a gRPC connection that has ended keeps references that
-// it will never read.
+// abandon stops counting gRPC's references, because a closed connection neither reads nor releases them.
 func (h *hold) abandon() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.void = true
+	h.isAbandoned = true
 	h.signal()
 }
 
@@ -141,20 +138,20 @@ func (h *hold) isLent() bool {
 	return h.lent > 0
 }
 
-// free needs the mutex.
-func (h *hold) free() bool { return h.own == 0 && (h.lent == 0 || h.void) }
+// isIdle reports whether no reference is left. It needs the mutex.
+func (h *hold) isIdle() bool { return h.own == 0 && (h.lent == 0 || h.isAbandoned) }
 
 func (h *hold) signal() {
-	if h.idle != nil && h.free() {
+	if h.idle != nil && h.isIdle() {
 		close(h.idle)
 		h.idle = nil
 	}
 }
 
-// wait reports whether nothing was left before the timer fired; nil never does.
+// wait reports whether all references ended before the timeout. A nil timeout waits without limit.
 func (h *hold) wait(timeout <-chan time.Time) bool {
 	h.mu.Lock()
-	if h.free() {
+	if h.isIdle() {
 		h.mu.Unlock()
 		return true
 	}

@@ -212,7 +212,7 @@ func TestFlippedByteIsResentOrReported(t *testing.T) {
 			k.mu.Lock()
 			flips := k.flips
 			k.mu.Unlock()
-			if flips < min(c.flips, maxIntegrity+1) {
+			if flips < min(c.flips, maxDamageRetries+1) {
 				t.Fatalf("%d flips", flips)
 			}
 			if c.want == nil {

@@ -10,7 +10,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// ParseID reads an id as control messages have it: 16 bytes in hex.
+// ParseID parses an id of a control message: 16 bytes in hexadecimal.
 func ParseID(s string) (id [16]byte, err error) {
 	b, err := hex.DecodeString(s)
 	if err != nil || len(b) != len(id) {
@@ -19,7 +19,7 @@ func ParseID(s string) (id [16]byte, err error) {
 	return [16]byte(b), nil
 }
 
-// Proto is the key as control messages have it.
+// Proto converts the key for a control message.
 func (k RemoteKey) Proto() *pb.RemoteKey {
 	return &pb.RemoteKey{Region: k.Region, Key: k.Key[:], Bytes: k.Bytes}
 }

@@ -19,21 +19,20 @@ import (
 	"strings"
 )
 
-// maxHosts bounds the numbers of a machine that others are told: a machine with
-// containers has dozens.
+// maxHosts limits the advertised IP addresses, because a machine with containers has dozens.
 const maxHosts = 4
 
-// Place is where others reach this machine.
+// Place has the hosts on which this machine listens and is reached.
 type Place struct {
-	// Listen is the host to listen on: the number that was asked for or, as
-	// numbers behind a name or an interface change, all of the machine's.
+	// Listen is the host to listen on. It is the requested IP address, or the wildcard address for a name or an
+	// interface, whose IP addresses can change.
 	Listen string
-	// Hosts are what others may dial, the likeliest first: numbers, then names.
-	// None: only this machine itself reaches it.
+	// Hosts are the hosts that peers may dial, most likely first: IP addresses, then names. It is empty if the
+	// machine listens only on loopback.
 	Hosts []string
 }
 
-// Interface is a network interface that is up, with its numbers.
+// Interface is a network interface that is up. Numbers are its IP addresses.
 type Interface struct {
 	Name    string
 	Virtual bool // of containers, virtual machines and VPNs
@@ -41,15 +40,15 @@ type Interface struct {
 	Subnets []netip.Prefix
 }
 
-// Machine is what the system says about this machine.
+// Machine describes a machine's network configuration.
 type Machine struct {
-	Name       string // the host's
+	Name       string // the host name
 	Interfaces []Interface
 	// Lookup resolves a name.
 	Lookup func(ctx context.Context, name string) ([]netip.Addr, error)
 }
 
-// This is the machine that the process runs on.
+// This returns the machine that the process runs on.
 func This() (Machine, error) {
 	m := Machine{Lookup: func(ctx context.Context, name string) ([]netip.Addr, error) {
 		return net.DefaultResolver.LookupNetIP(ctx, "ip", name)
@@ -67,7 +66,7 @@ func This() (Machine, error) {
 		}
 		addrs, err := i.Addrs()
 		if err != nil {
-			continue // it went away meanwhile
+			continue // it was removed meanwhile
 		}
 		one := Interface{Name: i.Name, Virtual: isVirtual(i.Name) || i.Flags&net.FlagPointToPoint != 0}
 		for _, a := range addrs {
@@ -88,15 +87,14 @@ func isVirtual(name string) bool {
 	}, func(prefix string) bool { return strings.HasPrefix(strings.ToLower(name), prefix) })
 }
 
-// Numbers are those that other machines may dial: IPv4 first, those of virtual
-// interfaces last.
+// Numbers returns the IP addresses that other machines may dial: IPv4 first, and virtual interfaces last.
 func (m Machine) Numbers() []netip.Addr {
 	var out []netip.Addr
 	for _, virtual := range []bool{false, true} {
 		for _, four := range []bool{true, false} {
 			for _, i := range m.Interfaces {
 				for _, a := range i.Numbers {
-					if i.Virtual == virtual && a.Is4() == four && reachable(a) {
+					if i.Virtual == virtual && a.Is4() == four && isRoutable(a) {
 						out = append(out, a)
 					}
 				}
@@ -106,17 +104,17 @@ func (m Machine) Numbers() []netip.Addr {
 	return out
 }
 
-// reachable leaves out numbers that mean another machine elsewhere.
-func reachable(a netip.Addr) bool {
+// isRoutable reports whether an IP address identifies this machine to other machines too.
+func isRoutable(a netip.Addr) bool {
 	return !a.IsLoopback() && !a.IsLinkLocalUnicast() && !a.IsUnspecified()
 }
 
-// has reports whether a number is one of the machine's own.
-func (m Machine) has(a netip.Addr) bool {
+// hasIP reports whether an IP address belongs to the machine.
+func (m Machine) hasIP(a netip.Addr) bool {
 	return a.IsLoopback() || slices.ContainsFunc(m.Interfaces, func(i Interface) bool { return slices.Contains(i.Numbers, a.WithZone("")) })
 }
 
-// String lists the numbers with their interfaces, for messages.
+// String lists the IP addresses with their interfaces, for messages.
 func (m Machine) String() string {
 	var out []string
 	for _, n := range m.Numbers() {
@@ -133,10 +131,10 @@ func (m Machine) String() string {
 	return strings.Join(out, ", ")
 }
 
-// NotHereError is for an address that this machine does not have.
+// NotHereError reports an address that this machine does not have.
 type NotHereError struct {
 	Asked   string // as it was given
-	Is      string // what it stands for, if that is something else
+	Is      string // the IP address that a name resolves to; may be empty
 	Machine Machine
 }
 
@@ -148,8 +146,7 @@ func (e *NotHereError) Error() string {
 	return fmt.Sprintf("%s %s; it has %s", e.Asked, is, e.Machine)
 }
 
-// Find says where this machine is reached by what a person gave: a number, a
-// name or an interface.
+// Find returns the Place for an IP address, host name or interface name that the user gave.
 func Find(ctx context.Context, text string) (Place, error) {
 	m, err := This()
 	if err != nil {
@@ -162,7 +159,7 @@ func Find(ctx context.Context, text string) (Place, error) {
 func (m Machine) Find(ctx context.Context, text string) (Place, error) {
 	text = strings.TrimSpace(text)
 	if number, err := netip.ParseAddr(strings.Trim(text, "[]")); err == nil {
-		return m.number(number.Unmap())
+		return m.findByIP(number.Unmap())
 	}
 	for _, i := range m.Interfaces {
 		if i.Name != text {
@@ -175,39 +172,39 @@ func (m Machine) Find(ctx context.Context, text string) (Place, error) {
 		if len(numbers) == 0 {
 			return Place{}, fmt.Errorf("network interface %s has no address that other machines can reach; this machine has %s", text, m)
 		}
-		return m.place(every(numbers), numbers), nil
+		return m.newPlace(wildcardHost(numbers), numbers), nil
 	}
-	return m.named(ctx, text)
+	return m.findByName(ctx, text)
 }
 
-func (m Machine) number(n netip.Addr) (Place, error) {
+func (m Machine) findByIP(n netip.Addr) (Place, error) {
 	switch {
 	case n.IsUnspecified():
 		return Place{}, fmt.Errorf("%s stands for all addresses of this machine; give the one that other machines can reach: it has %s", n, m)
-	case !m.has(n):
+	case !m.hasIP(n):
 		return Place{}, &NotHereError{Asked: n.String(), Machine: m}
 	case n.IsLoopback():
 		return Place{Listen: n.String()}, nil
 	}
-	return m.place(n.String(), []netip.Addr{n}), nil
+	return m.newPlace(n.String(), []netip.Addr{n}), nil
 }
 
-// named is for a name that may stand for this machine. Its own name often means
-// loopback here (/etc/hosts has 127.0.1.1) and the right number elsewhere.
-func (m Machine) named(ctx context.Context, name string) (Place, error) {
+// findByName returns the Place for a host name. A machine's own name often resolves to loopback locally (/etc/hosts has
+// 127.0.1.1), and to the right address on other machines.
+func (m Machine) findByName(ctx context.Context, name string) (Place, error) {
 	numbers, err := m.Lookup(ctx, name)
 	var here, elsewhere []netip.Addr
 	for _, n := range numbers {
 		n = n.Unmap()
 		switch {
 		case n.IsLoopback():
-		case m.has(n):
+		case m.hasIP(n):
 			here = append(here, n)
 		default:
 			elsewhere = append(elsewhere, n)
 		}
 	}
-	own := strings.EqualFold(short(name), short(m.Name))
+	own := strings.EqualFold(firstLabel(name), firstLabel(m.Name))
 	switch {
 	case name == "localhost":
 		return Place{Listen: "127.0.0.1"}, nil
@@ -222,37 +219,37 @@ func (m Machine) named(ctx context.Context, name string) (Place, error) {
 	if len(here) == 0 {
 		return Place{}, fmt.Errorf("%s: this machine has no address that other machines can reach", name)
 	}
-	p := m.place(every(here), here)
+	p := m.newPlace(wildcardHost(here), here)
 	p.Hosts = append(slices.DeleteFunc(p.Hosts, func(h string) bool { return strings.EqualFold(h, name) }), name)
 	return p, nil
 }
 
-// every is the host that listens on all interfaces; IPv6 only where it is used,
-// as it may be off.
-func every(numbers []netip.Addr) string {
+// wildcardHost returns the host that listens on all interfaces. It uses IPv6 only if an address needs it, because IPv6 may
+// be disabled.
+func wildcardHost(numbers []netip.Addr) string {
 	if slices.ContainsFunc(numbers, netip.Addr.Is6) {
 		return "::"
 	}
 	return "0.0.0.0"
 }
 
-// place adds the host's name to numbers: where it can be resolved it outlives
-// them.
-func (m Machine) place(listen string, numbers []netip.Addr) Place {
+// newPlace returns a Place with the IP addresses and the host name. A name that resolves stays valid when the addresses
+// change.
+func (m Machine) newPlace(listen string, numbers []netip.Addr) Place {
 	p := Place{Listen: listen}
 	for _, n := range numbers[:min(len(numbers), maxHosts)] {
 		p.Hosts = append(p.Hosts, n.String())
 	}
-	if name := strings.TrimSuffix(m.Name, "."); dns(name) && short(name) != "localhost" {
+	if name := strings.TrimSuffix(m.Name, "."); isDNSName(name) && firstLabel(name) != "localhost" {
 		p.Hosts = append(p.Hosts, name)
 	}
 	return p
 }
 
-func short(name string) string { return strings.Split(name, ".")[0] }
+func firstLabel(name string) string { return strings.Split(name, ".")[0] }
 
-// dns tells a name that a resolver may know from others that hosts have.
-func dns(name string) bool {
+// isDNSName reports whether a host name is a syntactically valid DNS name.
+func isDNSName(name string) bool {
 	ok := name != "" && len(name) <= 253
 	for _, c := range []byte(name) {
 		ok = ok && ('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '.' || c == '-')
@@ -261,15 +258,14 @@ func dns(name string) bool {
 	return ok && err != nil
 }
 
-// Local reports whether a host is reached on its own machine alone.
+// Local reports whether a host is a loopback address or localhost.
 func Local(host string) bool {
 	n, err := netip.ParseAddr(host)
 	return host == "localhost" || err == nil && n.IsLoopback()
 }
 
-// Toward says where the machine is reached by the number with which it reaches
-// the first of some host:port that there is a way to. Nothing is sent:
-// connecting a datagram socket asks the system's table of routes only.
+// Toward returns the Place with the source address of the route to the first routable host:port. It sends nothing,
+// because connecting a UDP socket only consults the routing table.
 func Toward(ctx context.Context, remote ...string) (Place, error) {
 	errs := []error{errors.New("no route to another machine is known")}
 	for _, r := range remote {
@@ -288,7 +284,7 @@ func Toward(ctx context.Context, remote ...string) (Place, error) {
 		if n.IsLoopback() {
 			return Place{Listen: n.String()}, nil
 		}
-		return Place{Listen: every([]netip.Addr{n}), Hosts: []string{n.String()}}, nil
+		return Place{Listen: wildcardHost([]netip.Addr{n}), Hosts: []string{n.String()}}, nil
 	}
 	return Place{}, errors.Join(errs...)
 }

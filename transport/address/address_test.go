@@ -107,7 +107,7 @@ func TestToward(t *testing.T) {
 // This machine has loopback at least, and finds itself by it.
 func TestThis(t *testing.T) {
 	m, err := This()
-	if err != nil || !m.has(netip.MustParseAddr("127.0.0.1")) {
+	if err != nil || !m.hasIP(netip.MustParseAddr("127.0.0.1")) {
 		t.Fatalf("%v, %v", m, err)
 	}
 	if p, err := Find(t.Context(), "127.0.0.1"); err != nil || len(p.Hosts) > 0 {

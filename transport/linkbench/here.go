@@ -26,11 +26,11 @@ import (
 // GoTLS is a connection of Go's crypto/tls, as a carrier to compare with.
 const GoTLS transport.Carrier = "TLS"
 
-// Link is what joins two nodes of this process.
+// Link is the network between two nodes of this process.
 type Link struct {
 	Address string // of the target
-	// Near and Far run what opens a socket of the sender and of the target: in the
-	// network namespace of each.
+	// Near and Far call a function that opens a socket, in the network namespace of the sender and of the target
+	// respectively.
 	Near, Far func(func() error) error
 }
 
@@ -49,8 +49,8 @@ func Here(ctx context.Context, rounds int, progress func(done, total int64)) ([]
 	return Over(ctx, Link{Address: "127.0.0.1", Near: here, Far: here}, []transport.Carrier{transport.Shared, transport.RDMA, transport.Unencrypted, transport.Encrypted, transport.GRPC}, rounds, progress)
 }
 
-// Over measures two nodes on a link, by these carriers beside a connection of TCP and one
-// of TLS. Both are in this process, so the time on cores is that of both ends.
+// Over measures the given carriers, plain TCP and plain TLS between two nodes on a link. Both nodes are in this
+// process, so the CPU time covers both ends.
 func Over(ctx context.Context, l Link, carriers []transport.Carrier, rounds int, progress func(done, total int64)) (_ []Result, err error) {
 	b := &bench{link: l}
 	defer func() { err = errors.Join(err, b.close()) }()
@@ -59,9 +59,9 @@ func Over(ctx context.Context, l Link, carriers []transport.Carrier, rounds int,
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var all []contestant
+	var all []candidate
 	for _, secure := range []bool{false, true} {
-		move, err := b.socket(ctx, secure)
+		move, err := b.connectSockets(ctx, secure)
 		if err != nil {
 			return nil, err
 		}
@@ -69,10 +69,10 @@ func Over(ctx context.Context, l Link, carriers []transport.Carrier, rounds int,
 		if secure {
 			name = GoTLS
 		}
-		all = append(all, contestant{name, timed(move)})
+		all = append(all, candidate{name, newMeasurement(move)})
 	}
 	for _, c := range carriers {
-		move, err := b.nodes(ctx, c)
+		move, err := b.connectNodes(ctx, c)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", c, err)
 		}
@@ -83,12 +83,12 @@ func Over(ctx context.Context, l Link, carriers []transport.Carrier, rounds int,
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", c, err)
 		}
-		all = append(all, contestant{c, timed(move)})
+		all = append(all, candidate{c, newMeasurement(move)})
 	}
-	return race(ctx, rounds, all, progress)
+	return measureAll(ctx, rounds, all, progress)
 }
 
-// bench has what all carriers share.
+// bench holds the identities and buffers that all carriers share.
 type bench struct {
 	link      Link
 	from, to  *identity.Credentials
@@ -128,7 +128,7 @@ func (b *bench) prepare() error {
 			return err
 		}
 		b.closers = append(b.closers, func() error { free(); return nil })
-		if _, err := rand.Read(buf); err != nil { // so that no page is missing
+		if _, err := rand.Read(buf); err != nil { // faults in every page
 			return err
 		}
 		*p = buf
@@ -137,8 +137,8 @@ func (b *bench) prepare() error {
 	return nil
 }
 
-// socket moves bytes over one connection by writes of 1 MiB.
-func (b *bench) socket(ctx context.Context, secure bool) (func(context.Context, int) error, error) {
+// connectSockets returns a function that sends bytes over one connection, in writes of 1 MiB.
+func (b *bench) connectSockets(ctx context.Context, secure bool) (func(context.Context, int) error, error) {
 	var ln net.Listener
 	err := b.link.Far(func() (err error) {
 		lc := network.ListenConfig{Control: transport.SocketControl}
@@ -167,7 +167,7 @@ func (b *bench) socket(ctx context.Context, secure bool) (func(context.Context, 
 		defer far.Close()
 		for n := range lengths {
 			if _, err := io.ReadFull(far, b.dst[:n]); err != nil {
-				return // the other end learns of it
+				return // the sender sees the closed connection
 			}
 			if _, err := far.Write([]byte{1}); err != nil {
 				return
@@ -191,8 +191,8 @@ func (b *bench) socket(ctx context.Context, secure bool) (func(context.Context, 
 	}, nil
 }
 
-// nodes moves bytes by WRITE with immediate until the target's queue has the completion.
-func (b *bench) nodes(ctx context.Context, c transport.Carrier) (func(context.Context, int) error, error) {
+// connectNodes returns a function that sends bytes with WriteImm, and waits for the target's completion.
+func (b *bench) connectNodes(ctx context.Context, c transport.Carrier) (func(context.Context, int) error, error) {
 	clear, apart, wired := c == transport.Unencrypted || c == transport.RDMA, c != transport.Shared, c != transport.RDMA
 	var to *node.Node
 	err := b.link.Far(func() (err error) {
@@ -226,7 +226,7 @@ func (b *bench) nodes(ctx context.Context, c transport.Carrier) (func(context.Co
 	}
 	return func(ctx context.Context, n int) error {
 		if c == transport.RDMA && !from.ByRDMA(transport.NodeID(to.ID())) {
-			return transport.ErrNoRails // it is not in every build, and not for every machine
+			return transport.ErrNoRails // this build or machine has no RDMA
 		}
 		if err := from.WriteImm(ctx, to.Address(), transport.NodeID(to.ID()), region.Key(), 0, [][]byte{b.src[:n]}, transport.Immediate{}); err != nil {
 			return err

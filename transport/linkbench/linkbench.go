@@ -18,28 +18,28 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// Result is what a carrier did: medians of the rounds.
+// Result has the medians of one carrier's rounds.
 type Result struct {
 	Carrier        transport.Carrier `json:"carrier"`
 	BytesPerSecond float64           `json:"bytes_per_second"`
-	OfRawTCP       float64           `json:"of_raw_tcp"`         // of the rate of the same round
+	OfRawTCP       float64           `json:"of_raw_tcp"`         // relative to raw TCP in the same round
 	CPUPerGB       float64           `json:"cpu_seconds_per_gb"` // at both ends; 0: not measured
-	Latency        float64           `json:"latency_seconds"`    // of 1 MiB with its answer; to another machine of 64 bytes
+	Latency        float64           `json:"latency_seconds"`    // round trip of 1 MiB, or of 64 bytes to another machine
 	LatencyOfRaw   float64           `json:"latency_of_raw_tcp"`
 }
 
 // sample is one round of one carrier.
 type sample struct{ rate, cpu, latency float64 }
 
-// contestant is a carrier that is measured.
-type contestant struct {
+// candidate is a carrier that is measured.
+type candidate struct {
 	name    transport.Carrier
 	measure func(ctx context.Context) (sample, error)
 }
 
-// race measures every contestant once a round; the first is what the others are
-// compared with. An error ends it, but for a carrier that the peer does not know.
-func race(ctx context.Context, rounds int, all []contestant, progress func(done, total int64)) ([]Result, error) {
+// measureAll measures each candidate once per round. The first candidate is the baseline. It skips carriers that the peer
+// does not support, and stops at any other error.
+func measureAll(ctx context.Context, rounds int, all []candidate, progress func(done, total int64)) ([]Result, error) {
 	samples := make([][]sample, len(all))
 	unknown := make([]bool, len(all))
 	for round := range rounds {
@@ -88,12 +88,12 @@ func race(ctx context.Context, rounds int, all []contestant, progress func(done,
 	return out, nil
 }
 
-// To measures the way from this process to a node. Best stands for what the two agree on.
+// To measures the link from this process to a node: raw TCP, the negotiated carrier, and gRPC.
 func To(ctx context.Context, h *transport.Host, address string, node transport.NodeID, rounds int, progress func(done, total int64)) ([]Result, error) {
-	var all []contestant
+	var all []candidate
 	var best transport.Carrier
 	for _, by := range []transport.Carrier{transport.RawTCP, transport.Best, transport.GRPC} {
-		all = append(all, contestant{by, func(ctx context.Context) (sample, error) {
+		all = append(all, candidate{by, func(ctx context.Context) (sample, error) {
 			r, err := h.ProbeBy(ctx, address, node, by)
 			if by == transport.Best {
 				best = r.Carrier
@@ -101,7 +101,7 @@ func To(ctx context.Context, h *transport.Host, address string, node transport.N
 			return sample{rate: r.BytesPerSecond, latency: r.RoundTrip.Seconds()}, err
 		}})
 	}
-	results, err := race(ctx, rounds, all, progress)
+	results, err := measureAll(ctx, rounds, all, progress)
 	for i := range results {
 		if results[i].Carrier == transport.Best {
 			results[i].Carrier = best
@@ -114,19 +114,20 @@ func To(ctx context.Context, h *transport.Host, address string, node transport.N
 }
 
 const (
-	bulkBytes  = 64 << 20 // as an activation or a block of weights
-	smallBytes = 1 << 20
-	smalls     = 21
-	// bulkFor is how long a round moves bytes: a single transfer is too short to tell carriers from what else the machine does.
-	bulkFor = 200 * time.Millisecond
+	bulkBytes      = 64 << 20 // typical of an activation or a block of weights
+	smallBytes     = 1 << 20
+	latencySamples = 21
+	// roundDuration is the duration of a round. A single transfer is too short to separate the carrier's speed from the
+	// machine's other load.
+	roundDuration = 200 * time.Millisecond
 )
 
-// timed measures move, which returns when the other end has said that it has n bytes.
-func timed(move func(ctx context.Context, n int) error) func(context.Context) (sample, error) {
+// newMeasurement returns a measurement of move, which must return when the receiver has acknowledged n bytes.
+func newMeasurement(move func(ctx context.Context, n int) error) func(context.Context) (sample, error) {
 	return func(ctx context.Context) (s sample, err error) {
 		busy, begin := cputime.Used(), time.Now()
 		moved := 0.0
-		for ; moved == 0 || time.Since(begin) < bulkFor; moved += bulkBytes {
+		for ; moved == 0 || time.Since(begin) < roundDuration; moved += bulkBytes {
 			if err := move(ctx, bulkBytes); err != nil {
 				return s, err
 			}
@@ -134,7 +135,7 @@ func timed(move func(ctx context.Context, n int) error) func(context.Context) (s
 		s.rate = moved / time.Since(begin).Seconds()
 		s.cpu = (cputime.Used() - busy).Seconds() / moved * 1e9
 		var trips []float64
-		for range smalls {
+		for range latencySamples {
 			watch := stopwatch.Start()
 			if err := move(ctx, smallBytes); err != nil {
 				return s, err

@@ -77,7 +77,7 @@ func (m *machine) receive(packet []byte, from netip.AddrPort, now time.Time) ([]
 		}
 		return nil, from
 	}
-	response, direct := answer(m.records, packet, from.Port())
+	response, direct := buildResponse(m.records, packet, from.Port())
 	if response == nil || direct {
 		return response, from
 	}

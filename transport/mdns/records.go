@@ -15,17 +15,16 @@ import (
 
 const (
 	port      = 5353
-	ttl       = 120 // seconds, as RFC 6762 has it for records that name a host
-	legacyTTL = 10  // seconds, at most, for those who are no mDNS programs
-	// topBit of a class asks for a direct answer in a question, and in an answer
-	// says that the record replaces older ones.
+	ttl       = 120 // seconds, as RFC 6762 recommends for records that name a host
+	legacyTTL = 10  // seconds; the maximum for plain DNS clients
+	// topBit of a class is the unicast-response bit in a question, and the cache-flush bit in an answer.
 	topBit = 1 << 15
 	domain = "local."
-	// everything is the name that lists all kinds of services.
-	everything = "_services._dns-sd._udp." + domain
+	// serviceEnumeration is the name that lists all kinds of services.
+	serviceEnumeration = "_services._dns-sd._udp." + domain
 )
 
-// Service is what the network is told.
+// Service is a service instance that is announced on the network.
 type Service struct {
 	Instance string         // one word; a number is appended if another instance on the network has it
 	Kind     string         // such as _distorch._tcp
@@ -33,7 +32,7 @@ type Service struct {
 	Text     []string       // key=value, at most 255 bytes each
 }
 
-// records are those of the service: what lists it first, then what describes it.
+// records returns the service's two PTR records, followed by its SRV, TXT and address records.
 func (s Service) records() ([]dnsmessage.Resource, error) {
 	var err error
 	name := func(text string) dnsmessage.Name {
@@ -58,7 +57,7 @@ func (s Service) records() ([]dnsmessage.Resource, error) {
 		return dnsmessage.Resource{Header: dnsmessage.ResourceHeader{Name: of, Type: t, Class: class, TTL: ttl}, Body: body}
 	}
 	return []dnsmessage.Resource{
-		record(name(everything), dnsmessage.TypePTR, dnsmessage.ClassINET, &dnsmessage.PTRResource{PTR: kind}),
+		record(name(serviceEnumeration), dnsmessage.TypePTR, dnsmessage.ClassINET, &dnsmessage.PTRResource{PTR: kind}),
 		record(kind, dnsmessage.TypePTR, dnsmessage.ClassINET, &dnsmessage.PTRResource{PTR: instance}),
 		record(instance, dnsmessage.TypeSRV, dnsmessage.ClassINET|topBit, &dnsmessage.SRVResource{Target: host, Port: s.Address.Port()}),
 		record(instance, dnsmessage.TypeTXT, dnsmessage.ClassINET|topBit, &dnsmessage.TXTResource{TXT: s.Text}),
@@ -66,9 +65,9 @@ func (s Service) records() ([]dnsmessage.Resource, error) {
 	}, err
 }
 
-// answer is the packet for a question that came from a port; nil if it is none,
-// or none of ours. A direct one is for the asker alone.
-func answer(records []dnsmessage.Resource, question []byte, from uint16) (packet []byte, direct bool) {
+// buildResponse returns the response to a query from a port. It returns nil if the packet is no query for these records.
+// direct means that the response must be sent by unicast.
+func buildResponse(records []dnsmessage.Resource, question []byte, from uint16) (packet []byte, direct bool) {
 	var p dnsmessage.Parser
 	header, err := p.Start(question)
 	if err != nil || header.Response || header.OpCode != 0 {
@@ -78,14 +77,14 @@ func answer(records []dnsmessage.Resource, question []byte, from uint16) (packet
 	if err != nil {
 		return nil, false
 	}
-	known, _ := p.AllAnswers() // what cannot be read is not known
+	known, _ := p.AllAnswers() // malformed known answers are ignored
 	reply := dnsmessage.Message{Header: dnsmessage.Header{Response: true, Authoritative: true}}
 	direct = len(questions) > 0
 	asked := make([]bool, len(records))
 	for _, q := range questions {
 		direct = direct && q.Class&topBit != 0
 		for i, r := range records {
-			asked[i] = asked[i] || answers(r, q) && !slices.ContainsFunc(known, func(k dnsmessage.Resource) bool { return same(k, r) })
+			asked[i] = asked[i] || matchesQuestion(r, q) && !slices.ContainsFunc(known, func(k dnsmessage.Resource) bool { return isKnownAnswer(k, r) })
 		}
 	}
 	for i, r := range records {
@@ -99,7 +98,7 @@ func answer(records []dnsmessage.Resource, question []byte, from uint16) (packet
 	if len(reply.Answers) == 0 {
 		return nil, false
 	}
-	if from != port { // not an mDNS program: it wants plain DNS
+	if from != port { // a legacy client, which expects plain DNS
 		direct, reply.ID, reply.Questions = true, header.ID, questions
 		for _, part := range [][]dnsmessage.Resource{reply.Answers, reply.Additionals} {
 			for i := range part {
@@ -114,19 +113,19 @@ func answer(records []dnsmessage.Resource, question []byte, from uint16) (packet
 	return packet, direct
 }
 
-func answers(r dnsmessage.Resource, q dnsmessage.Question) bool {
+func matchesQuestion(r dnsmessage.Resource, q dnsmessage.Question) bool {
 	class := q.Class &^ topBit
 	return strings.EqualFold(r.Header.Name.String(), q.Name.String()) &&
 		(q.Type == r.Header.Type || q.Type == dnsmessage.TypeALL) && (class == dnsmessage.ClassINET || class == dnsmessage.ClassANY)
 }
 
-// same says whether the asker has a record already, for long enough.
-func same(known, r dnsmessage.Resource) bool {
+// isKnownAnswer reports whether a query's known answer equals r, with at least half of its TTL left.
+func isKnownAnswer(known, r dnsmessage.Resource) bool {
 	return known.Header.TTL >= ttl/2 && known.Header.Type == r.Header.Type &&
 		strings.EqualFold(known.Header.Name.String(), r.Header.Name.String()) && reflect.DeepEqual(known.Body, r.Body)
 }
 
-// announcement tells everybody of the service, or with 0 seconds that it is gone.
+// announcement returns the packet that announces the service. A TTL of 0 seconds withdraws it.
 func announcement(records []dnsmessage.Resource, seconds uint32) ([]byte, error) {
 	m := dnsmessage.Message{Header: dnsmessage.Header{Response: true, Authoritative: true}}
 	for _, r := range records[1:] {

@@ -85,7 +85,7 @@ func TestAnswer(t *testing.T) {
 		"another type":          {question(t, "distorch-1f.local.", dnsmessage.TypeAAAA, dnsmessage.ClassINET), port, nil},
 		"an answer":             {[]byte{0, 0, 0x80, 0, 0, 1, 0, 0, 0, 0, 0, 0}, port, nil},
 		"no DNS":                {[]byte("GET / HTTP/1.1"), port, nil},
-		"kinds of all services": {question(t, everything, dnsmessage.TypePTR, dnsmessage.ClassINET), port, append([]string{"direct false id 0 questions 0", "answer TypePTR 120 ClassINET " + everything}, described...)},
+		"kinds of all services": {question(t, serviceEnumeration, dnsmessage.TypePTR, dnsmessage.ClassINET), port, append([]string{"direct false id 0 questions 0", "answer TypePTR 120 ClassINET " + serviceEnumeration}, described...)},
 		"direct, everything of a name": {question(t, "distorch-1f._distorch._tcp.local.", dnsmessage.TypeALL, dnsmessage.ClassINET|topBit), port, []string{
 			"direct true id 0 questions 0",
 			"answer TypeSRV 120 " + unique + " distorch-1f._distorch._tcp.local.",
@@ -100,7 +100,7 @@ func TestAnswer(t *testing.T) {
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			packet, direct := answer(all, test.packet, test.from)
+			packet, direct := buildResponse(all, test.packet, test.from)
 			if diff := cmp.Diff(test.want, shown(t, packet, direct)); diff != "" {
 				t.Error(diff)
 			}
@@ -134,7 +134,7 @@ func FuzzAnswer(f *testing.F) {
 	f.Add(question(f, "distorch-1f.local.", dnsmessage.TypeALL, dnsmessage.ClassANY, records(f, service())...), uint16(9))
 	all := records(f, service())
 	f.Fuzz(func(t *testing.T, packet []byte, from uint16) {
-		if reply, _ := answer(all, packet, from); reply != nil {
+		if reply, _ := buildResponse(all, packet, from); reply != nil {
 			shown(t, reply, false)
 		}
 	})

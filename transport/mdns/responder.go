@@ -18,11 +18,10 @@ import (
 	"golang.org/x/net/ipv4"
 )
 
-// maxPacket is more than any question takes on an Ethernet.
+// maxPacket exceeds the size of any query on Ethernet.
 const maxPacket = 9000
 
-// ErrNotLocal says that no network of this machine has the service's address, so
-// nobody who hears an announcement could use it.
+// ErrNotLocal reports that no network of this machine has the service's address, so an announcement would be useless.
 var ErrNotLocal = errors.New("the address belongs to no network of this machine")
 
 var group = &net.UDPAddr{IP: net.IPv4(224, 0, 0, 251), Port: port}
@@ -58,7 +57,7 @@ func New(s Service, log *slog.Logger) (*Responder, error) {
 		return nil, fmt.Errorf("listen for multicast DNS on %s: %w", ifi.Name, err)
 	}
 	p := ipv4.NewPacketConn(conn)
-	// Without these, programs on this machine, or behind odd switches, hear less.
+	// Without these options, programs on this machine or behind some switches miss announcements.
 	if err := errors.Join(p.SetMulticastLoopback(true), p.SetMulticastTTL(255)); err != nil {
 		log.Debug("multicast option not set", "error", err)
 	}
@@ -142,15 +141,15 @@ func (r *Responder) Run(ctx context.Context) error {
 			continue
 		case errors.Is(err, net.ErrClosed):
 			return err
-		case err != nil: // Windows reports here that an earlier answer reached nobody
+		case err != nil: // Windows reports here that an earlier response was undeliverable
 			r.log.Debug("multicast DNS not read", "error", err)
-			select { // an interface that is gone says so at once, each time
+			select { // a removed interface fails every read at once
 			case <-ctx.Done():
 			case <-time.After(time.Second):
 			}
 			continue
 		case !onLink(r.link, from.Addr()):
-			continue // an answer to elsewhere would serve attacks on others
+			continue // responding to other networks would enable reflection attacks
 		}
 		if packet, to := r.state.receive(buf[:n], from, time.Now()); packet != nil {
 			r.send(packet, to)
@@ -173,7 +172,7 @@ func (r *Responder) send(packet []byte, to netip.AddrPort) {
 	}
 }
 
-// onLink says whether an address is of a network that the interface is in.
+// onLink reports whether an address is in one of the interface's networks.
 func onLink(link []netip.Prefix, from netip.Addr) bool {
 	from = from.Unmap()
 	return slices.ContainsFunc(link, func(p netip.Prefix) bool { return p.Masked().Contains(from) })

@@ -44,43 +44,42 @@ const (
 	ProtocolMax = 1
 )
 
-// A peer that left without a word (a machine that lost its power) is noticed
-// after both, and what it held here is free again: an endpoint's sessions.
+// A peer that vanishes, as after a power cut, is detected after the sum of these times. Its resources here, such as
+// an endpoint's sessions, are then released.
 const (
 	keepaliveTime    = 10 * time.Second
 	keepaliveTimeout = 3 * time.Second
 )
 
-// Config of a Node.
+// Config configures a Node.
 type Config struct {
 	Credentials *identity.Credentials
 	Listen      string // host:port; port 0 takes a free one
 	Advertise   string // host:port that peers dial, port 0 for the listening one; empty: the listening address
 	GossipKey   []byte
 	Machine     Machine // may be nil
-	// Join answers ALPNJoin; nil on anything but a coordinator.
+	// Join serves ALPNJoin. It is nil except on a coordinator.
 	Join *identity.JoinServer
-	// Web opens ALPNWeb to clients without a certificate: take its connections
-	// from Web. Only with Join.
+	// Web admits ALPNWeb clients without a certificate, through the listener of Node.Web. It requires Join.
 	Web bool
 	// Seeds lists members that gossip should know; may be nil.
 	Seeds func(ctx context.Context) ([]gossip.Seed, error)
-	// Events is told of members that come and go; may be nil.
+	// Events is called for each change of the gossip membership. It may be nil.
 	Events           func(gossip.Event)
 	HandshakeTimeout time.Duration
 	RedialFor        time.Duration
 	// Clear lets payloads of transfers travel unencrypted to and from nodes that allow it too.
 	Clear bool
-	// Apart keeps transfers off shared memory, where a peer is on this host.
+	// Apart disables shared memory with peers on this host.
 	Apart bool
-	// Memory is what peers of this host may look at; may be nil.
+	// Memory has the buffers that peers on this host may read directly. It may be nil.
 	Memory *transport.Memory
-	// NoRDMA keeps transfers off RDMA devices.
+	// NoRDMA disables RDMA.
 	NoRDMA bool
 	Log    *slog.Logger // may be nil
 }
 
-// Node is a process's port and what is served there.
+// Node is a process's port with its servers.
 type Node struct {
 	cfg         Config
 	log         *slog.Logger
@@ -122,7 +121,7 @@ func New(ctx context.Context, cfg Config) (_ *Node, err error) {
 			err = errors.Join(err, ln.Close(), n.closeHost())
 		}
 	}()
-	if n.advertise, err = advertised(cfg.Advertise, ln.Addr().String()); err != nil {
+	if n.advertise, err = advertisedAddress(cfg.Advertise, ln.Addr().String()); err != nil {
 		return nil, err
 	}
 	if err := n.open(ln); err != nil {
@@ -156,7 +155,7 @@ func New(ctx context.Context, cfg Config) (_ *Node, err error) {
 	return n, nil
 }
 
-// Secure is transport.Config's for the holder of credentials.
+// Secure returns the transport.Config.Secure function for the credentials.
 func Secure(c *identity.Credentials) func(context.Context, net.Conn, transport.NodeID) (*tls.Conn, error) {
 	return func(ctx context.Context, raw net.Conn, id transport.NodeID) (*tls.Conn, error) {
 		conn, ok, err := c.BulkClient(ctx, raw, identity.Expect{ID: string(id)})
@@ -167,8 +166,8 @@ func Secure(c *identity.Credentials) func(context.Context, net.Conn, transport.N
 	}
 }
 
-// advertised is what peers dial.
-func advertised(asked, listening string) (string, error) {
+// advertisedAddress returns the address that peers dial.
+func advertisedAddress(asked, listening string) (string, error) {
 	if host, port, err := net.SplitHostPort(asked); err == nil && port == "0" {
 		_, port, err = net.SplitHostPort(listening)
 		return net.JoinHostPort(host, port), err
@@ -184,7 +183,7 @@ func advertised(asked, listening string) (string, error) {
 
 func (n *Node) open(ln net.Listener) error {
 	c := n.cfg.Credentials
-	protocols := []string{identity.ALPNBulk, identity.ALPNControl, identity.ALPNGossip} // the first that a client offers, too
+	protocols := []string{identity.ALPNBulk, identity.ALPNControl, identity.ALPNGossip} // in order of preference
 	tls := c.ServerTLS(protocols)
 	switch {
 	case n.cfg.Join != nil && n.cfg.Web:
@@ -216,12 +215,12 @@ func (n *Node) open(ln net.Listener) error {
 	return err
 }
 
-// lookupTimeout bounds the search for the number behind a name.
+// lookupTimeout limits a DNS lookup.
 const lookupTimeout = 3 * time.Second
 
-// number is where gossip tells members that this one is: numbers alone travel
-// there. Behind a name that this machine cannot resolve it is one of its own.
-func (n *Node) number(ctx context.Context) (netip.AddrPort, error) {
+// gossipAddress returns the IP address to advertise in gossip, which cannot carry names. If the advertised name does not
+// resolve here, it returns one of this machine's addresses.
+func (n *Node) gossipAddress(ctx context.Context) (netip.AddrPort, error) {
 	if a, err := netip.ParseAddrPort(n.advertise); err == nil {
 		return a, nil
 	}
@@ -236,7 +235,7 @@ func (n *Node) number(ctx context.Context) (netip.AddrPort, error) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	numbers, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
-	if listening.Addr().IsUnspecified() { // a machine's own name often means itself
+	if listening.Addr().IsUnspecified() { // a machine's own name often resolves to loopback
 		numbers = slices.DeleteFunc(numbers, netip.Addr.IsLoopback)
 	}
 	if m, merr := address.This(); (err != nil || len(numbers) == 0) && listening.Addr().IsUnspecified() && merr == nil {
@@ -249,7 +248,7 @@ func (n *Node) number(ctx context.Context) (netip.AddrPort, error) {
 }
 
 func (n *Node) startGossip(ctx context.Context) error {
-	addr, err := n.number(ctx)
+	addr, err := n.gossipAddress(ctx)
 	if err != nil {
 		return err
 	}
@@ -290,40 +289,39 @@ func PeerFrom(ctx context.Context) (node, role string, err error) {
 	return p.ID, string(p.Role), nil
 }
 
-// Server is where services are registered before Run.
+// Server returns the gRPC server. Register services on it before Run.
 func (n *Node) Server() *grpc.Server { return n.server }
 
-// Host is the process's end of the transport.
+// Host returns the process's end of the transport.
 func (n *Node) Host() *transport.Host { return n.host }
 
-// Gossip is the process as a member.
+// Gossip returns the process's gossip membership.
 func (n *Node) Gossip() *gossip.Gossip { return n.gossip }
 
-// Web has the connections of HTTPS clients, their handshake done; nil unless
-// Config.Web asks for it. Run closes it.
+// Web returns the listener for HTTPS clients, whose handshakes are complete. It is nil without Config.Web. Run closes
+// it.
 func (n *Node) Web() net.Listener { return n.webLn }
 
 // ListenForPairing enables identity.ALPNPair on the port until the returned listener is closed.
 func (n *Node) ListenForPairing() (net.Listener, error) { return n.mux.Listen(identity.ALPNPair) }
 
-// ID is the node id of the credentials.
+// ID returns the node id of the credentials.
 func (n *Node) ID() string { return n.cfg.Credentials.Self().ID }
 
-// Incarnation names this process, in hex.
+// Incarnation returns the random id of this process, in hexadecimal.
 func (n *Node) Incarnation() string { return hex.EncodeToString(n.incarnation[:]) }
 
-// Listening is the address that the port has on this machine.
+// Listening returns the local address of the port.
 func (n *Node) Listening() string { return n.listener.Addr().String() }
 
-// Address is where peers dial.
+// Address returns the address that peers dial.
 func (n *Node) Address() string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.advertise
 }
 
-// Move says that peers reach this machine at another host now. The port is the
-// same.
+// Move changes the advertised host. The port stays the same.
 func (n *Node) Move(host string) {
 	n.mu.Lock()
 	if _, port, err := net.SplitHostPort(n.advertise); err == nil {

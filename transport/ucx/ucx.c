@@ -13,8 +13,8 @@
 
 #include "_cgo_export.h"
 
-// UCX prints on standard output, which belongs to the answers of commands. What it says
-// comes back as a status, too; whoever wants to read it sets UCX_LOG_LEVEL or UCX_LOG_FILE.
+// UCX logs to standard output, which is reserved for the results of commands. Its errors are also
+// returned as statuses. Set UCX_LOG_LEVEL or UCX_LOG_FILE to see the log.
 // The function is in every release, and in no header of the API.
 extern void ucs_log_push_handler(int (*handler)(void)) __attribute__((weak));
 
@@ -163,7 +163,7 @@ void fabric_unmap(fabric *f, memory *m)
 	ucp_mem_unmap(f->context, m->handle);
 }
 
-// A peer that has failed fails what is asked of its endpoint; nothing else need know.
+// Operations on the endpoint of a failed peer return errors, so the handler has nothing to do.
 static void failed(void *arg, ucp_ep_h peer, ucs_status_t status)
 {
 	(void)arg, (void)peer, (void)status;
@@ -232,7 +232,7 @@ ucs_status_t fabric_put(fabric *f, endpoint *peer, ucp_rkey_h key, ucp_mem_h mem
 	if (UCS_PTR_IS_ERR(request)) {
 		return UCS_PTR_STATUS(request);
 	}
-	// A put that fails takes its endpoint with it, and so the flush.
+	// A failed put also fails its endpoint, and therefore the flush.
 	param = then(id);
 	return begun(f, ucp_ep_flush_nbx(peer->handle, &param));
 }

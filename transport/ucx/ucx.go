@@ -24,22 +24,22 @@ import (
 	"unsafe"
 )
 
-// Version is that of the library. Releases need not understand each other.
+// Version returns the UCX library's version. Different versions may be incompatible.
 func Version() string { return C.GoString(C.ucp_get_version_string()) }
 
-// Fabric is this process's end.
+// Fabric is this process's UCX worker with its registered memory.
 type Fabric struct {
 	c       *C.fabric
 	address []byte
-	ended   chan struct{} // closed when the goroutine that does UCX's work has ended
+	ended   chan struct{} // closed when the progress loop has ended
 
 	mu       sync.Mutex
 	memories []*C.memory
-	waiting  map[chan error]bool // for UCX to say that something is done
-	err      error               // after ended: why, beside Close
+	waiting  map[chan error]bool // operations that UCX has not completed
+	err      error               // why the progress loop has ended; nil if Close ended it
 }
 
-// Open finds RDMA devices, or whatever else UCX_TLS names. Close it.
+// Open opens the RDMA devices, or the transports that UCX_TLS names. The caller must call Close.
 func Open() (*Fabric, error) {
 	var transports *C.char
 	if os.Getenv("UCX_TLS") == "" {
@@ -49,7 +49,7 @@ func Open() (*Fabric, error) {
 	c := (*C.fabric)(C.calloc(1, C.sizeof_fabric))
 	if status := C.fabric_open(c, transports); status != C.UCS_OK {
 		C.free(unsafe.Pointer(c))
-		return nil, fmt.Errorf("open the RDMA devices of this machine: %w", because(status))
+		return nil, fmt.Errorf("open the RDMA devices of this machine: %w", statusError(status))
 	}
 	f := &Fabric{c: c, address: C.GoBytes(unsafe.Pointer(c.address), C.int(c.address_bytes)), ended: make(chan struct{}), waiting: map[chan error]bool{}}
 	go f.run()
@@ -58,9 +58,9 @@ func Open() (*Fabric, error) {
 
 var errEnded = errors.New("UCX does not work any more")
 
-// run does UCX's work. Whoever waits for it when it ends waits no longer.
+// run is UCX's progress loop. When it ends, all pending operations fail.
 func (f *Fabric) run() {
-	err := because(C.fabric_run(f.c))
+	err := statusError(C.fabric_run(f.c))
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.err = err
@@ -75,7 +75,7 @@ func (f *Fabric) run() {
 // destroyed before it has answered a peer's connection request.
 const drainMilliseconds = 1000
 
-// Close ends the fabric and its memory. Every Way is ended by then.
+// Close closes the fabric and frees its memory. Every Way must have been ended.
 func (f *Fabric) Close() error {
 	f.stop()
 	<-f.ended
@@ -91,16 +91,15 @@ func (f *Fabric) Close() error {
 
 func (f *Fabric) stop() { C.fabric_stop(f.c) }
 
-// Address is what a peer must know to connect.
+// Address returns the address that a peer passes to Connect.
 func (f *Fabric) Address() []byte { return f.address }
 
-// Map makes n bytes of memory, and the key that lets peers write to it, until Unmap or
-// Close.
+// Map allocates n bytes, and returns the key with which peers can write to them until Unmap or Close.
 func (f *Fabric) Map(n int) (data, key []byte, err error) {
 	c := (*C.memory)(C.calloc(1, C.sizeof_memory))
 	if status := C.fabric_map(f.c, C.size_t(n), c); status != C.UCS_OK {
 		C.free(unsafe.Pointer(c))
-		return nil, nil, fmt.Errorf("register %d bytes with UCX: %w; the limit of locked memory (ulimit -l) may be too low", n, because(status))
+		return nil, nil, fmt.Errorf("register %d bytes with UCX: %w; the limit of locked memory (ulimit -l) may be too low", n, statusError(status))
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -110,18 +109,18 @@ func (f *Fabric) Map(n int) (data, key []byte, err error) {
 	return unsafe.Slice((*byte)(c.data), n), key, nil
 }
 
-// Unmap takes memory of Map back, which nobody writes to any more.
+// Unmap frees memory from Map. No write to it may be in flight.
 func (f *Fabric) Unmap(data []byte) {
 	f.mu.Lock()
 	at := slices.IndexFunc(f.memories, func(m *C.memory) bool { return m.data == unsafe.Pointer(unsafe.SliceData(data)) })
 	m := f.memories[at]
 	f.memories = slices.Delete(f.memories, at, at+1)
-	f.mu.Unlock() // UCX may tell of a write meanwhile, and wait for it with locks of its own held
+	f.mu.Unlock() // a completion callback may wait for f.mu while it holds UCX's locks
 	C.fabric_unmap(f.c, m)
 	C.free(unsafe.Pointer(m))
 }
 
-// handle is that of the memory that data lies in.
+// handle returns the registration of the memory that contains data, or nil.
 func (f *Fabric) handle(data []byte) C.ucp_mem_h {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -144,36 +143,35 @@ type Way struct {
 
 var errKey = errors.New("the key of a peer's memory is too short")
 
-// Connect opens a way into the memory of key at a peer's address.
+// Connect opens a connection to the memory with the given key at a peer's address.
 func (f *Fabric) Connect(address, key []byte) (*Way, error) {
 	if len(key) <= 8 || len(address) == 0 {
 		return nil, errKey
 	}
 	w := &Way{fabric: f, base: binary.LittleEndian.Uint64(key)}
-	where, what := said(address, 0xff), said(key[8:], 0)
-	defer C.free(where)
-	defer C.free(what)
-	if status := C.fabric_connect(f.c, where, &w.peer); status != C.UCS_OK {
-		return nil, fmt.Errorf("connect by UCX: %w", because(status))
+	cAddress, cKey := paddedCopy(address, 0xff), paddedCopy(key[8:], 0)
+	defer C.free(cAddress)
+	defer C.free(cKey)
+	if status := C.fabric_connect(f.c, cAddress, &w.peer); status != C.UCS_OK {
+		return nil, fmt.Errorf("connect by UCX: %w", statusError(status))
 	}
-	if status := C.ucp_ep_rkey_unpack(w.peer.handle, what, &w.key); status != C.UCS_OK {
-		return nil, fmt.Errorf("read the key of a peer's memory: %w", errors.Join(because(status), w.disconnect()))
+	if status := C.ucp_ep_rkey_unpack(w.peer.handle, cKey, &w.key); status != C.UCS_OK {
+		return nil, fmt.Errorf("read the key of a peer's memory: %w", errors.Join(statusError(status), w.disconnect()))
 	}
 	return w, nil
 }
 
-// mostRead is more than UCX reads behind the end of what is cut.
-const mostRead = 32 << 10
+// paddingBytes exceeds the distance that UCX reads beyond a truncated address or key.
+const paddingBytes = 32 << 10
 
-// said copies what a peer has said for UCX, which is not told how long it is. An address
-// ends with the first byte 0xff where an entry begins, a key after as many entries as its
-// first bytes say, of 256 bytes at most.
-func said(text []byte, end byte) unsafe.Pointer {
-	return C.CBytes(append(slices.Clip(text), bytes.Repeat([]byte{end}, mostRead)...))
+// paddedCopy copies a peer's address or key to C memory with padding, because UCX takes no length. An address ends at the
+// first entry that starts with 0xff. A key's first bytes give its number of entries, each of at most 256 bytes.
+func paddedCopy(text []byte, end byte) unsafe.Pointer {
+	return C.CBytes(append(slices.Clip(text), bytes.Repeat([]byte{end}, paddingBytes)...))
 }
 
-// Put writes data, which lies in memory of Map, at an offset of the peer's memory. The
-// channel says when it is there, or why not; until then it must not change.
+// Put writes data, which must be in memory from Map, at an offset of the peer's memory. The channel receives the
+// result, and data must not change until then.
 func (w *Way) Put(data []byte, at int) <-chan error {
 	handle := w.fabric.handle(data)
 	if handle == nil {
@@ -184,24 +182,24 @@ func (w *Way) Put(data []byte, at int) <-chan error {
 	})
 }
 
-// End fails what is under way and returns when nothing is.
+// End fails the writes in progress and waits for them.
 func (w *Way) End() {
 	C.ucp_rkey_destroy(w.key)
-	_ = w.disconnect() // it has ended, whether the peer took leave or not
+	_ = w.disconnect() // the connection is closed even if the peer did not respond
 }
 
 func (w *Way) disconnect() error {
 	return <-w.fabric.wait(func(id C.uintptr_t) C.ucs_status_t { return C.fabric_disconnect(w.fabric.c, &w.peer, id) })
 }
 
-// waiter is who waits for one thing.
+// waiter receives the result of one operation.
 type waiter struct {
 	fabric *Fabric
 	done   chan error
 }
 
-// tell says that it is done, if nobody has said so.
-func (w waiter) tell(err error) {
+// deliver delivers the result, unless one was already delivered.
+func (w waiter) deliver(err error) {
 	w.fabric.mu.Lock()
 	defer w.fabric.mu.Unlock()
 	if w.fabric.waiting[w.done] {
@@ -210,8 +208,8 @@ func (w waiter) tell(err error) {
 	}
 }
 
-// wait runs begin, which has written called with the id or says that there is nothing to
-// wait for.
+// wait starts an operation and returns the channel of its result. If begin returns UCS_INPROGRESS, UCX calls written
+// with the id later.
 func (f *Fabric) wait(begin func(id C.uintptr_t) C.ucs_status_t) <-chan error {
 	w := waiter{f, make(chan error, 1)}
 	f.mu.Lock()
@@ -225,7 +223,7 @@ func (f *Fabric) wait(begin func(id C.uintptr_t) C.ucs_status_t) <-chan error {
 	h := cgo.NewHandle(w)
 	if status := begin(C.uintptr_t(h)); status != C.UCS_INPROGRESS {
 		h.Delete()
-		w.tell(because(status))
+		w.deliver(statusError(status))
 	}
 	return w.done
 }
@@ -235,10 +233,10 @@ func written(id C.uintptr_t, status C.ucs_status_t) {
 	h := cgo.Handle(id)
 	w := h.Value().(waiter)
 	h.Delete()
-	w.tell(because(status))
+	w.deliver(statusError(status))
 }
 
-func because(status C.ucs_status_t) error {
+func statusError(status C.ucs_status_t) error {
 	if status == C.UCS_OK {
 		return nil
 	}

@@ -12,7 +12,7 @@ typedef struct {
 	ucp_worker_h worker;
 	ucp_address_t *address; // by which peers find the worker
 	size_t address_bytes;
-	int events; // readable when there is something to do
+	int events; // readable when the worker has events
 	int stopped;
 } fabric;
 
@@ -29,11 +29,11 @@ typedef struct {
 	ucp_err_handling_mode_t failures;
 } endpoint;
 
-// The functions return UCS_OK or what is wrong.
+// The functions return UCS_OK or an error status.
 
 ucs_status_t fabric_open(fabric *f, const char *transports);
 void fabric_close(fabric *f);
-// fabric_run does what there is to do until fabric_stop.
+// fabric_run runs the progress loop until fabric_stop.
 ucs_status_t fabric_run(fabric *f);
 void fabric_stop(fabric *f);
 
@@ -44,11 +44,11 @@ ucs_status_t fabric_map(fabric *f, size_t bytes, memory *m);
 void fabric_unmap(fabric *f, memory *m);
 
 ucs_status_t fabric_connect(fabric *f, const void *address, endpoint *peer);
-// fabric_disconnect ends writes that are under way. It calls written with id, unless it
-// returns something else than UCS_INPROGRESS.
+// fabric_disconnect ends the writes in progress. It calls written with id, unless it
+// returns a status other than UCS_INPROGRESS.
 ucs_status_t fabric_disconnect(fabric *f, endpoint *peer, uintptr_t id);
-// fabric_put writes into a peer's memory, and calls written with id when all is there,
-// unless it returns something else than UCS_INPROGRESS.
+// fabric_put writes into a peer's memory, and calls written with id when the write is complete,
+// unless it returns a status other than UCS_INPROGRESS.
 ucs_status_t fabric_put(fabric *f, endpoint *peer, ucp_rkey_h key, ucp_mem_h memory, const void *data, size_t bytes, uint64_t to, uintptr_t id);
 
 #endif
