@@ -75,6 +75,35 @@ func TestVocabulary(t *testing.T) {
 	requireOnlyExceptions(t, "vocabulary.txt", found, "use the standard term")
 }
 
+// plainFolders are held to stricter rules than TestVocabulary's. Add a folder once it passes.
+var plainFolders = []string{"coordinator/comfy/internal/filestore", "coordinator/comfy/pool", "placement/report", "transport"}
+
+var (
+	vagueComment = regexp.MustCompile(`\b(what|[Ww]ho|[Ww]hoever|[Nn]obody|[Ss]omebody|says whether)\b`)
+	vagueName    = regexp.MustCompile(`(?i)^(said|told|heard|most|least|room|figures|giver|living|shelves)$`)
+)
+
+// TestPlainFolders keeps vague words out of the comments and unexported names of plainFolders.
+func TestPlainFolders(t *testing.T) {
+	sources(t, func(name string, _ fs.FileInfo) {
+		if path.Ext(name) != ".go" || strings.HasSuffix(name, "_test.go") || !slices.ContainsFunc(plainFolders, func(dir string) bool { return within(name, dir) }) {
+			return
+		}
+		set, f := parse(t, name)
+		for _, c := range f.Comments {
+			if found := append(retiredIn(c.Text()), vagueComment.FindAllString(c.Text(), -1)...); len(found) > 0 {
+				t.Errorf("%s:%d: the comment has %q; name the thing with its standard term", name, set.Position(c.Pos()).Line, found)
+			}
+		}
+		ast.Inspect(f, func(n ast.Node) bool {
+			if id, ok := n.(*ast.Ident); ok && !id.IsExported() && slices.ContainsFunc(word.FindAllString(id.Name, -1), vagueName.MatchString) {
+				t.Errorf("%s:%d: rename %s with a standard term", name, set.Position(id.Pos()).Line, id.Name)
+			}
+			return true
+		})
+	})
+}
+
 func TestRetiredWordsAreFound(t *testing.T) {
 	got := retiredIn("askWitnesses shelf_linux.go recommend Docker elapsed rivals")
 	if want := []string{"witness", "shelf", "rival"}; !slices.Equal(got, want) {
