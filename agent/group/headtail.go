@@ -23,7 +23,7 @@ func (x *forward) begin(ctx context.Context) error {
 	at := tensor.Bytes(0)
 	for _, t := range p.Travel {
 		x.named[t.Name] = engine.Binding{Buffer: m.memory.travel, Offset: at}
-		at += (t.Bytes + graph.Align - 1) / graph.Align * graph.Align
+		at += graph.Aligned(t.Bytes)
 	}
 	state := m.memory.state[x.blocks[0].given]
 	switch {
@@ -245,7 +245,7 @@ func (x *forward) output(ctx context.Context, at tensor.Bytes) error {
 	state := map[string]engine.Binding{}
 	for _, v := range p.Runs[x.blocks[len(x.blocks)-1].run].State {
 		state[v.Name] = engine.Binding{Buffer: m.memory.window, Offset: at}
-		at += (v.Bytes + graph.Align - 1) / graph.Align * graph.Align
+		at += graph.Aligned(v.Bytes)
 	}
 	if !c.Tail {
 		all, err := graph.BoundaryLayout(x.program, c.FirstBlock+c.Blocks)

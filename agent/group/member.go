@@ -273,7 +273,7 @@ func (m *Member) allocate() error {
 		m.memory.batch = take(all.Bytes, device)
 	}
 	m.memory.block = m.whole.Sizes[shares.Window]
-	m.memory.int8At = (takes.Window + graph.Align - 1) / graph.Align * graph.Align
+	m.memory.int8At = graph.Aligned(takes.Window)
 	if host := takes.Window + m.int8Bytes(); m.session.Device().Unified {
 		m.memory.window = take(host, m.session.HostBuffer) // members on this host read it where it lies
 		m.memory.host = m.memory.window

@@ -283,7 +283,7 @@ func (b *bench) expand(ctx context.Context, sz size, format tensor.DType, scale 
 			return timing{}, 0, err
 		}
 		weights = append(weights, engine.Weight{Name: w.Name, DType: format, Shape: w.Shape, Offset: stored, Scale: scale})
-		stored += (n + graph.Align - 1) / graph.Align * graph.Align
+		stored += graph.Aligned(n)
 	}
 	var held buffers.Set
 	defer held.Free()

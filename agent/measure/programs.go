@@ -26,7 +26,7 @@ func (b *builder) value(name string, d tensor.DType, space graph.Space, index in
 	t.Place = graph.Place{Space: space, Index: index, Strides: strides}
 	if space == graph.SpaceArena {
 		t.Place.Offset = b.seg.Arena
-		b.seg.Arena += (t.Bytes + graph.Align - 1) / graph.Align * graph.Align
+		b.seg.Arena += graph.Aligned(t.Bytes)
 	}
 	b.seg.Values = append(b.seg.Values, t)
 	return graph.ValueID(len(b.seg.Values) - 1)

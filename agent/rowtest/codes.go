@@ -52,7 +52,7 @@ func (b *bench) packCodes(ctx context.Context, prog engine.Program, to engine.Bu
 	start := tensor.Bytes(0)
 	if len(weights) > 1 {
 		end := weights[1].Offset + tensor.Bytes(weights[1].Shape[0]*int64(b.dtype.Size()))
-		start = (end + graph.Align - 1) / graph.Align * graph.Align
+		start = graph.Aligned(end)
 	}
 	matrix.Offset += start
 	end := matrix.Offset + tensor.Bytes(matrix.Shape[0]*b.codes.RowBytes(matrix.Shape[1]))

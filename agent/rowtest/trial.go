@@ -139,7 +139,7 @@ func fill(to []byte, d tensor.DType) {
 }
 
 func (b *bench) take(from func(tensor.Bytes) (engine.Buffer, error), n tensor.Bytes) (engine.Buffer, error) {
-	x, err := from((n + graph.Align - 1) / graph.Align * graph.Align)
+	x, err := from(graph.Aligned(n))
 	if errors.Is(err, engine.ErrNoMemory) {
 		return nil, &RoomError{b.session.Device().ID, err}
 	}

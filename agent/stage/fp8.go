@@ -50,7 +50,7 @@ func (st *Stage) chooseStorage(l *launch) error {
 		if err != nil {
 			return fmt.Errorf("weight %s: %w", w.Name, err)
 		}
-		w.Offset = (at + graph.Align - 1) / graph.Align * graph.Align
+		w.Offset = graph.Aligned(at)
 		at = w.Offset + n
 		chosen[i] = w
 	}

@@ -96,7 +96,7 @@ func (st *Stage) place(l *launch) (blockFile, error) {
 	})
 	f := blockFile{of: make([][2]int, len(found))}
 	for _, i := range order {
-		at := (f.bytes + graph.Align - 1) / graph.Align * graph.Align
+		at := graph.Aligned(f.bytes)
 		l.weights[i].Offset = at
 		first := len(f.spans)
 		for _, s := range found[i].parts {

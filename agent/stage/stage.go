@@ -357,7 +357,7 @@ func layoutOf(ts []graph.Tensor) graph.Layout {
 	for _, t := range ts {
 		t.Place = graph.Place{Offset: l.Bytes}
 		l.Values = append(l.Values, t)
-		l.Bytes += (t.Bytes + graph.Align - 1) / graph.Align * graph.Align
+		l.Bytes += graph.Aligned(t.Bytes)
 	}
 	return l
 }

@@ -204,8 +204,8 @@ func (s *Stage) Output(p *graph.Program) (graph.Layout, error) {
 	return graph.BoundaryLayout(p, s.First+s.Blocks)
 }
 
-// Aligned is a size as buffers and regions take it.
-func Aligned(n tensor.Bytes) tensor.Bytes { return (n + graph.Align - 1) / graph.Align * graph.Align }
+// Aligned is graph.Aligned under its released name.
+func Aligned(n tensor.Bytes) tensor.Bytes { return graph.Aligned(n) }
 
 // panelRows is how many rows of a matrix the native engine packs together.
 const panelRows = 32

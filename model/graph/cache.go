@@ -69,7 +69,7 @@ type ProgramCache struct {
 
 // Bytes returns the aligned size of a buffer for the full cache and one chunk.
 func (c ProgramCache) Bytes() tensor.Bytes {
-	return aligned(tensor.Bytes(c.First+c.Last+c.Chunk) * c.FrameBytes)
+	return Aligned(tensor.Bytes(c.First+c.Last+c.Chunk) * c.FrameBytes)
 }
 
 // HasCaches reports whether any block keeps values between forwards.

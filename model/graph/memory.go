@@ -306,12 +306,13 @@ func (p *memoryPlanner) pack() tensor.Bytes {
 	for n, i := range order {
 		st := &p.storages[i]
 		st.offset = p.lowestOffset(st, order[:n])
-		arena = max(arena, st.offset+aligned(st.bytes))
+		arena = max(arena, st.offset+Aligned(st.bytes))
 	}
 	return arena
 }
 
-func aligned(n tensor.Bytes) tensor.Bytes { return (n + Align - 1) / Align * Align }
+// Aligned rounds n up to a multiple of Align.
+func Aligned(n tensor.Bytes) tensor.Bytes { return (n + Align - 1) / Align * Align }
 
 // lowestOffset returns the lowest offset at which st overlaps no placed storage that is live at the same
 // time.
@@ -320,13 +321,13 @@ func (p *memoryPlanner) lowestOffset(st *storage, placed []int) tensor.Bytes {
 	var taken []span
 	for _, i := range placed {
 		if o := p.storages[i]; o.first <= st.last && st.first <= o.last {
-			taken = append(taken, span{o.offset, o.offset + aligned(o.bytes)})
+			taken = append(taken, span{o.offset, o.offset + Aligned(o.bytes)})
 		}
 	}
 	slices.SortFunc(taken, func(a, b span) int { return cmp.Compare(a.from, b.from) })
 	at := tensor.Bytes(0)
 	for _, t := range taken {
-		if at+aligned(st.bytes) <= t.from {
+		if at+Aligned(st.bytes) <= t.from {
 			break
 		}
 		at = max(at, t.to)

@@ -113,6 +113,6 @@ func recordedSegment(name string, g *Graph, compute tensor.DType) (*Segment, err
 	r := g.Nodes[0].Recorded
 	return &Segment{
 		Name: name, Compute: compute, Values: values, Inputs: g.Inputs, Outputs: g.Outputs, Weights: g.Weights,
-		Steps: []Step{{Node: g.Nodes[0]}}, Arena: aligned(r.Arena), Cost: r.Cost, graph: g,
+		Steps: []Step{{Node: g.Nodes[0]}}, Arena: Aligned(r.Arena), Cost: r.Cost, graph: g,
 	}, nil
 }

@@ -21,7 +21,7 @@ const LoRAStrength = "lora.strength"
 func StepLayout(p *Program) (l Layout, digest int64) {
 	l = layout(p.inputs(true))
 	digest = int64(l.Bytes)
-	l.Bytes += aligned(DigestBytes)
+	l.Bytes += Aligned(DigestBytes)
 	return l, digest
 }
 

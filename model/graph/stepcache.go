@@ -29,7 +29,7 @@ type Parted struct {
 // Bytes returns the total size of the cached values, each of them aligned.
 func (p *Parted) Bytes() (n tensor.Bytes) {
 	for _, id := range p.Kept {
-		n += aligned(p.Once.Values[id].Bytes)
+		n += Aligned(p.Once.Values[id].Bytes)
 	}
 	return n
 }

@@ -151,7 +151,7 @@ func layout(groups ...[]Tensor) Layout {
 		for _, v := range g {
 			v.Place = Place{Offset: l.Bytes, Strides: rowMajor(v.Shape)}
 			l.Values = append(l.Values, v)
-			l.Bytes += aligned(v.Bytes)
+			l.Bytes += Aligned(v.Bytes)
 		}
 	}
 	return l

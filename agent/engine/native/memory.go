@@ -75,5 +75,3 @@ func alignedSlice(n int) []byte {
 	skip := int(-uintptr(unsafe.Pointer(unsafe.SliceData(raw))) & uintptr(align-1))
 	return raw[skip : skip+n : skip+n]
 }
-
-func alignUp(n tensor.Bytes) tensor.Bytes { return (n + graph.Align - 1) &^ (graph.Align - 1) }

@@ -87,9 +87,9 @@ func (p *program) Segment() *graph.Segment { return p.segment }
 // Scratch is the arena and, after it, what the kernels use.
 func (p *program) Scratch() tensor.Bytes {
 	if limit := p.session.engine.cfg.MaxKernelScratch; limit > 0 {
-		return alignUp(p.segment.Arena) + min(p.kernel, limit)
+		return graph.Aligned(p.segment.Arena) + min(p.kernel, limit)
 	}
-	return alignUp(p.segment.Arena) + p.kernel
+	return graph.Aligned(p.segment.Arena) + p.kernel
 }
 
 // PackedBytes is one block's weights as Run takes them.
@@ -146,14 +146,14 @@ func (p *program) layOut() error {
 			}
 			pw.bytes = b
 		}
-		p.packed = alignUp(p.packed + pw.bytes)
+		p.packed = graph.Aligned(p.packed + pw.bytes)
 		p.weights = append(p.weights, pw)
 	}
 	return nil
 }
 
 // needScratch makes room for one kernel; kernels of a program share it.
-func (p *program) needScratch(n int) { p.kernel = max(p.kernel, alignUp(tensor.Bytes(n))) }
+func (p *program) needScratch(n int) { p.kernel = max(p.kernel, graph.Aligned(tensor.Bytes(n))) }
 
 // weight is the bytes of weight id in a packed block.
 func (p *program) weight(id graph.WeightID) func(*frame) []byte {
@@ -205,7 +205,7 @@ func (p *program) bind(weights engine.Buffer, at tensor.Bytes, scratch engine.Bu
 		}
 	}
 	if p.Scratch() > 0 {
-		if f.arena, err = window(scratch, 0, alignUp(p.segment.Arena), "scratch"); err != nil {
+		if f.arena, err = window(scratch, 0, graph.Aligned(p.segment.Arena), "scratch"); err != nil {
 			return nil, err
 		}
 		f.scratch = scratch.Host()[len(f.arena):min(p.Scratch(), scratch.Bytes())]

@@ -41,7 +41,7 @@ func (p *program) Segment() *graph.Segment { return p.segment }
 // Scratch is the arena and, after it, what PyTorch allocates while the segment
 // runs: results of operations that cannot be told where to write. All values of a recorded
 // segment are such results, so the worker hands its whole scratch back to PyTorch's allocator.
-func (p *program) Scratch() tensor.Bytes { return alignUp(p.segment.Arena) + p.temp }
+func (p *program) Scratch() tensor.Bytes { return graph.Aligned(p.segment.Arena) + p.temp }
 
 // packAlign is where worker/program.py lets weights begin.
 const packAlign = 256
@@ -87,8 +87,6 @@ func (p *program) size(i int) tensor.Bytes {
 	n, _ := shape.Bytes(p.segment.WeightDType(i)) // the worker has compiled it
 	return n
 }
-
-func alignUp(n tensor.Bytes) tensor.Bytes { return (n + graph.Align - 1) &^ (graph.Align - 1) }
 
 // The slowest that a worker is believed to be at work.
 const (
@@ -286,7 +284,7 @@ func (p *program) bind(weights engine.Buffer, at tensor.Bytes, scratch engine.Bu
 		}
 	}
 	if p.Scratch() > 0 {
-		if t, err = s.window(scratch, 0, alignUp(p.segment.Arena), "scratch"); err != nil {
+		if t, err = s.window(scratch, 0, graph.Aligned(p.segment.Arena), "scratch"); err != nil {
 			return nil, err
 		}
 	}

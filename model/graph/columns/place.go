@@ -146,8 +146,6 @@ func (s *Sized) Stills(run int) int { return s.blockOf(run).invariantSteps }
 // Kept returns the size of the step-invariant values in each block of a run.
 func (s *Sized) Kept(run int) tensor.Bytes { return s.blockOf(run).kept }
 
-func aligned(n tensor.Bytes) tensor.Bytes { return (n + graph.Align - 1) / graph.Align * graph.Align }
-
 // layOut assigns locations to the values that pass between steps, and returns the size of their buffer.
 func (s *sizedBlock) layOut(ranks int) (peak tensor.Bytes) {
 	s.places = map[graph.ValueID]place{}
@@ -180,7 +178,7 @@ func (s *sizedBlock) layOut(ranks int) (peak tensor.Bytes) {
 			p.parts = append(p.parts, 0)
 			n := tensor.Bytes(0)
 			if !s.shardings[id].isEmptyOn(r) {
-				n = aligned(tensor.Bytes(elements(s.shardings[id].localShape(s.shapes[id], r))) * size)
+				n = graph.Aligned(tensor.Bytes(elements(s.shardings[id].localShape(s.shapes[id], r))) * size)
 			}
 			if p.gathered {
 				p.parts[r] = p.bytes

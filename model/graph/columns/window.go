@@ -3,7 +3,10 @@
 
 package columns
 
-import "github.com/distorch/distorch/model/tensor"
+import (
+	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/tensor"
+)
 
 // Ranks on different nodes exchange columns through a window. It is a buffer in host memory, in which each
 // rank's results of a step are contiguous.
@@ -14,10 +17,10 @@ import "github.com/distorch/distorch/model/tensor"
 func Packed(gather []Passing, ranks int) (at []tensor.Bytes) {
 	at = make([]tensor.Bytes, ranks+1)
 	for _, g := range gather {
-		at[g.Rank+1] += aligned(g.Bytes)
+		at[g.Rank+1] += graph.Aligned(g.Bytes)
 	}
 	for r := range ranks {
-		at[r+1] = at[r] + max(at[r+1], aligned(1))
+		at[r+1] = at[r] + max(at[r+1], graph.Aligned(1))
 	}
 	return at
 }

@@ -231,7 +231,7 @@ func (s *Sized) layOutCodedWindow() {
 			exchanges = max(exchanges, r.block.items[i].Made+1)
 		}
 	}
-	s.Sizes[Window] = aligned(s.Checksum(exchanges, 0, 0).At) + graph.Align // for writes that only signal progress
+	s.Sizes[Window] = graph.Aligned(s.Checksum(exchanges, 0, 0).At) + graph.Align // for writes that only signal progress
 }
 
 // Checksum returns the range of the window for the checksum of a member's chunk of codes.

@@ -3,7 +3,10 @@
 
 package shares
 
-import "github.com/distorch/distorch/model/tensor"
+import (
+	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/tensor"
+)
 
 // K and V may be sent as int8. Each head of a row then takes a 2-byte scale and one byte per element. This
 // data has its own buffer, in the same order as the window.
@@ -12,7 +15,7 @@ import "github.com/distorch/distorch/model/tensor"
 const minNarrowWidth = 8
 
 // Narrow returns the size of the int8 buffer for one block, given the size of its window.
-func Narrow(window tensor.Bytes) tensor.Bytes { return aligned(window / 8 * 5) }
+func Narrow(window tensor.Bytes) tensor.Bytes { return graph.Aligned(window / 8 * 5) }
 
 // Narrows reports whether an item can be sent as int8.
 func (i *Item) Narrows() bool {

@@ -3,7 +3,10 @@
 
 package shares
 
-import "github.com/distorch/distorch/model/tensor"
+import (
+	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/tensor"
+)
 
 // Memory lists the buffers that a member needs besides a stage's weights and transfer regions. They are
 // sized for all rows, because a member may take over the rows of a lost member.
@@ -20,7 +23,7 @@ type Memory struct {
 func (s *Sized) Memory() Memory {
 	m := Memory{State: max(s.Sizes[State], s.Sizes[Next]), Early: s.Sizes[Early], Late: s.Sizes[Late] + s.Sizes[Kept]}
 	for _, t := range s.Program.Travel {
-		m.Travel += aligned(t.Bytes)
+		m.Travel += graph.Aligned(t.Bytes)
 	}
 	m.Window, m.Eight = 2*s.Sizes[Window]+m.State, 2*Narrow(s.Sizes[Window])
 	return m

@@ -36,12 +36,10 @@ type place struct {
 	of     string // the name of a travelling value, in Model
 }
 
-func aligned(n tensor.Bytes) tensor.Bytes { return (n + graph.Align - 1) / graph.Align * graph.Align }
-
 // groupOffset returns the offset of the rows of head group g.
 func (p place) groupOffset(g int) tensor.Bytes { return p.at + tensor.Bytes(g)*p.stride() }
 
-func (p place) stride() tensor.Bytes { return aligned(tensor.Bytes(p.rows) * p.row) }
+func (p place) stride() tensor.Bytes { return graph.Aligned(tensor.Bytes(p.rows) * p.row) }
 
 func (p place) bytes() tensor.Bytes { return tensor.Bytes(p.groups) * p.stride() }
 
@@ -134,7 +132,7 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 		if i := slices.IndexFunc(b.Inputs, func(id graph.ValueID) bool { return b.values[id].name == v.Name }); i >= 0 {
 			s.put(b.Inputs[i], State, 1)
 		} else {
-			s.sizes[State] += aligned(v.Bytes)
+			s.sizes[State] += graph.Aligned(v.Bytes)
 		}
 	}
 	needed, queryTokens := make([]int, len(b.values)), make([][]rows, len(b.values))
@@ -219,7 +217,7 @@ func (s *sizedBlock) put(id graph.ValueID, area Area, groups int) {
 	}
 	p.row = all / tensor.Bytes(p.rows) / tensor.Bytes(groups)
 	s.places[id] = p
-	s.sizes[area] += aligned(p.bytes())
+	s.sizes[area] += graph.Aligned(p.bytes())
 }
 
 // attentionSets returns a comparable key for the sets of tokens that attend to each other.
