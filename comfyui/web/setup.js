@@ -6,7 +6,8 @@
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
-import { drawFix, drawLimit, element, isolated } from "./sidebar.js";
+import { drawFix, drawLimit } from "./sidebar.js";
+import { element, isolated } from "./sidebar_elements.js";
 
 /**
  * @typedef {{ label: string }} Field
@@ -136,6 +137,14 @@ function isCompact({ screen, connected }) {
   return screen.state === "refused" || (connected === true && !screen.digits && SETTLED_STATES.includes(screen.state));
 }
 
+/**
+ * Returns whether the description is below "More". That of a wait says what the PC is waiting for, so it stays visible.
+ * @param {Content} content
+ */
+function isDescriptionFolded(content) {
+  return isCompact(content) && content.screen.actions.length > 0 && content.screen.state !== "waiting";
+}
+
 /** @param {Content} content */
 function drawStatus(content) {
   const { screen, notice } = content;
@@ -143,7 +152,7 @@ function drawStatus(content) {
     "div",
     "distorch-stack",
     element("p", "distorch-headline", isolated(screen.title)),
-    ...(isCompact(content) && screen.actions.length > 0 ? [] : drawDescription(screen)),
+    ...(isDescriptionFolded(content) ? [] : drawDescription(screen)),
     ...(screen.digits ? [drawDigits(screen.digits)] : []),
     ...(screen.progress ? [drawProgress(screen.progress)] : []),
     ...(notice && isCompact(content) ? [element("p", "distorch-limit distorch-notice", notice.text)] : []),
@@ -181,12 +190,12 @@ function makeView(root, click) {
     const rare = more.hidden ? [] : screen.actions.filter((a) => a.id === "remove" || typeof a.checked === "boolean");
     root.dataset.setupState = screen.state;
     root.classList.toggle("distorch-compact", isCompact(content));
-    paste.hidden = content.connected === true || !["new", "external"].includes(screen.state);
+    paste.hidden = content.connected === true || !["new", "external", "failed"].includes(screen.state);
     showStatus([content]);
     showError(content.error ? [content.error] : []);
     showActions(screen.actions.filter((action) => !rare.includes(action)));
     showRareActions(rare);
-    showDescription(more.hidden ? [] : [screen]);
+    showDescription(isDescriptionFolded(content) ? [screen] : []);
   };
 }
 

@@ -9,6 +9,7 @@ import { makeCheckSections } from "./check.js";
 import { mountChecks } from "./check_status.js";
 import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 import { mountSetup } from "./setup.js";
+import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
 
 /**
  * @typedef {{ checks?: import("./check_status.js").Check[] }} Checks
@@ -31,44 +32,11 @@ import { mountSetup } from "./setup.js";
 const POLL_MILLISECONDS = 2000;
 const COLOURS = ["#7c86f2", "#2fae9b", "#d874b4", "#4aa3e0", "#9bb83d", "#b183e8"];
 
-/**
- * Returns an element. Strings become text, never markup.
- * @param {string} tag
- * @param {string} classes
- * @param {(Node | string)[]} children
- */
-export function element(tag, classes, ...children) {
-  const made = document.createElement(tag);
-  made.className = classes;
-  made.append(...children);
-  return made;
-}
-
-/**
- * Isolates a text from the cluster, and makes its control characters visible.
- * @param {string} text
- */
-export function isolated(text) {
-  const escaped = text.replace(
-    /[\p{Cc}\p{Bidi_Control}]/gu,
-    (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`,
-  );
-  return element("bdi", "", escaped);
-}
-
 /** @param {number} bytes */
 function size(bytes) {
   return bytes >= 2 ** 30
     ? `${(bytes / 2 ** 30).toFixed(1)} GiB`
     : `${(bytes / 2 ** 20).toFixed(bytes < 10 * 2 ** 20 ? 1 : 0)} MiB`;
-}
-
-/**
- * @param {Node | string} left
- * @param {Node | string} right
- */
-function pair(left, right, classes = "") {
-  return element("div", `distorch-pair ${classes}`, element("span", "", left), element("span", "", right));
 }
 
 /**
@@ -116,7 +84,7 @@ function drawMeasured({ headline, rows, detail }) {
 
 /** @param {Measured | undefined} image */
 function drawImage(image) {
-  if (!image) return [element("p", "distorch-soft", "Generate an image to see what the cluster gains.")];
+  if (!image) return [element("p", "distorch-soft", "The cluster has not sampled an image yet.")];
   return drawMeasured(image);
 }
 
@@ -189,22 +157,6 @@ function drawQueue(lookahead) {
   ];
 }
 
-/**
- * Returns a button that is disabled while its action runs.
- * @param {string} text
- * @param {() => Promise<unknown>} action
- */
-function drawButton(text, action) {
-  const button = document.createElement("button");
-  button.append(isolated(text));
-  button.onclick = async () => {
-    button.disabled = true;
-    await action();
-    button.disabled = false;
-  };
-  return button;
-}
-
 /** @param {Packs | undefined} packs */
 function drawPacks(packs) {
   const { skipped = [], risk = "", failed = [] } = packs ?? {};
@@ -237,14 +189,14 @@ function drawSwitch(names) {
   );
   return [
     element("label", "distorch-switch", box, "Use my other PCs"),
-    element("p", "distorch-soft", "They sample queued prompts of any workflow, without changing it."),
+    element("p", "distorch-soft", "They sample queued prompts, and your workflow stays unchanged."),
     ...(buttons.length > 0 ? [element("div", "distorch-actions", ...buttons), result] : []),
   ];
 }
 
 /** @param {Model[]} models */
 function drawModels(models) {
-  if (models.length === 0) return [element("p", "distorch-soft", "No model is loaded.")];
+  if (models.length === 0) return [element("p", "distorch-soft", "No model is loaded on the cluster.")];
   return models.map((model) =>
     element(
       "div",
@@ -260,7 +212,7 @@ function drawModels(models) {
  * @param {Model[]} models
  */
 function drawMachine(machine, models) {
-  const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this machine" : "");
+  const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this PC" : "");
   const showsCondition = machine.state === "ready" || machine.condition === "unreachable";
   const label = (showsCondition && machine.condition?.replace("gpu_", "GPU ")) || machine.state;
   const state = element("span", ["ready", "paused", "measuring"].includes(label) ? "" : "distorch-warning", label);
@@ -344,7 +296,7 @@ function mount(container) {
   const [returned, lastQueue] = [element("section", ""), element("section", "")];
   const [otherPCs, packs] = [element("section", ""), element("section", "")];
   const limits = element("section", "");
-  const checks = mountChecks({ element, isolated, pair, drawButton });
+  const checks = mountChecks();
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
   const checking = makeCheckSections();
   const sections = element(
@@ -362,7 +314,7 @@ function mount(container) {
     comparison,
     checks.section,
     element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
-    element("section", "", element("h3", "", "Machines"), machines),
+    element("section", "", element("h3", "", "PCs"), machines),
   );
   button.textContent = "Unload";
   button.title = "Unload the models that ComfyUI loaded. They load again on their next use.";
@@ -407,7 +359,7 @@ function mount(container) {
     comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
     models.replaceChildren(...drawModels(loaded));
     machines.replaceChildren(...(content.machines ?? []).map((machine) => drawMachine(machine, loaded)));
-    if (!machines.firstChild) machines.append(element("p", "distorch-soft", "No machine has joined the cluster."));
+    if (!machines.firstChild) machines.append(element("p", "distorch-soft", "No PC has joined the cluster."));
   }
   button.onclick = async () => {
     button.disabled = true;

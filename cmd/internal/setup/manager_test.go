@@ -5,6 +5,7 @@ package setup
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -135,6 +136,14 @@ func TestCrashingChild(t *testing.T) {
 	})
 }
 
+func TestErrorEndsWhenTheOwnCoordinatorAnswers(t *testing.T) {
+	for role, hasFailed := range map[flow.Role]bool{flow.First: false, flow.Second: true} {
+		facts := flow.Facts{Role: role, Child: flow.Child{Crashes: flow.MaxCrashes}}
+		recordCluster(&facts, role, flow.Cluster{IsReachable: true}, false)
+		requireEqual(t, string(role)+" has failed", flow.Describe(facts).State == screen.Failed, hasFailed)
+	}
+}
+
 func TestDamagedStateAndExternalDaemon(t *testing.T) {
 	simulate(t, fakeState{membership: flow.Second, external: "as a service"}, func(t *testing.T, pc *fakePC) {
 		os.WriteFile(filepath.Join(pc.folder, stateFile), []byte("{"), 0o600)
@@ -177,6 +186,32 @@ func TestRelayTakeoverAndRemoval(t *testing.T) {
 	})
 }
 
+func TestRemovalThroughARunningManager(t *testing.T) {
+	simulate(t, fakeState{failure: errors.New("a file is in use")}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(pack)
+		u.click("Add a PC", screen.Inviting, "")
+		_, err := removeThroughManager(pc.ctx, pc.folder)
+		requireEqual(t, "error", fmt.Sprint(err), "A file is in use.")
+		pc.set(func(s *fakeState) { s.failure = nil })
+		_, err = removeThroughManager(pc.ctx, pc.folder)
+		requireEqual(t, "error of the second attempt", err, nil)
+		u.see(screen.Removed, "")
+		requireEqual(t, "the folder exists", exists(pc.folder), false)
+	})
+}
+
+func TestMovedComfyUIIsStored(t *testing.T) {
+	simulate(t, fakeState{}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(pack)
+		u.click("Add a PC", screen.Inviting, "")
+		u.Close()
+		pc.open(&ComfyUI{Python: "moved"}).see(screen.Ready, "")
+		var stored storedState
+		requireEqual(t, "error", readJSON(pc.folder, stateFile, &stored), nil)
+		requireEqual(t, "Python", stored.ComfyUI.Python, "moved")
+	})
+}
+
 func TestPCWithoutComfyUI(t *testing.T) {
 	blocked := describeFirewall(&firewall.State{Networks: []firewall.Network{{Name: "Home", Profile: firewall.Private, IsEnabled: true}}}, "")
 	simulate(t, fakeState{inviters: onlyDen, torchPlan: []string{"3 GB"}, firewall: blocked, failure: errors.New("the disk is full")}, func(t *testing.T, pc *fakePC) {
@@ -189,7 +224,7 @@ func TestPCWithoutComfyUI(t *testing.T) {
 		u.click("Start at login", screen.Ready, "")
 		requireEqual(t, "login entry", pc.set(func(s *fakeState) { s.failure = errors.New("it was cancelled") }).hasLogin, true)
 		u.Handle(Request{Action: flow.AllowFirewall})
-		advance(0)
+		advance(time.Hour)
 		requireEqual(t, "error", u.Handle(Request{}).Screen.Problems[2].Fix, "It was cancelled.")
 		pc.set(func(s *fakeState) { s.failure = nil })
 		u.click(flow.AllowFirewallLabel, screen.Ready, "")

@@ -79,6 +79,7 @@ func (m *manager) supervise(ctx context.Context) {
 
 // runChild runs one child until it exits, ctx ends or its childSpec changes.
 func (m *manager) runChild(ctx context.Context) (_ childExit, hasCrashed bool) {
+	m.storeOrLog(func(*storedState) {}) // a start at login needs the ComfyUI of this start
 	stored, _ := m.snapshot()
 	spec := m.system.specifyChild(ctx, stored)
 	m.update(ctx, func(f *flow.Facts) { f.Child.IsRunning = true })
@@ -109,12 +110,10 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 			}
 		}
 		if isFirstPeer := !stored.HasPeers && len(cluster.Others) > 0; isFirstPeer || line != stored.Connection {
-			if err := m.store(func(s *storedState) { s.Connection, s.HasPeers = line, s.HasPeers || isFirstPeer }); err != nil {
-				m.log.Warn("cannot save the setup state", "error", err)
-			}
+			m.storeOrLog(func(s *storedState) { s.Connection, s.HasPeers = line, s.HasPeers || isFirstPeer })
 		}
 		isStable := time.Since(began) > stableTime
-		m.update(ctx, func(f *flow.Facts) { recordCluster(f, cluster, isStable) })
+		m.update(ctx, func(f *flow.Facts) { recordCluster(f, spec.role, cluster, isStable) })
 		interval := pollInterval
 		if cluster.Self == nil && !isStable {
 			interval = startPollInterval
@@ -125,7 +124,7 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 	}
 }
 
-func recordCluster(f *flow.Facts, cluster flow.Cluster, isStable bool) {
+func recordCluster(f *flow.Facts, role flow.Role, cluster flow.Cluster, isStable bool) {
 	isJoining := func(n flow.Node) bool { return n.Name == f.Joining }
 	i := slices.IndexFunc(cluster.Others, isJoining)
 	if hasLeft := i < 0 && slices.ContainsFunc(f.Child.Cluster.Others, isJoining); hasLeft || i >= 0 && !cluster.Others[i].IsAbsent {
@@ -134,7 +133,7 @@ func recordCluster(f *flow.Facts, cluster flow.Cluster, isStable bool) {
 	f.Child.Cluster = cluster
 	if isStable {
 		f.Child.Crashes = 0
-	} else if cluster.Self != nil {
+	} else if cluster.Self != nil || role == flow.First && cluster.IsReachable {
 		f.Child.Crashes = min(f.Child.Crashes, flow.MaxCrashes-1) // the next crash shows the error again
 	}
 }

@@ -95,7 +95,7 @@ func describeSearch(f Facts) screen.Screen {
 		s.Title, s.Text = "Choose a PC", "Choose the PC that may use this GPU."
 	}
 	if f.Dialog.Error != "" {
-		s.Problems = []screen.Problem{{Severity: screen.Error, What: f.Dialog.Error, Fix: "Choose the PC again, or type the address that it shows."}}
+		s.Problems = []screen.Problem{{Severity: screen.Error, What: f.Dialog.Error, Fix: "Choose the PC if it is listed, or type the address exactly as its distorch tab shows it."}}
 	}
 	for _, pc := range f.Dialog.Inviters {
 		label := "Share this GPU with " + pc.Name
@@ -196,6 +196,9 @@ func addFirewall(s screen.Screen, f Facts) screen.Screen {
 	hasClosedPort := c.Self != nil && c.Self.HasClosedPort || slices.ContainsFunc(c.Others, func(n Node) bool { return n.HasClosedPort })
 	if len(f.Firewall) > 0 || f.IsWindows && hasClosedPort { // the rules may be unreadable
 		s.Actions = slices.Insert(s.Actions, 0, primaryButton(AllowFirewall, AllowFirewallLabel))
+		if f.FirewallError != "" {
+			s.Problems = append(s.Problems, screen.Problem{Severity: screen.Error, What: "The firewall was not changed.", Fix: f.FirewallError})
+		}
 	}
 	return s
 }
