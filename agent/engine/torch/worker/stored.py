@@ -187,7 +187,7 @@ def hadamard(n, device):
 
 
 def int8_codes(b, k):
-    """The k int8 codes of blocks of I8, or those for which codes of I4, I4S and I6S stand; see model/tensor/narrow.go."""
+    """The k int8 codes of blocks of I8, or those for which codes of I4, I4S and I6S stand; see model/tensor/lowbit.go."""
     n, size = b.shape
     if size == 4 + k:
         return i8(b[:, 4:])
