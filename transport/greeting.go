@@ -14,7 +14,7 @@ import (
 // TLS records. The dialling end sends it in its first frame. Later builds may append fields.
 //
 //	 0 features u32   4 place [16]byte   20 socket [16]byte   36 token [16]byte
-//	52 length u16 of what follows: the RDMA version and address, if any
+//	52 length u16, then the RDMA version and address, if any
 type greeting struct {
 	features  uint32
 	shmDomain [16]byte // equal for processes that can share memory; zero if sharing is off
