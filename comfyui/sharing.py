@@ -19,9 +19,9 @@ import torch
 
 import comfy.model_management
 
-from . import borrowing
+from . import runtime
+from .host import borrowing
 from .errors import ClusterError
-from .machine import is_local
 
 log = logging.getLogger("distorch")
 
@@ -46,7 +46,7 @@ class Sharing:
         except ClusterError:
             return []
         allowed = [n for n in nodes.get("nodes") or [] if n["name"] not in self.target.wanted.get("excludes", ())]
-        found = [(n["name"], same_gpu(self.device, n.get("devices") or [])) for n in allowed if is_local(n)]
+        found = [(n["name"], same_gpu(self.device, n.get("devices") or [])) for n in allowed if runtime.machine.is_local(n)]
         # A GPU that ComfyUI has filled is listed as lost, and is in no plan until it is freed.
         shared = [(node, d) for node, d in found if d and (used is None or d.get("lost") or (node, d["name"]) in used)]
         if used is not None and len(shared) == 1:
@@ -68,7 +68,7 @@ class Sharing:
         return {(s.get("node"), s.get("device")) for s in found.get("plan") or []}
 
     def before(self):
-        borrowing.disable()
+        runtime.borrower.disable()
         if not self.shared:
             return
         if self.spare_bytes:
@@ -99,7 +99,7 @@ class Sharing:
 
     def after(self):
         if self.shared:
-            borrowing.enable(borrowing.Lenders(self.device, self.shared, functools.partial(lend, self.target.cluster)))
+            runtime.borrower.enable(borrowing.Lenders(self.device, self.shared, functools.partial(lend, self.target.cluster)))
 
 
 @contextlib.contextmanager

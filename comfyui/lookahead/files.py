@@ -13,9 +13,10 @@ from typing import Any
 
 import folder_paths
 
-from .. import loaders, nodes
+from .. import nodes, runtime
 from ..errors import ClusterError
-from . import graph, moves, plan
+from ..node_classes import loaders
+from ..prompts import graph, moves, plan
 
 MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
 EMBEDDING = re.compile(r"embedding:([^\s,:()]+)")
@@ -63,7 +64,7 @@ def check_copies(prompt: graph.Prompt) -> None:
     """
     for value in plan.find_cluster_loaders(prompt).values():
         for name in _find_texts(value["inputs"].values()):
-            if warning := nodes.CLUSTER.find_warning(name):
+            if warning := runtime.cluster.find_warning(name):
                 raise ClusterError(warning, "conflict")
 
 

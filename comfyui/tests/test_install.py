@@ -50,6 +50,13 @@ class Clone(unittest.TestCase):
         self.assertEqual(self.check(), examples)
         self.assertEqual(self.check(), examples, "at the second start")
 
+    def test_unpacked_over_an_older_pack(self):
+        """Older packs had the modules of the layers in their root, and unpacking deletes no file."""
+        pack = pathlib.Path(self.folder, "comfyui")
+        for name in {file.name for file in pack.glob("*/*.py")} - set(os.listdir(pack)):
+            (pack / name).write_text("raise AssertionError('a stale module was imported')", encoding="utf-8")
+        self.assertGreater(self.check(), 0)
+
     def test_link_of_a_moved_folder(self):
         os.symlink(os.path.join(self.folder, "gone"), os.path.join(self.folder, "example_workflows"))
         self.assertGreater(self.check(), 0)
@@ -66,7 +73,7 @@ class Package(unittest.TestCase):
         """The Comfy Registry prohibits both. Ruff's rule does not cover the files that are exempt from lint."""
         pack = pathlib.Path(PACK)
         shipped = [file for file in pack.rglob("*.py") if pack / "tests" not in file.parents]
-        self.assertIn(pack / "literals.py", shipped)
+        self.assertIn(pack / "host" / "literals.py", shipped)
         call = re.compile(r"(?<![.\w])(builtins\.)?(eval|exec)\(")
         self.assertEqual([file for file in shipped if call.search(file.read_text(encoding="utf-8"))], [])
 
