@@ -134,7 +134,7 @@ func (b *block) loadInt8(ctx context.Context, stored func(int, graph.WeightID) t
 			return err
 		}
 		all = append(all, engine.Weight{Name: graph.Resolve(w.Name, 0), DType: d, Shape: w.Shape, Offset: size})
-		size += (n + graph.Align - 1) / graph.Align * graph.Align
+		size += graph.Aligned(n)
 	}
 	raw, err := b.session.Buffer(size)
 	if err != nil {
