@@ -11,10 +11,10 @@ import (
 	"net/http"
 	"regexp"
 	"slices"
-	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/cut"
+	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
 
 // A prompt binds a worker's own file like an upload. At acceptance, the workers that could run the prompt must
@@ -39,7 +39,7 @@ type ownCopy struct {
 // ownInputs returns the inputs without a binding that may name a worker's own file.
 func (p *Pool) ownInputs(pr *comfy.Prompt, g graph, bound []comfy.Binding) (inputs []ownInput) {
 	for in := range g.textInputs(pr) {
-		f := annotated(in.value)
+		f := parseAnnotated(in.value)
 		isFile := in.isFileChoice || fileExtension.MatchString(f.Name) && !isModelName(f.Name) && (in.isChoice || mayNameFile(in.name(), ""))
 		if !isFile || g.nodes[in.node].class == receiveClass || !p.mayBeOwnFile(f) {
 			continue
@@ -70,7 +70,7 @@ func (p *Pool) BindWorkerFiles(ctx context.Context, pr *comfy.Prompt) (bindings 
 		}
 		b := in.binding(agreed.ownFile)
 		if err := p.snapshot(ctx, agreed.worker, b.Files[0]); err != nil { // the prompt needs it only if the file changes
-			agreed.worker.log.Warn("cannot copy an input file of a comfyui worker", "file", nameOf(in.file), "error", err)
+			agreed.worker.log.Warn("cannot copy an input file of a comfyui worker", "file", filestore.PathOf(in.file), "error", err)
 		}
 		bindings = append(bindings, b)
 	}
@@ -122,14 +122,14 @@ func (in ownInput) binding(content ownFile) comfy.Binding {
 func (p *Pool) eligibleWorkers(pr *comfy.Prompt, g graph, id string) []*worker {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	meta, _ := g.nodes[id].rest.Get("_meta")
+	meta, _ := g.nodes[id].original.Get("_meta")
 	if w := p.workers[cut.ReadAssignment(meta).Worker]; w != nil {
 		return []*worker{w}
 	}
 	d := &demand{Prompt: pr}
-	able := slices.DeleteFunc(p.alive(), func(w *worker) bool { return len(p.missing(w, d)) > 0 })
+	able := slices.DeleteFunc(p.liveWorkersLocked(), func(w *worker) bool { return len(p.missing(w, d)) > 0 })
 	if len(able) == 0 || len(pr.Assigned) > 0 {
-		return p.alive()
+		return p.liveWorkersLocked()
 	}
 	return able
 }
@@ -185,7 +185,7 @@ func agreedCopy(in ownInput, copies []ownCopy) (agreed ownCopy, err error) {
 	for i, c := range copies {
 		if j := slices.IndexFunc(copies[:i], func(o ownCopy) bool { return o.differsFrom(c.ownFile) }); j >= 0 {
 			return ownCopy{}, fmt.Errorf("%w: %s (input %s of node %s) differs between %s and %s; upload the file that you mean, or make the two copies equal",
-				comfy.ErrAmbiguousFile, nameOf(in.file), in.name(), in.node, copies[j].worker.registration.Name, c.worker.registration.Name)
+				comfy.ErrAmbiguousFile, filestore.PathOf(in.file), in.name(), in.node, copies[j].worker.registration.Name, c.worker.registration.Name)
 		}
 		if agreed.digest == "" && c.digest != "" {
 			agreed = c
@@ -194,50 +194,22 @@ func agreedCopy(in ownInput, copies []ownCopy) (agreed ownCopy, err error) {
 	return agreed, nil
 }
 
-// snapshot copies a worker's file of at most maxDigestBytes to its replacedFile, where openBound finds it.
+// snapshot stores a worker's file of at most maxDigestBytes, so that the store's OpenBound finds it.
 func (p *Pool) snapshot(ctx context.Context, w *worker, f comfy.StoredFile) error {
 	if f.Size > maxDigestBytes {
 		return nil
 	}
-	s, kept := p.store, replacedFile(f.Digest)
-	unlock := s.lockFile(kept)
-	if _, isStored := s.entry(kept); isStored {
-		s.update(kept, func(stored *storedFile) { stored.modified = time.Now() }) // see replacedGrace
-		unlock()
-		return nil
-	}
-	err := s.checkFit(kept, f.Size)
-	if err == nil {
-		err = w.copyToStore(ctx, f, s.key(kept))
-	}
-	if err == nil {
-		s.add(&storedFile{file: kept, size: f.Size, modified: time.Now()})
-	}
-	if unlock(); err == nil {
-		s.evict(ctx, kept)
-	}
-	return err
-}
-
-// copyToStore writes the worker's file to a blob. It writes nothing unless the content is that of f.
-func (w *worker) copyToStore(storeCtx context.Context, f comfy.StoredFile, key string) error {
-	ctx, stalled, end := copier{worker: w}.transfer(storeCtx)
-	defer end()
-	resp, err := w.api.view(ctx, f.File)
-	if err != nil {
-		return cmp.Or(context.Cause(ctx), err)
-	}
-	defer resp.Body.Close()
-	if resp.StatusCode != http.StatusOK {
-		return &statusError{"/view", resp.StatusCode, nil}
-	}
-	body := io.LimitReader(&progressReader{resp.Body, stalled, w.pool.cfg.Silence}, f.Size)
-	source := &sourceReader{r: body, size: f.Size, limit: f.Size, recorder: newRecorder()}
-	source.atEnd = func() error {
-		if source.recorder.record("").Digest != f.Digest {
-			return fmt.Errorf("%s changed while it was copied", nameOf(f.File))
+	return p.store.Snapshot(ctx, f, func(write func(io.Reader) error) error {
+		ctx, stalled, end := copier{worker: w}.transfer(ctx)
+		defer end()
+		resp, err := w.api.view(ctx, f.File)
+		if err != nil {
+			return cmp.Or(context.Cause(ctx), err)
 		}
-		return nil
-	}
-	return w.pool.store.blobs.Put(storeCtx, key, source, f.Size)
+		defer resp.Body.Close()
+		if resp.StatusCode != http.StatusOK {
+			return &statusError{"/view", resp.StatusCode, nil}
+		}
+		return write(&progressReader{resp.Body, stalled, p.cfg.Silence})
+	})
 }
