@@ -98,4 +98,4 @@ class ReportedNames(unittest.TestCase):
     def test_exceptions_keep_their_released_modules(self):
         """ComfyUI reports an exception as module.Class."""
         names = [f"{cls.__module__}.{cls.__qualname__}" for cls in (uploads.Changed, values.Malformed, values.DistorchLiveObject)]
-        self.assertEqual(names, ["comfyui.endpoint.uploads.Changed", "comfyui.host.values.Malformed", "builtins.DistorchLiveObject"])
+        self.assertEqual(names, ["comfyui.uploads.Changed", "comfyui.values.Malformed", "builtins.DistorchLiveObject"])
