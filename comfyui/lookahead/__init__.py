@@ -12,7 +12,7 @@ A PC takes the first prompt that it is forecast to finish before that prompt's t
 the queue, ComfyUI waits for a PC of its own speed if that is sooner than computing the prompt. With Use my other PCs,
 only the prompts that another PC has sampled get the cluster's loaders.
 
-The package prompts, substitution, forecast and schedule decide without ComfyUI. dispatcher owns the lock, the planning
+The modules substitution, forecast and schedule decide without ComfyUI. dispatcher owns the lock, the planning
 thread and the state, which includes pool, workflows, switch and setbacks. choices decides about its jobs, and overview
 describes it. hooks, turn, substituter, served, cache_keys, local and fallback run on ComfyUI's execution thread.
 relay stores answers, and replay finds them. child, worker, pipe_client and stand_ins run in a child.
