@@ -32,7 +32,7 @@ try {
   await opener.waitFor();
   assert.equal(answers.length, 0, "a closed tab polls");
   await opener.click();
-  await tab.getByText("Generate an image").waitFor();
+  await tab.getByText("has not sampled an image yet").waitFor();
 
   assert.ok((await page.request.post(`${url}/api/prompt`, { data: { prompt } })).ok());
   await tab.getByText("This machine computed everything").waitFor();
