@@ -50,16 +50,17 @@ function makeWorkflow() {
 function arrangeNodes() {
   const { graph, canvas } = window.app;
   const places = { 1: [0, 0], 9: [0, 130], 2: [0, 190], 3: [0, 300], 4: [0, 345], 5: [0, 390], 6: [310, 0] };
-  for (const [id, place] of Object.entries({ ...places, 7: [620, 0], 8: [620, 60] })) graph.getNodeById(id).pos = place;
+  Object.assign(places, { 7: [620, 65], 8: [620, 120] }); // below ComfyUI's progress bar
+  for (const [id, place] of Object.entries(places)) graph.getNodeById(id).pos = place;
   for (const id of [3, 4, 5, 7, 9]) graph.getNodeById(id).collapse();
   graph.getNodeById(9).title = "Wait 1 s per step";
-  Object.assign(canvas.ds, { scale: 0.9, offset: [450, 150] });
+  Object.assign(canvas.ds, { scale: 0.9, offset: [450, 140] });
 }
 
 /** Saves the image that README has as docs/img/comfyui-two-pcs.png. */
 async function saveReadmeImage(pc, item) {
   const size = pc.page.viewportSize();
-  await pc.page.setViewportSize({ ...size, height: 560 });
+  await pc.page.setViewportSize({ ...size, height: 530 });
   await item.evaluate((shown) => shown.closest("section").scrollIntoView({ block: "end" }));
   await pc.saveScreenshot("readme");
   await pc.page.setViewportSize(size);
@@ -71,7 +72,7 @@ export async function runQueue(pc, count) {
   await pc.page.evaluate(arrangeNodes);
   await pc.page.evaluate((times) => window.app.queuePrompt(0, times), count);
   const tab = pc.page.locator(".distorch-tab");
-  await tab.locator(".distorch-item", { hasText: /^attic.*step \d/ }).waitFor();
+  await tab.locator(".distorch-item", { hasText: /^attic.*step [3-8]/ }).waitFor();
   await pc.saveScreenshot("working");
   await saveReadmeImage(pc, tab.locator("h3", { hasText: /^Queue$/ }));
   const summary = await tab.locator("[data-last-queue]").innerText();
