@@ -77,7 +77,8 @@ export class PC {
   }
 
   listHomeFiles() {
-    return readdirSync(this.home, { recursive: true }).filter((name) => !statSync(join(this.home, name)).isDirectory());
+    const isFile = (name) => statSync(join(this.home, name), { throwIfNoEntry: false })?.isDirectory() === false;
+    return readdirSync(this.home, { recursive: true }).filter(isFile); // a temporary file may be gone already
   }
 
   /** Starts a program as the PC's user, and returns the first match of a pattern in its output. */
