@@ -18,7 +18,7 @@ const (
 // file names one file of a ComfyUI. It is canonical (see comfy.NewFileRef), unless a worker reported it.
 type file = comfy.FileRef
 
-// filestore.StorableName returns the name under which to send f to the worker. It differs from f only if the
+// storableName returns the name under which to send f to the worker. It differs from f only if the
 // worker's system cannot hold that name. Files of one subfolder stay together. The pool's lock is not held.
 func (w *worker) storableName(f file) file {
 	w.pool.mu.Lock()
