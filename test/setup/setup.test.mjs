@@ -150,7 +150,7 @@ test("a second PC without ComfyUI", async (t) => {
   await see(den, "consent", "loses its access");
   await click(den, "Remove attic");
   await see(den, "ready", "No other PC yet");
-  await see(attic, "failed", "Pair again");
+  await see(attic, "failed", "has removed this PC");
   await remove(attic);
   await assertRemoved(attic, "");
 });

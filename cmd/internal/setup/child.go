@@ -5,6 +5,7 @@ package setup
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"net/url"
@@ -23,6 +24,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
 	"github.com/distorch/distorch/internal/base/child"
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/store"
 )
 
 // stopTimeout is how long a child may take to exit before it is killed.
@@ -121,6 +123,11 @@ func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
 		}
 	})()
 	process.Succeeded()
+	if spec.role == flow.Second && ctx.Err() == nil {
+		if _, _, err := s.listNodes(ctx, spec.role); errors.Is(err, store.ErrDenied) {
+			return newExit(true, "Your other PC has removed this PC.", `To share this GPU again, click "Add a PC" there and "Pair again" here.`)
+		}
+	}
 	what := fmt.Sprintf("distorch has stopped (%v).", cmd.ProcessState)
 	if line, isError := strings.CutPrefix(process.Tail(1)[0], "distorch: "); isError && cmd.ProcessState.ExitCode() > 0 {
 		what = "distorch has stopped: " + line

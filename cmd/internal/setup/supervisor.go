@@ -45,7 +45,7 @@ func (m *manager) startSupervisor() {
 func (m *manager) stopSupervisor(ctx context.Context) error {
 	m.supervisor.stop()
 	m.supervisor = nil
-	m.update(m.ctx, func(f *flow.Facts) { f.Child, f.Joining, f.Firewall = flow.Child{}, "", nil })
+	m.update(m.ctx, func(f *flow.Facts) { f.Child, f.Joining, f.Firewall, f.FirewallError = flow.Child{}, "", nil, "" })
 	return ctx.Err()
 }
 
