@@ -182,8 +182,11 @@ func (c *Council) RemoveCoordinator(ctx context.Context, req *pb.RemoveCoordinat
 	}); err != nil {
 		return nil, toStatus(err)
 	}
-	if err := c.removeEtcdMember(ctx, r); err != nil {
+	switch err := c.removeEtcdMember(ctx, r); {
+	case errors.Is(err, store.ErrMemberAway):
 		return nil, toStatus(errors.Join(err, c.undoRemoval(ctx, r)))
+	case err != nil: // etcd may have removed the member, so the mark stays for finishRemovals
+		return nil, toStatus(fmt.Errorf("the removal of coordinator %s is not confirmed, and continues in the background: %w", r.Name, err))
 	}
 	if err := c.deleteRecord(ctx, r, 0); err != nil {
 		return nil, toStatus(err)

@@ -58,6 +58,27 @@ func testRemovedBeforeItEnds(t *testing.T) {
 	}
 }
 
+// A coordinator that asks for its own removal stops with its etcd member, which cancels the request.
+func TestCancelledRemovalIsFinished(t *testing.T) { simulate(t, testCancelledRemovalIsFinished) }
+
+func testCancelledRemovalIsFinished(t *testing.T) {
+	c := newCluster(t)
+	records := []*pb.CoordinatorRecord{{Id: "n-a"}, {Id: "n-b", Name: "b", Member: 2}}
+	put(c, store.CoordinatorKey("n-b"), records[1])
+	council := &Council{Store: c.store, Self: "n-a", Log: slog.New(slog.DiscardHandler), All: func() []*pb.CoordinatorRecord { return records }}
+	council.Etcd = removing(func() error { return context.Canceled })
+	if _, err := council.RemoveCoordinator(c.as(identity.RoleOperator), &pb.RemoveCoordinatorRequest{Name: "b"}); err == nil {
+		t.Error("an unconfirmed removal returns no error")
+	}
+	council.Etcd = removing(func() error { return nil })
+	if err := council.finishRemovals(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := store.Get(t.Context(), c.store, store.CoordinatorKey("n-b")); !errors.Is(err, store.ErrNotFound) {
+		t.Errorf("the record stays: %v", err)
+	}
+}
+
 // A coordinator that removes another one may end before it has: others end that. Who is not
 // marked as removed stays.
 func TestHalfRemoved(t *testing.T) { simulate(t, testHalfRemoved) }
