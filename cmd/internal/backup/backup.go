@@ -24,6 +24,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/cmd/internal/hostport"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -169,7 +170,7 @@ func takeSnapshot(ctx context.Context, dir identity.Dir, cluster identity.Cluste
 	lock, err := store.Lock(filepath.Join(dir.Path(), etcdDir+".lock"))
 	several := exists(filepath.Join(dir.Path(), OthersFile))
 	if errors.Is(err, store.ErrInUse) {
-		err := take(cluster.Etcd)
+		err := take(listEndpoints(cluster))
 		if several && errors.Is(err, store.ErrUnavailable) {
 			err = fmt.Errorf("the coordinators have no quorum; stop this coordinator and run the backup again to save its own copy of the state: %w", err)
 		}
@@ -185,6 +186,17 @@ func takeSnapshot(ctx context.Context, dir identity.Dir, cluster identity.Cluste
 		return "", err
 	}
 	return f.Name(), withEtcd(ctx, dir, cluster.ID, log, take)
+}
+
+// listEndpoints returns the URLs of the running etcd. A coordinator stores its own etcd only under loopback, which
+// another container with the same volume cannot reach. So this adds the first address that the coordinator advertises.
+func listEndpoints(cluster identity.Cluster) []string {
+	stored := hostport.FromURLs(cluster.Etcd)
+	if len(stored) != 1 || len(cluster.Coordinators) < 2 || !hostport.AllLocal(stored) {
+		return cluster.Etcd
+	}
+	advertised := hostport.WithHost(hostport.Host(cluster.Coordinators[1]), stored[0]) // loopback comes first
+	return hostport.URLs(hostport.Union(stored, []string{advertised}))
 }
 
 func open(ctx context.Context, dir identity.Dir, endpoints []string, log *slog.Logger) (*store.Store, error) {

@@ -154,3 +154,21 @@ func archive(t *testing.T, namesAndTexts ...string) []byte {
 	}
 	return b.Bytes()
 }
+
+// In the chart's backup pod, nothing listens at the stored loopback address.
+func TestSnapshotFromAnotherContainer(t *testing.T) {
+	dir := coordinator(t)
+	cluster, err := dir.Cluster()
+	if err != nil {
+		t.Fatal(err)
+	}
+	err = withEtcd(t.Context(), dir, cluster.ID, quiet, func(endpoints []string) error {
+		cluster.Etcd = []string{strings.Replace(endpoints[0], "127.0.0.1", "127.0.0.2", 1)}
+		cluster.Coordinators = []string{"127.0.0.2:7801", "127.0.0.1:7801"}
+		_, err := takeSnapshot(t.Context(), dir, cluster, quiet)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
