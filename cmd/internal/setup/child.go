@@ -125,7 +125,7 @@ func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
 	process.Succeeded()
 	if spec.role == flow.Second && ctx.Err() == nil {
 		if _, _, err := s.listNodes(ctx, spec.role); errors.Is(err, store.ErrDenied) {
-			return newExit(true, "Your other PC has removed this PC.", `To share this GPU again, click "Add a PC" there and "Pair again" here.`)
+			return newExit(true, "Your other PC has removed this PC.", `To share this GPU again, click "Add a PC" there. Here, click "Pair again" and then "Leave it and continue".`)
 		}
 	}
 	what := fmt.Sprintf("distorch has stopped (%v).", cmd.ProcessState)

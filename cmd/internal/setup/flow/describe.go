@@ -137,7 +137,7 @@ func describeDigits(f Facts) screen.Screen {
 }
 
 func describeMembership(f Facts) screen.Screen {
-	text, leave := "It shares its GPU with another PC, and must leave that cluster first.", dangerButton(LeaveAndShare, "Leave it and continue")
+	text, leave := "It was paired with another PC, and must leave that cluster first.", dangerButton(LeaveAndShare, "Leave it and continue")
 	if f.Dialog.IsCoordinator {
 		text = "It coordinates that cluster. Without another coordinator, leaving ends the cluster for all its PCs."
 	}
