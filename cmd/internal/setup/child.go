@@ -125,7 +125,7 @@ func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
 	process.Succeeded()
 	if spec.role == flow.Second && ctx.Err() == nil {
 		if _, _, err := s.listNodes(ctx, spec.role); errors.Is(err, store.ErrDenied) {
-			return newExit(true, "Your other PC has removed this PC.", `To share this GPU again, click "Add a PC" there. Here, click "Pair again" and then "Leave it and continue".`)
+			return childExit{problem: screen.Problem{What: "Your other PC has removed this PC."}, isRemoved: true}
 		}
 	}
 	what := fmt.Sprintf("distorch has stopped (%v).", cmd.ProcessState)
@@ -136,7 +136,7 @@ func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
 }
 
 func newExit(needsUser bool, what, fix string) childExit {
-	return childExit{screen.Problem{Severity: screen.Error, What: what, Fix: fix}, needsUser}
+	return childExit{problem: screen.Problem{Severity: screen.Error, What: what, Fix: fix}, needsUser: needsUser}
 }
 
 // findTakenPort tests the child's ports on loopback, where listening shows no firewall prompt.

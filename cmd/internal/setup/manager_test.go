@@ -113,7 +113,7 @@ func TestExistingClusterIsLeftOnlyWithConsent(t *testing.T) {
 		u := pc.open(pack)
 		u.click("Share this GPU", screen.Consent, "ends the cluster")
 		requireEqual(t, "role", u.click("Keep using it", screen.Ready, "").Role, flow.First)
-		u.requireRefusal(flow.ShareGPU, "")
+		u.click("Share this GPU instead", screen.Consent, "ends the cluster")
 	})
 	simulate(t, fakeState{membership: flow.Second}, func(t *testing.T, pc *fakePC) {
 		u := pc.open(pack)
@@ -213,6 +213,21 @@ func TestAnotherPCIsRemovedAfterConfirmation(t *testing.T) {
 		pc.set(func(s *fakeState) { s.failure = nil })
 		u.click("Try again", screen.Ready, "attic")
 		u.requireRefusal(flow.RemovePC+":shed", "")
+		u.requireRefusal(flow.ShareGPU, "")
+		u.click("Remove attic", screen.Consent, "")
+		u.click("Remove attic", screen.Ready, "No other PC yet")
+		u.click("Share this GPU instead", screen.Consent, "already belongs")
+	})
+}
+
+func TestRemovedPCPairsAgain(t *testing.T) {
+	simulate(t, fakeState{membership: flow.Second, inviters: onlyDen, crash: &childExit{isRemoved: true}}, func(t *testing.T, pc *fakePC) {
+		requireEqual(t, "error", writeJSON(pc.folder, stateFile, storedState{Role: flow.Second}), nil)
+		u := pc.open(pack)
+		u.see(screen.Failed, "no longer paired")
+		pc.set(func(s *fakeState) { s.crash = nil })
+		u.click("Pair again", screen.Confirming, "")
+		u.click("The digits match", screen.Ready, "Sharing with")
 	})
 }
 

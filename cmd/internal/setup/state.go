@@ -31,7 +31,7 @@ type ComfyUI struct {
 	URL     string              `json:"comfyui_url"`
 }
 
-// storedState is the content of stateFile.
+// storedState is the content of stateFile. The node pack reads its role before the first click.
 type storedState struct {
 	Role       flow.Role `json:"role"`
 	Inviter    string    `json:"inviter,omitempty"`

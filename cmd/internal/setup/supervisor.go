@@ -34,6 +34,8 @@ type childExit struct {
 	problem screen.Problem
 	// needsUser is true if an immediate restart would fail in the same way.
 	needsUser bool
+	// isRemoved is true if the cluster refuses this PC's identity.
+	isRemoved bool
 }
 
 func (m *manager) startSupervisor() {
@@ -68,7 +70,7 @@ func (m *manager) supervise(ctx context.Context) {
 		}
 		m.log.Warn("distorch has stopped and will be restarted", "cause", exit.problem.What)
 		m.update(ctx, func(f *flow.Facts) {
-			f.Child.Problem = exit.problem
+			f.Child.Problem, f.Child.IsRemoved = exit.problem, f.Child.IsRemoved || exit.isRemoved
 			if f.Child.Crashes++; exit.needsUser {
 				f.Child.Crashes = flow.MaxCrashes
 			}
@@ -130,7 +132,7 @@ func recordCluster(f *flow.Facts, role flow.Role, cluster flow.Cluster, isStable
 	if hasLeft := i < 0 && slices.ContainsFunc(f.Child.Cluster.Others, isJoining); hasLeft || i >= 0 && !cluster.Others[i].IsAbsent {
 		f.Joining = ""
 	}
-	f.Child.Cluster = cluster
+	f.Child.Cluster, f.Child.IsRemoved = cluster, f.Child.IsRemoved && !cluster.IsReachable
 	if isStable {
 		f.Child.Crashes = 0
 	} else if cluster.Self != nil || role == flow.First && cluster.IsReachable {

@@ -5,6 +5,7 @@ package setup
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -128,16 +129,22 @@ func (s *localSystem) setPaused(isPaused bool) error {
 func (s *localSystem) startsAtLogin() bool { return autostart.IsEnabled() }
 
 func (s *localSystem) setStartAtLogin(isEnabled bool) error {
+	claimPath := filepath.Join(s.folder(), loginClaim)
 	if !isEnabled {
 		if err := autostart.Disable(); err != nil {
 			return err
 		}
-		return os.RemoveAll(filepath.Join(s.folder(), loginClaim))
+		return os.RemoveAll(claimPath)
 	}
+	wasClaimed := exists(claimPath)
 	if err := s.claim(loginClaim); err != nil {
 		return err
 	}
-	return autostart.Enable(s.programPath(), append([]string{"setup", "--at-login"}, s.commonFlags()...)...)
+	err := autostart.Enable(s.programPath(), append([]string{"setup", "--at-login"}, s.commonFlags()...)...)
+	if err != nil && !wasClaimed {
+		return errors.Join(err, os.Remove(claimPath))
+	}
+	return err
 }
 
 func (s *localSystem) join(ctx context.Context, address string, confirm pairing.Confirm) (string, error) {

@@ -58,7 +58,7 @@ const (
 	Comparing             // the digits
 	Confirmed             // on this PC
 	AskingToLeave         // the PC's present cluster
-	AskingToRemovePC      // another one
+	AskingToRemovePC      // the PC named by Dialog.Peer
 	AskingToInstall
 	Installing
 	Listing // the files to remove
@@ -111,6 +111,7 @@ const MaxCrashes = 3
 // Child describes the supervised `up` or `agent`.
 type Child struct {
 	IsRunning bool
+	IsRemoved bool // the cluster has refused this PC's identity, and has not accepted it since
 	Crashes   int
 	Problem   screen.Problem // of the last exit
 	Cluster   Cluster

@@ -17,6 +17,9 @@ func describeStatus(f Facts) (s screen.Screen) {
 	case f.External != "":
 		return newScreen(screen.External, "distorch already runs on this PC",
 			"It runs "+f.External+", and setup does not change it. Add a PC with `distorch pair`, or stop it to continue here.")
+	case f.Child.IsRemoved:
+		s = newScreen(screen.Failed, "This PC is no longer paired", `Your other PC has removed it. To share this GPU again, click "Add a PC" there and "Pair again" here.`,
+			primaryButton(LeaveAndShare, "Pair again"))
 	case f.Child.Crashes >= MaxCrashes:
 		s = newScreen(screen.Failed, "distorch cannot run on this PC", "It starts by itself within a minute after this problem is solved:", primaryButton(Retry, "Try again"))
 		s.Problems = []screen.Problem{f.Child.Problem}
@@ -32,9 +35,9 @@ func describeStatus(f Facts) (s screen.Screen) {
 	default:
 		s = addNodes(describeSecond(f), f)
 	}
-	if f.Role == First && !f.HasPeers {
+	if c := f.Child.Cluster; f.Role == First && (!f.HasPeers || c.Self != nil && len(c.Others) == 0 && f.Joining == "") {
 		s.Actions = append(s.Actions, button(ShareGPU, "Share this GPU instead"))
-	} else if f.Role == Second && !f.Child.Cluster.IsReachable {
+	} else if f.Role == Second && !c.IsReachable && !f.Child.IsRemoved {
 		s.Actions = append(s.Actions, button(ShareGPU, "Pair again"))
 	}
 	if f.IsPage || f.StartsAtLogin {
