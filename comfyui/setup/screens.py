@@ -20,6 +20,12 @@ NEW: Screen = {
     "text": 'Click "Add a PC" where you make images, and "Share this GPU" on the PC that helps. distorch then starts with ComfyUI, and listens on your local network.',
     "actions": FIRST_ACTIONS,
 }
+ALREADY_SET_UP: Screen = {
+    "state": "new",
+    "title": "distorch is already set up on this PC",
+    "text": "This ComfyUI can use the same PCs without pairing again. distorch then also starts with this ComfyUI.",
+    "actions": [{"id": RETRY, "label": "Use it in this ComfyUI", "style": "primary"}],
+}
 STARTING: Screen = {
     "state": "starting",
     "title": "Starting distorch",

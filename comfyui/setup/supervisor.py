@@ -19,7 +19,7 @@ from typing import Any
 
 from .. import connection
 from ..host import user_settings
-from . import marker, program, screens
+from . import data_dirs, marker, program, screens
 from .marker import Marker
 from .pipe import Manager, Reply
 from .program import Crash, SetupError
@@ -117,11 +117,11 @@ class Supervisor:
             program.find()
         except SetupError as e:
             return screens.describe_unusable(e)
-        return screen
+        return screens.ALREADY_SET_UP if screen is screens.NEW and data_dirs.is_set_up() else screen
 
     def _handle_own_click(self, action: str) -> float:
         self._error = ""
-        if not screens.is_offered(self._screen, action):  # the screen has changed since the click was queued
+        if not screens.is_offered(self._find_screen(), action):  # the screen has changed since the click was queued
             return 0
         if action == screens.GIVE_UP:
             self._forget(screens.NEW)

@@ -56,7 +56,8 @@ class Archive(case.Connected):
         self.root, self.now = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())).resolve(), 0.0
         self.user, self.program = self.root / "user", self.root / "bin" / "distorch"
         variables = {"DISTORCH_TEST_USER": str(self.user), "FAKE_MANAGER": str(self.root), "DISTORCH_CONNECTION": "", "DISTORCH_WAIT_MINUTES": "1"}
-        self.enterContext(mock.patch.dict(os.environ, variables))
+        self.data_dir = self.enterContext(tempfile.TemporaryDirectory())
+        self.enterContext(mock.patch.dict(os.environ, variables, DISTORCH_DATA_DIR=self.data_dir))
         self.enterContext(mock.patch.object(bundle, "FOLDER", self.program.parent))
         self.log = self.enterContext(mock.patch.object(supervisor.log, "warning"))
         self.program.parent.mkdir()
@@ -100,6 +101,18 @@ class Supervision(Archive):
         self.assertEqual(self.supervisor.click("remove", "")["error"], supervisor.STALE)
         self.assert_screen("new", "Share this GPU")
         self.assertEqual(os.listdir(self.root), ["bin"])
+
+    def test_second_comfyui_uses_the_setup_after_one_click(self):
+        state = pathlib.Path(self.data_dir, data_dirs.MANAGER_STATE)
+        state.parent.mkdir()
+        for content, text in (("{", "Add a PC"), ("[]", "Add a PC"), ('{"role": ""}', "Add a PC"), ('{"role": "first"}', "already set up")):
+            state.write_text(content)
+            self.assertIsNone(self.supervisor.step())
+            self.assert_screen("new", text)
+        self.supervisor.step(Click(screens.RETRY))
+        self.poll(self.ready(pairings=1))
+        self.assertEqual(self.read_requests(), [GREETING])
+        self.assertTrue(connection.given() and user_settings.read()[USE_OTHER_PCS])
 
     def test_first_click_is_delivered_once(self):
         self.begin(reply("starting"))

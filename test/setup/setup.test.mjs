@@ -41,11 +41,15 @@ async function openSetupPage(pc) {
   await pc.open(await pc.start([join(root, "bin/distorch"), "setup", "--no-browser"], /http:\/\/127\.\S+(?=\s)/));
 }
 
+function listPackFiles(pc) {
+  const user = join(pc.comfyUI, "user");
+  const names = existsSync(user) ? readdirSync(user) : [];
+  return names.filter((name) => name.includes("distorch")).map((name) => join(user, name));
+}
+
 async function assertRemoved(pc, listeners) {
   await until(`the ports of ${pc.name} to close`, () => pc.listListeners().join() === listeners);
-  const user = join(pc.comfyUI, "user");
-  const settings = existsSync(user) ? readdirSync(user).filter((name) => name.includes("distorch")) : [];
-  assert.deepEqual([...pc.listHomeFiles(), ...settings], []);
+  assert.deepEqual([...pc.listHomeFiles(), ...listPackFiles(pc)], []);
 }
 
 test("two ComfyUIs", async (t) => {
@@ -150,7 +154,22 @@ test("a second PC without ComfyUI", async (t) => {
   await see(den, "consent", "loses its access");
   await click(den, "Remove attic");
   await see(den, "ready", "No other PC yet");
-  await see(attic, "failed", "has removed this PC");
+  await see(attic, "failed", "no longer paired");
+
+  // Without the pack's files in its user directory, ComfyUI is like a second installation on den.
+  await den.switchOff();
+  for (const file of listPackFiles(den)) rmSync(file);
+  await openComfyUI(den);
+  await see(den, "new", "already set up");
+  await click(den, "Use it in this ComfyUI");
+  await see(den, "ready", "No other PC yet");
+  await click(den, "Add a PC");
+  await see(attic, "failed", "no longer paired");
+  await click(attic, "Pair again");
+  await compareDigits(den, attic);
+  for (const pc of pcs) await click(pc, "The digits match");
+  await see(attic, "ready");
+  await see(den, "ready", "Your PCs are ready");
   await remove(attic);
   await assertRemoved(attic, "");
 });
