@@ -391,29 +391,30 @@ cross: ## compile and vet for the systems that are built but not run
 
 ## Measure
 
+# BENCHFLAGS is not expanded, so that a regular expression keeps its dollar sign.
 bench: $(BIN)/distorch ## run the benchmarks and record their figures in bench/figures.toml
-	$(GO) run ./bench -page $(BENCHFLAGS)
+	$(GO) run ./bench -page $(value BENCHFLAGS)
 
 bench-real: $(BIN)/distorch ## a checkpoint of FLUX.1-dev's size on three agents of 6 GB
-	$(GO) run ./bench real -page $(BENCHFLAGS)
+	$(GO) run ./bench real -page $(value BENCHFLAGS)
 
 bench-evening: $(BIN)/distorch ## COMFYUI_DIR=DIR: models of the published sizes on one PC and on two (Linux, as root; uses the Python of test-comfyui)
-	$(GO) run ./bench evening -page -comfyui '$(COMFYUI_DIR)' -python $(CACHE)/comfyui-venv/bin/python $(BENCHFLAGS)
+	$(GO) run ./bench evening -page -comfyui '$(COMFYUI_DIR)' -python $(CACHE)/comfyui-venv/bin/python $(value BENCHFLAGS)
 
 bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and the hardware guide
-	$(GO) run ./bench page -page $(BENCHFLAGS)
+	$(GO) run ./bench page -page $(value BENCHFLAGS)
 
 bench-start: $(BIN)/distorch ## three machines from nothing to a cluster, and back after a power cut
-	$(GO) run ./bench start -page $(BENCHFLAGS)
+	$(GO) run ./bench start -page $(value BENCHFLAGS)
 
 bench-recovery: $(BIN)/distorch ## what a lost machine costs, and what watching for one does (Linux, as root; half an hour)
-	$(GO) run ./bench recovery -page $(BENCHFLAGS)
+	$(GO) run ./bench recovery -page $(value BENCHFLAGS)
 
 bench-storage: $(BIN)/distorch $(WEED) ## the farm's inputs, a result of 2 GB, and 100,000 results in a real S3 server (Linux)
-	$(GO) run ./test/s3 -weed '$(WEED)' $(GO) run ./bench storage -page $(BENCHFLAGS)
+	$(GO) run ./test/s3 -weed '$(WEED)' $(GO) run ./bench storage -page $(value BENCHFLAGS)
 
 bench-quality: $(BIN)/distorch ## errors of the coded state and the step-parallel sampler (downloads models; uses the Python of test-comfyui)
-	$(GO) run ./bench quality -page -python $(CACHE)/comfyui-venv/bin/python $(BENCHFLAGS)
+	$(GO) run ./bench quality -page -python $(CACHE)/comfyui-venv/bin/python $(value BENCHFLAGS)
 
 ## Generate
 

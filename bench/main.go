@@ -20,6 +20,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"os/exec"
 	"os/signal"
 	"path/filepath"
 	"regexp"
@@ -119,10 +120,20 @@ func runSuite(ctx context.Context, o *harness.Options, selected suite) error {
 			r.Note("failed: %v", err)
 			failed = append(failed, err)
 		} else if o.Page && o.Rounds >= 9 && o.Parts.String() == "" && !o.Small && o.PCs == 0 && len(r.Rows) > 0 {
-			failed = append(failed, figures.Record(".", selected.command(s.Name), cmp.Or(r.GPU, describeCPU()), r.Rows))
+			hardware := cmp.Or(r.GPU, describeCPU()) + describeTorch(ctx, o.Python)
+			failed = append(failed, figures.Record(".", selected.command(s.Name), hardware, r.Rows))
 		}
 	}
 	return errors.Join(failed...)
+}
+
+// describeTorch returns a clause with the version of python's PyTorch, or "" if it has none.
+func describeTorch(ctx context.Context, python string) string {
+	version, err := exec.CommandContext(ctx, python, "-c", "from importlib.metadata import version; print(end=version('torch'))").Output()
+	if err != nil {
+		return ""
+	}
+	return ", PyTorch " + string(version)
 }
 
 func describeCPU() string {

@@ -116,7 +116,7 @@ func TestUnchangedFigures(t *testing.T) {
 	for _, want := range []string{
 		"new texts: gain | 1.455 | ≥ 1.65 (missed) | 64.0 s (from 2 prompts) and 44.0 s",
 		"its bound | 0.808 | ≥ 0.9 (missed) | serial work of 1.00 s per prompt limits it to 1.80",
-		"Run × 8, cold: gain | 0.900 |  | 18.0 s and 20.0 s; 0 served",
+		"Run × 8, cold: gain | 0.900 | ≥ 1 (missed) | 18.0 s and 20.0 s; 0 served",
 		"prompts served | 4 | ≥ 3 |",
 		"cluster on ÷ ComfyUI alone | 1.100 | ≤ 1.01 (missed) |",
 		"loads of a local model | 1 | 0 (missed) |",

@@ -46,7 +46,7 @@ func (b *eveningBench) reportUnchanged(alone, both unchangedResults) (err error)
 		case queueScene:
 			b.reportQueue(s, without, with)
 		case coldScene:
-			b.Row(s.title+": gain", fmt.Sprintf("%.3f", without.seconds()/with.seconds()), "", "%.1f s and %.1f s; %s", without.seconds(), with.seconds(), with.describe())
+			b.Figure(s.title+": gain", without.seconds()/with.seconds(), harness.Target{Want: 1}, "%.1f s and %.1f s; %s", without.seconds(), with.seconds(), with.describe())
 		case restartScene:
 			b.Row(s.title+": prompts served", fmt.Sprint(with.served), harness.Verdict("≥ 3", with.served >= 3), "of %d, in %.1f s", s.prompts, with.seconds())
 		case localScene:

@@ -97,7 +97,7 @@ func TestRecordUpdatesHeadlinesAndMisses(t *testing.T) {
 		queue            Row
 		headline, misses string
 	}{
-		{Row{"queue", notMeasured, "", ""}, "not measured |  | ", "Of 1 figures with a target, 0 miss"},
+		{Row{"queue", "2", "", "12 s and 6 s"}, "6.0 s | 12.0 s | ", "Of 1 figures with a target, 0 miss"},
 		{Row{"queue", "1.2", "≥ 2 (missed)", "12 s and 10.04 s"}, "10.0 s | 12.0 s | missed", ") | queue | 1.2 | ≥ 2 |\n"},
 		{Row{"queue", "48", "≥ 2", "12 s and 250 ms"}, "0.250 s | 12.0 s | met", "Of 2 figures with a target, 0 miss"},
 	} {

@@ -12,9 +12,6 @@ import (
 	"time"
 )
 
-// notMeasured is the value of a row whose benchmark has not run.
-const notMeasured = "not measured"
-
 const detailsHeader = "<!-- Generated. Do not edit. To update it, change " + DataFile + " and run: " + updateCommand + ` -->
 
 # Measurements
@@ -139,9 +136,6 @@ func (h Headline) render(entries []*entry) (lines string, err error) {
 
 // readTimes returns the row's "time" and "baseline" in seconds.
 func (h Headline) readTimes(row Row) (map[string]string, error) {
-	if row.Value == notMeasured {
-		return map[string]string{"time": notMeasured}, nil
-	}
 	pattern, err := regexp.Compile(timeGroups.Replace(h.Times))
 	if err != nil {
 		return nil, err
