@@ -16,7 +16,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 	"testing"
 
@@ -244,7 +243,7 @@ func (c comfyUI) requireServedQueue() {
 		return p
 	}
 	var sidebar struct {
-		Image     struct{ Headline string }
+		LastQueue struct{ Shares map[string]float64 } `json:"last_queue"`
 		Lookahead struct {
 			WarmPCs []string `json:"warm_pcs"`
 		}
@@ -262,7 +261,7 @@ func (c comfyUI) requireServedQueue() {
 		requireRedOnBlue(c.t, c.finish(id))
 	}
 	raw := c.request(http.MethodGet, "/distorch/sidebar", nil, &sidebar)
-	if !strings.Contains(sidebar.Image.Headline, "ahead on second") {
+	if sidebar.LastQueue.Shares["second"] == 0 {
 		c.t.Errorf("the second PC served no prompt: %s", raw)
 	}
 }
