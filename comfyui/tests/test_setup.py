@@ -301,9 +301,16 @@ class Connections(Archive):
         connection.set_managed(self.server.line(token="revoked"))
         self.assertIn("restart ComfyUI", sidebar.describe(self.cluster)["problem"]["fix"])
         paused = {"severity": "note", "check": "pause", "text": "", "fix": "Run `distorch resume`."}
-        with mock.patch.object(Client, "get", return_value={"machines": [{"name": "{attic}", "state": "missing", "problems": [paused]}]}):
-            fixes = [limit["fix"] for limit in sidebar.describe(self.cluster)["limits"]]
+        fixes = self.list_fixes({"name": "den", "state": "ready"}, {"name": "{attic}", "state": "missing", "problems": [paused]})
         self.assertEqual([("{attic}" in fix, "`" in fix) for fix in fixes], [(True, False)] * 2)
+
+    def test_starting_pc_does_not_report_itself_as_missing(self):
+        connection.set_managed(self.server.line())
+        self.assertEqual(self.list_fixes({"name": "den", "state": "missing"}, {"name": "attic", "state": "ready"}), [])
+
+    def list_fixes(self, *machines):
+        with mock.patch.dict(os.environ, DISTORCH_LOCAL_NODES="den"), mock.patch.object(Client, "get", return_value={"machines": list(machines)}):
+            return [limit["fix"] for limit in sidebar.describe(self.cluster)["limits"]]
 
 
 class Routes(unittest.TestCase):

@@ -88,7 +88,10 @@ def _problem(state: str, what: str, fix: str, command: str = "") -> dict[str, An
 def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
     """Returns the problems of all machines, worst first. An older coordinator reports none."""
     problems = [problem for machine in machines for problem in machine.get("problems") or []]
-    for name in (machine["name"] for machine in machines if machine.get("state") == "missing"):
+    missing = [machine["name"] for machine in machines if machine.get("state") == "missing"]
+    if connection.is_managed() and not any(machine["local"] for machine in machines if machine["name"] not in missing):
+        missing = []  # this PC is one of them, and the setup part shows its start or failure
+    for name in missing:
         fix = f"Switch {name} on and start distorch there. If it is running, run `distorch doctor` on both PCs."
         if connection.is_managed():
             fix = f"Switch {name} on, and start ComfyUI or distorch there. If it runs, finish the steps on its screen."
