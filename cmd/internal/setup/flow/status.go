@@ -35,9 +35,9 @@ func describeStatus(f Facts) (s screen.Screen) {
 	default:
 		s = addNodes(describeSecond(f), f)
 	}
-	if c := f.Child.Cluster; f.Role == First && (!f.HasPeers || c.Self != nil && len(c.Others) == 0 && f.Joining == "") {
+	if f.Role == First && isAlone(f) {
 		s.Actions = append(s.Actions, button(ShareGPU, "Share this GPU instead"))
-	} else if f.Role == Second && !c.IsReachable && !f.Child.IsRemoved {
+	} else if f.Role == Second && !f.Child.Cluster.IsReachable && !f.Child.IsRemoved {
 		s.Actions = append(s.Actions, button(ShareGPU, "Pair again"))
 	}
 	if f.IsPage || f.StartsAtLogin {
@@ -45,6 +45,12 @@ func describeStatus(f Facts) (s screen.Screen) {
 	}
 	s.Actions = append(s.Actions, removeButton)
 	return addFirewall(s, f)
+}
+
+// isAlone reports whether no PC has ever joined this PC's cluster, or all have been removed.
+func isAlone(f Facts) bool {
+	c := f.Child.Cluster
+	return !f.HasPeers || c.Self != nil && len(c.Others) == 0 && f.Joining == ""
 }
 
 const measuringText = "The first start measures the PC's speed."
