@@ -146,11 +146,17 @@ func viewDatabase(path string, read func(*bbolt.Tx) error) (err error) {
 			err = fmt.Errorf("a database page is corrupt: %v", p)
 		}
 	}()
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltTimeout})
+	var file *os.File
+	open := func(name string, flag int, mode fs.FileMode) (_ *os.File, err error) {
+		file, err = os.OpenFile(name, flag, mode)
+		return file, err
+	}
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltTimeout, OpenFile: open})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, db.Close()) }()
+	defer unlock(file) // bbolt unlocks only writable databases; see lockedFile.Close
 	return db.View(read)
 }
 

@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"strconv"
 	"strings"
 
@@ -18,7 +17,7 @@ import (
 // leaderLockFile is the locked file in which a process records the lease of its leadership. The lock ends with
 // the process. The next process to get it therefore knows that the previous leader is dead, and revokes its
 // lease instead of waiting for it to expire.
-type leaderLockFile struct{ file *os.File }
+type leaderLockFile struct{ file *lockedFile }
 
 // openLeaderLockFile returns a value without a file if another process holds the lock.
 func openLeaderLockFile(path string) (leaderLockFile, error) {

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 )
 
 // ErrInUse is returned for a file that another process has locked.
@@ -20,4 +21,14 @@ func Lock(path string) (io.Closer, error) {
 		return nil, fmt.Errorf("lock %s: %w", path, err)
 	}
 	return lock, nil
+}
+
+// lockedFile is an open file whose lock this process holds.
+type lockedFile struct{ *os.File }
+
+// Close releases the lock and closes the file. Closing alone can leave the file locked, because a child process
+// shares its parent's open files from fork until exec.
+func (f lockedFile) Close() error {
+	unlock(f.File)
+	return f.File.Close()
 }

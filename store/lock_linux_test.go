@@ -7,8 +7,11 @@ import (
 	"errors"
 	"io"
 	"os"
+	"path/filepath"
+	"strconv"
 	"testing"
 
+	"go.etcd.io/bbolt"
 	"golang.org/x/sys/unix"
 )
 
@@ -24,4 +27,57 @@ func TestLockExcludesOpenFileDescriptionLocks(t *testing.T) {
 		}
 		return f, nil
 	})
+}
+
+// inheritFile duplicates this process's descriptor of a file until the test ends, as a fork does.
+func inheritFile(t *testing.T, path string) {
+	t.Helper()
+	file, err := os.Stat(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	links, _ := filepath.Glob("/proc/self/fd/*")
+	for _, link := range links {
+		if target, err := os.Stat(link); err != nil || !os.SameFile(file, target) {
+			continue
+		}
+		fd, _ := strconv.Atoi(filepath.Base(link))
+		duplicate, err := unix.Dup(fd)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { unix.Close(duplicate) })
+		return
+	}
+	t.Fatalf("%s is not open", path)
+}
+
+func TestCloseReleasesInheritedLock(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "etcd.lock")
+	for range 2 {
+		lock, err := Lock(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		inheritFile(t, path)
+		if err := lock.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+func TestViewDatabaseReleasesInheritedLock(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "db")
+	openForWriting := func() {
+		db, err := bbolt.Open(path, 0o600, &bbolt.Options{Timeout: 1})
+		if err != nil {
+			t.Fatal(err)
+		}
+		db.Close()
+	}
+	openForWriting()
+	if err := viewDatabase(path, func(*bbolt.Tx) error { inheritFile(t, path); return nil }); err != nil {
+		t.Fatal(err)
+	}
+	openForWriting()
 }

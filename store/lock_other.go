@@ -16,7 +16,7 @@ import (
 //
 // Released versions take an open file description lock on Linux, and so does etcd's function. A library that calls
 // flock would not exclude them.
-func openLocked(path string) (*os.File, error) {
+func openLocked(path string) (*lockedFile, error) {
 	f, err := fileutil.TryLockFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	if errors.Is(err, fileutil.ErrLocked) {
 		return nil, ErrInUse
@@ -24,5 +24,5 @@ func openLocked(path string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return f.File, nil
+	return &lockedFile{f.File}, nil
 }

@@ -15,7 +15,7 @@ import (
 //
 // The lock covers the first byte, like those of etcd and of released versions. Windows enforces it, so only the
 // returned file can read the content.
-func openLocked(path string) (*os.File, error) {
+func openLocked(path string) (*lockedFile, error) {
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	if errors.Is(err, windows.ERROR_SHARING_VIOLATION) { // a released version holds it, with the right to delete
 		return nil, ErrInUse
@@ -30,5 +30,8 @@ func openLocked(path string) (*os.File, error) {
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
-	return f, nil
+	return &lockedFile{f}, nil
 }
+
+// unlock does nothing, because child processes do not inherit open files on Windows.
+func unlock(*os.File) {}

@@ -14,7 +14,7 @@ import (
 
 // awaitUnlockedLogs waits until no process locks a write-ahead log in dir. etcd would fail at once, with an
 // error that looks like damage. A child process holds its parent's locks from fork until exec, so a log can
-// be locked briefly after this process has closed it.
+// be locked briefly after etcd has closed it.
 func awaitUnlockedLogs(ctx context.Context, dir string) error {
 	ctx, cancel := context.WithTimeout(ctx, boltTimeout)
 	defer cancel()
@@ -23,7 +23,7 @@ func awaitUnlockedLogs(ctx context.Context, dir string) error {
 		go func() {
 			defer close(unlocked)
 			if lock, err := fileutil.LockFile(log, os.O_WRONLY, 0); err == nil { // checkIntegrity reports an unreadable log
-				_ = lock.Close() //nolint:errcheck // nothing was written
+				_ = lockedFile{lock.File}.Close() //nolint:errcheck // nothing was written
 			}
 		}()
 		select {

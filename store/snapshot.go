@@ -48,13 +48,8 @@ func (s *Store) Snapshot(ctx context.Context, w io.Writer) (err error) {
 // not the other members are there. A process that was killed may lack its last writes.
 func Rescue(dir string, w io.Writer) (err error) {
 	path := filepath.Join(dir, "member", "snap", "db")
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltTimeout})
-	if err != nil {
-		return fmt.Errorf("read %s: %w", path, err)
-	}
-	defer func() { err = errors.Join(err, db.Close()) }()
 	sum := sha256.New()
-	err = db.View(func(tx *bbolt.Tx) error {
+	err = viewDatabase(path, func(tx *bbolt.Tx) error {
 		_, err := tx.WriteTo(io.MultiWriter(w, sum))
 		return err
 	})
