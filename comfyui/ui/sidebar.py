@@ -35,7 +35,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     if not connection.given() and not connection.is_managed():
-        if bundle.is_bundled():  # the tab's setup part says what to do, and a PC that shares its GPU needs no connection
+        if bundle.is_bundled():  # the setup screen says what to do, and a PC that shares its GPU needs no connection
             return {"state": "no_connection"}
         return _problem(
             "no_connection",
@@ -52,7 +52,7 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
             return _problem("old_coordinator", "The coordinator is too old for this tab.", fix)
         if waiting := runtime.waiter.describe():
             return _problem("error", "The queue waits for the cluster, and continues when it answers.", waiting)
-        if isinstance(e, Unreachable) and connection.is_managed():  # the setup part shows the start or the failure
+        if isinstance(e, Unreachable) and connection.is_managed():  # the setup screen shows the start or the failure
             return {"state": "error"}
         return _problem("error", "The cluster cannot be read.", str(e))
     machines = summary.get("machines") or []
@@ -90,7 +90,7 @@ def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
     problems = [problem for machine in machines for problem in machine.get("problems") or []]
     missing = [machine["name"] for machine in machines if machine.get("state") == "missing"]
     if connection.is_managed() and not any(machine["local"] for machine in machines if machine["name"] not in missing):
-        missing = []  # this PC is one of them, and the setup part shows its start or failure
+        missing = []  # this PC is one of them, and the setup screen shows its start or failure
     for name in missing:
         fix = f"Switch {name} on and start distorch there. If it is running, run `distorch doctor` on both PCs."
         if connection.is_managed():

@@ -18,7 +18,7 @@ func describeStatus(f Facts) (s screen.Screen) {
 		return newScreen(screen.External, "distorch already runs on this PC",
 			"It runs "+f.External+", and setup does not change it. Add a PC with `distorch pair`, or stop it to continue here.")
 	case f.Child.IsRemoved:
-		s = newScreen(screen.Failed, "This PC is no longer paired", `Your other PC has removed it. To share this GPU again, click "Add a PC" there and "Pair again" here.`,
+		s = newScreen(screen.Failed, "This PC is no longer paired", `To share this GPU again, click "Add a PC" on your other PC, and "Pair again" here.`,
 			primaryButton(LeaveAndShare, "Pair again"))
 	case f.Child.Crashes >= MaxCrashes:
 		s = newScreen(screen.Failed, "distorch cannot run on this PC", "It starts by itself within a minute after this problem is solved:", primaryButton(Retry, "Try again"))
