@@ -48,7 +48,7 @@ func (s *localSystem) specifyChild(ctx context.Context, stored storedState) chil
 }
 
 // buildCommand returns the child's command. The user's settings take precedence over the manager's.
-func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) (*exec.Cmd, error) {
+func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cmd {
 	args, settings := []string{"agent"}, map[string]string{"log.level": "warn"}
 	if spec.role == flow.First {
 		args = []string{"up"}
@@ -57,10 +57,6 @@ func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) (*exec.C
 		args = append(args, "--address", spec.address)
 	}
 	if c := spec.comfyUI; c != nil {
-		// JSON is valid YAML. The file has the format of extra_model_paths.yaml.
-		if err := writeJSON(s.folder(), modelPathsFile, map[string]any{"comfyui": listModelPaths(c)}); err != nil {
-			return nil, err
-		}
 		settings["agent.torch.python"], settings["models.path_files"] = c.Python, filepath.Join(s.folder(), modelPathsFile)
 		if u, err := url.Parse(c.URL); err == nil && spec.role == flow.Second {
 			settings["agent.auto_pause_comfy_port"] = u.Port()
@@ -82,15 +78,7 @@ func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) (*exec.C
 			cmd.Env = append(cmd.Env, config.Env(key)+"="+value)
 		}
 	}
-	return cmd, nil
-}
-
-func listModelPaths(c *ComfyUI) map[string]string {
-	paths := map[string]string{}
-	for kind, folders := range c.Folders {
-		paths[kind] = strings.Join(folders, "\n")
-	}
-	return paths
+	return cmd
 }
 
 func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
@@ -98,12 +86,9 @@ func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
 		return exit
 	}
 	failToStart := func(err error) childExit {
-		return newExit(true, "Cannot start "+s.programPath()+": "+err.Error(), "Check the free disk space, and that no security program blocks this file.")
+		return newExit(exitBlocked, "Cannot start "+s.programPath()+": "+err.Error(), "Check the free disk space, and that no security program blocks this file.")
 	}
-	cmd, err := s.buildCommand(ctx, spec)
-	if err != nil {
-		return failToStart(err)
-	}
+	cmd := s.buildCommand(ctx, spec)
 	input, err := cmd.StdinPipe()
 	if err != nil {
 		return failToStart(err)
@@ -125,18 +110,18 @@ func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
 	process.Succeeded()
 	if spec.role == flow.Second && ctx.Err() == nil {
 		if _, _, err := s.listNodes(ctx, spec.role); errors.Is(err, store.ErrDenied) {
-			return childExit{problem: screen.Problem{What: "Your other PC has removed this PC."}, isRemoved: true}
+			return childExit{problem: screen.Problem{What: "Your other PC has removed this PC."}, reason: exitRemoved}
 		}
 	}
 	what := fmt.Sprintf("distorch has stopped (%v).", cmd.ProcessState)
 	if line, isError := strings.CutPrefix(process.Tail(1)[0], "distorch: "); isError && cmd.ProcessState.ExitCode() > 0 {
 		what = "distorch has stopped: " + line
 	}
-	return newExit(false, what, "If this continues, report it with the file "+filepath.Join(s.Config.DataDir, "recent.log")+".")
+	return newExit(exitCrashed, what, "If this continues, report it with the file "+filepath.Join(s.Config.DataDir, "recent.log")+".")
 }
 
-func newExit(needsUser bool, what, fix string) childExit {
-	return childExit{problem: screen.Problem{Severity: screen.Error, What: what, Fix: fix}, needsUser: needsUser}
+func newExit(reason exitReason, what, fix string) childExit {
+	return childExit{problem: screen.Problem{Severity: screen.Error, What: what, Fix: fix}, reason: reason}
 }
 
 // findTakenPort tests the child's ports on loopback, where listening shows no firewall prompt.
@@ -150,7 +135,7 @@ func (s *localSystem) findTakenPort(ctx context.Context, role flow.Role) (_ chil
 		_, port, _ := net.SplitHostPort(p.address) //nolint:errcheck // the configuration is validated
 		listener, err := network.ListenConfig{}.Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", port))
 		if err != nil {
-			return newExit(true, "TCP port "+port+" is taken by another program, or reserved by the system.",
+			return newExit(exitBlocked, "TCP port "+port+" is taken by another program, or reserved by the system.",
 				"Close that program, which may be a distorch service or another user's distorch. If you cannot find it, restart the PC. "+
 					"To use another port, set the environment variable "+config.Env(p.key)+"."), true
 		}

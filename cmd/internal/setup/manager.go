@@ -47,6 +47,7 @@ type manager struct {
 	running sync.WaitGroup
 	// supervisor is used only by operations. It is nil while stopped.
 	supervisor *job
+	models     modelFolders
 
 	mu        sync.Mutex
 	stored    storedState
@@ -94,6 +95,7 @@ func newManager(ctx context.Context, sys system, folder string, comfyUI *ComfyUI
 	if last := m.stored.ComfyUI; comfyUI != nil || last != nil && !exists(last.Python) {
 		m.stored.ComfyUI = comfyUI
 	}
+	m.models.add(m.stored.ComfyUI)
 	return m
 }
 
@@ -108,6 +110,7 @@ func (m *manager) start() {
 
 // handle starts an action and returns the resulting screen. comfyUI is nil for the page and the commands.
 func (m *manager) handle(request Request, comfyUI *ComfyUI) Reply {
+	m.models.add(comfyUI)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if comfyUI != nil && m.stored.ComfyUI == nil {

@@ -126,7 +126,7 @@ func TestExistingClusterIsLeftOnlyWithConsent(t *testing.T) {
 }
 
 func TestCrashingChild(t *testing.T) {
-	simulate(t, fakeState{crash: new(newExit(false, "out of luck", ""))}, func(t *testing.T, pc *fakePC) {
+	simulate(t, fakeState{crash: new(newExit(exitCrashed, "out of luck", ""))}, func(t *testing.T, pc *fakePC) {
 		u := pc.open(pack)
 		u.click("Add a PC", screen.Failed, "out of luck")
 		advance(2 * time.Minute)
@@ -221,7 +221,7 @@ func TestAnotherPCIsRemovedAfterConfirmation(t *testing.T) {
 }
 
 func TestRemovedPCPairsAgain(t *testing.T) {
-	simulate(t, fakeState{membership: flow.Second, inviters: onlyDen, crash: &childExit{isRemoved: true}}, func(t *testing.T, pc *fakePC) {
+	simulate(t, fakeState{membership: flow.Second, inviters: onlyDen, crash: &childExit{reason: exitRemoved}}, func(t *testing.T, pc *fakePC) {
 		requireEqual(t, "error", writeJSON(pc.folder, stateFile, storedState{Role: flow.Second}), nil)
 		u := pc.open(pack)
 		u.see(screen.Failed, "no longer paired")

@@ -32,11 +32,16 @@ type childSpec struct {
 // childExit describes why a child has ended.
 type childExit struct {
 	problem screen.Problem
-	// needsUser is true if an immediate restart would fail in the same way.
-	needsUser bool
-	// isRemoved is true if the cluster refuses this PC's identity.
-	isRemoved bool
+	reason  exitReason
 }
+
+type exitReason int
+
+const (
+	exitCrashed exitReason = iota
+	exitBlocked            // an immediate restart would fail in the same way
+	exitRemoved            // the cluster refuses this PC's identity
+)
 
 func (m *manager) startSupervisor() {
 	if m.supervisor == nil {
@@ -70,8 +75,8 @@ func (m *manager) supervise(ctx context.Context) {
 		}
 		m.log.Warn("distorch has stopped and will be restarted", "cause", exit.problem.What)
 		m.update(ctx, func(f *flow.Facts) {
-			f.Child.Problem, f.Child.IsRemoved = exit.problem, f.Child.IsRemoved || exit.isRemoved
-			if f.Child.Crashes++; exit.needsUser {
+			f.Child.Problem, f.Child.IsRemoved = exit.problem, f.Child.IsRemoved || exit.reason == exitRemoved
+			if f.Child.Crashes++; exit.reason == exitBlocked {
 				f.Child.Crashes = flow.MaxCrashes
 			}
 		})
@@ -83,6 +88,9 @@ func (m *manager) supervise(ctx context.Context) {
 func (m *manager) runChild(ctx context.Context) (_ childExit, hasCrashed bool) {
 	m.storeOrLog(func(*storedState) {}) // a start at login needs the ComfyUI of this start
 	stored, _ := m.snapshot()
+	if err := m.models.save(m.folder); err != nil {
+		return childExit{problem: describeUnsavedFolders(err), reason: exitBlocked}, true
+	}
 	spec := m.system.specifyChild(ctx, stored)
 	m.update(ctx, func(f *flow.Facts) { f.Child.IsRunning = true })
 	defer m.update(ctx, func(f *flow.Facts) { f.Child.IsRunning, f.Child.Cluster = false, flow.Cluster{} })
@@ -104,6 +112,9 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 			return
 		}
 		cluster, line := m.system.observe(ctx, spec.role), stored.Connection
+		if err := m.models.save(m.folder); err != nil && cluster.Self != nil {
+			cluster.Self.Problems = append(cluster.Self.Problems, describeUnsavedFolders(err))
+		}
 		if needsConnection && cluster.Self != nil {
 			if valid, err := m.system.ensureConnection(ctx, line); err != nil {
 				cluster.Self.Problems = append(cluster.Self.Problems, screen.Problem{Severity: screen.Error, What: "ComfyUI cannot connect to distorch.", Fix: toSentence(err)})
@@ -124,6 +135,10 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 			return
 		}
 	}
+}
+
+func describeUnsavedFolders(err error) screen.Problem {
+	return screen.Problem{Severity: screen.Error, What: "Cannot save the list of model folders: " + err.Error(), Fix: "Free some disk space, and check the folder's permissions."}
 }
 
 func recordCluster(f *flow.Facts, role flow.Role, cluster flow.Cluster, isStable bool) {

@@ -12,7 +12,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
@@ -32,16 +31,14 @@ func newLocalSystem(t *testing.T) *localSystem {
 
 func TestChildGetsComfyUIsSettings(t *testing.T) {
 	t.Setenv("DISTORCH_LOG_LEVEL", "debug")
-	s, folders := newLocalSystem(t), []string{filepath.Join(t.TempDir(), "ä, & b"), t.TempDir()}
-	comfyUI := &ComfyUI{Python: "py", Dir: t.TempDir(), URL: "http://127.0.0.1:8190", Folders: map[string][]string{"vae": folders}}
-	cmd, err := s.buildCommand(t.Context(), childSpec{role: flow.Second, comfyUI: comfyUI})
-	requireEqual(t, "error", err, nil)
+	s := newLocalSystem(t)
+	comfyUI := &ComfyUI{Python: "py", Dir: t.TempDir(), URL: "http://127.0.0.1:8190"}
+	cmd := s.buildCommand(t.Context(), childSpec{role: flow.Second, comfyUI: comfyUI})
 	requireEqual(t, "arguments", strings.Join(cmd.Args[1:], " "), "agent --comfyui= --data-dir "+s.Config.DataDir)
 	file := filepath.Join(s.folder(), modelPathsFile)
 	for _, want := range []string{"AGENT_TORCH_PYTHON=py", "AGENT_AUTO_PAUSE_COMFY_PORT=8190", "LOG_LEVEL=debug", "MODELS_PATH_FILES=" + file} {
 		requireEqual(t, want, slices.Contains(cmd.Environ(), "DISTORCH_"+want), true)
 	}
-	requireEqual(t, "folders", fmt.Sprint(catalog.Folders{PathFiles: []string{file}}.Paths()), fmt.Sprint(folders))
 }
 
 func TestChildThatCannotStart(t *testing.T) {
@@ -51,7 +48,7 @@ func TestChildThatCannotStart(t *testing.T) {
 	defer listener.Close()
 	for address, want := range map[string]string{listener.Addr().String(): "is taken", "127.0.0.1:0": "Cannot start"} {
 		s.Config.Agent.Listen = address
-		if exit := s.runChild(t.Context(), childSpec{role: flow.Second}); !exit.needsUser || !strings.Contains(exit.problem.What, want) {
+		if exit := s.runChild(t.Context(), childSpec{role: flow.Second}); exit.reason != exitBlocked || !strings.Contains(exit.problem.What, want) {
 			t.Errorf("want %q, got %+v", want, exit)
 		}
 	}
