@@ -141,7 +141,7 @@ func (s *localSystem) listCreated(ctx context.Context) (items []string) {
 func (s *localSystem) deleteCreated(ctx context.Context) (notes []string, _ error) {
 	if f, hasRules := s.findFirewallRules(ctx); hasRules {
 		if err := f.Remove(ctx, true); err != nil {
-			notes = append(notes, toSentence(err))
+			notes = append(notes, toSentence(err.Error()))
 		}
 	}
 	if exists(s.folder(), loginClaim) {

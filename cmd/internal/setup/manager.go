@@ -47,11 +47,11 @@ type manager struct {
 	running sync.WaitGroup
 	// supervisor is used only by operations. It is nil while stopped.
 	supervisor *job
-	models     modelFolders
 
 	mu        sync.Mutex
 	stored    storedState
 	facts     flow.Facts // describe adds the stored fields and those of the system
+	comfyUIs  []*ComfyUI // in the order of their first requests. Closed ones stay, because their models may be in use.
 	operation *job
 	answer    chan bool // for the digits on the screen
 }
@@ -95,7 +95,9 @@ func newManager(ctx context.Context, sys system, folder string, comfyUI *ComfyUI
 	if last := m.stored.ComfyUI; comfyUI != nil || last != nil && !exists(last.Python) {
 		m.stored.ComfyUI = comfyUI
 	}
-	m.models.add(m.stored.ComfyUI)
+	if comfyUI != nil {
+		m.comfyUIs = []*ComfyUI{comfyUI}
+	}
 	return m
 }
 
@@ -110,9 +112,11 @@ func (m *manager) start() {
 
 // handle starts an action and returns the resulting screen. comfyUI is nil for the page and the commands.
 func (m *manager) handle(request Request, comfyUI *ComfyUI) Reply {
-	m.models.add(comfyUI)
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if comfyUI != nil {
+		m.recordComfyUI(comfyUI)
+	}
 	if comfyUI != nil && m.stored.ComfyUI == nil {
 		m.stored.ComfyUI = comfyUI // the supervisor restarts the child with it
 		if m.facts.Dialog.Step == flow.AskingToInstall {
@@ -231,16 +235,16 @@ func (m *manager) begin(step flow.Step, action string, parts ...func(context.Con
 				return
 			}
 			if err := run(ctx); err != nil {
-				m.show(ctx, flow.Dialog{Step: flow.Failed, Action: action, Error: toSentence(err)})
+				m.show(ctx, flow.Dialog{Step: flow.Failed, Action: action, Error: toSentence(err.Error())})
 				return
 			}
 		}
 	})
 }
 
-// toSentence formats an error for a screen.
-func toSentence(err error) string {
-	text := strings.TrimSuffix(err.Error(), ".") + "."
+// toSentence formats an error message for a screen.
+func toSentence(message string) string {
+	text := strings.TrimSuffix(message, ".") + "."
 	if 'a' <= text[0] && text[0] <= 'z' && !strings.HasPrefix(text, "distorch") {
 		return strings.ToUpper(text[:1]) + text[1:]
 	}
@@ -272,7 +276,7 @@ func (m *manager) store(change func(*storedState)) error {
 	defer m.mu.Unlock()
 	change(&m.stored)
 	if err := writeJSON(m.folder, stateFile, m.stored); err != nil {
-		return fmt.Errorf("cannot save the setup in %s: %w; free some disk space, and check the folder's permissions", m.folder, err)
+		return fmt.Errorf("cannot save the setup in %s: %w; %s", m.folder, err, writeAdvice)
 	}
 	return nil
 }

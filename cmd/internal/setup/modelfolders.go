@@ -4,51 +4,65 @@
 package setup
 
 import (
+	"maps"
 	"slices"
 	"strings"
-	"sync"
 )
 
-// modelFolders collects the model folders of all ComfyUIs that use a manager. The node reads modelPathsFile at
-// each scan, so it finds those of a second ComfyUI without a restart.
-type modelFolders struct {
-	mu      sync.Mutex
-	byKind  map[string][]string // in search order
-	isSaved bool
+// modelPaths is the content of modelPathsFile. JSON is valid YAML, so it has the format of extra_model_paths.yaml.
+type modelPaths struct {
+	ByKind map[string]string `json:"comfyui"` // one folder per line, in search order
 }
 
-// add appends the new folders of a ComfyUI, which may be nil.
-func (f *modelFolders) add(c *ComfyUI) {
-	if c == nil {
-		return
+// isSameAs reports whether both describe one ComfyUI. Two that run from one folder differ in their ports.
+func (c *ComfyUI) isSameAs(other *ComfyUI) bool { return c.Dir == other.Dir && c.URL == other.URL }
+
+// recordComfyUI adds a ComfyUI to m.comfyUIs, or replaces its earlier description. It requires m.mu.
+func (m *manager) recordComfyUI(c *ComfyUI) {
+	if i := slices.IndexFunc(m.comfyUIs, c.isSameAs); i >= 0 {
+		m.comfyUIs[i] = c
+	} else {
+		m.comfyUIs = append(m.comfyUIs, c)
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.byKind == nil {
-		f.byKind = map[string][]string{}
+}
+
+// listComfyUIs returns the ComfyUIs in search order. One that is known only from the stored state comes last.
+func (m *manager) listComfyUIs() []*ComfyUI {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	all := slices.Clone(m.comfyUIs)
+	if stored := m.stored.ComfyUI; stored != nil && !slices.ContainsFunc(all, stored.isSameAs) {
+		all = append(all, stored)
 	}
-	for kind, paths := range c.Folders {
-		for _, path := range paths {
-			if !slices.Contains(f.byKind[kind], path) {
-				f.byKind[kind], f.isSaved = append(f.byKind[kind], path), false
+	return all
+}
+
+func mergeModelFolders(comfyUIs []*ComfyUI) modelPaths {
+	merged, folders := modelPaths{map[string]string{}}, map[string][]string{}
+	for _, c := range comfyUIs {
+		for kind, paths := range c.Folders {
+			for _, path := range paths {
+				if !slices.Contains(folders[kind], path) {
+					folders[kind] = append(folders[kind], path)
+				}
 			}
+			merged.ByKind[kind] = strings.Join(folders[kind], "\n")
 		}
 	}
+	return merged
 }
 
-// save writes modelPathsFile into dir, unless it is up to date.
-func (f *modelFolders) save(dir string) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.isSaved && exists(dir, modelPathsFile) {
+// saveModelFolders writes modelPathsFile, unless it is up to date. The node reads the file at each scan, so it
+// finds the folders of a second ComfyUI without a restart.
+func (m *manager) saveModelFolders() error {
+	comfyUIs := m.listComfyUIs()
+	if len(comfyUIs) == 0 {
 		return nil
 	}
-	section := map[string]string{}
-	for kind, paths := range f.byKind {
-		section[kind] = strings.Join(paths, "\n")
+	var saved modelPaths
+	wanted := mergeModelFolders(comfyUIs)
+	if readJSON(m.folder, modelPathsFile, &saved) == nil && maps.Equal(saved.ByKind, wanted.ByKind) {
+		return nil
 	}
-	// JSON is valid YAML. The file has the format of extra_model_paths.yaml.
-	err := writeJSON(dir, modelPathsFile, map[string]any{"comfyui": section})
-	f.isSaved = err == nil
-	return err
+	return writeJSON(m.folder, modelPathsFile, wanted)
 }

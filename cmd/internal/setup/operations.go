@@ -62,7 +62,7 @@ func (m *manager) allowFirewall(ctx context.Context) {
 	err := m.system.allowFirewall(ctx)
 	problems, failure := m.system.checkFirewall(ctx), ""
 	if err != nil {
-		failure = toSentence(err)
+		failure = toSentence(err.Error())
 	}
 	m.update(ctx, func(f *flow.Facts) { f.Firewall, f.FirewallError, f.IsElevating = problems, failure, false })
 }

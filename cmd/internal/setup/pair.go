@@ -65,7 +65,7 @@ func (m *manager) runInvitation(ctx context.Context) (name string, hadAttempt bo
 			return m.confirm(ctx, a)
 		},
 		Failed: func(err error, attemptsLeft int) {
-			hadAttempt, open.Error = true, fmt.Sprintf("%s Attempts left: %d.", toSentence(err), attemptsLeft)
+			hadAttempt, open.Error = true, fmt.Sprintf("%s Attempts left: %d.", toSentence(err.Error()), attemptsLeft)
 			m.show(ctx, open)
 		},
 	})
@@ -116,7 +116,7 @@ func (m *manager) shareWith(address string) func(context.Context) error {
 		m.show(ctx, flow.Dialog{Step: flow.Connecting, Peer: pc.Name})
 		inviter, err := m.system.join(ctx, pc.Address, m.confirm)
 		if err != nil {
-			m.show(ctx, flow.Dialog{Step: flow.Searching, Error: toSentence(err)})
+			m.show(ctx, flow.Dialog{Step: flow.Searching, Error: toSentence(err.Error())})
 			m.search(ctx, false)
 			return ctx.Err()
 		}

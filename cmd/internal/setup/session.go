@@ -48,7 +48,7 @@ func Open(ctx context.Context, o Options, comfyUI *ComfyUI) (*Session, error) {
 	s := &Session{folder: o.folder(), comfyUI: comfyUI, log: o.Log}
 	s.newSystem = func(releaseLock func()) system { return &localSystem{Options: o, releaseLock: releaseLock} }
 	if err := s.start(ctx); err != nil {
-		return nil, fmt.Errorf("cannot start the setup manager in %s: %w; free some disk space, and check the folder's permissions", s.folder, err)
+		return nil, fmt.Errorf("cannot start the setup manager in %s: %w; %s", s.folder, err, writeAdvice)
 	}
 	return s, nil
 }

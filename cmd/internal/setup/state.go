@@ -23,6 +23,9 @@ const (
 	modelPathsFile = "model-paths.yaml"
 )
 
+// writeAdvice is the fix for a file that cannot be written.
+const writeAdvice = "free some disk space, and check the folder's permissions"
+
 // ComfyUI describes the installation that runs the node pack.
 type ComfyUI struct {
 	Python  string              `json:"python"`

@@ -88,7 +88,7 @@ func (m *manager) supervise(ctx context.Context) {
 func (m *manager) runChild(ctx context.Context) (_ childExit, hasCrashed bool) {
 	m.storeOrLog(func(*storedState) {}) // a start at login needs the ComfyUI of this start
 	stored, _ := m.snapshot()
-	if err := m.models.save(m.folder); err != nil {
+	if err := m.saveModelFolders(); err != nil {
 		return childExit{problem: describeUnsavedFolders(err), reason: exitBlocked}, true
 	}
 	spec := m.system.specifyChild(ctx, stored)
@@ -112,12 +112,12 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 			return
 		}
 		cluster, line := m.system.observe(ctx, spec.role), stored.Connection
-		if err := m.models.save(m.folder); err != nil && cluster.Self != nil {
+		if err := m.saveModelFolders(); err != nil && cluster.Self != nil {
 			cluster.Self.Problems = append(cluster.Self.Problems, describeUnsavedFolders(err))
 		}
 		if needsConnection && cluster.Self != nil {
 			if valid, err := m.system.ensureConnection(ctx, line); err != nil {
-				cluster.Self.Problems = append(cluster.Self.Problems, screen.Problem{Severity: screen.Error, What: "ComfyUI cannot connect to distorch.", Fix: toSentence(err)})
+				cluster.Self.Problems = append(cluster.Self.Problems, screen.Problem{Severity: screen.Error, What: "ComfyUI cannot connect to distorch.", Fix: toSentence(err.Error())})
 			} else {
 				line, needsConnection = valid, false
 			}
@@ -138,7 +138,7 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 }
 
 func describeUnsavedFolders(err error) screen.Problem {
-	return screen.Problem{Severity: screen.Error, What: "Cannot save the list of model folders: " + err.Error(), Fix: "Free some disk space, and check the folder's permissions."}
+	return screen.Problem{Severity: screen.Error, What: "Cannot save the list of model folders: " + err.Error(), Fix: toSentence(writeAdvice)}
 }
 
 func recordCluster(f *flow.Facts, role flow.Role, cluster flow.Cluster, isStable bool) {
