@@ -192,6 +192,8 @@ class Cluster:
         except ClusterError as e:
             if lacks_route(e):
                 return None
+            if e.code == "bad_request":  # the name has become ambiguous
+                self._checked.pop((folder, choice), None)
             raise
         if found["changed"]:
             log.info("distorch: %s was replaced; the new file is used from now on", choice)
@@ -205,6 +207,10 @@ class Cluster:
                 self._informed.pop(found["id"], None)  # the other model of its pair may be another file now
         self._checked[folder, choice] = found
         return found
+
+    def get_checked_id(self, choice: str, folder: str = "") -> str:
+        """Returns the id that the latest check of a name has found, or ""."""
+        return self._checked.get((folder, choice), {}).get("id", "")
 
     def has_checked(self, names) -> bool:
         """Returns whether one of the names has meant a file of the cluster since ComfyUI's start."""

@@ -10,7 +10,7 @@ import logging
 import urllib.parse
 
 from . import gantt, runtime, same
-from .endpoint import causal_loading, coded_state, exclusion
+from .endpoint import causal_loading, coded_state, exclusion, namesakes
 from .forwards import outcome
 from .models import diffusion
 from .endpoint import precision as precisions
@@ -169,7 +169,7 @@ class LoadDiffusionModel:
     def IS_CHANGED(cls, model="", **inputs):
         """What the choice means on the cluster at this moment."""
         try:
-            weights = revision(model)
+            weights = revision(find_reference(model, inputs.get("instead_of", "")))
         except ClusterError:
             return float("nan")  # load runs, and reports the reason
         return f"{weights} {runtime.loader_generations.current(model)}"
@@ -204,7 +204,7 @@ class LoadDiffusionModel:
         return loaded
 
     def _load(self, model, options, workload, instead_of):
-        name, entry, file = find(model)
+        name, entry, file = find(find_reference(model, instead_of))
         if instead_of:
             same.check(instead_of, file.header if file else entry or model_of(runtime.cluster.deployment(name)))
         if file is not None:
@@ -216,6 +216,12 @@ class LoadDiffusionModel:
         if entry.get("problem"):
             raise ClusterError(f"model {entry['name']} cannot be used: {entry['problem']}", "bad_request")
         return (diffusion.load_known(runtime.cluster, entry, options, workload),)
+
+
+def find_reference(choice: str, instead_of: str) -> str:
+    """Returns the loader's choice, or the id of the local file that it replaces if both have one name."""
+    is_same_name = bool(instead_of) and instead_of.partition("/")[2].replace("\\", "/") == choice
+    return namesakes.find_reference(runtime.cluster, choice, instead_of) if is_same_name else choice
 
 
 def find(choice: str) -> tuple:

@@ -54,11 +54,16 @@ _known: dict[tuple, str] = {}  # ids by path, size and time
 
 def check(file: str, model: dict):
     """Refuses the cluster's model where file, FOLDER/NAME as ComfyUI's loaders have it, is another."""
-    folder, _, name = file.partition("/")
-    path = folder_paths.get_full_path(folder, name) if name else None
-    found = identity(path) if path else ""
+    name, found = file.partition("/")[2], identify_local(file)
     if found and found != model.get("id"):
         raise NeedsLocalModel(f"{name} in this ComfyUI differs from the cluster's {model.get('name')}; use a local MODEL")
+
+
+def identify_local(file: str) -> str:
+    """Returns the id of FOLDER/NAME in this ComfyUI, or "" if it has no such file."""
+    folder, _, name = file.partition("/")
+    path = folder_paths.get_full_path(folder, name) if name else None
+    return identity(path) if path else ""
 
 
 def identity(path: str) -> str:

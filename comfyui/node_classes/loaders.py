@@ -16,7 +16,7 @@ import nodes as comfy_nodes
 
 from .. import nodes, runtime, same
 from ..cluster import NOTHING, Target, deployment_name, memory_size
-from ..endpoint import coded_state, exclusion, precision
+from ..endpoint import coded_state, exclusion, namesakes, precision
 from ..errors import ClusterError, NeedsLocalModel, shown
 from ..models import diffusion, mmproj, parts
 from ..recording import encoder_dtypes, headers, loading
@@ -77,7 +77,14 @@ class Loader:
 
     @classmethod
     def read_revision(cls, inputs: dict[str, Any]) -> str:
-        return " ".join(cls.revision(name) for name in cls.file_names(inputs))
+        return " ".join(cls.revision(cls.find_reference(name, inputs)) for name in cls.file_names(inputs))
+
+    @classmethod
+    def find_reference(cls, name: str, inputs: dict[str, Any]) -> str:
+        """Returns the name or id by which to ask the cluster for a file."""
+        if not inputs.get("compare_files"):
+            return name
+        return namesakes.find_reference(runtime.cluster, name, f"{cls.FOLDER}/{name}", cls.FOLDER)
 
     @classmethod
     def revision(cls, name: str) -> str:
@@ -118,7 +125,7 @@ class Loader:
                     "refresh the menus, and choose it",
                     "bad_request",
                 )
-            files.append(loading.path(runtime.cluster, self.FOLDER, name))
+            files.append(loading.path(runtime.cluster, self.FOLDER, name, self.find_reference(name, inputs)))
             if inputs.get("compare_files"):
                 same.check(f"{self.FOLDER}/{name}", files[-1].header)
         return files
@@ -383,7 +390,7 @@ class LoadCheckpoint(Loader):
             **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", "")),
             **coded_state.spec_of(inputs.get(coded_state.FIELD, coded_state.OFF)),
         }
-        model = diffusion.load_file(runtime.cluster, self.FOLDER, inputs[self.INPUT], options)
+        model = diffusion.load_file(runtime.cluster, self.FOLDER, self.find_reference(inputs[self.INPUT], inputs), options)
         model.forms.records_apart = inputs.get("record_apart", False)
         embeddings = folder_paths.get_folder_paths("embeddings")
         excluded = exclusion.spec_of(inputs.get("excludes", ""))

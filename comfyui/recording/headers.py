@@ -51,11 +51,13 @@ def get(cluster: Cluster, route: str, **query: str) -> Any:
         raise
 
 
-def path(cluster: Cluster, folder: str, name: str) -> File:
-    """Fetches the header of a file in one of ComfyUI's model folders on the cluster."""
-    name = name.replace("\\", "/")
-    file = File(f"{folder}/{name}")
-    file.header = get(cluster, "/header", folder=folder, name=name)
+def path(cluster: Cluster, folder: str, name: str, reference: str = "") -> File:
+    """Fetches the header of a file in one of ComfyUI's model folders on the cluster.
+
+    A reference, such as an id, selects the file instead. It keeps the name, from which some loaders infer settings.
+    """
+    file = File(f"{folder}/{name}".replace("\\", "/"))
+    file.header = get(cluster, "/header", folder=folder, name=(reference or name).replace("\\", "/"))
     return file
 
 

@@ -25,5 +25,9 @@ def get_filename_list(folder_name):
     return []
 
 
+def get_full_path(folder_name, filename):
+    return None
+
+
 def get_full_path_or_raise(folder_name, filename):
     raise FileNotFoundError(f"{folder_name}/{filename}")
