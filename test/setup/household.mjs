@@ -107,10 +107,10 @@ export class PC {
     writeFileSync(join(this.comfyUI, "user/default/comfy.settings.json"), JSON.stringify(settings));
   }
 
-  startComfyUI(checkout) {
+  startComfyUI(checkout, port = 8188) {
     const flags = ["--cpu", "--disable-api-nodes", "--listen", "0.0.0.0", "--database-url", "sqlite:///:memory:"];
     return this.start(
-      [python, join(checkout, "main.py"), ...flags, "--base-directory", this.comfyUI],
+      [python, join(checkout, "main.py"), ...flags, "--port", String(port), "--base-directory", this.comfyUI],
       /To see the GUI/,
     );
   }

@@ -5,7 +5,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { copyFileSync, existsSync, mkdirSync, readdirSync, rmSync, symlinkSync } from "node:fs";
+import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { root, until } from "../page/harness/cluster.mjs";
@@ -23,12 +23,24 @@ async function createHousehold(t, name) {
   den.connectTo(attic);
   den.setAddress(10);
   attic.setAddress(11);
-  den.unpack(archive);
-  symlinkSync(join(root, "comfyui/tests/real/nodes"), join(den.comfyUI, "custom_nodes/other-pack"));
-  Object.assign(den.env, { DISTORCH_TEST_DEMO: join(root, "demo"), DISTORCH_TEST_MODELS: den.folder });
-  mkdirSync(join(den.comfyUI, "models/diffusion_models"), { recursive: true });
-  copyFileSync(join(root, "demo/demo.safetensors"), join(den.comfyUI, "models/diffusion_models", modelFile));
+  installComfyUI(den, readDemoModel());
   return [den, attic];
+}
+
+/** Returns the demo model. Each variant differs from it in the last bits of one weight. */
+function readDemoModel(variant = 0) {
+  const model = readFileSync(join(root, "demo/demo.safetensors"));
+  model[8 + model.readUInt32LE(0)] ^= variant; // after the header and its length
+  return model;
+}
+
+/** Puts the archive, another node pack and a model into the folder pc.comfyUI. */
+function installComfyUI(pc, model) {
+  pc.unpack(archive);
+  symlinkSync(join(root, "comfyui/tests/real/nodes"), join(pc.comfyUI, "custom_nodes/other-pack"));
+  Object.assign(pc.env, { DISTORCH_TEST_DEMO: join(root, "demo"), DISTORCH_TEST_MODELS: pc.folder });
+  mkdirSync(join(pc.comfyUI, "models/diffusion_models"), { recursive: true });
+  writeFileSync(join(pc.comfyUI, "models/diffusion_models", modelFile), model);
 }
 
 async function openComfyUI(pc) {
@@ -99,6 +111,29 @@ test("two ComfyUIs", async (t) => {
   }
   assert.deepEqual(readdirSync(join(den.comfyUI, "models/diffusion_models")), [modelFile]);
   assert.equal(readdirSync(join(den.comfyUI, "output")).filter((name) => name.endsWith(".png")).length, 16);
+});
+
+test("a second ComfyUI on the first PC, and three models of one name", async (t) => {
+  const pcs = await createHousehold(t, "shared-pc");
+  const [den, attic] = pcs;
+  installComfyUI(attic, readDemoModel(1));
+  await Promise.all(pcs.map(openComfyUI));
+  await click(den, "Add a PC");
+  await click(attic, "Share this GPU");
+  await compareDigits(den, attic);
+  for (const pc of pcs) await click(pc, "The digits match");
+  await see(den, "ready", "Your PCs are ready");
+  for (const pc of pcs) await pc.page.close();
+
+  den.comfyUI += "-second";
+  installComfyUI(den, readDemoModel(2));
+  await den.startComfyUI(checkout, 8189);
+  await den.open("http://127.0.0.1:8189");
+  await openTab(den);
+  await see(den, "new", "already set up");
+  await click(den, "Use it in this ComfyUI");
+  await see(den, "ready", "Your PCs are ready");
+  t.diagnostic(`the second ComfyUI's queue: ${await runQueue(den, 8)}`);
 });
 
 test("a second PC without ComfyUI", async (t) => {
