@@ -13,7 +13,7 @@ from typing import Any
 
 import folder_paths
 
-from .. import nodes, runtime, same
+from .. import nodes, runtime
 from ..errors import ClusterError
 from ..node_classes import loaders
 from ..prompts import graph, moves, plan
@@ -51,7 +51,7 @@ def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
     def read(node: graph.Node) -> str:
         inputs = {name: value for name, value in node["inputs"].items() if not graph.is_link(value)}
         if node["class_type"] == moves.MODEL_LOADER:
-            return str(nodes.revision(nodes.find_reference(inputs.get("model", ""), inputs.get("instead_of", ""))))
+            return str(nodes.revision(inputs.get("model", "")))
         return loaders.NODES[node["class_type"]][0].read_revision(inputs)
 
     return {node: read(value) for node, value in plan.find_cluster_loaders(prompt).items()}
@@ -64,10 +64,8 @@ def check_copies(prompt: graph.Prompt) -> None:
     """
     for value in plan.find_cluster_loaders(prompt).values():
         for name in _find_texts(value["inputs"].values()):
-            ids = [same.identity(path) for path, _ in _find_files(name)] if MODEL_FILE.fullmatch(name) else []
-            for reference in (name, *filter(None, ids)):  # a file with a namesake is checked by its id
-                if warning := runtime.cluster.find_warning(reference):
-                    raise ClusterError(warning.replace(reference, name), "conflict")
+            if warning := runtime.cluster.find_warning(name):
+                raise ClusterError(warning, "conflict")
 
 
 def _find_texts(values: Iterable[Any]) -> Iterator[str]:

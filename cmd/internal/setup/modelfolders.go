@@ -26,7 +26,8 @@ func (m *manager) recordComfyUI(c *ComfyUI) {
 	}
 }
 
-// listComfyUIs returns the ComfyUIs in search order. One that is known only from the stored state comes last.
+// listComfyUIs returns the ComfyUIs in the order of modelPathsFile. One that is known only from the stored state
+// comes last. The node ranks the folders of its own --comfyui flag before this file.
 func (m *manager) listComfyUIs() []*ComfyUI {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -41,7 +41,7 @@ func TestSecondComfyUIAddsItsModelFolders(t *testing.T) {
 	})
 }
 
-func TestRunningComfyUIPrecedesTheStoredOne(t *testing.T) {
+func TestStoredFoldersAreListedUntilTheirComfyUIStarts(t *testing.T) {
 	simulate(t, fakeState{membership: flow.Second}, func(t *testing.T, pc *fakePC) {
 		old, other, moved := t.TempDir(), t.TempDir(), t.TempDir()
 		stored := withVAEFolders("first", old)
