@@ -192,8 +192,8 @@ class Cluster:
         except ClusterError as e:
             if lacks_route(e):
                 return None
-            if e.code == "bad_request":  # the name has become ambiguous
-                self._checked.pop((folder, choice), None)
+            if before and e.code == "bad_request":  # the name has become ambiguous
+                self._checked[folder, choice] = {**before, "id": "", "warning": ""}
             raise
         if found["changed"]:
             log.info("distorch: %s was replaced; the new file is used from now on", choice)

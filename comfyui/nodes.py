@@ -15,7 +15,7 @@ from .forwards import outcome
 from .models import diffusion
 from .endpoint import precision as precisions
 from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, memory_size, seconds, size
-from .errors import ClusterError, shown
+from .errors import ClusterError, NeedsLocalModel, shown
 
 CATEGORY = "distorch"
 WORKLOAD = "DISTORCH_WORKLOAD"
@@ -204,7 +204,8 @@ class LoadDiffusionModel:
         return loaded
 
     def _load(self, model, options, workload, instead_of):
-        name, entry, file = find(find_reference(model, instead_of))
+        reference = find_reference(model, instead_of)
+        name, entry, file = find(reference)
         if instead_of:
             same.check(instead_of, file.header if file else entry or model_of(runtime.cluster.deployment(name)))
         if file is not None:
@@ -215,11 +216,15 @@ class LoadDiffusionModel:
             return (load_deployment(name, options, workload),)
         if entry.get("problem"):
             raise ClusterError(f"model {entry['name']} cannot be used: {entry['problem']}", "bad_request")
+        if reference != model:
+            if runtime.cluster.model(reference).get("pair"):  # the cluster finds its other half by name
+                raise NeedsLocalModel(f"{model} is half of a pair, and your PCs have different files of that name; rename one of them")
+            entry = {**entry, "file": model}  # the coordinator compares the copies of this name
         return (diffusion.load_known(runtime.cluster, entry, options, workload),)
 
 
 def find_reference(choice: str, instead_of: str) -> str:
-    """Returns the loader's choice, or the id of the local file that it replaces if both have one name."""
+    """Returns the name or id by which to ask the cluster for a loader's model."""
     is_same_name = bool(instead_of) and instead_of.partition("/")[2].replace("\\", "/") == choice
     return namesakes.find_reference(runtime.cluster, choice, instead_of) if is_same_name else choice
 

@@ -6,14 +6,16 @@
 from __future__ import annotations
 
 import logging
+import os
 import posixpath
 import re
 from collections.abc import Iterable
 from typing import Any
 
+import folder_paths
 import torch
 
-from .. import recording
+from .. import recording, same
 from ..cluster import Cluster
 from ..errors import ClusterError
 from ..recording import gguf_encoders, headers
@@ -29,6 +31,13 @@ def attach(cluster: Cluster, file: headers.File) -> None:
     if _needs_tower(file) and (name := choose(file.header["name"], _list_names(cluster))):
         log.info("distorch: %s uses the vision tower in %s", file, name)
         file.vision_tower = headers.path(cluster, FOLDER, name)
+
+
+def compare_with_local(file: headers.File) -> None:
+    """Refuses the cluster's vision tower if another one lies beside this ComfyUI's encoder."""
+    encoder = folder_paths.get_full_path(FOLDER, file.removeprefix(f"{FOLDER}/"))
+    if file.vision_tower and encoder and (name := choose(os.path.basename(encoder), os.listdir(os.path.dirname(encoder)))):
+        same.check(f"{posixpath.dirname(file)}/{name}", file.vision_tower.header)
 
 
 class TowerFinder:

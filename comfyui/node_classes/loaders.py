@@ -82,9 +82,14 @@ class Loader:
     @classmethod
     def find_reference(cls, name: str, inputs: dict[str, Any]) -> str:
         """Returns the name or id by which to ask the cluster for a file."""
-        if not inputs.get("compare_files"):
+        if not inputs.get("compare_files") or cls.needs_name(name):
             return name
         return namesakes.find_reference(runtime.cluster, name, f"{cls.FOLDER}/{name}", cls.FOLDER)
+
+    @classmethod
+    def needs_name(cls, name: str) -> bool:
+        """Whether a file cannot be loaded by its id."""
+        return False
 
     @classmethod
     def revision(cls, name: str) -> str:
@@ -181,6 +186,10 @@ class LoadCLIP(Loader):
         return [inputs.get("clip_name") or inputs.get(CLIP_NAMES[0]) or "", *others]
 
     @classmethod
+    def needs_name(cls, name: str) -> bool:
+        return name.lower().endswith(".gguf")  # its mmproj file is found by name
+
+    @classmethod
     def revision(cls, name: str) -> str:
         own = super().revision(name)
         tower = runtime.towers.find_name(runtime.cluster, name, own)
@@ -189,6 +198,8 @@ class LoadCLIP(Loader):
     def build(self, files: list[loading.File], inputs: dict[str, Any]) -> Any:
         for file in files:
             mmproj.attach(runtime.cluster, file)
+            if inputs.get("compare_files"):
+                mmproj.compare_with_local(file)
         clip_type = getattr(comfy.sd.CLIPType, inputs.get("type", "").upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
         return comfy.sd.load_clip(files, folder_paths.get_folder_paths("embeddings"), clip_type)
 
@@ -237,6 +248,10 @@ class UploadingLoader(Loader):
     def menu(cls, *more: str) -> tuple[list[str], dict[str, Any]]:
         names = filter(cls.can_upload, folder_paths.get_filename_list(cls.FOLDER))
         return super().menu(*more, *(name.replace("\\", "/") for name in names))
+
+    @classmethod
+    def needs_name(cls, name: str) -> bool:
+        return cls.can_upload(name)
 
     @classmethod
     def revision(cls, name: str) -> str:

@@ -54,7 +54,8 @@ def get(cluster: Cluster, route: str, **query: str) -> Any:
 def path(cluster: Cluster, folder: str, name: str, reference: str = "") -> File:
     """Fetches the header of a file in one of ComfyUI's model folders on the cluster.
 
-    A reference, such as an id, selects the file instead. It keeps the name, from which some loaders infer settings.
+    A reference, such as an id, selects the file instead. The returned File keeps the name, because some loaders
+    infer settings from it.
     """
     file = File(f"{folder}/{name}".replace("\\", "/"))
     file.header = get(cluster, "/header", folder=folder, name=(reference or name).replace("\\", "/"))

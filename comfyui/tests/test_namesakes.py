@@ -17,7 +17,9 @@ from comfyui import nodes, runtime, same, wire
 from comfyui.cluster import Cluster
 from comfyui.errors import ClusterError, NeedsLocalModel
 from comfyui.lookahead import files
+from comfyui.models import mmproj
 from comfyui.node_classes import loaders
+from comfyui.recording.headers import File
 
 
 class TwoPCs(test_cluster.Cluster):
@@ -83,7 +85,8 @@ class Namesakes(unittest.TestCase):
             own = self.use(path)
             with mock.patch.object(nodes.diffusion, "load_known", wraps=nodes.diffusion.load_known) as load_known:
                 nodes.LoadDiffusionModel().load(self.name, "f32", 0.0, "", **replaced)
-            self.assertEqual(load_known.call_args.args[1]["id"], own)
+            entry = load_known.call_args.args[1]
+            self.assertEqual((entry["id"], entry["file"]), (own, self.name))
             revisions |= {nodes.LoadDiffusionModel.IS_CHANGED(self.name, **replaced) for _ in range(2)}
         self.assertEqual(len(revisions), 2)
 
@@ -110,6 +113,24 @@ class Namesakes(unittest.TestCase):
         self.assertNotEqual(files.read_revisions(self.prompt), before)
 
     def test_copies_that_differ_are_not_substituted(self):
-        own = self.use(self.write("a", make_vae(9.0)))
-        with mock.patch.object(runtime.cluster, "_checked", {("vae", own): {"warning": f"copies of {own} differ"}}):
-            self.assertRaisesRegex(ClusterError, f"copies of {self.name} differ", files.check_copies, self.prompt)
+        own = self.use(self.write("a", make_vae(10.0)))
+        answers = {self.name: {"id": "other"}, own: {"id": own, "warning": f"copies of {own} differ"}}
+        with mock.patch.object(runtime.cluster, "check", lambda reference, _: answers[reference]):
+            self.assertRaisesRegex(NeedsLocalModel, f"copies of {self.name} differ", loaders.LoadVAE().find_files, self.inputs)
+
+    def test_half_of_a_pair_is_refused(self):
+        self.write("b", make_model(3))
+        self.use(self.write("a", make_model(4)))
+        self.enterContext(mock.patch.object(runtime.cluster, "model", return_value={"pair": {"first": "a", "second": "b"}}))
+        with self.assertRaisesRegex(RuntimeError, "half of a pair"):
+            nodes.LoadDiffusionModel().load(self.name, "f32", 0.0, "", instead_of=f"diffusion_models/{self.name}")
+
+    def test_other_vision_tower_is_refused(self):
+        tower = self.local / "qwen-mmproj-F16.gguf"
+        tower.write_bytes(make_vae(11.0))
+        encoder = File("text_encoders/qwen-Q4_K_M.gguf")
+        encoder.header, encoder.vision_tower = {}, mock.Mock(header={"id": same.identity(str(tower))})
+        mmproj.compare_with_local(encoder)
+        encoder.vision_tower.header["id"] = "other"
+        with self.assertRaisesRegex(NeedsLocalModel, "qwen-mmproj-F16.gguf in this ComfyUI differs"):
+            loaders.LoadCLIP().build([encoder], {"compare_files": True})
