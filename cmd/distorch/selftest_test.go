@@ -8,8 +8,10 @@ import (
 	"io/fs"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"strings"
 	"testing"
+	"time"
 )
 
 // checkDoctorReport runs the self-test and collects a bundle on the running nodes first and second.
@@ -47,14 +49,21 @@ func checkDoctorReport(t *testing.T, data string) {
 	}
 }
 
-// checkDoctorReportsMissingNode runs a plain doctor on the coordinator's machine, after the node second has left.
+// checkDoctorReportsMissingNode runs a plain doctor on the coordinator's machine, after the node second has stopped.
+// On Windows the node is killed, so doctor reports its closed port until its registration has ended.
 func checkDoctorReportsMissingNode(t *testing.T, data string) {
 	t.Helper()
-	cmd, err := command(t.Context(), "--data-dir", data, "doctor")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if out, _ := cmd.CombinedOutput(); !strings.Contains(string(out), "second: missing") {
-		t.Errorf("doctor does not report the missing node:\n%s", out)
+	for deadline := time.Now().Add(time.Minute); ; {
+		cmd, err := command(t.Context(), "--data-dir", data, "doctor")
+		if err != nil {
+			t.Fatal(err)
+		}
+		out, _ := cmd.CombinedOutput()
+		if strings.Contains(string(out), "second: missing") {
+			return
+		}
+		if runtime.GOOS != "windows" || time.Now().After(deadline) {
+			t.Fatalf("doctor does not report the missing node:\n%s", out)
+		}
 	}
 }
