@@ -208,6 +208,7 @@ test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in netwo
 	$(if $(short),,$(MAKE) test-tunnel)
 
 test-tunnel: $(BIN)/distorch-chaos ## the commands of the guide to rented GPUs, with a real sshd behind NAT (Debian 12, as root)
+	@{ command -v nft && command -v ssh; } >/dev/null || { echo 'make test-tunnel needs nft and ssh: apt-get install nftables openssh-client' >&2; exit 2; }
 	sh test/chaos/tunnel/install-sshd.sh '$(CACHE)/sshd'
 	$(GO) run ./test/chaos/tunnel -distorch $(BIN)/distorch-chaos -sshd '$(CACHE)/sshd'
 
