@@ -43,9 +43,8 @@ def find_unknown(cluster: Cluster, name: str) -> loading.File | None:
     return None
 
 
-def load_file(cluster: Cluster, folder: str, name: str, options: Spec) -> patcher.RemotePatcher:
-    """Returns the MODEL of a file in one of ComfyUI's model folders. options are fields of a deployment's spec."""
-    file = loading.path(cluster, folder, name)
+def load_file(cluster: Cluster, file: loading.File, options: Spec) -> patcher.RemotePatcher:
+    """Returns the MODEL of a file of the cluster. options are fields of a deployment's spec."""
     if file.header.get("architecture"):
         _, entry = cluster.find(file.id)
         if entry is not None and not entry.get("problem"):

@@ -405,7 +405,7 @@ class LoadCheckpoint(Loader):
             **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", "")),
             **coded_state.spec_of(inputs.get(coded_state.FIELD, coded_state.OFF)),
         }
-        model = diffusion.load_file(runtime.cluster, self.FOLDER, self.find_reference(inputs[self.INPUT], inputs), options)
+        model = diffusion.load_file(runtime.cluster, file, options)
         model.forms.records_apart = inputs.get("record_apart", False)
         embeddings = folder_paths.get_folder_paths("embeddings")
         excluded = exclusion.spec_of(inputs.get("excludes", ""))

@@ -118,6 +118,12 @@ class Namesakes(unittest.TestCase):
         with mock.patch.object(runtime.cluster, "check", lambda reference, _: answers[reference]):
             self.assertRaisesRegex(NeedsLocalModel, f"copies of {self.name} differ", loaders.LoadVAE().find_files, self.inputs)
 
+    def test_files_that_need_their_names(self):
+        for loader, name in ((loaders.LoadCLIP, "encoder.gguf"), (loaders.LoadUpscaleModel, "upscaler.safetensors")):
+            with mock.patch.object(loaders.namesakes, "find_reference", return_value="an id"):
+                found = [each.find_reference(name, self.inputs) for each in (loader, loaders.LoadVAE)]
+            self.assertEqual(found, [name, "an id"])
+
     def test_half_of_a_pair_is_refused(self):
         self.write("b", make_model(3))
         self.use(self.write("a", make_model(4)))
