@@ -148,6 +148,11 @@ class RemotePatcher(ClusterPatcher):
         if any(p.reshape for p in found.patches):
             self.add_object_patch("concat_cond", lora_shapes.widened_concat_cond(self.remote, self.distorch_loras))
 
+    def load(self, *args, **kwargs):
+        """Also moves the small modules beside the diffusion model. ComfyUI does that only if its GPU has free memory."""
+        super().load(*args, **kwargs)
+        self.model.to(self.load_device)
+
     @shown
     def patch_model(self, *args, **kwargs):
         model = super().patch_model(*args, **kwargs)

@@ -64,6 +64,7 @@ class Forms:
         for name in entries.list_public_methods(type(own)):
             entries.divert(own, name, self._make_runner(name), is_weak=False)
         entries.attach(own, "_apply", _apply_dtype)
+        entries.attach(model, "_apply", _apply_without_moving_schedule)
         entries.divert(model, "extra_conds", self._run_extra_conds)
         vars(own).update(__deepcopy__=_refuse_copy)
         vars(model).update({ATTRIBUTE: self}, __deepcopy__=_refuse_copy)
@@ -192,6 +193,20 @@ def _apply_dtype(module: torch.nn.Module, convert: Method, *args: Any, **kwargs:
                         is_parameter = tensors is layer._parameters
                         tensors[name] = torch.nn.Parameter(t.to(dtype), False) if is_parameter else t.to(dtype)  # type: ignore[assignment]
     return module
+
+
+def _apply_without_moving_schedule(model: torch.nn.Module, convert: Method, recurse: bool = True) -> torch.nn.Module:
+    """Replaces Module._apply of a BaseModel. Its model_sampling stays on the CPU, also one that a node has patched in.
+
+    A schedule is computed on the device of that module's buffers, and a GPU rounds exp differently. If loading moved
+    them, the sigmas of a prompt would depend on whether the process had sampled with the model before.
+    """
+    for name, child in model.named_children() if recurse else ():
+        if name == "model_sampling":
+            _apply_dtype(child, convert)
+        else:
+            child._apply(convert)
+    return torch.nn.Module._apply(model, convert, recurse=False)
 
 
 @shown
