@@ -1,17 +1,36 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The notice about a ComfyUI version that the pack has not been tested with."""
+"""The ComfyUI versions that the pack has run in, and the notices about other versions."""
 
 from __future__ import annotations
 
 import sys
 
-from ..boundary.entry import parse_version
+from ..boundary.entry import Version, parse_version
 
 # The oldest and the newest release that tests/real has run in. Later patch releases count as tested.
 OLDEST = (0, 3, 64)
 NEWEST = (0, 33)
+# The releases in which Use my other PCs has run, the oldest first.
+SWITCH_RELEASES = ((0, 33),)
+
+
+def format_release(release: Version) -> str:
+    return ".".join(map(str, release))
+
+
+def describe_switch_versions(version: object) -> str:
+    """Returns the tab's sentences about the releases in which Use my other PCs has run.
+
+    version is that of the running ComfyUI, such as "0.46.0". It is None or "" if it is unknown.
+    """
+    tested = f"Use my other PCs has been tested with ComfyUI {' and '.join(map(format_release, SWITCH_RELEASES))}."
+    numbers = parse_version(version)
+    if numbers[:2] in SWITCH_RELEASES:
+        return tested
+    running = f"This is ComfyUI {version}" if numbers else "The version of this ComfyUI is unknown"
+    return f"{tested} {running}, so the readiness test decides whether your other PCs are used."
 
 
 def describe_untested(version: object) -> str | None:
@@ -19,11 +38,10 @@ def describe_untested(version: object) -> str | None:
     numbers = parse_version(version)
     if numbers >= OLDEST and numbers[:2] <= NEWEST:
         return None
-    oldest, newest = (".".join(map(str, v)) for v in (OLDEST, NEWEST))
     update = "ComfyUI" if numbers and numbers < OLDEST else "distorch"
     return (
-        f"the node pack is tested with ComfyUI {oldest} to {newest}, and this is {version}; "
-        f"if a workflow fails only with the distorch loader, update {update}"
+        f"the node pack is tested with ComfyUI {format_release(OLDEST)} to {format_release(NEWEST)}, "
+        f"and this is {version}; if a workflow fails only with the distorch loader, update {update}"
     )
 
 

@@ -83,6 +83,12 @@ class Versions(case.Connected):
         for version, update in (("0.34.0", "distorch"), ("1.0", "distorch"), ("dev", "distorch"), ("0.3.9", "ComfyUI")):
             self.assertRegex(versions.describe_untested(version), f"this is {version};.*update {update}$")
 
+    def test_the_tab_names_the_versions_of_the_switch(self):
+        tested = "Use my other PCs has been tested with ComfyUI 0.33."
+        self.assertEqual(versions.describe_switch_versions("0.33.9"), tested)
+        for version, named in (("0.46.0", "This is ComfyUI 0.46.0"), ("0.3.64", "0.3.64"), (None, "is unknown")):
+            self.assertRegex(versions.describe_switch_versions(version), f"^{tested} .*{named}, so the readiness test")
+
     def test_an_untested_version_gives_one_notice(self):
         self.enterContext(mock.patch.object(runtime, "version_notice", versions.Notice()))
         with mock.patch.dict(sys.modules, comfyui_version=SimpleNamespace(__version__="0.45.1")):
