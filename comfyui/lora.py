@@ -22,6 +22,7 @@ from .endpoint.uploads import WeightFile
 
 PREFIX = "diffusion_model."
 SUPPORTED = "without recorded graphs, only LoRA, LoHa, LoKr, DoRA and plain differences are supported"
+MAX_LORAS = 16  # of a deployment
 FUNCTIONS = {"swap_scale_shift"}
 KNOWN = {"glora": "GLoRA", "oft": "OFT", "boft": "BOFT"}
 # What ComfyUI's adapters have in their weights, in order; of what begins with ! a cluster knows none.
@@ -121,13 +122,46 @@ def read(patches: dict, keys: dict, strength: float) -> LoRA:
     """
     found = []
     for at, value in patches.items():
-        key, offset, function = (at, None, None) if isinstance(at, str) else (*at, None)[:3]
-        if key in keys:
+        key, offset, function = split_key(at)
+        if key in keys and not (strength == 0 and _is_placeholder(value)):
             found.append(_patch(keys[key], value, offset, function))
             if any(map(is_remote, found[-1].tensors.values())):
                 raise Unsupported(keys[key], "it is made of weights on the cluster")
     found.sort(key=lambda p: (p.key, p.offset or (), p.kind))
     return LoRA(found, float(strength))
+
+
+def split_key(at) -> tuple:
+    """Returns the weight's name, the offset and the function in a key of ModelPatcher.add_patches."""
+    return (at, None, None) if isinstance(at, str) else (*at, None)[:3]
+
+
+def has_magnitudes(adapter) -> bool:
+    """Returns whether one of ComfyUI's adapters is a DoRA."""
+    parts = zip(WEIGHTS.get(getattr(adapter, "name", ""), ()), getattr(adapter, "weights", ()))
+    return any(role == "dora_scale" and part is not None for role, part in parts)
+
+
+def find_order_dependence(loras: list[LoRA]) -> list[str]:
+    """Names the first patch whose result in ComfyUI depends on an earlier one. A hand-written graph adds them all."""
+    changed: dict[str, list[tuple | None]] = {}  # the offsets of earlier patches, by key
+    for patch in (p for r in loras if r.strength for p in r.patches):
+        earlier = changed.setdefault(patch.key, [])
+        is_additive = patch.kind != "set" and "dora_scale" not in patch.tensors
+        if not is_additive and any(_overlap(patch.offset, offset) for offset in earlier):
+            return [f"a {'replacement' if patch.kind == 'set' else 'DoRA'} after another patch of {patch.key}"]
+        earlier.append(patch.offset)
+    return []
+
+
+def _overlap(a: tuple | None, b: tuple | None) -> bool:
+    """Returns whether two offsets of dimension, first index and count select a common element. None selects all."""
+    return a is None or b is None or a[0] != b[0] or a[1] < b[1] + b[2] and b[1] < a[1] + a[2]
+
+
+def _is_placeholder(value) -> bool:
+    """Nodes that only scale a weight pass (None,) as its difference, at strength 0."""
+    return isinstance(value, tuple) and len(value) == 1 and value[0] is None
 
 
 def _patch(key, value, offset, function) -> Patch:
@@ -165,6 +199,8 @@ def _patch(key, value, offset, function) -> Patch:
 
 def _difference(key, value, offset, name) -> Patch:
     kind, data = (value[0], value[1]) if len(value) == 2 else ("diff", value)
+    if kind in ("set", "diff") and not torch.is_tensor(data[0]):
+        raise Unsupported(key, "it has no tensor")
     if kind == "set" and data[0].dim() == 1:  # of a norm, as in BFL's control LoRAs
         return Patch(key, kind, offset, name, None, {"set": _plain(data[0])})
     if kind != "diff":

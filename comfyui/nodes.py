@@ -199,6 +199,7 @@ class LoadDiffusionModel:
             options[causal_loading.FIELD] = True
         loaded = self._load(model, options, workload, instead_of)
         loaded[0].forms.records_apart = record_apart
+        loaded[0].forms.replaces_loader = bool(instead_of)
         if loaded[0].forms.remote is not None:
             runtime.loader_generations.track(model, loaded[0].forms)
         return loaded

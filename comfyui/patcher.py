@@ -16,7 +16,7 @@ from . import boundary, bypass, inside, late, lora, recording, refuse, runtime, 
 from .endpoint import precision
 from .handwritten import lora_shapes
 from .sampling import batching, forms
-from .weights import merging
+from .weights import merge_code, merging, weight_patches
 from .handwritten import causal
 from .host import progress, speed
 from .sampling import hook_conditions, local_layers
@@ -48,7 +48,8 @@ class RemotePatcher(ClusterPatcher):
         super().__init__(*args, **kwargs)
         self.distorch_loras: list[lora.LoRA] = []
         self.distorch_injected: dict[str, list[lora.LoRA]] = {}  # the injections that are bypass LoRAs
-        self.distorch_patch_count = 0  # of the entries that add_patches has put into self.patches
+        self.distorch_bypass_hooks: dict[str, list] = {}  # ComfyUI's objects of those injections
+        self.distorch_added: dict[str, tuple] = {}  # by weight: the fingerprints of the patches that add_patches got
         self.distorch_reasons: list[str] = []  # weight patches that only a recorded graph can apply
         self._hook_loras: tuple[object, HookLoras] | None = None  # with the patches that they were made from
 
@@ -58,7 +59,9 @@ class RemotePatcher(ClusterPatcher):
             raise refuse.cannot_copy()
         n = super().clone(*args, **kwargs)
         n.distorch_loras, n.distorch_injected = list(self.distorch_loras), dict(self.distorch_injected)
-        n.distorch_patch_count, n.distorch_reasons = self.distorch_patch_count, list(self.distorch_reasons)
+        n.distorch_bypass_hooks = dict(self.distorch_bypass_hooks)
+        n.distorch_added = dict(self.distorch_added)
+        n.distorch_reasons = list(self.distorch_reasons)
         return n
 
     @property
@@ -69,6 +72,19 @@ class RemotePatcher(ClusterPatcher):
     @property
     def _fixed_loras(self) -> list[lora.LoRA]:
         return self.distorch_loras + [r for found in self.distorch_injected.values() for r in found]
+
+    def find_weight_reasons(self) -> list[str]:
+        """Names everything that would make ComfyUI's weights differ from those of the hand-written graph."""
+        reasons = list(self.distorch_reasons)
+        if weight_patches.fingerprint_all(self.patches) != self.distorch_added:
+            reasons.append("weights that were patched without add_patches")
+        hooks = (hook for listed in self.distorch_bypass_hooks.values() for hook in listed)
+        reasons += [f"another pack's {name}" for name in merge_code.find_foreign(self, hooks)]
+        if len(self._fixed_loras) > lora.MAX_LORAS:
+            reasons.append(f"more than {lora.MAX_LORAS} LoRAs")
+        if self.forms.replaces_loader:
+            reasons += lora.find_order_dependence(self.distorch_loras)
+        return reasons
 
     def find_hook_loras(self) -> HookLoras:
         """Returns the registered weight hooks in the form that hand-written graphs take."""
@@ -123,20 +139,23 @@ class RemotePatcher(ClusterPatcher):
                 len(preferences),
             )
             patches = {k: v for k, v in patches.items() if k not in preferences}
-        skipped = []
-        if self.remote is not None and not is_merge:
-            shapes = lora_shapes.current(self.remote, self.distorch_loras)
-            patches, skipped = lora_shapes.split_applicable(patches, shapes)
+        if self.remote is not None and not is_merge and strength_model == 1.0:
             self._keep_lora(patches, strength_patch)
         taken = super().add_patches(patches, strength_patch, strength_model)
-        self.distorch_patch_count += len(taken)
+        for at in filter(set(taken).__contains__, patches):
+            key, offset, function = lora.split_key(at)
+            added = weight_patches.fingerprint((strength_patch, patches[at], strength_model, offset, function))
+            self.distorch_added[key] = (*self.distorch_added.get(key, ()), added)
         reason = "a model merge" if is_merge else "scaled weights"
         if taken and (is_merge or strength_model != 1.0) and reason not in self.distorch_reasons:
             self.distorch_reasons.append(reason)
-        return taken + skipped + preferences
+        return taken + preferences
 
     def _keep_lora(self, patches, strength):
         """Converts patches for the hand-written graph, or notes why it cannot apply them."""
+        # find_weight_reasons names another pack's adapters, whose tensors may mean anything.
+        patches = {at: value for at, value in patches.items() if not merge_code.is_foreign(type(value))}
+        patches = lora_shapes.select_applicable(patches, lora_shapes.current(self.remote, self.distorch_loras))
         try:
             found = lora.read(patches, self._keys, strength)
         except lora.Unsupported as e:
@@ -201,26 +220,33 @@ class RemotePatcher(ClusterPatcher):
         """Keeps an injection. The hand-written graph takes one that consists of bypass LoRAs as ordinary LoRAs."""
         if self.injections.get(key) and injections:
             log.warning("distorch: the injection %s was added again and replaces the earlier one, as on a local MODEL", key)
-        self.distorch_injected.pop(key, None)
-        if injections and self.remote is not None and (found := self._read_bypass(injections)) is not None:
-            self.distorch_injected[key] = found
+        self._forget_bypass(key)
+        if injections and self.remote is not None:
+            self._keep_bypass(key, injections)
         super().set_injections(key, injections)
 
-    def _read_bypass(self, injections) -> list[lora.LoRA] | None:
-        """Tries injections on the modules. Returns the LoRAs that they add, or None if they do anything else."""
+    def _keep_bypass(self, key, injections):
+        """Tries injections on the modules, and keeps the LoRAs that they add unless they also do anything else."""
         watch = self.remote.watch
         changed = inside.injected(
             watch, lambda: [i.inject(self) for i in injections], lambda: [i.eject(self) for i in injections]
         )
         try:
-            return bypass.read(changed, self._keys) if changed and not watch.changes() else None
+            loras = bypass.read(changed, self._keys) if changed and not watch.changes() else None
         except lora.Unsupported:
             if self.forms.deployment is None:
                 raise
-            return None
+            return
+        if loras is not None:
+            self.distorch_injected[key] = loras
+            self.distorch_bypass_hooks[key] = [forward.__self__ for forward in changed.values()]
+
+    def _forget_bypass(self, key):
+        self.distorch_injected.pop(key, None)
+        self.distorch_bypass_hooks.pop(key, None)
 
     def remove_injections(self, key):
-        self.distorch_injected.pop(key, None)
+        self._forget_bypass(key)
         super().remove_injections(key)
 
 
@@ -275,6 +301,8 @@ def sample_hand_written(guider, sample, headers: dict, video: causal.Video | Non
     remote = patcher.remote
     run, outer = Run(least(guider.conds), headers), remote.run
     remote.run, run.video = run, video
+    for patch in lora.find_order_dependence(patcher.distorch_loras):
+        run.notices.append(f"{patch} changes the checkpoint's weight alone, so the image differs from a local MODEL's")
     try:
         with patcher.forms.using(forms.HAND_WRITTEN), runtime.downloads.forbidden():
             return sample_and_report(sample, run, remote.target, patcher.load_device, "hand-written graph")

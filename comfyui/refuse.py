@@ -168,11 +168,9 @@ def in_patcher(patcher) -> list[str]:
     found += [f"the replaced object {n}" for n in patcher.object_patches if inside(n)]
     found += sampling(patcher.object_patches.get("model_sampling"))
     found += [f"the injection {n}" for n, v in patcher.injections.items() if v and n not in patcher.distorch_injected]
-    if sum(len(v) for v in patcher.patches.values()) != patcher.distorch_patch_count:
-        found.append("weights that were patched without add_patches")
     if patcher.hook_patches:
         found += patcher.find_hook_loras().reasons
-    return found + patcher.distorch_reasons
+    return found + patcher.find_weight_reasons()
 
 
 def inside(name: str) -> bool:

@@ -15,8 +15,6 @@ from . import lora_shapes
 if TYPE_CHECKING:
     from ..remote import RemoteModel
 
-MAX_LORAS = 16  # of a deployment
-
 
 class HookLoras:
     """The registered hooks of a patcher as LoRAs. If reasons is not empty, only a recorded graph can apply them."""
@@ -34,8 +32,8 @@ class HookLoras:
             return
         for ref, r in found:
             self._files.setdefault(remote.digests.of(r), []).append((ref, r))
-        if found and len(self._files) + len(fixed) > MAX_LORAS:
-            self.reasons.append(f"more than {MAX_LORAS} LoRAs and LoRA hooks")
+        if found and len(self._files) + len(fixed) > lora.MAX_LORAS:
+            self.reasons.append(f"more than {lora.MAX_LORAS} LoRAs and LoRA hooks")
         if len(found) + len(fixed) > 1 and any("dora_scale" in p.tensors for _, r in found for p in r.patches):
             self.reasons.append("a DoRA hook beside another LoRA")
 

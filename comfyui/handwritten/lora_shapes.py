@@ -40,14 +40,12 @@ def _widened(remote: RemoteModel, loras: Sequence[lora.LoRA]) -> dict[str, Shape
     return {name: shapes[key] for name, key in remote.names.items() if key in shapes}
 
 
-def split_applicable(patches: Mapping[Any, Any], shapes: Mapping[str, Shape]) -> tuple[dict[Any, Any], list[Any]]:
-    """Returns the patches that a local MODEL applies, and the keys of those that it accepts
-    and skips. Logs a warning for each skipped patch.
-    """
+def select_applicable(patches: Mapping[Any, Any], shapes: Mapping[str, Shape]) -> dict[Any, Any]:
+    """Returns the patches that a local MODEL applies. Logs a warning for each one that it accepts and skips."""
     skipped = find_skipped(patches, shapes)
     for at, reason in skipped.items():
         log.warning("distorch: the patch of %s is skipped, as on a local MODEL: %s", at if isinstance(at, str) else at[0], reason)
-    return {at: value for at, value in patches.items() if at not in skipped}, list(skipped)
+    return {at: value for at, value in patches.items() if at not in skipped}
 
 
 def find_skipped(patches: Mapping[Any, Any], shapes: Mapping[str, Shape]) -> dict[Any, str]:
@@ -79,7 +77,7 @@ def _mismatch(value: Any, shape: Shape) -> str | None:
     """
     if isinstance(value, tuple):
         kind, data = value if len(value) == 2 else ("diff", value)
-        if kind == "diff" and len(data) == 1 and tuple(data[0].shape) != shape:
+        if kind == "diff" and len(data) == 1 and torch.is_tensor(data[0]) and tuple(data[0].shape) != shape:
             return f"its difference is {list(data[0].shape)}, the weight {list(shape)}"
         return None
     roles = lora.WEIGHTS.get(getattr(value, "name", ""), ())

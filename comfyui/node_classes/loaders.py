@@ -407,6 +407,7 @@ class LoadCheckpoint(Loader):
         }
         model = diffusion.load_file(runtime.cluster, file, options)
         model.forms.records_apart = inputs.get("record_apart", False)
+        model.forms.replaces_loader = inputs.get("compare_files", False)
         embeddings = folder_paths.get_folder_paths("embeddings")
         excluded = exclusion.spec_of(inputs.get("excludes", ""))
         vae_wanted = {**nodes.wanted("default", 0, inputs.get("vae_allocation", "")), **excluded}

@@ -56,6 +56,7 @@ class Forms:
         self.is_first_step = False
         self.recorded_run: Run | None = None  # of the running sampling
         self.records_apart = False  # the loader's record_apart
+        self.replaces_loader = False  # the user's prompt has another loader, whose result this model must give
         self.reasons: list[str] = []  # why the running sampling of a known family is recorded
         self.watch = remote.watch if remote else inside.Watch(own)
         self._code = remote.code if remote else provenance.CodeWatch(self.watch.classes)

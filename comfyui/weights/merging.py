@@ -17,7 +17,7 @@ import torch
 from .. import bypass, recording
 from ..recording.deployment import Deployment
 from ..recording.recorder import building_weights
-from . import exporting, weight_patches
+from . import exporting, merge_code, weight_patches
 from .recorded_hooks import HookedWeights
 
 _MISSING = object()
@@ -33,6 +33,7 @@ class Merger:
         self._undo: dict[tuple[int, str], tuple[dict[str, Any], Any]] = {}
         self._revision: object = None  # the patches_uuid of _merged
         self._merged: dict[str, torch.Tensor] = {}
+        self._inputs: object = None  # the patches and the other packs' code from which _merged was made
         self.applied: object = None  # the patches_uuid of the patches that the modules have now
         exporting.install()
 
@@ -41,6 +42,7 @@ class Merger:
         if self._revision != patcher.patches_uuid:
             with building_weights(), torch.inference_mode():
                 self._merged, self._revision = self._merge_all(patcher), patcher.patches_uuid
+            self._inputs = _describe_inputs(patcher)
         return self._merged
 
     def keep_merged(self, old: object, new: object) -> None:
@@ -66,6 +68,8 @@ class Merger:
     def apply(self, patcher: Any) -> None:
         """Merges the patcher's LoRAs, and installs its weight wrappers and its compute dtype."""
         self.restore()
+        if self._inputs != _describe_inputs(patcher):  # a node may change either without a new patches_uuid
+            self._revision = None
         for key, weight in self.merge(patcher).items():
             module, name = _find_parameter(patcher.model, key)
             self._set(module, module._parameters, name, weight)
@@ -126,6 +130,10 @@ class Merger:
 
     def _bring(self, values: dict[str, Any]) -> dict[str, Any]:
         return weight_patches.upload(values, self.deployment.bring)
+
+
+def _describe_inputs(patcher: Any) -> object:
+    return weight_patches.fingerprint_all(patcher.patches), merge_code.find_foreign(patcher)
 
 
 def _move(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:

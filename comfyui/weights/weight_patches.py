@@ -53,15 +53,55 @@ def upload(values: dict[str, Any], bring: Bring, rename: Callable[[str], str] = 
 
 
 def calculate(key: str, merged: torch.Tensor, patches: list[Patch], **options: Any) -> torch.Tensor:
-    """Applies patches to a float32 copy of a weight. options are those of ComfyUI's calculate_weight."""
+    """Applies patches to a float32 copy of a weight. options are those of ComfyUI's calculate_weight.
+
+    As in ComfyUI, that function gets the patches together, because another pack's replacement may combine them.
+    """
+    pending: list[Patch] = []
     for strength, value, *rest in patches:
-        if getattr(value, "name", "") == "lora" and value.weights[RESHAPE] is not None:
+        if _is_widening(value):
+            if pending:
+                merged = comfy.lora.calculate_weight(pending, merged, key, **options)
+                pending = []
             # ComfyUI would pad by copying the weight into real zeros.
             padding = [n for old, new in zip(merged.shape, value.weights[RESHAPE]) for n in (new - old, 0)]
             merged, value = torch.nn.functional.pad(merged, padding[::-1]), copy.copy(value)
             value.weights = (*value.weights[:RESHAPE], None)
-        merged = comfy.lora.calculate_weight([(strength, value, *rest)], merged, key, **options)
-    return merged
+        pending.append((strength, value, *rest))
+    return comfy.lora.calculate_weight(pending, merged, key, **options)
+
+
+def _is_widening(value: Any) -> bool:
+    is_lora = getattr(value, "name", "") == "lora" and len(value.weights) > RESHAPE
+    return is_lora and value.weights[RESHAPE] is not None
+
+
+class _Identity:
+    """Equals only a reference to the same object. Tensors compare element by element instead."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and other.value is self.value
+
+
+def fingerprint(value: Any) -> Any:
+    """Returns a value that is equal for patches with equal numbers and the same tensors. It reads no tensor."""
+    if isinstance(value, (tuple, list)):
+        return tuple(map(fingerprint, value))
+    if value is None or isinstance(value, (int, float, str)):
+        return value
+    if isinstance(getattr(value, "weights", None), (tuple, list)):
+        return type(value), fingerprint(value.weights)
+    return _Identity(value)
+
+
+def fingerprint_all(patches: dict[str, list[Patch]]) -> dict[str, tuple[Any, ...]]:
+    """Returns the fingerprints of a ModelPatcher's patches, by the keys of the patched weights."""
+    return {key: fingerprint(listed) for key, listed in patches.items() if listed}
 
 
 def keep_weight(weight: torch.Tensor, **_: Any) -> torch.Tensor:
