@@ -32,6 +32,8 @@ type Sharing struct {
 	AutoPause  bool   // pause while another program uses a GPU
 	ComfyPorts []int  // loopback ports on which the owner's ComfyUI may listen
 	KeepAwake  bool   // prevent sleep during work
+	// BesideClient is true if a client of the cluster is known to run on this PC, even before it reports that.
+	BesideClient bool
 	// WatchGPUs replaces nvidia-smi, for tests. It may be nil.
 	WatchGPUs func(ctx context.Context, report func(uuid string, percent int, used tensor.Bytes)) error
 }

@@ -3,7 +3,8 @@
 
 """Finds the cluster's nodes that run on this machine, and reports them to the coordinator.
 
-The coordinator then knows which transfers need no network, and with which GPU a plan has to be compared.
+The coordinator then knows which transfers need no network, and with which GPU a plan has to be compared. A reported
+node never pauses for this ComfyUI's prompts.
 """
 
 from __future__ import annotations
@@ -18,11 +19,14 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from .. import connection
 from ..client import Client
 from ..errors import ClusterError
 
 VARIABLE = "DISTORCH_LOCAL_NODES"  # names of nodes on this machine, where addresses cannot tell (containers); "none"
 REFRESH_SECONDS = 30.0  # an agent may start after ComfyUI
+RETRY_SECONDS = 3.0  # while the coordinator or this machine's agent may be starting
+AGENT_START_SECONDS = 300.0  # after connecting, for which an absent node may turn out to be this machine's
 TIMEOUT_SECONDS = 4.0
 
 log = logging.getLogger("distorch")
@@ -49,6 +53,7 @@ class Machine:
         self._clock = clock
         self._lock = threading.Lock()
         self._client: Client | None = None
+        self._connected_at = 0.0
         self._due = 0.0
         self._reported: tuple[str, ...] | None = None
         # Keeps the first answer for a node's address. After a DHCP change, another PC may still be listed with this one's.
@@ -67,25 +72,55 @@ class Machine:
         except ValueError:  # a host name
             return bool(host) and own_address(host)
 
+    def start_reporting(self, find_client: Callable[[], Client]) -> None:
+        """Starts a thread that reports as soon as a connection exists, so that no prompt has to come first."""
+
+        def report_forever() -> None:
+            while True:
+                self.report_if_connected(find_client)
+                time.sleep(RETRY_SECONDS)
+
+        threading.Thread(target=report_forever, name="distorch-machine", daemon=True).start()
+
+    def report_if_connected(self, find_client: Callable[[], Client]) -> None:
+        """Calls report if this ComfyUI has a connection. It raises nothing."""
+        try:
+            if connection.given():
+                self.report(find_client())
+        except Exception as e:  # The tab shows an unusable connection, and the thread must outlast it.
+            log.debug("distorch: this machine was not reported to the cluster: %s", e)
+
     def report(self, client: Client) -> None:
         """Updates nodes if they are outdated, and reports a change. A failure costs only speed, so it is not raised."""
         with self._lock:
             if client is not self._client:
                 self._client, self._reported, self.nodes, self.beside_coordinator = client, None, (), ()
+                self._connected_at = self._clock()
             elif self._clock() < self._due:
                 return
-            self._due = self._clock() + REFRESH_SECONDS
+            self._due = self._clock() + RETRY_SECONDS
             try:
-                self._update(client)
+                if self._update(client):
+                    self._due = self._clock() + REFRESH_SECONDS
             except ClusterError as e:  # an older coordinator has no such route
                 log.debug("distorch: this machine was not reported to the cluster: %s", e)
 
-    def _update(self, client: Client) -> None:
-        listed = client.get("/v1/nodes", TIMEOUT_SECONDS).get("nodes") or []
+    def _update(self, client: Client) -> bool:
+        """Returns whether the result is final. It is not while an absent node may be this machine's."""
+        answer = client.get("/v1/nodes", TIMEOUT_SECONDS)
+        listed = answer.get("nodes") or []
+        absent = {node["name"] for node in answer.get("absent") or []}
         self.beside_coordinator = tuple(
             n["name"] for n in listed if n.get("coordinator_host") == socket.gethostname() and client.is_on_loopback
         )
         self.nodes = tuple(sorted(n["name"] for n in listed if n.get("devices") and self.is_local(n)))
+        # A report can name only registered nodes. One without a restarting agent would let that agent pause.
+        is_restarting = not listed or not absent.isdisjoint(self._reported or ())
+        # The stored report of ComfyUI's previous process may name any absent node.
+        is_unknown = self._reported is None and not self.nodes and bool(absent)
+        if is_restarting or is_unknown and self._clock() < self._connected_at + AGENT_START_SECONDS:
+            return False
         if self.nodes != self._reported:
             client.send("PUT", "/v1/client/machine", {"nodes": self.nodes}, TIMEOUT_SECONDS)
             self._reported = self.nodes
+        return True

@@ -19,10 +19,10 @@ class Report(unittest.TestCase):
         self.machine = machine.Machine(lambda: self.now)
         self.client = mock.Mock()
 
-    def report(self, *nodes: object, after: float = machine.REFRESH_SECONDS) -> list[tuple[str, ...]]:
+    def report(self, *nodes: object, after: float = machine.REFRESH_SECONDS, absent: str = "") -> list[tuple[str, ...]]:
         """Returns all reports so far."""
         self.now += after
-        self.client.get.return_value = {"nodes": nodes}
+        self.client.get.return_value = {"nodes": nodes, "absent": [{"name": name} for name in absent.split()]}
         self.machine.report(self.client)
         return [call.args[2]["nodes"] for call in self.client.send.call_args_list]
 
@@ -37,3 +37,25 @@ class Report(unittest.TestCase):
         self.report(DEN)
         self.assertEqual(self.machine.nodes, ("den",))
         self.assertEqual(len(self.report(DEN)), 2)  # it may have been upgraded
+
+    def test_a_restarting_agent_stays_reported(self) -> None:
+        self.assertEqual(self.report(ATTIC, DEN), [("den",)])
+        self.assertEqual(self.report(ATTIC, absent="den"), [("den",)])
+        self.assertEqual(self.report(), [("den",)])
+        self.assertEqual(self.report(ATTIC), [("den",), ()])  # It was removed from the cluster.
+
+    def test_a_restarted_comfyui_waits_for_its_agent(self) -> None:
+        self.assertEqual(self.report(ATTIC, absent="den"), [])
+        self.assertEqual(self.report(ATTIC, DEN, after=machine.RETRY_SECONDS), [("den",)])
+
+    def test_a_pc_that_stays_off_does_not_prevent_the_report(self) -> None:
+        self.assertEqual(self.report(ATTIC, absent="cellar"), [])
+        self.assertEqual(self.report(ATTIC, absent="cellar", after=machine.AGENT_START_SECONDS), [()])
+
+    def test_the_report_follows_the_connection_and_the_coordinator(self) -> None:
+        self.client.get.side_effect = [ClusterError("the coordinator is starting", "unavailable"), {"nodes": [DEN]}]
+        for is_connected, reports in ((False, 0), (True, 0), (True, 1)):
+            self.now += machine.RETRY_SECONDS
+            with mock.patch.object(machine.connection, "given", return_value=is_connected):
+                self.machine.report_if_connected(lambda: self.client)
+            self.assertEqual(self.client.send.call_count, reports)

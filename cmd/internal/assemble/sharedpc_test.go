@@ -5,6 +5,7 @@ package assemble
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"net"
 	"net/http"
@@ -260,26 +261,68 @@ func TestGameDoesNotWaitForALoad(t *testing.T) {
 	})
 }
 
+// comfyUIServer is the Server header of ComfyUI's answers.
+const comfyUIServer = "Python/3.12 aiohttp/3.11"
+
+// ownComfyUI is the ComfyUI of a PC's owner.
+type ownComfyUI struct {
+	port             int
+	prompts, unloads atomic.Int32
+}
+
+// startOwnComfyUI serves ComfyUI's queue length and POST /free with a Server header. onUnload may be nil.
+func startOwnComfyUI(t *testing.T, server string, onUnload func()) *ownComfyUI {
+	c, routes := &ownComfyUI{}, http.NewServeMux()
+	routes.HandleFunc("GET /prompt", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Server", server)
+		fmt.Fprintf(w, `{"exec_info": {"queue_remaining": %d}}`, c.prompts.Load())
+	})
+	routes.HandleFunc("POST /free", func(_ http.ResponseWriter, r *http.Request) {
+		var flags map[string]bool
+		if err := json.NewDecoder(r.Body).Decode(&flags); err != nil || !flags["unload_models"] || flags["free_memory"] {
+			t.Errorf("POST /free has the flags %v (%v), want only unload_models", flags, err)
+		}
+		c.unloads.Add(1)
+		if onUnload != nil {
+			onUnload()
+		}
+	})
+	l, comfy := listen(t), &http.Server{Handler: routes}
+	go comfy.Serve(l)
+	t.Cleanup(func() { comfy.Close() })
+	_, port, _ := net.SplitHostPort(l.Addr().String())
+	c.port, _ = strconv.Atoi(port)
+	return c
+}
+
 func TestPauseForItsOwnComfyUI(t *testing.T) {
-	for server, cause := range map[string]string{"Python/3.12 aiohttp/3.11": "comfyui", "a coordinator": ""} {
+	for server, cause := range map[string]string{comfyUIServer: "comfyui", "a coordinator": ""} {
 		t.Run(server, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {
-				var prompts atomic.Int32
-				l, comfy := listen(t), http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-					w.Header().Set("Server", server)
-					fmt.Fprintf(w, `{"exec_info": {"queue_remaining": %d}}`, prompts.Load())
-				})}
-				go comfy.Serve(l)
-				defer comfy.Close()
-				_, port, _ := net.SplitHostPort(l.Addr().String())
-				r := newHomeRig(t, func(pc *sharedPC) { pc.config.Agent.AutoPauseComfyPort, _ = strconv.Atoi(port) })
+				comfyUI := startOwnComfyUI(t, server, nil)
+				r := newHomeRig(t, func(pc *sharedPC) { pc.config.Agent.AutoPauseComfyPort = comfyUI.port })
 				r.endImage()
 				r.expectAfter(59*time.Second, "", false)
-				prompts.Store(1)
+				comfyUI.prompts.Store(1)
 				r.expectAfter(5*time.Second, cause, cause != "")
 			})
 		})
 	}
+}
+
+// The client has reported no machine, as after pairing.
+func TestPCBesideAClientNeverPauses(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		comfyUI := startOwnComfyUI(t, comfyUIServer, nil)
+		r := newHomeRig(t, func(pc *sharedPC) {
+			pc.config.Agent.AutoPauseComfyPort = comfyUI.port
+			pc.config.Agent.BesideClient = true
+		})
+		r.endImage()
+		comfyUI.prompts.Store(1)
+		r.attic.isBusy.Store(true)
+		r.expectAfter(30*time.Second, "", false)
+	})
 }
 
 func TestPauseDuringACopy(t *testing.T) {

@@ -52,6 +52,7 @@ func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cm
 	args, settings := []string{"agent"}, map[string]string{"log.level": "warn"}
 	if spec.role == flow.First {
 		args = []string{"up"}
+		settings["agent.beside_client"] = "true"
 	}
 	if spec.address != "" {
 		args = append(args, "--address", spec.address)

@@ -41,6 +41,14 @@ func TestChildGetsComfyUIsSettings(t *testing.T) {
 	}
 }
 
+func TestOnlyTheFirstPCIsBesideAClient(t *testing.T) {
+	s := newLocalSystem(t)
+	for role, want := range map[flow.Role]bool{flow.First: true, flow.Second: false} {
+		cmd := s.buildCommand(t.Context(), childSpec{role: role, comfyUI: &ComfyUI{Dir: t.TempDir()}})
+		requireEqual(t, string(role), slices.Contains(cmd.Environ(), "DISTORCH_AGENT_BESIDE_CLIENT=true"), want)
+	}
+}
+
 func TestChildThatCannotStart(t *testing.T) {
 	s := newLocalSystem(t)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
