@@ -20,7 +20,7 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 
 def main():
     sys.dont_write_bytecode = True
-    sys.path[:0] = [os.path.join(HERE, "double"), os.path.dirname(os.path.dirname(HERE)), HERE]
+    sys.path[:0] = [HERE, os.path.join(HERE, "double"), os.path.dirname(os.path.dirname(HERE))]  # both have a server.py
     os.environ.pop("DISTORCH_CONNECTION", None)
     os.environ["DISTORCH_TEST_RATES"] = "fixed"
     os.environ["MKL_CBWR"] = "AUTO,STRICT"  # as in the agents' workers, so that results can be compared bit for bit

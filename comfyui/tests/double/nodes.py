@@ -1,11 +1,37 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Double of ComfyUI's loader nodes. The VAE is one linear layer."""
+"""Double: ComfyUI's own nodes, and its import of node packs. The VAE is one linear layer."""
 
+import importlib.util
+import json
+import logging
+import math
+import os
+import sys
+import types
+
+import comfy.local_flux
+import comfy.model_management
+import comfy.samplers
 import comfy.sd
 import comfy.utils
 import folder_paths
+import script
+import torch
+
+
+class Node:
+    """A subclass lists the type of each input in INPUTS, and computes in run."""
+
+    FUNCTION = "run"
+    INPUTS = {}
+    HIDDEN = {}
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        required = {name: kind if isinstance(kind, tuple) else (kind,) for name, kind in cls.INPUTS.items()}
+        return {"required": required, "hidden": cls.HIDDEN}
 
 
 class CLIPLoader:
@@ -20,11 +46,194 @@ class DualCLIPLoader(CLIPLoader):
     TYPES = ["sdxl", "sd3", "flux"]
 
 
-class VAELoader:
+class VAELoader(Node):
     FUNCTION = "load_vae"
+    INPUTS = {"vae_name": "COMBO"}
+    RETURN_TYPES = ("VAE",)
 
     def load_vae(self, vae_name):
         return (comfy.sd.VAE(comfy.utils.load_torch_file(folder_paths.get_full_path_or_raise("vae", vae_name))),)
 
 
-NODE_CLASS_MAPPINGS = {"VAELoader": VAELoader}
+class UNETLoader(Node):
+    INPUTS = {"unet_name": "COMBO", "weight_dtype": "COMBO"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, unet_name, weight_dtype):
+        path = folder_paths.get_full_path_or_raise("diffusion_models", unet_name)
+        return (comfy.local_flux.load(comfy.utils.load_torch_file(path)),)
+
+
+class LoraLoaderModelOnly(Node):
+    """Reads files whose tensors are named KEY.up and KEY.down, after the weight that they change."""
+
+    INPUTS = {"model": "MODEL", "lora_name": "COMBO", "strength_model": "FLOAT"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, model, lora_name, strength_model):
+        tensors = comfy.utils.load_torch_file(folder_paths.get_full_path_or_raise("loras", lora_name))
+        patches = {}
+        for key in sorted({name.rpartition(".")[0] for name in tensors}):
+            weights = (tensors[f"{key}.up"], tensors[f"{key}.down"], None, None, None, None)
+            patches[key] = types.SimpleNamespace(name="lora", weights=weights)
+        patched = model.clone()
+        patched.add_patches(patches, strength_model)
+        return (patched,)
+
+
+class ModelComputeDtype(Node):
+    INPUTS = {"model": "MODEL", "dtype": "COMBO"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, model, dtype):
+        patched = model.clone()
+        patched.set_model_compute_dtype({"fp32": torch.float32, "bf16": torch.bfloat16}[dtype])
+        return (patched,)
+
+
+class CLIPTextEncode(Node):
+    INPUTS = {"clip": "CLIP", "text": "STRING"}
+    RETURN_TYPES = ("CONDITIONING",)
+
+    def run(self, clip, text):
+        return (clip.encode_from_tokens_scheduled(clip.tokenize(text)),)
+
+
+class FluxGuidance(Node):
+    INPUTS = {"conditioning": "CONDITIONING", "guidance": "FLOAT"}
+    RETURN_TYPES = ("CONDITIONING",)
+
+    def run(self, conditioning, guidance):
+        return ([[text, {**options, "guidance": guidance}] for text, options in conditioning],)
+
+
+class EmptyImage(Node):
+    INPUTS = {"width": "INT", "height": "INT"}
+    RETURN_TYPES = ("IMAGE",)
+
+    def run(self, width, height):
+        return (torch.zeros(1, height, width, 3),)
+
+
+class EmptySD3LatentImage(Node):
+    INPUTS = {"width": "INT", "height": "INT", "batch_size": "INT"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, width, height, batch_size):
+        return ({"samples": torch.zeros(batch_size, 16, height // 8, width // 8)},)
+
+
+class KSampler(Node):
+    """It always uses the schedule simple. It passes one of the test's gates before its first step and after each."""
+
+    INPUTS = {
+        "model": "MODEL",
+        "seed": "INT",
+        "steps": "INT",
+        "cfg": "FLOAT",
+        "sampler_name": "COMBO",
+        "scheduler": "COMBO",
+        "positive": "CONDITIONING",
+        "negative": "CONDITIONING",
+        "latent_image": "LATENT",
+        "denoise": "FLOAT",
+    }
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, model, seed, steps, cfg, sampler_name, scheduler, positive, negative, latent_image, denoise):
+        latent = latent_image["samples"]
+        noise = torch.randn(latent.shape, generator=torch.Generator().manual_seed(seed))
+        times = torch.linspace(denoise, 0, steps + 1)
+        shift = math.exp(model.model.model_sampling.shift)
+        sigmas = shift * times / (1 + (shift - 1) * times)
+        is_local = isinstance(model, comfy.local_flux.Patcher)
+        bar = comfy.utils.ProgressBar(steps)
+
+        def report(step, denoised):
+            script.record("step", seed=seed, is_local=is_local)
+            script.advance_clock(script.STEP_SECONDS * is_local)
+            bar.update_absolute(step + 1)
+            script.pass_gate(seed, step + 1)
+
+        script.pass_gate(seed, 0)
+        guider = comfy.samplers.Guider(model, positive, negative, cfg)
+        samples = guider.sample(noise, sigmas, latent, seed, report, comfy.samplers.sampler_object(sampler_name))
+        return ({**latent_image, "samples": samples},)
+
+
+class SaveImage(Node):
+    """Writes JSON with the fields values, prompt and extra_pnginfo."""
+
+    INPUTS = {"images": "IMAGE", "filename_prefix": "STRING"}
+    HIDDEN = {"prompt": "PROMPT", "extra_pnginfo": "EXTRA_PNGINFO"}
+    RETURN_TYPES = ("IMAGE",)
+    OUTPUT_NODE = True
+
+    def run(self, images, filename_prefix, prompt, extra_pnginfo):
+        output = folder_paths.get_output_directory()
+        folder, name, counter, subfolder, _ = folder_paths.get_save_image_path(filename_prefix, output)
+        filename = f"{name}_{counter:05}_.json"
+        with open(os.path.join(folder, filename), "w", encoding="utf-8") as file:
+            json.dump({"values": images.tolist(), "prompt": prompt, "extra_pnginfo": extra_pnginfo}, file)
+        return {"ui": {"images": [{"filename": filename, "subfolder": subfolder}]}, "result": (images,)}
+
+
+class SaveLatent(SaveImage):
+    INPUTS = {"samples": "LATENT", "filename_prefix": "STRING"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, samples, **inputs):
+        return {**super().run(samples["samples"], **inputs), "result": (samples,)}
+
+
+NODE_CLASS_MAPPINGS = {
+    cls.__name__: cls
+    for cls in (
+        VAELoader,
+        UNETLoader,
+        LoraLoaderModelOnly,
+        ModelComputeDtype,
+        CLIPTextEncode,
+        FluxGuidance,
+        EmptyImage,
+        EmptySD3LatentImage,
+        KSampler,
+        SaveImage,
+        SaveLatent,
+    )
+}
+
+
+def interrupt_processing(value=True):
+    comfy.model_management.interrupt_current_processing(value)
+
+
+async def load_custom_node(module_path, ignore=(), module_parent="custom_nodes"):
+    """Imports a pack, which is a folder or a file. Returns whether that has succeeded."""
+    name = os.path.basename(module_path).removesuffix(".py")
+    is_folder = os.path.isdir(module_path)
+    module_name = module_path.replace(".", "_x_") if is_folder else name
+    file = os.path.join(module_path, "__init__.py") if is_folder else module_path
+    spec = importlib.util.spec_from_file_location(module_name, file)
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[module_name] = module
+    try:
+        spec.loader.exec_module(module)
+    except Exception:
+        logging.exception("cannot import the pack %s", name)
+        return False
+    for class_name, cls in module.NODE_CLASS_MAPPINGS.items():
+        if class_name not in ignore:
+            cls.RELATIVE_PYTHON_MODULE = f"{module_parent}.{name}"
+            NODE_CLASS_MAPPINGS[class_name] = cls
+    return True
+
+
+async def init_extra_nodes(init_custom_nodes=True, init_api_nodes=True):
+    from comfy.cli_args import args
+
+    own_classes = set(NODE_CLASS_MAPPINGS)
+    for folder in folder_paths.get_folder_paths("custom_nodes") if init_custom_nodes else ():
+        for name in sorted(set(os.listdir(folder)) - {"__pycache__"}):
+            if not args.disable_all_custom_nodes or name in args.whitelist_custom_nodes:
+                await load_custom_node(os.path.join(folder, name), own_classes)

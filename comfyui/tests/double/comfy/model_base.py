@@ -57,6 +57,9 @@ class ModelSamplingFlux:
     def timestep(self, sigma):
         return sigma
 
+    def percent_to_sigma(self, percent):
+        return 1 - percent
+
 
 class BaseModel(torch.nn.Module):
     def __init__(self, config, shapes, device):

@@ -57,6 +57,18 @@ def soft_empty_cache():
     pass
 
 
+def set_cudnn_benchmark():
+    pass
+
+
+def reset_cast_buffers():
+    pass
+
+
+def cast_to(weight, dtype=None, device=None):
+    return weight.to(device=device, dtype=dtype)
+
+
 def get_total_memory(dev=None, torch_total_too=False):
     return 24 * 10**9
 

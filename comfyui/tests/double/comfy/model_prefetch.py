@@ -12,3 +12,7 @@ def make_prefetch_queue(queue, device, transformer_options):
 
 def malloc_graph_enabled(device):
     raise LocalOnly
+
+
+def cleanup_prefetch_queues():
+    pass

@@ -4,7 +4,6 @@
 """Double: Euler with CFG, calling wrappers and the model in ComfyUI's order."""
 
 import copy
-import types
 import uuid
 
 import torch
@@ -44,8 +43,24 @@ def sample_euler_ancestral(*args, **kwargs):
     raise NotImplementedError
 
 
+class KSAMPLER:
+    def __init__(self, sampler_function, extra_options=None):
+        self.sampler_function = sampler_function
+        self.extra_options = extra_options or {}
+
+    def sample(self, guider, sigmas, extra_args, callback, noise, latent, denoise_mask, disable_pbar):
+        x = noise * sigmas[0] + (0 if latent is None else latent * (1 - sigmas[0]))
+        extra_args = {**extra_args, "denoise_mask": denoise_mask}
+
+        def report(step):
+            if callback is not None:
+                callback(step["i"], step["denoised"])
+
+        return self.sampler_function(Masked(guider), x, sigmas, extra_args=extra_args, callback=report, disable=True, **self.extra_options)
+
+
 def sampler_object(name):
-    return types.SimpleNamespace(sampler_function=globals()[f"sample_{name}"], extra_options={})
+    return KSAMPLER(globals()[f"sample_{name}"])
 
 
 class Masked:
@@ -62,6 +77,10 @@ class Masked:
         return denoised * mask
 
 
+def _convert(text, options):
+    return {**options, **({} if text is None else {"cross_attn": text}), "uuid": uuid.uuid4()}
+
+
 class Guider:
     def __init__(self, patcher, positive, negative, cfg):
         self.model_patcher, self.cfg = patcher, cfg
@@ -69,7 +88,8 @@ class Guider:
         self.given = {"positive": positive, "negative": negative}
 
     def sample(self, noise, sigmas, latent=None, seed=None, callback=None, sampler=None, mask=None):
-        self.conds = {k: [{**v[1], "cross_attn": v[0], "uuid": uuid.uuid4()} for v in c] for k, c in self.given.items()}
+        self.original_conds = {k: [_convert(*v) for v in c] for k, c in self.given.items()}
+        self.conds = {k: [dict(v) for v in c] for k, c in self.original_conds.items()}
         self.model_options = copy.deepcopy(self.model_options)
         self.model_options["transformer_options"]["wrappers"] = {
             k: {k1: w[:] for k1, w in v.items()} for k, v in self.model_patcher.wrappers.items()
@@ -101,14 +121,10 @@ class Guider:
             **self.model_options,
             "transformer_options": {**self.model_options["transformer_options"], "sample_sigmas": sigmas},
         }
-        x = noise * sigmas[0] + (0 if latent is None else model.latent_format.process_in(latent) * (1 - sigmas[0]))
-        extra_args = {"model_options": options, "denoise_mask": denoise_mask}
-
-        def report(step):
-            if callback is not None:
-                callback(step["i"], step["denoised"])
-
-        x = sampler.sampler_function(Masked(self), x, sigmas, extra_args=extra_args, callback=report, disable=True, **sampler.extra_options)
+        latent = None if latent is None else model.latent_format.process_in(latent)
+        if not hasattr(sampler, "sample"):  # a test may give only the function and its options
+            sampler = KSAMPLER(sampler.sampler_function, sampler.extra_options)
+        x = sampler.sample(self, sigmas, {"model_options": options}, callback, noise, latent, denoise_mask, True)
         return model.latent_format.process_out(x)
 
     def denoised(self, model, x, sigma, options):
@@ -116,6 +132,10 @@ class Guider:
         arguments, handler = (model, conds, x, sigma, options), options.get("context_handler")
         cond, uncond = handler.execute(_calc_cond_batch_outer, *arguments) if handler else _calc_cond_batch_outer(*arguments)
         return cond if self.cfg == 1 else uncond + (cond - uncond) * self.cfg
+
+
+def calc_cond_batch(model, conds, x_in, timestep, model_options):
+    return _calc_cond_batch_outer(model, conds, x_in, timestep, model_options)
 
 
 def _calc_cond_batch_outer(model, conds, x, sigma, options):

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Double: the base class of the receivers of progress."""
+"""Double: the receivers of progress. Each prompt starts without any."""
 
 
 class ProgressHandler:
@@ -13,3 +13,34 @@ class ProgressHandler:
 
     def update_handler(self, node_id, value, max_value, state, prompt_id, image=None):
         pass
+
+
+class ProgressRegistry:
+    def __init__(self, prompt_id, dynprompt):
+        self.prompt_id = prompt_id
+        self.dynprompt = dynprompt
+        self.handlers = {}
+
+    def start_progress(self, node_id):
+        for handler in self.handlers.values():
+            handler.start_handler(node_id, {}, self.prompt_id)
+
+    def update_progress(self, node_id, value, max_value):
+        for handler in self.handlers.values():
+            handler.update_handler(node_id, value, max_value, {}, self.prompt_id, None)
+
+
+global_progress_registry = None
+
+
+def reset_progress_state(prompt_id, dynprompt):
+    global global_progress_registry
+    global_progress_registry = ProgressRegistry(prompt_id, dynprompt)
+
+
+def get_progress_state():
+    return global_progress_registry
+
+
+def add_progress_handler(handler):
+    global_progress_registry.handlers[handler.name] = handler

@@ -1,0 +1,73 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Lets a test observe and pace a running double. ComfyUI has no such module.
+
+It uses files, because a confined child can only read them, or write them in its temporary folder.
+"""
+
+import json
+import os
+import threading
+import time
+
+import comfy.model_management
+import folder_paths
+
+GATES_VARIABLE = "DISTORCH_TEST_GATES"  # names the folder of the gates
+EVENTS_FILE = "events.jsonl"  # in the temporary folder
+STEP_SECONDS = 1.0  # that a step of a local model takes on the virtual clock
+POLL_SECONDS = 0.01
+WAIT = "wait"  # until the gate is opened, or the prompt is interrupted
+HANG = "hang"  # until the gate is opened
+CRASH = "crash"
+FAIL = "fail"
+
+_lock = threading.Lock()
+_seconds = 0.0
+
+
+def read_clock():
+    """Returns the virtual time, which only local steps and the test advance."""
+    return _seconds
+
+
+def advance_clock(seconds):
+    global _seconds
+    with _lock:
+        _seconds += seconds
+
+
+def name_process():
+    return "child" if os.environ.get("DISTORCH_LOOKAHEAD_CHILD") else "parent"
+
+
+def record(kind, **fields):
+    """Appends an event to this process's file. It does nothing unless a test has started the process."""
+    if GATES_VARIABLE in os.environ:
+        with _lock, open(os.path.join(folder_paths.get_temp_directory(), EVENTS_FILE), "a", encoding="utf-8") as file:
+            file.write(json.dumps({"kind": kind, "pid": os.getpid(), **fields}) + "\n")
+
+
+def pass_gate(seed, step):
+    """Does what the test has asked for after a number of a sampling's steps."""
+    name = f"{name_process()}-{seed}-{step}"
+    if action := _read_gate(name):
+        record("gate", name=name)
+    while action:
+        if action == CRASH:
+            os._exit(70)
+        if action == FAIL:
+            raise RuntimeError("the test has made this sampler fail")
+        if action == WAIT:
+            comfy.model_management.throw_exception_if_processing_interrupted()
+        time.sleep(POLL_SECONDS)
+        action = _read_gate(name)
+
+
+def _read_gate(name):
+    try:
+        with open(os.path.join(os.environ[GATES_VARIABLE], name), encoding="utf-8") as file:
+            return file.read()
+    except (KeyError, FileNotFoundError):
+        return ""

@@ -1,0 +1,151 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Two PCs: the double of ComfyUI with the pack, its confined child, a real coordinator and two real agents.
+
+No outcome depends on the machine's speed. The dispatcher reads a virtual clock, on which only a step of ComfyUI's own
+model takes time, and samplers stop at the gates that a test closes (double/script.py). While a prompt waits before its
+first step, the clock stands still, so the other PC is forecast to finish each later prompt in time.
+"""
+
+import contextlib
+import functools
+import json
+import pathlib
+import shutil
+import tempfile
+
+import test_cluster
+
+from . import workflows
+from .comfyui import ComfyUI
+
+TESTS = pathlib.Path(__file__).resolve().parents[1]
+THIS_PC = "den"
+OTHER_PC = "attic"
+SURVEY_SECONDS = 5.0  # after which the dispatcher lists the PCs again
+SWITCH_ON = {"distorch.useOtherPCs": True}
+
+
+class Cluster(test_cluster.Cluster):
+    """Its agents read ComfyUI's own folder of models."""
+
+    names = THIS_PC, OTHER_PC
+
+    def __init__(self, models):
+        self._shared_models = models
+        super().__init__()
+
+    def write_models(self):
+        pathlib.Path(self.models).rmdir()
+        pathlib.Path(self.models).symlink_to(self._shared_models)
+
+    def kill_agent(self, name):
+        self.agents[name].kill()
+        self.agents[name].wait()
+
+    def restart_agent(self, name):
+        self.agents[name] = self.run(name, *self.agents[name].args[1:-2])  # run adds the program and --ready-file
+
+
+class Rig:
+    def __init__(self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON):
+        """packs are further files or folders for custom_nodes. Call close at the end."""
+        with contextlib.ExitStack() as self._stack:
+            self.folder = pathlib.Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="distorch-rig-")))
+            self.root = self.folder / "ComfyUI"
+            self.models = self.root / "models"
+            self._flags = flags
+            self._install([TESTS / "rig" / "packs" / "habits.py", *map(pathlib.Path, packs)])
+            self.write_settings(settings)
+            self.cluster = Cluster(self.models)
+            self._stack.callback(self.cluster.close)
+            variables = {"DISTORCH_CONNECTION": self.cluster.line, "DISTORCH_LOCAL_NODES": THIS_PC}
+            self.comfyui = self._start("user", [], variables)
+            self._stack = self._stack.pop_all()
+
+    def close(self):
+        self._stack.close()
+
+    @functools.cached_property
+    def alone(self):
+        """A second ComfyUI with the same models and other packs, but without distorch."""
+        return self._start("alone", ["--disable-all-custom-nodes", "--whitelist-custom-nodes", *self._packs], {})
+
+    def _install(self, packs):
+        unused = shutil.ignore_patterns("tests", "example_workflows", "__pycache__")
+        custom_nodes = self.root / "custom_nodes"
+        shutil.copytree(TESTS / "double", self.root, ignore=unused)
+        shutil.copytree(TESTS.parent, custom_nodes / "distorch", ignore=unused)
+        for pack in (*packs, TESTS / "rig" / "packs" / "probe.py"):
+            (shutil.copytree if pack.is_dir() else shutil.copy)(pack, custom_nodes / pack.name)
+        self._packs = [pack.name for pack in packs]
+        workflows.write_model(self.models / "diffusion_models" / workflows.MODEL)
+        workflows.write_lora(self.models / "loras" / workflows.LORA)
+
+    def _start(self, name, flags, variables):
+        comfyui = ComfyUI(self.root, self.folder / name, [*self._flags, *flags], variables)
+        self._stack.callback(comfyui.process.stop)
+        comfyui.wait_for_start()
+        return comfyui
+
+    def write_settings(self, settings):
+        """Replaces the file in which ComfyUI's page stores its settings."""
+        path = self.folder / "user" / "user" / "default" / "comfy.settings.json"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps(settings), encoding="utf-8")
+
+    def read_state(self, seconds=0.0):
+        """Advances the virtual clock, and returns the fields of packs/probe.py. status has the tab's content."""
+        return self.comfyui.request("/probe/state", {"seconds": seconds})
+
+    def read_status(self):
+        return self.read_state()["status"]
+
+    def wait_for_status(self, description, condition):
+        try:
+            return self.comfyui.wait_until(description, lambda: condition(self.read_status()))
+        except TimeoutError as e:
+            raise TimeoutError(f"{e}\n{self.read_state()}") from None
+
+    def plan(self, seconds=0.0):
+        """Advances the virtual clock, and returns the state after the dispatcher has planned from start to end."""
+        begun = self.read_state(seconds)["plans_begun"]
+        self.comfyui.wait_until("the dispatcher has planned", lambda: self.read_state()["plans_ended"] > begun)
+        return self.read_state()
+
+    def settle(self):
+        """Waits until all children are idle, and the dispatcher has no work for them. Returns the state."""
+
+        def is_idle():
+            return all(state["children"] == state["idle_children"] for state in (self.plan(), self.plan()))
+
+        self.comfyui.wait_until("the children are idle", is_idle)
+        return self.read_state()
+
+    def warm_up(self, prompt):
+        """Runs a prompt in ComfyUI, and waits until the other PC has repeated it and is checked. Returns its result."""
+        result = self.comfyui.run(prompt)
+        self.wait_for_status("the other PC has the models", lambda status: status["warm_pcs"] == [OTHER_PC])
+        self.settle()
+        return result
+
+    def hold(self, prompt, **extra_data):
+        """Starts a prompt in an idle ComfyUI, and stops it before its first step. Returns its id and its gate."""
+        gate = self.comfyui.close_gate("parent", workflows.find_seed(prompt))
+        prompt_id = self.comfyui.submit(prompt, **extra_data)
+        self.comfyui.wait_at_gate(gate)
+        return prompt_id, gate
+
+    def queue_ahead(self, prompts, **extra_data):
+        """Queues prompts behind a held one, and waits until the other PC has done what it can. Returns their ids."""
+        ids = [self.comfyui.submit(prompt, **extra_data) for prompt in prompts]
+        self.settle()
+        return ids
+
+    def run_queue(self, prompts, **extra_data):
+        """Returns the results of a queue whose first prompt lasts until the other PC has no more to do."""
+        first, gate = self.hold(prompts[0], **extra_data)
+        ids = [first, *self.queue_ahead(prompts[1:], **extra_data)]
+        self.comfyui.open_gate(gate)
+        return [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]

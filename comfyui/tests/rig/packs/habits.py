@@ -1,0 +1,92 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A node pack with the habits that make sampling ahead difficult. It does not need distorch."""
+
+import os
+import zlib
+
+import folder_paths
+import nodes
+import script
+import torch
+
+
+class Encoder:
+    """Stands for a text encoder. Its output depends only on the text."""
+
+    def tokenize(self, text):
+        return text
+
+    def encode_from_tokens_scheduled(self, text):
+        return encode(text)
+
+
+def encode(text):
+    script.record("encoding", text=text)
+    context = torch.randn(1, 5, 64, generator=torch.Generator().manual_seed(zlib.crc32(text.encode())))
+    return [[context, {"pooled_output": context.mean(1)}]]
+
+
+class Text(nodes.Node):
+    """Encodes a text without a model."""
+
+    INPUTS = {"text": "STRING"}
+    RETURN_TYPES = ("CONDITIONING",)
+
+    def run(self, text):
+        return (encode(text),)
+
+
+class LocalEncoderLoader(nodes.Node):
+    """Loads a text encoder that the cluster cannot replace."""
+
+    RETURN_TYPES = ("CLIP",)
+
+    def run(self):
+        return (Encoder(),)
+
+
+class PaidText(Text):
+    API_NODE = True
+
+
+class FickleText(Text):
+    """Returns another conditioning in a child, as a node with a counter or a random number does."""
+
+    def run(self, text):
+        return super().run(text + " in a child" * (script.name_process() == "child"))
+
+
+class Diary(nodes.Node):
+    """Appends a line to a file in the output folder, and passes a latent on."""
+
+    INPUTS = {"samples": "LATENT", "line": "STRING"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, samples, line):
+        with open(os.path.join(folder_paths.get_output_directory(), "diary.txt"), "a", encoding="utf-8") as file:
+            file.write(line + "\n")
+        return (samples,)
+
+
+class PromptReader(nodes.Node):
+    """Encodes the classes of the prompt's nodes, as a pack that reads other nodes' inputs would."""
+
+    HIDDEN = {"prompt": "PROMPT", "extra_pnginfo": "EXTRA_PNGINFO"}
+    RETURN_TYPES = ("CONDITIONING",)
+
+    def run(self, prompt, extra_pnginfo):
+        return (encode(repr([sorted(node["class_type"] for node in prompt.values()), extra_pnginfo])),)
+
+
+class SamplerWithModel(nodes.KSampler):
+    RETURN_TYPES = ("LATENT", "MODEL")
+
+    def run(self, model, **inputs):
+        return (*super().run(model, **inputs), model)
+
+
+NODE_CLASS_MAPPINGS = {
+    cls.__name__: cls for cls in (Text, LocalEncoderLoader, PaidText, FickleText, Diary, PromptReader, SamplerWithModel)
+}

@@ -1,0 +1,96 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A node pack that makes sampling ahead independent of real time, and reports what the tab does not show."""
+
+import importlib
+import sys
+import types
+
+import nodes
+import script
+import server
+from aiohttp import web
+
+NODE_CLASS_MAPPINGS = {}
+PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rpartition(".")[0]
+HANG_SECONDS = 60
+# These limits of a few real seconds would expire on a busy machine.
+SHORT_LIMITS = (
+    "cluster.FIRST_SECONDS",
+    "cluster.LIST_TIMEOUT",
+    "endpoint.machine.TIMEOUT_SECONDS",
+    "forwards.replicas.TIMEOUT_SECONDS",
+    "lookahead.machines.TIMEOUT_SECONDS",
+    "lookahead.turn.ASK_SECONDS",
+)
+
+
+def load(name):
+    return importlib.import_module(f"{PACKAGE}.{name}")
+
+
+def replace(owner, name, value):
+    assert hasattr(owner, name), f"{owner} has no {name} any more: update {__file__}"
+    setattr(owner, name, value)
+
+
+def record_forwards():
+    client = load("client").Client
+    call = client.call
+
+    def record_and_call(self, method, path, *args, **kwargs):
+        if path.partition("?")[0].endswith(("/forward", "/recorded")):
+            script.record("forward", path=path)
+        return call(self, method, path, *args, **kwargs)
+
+    client.call = record_and_call
+
+
+def install(routes):
+    dispatcher = load("runtime").lookahead_status.dispatcher
+    state = dispatcher._state
+    replace(state, "clock", script.read_clock)
+    replace(dispatcher._queues, "_clock", script.read_clock)
+    replace(load("lookahead.replay"), "time", types.SimpleNamespace(monotonic=script.read_clock))
+    plans = types.SimpleNamespace(begun=0, ended=0)
+    plan = dispatcher._plan
+
+    def count_plan():
+        plans.begun += 1
+        seconds = plan()
+        plans.ended = plans.begun
+        return seconds
+
+    dispatcher._plan = count_plan
+
+    @routes.post("/probe/state")
+    async def describe(request):
+        """Also advances the clock, and has the dispatcher plan again."""
+        script.advance_clock((await request.json())["seconds"])
+        with dispatcher.lock:
+            content = {
+                "plans_begun": plans.begun,
+                "plans_ended": plans.ended,
+                "children": len(state.pool),
+                "idle_children": state.pool.idle_count,
+                "jobs": len(state.jobs),
+            }
+        dispatcher.wake()
+        return web.json_response({**content, "status": load("runtime").lookahead_status.read()})
+
+    @routes.post("/probe/fail-check")
+    async def fail_check(request):
+        store = load("checking.store")
+        for pc in state.household.pcs:
+            store.open_store().record(store.Outcome(pc, "other.safetensors", "1", "automatic", False, 1.0, 0.0))
+        return web.json_response({})
+
+
+for limit in SHORT_LIMITS:
+    module, _, constant = limit.rpartition(".")
+    if f"{PACKAGE}.{module}" in sys.modules:
+        replace(load(module), constant, HANG_SECONDS)
+if script.name_process() == "parent":
+    record_forwards()
+    install(server.PromptServer.instance.routes)
