@@ -73,12 +73,18 @@ func gainsTable(t *testing.T) string {
 		{"RTX 5070 Ti + 3080, 2.5 GbE", household(t, "2.5gbps", "rtx5070ti", "rtx3080")},
 		{"RTX 4090 + 3060, 1 GbE", household(t, "1gbps", "rtx4090", "rtx3060-12gb")},
 		{"RTX 4070 + M4 Max, 1 GbE", household(t, "1gbps", "rtx4070", "m4-max")},
+		{"2 x RTX 3090 in one PC", household(t, "1gbps", "rtx3090}, {device: rtx3090")},
 		{"RTX 3090 + 3060 in one PC", household(t, "1gbps", "rtx3090}, {device: rtx3060-12gb")},
 	} {
 		fmt.Fprintf(&b, "| %s |", h.title)
 		var options []string
 		for _, m := range models {
-			c := compareWithApproximations(t, m[1], h.cluster)
+			q := question(t, m[1], h.cluster)
+			if len(h.cluster.Nodes) == 1 {
+				// The offline default lets the GPUs of one PC share a step in ways that a loader cannot ask for.
+				offline(q).Constraints.Numerics = placement.NumericsStable
+			}
+			c := compareQuestion(t, q)
 			fmt.Fprintf(&b, " %s |", gainCell(c))
 			if len(c.Approximations) > 0 {
 				options = append(options, strings.Fields(m[0])[0]+" "+approximationCell(c.Approximations[0]))
