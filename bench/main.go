@@ -105,6 +105,7 @@ func run(ctx context.Context, args []string) error {
 // runSuite continues after a failed section, and returns all errors at the end.
 func runSuite(ctx context.Context, o *harness.Options, selected suite) error {
 	r := harness.NewReport(os.Stdout)
+	commit := figures.FindCommit(ctx, ".")
 	var failed []error
 	for _, s := range selected.sections {
 		if !o.Only.MatchString(s.Name) {
@@ -121,7 +122,8 @@ func runSuite(ctx context.Context, o *harness.Options, selected suite) error {
 			failed = append(failed, err)
 		} else if o.Page && o.Rounds >= 9 && o.Parts.String() == "" && !o.Small && o.PCs == 0 && len(r.Rows) > 0 {
 			hardware := cmp.Or(r.GPU, describeCPU()) + describeTorch(ctx, o.Python)
-			failed = append(failed, figures.Record(".", selected.command(s.Name), hardware, r.Rows))
+			measured := figures.Run{Command: selected.command(s.Name), Hardware: hardware, Commit: commit, Rows: r.Rows}
+			failed = append(failed, figures.Record(".", measured))
 		}
 	}
 	return errors.Join(failed...)

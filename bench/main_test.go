@@ -31,8 +31,10 @@ func loadRuns(t *testing.T, root string) []*figures.Run {
 // TestPageRecordsCompleteSections checks that -page records the figures of a section, but
 // not its notes, a failed section or a run with too few rounds.
 func TestPageRecordsCompleteSections(t *testing.T) {
-	t.Chdir(t.TempDir())
-	for _, file := range []string{figures.DataFile, figures.SummaryPage} {
+	dir := t.TempDir()
+	t.Chdir(dir)
+	t.Setenv("GIT_CEILING_DIRECTORIES", filepath.Dir(dir)) // The run has no commit, even inside a checkout.
+	for _, file := range []string{figures.DataFile, figures.SummaryPage, figures.ReadmePage} {
 		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, nil, 0o644)); err != nil {
 			t.Fatal(err)
 		}

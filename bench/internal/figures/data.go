@@ -1,8 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package figures stores the measured figures in one data file, and generates the manual's pages of
-// benchmarks from it.
+// Package figures stores the measured figures in one data file, and generates README's table of times
+// and the manual's pages of benchmarks from it.
 //
 // Only the benchmarks import it. It imports no other package of distorch.
 package figures
@@ -21,6 +21,7 @@ import (
 // These paths are relative to the repository's root.
 const (
 	DataFile    = "bench/figures.toml"
+	ReadmePage  = "README.md"
 	SummaryPage = "docs/reference/benchmarks.md"
 	detailsPage = "docs/reference/measurements.md"
 )
@@ -35,8 +36,9 @@ const (
 
 // Data is the content of DataFile.
 type Data struct {
-	Headlines []Headline `toml:"headline,omitempty"`
-	Tables    []*Table   `toml:"table"`
+	Headlines   []Headline   `toml:"headline,omitempty"`
+	Comparisons []Comparison `toml:"comparison,omitempty"`
+	Tables      []*Table     `toml:"table"`
 }
 
 // Selector selects rows of one command. A selector without a row is an error, so that renaming a row
@@ -54,8 +56,23 @@ type Headline struct {
 	// Times is a regular expression for a part of Row.String. In it, {time} and the optional {baseline}
 	// each stand for a number with the unit s or ms.
 	Times string `toml:"times"`
-	// HasNoTarget is set if the row's target is for other times than the selected ones.
-	HasNoTarget bool `toml:"has_no_target,omitempty"`
+	// ReadmeTitle also puts the headline into README, under this title. The baseline must be ComfyUI alone.
+	ReadmeTitle string `toml:"readme_title,omitempty"`
+	// PerGPUFraction is the fraction of the baseline that one ComfyUI per GPU would need, for README.
+	// It is 0 if that time cannot be computed from the baseline.
+	PerGPUFraction float64 `toml:"per_gpu_fraction,omitempty"`
+}
+
+// Comparison selects rows that have a time and a baseline. SummaryPage lists those in which the time is longer,
+// so that a new run cannot leave a loss out.
+type Comparison struct {
+	Group   string `toml:"group,omitempty"` // begins a group of comparisons
+	Section string `toml:"section"`
+	// Row is a regular expression for the whole name. Its first group is the title of the case.
+	Row   string `toml:"row"`
+	Times string `toml:"times"` // as in Headline, but {baseline} is required
+	// Tolerance is the fraction by which a time may exceed its baseline without being listed.
+	Tolerance float64 `toml:"tolerance,omitempty"`
 }
 
 // Table has the runs that share a method.
@@ -77,7 +94,9 @@ type Favourable struct {
 type Run struct {
 	Command  string `toml:"command"` // "" if it is unknown
 	Hardware string `toml:"hardware"`
-	Rows     []Row  `toml:"rows,inline,multiline"`
+	// Commit has the measured code, as FindCommit names it, or first recorded the rows. It is "" if it is unknown.
+	Commit string `toml:"commit"`
+	Rows   []Row  `toml:"rows,inline,multiline"`
 }
 
 // Row is one figure, as a benchmark prints it.
@@ -114,26 +133,26 @@ func (d *Data) Runs() (runs []*Run) {
 	return runs
 }
 
-// Record replaces the rows that command measured before, on any hardware, and regenerates the pages.
-func Record(root, command, hardware string, rows []Row) error {
+// Record replaces the rows that the run's command measured before, on any hardware, and regenerates the pages.
+func Record(root string, measured Run) error {
 	d, err := Load(root)
 	if err != nil {
 		return err
 	}
-	d.replaceRows(command, hardware, rows)
+	d.replaceRows(measured)
 	return d.save(root)
 }
 
 // replaceRows keeps each row in the table that has its method. A row with a new name follows the row before it.
 // The rows of a new command go to the last table.
-func (d *Data) replaceRows(command, hardware string, rows []Row) {
-	isReplaced := func(r *Run) bool { return r.Command == command }
+func (d *Data) replaceRows(measured Run) {
+	isReplaced := func(r *Run) bool { return r.Command == measured.Command }
 	if len(d.Tables) == 0 {
 		d.Tables = []*Table{{}}
 	}
 	if !slices.ContainsFunc(d.Runs(), isReplaced) {
 		last := d.Tables[len(d.Tables)-1]
-		last.Runs = append(last.Runs, &Run{Command: command})
+		last.Runs = append(last.Runs, &Run{Command: measured.Command})
 	}
 	var current *Run
 	destinations := map[string]*Run{} // by row name: the command's first run in that row's table
@@ -146,10 +165,12 @@ func (d *Data) replaceRows(command, hardware string, rows []Row) {
 			for _, row := range run.Rows {
 				destinations[row.Name] = current
 			}
-			run.Hardware, run.Rows = hardware, nil
+			run.Hardware = measured.Hardware
+			run.Commit = measured.Commit
+			run.Rows = nil
 		}
 	}
-	for _, row := range rows {
+	for _, row := range measured.Rows {
 		if run, ok := destinations[row.Name]; ok {
 			current = run
 		}
@@ -169,11 +190,7 @@ func (d *Data) save(root string) error {
 	if err := os.WriteFile(filepath.Join(root, DataFile), append([]byte(dataHeader), text...), 0o644); err != nil {
 		return err
 	}
-	summary, err := os.ReadFile(filepath.Join(root, SummaryPage))
-	if err != nil {
-		return err
-	}
-	pages, err := d.renderPages(string(summary))
+	pages, err := d.renderPages(root)
 	if err != nil {
 		return fmt.Errorf("the figures are saved, but the pages are stale: %w; correct %s and run `%s`", err, DataFile, updateCommand)
 	}

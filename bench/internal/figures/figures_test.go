@@ -7,11 +7,15 @@ import (
 	"flag"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 )
+
+const repositoryRoot = "../../.."
 
 var update = flag.Bool("update", false, "format the data file and regenerate the pages")
 
@@ -24,22 +28,60 @@ func readFile(t *testing.T, root, name string) string {
 	return string(text)
 }
 
+func writeFile(t *testing.T, root, name, text string) {
+	t.Helper()
+	file := filepath.Join(root, name)
+	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
+		t.Fatal(err)
+	}
+}
+
 func TestPagesAreCurrent(t *testing.T) {
-	const root = "../../.."
-	d, err := Load(root)
+	d, err := Load(repositoryRoot)
 	if err == nil && *update {
-		err = d.save(root)
+		err = d.save(repositoryRoot)
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
-	pages, err := d.renderPages(readFile(t, root, SummaryPage))
+	pages, err := d.renderPages(repositoryRoot)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for name, want := range pages {
-		if diff := cmp.Diff(want, readFile(t, root, name)); diff != "" {
+		if diff := cmp.Diff(want, readFile(t, repositoryRoot, name)); diff != "" {
 			t.Errorf("%s is stale; run `%s` (-want +got):\n%s", name, updateCommand, diff)
+		}
+	}
+}
+
+// TestDataIsComplete checks that each run names its commit, and that no comparison with ComfyUI can be missing
+// from the slower cases.
+func TestDataIsComplete(t *testing.T) {
+	d, err := Load(repositoryRoot)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, run := range d.Runs() {
+		if run.Commit == "" {
+			t.Errorf("%s: a run of %q has no commit; add the commit of the measured code", DataFile, run.Command)
+		}
+	}
+	entries, err := d.listEntries()
+	if err != nil {
+		t.Fatal(err)
+	}
+	dividesByComfyUI := regexp.MustCompile(`÷ (ComfyUI alone|local ComfyUI|ComfyUI's own)$`)
+	for _, e := range entries {
+		isUnchangedGain := strings.Contains(e.run.Command, "^unchanged-") && strings.HasSuffix(e.Name, ": gain")
+		isCompared := slices.ContainsFunc(d.Comparisons, func(c Comparison) bool {
+			return c.Section == e.section && c.Tolerance == 0 && regexp.MustCompile("^(?:"+c.Row+")$").MatchString(e.Name)
+		})
+		if (isUnchangedGain || dividesByComfyUI.MatchString(e.Name)) && !isCompared {
+			t.Errorf("%s: no comparison selects %q of %q; add one", DataFile, e.Name, e.run.Command)
 		}
 	}
 }
@@ -48,7 +90,7 @@ func TestPagesAreCurrent(t *testing.T) {
 // their method, that other rows stay, and that the rows of a new command come last.
 func TestReplaceRows(t *testing.T) {
 	newRun := func(command, hardware string, names ...string) *Run {
-		run := &Run{Command: command, Hardware: hardware}
+		run := &Run{Command: command, Hardware: hardware, Commit: "measured on " + hardware}
 		for _, name := range names {
 			run.Rows = append(run.Rows, Row{Name: name, Value: "on " + hardware})
 		}
@@ -59,7 +101,7 @@ func TestReplaceRows(t *testing.T) {
 		{Method: "parsing", Runs: []*Run{newRun("files", "a", "header")}},
 	}}
 	for _, run := range []*Run{newRun("isa", "a", "avx2"), newRun("files", "c", "open", "cold", "header", "index", "warm")} {
-		d.replaceRows(run.Command, run.Hardware, run.Rows)
+		d.replaceRows(*run)
 	}
 	want := []*Table{
 		{Method: "reading", Runs: []*Run{newRun("files", "c", "open", "cold", "warm"), newRun("copy", "a", "rate")}},
@@ -70,73 +112,115 @@ func TestReplaceRows(t *testing.T) {
 	}
 }
 
-// newRepository returns a folder in which the row "queue" is a headline, and "pause" has a favourable method.
+// newRepository returns a folder in which the row "queue" is a headline, "pause" has a favourable method, and
+// the rows that end in ": ratio" are compared with a tolerance of 10 %.
 func newRepository(t *testing.T) string {
 	root := t.TempDir()
-	for name, text := range map[string]string{
-		SummaryPage: replaceBlock("Before.\n", "main figures", "old\n") + "After.\n",
-		DataFile: `headline = [{title = "A queue", command = "run", row = "queue", times = "{baseline} and {time}"}]
+	writeFile(t, root, ReadmePage, "")
+	writeFile(t, root, SummaryPage, replaceBlock("Before.\n", "main figures", "old\n")+"After.\n")
+	writeFile(t, root, DataFile, `
+[[headline]]
+title = "A queue"
+command = "run"
+row = "queue"
+times = "{baseline} and {time}"
+readme_title = "Eight images"
+per_gpu_fraction = 0.25
+[[comparison]]
+group = "Against one PC"
+section = "Two PCs"
+row = "(.*): ratio"
+times = "{time} and {baseline}"
+tolerance = 0.1
 [[table]]
 section = "Two PCs"
-favourable = [{command = "run", row = "pause", reason = "A best case."}]`,
-	} {
-		file := filepath.Join(root, name)
-		if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
-			t.Fatal(err)
+favourable = [{command = "run", row = "pause", reason = "A best case."}]`)
+	return root
+}
+
+var (
+	queueRow = Row{Name: "queue", Details: "2 s and 1 s"}
+	pauseRow = Row{"pause", "0.9", "≤ 1", "a | b"}
+	ratioRow = Row{Name: "warm: ratio", Details: "1 s and 2 s"}
+)
+
+func newMeasuredRun(rows ...Row) Run {
+	return Run{Command: "run", Hardware: "a CPU", Commit: "0123abcd", Rows: rows}
+}
+
+func requireOnce(t *testing.T, root, page string, parts ...string) {
+	t.Helper()
+	text := readFile(t, root, page)
+	for _, part := range parts {
+		if strings.Count(text, part) != 1 {
+			t.Errorf("want %q once in %s:\n%s", part, page, text)
 		}
 	}
-	return root
 }
 
 func TestRecordUpdatesHeadlinesAndMisses(t *testing.T) {
 	root := newRepository(t)
 	for _, c := range []struct {
-		queue            Row
-		headline, misses string
+		queue               Row
+		time, count, misses string
 	}{
-		{Row{"queue", "2", "", "12 s and 6 s"}, "6.0 s | 12.0 s | ", "Of 1 figures with a target, 0 miss"},
-		{Row{"queue", "1.2", "≥ 2 (missed)", "12 s and 10.04 s"}, "10.0 s | 12.0 s | missed", ") | queue | 1.2 | ≥ 2 |\n"},
-		{Row{"queue", "48", "≥ 2", "12 s and 250 ms"}, "0.250 s | 12.0 s | met", "Of 2 figures with a target, 0 miss"},
+		{Row{"queue", "2", "", "12 s and 6 s"}, "6.0 s", "Of 1 figures with a target, [1 ", "target, 0 miss"},
+		{Row{"queue", "1.2", "≥ 2 (missed)", "12 s and 10.04 s"}, "10.0 s", "[2 count", ") | queue | 1.2 | ≥ 2 |\n"},
+		{Row{"queue", "48", "≥ 2", "12 s and 250 ms"}, "0.250 s", "Of 2 figures with a target, [1 ", "target, 0 miss"},
 	} {
-		if err := Record(root, "run", "a CPU", []Row{c.queue, {"pause", "0.9", "≤ 1", "a | b"}}); err != nil {
+		if err := Record(root, newMeasuredRun(c.queue, pauseRow, ratioRow)); err != nil {
 			t.Fatal(err)
 		}
-		pages := readFile(t, root, SummaryPage) + readFile(t, root, detailsPage)
-		for _, want := range []string{
+		requireOnce(t, root, ReadmePage, "| Eight images | 12.0 s | 3.0 s | "+c.time+" |\n")
+		requireOnce(t, root, SummaryPage,
 			"Before.\n<!-- main figures",
-			"|---|\n| [A queue](measurements.md#two-pcs) | " + c.headline + " |\n<!-- end of main figures -->\nAfter.\n",
+			"| [A queue](measurements.md#two-pcs) | 12.0 s | "+c.time+" |\n<!-- end of main figures -->\nAfter.\n",
+			c.count,
+		)
+		requireOnce(t, root, detailsPage,
 			c.misses,
-			"| [`run`](measurements.md#two-pcs) | pause | 0.9 | ≤ 1 | A best case. |",
-			"| **`run`** | | | **a CPU** |\n| " + c.queue.String() + " |\n",
+			"| [`run`](#two-pcs) | pause | 0.9 | ≤ 1 | A best case. |",
+			"| **`run`** | | | **a CPU; commit 0123abcd** |\n| "+c.queue.String()+" |\n",
 			`| pause | 0.9 | ≤ 1 (missed) | a \| b<br>**Favourable method:** A best case. |`,
-		} {
-			if strings.Count(pages, want) != 1 {
-				t.Errorf("want %q once in:\n%s", want, pages)
-			}
-		}
+		)
 	}
 }
 
+func TestRecordListsExactlyTheSlowerCases(t *testing.T) {
+	root := newRepository(t)
+	withinTolerance := Row{Name: "edited: ratio", Details: "10.9 s and 10 s"}
+	slower := Row{Name: "cold: ratio", Details: "11.1 s and 10 s"}
+	if err := Record(root, newMeasuredRun(queueRow, pauseRow, ratioRow, withinTolerance, slower)); err != nil {
+		t.Fatal(err)
+	}
+	requireOnce(t, root, SummaryPage, "--:|\n| **Against one PC** |  |  |  |\n"+
+		"| cold | [`run`](measurements.md#two-pcs) | 10.0 s | 11.1 s |\n<!-- end of slower cases -->")
+
+	if err := Record(root, newMeasuredRun(queueRow, pauseRow, ratioRow)); err != nil {
+		t.Fatal(err)
+	}
+	requireOnce(t, root, SummaryPage, "--:|\n<!-- end of slower cases -->")
+}
+
 func TestRecordReportsOutdatedSelectorsAndSavesTheRows(t *testing.T) {
-	queue, pause := Row{Name: "queue", Details: "2 s and 1 s"}, Row{Name: "pause"}
 	for want, rows := range map[string][]Row{
-		`no row "pause"`: {queue, {Name: "pause, renamed"}},
-		`no row "queue"`: {pause},
-		"selects 2 rows": {queue, queue, pause},
-		"finds no time":  {{Name: "queue", Details: "1 s against 2 s"}, pause},
+		`no row "pause"`:            {queueRow, {Name: "pause, renamed"}, ratioRow},
+		`no row "queue"`:            {pauseRow, ratioRow},
+		"selects 2 rows":            {queueRow, queueRow, pauseRow, ratioRow},
+		`no time in "queue`:         {{Name: "queue", Details: "1 s against 2 s"}, pauseRow, ratioRow},
+		`"Two PCs" has no such row`: {queueRow, pauseRow},
+		`no time in "cold`:          {queueRow, pauseRow, ratioRow, {Name: "cold: ratio", Details: "slow"}},
 	} {
 		root := newRepository(t)
-		if err := Record(root, "run", "a CPU", rows); err == nil || !strings.Contains(err.Error(), want) {
+		run := newMeasuredRun(rows...)
+		if err := Record(root, run); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got error %v, want %q", err, want)
 		}
 		d, err := Load(root)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if diff := cmp.Diff([]*Run{{"run", "a CPU", rows}}, d.Runs()); diff != "" {
+		if diff := cmp.Diff([]*Run{&run}, d.Runs()); diff != "" {
 			t.Errorf("%s: -want +got:\n%s", want, diff)
 		}
 	}

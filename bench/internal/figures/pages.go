@@ -6,23 +6,27 @@ package figures
 import (
 	"cmp"
 	"fmt"
+	"os"
 	"path"
+	"path/filepath"
 	"regexp"
 	"strings"
-	"time"
 )
 
 const detailsHeader = "<!-- Generated. Do not edit. To update it, change " + DataFile + " and run: " + updateCommand + ` -->
 
 # Measurements
 
-This page has every measured figure with its method. A bold row gives the command and the hardware of the rows below it. [Benchmarks](benchmarks.md) has the main figures, the missed targets and the common method.
+This page has every measured figure with its method, and ends with the [missed targets](#missed-targets). [Benchmarks](benchmarks.md) has the main figures in seconds, and the limits of the simulation.
+
+A bold row gives the command, the hardware and the commit of the rows below it. That commit has the measured code, or is the first that recorded the figures. **Later code has not been measured.**
+
+Unless a method says otherwise, two sides run in alternating order after one warm-up round. A run that names no PyTorch version used 2.15 or 2.16. A ratio is the median over nine or more rounds, and a time is one side's median. "Forecast error" is \|forecast/measured − 1\|.
 `
 
 var (
 	onlyFlag    = regexp.MustCompile(`.*-only \^(.*)\$.*`)
 	notInAnchor = regexp.MustCompile(`[^\pL\pN_\-]`)
-	timeGroups  = strings.NewReplacer("{time}", `(?P<time>[\d.]+ m?s)`, "{baseline}", `(?P<baseline>[\d.]+ m?s)`)
 )
 
 // entry is a row with its place in the data.
@@ -35,10 +39,16 @@ type entry struct {
 
 func (e *entry) isMissed() bool { return strings.HasSuffix(e.Target, MissedSuffix) }
 
-// linkMethod returns text as a link to the entry's section.
-func (e *entry) linkMethod(text string) string {
+// linkMethod returns text as a link to the entry's section. page is the path of detailsPage, or "" on that page.
+func (e *entry) linkMethod(text, page string) string {
 	anchor := notInAnchor.ReplaceAllString(strings.ReplaceAll(strings.ToLower(e.section), " ", "-"), "")
-	return fmt.Sprintf("[%s](%s#%s)", text, path.Base(detailsPage), anchor)
+	return fmt.Sprintf("[%s](%s#%s)", text, page, anchor)
+}
+
+// linkBenchmark returns the short name of the entry's command as a link to its section.
+func (e *entry) linkBenchmark(page string) string {
+	name := strings.TrimPrefix(onlyFlag.ReplaceAllString(e.run.Command, "$1"), "go run ./bench ")
+	return e.linkMethod("`"+name+"`", page)
 }
 
 // listEntries returns all rows in order. Rows with a favourable method have a missed target.
@@ -81,23 +91,36 @@ func (s Selector) findEntries(entries []*entry) (found []*entry, err error) {
 	return found, nil
 }
 
-// renderPages returns both pages by path. summary is the present text of SummaryPage.
-func (d *Data) renderPages(summary string) (map[string]string, error) {
+// renderPages returns the new text of each page by path. It reads the hand-written parts from the repository at root.
+func (d *Data) renderPages(root string) (map[string]string, error) {
 	entries, err := d.listEntries()
 	if err != nil {
 		return nil, err
 	}
-	headlines := []string{"| case | time | baseline | target |\n|---|--:|--:|---|\n"}
-	for _, h := range d.Headlines {
-		lines, err := h.render(entries)
-		if err != nil {
-			return nil, fmt.Errorf("headline %q: %w", h.Title, err)
-		}
-		headlines = append(headlines, lines)
+	mainTable, readmeTable, err := renderHeadlines(d.Headlines, entries)
+	if err != nil {
+		return nil, err
 	}
-	summary = replaceBlock(summary, "main figures", strings.Join(headlines, ""))
-	summary = replaceBlock(summary, "missed targets", renderMisses(entries))
-	return map[string]string{SummaryPage: summary, detailsPage: d.renderDetails(entries)}, nil
+	slowerTable, err := renderSlowerCases(d.Comparisons, entries)
+	if err != nil {
+		return nil, err
+	}
+	readme, err := os.ReadFile(filepath.Join(root, ReadmePage))
+	if err != nil {
+		return nil, err
+	}
+	oldSummary, err := os.ReadFile(filepath.Join(root, SummaryPage))
+	if err != nil {
+		return nil, err
+	}
+	summary := replaceBlock(string(oldSummary), "main figures", mainTable)
+	summary = replaceBlock(summary, "slower cases", slowerTable)
+	summary = replaceBlock(summary, "missed targets", renderMissCount(entries))
+	return map[string]string{
+		ReadmePage:  replaceBlock(string(readme), "times", readmeTable),
+		SummaryPage: summary,
+		detailsPage: d.renderDetails(entries) + "\n## Missed targets\n\n" + renderMisses(entries),
+	}, nil
 }
 
 // replaceBlock replaces a generated block of page. It appends a missing block, so a page without it is stale.
@@ -108,52 +131,19 @@ func replaceBlock(page, name, text string) string {
 	return before + begin + text + end + after
 }
 
-func (h Headline) render(entries []*entry) (lines string, err error) {
-	found, err := h.findEntries(entries)
-	if err != nil {
-		return "", err
-	}
-	if len(found) > 1 {
-		return "", fmt.Errorf("%q selects %d rows instead of one", h.Row, len(found))
-	}
-	e, status := found[0], ""
-	times, err := h.readTimes(e.Row)
-	if err != nil {
-		return "", err
-	}
-	switch {
-	case h.HasNoTarget || e.Target == "":
-	case e.isMissed():
-		status = "missed"
-	default:
-		status = "met"
-	}
-	if h.Group != "" {
-		lines = formatCells("**"+h.Group+"**", "", "", "")
-	}
-	return lines + formatCells(e.linkMethod(h.Title), times["time"], times["baseline"], status), nil
-}
-
-// readTimes returns the row's "time" and "baseline" in seconds.
-func (h Headline) readTimes(row Row) (map[string]string, error) {
-	pattern, err := regexp.Compile(timeGroups.Replace(h.Times))
-	if err != nil {
-		return nil, err
-	}
-	times := map[string]string{}
-	for i, text := range pattern.FindStringSubmatch(row.String()) {
-		if d, err := time.ParseDuration(strings.ReplaceAll(text, " ", "")); err == nil {
-			format := "%.1f s"
-			if d < time.Second {
-				format = "%.3f s"
-			}
-			times[pattern.SubexpNames()[i]] = fmt.Sprintf(format, d.Seconds())
+// renderMissCount returns the sentence of SummaryPage that counts the missed targets.
+func renderMissCount(entries []*entry) string {
+	var targets, misses int
+	for _, e := range entries {
+		if e.Target != "" {
+			targets++
+		}
+		if e.isMissed() {
+			misses++
 		}
 	}
-	if times["time"] == "" {
-		return nil, fmt.Errorf("%q finds no time in %q", h.Times, row)
-	}
-	return times, nil
+	return fmt.Sprintf("Of %d figures with a target, [%d count as missed](%s#missed-targets).\n",
+		targets, misses, path.Base(detailsPage))
 }
 
 // renderMisses returns a table of the rows that miss by their value, and one of those with a favourable method.
@@ -164,7 +154,7 @@ func renderMisses(entries []*entry) string {
 		if e.Target != "" {
 			targets++
 		}
-		benchmark := e.linkMethod("`" + strings.TrimPrefix(onlyFlag.ReplaceAllString(e.run.Command, "$1"), "go run ./bench ") + "`")
+		benchmark := e.linkBenchmark("")
 		target := strings.TrimSuffix(e.Target, MissedSuffix)
 		if e.reason != "" {
 			byMethod = append(byMethod, formatCells(benchmark, e.Name, e.Value, target, e.reason))
@@ -184,7 +174,7 @@ Another %d count as missed whatever their value, because their method is favoura
 %s`, targets, len(byValue), strings.Join(byValue, ""), len(byMethod), strings.Join(byMethod, ""))
 }
 
-// renderDetails returns detailsPage. entries is the result of listEntries.
+// renderDetails returns detailsPage without its missed targets. entries is the result of listEntries.
 func (d *Data) renderDetails(entries []*entry) string {
 	var page strings.Builder
 	page.WriteString(detailsHeader)
@@ -198,7 +188,8 @@ func (d *Data) renderDetails(entries []*entry) string {
 			if run.Command == "" {
 				command = "command not recorded"
 			}
-			fmt.Fprintf(&page, "| **%s** | | | **%s** |\n", command, run.Hardware)
+			commit := cmp.Or(run.Commit, "not recorded")
+			fmt.Fprintf(&page, "| **%s** | | | **%s; commit %s** |\n", command, run.Hardware, commit)
 			for _, e := range entries[:len(run.Rows)] {
 				details := e.Details
 				if e.reason != "" {
