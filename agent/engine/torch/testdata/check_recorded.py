@@ -183,6 +183,14 @@ class Test(unittest.TestCase):
         self.addCleanup(torch.use_deterministic_algorithms, False)
         self.assertFalse(case.run().any())
 
+    def test_an_apple_gpu_refuses_float64_by_name(self) -> None:
+        mps = types.SimpleNamespace(**{**vars(CPU), "id": "mps", "rules": gpu_rules.find("mps", CPU.torch)})
+        narrow, wide = Case(lambda w: w.sin(), self.w), Case(lambda w: w.double().sin().float(), self.w)
+        self.assertTrue(torch.equal(narrow.run(device=mps), narrow.want))
+        self.assertTrue(torch.equal(wide.run(), wide.want))
+        with self.assertRaisesRegex(calls.RefusedError, "computes in float64, which the GPU mps lacks"):
+            wide.run(device=mps)
+
     def test_values_are_dropped_after_their_last_use(self) -> None:
         case = Case(lambda w: w.sin().t().cos().exp(), self.w)
         case.run(arena=512)

@@ -28,6 +28,7 @@ class Rules:
     calls_cudnn_for_half_conv3d: bool = False
     uses_library: bool = True  # convolutions may use cuDNN or MIOpen
     max_fused_head_size: int | None = None
+    missing: tuple[torch.dtype, ...] = ()  # dtypes that the GPU does not have at all
 
     def describe(self) -> dict[str, Any]:
         """Returns the device's fields in the worker's hello. The rest of a numerics class names the GPU and PyTorch."""
@@ -42,6 +43,8 @@ def find(kind: str, device: torch.device) -> Rules:
     """Returns the rules of a device. It creates no CUDA context."""
     if kind == "rocm":
         return for_amd(torch.cuda.get_device_properties(device))
+    if kind == "mps":
+        return Rules(missing=(torch.float64, torch.complex128))
     if kind != "cuda":
         return Rules()
     major, minor = map(int, re.findall(r"\d+", torch.__version__)[:2])

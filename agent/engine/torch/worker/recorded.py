@@ -82,6 +82,7 @@ class Executable:
     """A piece that is ready to run. It holds no tensors, so programs and threads share it."""
 
     def __init__(self, piece: pieces.Piece, block: Any) -> None:
+        refuse_missing_dtypes(piece, block.device)
         self.piece = piece
         self.steps = plan_steps(piece, block)
         inputs = dict(enumerate(piece.inputs, len(piece.weights)))  # by value
@@ -126,6 +127,14 @@ class Executable:
             if carried not in present:
                 binding, source, target, size = carried
                 output[target : target + size].copy_(inputs[binding][source : source + size])
+
+
+def refuse_missing_dtypes(piece: pieces.Piece, device: Any) -> None:
+    """Raises RefusedError if a piece has a dtype that the device lacks. A narrower one would change the result."""
+    for dtype in device.rules.missing:
+        if any(layout.dtype == dtype for layout in piece.layouts):
+            name = str(dtype).removeprefix("torch.")
+            raise RefusedError(f"the model computes in {name}, which the GPU {device.id} lacks; run it on another PC")
 
 
 def read_range_checks(checks: list[tuple[str, IndexRange, Tensor]]) -> None:
