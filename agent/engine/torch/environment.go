@@ -6,6 +6,7 @@ package torch
 import (
 	"os"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -15,6 +16,21 @@ var secretName = regexp.MustCompile(`(?i)TOKEN(_|$)|SECRET|PASSW|PASSPHRASE|CRED
 
 // urlWithUser matches a URL with a user name or a password, such as that of a proxy.
 var urlWithUser = regexp.MustCompile(`://[^/\s]*@`)
+
+// allocatorVariable matches the names of the variables that configure PyTorch's GPU allocator.
+var allocatorVariable = regexp.MustCompile(`(?i)^PYTORCH_(CUDA_|HIP_)?ALLOC_CONF$`)
+
+// removeAllocatorBackend returns the options of an allocatorVariable without the choice of a back end.
+//
+// ComfyUI exports backend:cudaMallocAsync to the programs that it starts. The worker's memory accounting is written
+// for PyTorch's native allocator, and must not depend on the program that started the agent.
+func removeAllocatorBackend(options string) string {
+	isBackend := func(option string) bool {
+		key, _, _ := strings.Cut(option, ":")
+		return strings.TrimSpace(key) == "backend"
+	}
+	return strings.Join(slices.DeleteFunc(strings.Split(options, ","), isBackend), ",")
+}
 
 // allocatorSettings returns variables that avoid page faults for tensors in RAM. Only Linux reads them.
 //
@@ -40,12 +56,18 @@ func environment(threads int) []string {
 		if strings.HasPrefix(name, "PYTHON") || strings.HasPrefix(name, "DISTORCH_") || secretName.MatchString(name) || urlWithUser.MatchString(value) {
 			continue
 		}
-		out = append(out, kv)
+		if allocatorVariable.MatchString(name) {
+			if value = removeAllocatorBackend(value); value == "" {
+				continue
+			}
+		}
+		out = append(out, name+"="+value)
 	}
 	n := strconv.Itoa(threads)
 	return append(out,
 		"OMP_NUM_THREADS="+n, "MKL_NUM_THREADS="+n, "MKL_DYNAMIC=FALSE",
 		"MKL_CBWR=AUTO,STRICT",         // the same bits wherever a matrix begins in memory
 		"CUDA_DEVICE_ORDER=PCI_BUS_ID", // as the driver's own tools count
+		"TORCH_DISABLE_NATIVE_JIT=1",   // PyTorch's own operations would need Triton and a C compiler
 	)
 }

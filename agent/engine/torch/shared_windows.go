@@ -19,21 +19,6 @@ func processAttributes() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{CreationFlags: windows.CREATE_NEW_PROCESS_GROUP}
 }
 
-// disableThrottling opts a process out of power throttling, which slows processes without a visible window.
-// A failure is ignored, because older systems do not throttle.
-func disableThrottling(pid int) {
-	const processPowerThrottling, executionSpeed = 4, 1 // processthreadsapi.h
-	process, err := windows.OpenProcess(windows.PROCESS_SET_INFORMATION, false, uint32(pid))
-	if err != nil {
-		return
-	}
-	defer func() { _ = windows.CloseHandle(process) }()
-	state := struct{ version, controlMask, stateMask uint32 }{1, executionSpeed, 0}
-	if set := windows.NewLazySystemDLL("kernel32.dll").NewProc("SetProcessInformation"); set.Find() == nil {
-		_, _, _ = set.Call(uintptr(process), processPowerThrottling, uintptr(unsafe.Pointer(&state)), unsafe.Sizeof(state))
-	}
-}
-
 // shared is memory that both processes map: a named section of the page file,
 // gone with its last user.
 type shared struct {

@@ -23,6 +23,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/base/awake"
 )
 
 //go:embed worker/*.py worker/operations.txt
@@ -355,7 +356,7 @@ func (w *worker) greet(ctx context.Context, link *link) error {
 		_ = o.conn.Close()
 		return fmt.Errorf("%w: its first message is no hello of protocol %d%s", ErrWorkerLost, protocolVersion, w.stderr.said())
 	}
-	disableThrottling(w.hello.PID)
+	awake.DisableThrottling(w.hello.PID)
 	w.conn = o.conn
 	w.wg.Go(func() { w.listen(o.in) })
 	w.wg.Go(func() { w.repeat(pingInterval, w.ping) })

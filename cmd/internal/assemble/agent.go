@@ -38,6 +38,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/metrics"
 	"github.com/distorch/distorch/cmd/internal/revocation"
 	"github.com/distorch/distorch/cmd/internal/support"
+	"github.com/distorch/distorch/internal/base/awake"
 	"github.com/distorch/distorch/internal/base/pausefile"
 	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/model/tensor"
@@ -97,6 +98,7 @@ func Calibrations(dataDir string) calibration.Dir {
 // Run blocks until ctx ends or the agent is drained. The data directory must already hold the
 // node's identity.
 func (a Agent) Run(ctx context.Context) error {
+	awake.DisableThrottling(os.Getpid()) // An agent that setup or a service starts has no window.
 	var running atomic.Pointer[agent.Agent]
 	finish := func(ctx context.Context) {
 		if ag := running.Load(); ag != nil {

@@ -1,9 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package awake keeps the machine from sleeping while a process works. The display may still turn off.
+// Package awake keeps the machine from sleeping while a process works, and from throttling that process. The
+// display may still turn off.
 //
-// The agent and the coordinator's wiring import it.
+// The agent, the PyTorch engine and the commands' wiring import it.
 package awake
 
 import (

@@ -82,7 +82,7 @@ func quote(word, escaped string) string {
 func WheelIndex(t Target) string {
 	switch t.Vendor {
 	case "amd":
-		return "rocm6.4"
+		return "rocm7.2"
 	case "intel":
 		return "xpu"
 	case "":

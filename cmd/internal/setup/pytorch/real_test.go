@@ -101,7 +101,7 @@ func TestStandInWheels(t *testing.T) {
 	must(t, p.prepareFolder())
 	must(t, p.installUV(t.Context(), ignoreProgress))
 	must(t, p.createEnvironment(t.Context()))
-	backends := []string{"rocm6.4", "xpu"}
+	backends := []string{"rocm7.2", "xpu"}
 	for backend := range cudaBackends {
 		backends = append(backends, backend)
 	}
