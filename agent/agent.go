@@ -168,6 +168,7 @@ type Agent struct {
 
 	slowDevices chan *localDevice // whose last forward was slow; watchGPUs reads it
 	loading     sync.RWMutex      // read-locked by loads, and locked while blocks are made resident
+	acquired    sync.RWMutex      // read-locked while work needs open devices, and locked while GPUs are released
 
 	mu    sync.Mutex
 	lease *store.Lease
@@ -184,6 +185,7 @@ type Agent struct {
 
 	reported          sync.Map    // the names under which reportState has stored a state
 	hasOldCoordinator atomic.Bool // the coordinator ignores NodeRecord.pause
+	hasLocalClient    atomic.Bool // a client has reported that it runs on this PC
 	isTryingKernels   atomic.Bool
 
 	registered atomic.Bool
@@ -294,7 +296,7 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 		NodeName: self.Name, EngineName: cfg.EngineName, Version: cfg.Version, Engine: cfg.Engine, Host: cfg.Host,
 		Calibrations: cfg.Calibrations, Measure: cfg.Measure, Fixed: cfg.FixedRates, Progress: cfg.Measuring, Log: a.log,
 		Session: a.session, PauseHashing: a.files.PauseHashing, Publish: a.publishDevice, OnFailure: a.handleFailure,
-		Idle: a.mayRecalibrate, Uploads: uploads, Memory: cfg.Memory,
+		Acquire: a.acquireDevice, Idle: a.mayRecalibrate, Uploads: uploads, Memory: cfg.Memory,
 	}, devices)
 	return nil
 }
@@ -310,6 +312,7 @@ func (a *Agent) mayRecalibrate() (bool, <-chan struct{}) {
 // openDonor creates both sides of offloading to other nodes: the donor and the owner.
 func (a *Agent) openDonor() (err error) {
 	a.cfg.Donate = max(0, min(a.cfg.Donate, a.cfg.Memory-overhead))
+	a.hostDevice().holdsDonations = true
 	a.memory, err = donor.NewMemory(donor.MemoryConfig{
 		Transport: a.node.Host(), Room: a.hostDevice().session, Spare: a.stepCaches.GiveUp, Offer: a.cfg.Donate, Hello: a.hello(), NodeName: a.cfg.Credentials.Self().Name, Log: a.log,
 	})
@@ -357,6 +360,7 @@ func (a *Agent) Run(ctx context.Context) (err error) {
 		g.Go(func() error { return a.files.WatchFolders(ctx) })
 		g.Go(func() error { return a.files.HashFiles(ctx) })
 		g.Go(func() error { return a.watchWorkers(ctx) })
+		g.Go(func() error { a.releaseUnusedGPUs(ctx); return nil })
 		if a.cfg.Sharing.KeepAwake {
 			g.Go(func() error { a.keepAwake(ctx); return nil })
 		}

@@ -48,7 +48,8 @@ func (p *pauser) followClientMachines(ctx context.Context, g *errgroup.Group) {
 				}
 			}
 			setOld(false)
-			allow(a.cfg.Sharing.AutoPause && !a.cfg.Sharing.BesideClient && len(local) == 0)
+			a.hasLocalClient.Store(len(local) > 0)
+			allow(a.cfg.Sharing.AutoPause && !a.isBesideClient())
 			return nil
 		})
 		if errors.Is(err, store.ErrDenied) { // One release added both pauses and this permission.

@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/gpumemory"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -33,6 +34,10 @@ type localDevice struct {
 	info   engine.Device
 	limit  Limit
 	shared bool // a desktop or ComfyUI uses it too
+	// holdsDonations is true if its session allocates the RAM that other nodes offload to, and so must stay open.
+	holdsDonations bool
+
+	opening longlock.RWMutex // held while a released device is opened
 
 	mu           sync.Mutex
 	session      engine.Session     // nil for a GPU that has been full since the start
@@ -40,6 +45,7 @@ type localDevice struct {
 	reserve      tensor.Bytes       // part of total to leave free
 	memory       *gpumemory.Tracker // of the session
 	lost         error              // why the session is unusable; nil while it works
+	isReleased   bool               // the session is closed until acquireDevice, and only reports memory
 	notInvariant []*pb.UnlikeRows   // models that failed the batch-invariance check here
 }
 
@@ -179,6 +185,7 @@ func (a *Agent) attach(ctx context.Context, u *localDevice, s engine.Session) (e
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.session, u.lost, u.total, u.reserve = s, nil, total, reserve
+	u.isReleased = false
 	u.memory = gpumemory.NewTracker(s, u.info, reserve, memory.Others())
 	if worker, ok := s.(engine.LossNotifier); ok {
 		worker.OnLoss(a.recheckWorkers)

@@ -23,7 +23,7 @@ type KernelResult = kerneltrials.Result
 // newKernelTrials returns the owner of the trial results of all devices.
 func (a *Agent) newKernelTrials() *kerneltrials.Manager {
 	cfg := kerneltrials.Config{
-		Session: a.session, Publish: a.publishDevice,
+		Session: a.session, Acquire: a.acquireDevice, Publish: a.publishDevice,
 		Idle: func() (bool, <-chan struct{}) { return a.serve.Idle() },
 	}
 	if a.cfg.Kernels != nil {

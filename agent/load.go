@@ -43,6 +43,11 @@ func (a *Agent) load(ctx context.Context, h *loader.Deployment) (err error) {
 	defer a.serve.Occupy()()
 	a.rates.Wait()
 	a.kernels.Wait()
+	release, err := a.acquireForLoad(ctx, seats)
+	if err != nil {
+		return err
+	}
+	defer release()
 	defer a.beginLoad(ctx)()
 	previous := h.HandOver(seats)
 	defer previous.Close()

@@ -128,18 +128,10 @@ func (a *Agent) checkStages(p *pb.Plan) error {
 	if err := errors.Join(a.claims.lost(p), a.files.InUse.Check(p)); err != nil {
 		return err
 	}
-	for _, own := range loader.OwnSeats(p, a.ID(), a.node.Incarnation()) {
-		names := loader.DevicesOf(own)
-		for _, t := range own.Tiers {
-			if t.Kind == pb.BlockTier_DONOR {
-				names = append(names, t.Device)
-			}
-		}
-		for _, name := range names {
-			if u, err := a.findDevice(name); err == nil {
-				if _, err := u.open(); err != nil {
-					return err
-				}
+	for _, name := range listUsedDevices(loader.OwnSeats(p, a.ID(), a.node.Incarnation())) {
+		if u, err := a.findDevice(name); err == nil {
+			if _, err := u.open(); err != nil {
+				return err
 			}
 		}
 	}

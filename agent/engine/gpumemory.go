@@ -60,3 +60,17 @@ type Supervised interface {
 	// Err returns the error with which the worker was lost, or nil.
 	Err() error
 }
+
+// Releaser is a Session that can give its device back while it holds nothing.
+type Releaser interface {
+	// Release closes the session unless it has a buffer, and reports whether it did. A released session is not
+	// lost. Its accounts stay readable, and a MemoryReader still reports the memory of other programs if it can.
+	Release() bool
+}
+
+// WorkerStopper is an Engine whose worker processes hold GPU memory even without a session.
+type WorkerStopper interface {
+	// StopIdleWorkers ends the workers without a session, unless a device was opened since the previous call.
+	// Open starts them again.
+	StopIdleWorkers()
+}

@@ -128,7 +128,9 @@ func (u *usage) work(on engine.Session) (end func() (alone bool)) {
 	return func() bool {
 		u.mu.Lock()
 		defer u.mu.Unlock()
-		b.working--
+		if b.working--; b.working == 0 {
+			delete(u.devices, on) // A GPU that opens on demand has a new session each time.
+		}
 		if u.working--; u.working == 0 && u.rested != nil {
 			close(u.rested)
 			u.rested = nil

@@ -66,6 +66,15 @@ func (e *Engine) Open(ctx context.Context, id engine.DeviceID) (engine.Session, 
 	return nil, fmt.Errorf("device %q is not there; there are %s", id, strings.Join(names, ", "))
 }
 
+// StopIdleWorkers implements engine.WorkerStopper.
+func (e *Engine) StopIdleWorkers() {
+	for _, one := range e.engines {
+		if stopper, ok := one.(engine.WorkerStopper); ok {
+			stopper.StopIdleWorkers()
+		}
+	}
+}
+
 // Close ends what engines have started.
 func (e *Engine) Close() error {
 	var errs []error

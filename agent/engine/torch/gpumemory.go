@@ -73,17 +73,34 @@ func (s *session) memoryFrom(r reading) engine.DeviceMemory {
 	return m
 }
 
-// listedFree returns a GPU's free bytes by nvidia-smi, or -1. On Windows CUDA's own count may omit
-// other programs.
-func listedFree(ctx context.Context, d engine.Device) int64 {
-	if d.Pages && d.Kind == "cuda" {
+// listFreeMemory returns a GPU's free memory by nvidia-smi, or -1.
+func listFreeMemory(ctx context.Context, d engine.Device) tensor.Bytes {
+	if d.Kind == "cuda" {
 		for _, g := range device.Discover(ctx, device.Options{Brief: true}).GPUs {
 			if g.UUID == d.UUID && g.MemoryUsed+g.MemoryFree > 0 {
-				return int64(g.MemoryFree)
+				return g.MemoryFree
 			}
 		}
 	}
 	return -1
+}
+
+// listedFree returns listFreeMemory on Windows, where CUDA's own count may omit other programs. Elsewhere it is -1.
+func listedFree(ctx context.Context, d engine.Device) int64 {
+	if !d.Pages {
+		return -1
+	}
+	return int64(listFreeMemory(ctx, d))
+}
+
+// minFreeMemory returns the free memory that a GPU needs to be opened, beside the driver's context.
+func minFreeMemory(d engine.Device) tensor.Bytes {
+	return min(max(minFreeToOpen, d.Memory/32), d.Memory/8)
+}
+
+// newFullError returns an engine.ErrFull with the sizes.
+func newFullError(sizes string) error {
+	return fmt.Errorf("%w (%s); it is used as soon as other programs free memory", engine.ErrFull, sizes)
 }
 
 // openDevice opens the session in its worker, sets its capacity, and returns the memory. configured
@@ -92,10 +109,10 @@ func (s *session) openDevice(ctx context.Context, configured tensor.Bytes) (engi
 	d := s.device
 	a, err := s.worker.ask(ctx, map[string]any{
 		"op": "open", "s": s.id, "device": s.worker.localName(d.ID), "staging": s.engine.cfg.Pinned >= 0,
-		"listed_free": listedFree(ctx, d), "min_free": int64(min(max(minFreeToOpen, d.Memory/32), d.Memory/8)),
+		"listed_free": listedFree(ctx, d), "min_free": int64(minFreeMemory(d)),
 	}, nil)
 	if a.Kind == "memory" && !d.InRAM() {
-		err = fmt.Errorf("%w (%s); it is used as soon as other programs free memory", engine.ErrFull, a.Err)
+		err = newFullError(a.Err)
 	}
 	if err != nil {
 		return engine.DeviceMemory{}, err
@@ -107,7 +124,7 @@ func (s *session) openDevice(ctx context.Context, configured tensor.Bytes) (engi
 	if err != nil {
 		return engine.DeviceMemory{}, err
 	}
-	limit := allocatorLimit(d, r, configured)
+	limit := s.engine.idle.keepAllocatorLimit(allocatorKey{d.ID, configured}, allocatorLimit(d, r, configured))
 	if s.capacity = s.usablePart(limit); limit > 0 && s.capacity == 0 {
 		return engine.DeviceMemory{}, fmt.Errorf("%w: %v are allowed, PyTorch's libraries keep %v; raise agent.memory", engine.ErrNoMemory, limit, s.fixed)
 	}
@@ -125,6 +142,9 @@ func (s *session) readDriver(ctx context.Context) (reading, error) {
 
 // ReadMemory implements engine.MemoryReader.
 func (s *session) ReadMemory(ctx context.Context) (engine.DeviceMemory, error) {
+	if s.isReleased.Load() {
+		return s.readListedMemory(ctx), nil
+	}
 	r, err := s.readDriver(ctx)
 	if err != nil {
 		return engine.DeviceMemory{}, err
@@ -139,6 +159,9 @@ func (s *session) SetLimit(ctx context.Context, limit tensor.Bytes) error {
 		return nil
 	}
 	limit = s.account.SetLimit(min(limit, s.capacity))
+	if s.isReleased.Load() {
+		return nil
+	}
 	allowed := limit + limit/(fragments-1) + s.fixed
 	if _, err := s.worker.ask(ctx, map[string]any{"op": "limit", "s": s.id, "limit": int64(allowed)}, nil); err != nil {
 		return fmt.Errorf("limit the memory of %s: %w", s.device.ID, err)

@@ -47,6 +47,8 @@ type session struct {
 	issuing   sync.Mutex   // numbers and sends go together
 	compiling atomic.Int32 // unanswered compilations
 
+	isReleased atomic.Bool // see Release
+
 	mu         sync.Mutex
 	cond       *sync.Cond
 	issued     uint64
@@ -68,6 +70,7 @@ var _ interface {
 	engine.Session
 	engine.MemoryReader
 	engine.Pinner
+	engine.Releaser
 	engine.Supervised
 	engine.LossNotifier
 	engine.ProgressCounter

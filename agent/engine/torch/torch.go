@@ -7,7 +7,8 @@
 // The commands and the benchmarks import this package. It must not import the wire types, the
 // store, the transport or placement. An Engine owns one worker for all devices of the node, or one
 // for each GPU, and starts them on first use. If a worker dies, its sessions are lost, and Open
-// starts a new one. Close ends the processes and joins all goroutines.
+// starts a new one. It does so after StopIdleWorkers too. Close ends the processes and joins all
+// goroutines.
 //
 // # The worker
 //
@@ -130,6 +131,7 @@ type Engine struct {
 	cfg   Config
 	host  *engine.Account
 	pins  pinBudget
+	idle  idleState
 	split atomic.Bool // each GPU has its own worker
 
 	mu     sync.Mutex
@@ -203,7 +205,7 @@ func (e *Engine) running(ctx context.Context) (*worker, error) {
 
 // Devices lists the GPUs that this PyTorch sees and has code for, then the CPU.
 func (e *Engine) Devices(ctx context.Context) ([]engine.Device, error) {
-	all, err := e.listDevices(ctx)
+	all, err := e.listKnownDevices(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -301,6 +303,10 @@ func (e *Engine) Open(ctx context.Context, id engine.DeviceID) (engine.Session, 
 }
 
 func (e *Engine) open(ctx context.Context, id engine.DeviceID, limit tensor.Bytes) (engine.Session, error) {
+	if err := e.checkListedMemory(ctx, id); err != nil {
+		return nil, err
+	}
+	defer e.idle.beginOpen()()
 	all, err := e.listDevices(ctx)
 	if err != nil {
 		return nil, err

@@ -64,6 +64,14 @@ func (w *worker) localName(id engine.DeviceID) string {
 	return string(id)
 }
 
+// listDevices returns the devices of the worker's hello.
+func (w *worker) listDevices() (all []hostedDevice) {
+	for _, d := range w.hello.Devices {
+		all = append(all, hostedDevice{helloDevice: d, worker: w})
+	}
+	return all
+}
+
 // listDevices returns all devices, and starts the workers that have to describe them.
 func (e *Engine) listDevices(ctx context.Context) ([]hostedDevice, error) {
 	e.mu.Lock()
@@ -75,10 +83,7 @@ func (e *Engine) listDevices(ctx context.Context) ([]hostedDevice, error) {
 	if err != nil {
 		return nil, err
 	}
-	var all []hostedDevice
-	for _, d := range common.hello.Devices {
-		all = append(all, hostedDevice{helloDevice: d, worker: common})
-	}
+	all := common.listDevices()
 	if !needsWorkerPerGPU(e.cfg.Workers, common.hello) {
 		return all, nil
 	}
@@ -161,4 +166,10 @@ func (e *Engine) ensureWorker(ctx context.Context, slot **worker, visible string
 func (s *session) WorkerPID() int { return s.worker.cmd.Process.Pid }
 
 // Err implements engine.Supervised.
-func (s *session) Err() error { return s.worker.lost() }
+func (s *session) Err() error {
+	err := s.worker.lost()
+	if s.isReleased.Load() { // It is read second, because the worker stops after the release.
+		return nil
+	}
+	return err
+}

@@ -36,6 +36,8 @@ type Config struct {
 	Results func(ctx context.Context, s torch.KernelSession) []Result
 	// Session returns the session in which a device's stages run.
 	Session func(device string) (engine.Session, error)
+	// Acquire opens a device that was released, and keeps it open until release is called. It may be nil.
+	Acquire func(ctx context.Context, device string) (release func(), err error)
 	// Idle reports whether no run is open and nothing loads, and signals the next change.
 	Idle func() (bool, <-chan struct{})
 	// Publish changes a device in the node's record.
@@ -85,6 +87,13 @@ func (m *Manager) Prepare(ctx context.Context, device string) {
 func (m *Manager) update(ctx context.Context, device string) {
 	if m.cfg.Results == nil {
 		return
+	}
+	if m.cfg.Acquire != nil {
+		release, err := m.cfg.Acquire(ctx, device)
+		if err != nil {
+			return // The GPU may be full. It stays pending.
+		}
+		defer release()
 	}
 	s, err := m.cfg.Session(device)
 	if err != nil {

@@ -52,6 +52,8 @@ type Config struct {
 
 	// Session returns the session in which a device's stages run.
 	Session func(device string) (engine.Session, error)
+	// Acquire opens a device that was released, and keeps it open until release is called. It may be nil.
+	Acquire func(ctx context.Context, device string) (release func(), err error)
 	// Idle reports whether no run is open and nothing loads, and signals the next change.
 	Idle func() (bool, <-chan struct{})
 	// PauseHashing stops reading files in the background until resume is called.

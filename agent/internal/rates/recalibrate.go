@@ -135,6 +135,13 @@ func (m *Meter) measureUntil(ctx context.Context, u *device, needed <-chan struc
 	default:
 	}
 	defer m.cfg.PauseHashing()() // reading files takes the memory's bandwidth
+	if m.cfg.Acquire != nil {
+		release, err := m.cfg.Acquire(ctx, string(u.info.ID))
+		if err != nil {
+			return err
+		}
+		defer release()
+	}
 	s, err := m.cfg.Session(string(u.info.ID))
 	if err != nil {
 		return err

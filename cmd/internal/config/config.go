@@ -228,8 +228,9 @@ type Agent struct {
 	// Port of this machine's ComfyUI, such as 8188, to register as a worker of the ComfyUI API.
 	// `IP:PORT` also names this machine's address. If empty, none is registered.
 	ComfyWorker string `mapstructure:"comfy_worker"`
-	// A ComfyUI on this PC is a client of the cluster, so the node never pauses by itself. Without this
-	// key, the node learns that when the client connects. `distorch setup` sets it on the first PC.
+	// A ComfyUI on this PC is a client of the cluster. The node then never pauses by itself, and opens
+	// its GPUs only to measure or compute. Without this key, the node learns that when the client
+	// connects. `distorch setup` sets it on the first PC.
 	BesideClient bool `mapstructure:"beside_client"`
 	// Pause this node while a game or its own ComfyUI uses a GPU. A PC whose ComfyUI is a client or
 	// a worker of the cluster never pauses by itself.
