@@ -169,6 +169,7 @@ type Agent struct {
 	slowDevices chan *localDevice // whose last forward was slow; watchGPUs reads it
 	loading     sync.RWMutex      // read-locked by loads, and locked while blocks are made resident
 	acquired    sync.RWMutex      // read-locked while work needs open devices, and locked while GPUs are released
+	unloads     unloadLimiter
 
 	mu    sync.Mutex
 	lease *store.Lease

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/engine"
@@ -38,6 +39,8 @@ type localDevice struct {
 	holdsDonations bool
 
 	opening longlock.RWMutex // held while a released device is opened
+	// unmetPlan is the planned bytes of the last load that lacked memory because of other programs, or 0.
+	unmetPlan atomic.Int64
 
 	mu           sync.Mutex
 	session      engine.Session     // nil for a GPU that has been full since the start
@@ -156,6 +159,7 @@ func (a *Agent) postponeDevice(u *localDevice, err error) {
 // an agent without the CPU has to wait while all its GPUs are full.
 func (a *Agent) awaitFirstDevice(ctx context.Context) error {
 	for a.hostDevice() == nil {
+		a.unloadComfyUI(ctx)
 		if !backoff.Sleep(ctx, fullRetryInterval) {
 			return context.Cause(ctx)
 		}

@@ -53,15 +53,20 @@ func (a *Agent) refreshMemory(ctx context.Context, u *localDevice) {
 	}
 }
 
+// prepareLimit sets a GPU's limit for a load.
+func (a *Agent) prepareLimit(ctx context.Context, u *localDevice) {
+	a.refreshMemory(ctx, u)
+	if s, err := u.open(); err == nil && u.info.Pages {
+		a.handleFailure(string(u.info.ID), u.tracker().KeepPlanned(ctx, a.serve.PlannedMemory(s)))
+	}
+}
+
 // beginLoad reads the free memory of every GPU, and keeps blocks in their tiers until end is called.
 // end also publishes the pinning budget, which the load may have lowered.
 func (a *Agent) beginLoad(ctx context.Context) (end func()) {
 	a.loading.RLock()
 	for _, u := range a.devices {
-		a.refreshMemory(ctx, u)
-		if s, err := u.open(); err == nil && u.info.Pages {
-			a.handleFailure(string(u.info.ID), u.tracker().KeepPlanned(ctx, a.serve.PlannedMemory(s)))
-		}
+		a.prepareLimit(ctx, u)
 	}
 	return func() {
 		a.loading.RUnlock()
@@ -109,6 +114,7 @@ func (a *Agent) reclaimMemory(ctx context.Context, u *localDevice) {
 func (a *Agent) watchGPUs(ctx context.Context) error {
 	tick := time.NewTicker(gpumemory.PollInterval)
 	defer tick.Stop()
+	probeRuns := a.newRunProbe()
 	for {
 		select {
 		case <-ctx.Done():
@@ -121,6 +127,7 @@ func (a *Agent) watchGPUs(ctx context.Context) error {
 		case <-tick.C:
 			a.models.Tensors.Shrink()
 			a.readOtherPrograms(ctx)
+			hasRun := probeRuns()
 			for _, u := range a.devices {
 				if s, err := u.open(); err == nil && !u.info.InRAM() && !u.info.Simulated && a.serve.Uses(s) {
 					a.handleFailure(string(u.info.ID), u.tracker().Poll(ctx))
@@ -129,6 +136,7 @@ func (a *Agent) watchGPUs(ctx context.Context) error {
 				if _, err := u.open(); err == nil && a.announced.Load().GetPause() == nil {
 					a.handleFailure(string(u.info.ID), u.tracker().Recheck(ctx))
 					a.publishSlowdown(ctx, u)
+					a.recheckShortage(ctx, u, hasRun)
 				}
 			}
 		}

@@ -51,6 +51,7 @@ func (a *Agent) load(ctx context.Context, h *loader.Deployment) (err error) {
 	defer a.beginLoad(ctx)()
 	previous := h.HandOver(seats)
 	defer previous.Close()
+	a.obtainPlannedMemory(ctx, seats) // The previous plan's memory no longer counts as planned.
 	resume := func(s store.Seat, st *stage.Stage) (loader.Stage, error) {
 		resumed, err := a.resumeStage(ctx, p, s, st)
 		if err != nil {

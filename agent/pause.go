@@ -32,6 +32,8 @@ type Sharing struct {
 	AutoPause  bool   // pause while another program uses a GPU
 	ComfyPorts []int  // loopback ports on which the owner's ComfyUI may listen
 	KeepAwake  bool   // prevent sleep during work
+	// UnloadComfyUI allows asking the owner's idle ComfyUI to unload its models when the cluster needs the memory.
+	UnloadComfyUI bool
 	// BesideClient is true if a client of the cluster is known to run on this PC, even before it reports that.
 	BesideClient bool
 	// WatchGPUs replaces nvidia-smi, for tests. It may be nil.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/distorch/distorch/agent/donor"
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/gpumemory"
 	"github.com/distorch/distorch/agent/internal/loader"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/internal/planmodel"
@@ -62,6 +63,11 @@ func (a *Agent) forgetPlans(ctx context.Context) {
 	a.recheckStages() // Lost devices are reopened after the pause.
 	ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 	defer cancel()
+	for _, u := range a.devices {
+		if u.unmetPlan.Load() > 0 { // The GPU is the owner's now.
+			a.publishShortage(ctx, u, 0, gpumemory.Shortage{})
+		}
+	}
 	for key := range a.reported.Range {
 		if name, ok := key.(string); ok {
 			a.withdrawState(ctx, name)

@@ -158,6 +158,7 @@ func (a *Agent) recoverDevices(ctx context.Context, wake func()) error {
 		left, full := a.reopen(ctx)
 		if full {
 			wait = fullRetryInterval
+			a.unloadComfyUI(ctx) // No plan can name the GPU before it is open and measured.
 		}
 		a.publishLost(ctx)
 		if left > 0 {
@@ -186,6 +187,7 @@ func (a *Agent) reopen(ctx context.Context) (left int, full bool) {
 			left, full = left+1, full || errors.Is(err, engine.ErrFull)
 			continue
 		}
+		a.unloads.recordSuccess()
 		if old != nil {
 			_ = old.Close() // it was lost
 		}

@@ -15,12 +15,14 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/bytesize"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // The kinds of problem. They are also checks of `distorch doctor`.
 const (
 	CheckGPU     = "card"
+	CheckFullGPU = "full_gpu"
 	CheckPort    = "port"
 	CheckLink    = "link"
 	CheckAddress = "address"
@@ -112,6 +114,16 @@ func UnusedGPU(node string, gpu *pb.SeenDevice, fix string, needsRestart bool) *
 		Severity: pb.Finding_WARNING, Check: CheckGPU, Unused: true,
 		Text: fmt.Sprintf("%s does not use its %s: %s", node, gpu.GetModel(), gpu.GetReason()),
 		Mend: where + ": " + cmp.Or(fix, "run `distorch doctor`, which shows the fix"),
+	}
+}
+
+// FullGPU returns the problem of a GPU on which other programs hold memory that a model needs.
+func FullGPU(node, device string, othersBytes, missingBytes int64) *pb.Finding {
+	return &pb.Finding{
+		Severity: pb.Finding_WARNING, Check: CheckFullGPU, Subject: device,
+		Text: fmt.Sprintf("other programs hold %v of the GPU %s on %s, so a model lacks %v there, and is slow or cannot load",
+			bytesize.Memory(othersBytes), device, node, bytesize.Memory(missingBytes)),
+		Mend: "close the programs that use the GPU on " + node + ", or unload their models. The PC then uses the memory by itself",
 	}
 }
 

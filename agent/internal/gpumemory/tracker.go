@@ -146,6 +146,26 @@ func (t *Tracker) ReadOthers(ctx context.Context) error {
 	return nil
 }
 
+// Shortage describes a GPU on which other programs hold memory that plans count on.
+type Shortage struct {
+	Missing tensor.Bytes // of the planned memory; 0 if the stages fit
+	Others  tensor.Bytes // that other programs hold
+}
+
+// ReadShortage compares the planned memory of all stages with the memory that other programs leave now. Nothing is
+// missing while they stay within the reserve.
+func (t *Tracker) ReadShortage(ctx context.Context, planned tensor.Bytes) (Shortage, error) {
+	if t.reader == nil {
+		return Shortage{}, nil
+	}
+	m, err := t.reader.ReadMemory(ctx)
+	if err != nil {
+		return Shortage{}, err
+	}
+	usable := m.Available - max(t.reserve-m.Others(), t.headroom)
+	return Shortage{Missing: max(min(planned, m.Capacity-t.reserve)-usable, 0), Others: m.Others()}, nil
+}
+
 // Others returns the memory that other programs held at the last reading. During a loan it excludes
 // the borrower's part.
 func (t *Tracker) Others(lent bool) tensor.Bytes {

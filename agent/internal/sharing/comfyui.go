@@ -22,39 +22,83 @@ const (
 	otherServerInterval = time.Minute
 )
 
+// serverState is the result of asking a loopback port for ComfyUI's queue.
+type serverState int
+
+const (
+	noAnswer serverState = iota
+	otherServer
+	idleComfyUI
+	busyComfyUI // It has a running or queued prompt.
+)
+
 // WatchComfyUI calls onBusy repeatedly while the ComfyUI on a loopback port has a prompt, until ctx ends.
 func WatchComfyUI(ctx context.Context, port int, onBusy func()) {
-	transport := &http.Transport{DialContext: network.Dialer{}.DialContext}
+	transport := newTransport()
 	defer transport.CloseIdleConnections()
 	for wait := comfyInterval; backoff.Sleep(ctx, wait); {
-		prompts, isOtherServer := countPrompts(ctx, transport, port)
-		if wait = comfyInterval; isOtherServer {
+		state := readState(ctx, transport, port)
+		if wait = comfyInterval; state == otherServer {
 			wait = otherServerInterval
-		} else if prompts > 0 {
+		} else if state == busyComfyUI {
 			onBusy()
 		}
 	}
 }
 
-// countPrompts returns ComfyUI's running and queued prompts, or 0 without an answer. It follows no redirect.
-func countPrompts(ctx context.Context, transport *http.Transport, port int) (prompts int, isOtherServer bool) {
+// UnloadComfyUI asks an idle ComfyUI on a loopback port to take its models off the GPU, and reports whether it has
+// accepted that. It unloads them afterwards, and never during a prompt. Its cached node results stay.
+func UnloadComfyUI(ctx context.Context, port int) bool {
+	transport := newTransport()
+	defer transport.CloseIdleConnections()
+	if readState(ctx, transport, port) != idleComfyUI {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, comfyInterval)
+	defer cancel()
+	body := strings.NewReader(`{"unload_models": true}`)
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprintf("http://127.0.0.1:%d/free", port), body)
+	if err != nil {
+		return false
+	}
+	req.Header.Set("Content-Type", "application/json")
+	res, err := transport.RoundTrip(req)
+	if err != nil {
+		return false
+	}
+	defer res.Body.Close()
+	return res.StatusCode == http.StatusOK
+}
+
+// newTransport returns a transport without a proxy. Its RoundTrip follows no redirect.
+func newTransport() *http.Transport {
+	return &http.Transport{DialContext: network.Dialer{}.DialContext}
+}
+
+func readState(ctx context.Context, transport *http.Transport, port int) serverState {
 	ctx, cancel := context.WithTimeout(ctx, comfyInterval)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/prompt", port), nil)
 	if err != nil {
-		return 0, false
+		return noAnswer
 	}
 	res, err := transport.RoundTrip(req)
 	if err != nil {
-		return 0, false
+		return noAnswer
 	}
 	defer res.Body.Close()
 	var body struct {
 		Info struct {
-			Remaining int `json:"queue_remaining"`
+			Remaining *int `json:"queue_remaining"`
 		} `json:"exec_info"`
 	}
 	err = json.NewDecoder(io.LimitReader(res.Body, 4<<10)).Decode(&body)
 	// A coordinator serves the same route without this header. Its prompts are the cluster's own work.
-	return body.Info.Remaining, err != nil || !strings.Contains(res.Header.Get("Server"), "aiohttp")
+	switch {
+	case err != nil || body.Info.Remaining == nil || !strings.Contains(res.Header.Get("Server"), "aiohttp"):
+		return otherServer
+	case *body.Info.Remaining > 0:
+		return busyComfyUI
+	}
+	return idleComfyUI
 }

@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package sharing decides when an agent leaves its PC to the owner. Policy and GPUDetector are pure. WatchGPUs and
-// WatchComfyUI collect their input.
+// WatchComfyUI collect their input. UnloadComfyUI gets the GPU's memory back from the owner's idle ComfyUI.
 //
 // Only package agent imports it.
 package sharing

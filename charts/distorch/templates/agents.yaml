@@ -141,6 +141,7 @@ spec:
 - {name: DISTORCH_STOP_WITHIN, value: {{ sub (int (.agent.graceSeconds | default 600)) 15 }}s}
 - {name: DISTORCH_AGENT_LABELS, value: "distorch.host=$(NODE_NAME),kind={{ .kind }}"}
 - {name: DISTORCH_AGENT_AUTO_PAUSE, value: "false"}
+- {name: DISTORCH_AGENT_UNLOAD_COMFYUI, value: "false"}
 - {name: DISTORCH_KEEP_AWAKE, value: "false"}
 # The cache is an emptyDir, and the kubelet evicts pods when that disk fills.
 - {name: DISTORCH_MODELS_BACKGROUND_COPIES, value: "false"}

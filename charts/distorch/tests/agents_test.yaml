@@ -28,6 +28,7 @@ tests:
     set: {agents.a.memory: 16Gi}
     asserts:
       - contains: {path: "spec.template.spec.containers[0].env", content: {name: DISTORCH_AGENT_AUTO_PAUSE, value: "false"}}
+      - contains: {path: "spec.template.spec.containers[0].env", content: {name: DISTORCH_AGENT_UNLOAD_COMFYUI, value: "false"}}
         documentIndex: 0
   - it: asks the device plugin for GPUs
     set:

@@ -359,6 +359,7 @@ func (a Agent) configureSharing() agent.Sharing {
 	c := a.Config.Agent
 	s := agent.Sharing{DataDir: a.Dir.Path(), AutoPause: c.AutoPause && c.ComfyWorker == "", KeepAwake: a.Config.KeepAwake, WatchGPUs: a.watchGPUs}
 	s.BesideClient = c.BesideClient
+	s.UnloadComfyUI = c.UnloadComfyUI && c.ComfyWorker == ""
 	if c.AutoPauseComfyPort != 0 {
 		s.ComfyPorts = []int{c.AutoPauseComfyPort}
 	} else if a.Config.Models.ComfyUI != "" {

@@ -31,6 +31,7 @@ type sharedPC struct {
 	config         *config.Config
 	session        atomic.Pointer[sharedSession] // of the stages
 	isBusy, isFull atomic.Bool                   // A full GPU is slow.
+	isHeld         atomic.Bool                   // Idle programs hold all memory.
 	isStalled      atomic.Bool                   // Loads do not finish.
 	hasOtherClass  bool
 }
@@ -55,6 +56,9 @@ func (e sharedEngine) Open(ctx context.Context, id engine.DeviceID) (engine.Sess
 func (s *sharedSession) SetLimit(context.Context, tensor.Bytes) error { return nil }
 
 func (s *sharedSession) ReadMemory(context.Context) (engine.DeviceMemory, error) {
+	if s.pc.isHeld.Load() {
+		return engine.DeviceMemory{Capacity: 4e9}, nil
+	}
 	if s.pc.isFull.Load() {
 		return engine.DeviceMemory{Capacity: 4e9, Available: 1e9}, nil
 	}

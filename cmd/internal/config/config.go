@@ -238,6 +238,9 @@ type Agent struct {
 	// Port of the ComfyUI whose prompts pause this node. With 0 it is 8188 or 8000, if
 	// `models.comfyui` is set or found.
 	AutoPauseComfyPort int `mapstructure:"auto_pause_comfy_port"`
+	// Ask that ComfyUI to unload its models when it is idle and the cluster needs the GPU's memory.
+	// A client or a worker of the cluster is never asked.
+	UnloadComfyUI bool `mapstructure:"unload_comfyui"`
 }
 
 // Torch configures the PyTorch engine.
@@ -352,7 +355,7 @@ func Default() Config {
 			Etcd: Etcd{ClientListen: "127.0.0.1:7802", PeerListen: "127.0.0.1:7804", Quota: 512 << 20},
 		},
 		Comfy:   Comfy{Precision: "exact", Order: "number", Storage: 20_000_000_000, MaxUploadSize: 100 << 20, S3: S3{Timeout: 15 * time.Second}, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
-		Agent:   Agent{Listen: "127.0.0.1:7800", Engine: "auto", AutoPause: true, Torch: Torch{Attention: "auto", Workers: "auto"}},
+		Agent:   Agent{Listen: "127.0.0.1:7800", Engine: "auto", AutoPause: true, UnloadComfyUI: true, Torch: Torch{Attention: "auto", Workers: "auto"}},
 		Models:  Models{Cache: 64_000_000_000, BackgroundCopies: true},
 		Uploads: Uploads{Storage: 100_000_000_000, ClientQuota: 64_000_000_000},
 		Transport: Transport{

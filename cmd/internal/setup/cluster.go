@@ -215,6 +215,7 @@ func summariseNode(n *pb.NodeStatus) flow.Node {
 	severities := map[pb.Finding_Severity]string{pb.Finding_WARNING: screen.Warning, pb.Finding_BROKEN: screen.Error}
 	for _, f := range n.Problems {
 		if severity, ok := severities[f.Severity]; ok {
+			node.HasFullGPU = node.HasFullGPU || f.Check == problems.CheckFullGPU
 			node.HasClosedPort = node.HasClosedPort || f.Check == problems.CheckPort
 			node.Problems = append(node.Problems, screen.Problem{Severity: severity, What: f.Text, Fix: cmp.Or(fixesWithoutCommands[f.Check], nameFirewallButton(f.Mend))})
 		}

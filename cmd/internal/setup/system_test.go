@@ -112,6 +112,18 @@ func TestNodeRecordsDecideTheScreen(t *testing.T) {
 	}
 }
 
+func TestBothScreensNameAFullGPU(t *testing.T) {
+	full := []*pb.Finding{problems.FullGPU("attic", "cuda:0", 11<<30, 5<<30)}
+	attic := &pb.NodeStatus{Record: &pb.NodeRecord{Name: "attic", Devices: []*pb.Device{{Kind: "cuda"}}}, Problems: full}
+	list := &pb.ListNodesResponse{Nodes: []*pb.NodeStatus{{Record: &pb.NodeRecord{Name: "den"}}, attic}}
+	for name, role := range map[string]flow.Role{"den": flow.First, "attic": flow.Second} {
+		shown := flow.Describe(flow.Facts{Role: role, Child: flow.Child{Cluster: summariseCluster(list, name, 0)}}).Problems
+		if len(shown) != 1 || shown[0].What != full[0].Text || shown[0].Fix != full[0].Mend {
+			t.Errorf("%s shows the problems %v, want %v", name, shown, full)
+		}
+	}
+}
+
 func TestFindTorchVersion(t *testing.T) {
 	record := &pb.NodeRecord{Devices: []*pb.Device{{NumericsClasses: []string{"native/f32", "torch/2.9.1+cu130/RTX/bf16/flash"}}}}
 	requireEqual(t, "version", findTorchVersion(&pb.ListNodesResponse{Nodes: []*pb.NodeStatus{{Record: record}}}), "2.9.1+cu130")

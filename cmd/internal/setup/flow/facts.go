@@ -93,6 +93,7 @@ type Node struct {
 	IsAbsent      bool
 	CannotHelp    bool // it is unreachable, or a fault leaves it without a GPU
 	IsPaused      bool
+	HasFullGPU    bool   // other programs hold GPU memory that a model needs
 	HasClosedPort bool   // a connection to or from it has failed
 	AutoPause     string // the cause of an automatic pause
 	Problems      []screen.Problem

@@ -112,7 +112,7 @@ func addNodes(s screen.Screen, f Facts) screen.Screen {
 			continue
 		}
 		s.Items = append(s.Items, n.Name+": "+summariseNode(n))
-		if n.CannotHelp {
+		if n.CannotHelp || n.HasFullGPU && !n.IsAbsent {
 			s.Problems = append(s.Problems, n.Problems...)
 		}
 	}
