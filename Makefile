@@ -222,6 +222,13 @@ test-setup: $(BIN)/distorch provide-page ## COMFYUI_DIR=DIR: two PCs from the ar
 	PACK_ARCHIVE="$$($(MAKE) -s pack-archive PROGRAM=$(BIN)/distorch OUT='$(CACHE)/setup')" COMFYUI_DIR='$(abspath $(COMFYUI_DIR))' \
 		node --test --test-reporter=spec $(SETUPFLAGS) test/setup/setup.test.mjs
 
+# SCENES='sdxl lost-pc' selects scenes, and HOLD=1 keeps the PCs running afterwards. State and logs stay in KEEP.
+KEEP ?= $(CACHE)/household
+test-household: $(if $(PROGRAM),,$(BIN)/distorch) provide-venv provide-comfyui-venv provide-page ## COMFYUI_DIR=DIR: the official templates on two ComfyUIs with simulated GPUs, and with faults (Linux, as root)
+	@test -n "$(COMFYUI_DIR)" || { echo 'make test-household COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
+	node test/setup/gpus.mjs --comfyui '$(COMFYUI_DIR)' --keep '$(KEEP)' $(if $(HOLD),--hold) $(if $(SLOWDOWN),--slowdown $(SLOWDOWN)) \
+		--archive "$$($(MAKE) -s pack-archive PROGRAM='$(or $(PROGRAM),$(BIN)/distorch)' OUT='$(CACHE)/setup')" $(SCENES)
+
 DAYS ?= 1-500
 test-days: ## DAYS=1-500: a random day of a user for each seed, against a real coordinator
 	$(GO) test ./cmd/internal/assemble -count=1 -timeout 2h -run 'TestDay$$' -days '$(DAYS)'
@@ -256,7 +263,7 @@ KUBE_TOOLS := $(addprefix $(CACHE)/bin/,kwok kubeconform helm-unittest)
 # The upgrade test begins with the image and chart of the last release, built once.
 # Its tree is unpacked inside this checkout, where git would report HEAD as its commit.
 # COMMIT is therefore passed explicitly: otherwise both images would have the same tag.
-KUBE_BEFORE ?= 35ddda7
+KUBE_BEFORE ?= 5f943f2
 BEFORE := $(CACHE)/kube/before-$(KUBE_BEFORE)
 
 test-kube: kube-programs $(BEFORE)/distorch-chart.tgz ## the Helm chart on a real control plane and real kubelets (Linux, as root); KUBEFLAGS='-run WORD' for some tests

@@ -16,6 +16,8 @@ export const python = join(venv, "bin/python");
 const nsenter = execFileSync("sh", ["-c", "command -v nsenter"], { encoding: "utf8" }).trim();
 
 export class PC {
+  python = python;
+  deviceFlags = ["--cpu"];
   #holder; // keeps the namespaces until its input closes
   #programs = new Set();
   #browser;
@@ -24,7 +26,7 @@ export class PC {
   clicks = 0;
 
   static async create(name, folder) {
-    const pc = new PC(name, join(folder, name));
+    const pc = new this(name, join(folder, name));
     const script = 'hostname "$0" && ip link set lo up && echo && exec cat';
     pc.#holder = spawn("unshare", ["--net", "--uts", "sh", "-c", script, name], { stdio: ["pipe", "pipe", "inherit"] });
     const [first] = await Promise.race([once(pc.#holder.stdout, "data"), once(pc.#holder, "exit")]);
@@ -55,7 +57,7 @@ export class PC {
 
   /** Runs one of the test's own tools on the PC, and returns its output. */
   run(...command) {
-    return execFileSync(nsenter, [...this.#enter, ...command], { encoding: "utf8" });
+    return execFileSync(nsenter, [...this.#enter, ...command], { encoding: "utf8", maxBuffer: 1 << 26 });
   }
 
   connectTo(other) {
@@ -95,6 +97,11 @@ export class PC {
     });
   }
 
+  /** Returns the shell command that runs its arguments on the PC. */
+  get enterCommand() {
+    return `nsenter ${this.#enter.join(" ")}`;
+  }
+
   readLog() {
     return readFileSync(this.log, "utf8");
   }
@@ -108,9 +115,10 @@ export class PC {
   }
 
   startComfyUI(checkout, port = 8188) {
-    const flags = ["--cpu", "--disable-api-nodes", "--listen", "0.0.0.0", "--database-url", "sqlite:///:memory:"];
+    const flags = ["--disable-api-nodes", "--listen", "0.0.0.0", "--database-url", "sqlite:///:memory:"];
+    flags.push(...this.deviceFlags);
     return this.start(
-      [python, join(checkout, "main.py"), ...flags, "--port", String(port), "--base-directory", this.comfyUI],
+      [this.python, join(checkout, "main.py"), ...flags, "--port", String(port), "--base-directory", this.comfyUI],
       /To see the GUI/,
     );
   }

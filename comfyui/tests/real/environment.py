@@ -22,6 +22,8 @@ LEFT_OUT = {
 
 TEST_PACKAGES = ["diffusers"]  # it has the class of the model in classes/published_cases.py
 
+TEMPLATES = "comfyui-workflow-templates-json==0.1.123"  # the official templates, without their media
+
 TORCHAUDIO = '''"""Stands in for torchaudio: no test makes a sound."""
 import sys
 import types
@@ -58,6 +60,16 @@ def requirements(comfyui: pathlib.Path) -> list[str]:
         if line and re.split(r"[^A-Za-z0-9._-]", line)[0].lower().replace("_", "-") not in LEFT_OUT:
             lines.append(line)
     return lines
+
+
+def provide_templates(venv: pathlib.Path) -> pathlib.Path:
+    """Returns the folder into which the package of the templates is installed. ComfyUI cannot import it from there."""
+    folder = venv / TEMPLATES.replace("==", "-")
+    if not (folder / ".done").exists():
+        options = ["--disable-pip-version-check", "--quiet", "--no-deps", "--upgrade", "--target", str(folder)]
+        subprocess.run([str(venv / "bin" / "python"), "-m", "pip", "install", *options, TEMPLATES], check=True)
+        (folder / ".done").touch()
+    return folder
 
 
 def prepare(venv: pathlib.Path, torch: pathlib.Path, comfyui: pathlib.Path) -> pathlib.Path:

@@ -4,14 +4,15 @@
 """ComfyUI's official templates are sampled ahead unchanged. The check installs their package."""
 
 import json
+import pathlib
 import subprocess
 import sys
 import unittest
 
+import environment
 from report import row
 from world import HERE, World
 
-PACKAGE = "comfyui-workflow-templates-json==0.1.123"
 MIN_SHARE = 0.95
 
 
@@ -19,8 +20,8 @@ class Templates(unittest.TestCase):
     world: World
 
     def test_share_of_runs(self):
-        folder, object_info = self.world.folder / "templates", self.world.folder / "object_info.json"
-        subprocess.run([sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "--quiet", "--no-deps", "--target", folder, PACKAGE], check=True)
+        folder = environment.provide_templates(pathlib.Path(sys.prefix))
+        object_info = self.world.folder / "object_info.json"
         object_info.write_text(json.dumps(self.world.comfy.get("/object_info")), encoding="utf-8")
         command = [sys.executable, HERE / "coverage_of_workflows.py", self.world.checkout, object_info, folder]
         printed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout

@@ -77,6 +77,11 @@ class Settings:
     mflops: int = 0
     memory_mbps: int = 1_000_000  # MB/s of the GPU's memory
     copy_mbps: int = 25_000  # MB/s between RAM and the GPU
+    # Only comfyui/tests/real/gpu/every_process.py has the following settings.
+    token_microseconds: int = 0  # that an attention over an image or a video waits for each token
+    weights_mib: int = 0  # ComfyUI's resident weights count as at least this much, like those of a large model
+    # Each is ROLE-FAULT: child-crash, child-hang, child-no-context or worker-kernel-error.
+    faults: list[str] = field(default_factory=list)
 
     def model(self, gpu: int) -> Model:
         return MODELS[self.gpus[gpu]]
@@ -87,7 +92,7 @@ class Settings:
             if key not in asdict(self) or key in ("system", "gpus"):
                 sys.exit(f"unknown setting {key!r}: one of {', '.join(list(asdict(self))[2:])}")
             items = [item for item in text.split(",") if item]
-            if key in ("attention", "programs"):
+            if key in ("attention", "programs", "faults"):
                 setattr(self, key, items)
             elif key in ("memory_mib", "held_mib"):  # one number applies to all GPUs
                 setattr(self, key, ([int(item) for item in items] * len(self.gpus))[: len(self.gpus)])

@@ -16,6 +16,7 @@ import collections
 import contextlib
 import types
 import warnings
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -38,14 +39,15 @@ state = types.SimpleNamespace(free_bytes=MEMORY - (1 << 30))
 _library = torch.library.Library("aten", "IMPL")  # Its kernels are registered for as long as it exists.
 
 
-def install() -> None:
+def install(choose_kernel: Callable = lambda op, base: op, on_allocation: Callable = lambda storage: None) -> None:
+    """choose_kernel returns the function that computes an operation on the CPU. on_allocation gets each new storage."""
     if not torch.version.cuda:
         raise SystemExit(f"the simulated GPU needs a CUDA build of PyTorch, and this is {torch.__version__}")
     torch.cuda._lazy_init = lambda: None
     torch._C._ensureCUDADeviceGuardSet()
     torch._C._set_only_lift_cpu_tensors(True)  # torch.tensor(..., device="cuda") then copies through the dispatcher
     _replace_module()
-    _replace_kernels()
+    _replace_kernels(choose_kernel, on_allocation)
 
 
 def _replace_module() -> None:
@@ -101,7 +103,7 @@ class _Stream(contextlib.nullcontext):
     wait_event = record = synchronize = wait_stream
 
 
-def _replace_kernels() -> None:
+def _replace_kernels(choose_kernel: Callable, on_allocation: Callable) -> None:
     """Registers a CUDA kernel for every operation that computes values."""
     has = torch._C._dispatch_has_kernel_for_dispatch_key
     for name in torch._C._dispatch_get_all_op_names():
@@ -114,7 +116,7 @@ def _replace_kernels() -> None:
         if base in ASK_THE_DRIVER or is_leaf and not op.is_view and torch.Tag.inplace_view not in op.tags:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
-                _library.impl(op, _make_kernel(op, base), "CUDA")
+                _library.impl(op, _make_kernel(op, base, choose_kernel(op, base), on_allocation), "CUDA")
 
 
 def _map(function: Any, value: Any) -> Any:
@@ -123,8 +125,13 @@ def _map(function: Any, value: Any) -> Any:
     return {k: _map(function, v) for k, v in value.items()} if isinstance(value, dict) else function(value)
 
 
-def _make_kernel(op: Any, base: str) -> Any:
-    """Returns a kernel that runs the CPU's on the same memory. base is the operation's name without its overload."""
+def _make_kernel(op: Any, base: str, compute: Callable, on_allocation: Callable) -> Any:
+    """Returns a kernel that runs compute on the same memory. base is the operation's name without its overload."""
+
+    def allocate(host: torch.Tensor) -> torch.Tensor:
+        tensor = share_with_gpu(host)
+        on_allocation(tensor.untyped_storage())
+        return tensor
 
     def kernel(*args: Any, **kwargs: Any) -> Any:
         originals: dict[int, tuple] = {}  # by the id of the tensor that the CPU's kernel gets
@@ -145,15 +152,15 @@ def _make_kernel(op: Any, base: str) -> Any:
                 return value
             if id(value) in originals and op._schema.is_mutable:
                 original = originals[id(value)][0]
-                return original if original.shape == value.shape else original.set_(_on_gpu(value))
-            return _on_gpu(value) if target.type == "cuda" else value
+                return original if original.shape == value.shape else original.set_(allocate(value))
+            return allocate(value) if target.type == "cuda" else value
 
         target = kwargs.get("device") or (args[0].device if base == "_to_copy" else GPU)
         if target.type == "meta":
             return torch.empty_like(_on_host(args[0]), device="meta", dtype=kwargs.get("dtype"))
         with _disable_current_modes(), torch._C.DisableTorchFunction():
             kwargs.pop("pin_memory", None)
-            return _map(lift, op(*_map(lower, args), **_map(lower, kwargs)))
+            return _map(lift, compute(*_map(lower, args), **_map(lower, kwargs)))
 
     return kernel
 
@@ -167,7 +174,7 @@ def _on_host(t: torch.Tensor) -> torch.Tensor:
     return host.conj() if t.is_conj() else host
 
 
-def _on_gpu(t: torch.Tensor) -> torch.Tensor:
+def share_with_gpu(t: torch.Tensor) -> torch.Tensor:
     """Returns a GPU tensor that shares a CPU tensor's memory."""
     host = t.untyped_storage()
     storage = torch._C._construct_storage_from_data_pointer(host.data_ptr(), GPU, host.nbytes())

@@ -1,0 +1,111 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Counts one process's memory on the GPU of every_process.py, and publishes it to the PC's other processes."""
+
+import mmap
+import os
+import sys
+import threading
+import weakref
+
+MIB = 1 << 20
+SEGMENT_BYTES = 2 * MIB  # PyTorch's allocator asks the driver for multiples of this size.
+USAGE = b'{"gpus": [%16d]}'  # This is a Usage of pc.py with a fixed length.
+
+
+class Memory:
+    """A context and a caching allocator without fragmentation."""
+
+    def __init__(self, machine):
+        self.total_bytes = machine.settings.memory_mib[0] * MIB
+        self.has_context = False
+        self.allocated_bytes = 0
+        self.reserved_bytes = 0
+        self.peak_bytes = 0
+        self._weight_bytes = 0  # Dynamic VRAM keeps weights outside PyTorch's allocator.
+        self._limit_bytes = self.total_bytes
+        self._machine = machine
+        self._lock = threading.RLock()  # The garbage collector can release a tensor during an allocation.
+        # A confined child can open no file for writing, but it keeps this mapping.
+        name = f"usage-{os.getpid()}"
+        temporary = machine.pc.folder / f"{name}.tmp"
+        with open(temporary, "w+b", buffering=0) as file:
+            file.write(USAGE % 0)
+            self._usage = mmap.mmap(file.fileno(), 0)
+        temporary.replace(machine.pc.folder / f"{name}.json")
+
+    def create_context(self):
+        with self._lock:
+            if self.has_context:
+                return
+            if self._machine.has_fault("no-context"):
+                raise RuntimeError("CUDA error: CUDA-capable device(s) is/are busy or unavailable")
+            if self._machine.pc.free_bytes(0) < self._machine.settings.context_mib * MIB:
+                raise RuntimeError("CUDA error: out of memory")
+            self.has_context = True
+            self._publish()
+
+    def read_free_bytes(self):
+        self.create_context()
+        return max(0, self._machine.pc.free_bytes(0))
+
+    def set_fraction(self, fraction):
+        self.create_context()
+        self._limit_bytes = fraction * self.total_bytes
+
+    def count(self, storage):
+        """Counts a new storage for as long as it exists, or raises PyTorch's OutOfMemoryError."""
+        size = storage.nbytes()
+        with self._lock:
+            if self.allocated_bytes + size > self.reserved_bytes:
+                self._reserve(size)
+            self.allocated_bytes += size
+            self.peak_bytes = max(self.peak_bytes, self.allocated_bytes)
+        weakref.finalize(storage, self._release, size).atexit = False
+
+    def add_weights(self, size):
+        """Counts weights that dynamic VRAM has loaded. A negative size means that it has evicted them."""
+        with self._lock:
+            self._weight_bytes += size
+            self._publish()
+
+    def empty_cache(self):
+        with self._lock:
+            self.reserved_bytes = _round_up(self.allocated_bytes)
+            self._publish()
+
+    def reset_peak(self):
+        self.peak_bytes = self.allocated_bytes
+
+    def describe(self):
+        """Returns the counters of torch.cuda.memory_stats that ComfyUI reads."""
+        return {
+            "active_bytes.all.current": self.allocated_bytes,
+            "allocated_bytes.all.current": self.allocated_bytes,
+            "reserved_bytes.all.current": self.reserved_bytes,
+        }
+
+    def _reserve(self, size):
+        wanted = _round_up(self.allocated_bytes + size)
+        free = self.read_free_bytes()
+        if wanted > self._limit_bytes or wanted - self.reserved_bytes > free:
+            raise sys.modules["torch"].OutOfMemoryError(
+                f"CUDA out of memory. Tried to allocate {size / MIB:.2f} MiB. {free // MIB} MiB are free, "
+                f"{self.allocated_bytes // MIB} MiB are allocated, and {self._limit_bytes // MIB:.0f} MiB are allowed."
+            )
+        self.reserved_bytes = wanted
+        self._publish()
+
+    def _release(self, size):
+        with self._lock:
+            self.allocated_bytes -= size
+
+    def _publish(self):
+        settings = self._machine.settings
+        weights = max(self._weight_bytes, settings.weights_mib * MIB) if self._weight_bytes else 0
+        self._usage[:] = USAGE % (self.has_context * settings.context_mib * MIB + self.reserved_bytes + weights)
+
+
+def _round_up(size):
+    return -(-size // SEGMENT_BYTES) * SEGMENT_BYTES

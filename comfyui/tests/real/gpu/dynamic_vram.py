@@ -1,0 +1,168 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A double of the package comfy_aimdo in host memory, with which ComfyUI uses its default model patcher.
+
+Every weight fits. As with the real package, weights stay on the GPU until ComfyUI itself frees them.
+"""
+
+import collections
+import ctypes
+import functools
+import importlib.machinery
+import mmap
+import os
+import sys
+import types
+
+MAP_NORESERVE = 0x4000
+ALIGNMENT = 512
+
+Span = collections.namedtuple("Span", "owner address size")
+
+
+def _address_of(mapping):
+    return ctypes.addressof(ctypes.c_char.from_buffer(mapping))
+
+
+def _read_file(descriptor, start, size, address):
+    os.preadv(descriptor, [(ctypes.c_char * size).from_address(address)], start)
+
+
+def _view_on_host(span):
+    torch = sys.modules["torch"]
+    data = (ctypes.c_char * span.size).from_address(span.address)
+    data.owner = span.owner  # The tensor keeps the mapping alive.
+    return torch.frombuffer(data, dtype=torch.uint8)
+
+
+def _view_on_gpu(span, device):
+    return sys.modules["simulated_fake_gpu"].share_with_gpu(_view_on_host(span))
+
+
+def _succeed(*args, **kwargs):
+    return True
+
+
+class Region:
+    """Reserved addresses, which take RAM only where they are written."""
+
+    def __init__(self, size, *args):
+        self._mapping = mmap.mmap(-1, int(size) + mmap.PAGESIZE, mmap.MAP_PRIVATE | MAP_NORESERVE)
+        self.address = _address_of(self._mapping)
+        self._used_bytes = 0
+
+
+class VRAMBuffer(Region):
+    def size(self):
+        return self._used_bytes
+
+    def get(self, size, offset=0):
+        self._used_bytes = max(self._used_bytes, offset + size)
+        return Span(self, self.address + offset, size)
+
+
+class HostBuffer(Region):
+    def __init__(self, size, prewarm=0, max_grow_size=0, **kwargs):
+        super().__init__(max(size, max_grow_size))
+        self.size = size
+
+    def get_raw_address(self):
+        return self.address
+
+    def extend(self, size, **kwargs):
+        self.size += size
+
+    def truncate(self, size, **kwargs):
+        self.size = size
+
+    def read_file_slice(self, file, start, size, offset=0, device_ptr=0, **kwargs):
+        _read_file(file, start, size, self.address + offset)
+        if device_ptr:
+            _read_file(file, start, size, device_ptr)
+
+    def view(self):
+        return _view_on_host(Span(self, self.address, self.size))
+
+
+class ModelMMAP:
+    bounce = _succeed
+
+    def __init__(self, path):
+        self._file = open(path, "rb")
+        self._mapping = mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_COPY)
+
+    def get(self):
+        return _address_of(self._mapping)
+
+    def get_file_handle(self):
+        return self._file.fileno()
+
+
+class ModelVBAR(Region):
+    """The weights of one model. A weight becomes resident at its first use."""
+
+    prioritize = deprioritize = set_watermark = set_watermark_limit = _succeed
+
+    def __init__(self, memory, size, *args):
+        super().__init__(size)
+        self._memory = memory
+        self._resident = {}  # This has the size of each weight, by its address.
+        self._evictions = 0
+
+    def alloc(self, size):
+        span = Span(self, self.address + self._used_bytes, size)
+        self._used_bytes += -(-size // ALIGNMENT) * ALIGNMENT
+        return span
+
+    def fault(self, span):
+        """Makes a weight resident, and returns a signature that changes when it is evicted."""
+        if span.address not in self._resident:
+            self._resident[span.address] = span.size
+            self._memory.add_weights(span.size)
+        return [self._evictions]
+
+    def loaded_size(self):
+        return sum(self._resident.values())
+
+    def free_memory(self, size=0):
+        freed = self.loaded_size()
+        self._resident = {}
+        self._evictions += 1
+        self._memory.add_weights(-freed)
+        return freed
+
+    __del__ = free_memory
+
+
+def install(memory):
+    """Registers the package's modules. memory is a Memory of device_memory.py."""
+    modules = {
+        "control": {
+            **dict.fromkeys(["init", "init_devices", "set_log_info", "set_log_debug", "analyze"], _succeed),
+            "lib": types.SimpleNamespace(set_simple_vram_headroom=_succeed),
+        },
+        "host_buffer": {
+            "HostBuffer": HostBuffer,
+            "cleanup_file_reader": _succeed,
+            "read_file_to_device": lambda file, start, size, _, to, *args, **kwargs: _read_file(file, start, size, to),
+        },
+        "vram_buffer": {"VRAMBuffer": VRAMBuffer},
+        "model_mmap": {"ModelMMAP": ModelMMAP},
+        "model_vbar": {
+            "ModelVBAR": functools.partial(ModelVBAR, memory),
+            "vbar_fault": lambda span: span.owner.fault(span),
+            "vbar_unpin": _succeed,
+            "vbar_signature_compare": lambda a, b: bool(a) and a == b,
+            "vbars_reset_watermark_limits": _succeed,
+            "vbars_analyze": lambda *args: 0,
+        },
+        "torch": {"aimdo_to_tensor": _view_on_gpu, "hostbuf_to_tensor": HostBuffer.view},
+    }
+    package = sys.modules["comfy_aimdo"] = types.ModuleType("comfy_aimdo")
+    package.__path__ = []
+    package.__spec__ = importlib.machinery.ModuleSpec("comfy_aimdo", None)
+    for name, members in modules.items():
+        module = sys.modules[f"comfy_aimdo.{name}"] = types.ModuleType(f"comfy_aimdo.{name}")
+        vars(module).update(members)
+        setattr(package, name, module)

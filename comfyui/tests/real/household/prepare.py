@@ -1,0 +1,44 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Makes FOLDER/venv, a Python with a simulated GPU, and FOLDER/templates, which has the official templates.
+
+    prepare.py COMFYUI_DIR FOLDER
+
+It needs only the standard library. ComfyUI's requirements and the templates go into the environment of the other tests.
+"""
+
+import pathlib
+import subprocess
+import sys
+
+REAL = pathlib.Path(__file__).resolve().parents[1]
+CACHE = REAL.parents[2] / ".cache"
+sys.path.append(str(REAL))
+import environment  # noqa: E402
+
+
+def find_packages(venv):
+    return next(venv.glob("lib/python3*/site-packages"))
+
+
+def main():
+    checkout, folder = map(pathlib.Path, sys.argv[1:])
+    comfyui_venv = (CACHE / "comfyui-venv").resolve()
+    torch_venv = (CACHE / "venv").resolve()
+    python = environment.prepare(comfyui_venv, torch_venv, checkout)
+    (folder / "templates").symlink_to(environment.provide_templates(comfyui_venv))
+    venv = folder / "venv"
+    subprocess.run([python, "-m", "venv", "--without-pip", venv], check=True)
+    program = REAL / "gpu/every_process.py"
+    lines = [
+        find_packages(comfyui_venv),
+        find_packages(torch_venv),
+        "import importlib.machinery as m; "
+        f"m.SourceFileLoader('every_process', {str(program)!r}).load_module().install()",
+    ]
+    (find_packages(venv) / "simulated-gpu.pth").write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

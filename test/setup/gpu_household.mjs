@@ -1,0 +1,154 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Two paired PCs with simulated GPUs. den has the models and the queue, and attic shares its GPU.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { cpSync, existsSync, mkdirSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { join, relative } from "node:path";
+import { GPUPC, poll, scripts } from "./gpu_pc.mjs";
+import { python } from "./household.mjs";
+
+const marker = ".household"; // Only a folder with this file is emptied.
+const notCopied = /^(\..*|models|input|output|temp|user|custom_nodes|tests.*|venv|extra_model_paths\.yaml)$/;
+
+// A step takes 0.3 s, 0.3 s and 1.5 s with these waits. That is more than its CPU time on either PC.
+const templates = {
+  sdxl: { name: "sdxl_simple_example", tokenMicroseconds: 36 },
+  klein: { name: "image_flux2_klein_text_to_image", tokenMicroseconds: 16 },
+  wan: { name: "video_wan2_2_5B_ti2v", tokenMicroseconds: 27 },
+};
+
+/** Runs a Python script of the household, and returns its output. */
+export function runScript(name, ...args) {
+  const options = { encoding: "utf8", stdio: ["ignore", "pipe", "inherit"] };
+  return execFileSync(name === "prepare.py" ? "python3" : python, [join(scripts, name), ...args], options);
+}
+
+/** Sets a node's number of steps. A refiner keeps its share of them. */
+function shorten(inputs, steps) {
+  if (!inputs.steps) return;
+  for (const name of ["start_at_step", "end_at_step"].filter((name) => inputs[name] < inputs.steps)) {
+    inputs[name] = Math.floor((inputs[name] * steps) / inputs.steps);
+  }
+  inputs.steps = steps;
+}
+
+export class Household {
+  #converted = new Map();
+  #seed = 0;
+  pcs = [];
+
+  /** folder gets all state and logs. slowdown multiplies the waiting time of both GPUs. */
+  constructor(folder, slowdown) {
+    Object.assign(this, { folder, slowdown, checkout: join(folder, "checkout") });
+  }
+
+  /** Installs everything, starts both ComfyUIs, and pairs them. */
+  async start(comfyUI, archive) {
+    this.#emptyFolder();
+    this.source = comfyUI;
+    this.restoreCheckout();
+    runScript("prepare.py", this.checkout, this.folder);
+    for (const name of ["den", "attic"]) {
+      this[name] = await GPUPC.create(name, this.folder);
+      this.pcs.push(this[name]);
+      this[name].install(archive, join(this.folder, "venv/bin/python"));
+    }
+    const { den, attic } = this;
+    den.connectTo(attic);
+    den.setAddress(10);
+    attic.setAddress(11);
+    runScript("model_files.py", this.checkout, join(den.comfyUI, "models"));
+    await Promise.all(this.pcs.map((pc) => pc.startComfyUI(this.checkout)));
+    writeFileSync(join(this.folder, "object_info.json"), JSON.stringify(den.call("/object_info")));
+    await den.click("Add a PC");
+    await attic.click("Share this GPU");
+    for (const pc of this.pcs) await pc.click("The digits match");
+    await this.awaitReady();
+  }
+
+  async destroy() {
+    await Promise.all(this.pcs.map((pc) => pc.destroy()));
+  }
+
+  #emptyFolder() {
+    if (existsSync(this.folder) && readdirSync(this.folder).length && !existsSync(join(this.folder, marker))) {
+      throw new Error(`${this.folder} has other files; name a new folder with KEEP`);
+    }
+    rmSync(this.folder, { recursive: true, force: true });
+    mkdirSync(this.folder, { recursive: true });
+    writeFileSync(join(this.folder, marker), "");
+  }
+
+  /** Copies ComfyUI's source. Scenes change the copy, and Python writes its bytecode there. */
+  restoreCheckout() {
+    const filter = (path) => !notCopied.test(relative(this.source, path));
+    cpSync(this.source, this.checkout, { recursive: true, dereference: true, preserveTimestamps: true, filter });
+  }
+
+  /** Returns what den's tab shows: the setup screen and the sidebar. */
+  readTab() {
+    return { screen: this.den.readScreen(), ...this.den.call("/distorch/sidebar") };
+  }
+
+  awaitReady() {
+    return poll('"Your PCs are ready"', () => this.den.readScreen().title === "Your PCs are ready");
+  }
+
+  /** Waits until attic has run a job of the latest workflow, and no job is left. */
+  awaitWarm() {
+    return poll("attic to have the workflow's models", () => {
+      const { warm_pcs, prompts, note } = this.den.call("/distorch/sidebar").lookahead ?? {};
+      return warm_pcs?.includes("attic") && !prompts.length && !note.includes("loading");
+    });
+  }
+
+  /** Gives both GPUs the speed for a template. */
+  async setSpeed(template) {
+    const microseconds = Math.round(templates[template].tokenMicroseconds * this.slowdown);
+    await Promise.all(this.pcs.map((pc) => pc.setGPU(`token_microseconds=${microseconds}`)));
+  }
+
+  /** Returns prompts of an official template, each with new seeds. With steps, they are shorter than the template. */
+  makePrompts(template, count, steps) {
+    if (!this.#converted.has(template)) {
+      const files = [join(this.folder, "templates"), templates[template].name, join(this.folder, "object_info.json")];
+      this.#converted.set(template, JSON.parse(runScript("convert.py", ...files)));
+    }
+    return Array.from({ length: count }, () => {
+      const { prompt, seedInputs } = structuredClone(this.#converted.get(template));
+      for (const [node, input] of seedInputs) prompt[node].inputs[input] = ++this.#seed;
+      for (const { inputs } of steps ? Object.values(prompt) : []) shorten(inputs, steps);
+      return prompt;
+    });
+  }
+
+  /**
+   * Runs prompts on den, and returns the result of each, den's log, and each state of the tab meanwhile.
+   * onTab gets these states as they appear. It throws if ComfyUI does not make every image, or if den is paused.
+   */
+  async runQueue(prompts, onTab = () => {}) {
+    const { den } = this;
+    const logStart = den.readLog().length;
+    const tabs = [];
+    const watch = async () => {
+      tabs.push(this.readTab());
+      await onTab(tabs.at(-1));
+    };
+    const ids = den.queue(prompts);
+    const files = await den.awaitFiles(ids, watch);
+    const splitLog = () => den.readLog().slice(logStart).split("Prompt executed in");
+    await poll("the log's last line", () => splitLog().length > ids.length);
+    await watch();
+    for (const { screen, machines = [] } of tabs) {
+      assert.notEqual(screen.state, "paused", `den's setup screen says: ${screen.text}`);
+      assert.doesNotMatch(JSON.stringify(machines.filter((pc) => pc.local)), /paused/i);
+    }
+    const logs = splitLog();
+    const isServed = (i) => logs[i].includes("this prompt was sampled ahead on attic");
+    const results = ids.map((id, i) => ({ id, prompt: prompts[i], file: files[i], isServed: isServed(i) }));
+    return { results, log: logs.join("Prompt executed in"), tabs };
+  }
+}

@@ -1,0 +1,59 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// The program of `make test-household`. It runs the named scenes, or all, in one household.
+
+import { once } from "node:events";
+import { resolve } from "node:path";
+import { parseArgs } from "node:util";
+import { Household } from "./gpu_household.mjs";
+import { scenes } from "./gpu_scenes.mjs";
+
+const text = { type: "string" };
+const { values: options, positionals: names } = parseArgs({
+  options: { comfyui: text, archive: text, keep: text, slowdown: text, hold: { type: "boolean" } },
+  allowPositionals: true,
+});
+
+/** Runs a step, and prints its result and duration. Returns whether it has passed. */
+async function report(name, step) {
+  const start = performance.now();
+  const print = (verdict, detail) => {
+    const seconds = String(Math.round((performance.now() - start) / 1000));
+    console.log(`${verdict}  ${name.padEnd(20)}${seconds.padStart(4)} s  ${detail ?? ""}`);
+  };
+  try {
+    print("pass", await step());
+    return true;
+  } catch (error) {
+    print("FAIL", error.stack);
+    return false;
+  }
+}
+
+async function hold(household) {
+  console.log("The PCs run until you press Ctrl+C. Each has its ComfyUI at 127.0.0.1:8188:");
+  for (const pc of household.pcs) console.log(`  ${pc.name}: ${pc.enterCommand} COMMAND`);
+  await once(process, "SIGINT");
+}
+
+async function main() {
+  const unknown = names.filter((name) => !Object.hasOwn(scenes, name));
+  if (unknown.length) {
+    console.error(`there is no scene ${unknown.join(" or ")}; choose from ${Object.keys(scenes).join(", ")}`);
+    return 2;
+  }
+  const household = new Household(resolve(options.keep), Number(options.slowdown ?? 1));
+  let hasPassed = await report("set-up", () => household.start(resolve(options.comfyui), resolve(options.archive)));
+  const selected = Object.keys(scenes).filter((name) => !names.length || names.includes(name));
+  for (const name of hasPassed ? selected : []) {
+    hasPassed = (await report(name, () => scenes[name](household))) && hasPassed;
+  }
+  console.log(`${hasPassed ? "passed" : "FAILED"} in ${Math.round(process.uptime())} s; see ${household.folder}`);
+  if (options.hold) await hold(household);
+  await household.destroy();
+  return hasPassed ? 0 : 1;
+}
+
+process.on("SIGTERM", () => process.exit(143)); // The exit handlers end the PCs' programs.
+process.exitCode = await main();
