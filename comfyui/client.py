@@ -27,7 +27,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 from . import discovery
-from .endpoint import released
+from .endpoint import faults, released
 from .connection import MANAGED_SOURCE, Connection
 from .errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, Unreachable
 
@@ -199,7 +199,7 @@ class Client:
                     return answer
                 error = _error(status, answer, self.connection.source)
                 lost = lost or time.monotonic()
-                if error.code != "unavailable" or time.monotonic() - lost >= patience:
+                if error.code != "unavailable" or faults.is_final(error) or time.monotonic() - lost >= patience:
                     try:
                         raise error
                     finally:
@@ -453,6 +453,9 @@ def _error(status: int, body, source: str) -> ClusterError:
 
 
 def _unreachable(failures, source: str) -> ClusterError:
+    for _, e in failures:
+        if isinstance(e, ClusterError) and "fault" in e.details:  # one address has answered with the true cause
+            return ClusterError(str(e), e.code, e.details)
     if source == MANAGED_SOURCE:
         return Unreachable(f"distorch on this PC is starting or has stopped; {SEE_TAB}", "unavailable")
     for _, e in failures:

@@ -435,11 +435,10 @@ class Target:
         state, message = d.get("state", ""), d.get("message", "")
         self._failed_since = (self._failed_since or time.monotonic()) if state == "failed" else None
         if state == "infeasible" or self._failed_since and time.monotonic() - self._failed_since >= FAILED_SECONDS:
-            raise ClusterError(
-                f"deployment {self.part} is {state}: {message or 'the coordinator gives no reason'}",
-                "conflict",
-                {"feasible": False} if state == "infeasible" else None,
-            )
+            details = {"feasible": False} if state == "infeasible" else {}
+            if d.get("fault"):
+                details["fault"] = d["fault"]
+            raise ClusterError(f"deployment {self.part} is {state}: {message or 'the coordinator gives no reason'}", "conflict", details)
         if state == "waiting":
             self._report(describe_wait({**d, "seconds_left": 0}), message, _describe_time_left(d))
         elif state != "ready":

@@ -53,13 +53,17 @@ TYPE_NAMES = {
     (True, True): "DistorchNotPlaced",
 }
 GIVEN_BACK = "DistorchClusterUnreachable"
+ORIGINAL = "cluster_error"  # the attribute in which the result of for_comfyui keeps the code and the details
 
 
 def for_comfyui(e: ClusterError, base: type = RuntimeError) -> Exception:
     """Returns an error as an instance of base. Its type names the cause, because ComfyUI reports only type and text."""
     name = GIVEN_BACK if e.is_given_back else TYPE_NAMES.get((e.needs_local_model, e.is_first_step))
     # With any other module, ComfyUI would put the pack's path before the name.
-    return (type(name, (base,), {"__module__": "builtins"}) if name else base)(str(e))
+    result = (type(name, (base,), {"__module__": "builtins"}) if name else base)(str(e))
+    # The original's traceback would keep the callers' variables alive, such as a MODEL.
+    setattr(result, ORIGINAL, ClusterError(str(e), e.code, e.details))
+    return result
 
 
 def shown(f):

@@ -23,6 +23,7 @@ from .. import late, runtime
 from ..client import PATIENCE_SECONDS, Call, Client
 from ..errors import ClusterError, Unreachable
 from ..host import running_prompt, user_settings
+from . import faults
 from .meter import run_interruptibly
 
 log = logging.getLogger("distorch")
@@ -43,6 +44,8 @@ T = TypeVar("T")
 
 def may_lack_pc(error: ClusterError) -> bool:
     """Returns whether an absent PC could be the cause of an error."""
+    if faults.is_final(error):
+        return False
     return error.code in ("unavailable", "deadline", "not_found") or error.details.get("feasible") is False or "missing_node" in error.details
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ..client import Call, Client
+from ..endpoint import faults
 from ..errors import ClusterError, Unreachable
 from .channel import Message
 
@@ -32,7 +33,10 @@ Keep = Callable[[str, bytes | ClusterError, int | None, float, float], None]
 
 
 def is_outage(answer: bytes | ClusterError) -> bool:
-    return isinstance(answer, Unreachable) or isinstance(answer, ClusterError) and answer.code in ("unavailable", "deadline", "paused")
+    """Returns whether a PC or the coordinator is lost or paused. The error of a PC that answers is no outage."""
+    if not isinstance(answer, ClusterError):
+        return False
+    return isinstance(answer, Unreachable) or faults.describe_fault(answer).stage in (faults.CONNECTION, faults.PAUSED)
 
 
 class Relay:
