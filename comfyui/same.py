@@ -17,6 +17,7 @@ import json
 import math
 import os
 import struct
+import zipfile
 
 import numpy as np
 
@@ -27,6 +28,8 @@ from .errors import NeedsLocalModel
 LABEL = b"distorch quick id 1"
 PREFIX = 64 << 10  # bytes of each tensor
 HEADER_LIMIT = 100_000_000
+ZIP_START = b"PK\x03\x04"
+READ_ERRORS = (OSError, ValueError, LookupError, TypeError, AttributeError, struct.error)  # of a damaged file
 # Tensor types of GGUF: elements and bytes of a block.
 GGML = {
     **{0: (1, 4), 1: (1, 2), 24: (1, 1), 25: (1, 2), 26: (1, 4), 27: (1, 8), 28: (1, 8), 30: (1, 2)},
@@ -49,7 +52,7 @@ MIXED = (
     (3, 4, 9, 14),
 )
 
-_known: dict[tuple, str] = {}  # ids by path, size and time
+_known: dict[tuple, str] = {}  # ids by path, size, times and inode
 
 
 def check(file: str, model: dict):
@@ -70,13 +73,31 @@ def identity(path: str) -> str:
     """The id of a safetensors or GGUF file; empty for others and for what cannot be read."""
     try:
         at = os.stat(path)
-        key = (path, at.st_size, at.st_mtime_ns)
+        key = (path, at.st_size, at.st_mtime_ns, at.st_ctime_ns, at.st_ino)  # A copy may keep the size and mtime.
         if key not in _known:
             with open(path, "rb") as f:
                 _known[key] = _identity(f, at.st_size)
         return _known[key]
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, struct.error):
+    except READ_ERRORS:
         return ""
+
+
+def is_complete(path: str) -> bool:
+    """Returns False for a model file that ends before its last tensor, as it does while it is being written."""
+    try:
+        size = os.path.getsize(path)
+        with open(path, "rb") as f:
+            start = f.read(4)
+            f.seek(0)
+            if start == b"GGUF":
+                tensors = _gguf(f)[2]
+            elif path.lower().endswith((".safetensors", ".sft")):
+                tensors = _safetensors(f, size)[2]
+            else:  # PyTorch writes a ZIP archive, whose directory comes last.
+                return zipfile.is_zipfile(f) if start == ZIP_START else size > 0
+        return all(at + length <= size for at, length in tensors)
+    except READ_ERRORS:
+        return False
 
 
 def _identity(f, size: int) -> str:

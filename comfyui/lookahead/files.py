@@ -8,8 +8,9 @@ from __future__ import annotations
 import glob
 import os
 import re
+import stat
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import folder_paths
 
@@ -20,7 +21,20 @@ from ..prompts import graph, moves, plan
 
 MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
 EMBEDDING = re.compile(r"embedding:([^\s,:()]+)")
+LORA_TAG = re.compile(r"<lora:([^:>\n]+)")  # Several packs load the LoRAs that a text names this way.
+EMBEDDING_FOLDER = "embeddings"
 LORA_FOLDER = "loras"
+# Of nested lists and dictionaries. It reaches a stack of LoRAs, but not the nodes of a hidden input with the prompt.
+MAX_INPUT_DEPTH = 3
+
+Stamps = dict[str, tuple[int, ...]]  # the size, times and inode of files, by path
+
+
+class Reference(NamedTuple):
+    """A file as an input names it."""
+
+    folder: str  # the kind of folder for a name that may lack its extension, or "" for a file of any model folder
+    name: str
 
 
 def measure_models(node: graph.Node) -> int:
@@ -30,16 +44,38 @@ def measure_models(node: graph.Node) -> int:
     return sum(max((status.st_size for _, status in _find_files(name)), default=0) for name in names)
 
 
-def stamp(node: graph.Node) -> dict[str, tuple[int, ...]]:
-    """Returns the size, times and inode of each local model file and embedding that a node may read."""
-    found: list[tuple[str, os.stat_result]] = []
-    for text in _find_texts(node["inputs"].values()):
-        found += _find_files(text) if MODEL_FILE.fullmatch(text) else ()
-        for name in EMBEDDING.findall(text):
-            for folder in folder_paths.get_folder_paths("embeddings"):
-                pattern = os.path.join(glob.escape(folder), "**", glob.escape(os.path.basename(name)) + "*")
-                found += _read_status(glob.glob(pattern, recursive=True))
-    return {path: (s.st_size, s.st_mtime_ns, s.st_ctime_ns, s.st_ino) for path, s in found}
+def list_references(values: Iterable[Any]) -> set[Reference]:
+    """Returns the model files, embeddings and LoRA tags in the values of inputs."""
+    references = set()
+    for text in _find_texts(values):
+        if MODEL_FILE.fullmatch(text):
+            references.add(Reference("", text))
+        references.update(Reference(EMBEDDING_FOLDER, name) for name in EMBEDDING.findall(text))
+        references.update(Reference(LORA_FOLDER, name) for name in LORA_TAG.findall(text))
+    return references
+
+
+def stamp_reference(reference: Reference) -> Stamps:
+    """Returns the stamp of each local file that a reference may mean."""
+    statuses: list[tuple[str, os.stat_result]] = []
+    stem = os.path.basename(reference.name)
+    if reference.folder == EMBEDDING_FOLDER:
+        for folder in folder_paths.get_folder_paths(EMBEDDING_FOLDER):
+            pattern = os.path.join(glob.escape(folder), "**", glob.escape(stem) + "*")
+            statuses += _read_status(glob.glob(pattern, recursive=True))
+    elif reference.folder == LORA_FOLDER:
+        for name in folder_paths.get_filename_list(LORA_FOLDER):
+            if stem in (os.path.basename(name), os.path.splitext(os.path.basename(name))[0]):
+                statuses += _find_files(name, [LORA_FOLDER])
+    else:
+        statuses += _find_files(reference.name)
+    return {path: (s.st_size, s.st_mtime_ns, s.st_ctime_ns, s.st_ino) for path, s in statuses if stat.S_ISREG(s.st_mode)}
+
+
+def stamp(node: graph.Node) -> Stamps:
+    """Returns the stamp of each local file that a node may read."""
+    references = list_references(node["inputs"].values())
+    return {path: value for reference in references for path, value in stamp_reference(reference).items()}
 
 
 def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
@@ -68,12 +104,12 @@ def check_copies(prompt: graph.Prompt) -> None:
                 raise ClusterError(warning, "conflict")
 
 
-def _find_texts(values: Iterable[Any]) -> Iterator[str]:
+def _find_texts(values: Iterable[Any], depth: int = MAX_INPUT_DEPTH) -> Iterator[str]:
     for value in values:
-        if isinstance(value, dict):  # as in the loaders of several LoRAs
-            yield from _find_texts(value.values())
-        elif isinstance(value, str):
+        if isinstance(value, str):
             yield value
+        elif depth and isinstance(value, (dict, list, tuple)):  # as in the loaders and stacks of several LoRAs
+            yield from _find_texts(value.values() if isinstance(value, dict) else value, depth - 1)
 
 
 def _find_files(name: str, kinds: Iterable[str] | None = None) -> Iterator[tuple[str, os.stat_result]]:

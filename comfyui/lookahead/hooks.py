@@ -20,9 +20,10 @@ from ..checking.capture import Observer
 from ..checking.workflow_turn import CheckTurn
 from ..prompts import graph
 from ..prompts.plan import Mode
-from . import cache_keys, queued
+from . import cache_keys, local, queued, user_prompt
 from .dispatcher import Dispatcher
-from .queued import Running
+from .loaded_files import LoadedFiles
+from .queued import Queued, Running
 from .substituter import Substituter
 from .turn import Turn
 
@@ -49,6 +50,7 @@ class Hooks:
         self._turn: Turn | None = None
         self._observer = Observer(self.dispatcher.checker)
         self._helpers: set[str] = set()  # the other PCs whose results ComfyUI's cache may hold
+        self._loaded = LoadedFiles()
         self._prompt: graph.Prompt = {}  # that ComfyUI runs
         self._executor: Any = None  # of the running prompt; a node may run another one inside it
         self._depth = 0  # of such executors
@@ -74,13 +76,23 @@ class Hooks:
 
         @functools.wraps(get_output_data)
         async def get_output_data_in_turn(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
-            def call(instance: Any, inputs: Any, is_nested: bool = False, **own: Any) -> Any:
-                return get_output_data(prompt_id, unique_id, instance, inputs, *(() if is_nested else args), **(own if is_nested else kwargs))
+            is_announced = False  # to the hooks of other packs
 
+            def call(instance: Any, inputs: Any, is_nested: bool = False, **own: Any) -> Any:
+                nonlocal is_announced
+                if is_nested:
+                    return get_output_data(local.NO_PROMPT, unique_id, instance, inputs, **own)
+                is_announced = True
+                return get_output_data(prompt_id, self._find_source(unique_id), instance, inputs, *args, **kwargs)
+
+            with _logging_errors():
+                self._loaded.record(self._find_node(unique_id), input_data_all)
             if self._turn is None or self._turn.is_evaluating or self._depth:
                 return await call(obj, input_data_all)
             with self._observer.observing(self._turn.running, self._executor.caches.outputs, unique_id, input_data_all):
                 result = await self._turn.run_node(unique_id, call, obj, input_data_all)
+            if not is_announced:
+                await user_prompt.announce(call, obj, input_data_all, result[0])
             self._observer.note_outputs(input_data_all, result[0])
             return result
 
@@ -94,10 +106,42 @@ class Hooks:
         if not self._server.app.frozen:  # it is if this pack is reloaded while ComfyUI runs
             self._server.app.on_startup.append(start_planning)
         status.serve(self._server, self.dispatcher.checker.act)
-        cache_keys.show_original_prompts()
+        user_prompt.install()
         cache_keys.install(lambda *args: self._substituter.served.choose_key(*args))
         executor.execute, executor.add_message = execute_with_turn, add_message_and_begin  # type: ignore[method-assign, assignment]
         execution.get_output_data, self._server.queue_updated = get_output_data_in_turn, queue_updated_and_wake
+
+    def _find_source(self, node: str) -> str:
+        """Returns a node's id in the user's prompt. It differs for a copy with ComfyUI's loaders."""
+        if not isinstance(self._prompt, graph.Rewritten) or self._depth:
+            return node
+        return self._prompt.keyed_as.get(node, node)
+
+    def _find_node(self, node: str) -> graph.Node | None:
+        """Returns a node of the running prompt as the user has made it."""
+        return None if self._turn is None else self._turn.running.item.prompt.get(self._find_source(node))
+
+    def _follow_cache(self, executor: Any) -> None:
+        """Forgets all that is known about ComfyUI's cache, if that has been emptied."""
+        if executor.caches.outputs is not self._cache():
+            self._cache, self._substituter = weakref.ref(executor.caches.outputs), Substituter()
+            self._loaded = LoadedFiles()
+            self.dispatcher.reset()
+
+    def _reload_replaced_files(self, executor: Any, item: Queued) -> bool:
+        """Empties ComfyUI's cache if it may hold other weights than another PC would load.
+
+        Returns False if a file cannot be loaded now, so that the prompt must stay in ComfyUI.
+        """
+        if not item.plan.moves or not item.plan.targets:
+            return True
+        changes = self._loaded.find_changes({node: item.prompt[node] for node in item.plan.digests})
+        if changes.replaced and not changes.unreadable:
+            executor.reset()
+            self._follow_cache(executor)
+        if note := changes.describe():
+            self.dispatcher.report(note)
+        return not changes.unreadable
 
     def _note_helpers(self, running: Running) -> None:
         if running.item.plan.mode is Mode.SHARED:
@@ -120,6 +164,12 @@ class Hooks:
         lists = {name: [node for node in data[name] if node not in added] for name in NODE_LISTS if isinstance(data.get(name), list)}
         return {**data, **lists, **({"node_id": data["node_id"].partition(".")[0]} if data.get("node_id") in added else {})}
 
+    def _drop_rewriting(self) -> None:
+        with _logging_errors():
+            if self._turn is not None:
+                self._prompt = self._turn.running.item.prompt
+                self._turn.drop_substitution()
+
     @contextlib.contextmanager
     def _nesting(self, prompt: graph.Prompt) -> Iterator[graph.Prompt]:
         self._depth += 1
@@ -136,15 +186,15 @@ class Hooks:
                 self.dispatcher.report_unsupported(NO_CACHE)
             else:
                 self._evict_excluded(executor)
-                if executor.caches.outputs is not self._cache():
-                    self._cache, self._substituter = weakref.ref(executor.caches.outputs), Substituter()
-                    self.dispatcher.reset()
+                self._follow_cache(executor)
                 running = self.dispatcher.begin(prompt, *args, **kwargs)
+                has_current_files = self._reload_replaced_files(executor, running.item)
                 parts = self.dispatcher, self._substituter, running, executor.caches.outputs
                 turn = CheckTurn(runtime.check_results.publish, *parts) if queued.is_check(running.item.extra_data) else Turn(*parts)
-                self._prompt, self._turn = turn.prepare(), turn
+                self._prompt, self._turn = turn.prepare(must_stay=not has_current_files), turn
         try:
-            yield self._prompt
+            with user_prompt.running(executor, self._prompt, self._drop_rewriting) as shown:
+                yield shown
         finally:
             with _logging_errors():
                 if self._turn is not None:

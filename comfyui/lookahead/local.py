@@ -26,6 +26,9 @@ from . import catalog, files, memory
 Outputs = list[list[Any]]  # the values of each socket
 Inputs = dict[str, Any]  # the values of each input, as ComfyUI's get_input_data returns them
 
+# The prompt id of a node that runs outside its turn. Other packs must not add it to the running prompt's metadata.
+NO_PROMPT = None
+
 
 class Unavailable(Exception):
     """A node cannot run outside its turn. The text begins with the node."""
@@ -125,5 +128,6 @@ async def _ask_for_inputs(node: str, instance: Any, inputs: Inputs, v3_data: Any
 def _release_buffers() -> None:
     """Does what ComfyUI does after each node with dynamic VRAM. The buffers would otherwise occupy the GPU."""
     if memory.has_dynamic_vram():
-        getattr(comfy.model_management, "reset_cast_buffers", lambda: None)()
+        # The prefetch queues use the buffers, so they end first.
         getattr(sys.modules.get("comfy.model_prefetch"), "cleanup_prefetch_queues", lambda: None)()
+        getattr(comfy.model_management, "reset_cast_buffers", lambda: None)()

@@ -51,10 +51,12 @@ class Turn(progress.ProgressHandler):
     def running(self) -> Running:
         return self._running
 
-    def prepare(self) -> graph.Prompt:
-        """Takes the prompt's job, and returns the prompt that ComfyUI runs."""
+    def prepare(self, must_stay: bool = False) -> graph.Prompt:
+        """Takes the prompt's job, and returns the prompt that ComfyUI runs. must_stay keeps ComfyUI's loaders."""
         job = self._take_job()
-        placement = self._choose_placement(job) if self._plan.moves and self._plan.targets else None
+        if self._item.run_on and not self._plan.targets and self._plan.obstacle:
+            self._report_local(self._plan.obstacle)
+        placement = self._choose_placement(job) if self._plan.moves and self._plan.targets and not must_stay else None
         if placement is not None:
             self._substitution = self._substituter.substitute(self._item, placement)
             self._fallback = Fallback(self._item, self._substitution, self._cache)
@@ -68,6 +70,18 @@ class Turn(progress.ProgressHandler):
         self._dispatcher.serve(self._running, replay)
         runtime.forward_cache.handler = replay
         return prompt
+
+    def drop_substitution(self) -> None:
+        """Is called if ComfyUI runs the user's prompt after all, because another pack has edited it since prepare."""
+        if self._substitution is not None:
+            self._running.fallback_reason = "another node pack changes the prompt when ComfyUI begins it"
+            self._running.times.is_substituted = False
+            self._substitution = None
+            self._fallback = None
+            self._report_local(self._running.fallback_reason)
+
+    def _report_local(self, cause: str) -> None:
+        self._dispatcher.report(f"ComfyUI computes this prompt itself, because {cause}")
 
     def _describe_difference(self) -> str:
         """Continues a line that ends with the name of the PC that computed in ComfyUI's place."""
@@ -83,8 +97,10 @@ class Turn(progress.ProgressHandler):
         if job is None or self._item.run_on:
             return None
         revisions = _ask(lambda: files.read_revisions(job.cut.prompt))
-        if revisions is not None and revisions != job.revisions:
-            log.info("distorch: a model of this prompt was replaced after it was sampled ahead; it is sampled again")
+        if revisions is None:
+            self._report_local(f"the cluster has not confirmed that {job.machine} used the current model files")
+        elif revisions != job.revisions:
+            self._report_local("a model of this prompt was replaced after it was sampled ahead")
         return job if revisions == job.revisions else None
 
     def _choose_placement(self, job: Job | None) -> Placement | None:
@@ -95,7 +111,7 @@ class Turn(progress.ProgressHandler):
         if chosen in household.others or household.others and not chosen:
             return Placement(chosen, household.list_excludes(chosen) if chosen else household.excluded, _leave_out_inputs(nodes, nodes), bool(chosen))
         cause = f"{chosen} is unknown, paused, excluded or unreachable" if chosen else "no other PC answers"
-        self._dispatcher.report(f"ComfyUI computes this prompt itself, because {cause}")
+        self._report_local(cause)
         return None
 
     def begin(self) -> None:
@@ -107,7 +123,7 @@ class Turn(progress.ProgressHandler):
 
     def end(self) -> None:
         runtime.forward_cache.handler = None
-        reason = self._running.fallback_reason = self._fallback.reason if self._fallback else ""
+        reason = self._running.fallback_reason = self._fallback.reason if self._fallback else self._running.fallback_reason
         self._substituter.record(self._plan, self._substitution, bool(reason), self._cache)
         self._offer_outputs()
         if self._plan.mode is not Mode.OTHER_PCS and not self._plan.is_empty:
@@ -170,7 +186,7 @@ class Turn(progress.ProgressHandler):
 
     def _compute_inputs(self, item: Queued, sampler: str) -> None:
         """Runs the nodes of a queued prompt that need a local model. That model is loaded now, and no other is in use."""
-        call = functools.partial(execution.get_output_data, self._item.id, sampler)
+        call = functools.partial(execution.get_output_data, local.NO_PROMPT, sampler)
         evaluator = Evaluator(item.prompt, {}, call, functools.partial(self._find_known, item), functools.partial(self._keep, item))
         for node in item.cut(self._dispatcher.held).missing:
             reason = ""
