@@ -3,6 +3,7 @@
 
 """The checks, in the order in which they run; the last ones lose agents."""
 
+import argparse
 import functools
 import json
 import pathlib
@@ -43,6 +44,7 @@ from PIL import Image, ImageChops, ImageStat
 from processes import wait_for
 from report import distance, row
 from safetensors.torch import load_file
+from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from server import Rejected
 from world import BF16, DEMO, F32, MODEL, STEPS, Sampling, World
 
@@ -668,6 +670,7 @@ ORDER = {
     Borrowing: 10,
     queue_ahead.QueueAhead: 260,
     other_pcs.OtherPCs: 260,
+    ServedPrompts: 200,
     automatic_check.AutomaticCheck: 180,
     workflow_check.WorkflowCheck: 90,
     templates.Templates: 30,
@@ -716,6 +719,7 @@ def run(a) -> int:
         if a.keep:
             folder = a.keep.resolve()
             folder.mkdir(parents=True)
+        ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world

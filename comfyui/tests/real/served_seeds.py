@@ -1,0 +1,50 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Compares random prompts that another PC computes with ComfyUI alone, and starts only what that needs.
+
+`make test-comfyui` runs a few seeds as the check ServedPrompts. For more, run this file with ComfyUI's Python:
+served_seeds.py --comfyui DIR --distorch FILE --seeds 1-300
+"""
+
+import argparse
+import pathlib
+import signal
+import sys
+import tempfile
+import unittest
+
+from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--comfyui", type=resolve, required=True, help="a checkout of ComfyUI; it is only read")
+    parser.add_argument("--distorch", type=resolve, required=True, help="the binary")
+    parser.add_argument("--seeds", type=parse_seeds, default=DEFAULT_SEEDS, help="such as 1-300 or 4,7-9")
+    parser.add_argument("--keep", type=resolve, help="a new folder for state and logs (default: a temporary one)")
+    parser.add_argument("only", nargs="*", default=["test_seeds"], help="parts of the names of checks")
+    options = ServedPrompts.options = parser.parse_args()
+    names = unittest.defaultTestLoader.getTestCaseNames(ServedPrompts)
+    chosen = [name for name in names if any(part in name for part in options.only)]
+    if not chosen:
+        parser.error(f"no check is called {' or '.join(options.only)}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    sys.stdout.reconfigure(line_buffering=True)
+    with tempfile.TemporaryDirectory(prefix="distorch-served-") as temporary:
+        options.folder = options.keep or pathlib.Path(temporary)
+        options.folder.mkdir(parents=True, exist_ok=True)
+        try:
+            suite = unittest.TestSuite(map(ServedPrompts, chosen))
+            result = unittest.TextTestRunner(sys.stdout, verbosity=2).run(suite)
+        finally:
+            ServedPrompts.doClassCleanups()  # unittest skips them after an interrupt.
+    return 0 if result.wasSuccessful() else 1
+
+
+def resolve(path):
+    return pathlib.Path(path).resolve()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
