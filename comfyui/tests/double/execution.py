@@ -256,10 +256,10 @@ class PromptQueue:
             self._notify()
 
     def get(self):
-        """Waits for an entry or a flag. Returns the entry, or None."""
+        """Waits for an entry or a flag. Returns the entry, or None for a flag, which always goes first."""
         with self.mutex:
             self.changed.wait_for(lambda: self.queue or self.flags)
-            if not self.queue:
+            if self.flags:
                 return None
             item = heapq.heappop(self.queue)
             self.currently_running[item[0]] = copy.deepcopy(item)

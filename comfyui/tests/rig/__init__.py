@@ -15,6 +15,7 @@ import pathlib
 import shutil
 import tempfile
 
+import script
 import test_cluster
 
 from . import workflows
@@ -23,7 +24,6 @@ from .comfyui import ComfyUI
 TESTS = pathlib.Path(__file__).resolve().parents[1]
 THIS_PC = "den"
 OTHER_PC = "attic"
-SURVEY_SECONDS = 5.0  # after which the dispatcher lists the PCs again
 SWITCH_ON = {"distorch.useOtherPCs": True}
 
 
@@ -40,6 +40,9 @@ class Cluster(test_cluster.Cluster):
         pathlib.Path(self.models).rmdir()
         pathlib.Path(self.models).symlink_to(self._shared_models)
 
+    def list_ready(self):
+        return {node["name"] for node in json.loads(self.tell("nodes", "-o", "json"))}
+
     def kill_agent(self, name):
         self.agents[name].kill()
         self.agents[name].wait()
@@ -55,6 +58,7 @@ class Rig:
             self.folder = pathlib.Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="distorch-rig-")))
             self.root = self.folder / "ComfyUI"
             self.models = self.root / "models"
+            self.settings_file = self.folder / "user" / "user" / "default" / "comfy.settings.json"
             self._flags = flags
             self._install([TESTS / "rig" / "packs" / "habits.py", *map(pathlib.Path, packs)])
             self.write_settings(settings)
@@ -91,9 +95,8 @@ class Rig:
 
     def write_settings(self, settings):
         """Replaces the file in which ComfyUI's page stores its settings."""
-        path = self.folder / "user" / "user" / "default" / "comfy.settings.json"
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(json.dumps(settings), encoding="utf-8")
+        self.settings_file.parent.mkdir(parents=True, exist_ok=True)
+        self.settings_file.write_text(json.dumps(settings), encoding="utf-8")
 
     def read_state(self, seconds=0.0):
         """Advances the virtual clock, and returns the fields of packs/probe.py. status has the tab's content."""
@@ -123,6 +126,23 @@ class Rig:
         self.comfyui.wait_until("the children are idle", is_idle)
         return self.read_state()
 
+    def find_pcs(self):
+        """Has the dispatcher list the PCs again, without advancing the clock."""
+        self.plan()
+        self.comfyui.request("/probe/survey", {})
+        self.plan()
+
+    def lose_other_pc(self):
+        """Ends its agent as a power cut does, and waits until the dispatcher knows."""
+        self.cluster.kill_agent(OTHER_PC)
+        self.comfyui.wait_until("the coordinator has lost the PC", lambda: OTHER_PC not in self.cluster.list_ready())
+        self.find_pcs()
+
+    def restart_other_pc(self):
+        self.cluster.restart_agent(OTHER_PC)
+        self.comfyui.wait_until("the coordinator lists the PC", lambda: OTHER_PC in self.cluster.list_ready())
+        self.find_pcs()
+
     def warm_up(self, prompt):
         """Runs a prompt in ComfyUI, and waits until the other PC has repeated it and is checked. Returns its result."""
         result = self.comfyui.run(prompt)
@@ -142,6 +162,26 @@ class Rig:
         ids = [self.comfyui.submit(prompt, **extra_data) for prompt in prompts]
         self.settle()
         return ids
+
+    def begin_job(self, prompt, steps, action=script.WAIT):
+        """Queues a prompt behind a held one, and stops its job after some steps. Returns its id and the job's gate."""
+        gate = self.comfyui.close_gate("child", workflows.find_seed(prompt), steps, action)
+        prompt_id = self.comfyui.submit(prompt)
+        self.wait_for_status(
+            "the job has made its steps",
+            lambda status: any((row["id"], row["step"]) == (prompt_id, steps) for row in status["prompts"]),
+        )
+        return prompt_id, gate
+
+    def begin_replay(self, prompt, steps, action=script.WAIT):
+        """Is like begin_job, but ComfyUI has also replayed those steps. The held prompt is cancelled."""
+        self.hold(workflows.make_prompt())
+        prompt_id, gate = self.begin_job(prompt, steps, action)
+        replayed = self.comfyui.close_gate("parent", workflows.find_seed(prompt), steps)
+        self.comfyui.request("/interrupt", {})
+        self.comfyui.wait_at_gate(replayed)
+        self.comfyui.open_gate(replayed)
+        return prompt_id, gate
 
     def run_queue(self, prompts, **extra_data):
         """Returns the results of a queue whose first prompt lasts until the other PC has no more to do."""

@@ -3,6 +3,7 @@
 
 """A node pack with the habits that make sampling ahead difficult. It does not need distorch."""
 
+import contextlib
 import os
 import zlib
 
@@ -70,13 +71,22 @@ class Diary(nodes.Node):
         return (samples,)
 
 
+class QuietDiary(Diary):
+    def run(self, samples, line):
+        with contextlib.suppress(Exception):
+            super().run(samples, line)
+        return (samples,)
+
+
 class PromptReader(nodes.Node):
     """Encodes the classes of the prompt's nodes, as a pack that reads other nodes' inputs would."""
 
-    HIDDEN = {"prompt": "PROMPT", "extra_pnginfo": "EXTRA_PNGINFO"}
+    INPUTS = {"seed": "INT"}
+    HIDDEN = {"prompt": "PROMPT", "extra_pnginfo": "EXTRA_PNGINFO", "key": "API_KEY_COMFY_ORG"}
     RETURN_TYPES = ("CONDITIONING",)
 
-    def run(self, prompt, extra_pnginfo):
+    def run(self, seed, prompt, extra_pnginfo, key):
+        script.record("key", key=key)
         return (encode(repr([sorted(node["class_type"] for node in prompt.values()), extra_pnginfo])),)
 
 
@@ -87,6 +97,5 @@ class SamplerWithModel(nodes.KSampler):
         return (*super().run(model, **inputs), model)
 
 
-NODE_CLASS_MAPPINGS = {
-    cls.__name__: cls for cls in (Text, LocalEncoderLoader, PaidText, FickleText, Diary, PromptReader, SamplerWithModel)
-}
+CLASSES = (Text, LocalEncoderLoader, PaidText, FickleText, Diary, QuietDiary, PromptReader, SamplerWithModel)
+NODE_CLASS_MAPPINGS = {cls.__name__: cls for cls in CLASSES}

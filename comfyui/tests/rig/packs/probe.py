@@ -4,7 +4,9 @@
 """A node pack that makes sampling ahead independent of real time, and reports what the tab does not show."""
 
 import importlib
+import math
 import sys
+import threading
 import types
 
 import nodes
@@ -41,7 +43,7 @@ def record_forwards():
 
     def record_and_call(self, method, path, *args, **kwargs):
         if path.partition("?")[0].endswith(("/forward", "/recorded")):
-            script.record("forward", path=path)
+            script.record("forward", is_relayed=threading.current_thread().name == "distorch-relay")
         return call(self, method, path, *args, **kwargs)
 
     client.call = record_and_call
@@ -78,6 +80,11 @@ def install(routes):
             }
         dispatcher.wake()
         return web.json_response({**content, "status": load("runtime").lookahead_status.read()})
+
+    @routes.post("/probe/survey")
+    async def make_survey_due(request):
+        replace(dispatcher._survey, "_nodes_due", -math.inf)
+        return web.json_response({})
 
     @routes.post("/probe/fail-check")
     async def fail_check(request):

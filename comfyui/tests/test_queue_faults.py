@@ -1,0 +1,145 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Queues in which a job becomes wrong or is lost. ComfyUI must still make every image, and the same one."""
+
+import script
+from rig import OTHER_PC
+from rig.scene import Scene, measure_error
+from rig.workflows import MODEL, STEPS, find_seed, make_prompt, node, write_model
+
+LATE_SECONDS = 3.0  # on the virtual clock: more than twice a step, and less than a child has to end a job
+KILL_SECONDS = 11.0  # after which a child that has not ended a cancelled job is killed
+
+
+class WrongJobs(Scene):
+    def replace_model(self, scale):
+        write_model(self.rig.models / "diffusion_models" / MODEL, scale)
+        self.rig.alone.request("/free", {"free_memory": True})
+
+    def test_the_answers_of_a_replaced_model_are_not_used(self):
+        prompts = [make_prompt(), make_prompt()]
+        before = self.rig.alone.run(prompts[1])
+        _, gate = self.rig.hold(prompts[0])
+        (prompt_id,) = self.rig.queue_ahead(prompts[1:])
+        self.addCleanup(lambda: self.rig.warm_up(make_prompt()))
+        self.addCleanup(self.replace_model, 1.0)
+        self.replace_model(0.5)
+        self.comfyui.open_gate(gate)
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assert_local(result)
+        self.assertIn("was replaced after it was sampled ahead", self.read_log())
+        self.assertGreater(measure_error(result.values, before.values), 1e-2)
+        self.assert_like_alone(prompts[1:], [result])
+        self.rig.settle()
+        self.assert_served(self.run_and_compare([make_prompt(), make_prompt()])[1])
+
+    def test_a_miss_is_computed_again_and_a_second_one_pauses_the_workflow(self):
+        def run_queue():
+            prompts = [make_prompt(), make_prompt()]
+            prompts[1]["text"] = node("FickleText", text=str(find_seed(prompts[1])))
+            return self.run_and_compare(prompts)[1]
+
+        for _ in range(2):
+            result = run_queue()
+            self.assert_counts(result, 0, STEPS)
+            self.assertEqual(len(result.select("forward")), STEPS)
+            self.assertRegex(self.rig.read_status()["note"], "differed from its job on attic.*FickleText")
+        self.assert_local(run_queue())
+
+    def test_an_excluded_pcs_results_leave_the_cache(self):
+        prompts = [make_prompt(), make_prompt()]
+        self.assert_served(self.rig.run_queue(prompts)[1])
+        self.exclude_other_pc()
+        self.assert_local(self.comfyui.run(prompts[1]))
+        self.assert_local(self.rig.run_queue([make_prompt(), make_prompt()])[1])
+        self.assert_local(self.comfyui.run(make_prompt(), distorch_run_on=OTHER_PC))
+
+    def test_an_excluded_pcs_finished_jobs_are_dropped(self):
+        _, gate = self.rig.hold(make_prompt())
+        (prompt_id,) = self.rig.queue_ahead([make_prompt()])
+        self.exclude_other_pc()
+        self.comfyui.open_gate(gate)
+        self.assert_local(self.comfyui.wait_for_result(prompt_id))
+
+    def exclude_other_pc(self):
+        def check_again():
+            self.comfyui.request("/distorch/check-status", {"pc": OTHER_PC, "action": "again"})
+            self.rig.find_pcs()
+            self.rig.settle()
+
+        self.comfyui.request("/probe/fail-check", {})
+        self.addCleanup(check_again)
+
+
+class LostJobs(Scene):
+    def finish(self, prompt, prompt_id):
+        """Returns a prompt's result, which must be that of ComfyUI alone."""
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assertIn("execution_success", result.messages, self.read_log())
+        self.assert_like_alone([prompt], [result])
+        return result
+
+    def fail_job(self, action):
+        """Returns the result of a prompt whose job has met a gate's action after two steps."""
+        prompt = make_prompt()
+        self.comfyui.close_gate("child", find_seed(prompt), 2, action)
+        return self.run_and_compare([make_prompt(), prompt])[1]
+
+    def test_a_pc_is_lost_during_a_job(self):
+        prompt = make_prompt()
+        _, gate = self.rig.hold(make_prompt())
+        prompt_id, _ = self.rig.begin_job(prompt, 2)
+        self.addCleanup(self.rig.restart_other_pc)
+        self.rig.lose_other_pc()
+        status = self.rig.settle()["status"]
+        self.assertEqual(status["other_pcs"], [])
+        self.assertIn("was lost with its PC", status["note"])
+        self.comfyui.open_gate(gate)
+        self.assert_local(self.finish(prompt, prompt_id))
+
+    def test_a_pc_is_lost_during_a_replay(self):
+        prompt = make_prompt()
+        prompt_id, _ = self.rig.begin_replay(prompt, 2)
+        self.addCleanup(self.rig.restart_other_pc)
+        self.rig.lose_other_pc()
+        result = self.finish(prompt, prompt_id)
+        self.assert_counts(result, STEPS, 2)
+        self.assertIn("computed with ComfyUI's own model", result.text)
+        self.assertEqual(result.classes.count("SaveLatent"), 1)
+        self.assertNotIn("UNETLoader", result.classes, "ComfyUI's own model was cached")
+        self.assert_local(self.comfyui.run(make_prompt()))
+
+    def test_a_node_fails_in_the_child(self):
+        self.assert_local(self.fail_job(script.FAIL))
+        self.assertIn("the test has made this sampler fail", self.read_log())
+
+    def test_a_child_crashes(self):
+        self.assert_local(self.fail_job(script.CRASH))
+        self.assertIn("exit code 70", self.read_log())
+
+    def test_a_child_hangs(self):
+        prompt = make_prompt()
+        prompt_id, _ = self.rig.begin_replay(prompt, 2, script.HANG)
+        (scratch,) = (self.comfyui.folder / "temp").glob("distorch-child-*")
+        self.rig.plan(LATE_SECONDS)
+        self.assert_counts(self.finish(prompt, prompt_id), STEPS, 2)
+        self.rig.plan(KILL_SECONDS)
+        self.comfyui.wait_until("the child has ended", lambda: not scratch.exists())
+
+    def test_cancel_ends_a_replay_and_its_job(self):
+        prompt_id, _ = self.rig.begin_replay(make_prompt(), 2)
+        self.comfyui.request("/interrupt", {})
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assertEqual(result.messages["execution_interrupted"]["node_id"], "sampler")
+        self.assertEqual((result.local_steps, result.files), (0, []))
+        self.assertEqual(self.rig.settle()["jobs"], 0)
+
+    def test_deleting_a_prompt_frees_its_child_for_the_next_one(self):
+        _, gate = self.rig.hold(make_prompt())
+        deleted, _ = self.rig.begin_job(make_prompt(), 1)
+        self.comfyui.request("/queue", {"delete": [deleted]})
+        prompt = make_prompt()
+        (prompt_id,) = self.rig.queue_ahead([prompt])
+        self.comfyui.open_gate(gate)
+        self.assert_served(self.finish(prompt, prompt_id))
