@@ -14,7 +14,6 @@ part_pack() { make test-pack TESTS="$TESTS"; }
 part_large() { make test-large; }
 part_uv() { make test-uv; }
 part_chart() { make test-chart; }
-part_chaos() { make --keep-going test-chaos TESTS="$TESTS"; }
 part_page() { make test-page TESTS="$TESTS"; }
 part_windows() { make test-windows TESTS="$TESTS"; }
 part_clients() { make test-comfy-clients; }
@@ -37,33 +36,73 @@ part_install() {
 	"$scratch/distorch" quickstart --out "$scratch/out"
 }
 
+part_chaos() {
+	[ "$TESTS" = short ] || { command -v nft && command -v ssh; } >/dev/null || install_packages nftables openssh-client
+	make --keep-going test-chaos TESTS="$TESTS"
+}
+
 part_golden() {
 	local golden=${GOLDEN:-../shared/data/golden}
-	[ -d "$golden" ] || leave_out "GOLDEN names no folder. The part go checks the small cases."
-	make test-golden GOLDEN="$golden"
+	if [ -n "${GOLDEN:-}" ] || [ -d "$golden" ]; then
+		make test-golden GOLDEN="$golden"
+	else
+		echo "GOLDEN is not set, so only the repository's own cases are checked."
+		make test-golden GOLDEN=model/arch/testdata/golden GOLDEN_CASES=.
+	fi
 }
 
 part_ucx() {
-	pkg-config --exists ucx 2>/dev/null || leave_out "libucx-dev is not installed. The part go checks a simulated fabric."
+	pkg-config --exists ucx 2>/dev/null || install_packages libucx-dev pkg-config
 	make test-ucx
 }
 
 part_comfyui() {
-	[ -n "${COMFYUI_DIR:-}" ] || leave_out "COMFYUI_DIR names no checkout of ComfyUI."
-	make test-comfyui
+	prepare_comfyui
+	make chromium test-comfyui
 }
 
 part_home() {
-	[ -n "${COMFYUI_DIR:-}" ] || leave_out "COMFYUI_DIR names no checkout of ComfyUI."
+	prepare_comfyui
 	make chaos-home CHAOSFLAGS='-last 1 -idle 0s'
 }
 
 part_setup() {
-	[ -n "${COMFYUI_DIR:-}" ] || leave_out "COMFYUI_DIR names no checkout of ComfyUI."
-	make test-setup
+	prepare_comfyui
+	make chromium test-setup
+}
+
+part_household() {
+	prepare_comfyui
+	make chromium test-household
 }
 
 part_worker() {
-	[ -n "${COMFYUI_URL:-}" ] || leave_out "COMFYUI_URL names no running ComfyUI."
-	make test-comfy-worker
+	if [ -n "${COMFYUI_URL:-}" ]; then
+		make test-comfy-worker
+	else
+		prepare_comfyui
+		.cache/comfyui-venv/bin/python -B comfyui/tests/real/with_comfyui.py "$COMFYUI_DIR" make test-comfy-worker
+	fi
+}
+
+# prepare_comfyui installs the requirements of the checkout COMFYUI_DIR into .cache/comfyui-venv.
+prepare_comfyui() {
+	[ -f "${COMFYUI_DIR:-}/main.py" ] || fail "COMFYUI_DIR names no checkout of ComfyUI: set it to one"
+	make provide-venv provide-comfyui-venv
+	local prepare='import environment, pathlib, sys; environment.prepare(*map(pathlib.Path, sys.argv[1:]))'
+	PYTHONPATH=comfyui/tests/real python3 -B -c "$prepare" "$(readlink .cache/comfyui-venv)" .cache/venv "$COMFYUI_DIR"
+}
+
+# install_packages NAME... installs Debian's packages.
+# apt-get update fails if any source is unreachable, so only the installation decides.
+install_packages() {
+	{ [ "$(id -u)" = 0 ] && command -v apt-get; } >/dev/null || fail "install $*, or run this as root on Debian"
+	apt-get update -qq || true
+	DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 install -qq -y --no-install-recommends "$@"
+}
+
+# fail REASON ends a part that cannot run here.
+fail() {
+	echo "$1"
+	exit 1
 }

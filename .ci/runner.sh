@@ -7,22 +7,10 @@
 # shellcheck source=.ci/parts.sh
 . .ci/parts.sh
 
-LEFT_OUT=77 # the exit code of a part that lacks an input
 scratch=$(mktemp -d)
 background=()
 trap 'for group in "${background[@]}"; do kill -- "-$group" 2>/dev/null; done; rm -rf "$scratch"' EXIT
 trap 'exit 130' INT TERM
-
-# leave_out REASON ends a part that cannot run here.
-leave_out() {
-	echo "$1"
-	exit "$LEFT_OUT"
-}
-
-# require_parts makes such a part fail instead, because the user has asked for it.
-require_parts() {
-	leave_out() { echo "$1" && exit 1; }
-}
 
 # run_parts NAME... runs parts in order. Do not call it in a condition, where bash ignores set -e.
 run_parts() {
@@ -34,7 +22,6 @@ run_parts() {
 		{ time { (set -e; "part_$name") 2>&1; }; } 2>"$results/$name.time" | tee "$results/$name.log"
 		case ${PIPESTATUS[0]} in
 		0) echo passed ;;
-		"$LEFT_OUT") echo "left out" ;;
 		*) echo FAILED ;;
 		esac >"$results/$name.result"
 	done
@@ -61,20 +48,21 @@ finish_parts() {
 
 result_of() { cat "$results/$1.result" 2>/dev/null || echo "NOT RUN"; }
 
-# summarise NAME... prints the parts' results. It fails unless each one passed or was left out.
+# summarise NAME... prints the parts' results. It fails unless each one passed.
 summarise() {
-	local name result detail passed=0 failed=0 left_out=0
+	local name result detail passed=0 failed=0
 	printf '\n==> results after %d s; the logs are in %s\n' "$SECONDS" "$results"
 	for name in "$@"; do
 		result=$(result_of "$name")
 		detail=$(cat "$results/$name.time" 2>/dev/null)
-		case $result in
-		passed) passed=$((passed + 1)) ;;
-		"left out") detail=$(tail -n 1 "$results/$name.log") left_out=$((left_out + 1)) ;;
-		*) failed=$((failed + 1)) ;;
-		esac
+		if [ "$result" = passed ]; then
+			passed=$((passed + 1))
+		else
+			failed=$((failed + 1))
+			detail+="  $(tail -n 1 "$results/$name.log" 2>/dev/null | cut -c1-160)"
+		fi
 		printf '%-11s %-9s %s\n' "$name" "$result" "$detail"
 	done
-	echo "parts: $passed passed, $failed failed, $left_out left out"
+	echo "parts: $passed passed, $failed failed"
 	[ "$failed" = 0 ]
 }

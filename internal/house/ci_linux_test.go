@@ -22,7 +22,7 @@ func newCheckout(t *testing.T) func(command string) (output string, code int) {
 		files[name] = contents(t, name)
 	}
 	for _, m := range regexp.MustCompile(`(?m)^part_(\w+)`).FindAllStringSubmatch(contents(t, ".ci/parts.sh"), -1) {
-		const part = `part_@() { [ "${FAIL:-}" != @ ]; [ @ != comfyui ] || leave_out "no ComfyUI"; echo "ran @ $TESTS"; }`
+		const part = `part_@() { [ "${FAIL:-}" != @ ]; echo "ran @ $TESTS"; }`
 		files[".ci/parts.sh"] += strings.ReplaceAll(part, "@", m[1]) + "\n"
 	}
 	dir := t.TempDir()
@@ -62,8 +62,7 @@ func TestCIScripts(t *testing.T) {
 		{"FAIL=race bash .ci/full", 1, "ran windows all", "ran s3"},
 		{"bash .ci/full --resume", 0, "ran race", "ran windows"},
 		{"echo 1 >new && bash .ci/full --resume s3 go", 0, "ran go", "ran race"},
-		{"bash .ci/full comfyui", 1, "1 failed, 0 left out", "ran comfyui"},
-		{"bash .ci/run comfyui", 1, "1 failed, 0 left out", "ran comfyui"},
+		{"bash .ci/full", 0, "ran household all", "FAILED"},
 		{"bash .ci/run go; bash .ci/run --help; cat .cache/ci/run/go.result", 0, "usage: .ci/run", "No such file"},
 		{"bash .ci/full go typo", 2, "there is no part typo", "ran go"},
 	} {
@@ -71,6 +70,26 @@ func TestCIScripts(t *testing.T) {
 		if code != step.code || !strings.Contains(out, step.want) || strings.Contains(out, step.absent) {
 			t.Errorf("%s: got code %d, want %d with %q and without %q:\n%s", step.command, code, step.code, step.want, step.absent, out)
 		}
+	}
+}
+
+// The real parts run here, with a make that does nothing.
+func TestFullFailsWithoutComfyUI(t *testing.T) {
+	run := newCheckout(t)
+	const doNothing = `
+		make() { :; }
+		install_packages() { :; }
+		part_install() { :; }
+	`
+	script := "cat >.ci/parts.sh <<'END'\n" + contents(t, ".ci/parts.sh") + doNothing + "\nEND\nbash .ci/full"
+	out, code := run(script)
+	var failed []string
+	for _, row := range regexp.MustCompile(`(?m)^(\w+) +FAILED .*COMFYUI_DIR names no checkout`).FindAllStringSubmatch(out, -1) {
+		failed = append(failed, row[1])
+	}
+	want := []string{"worker", "comfyui", "home", "setup", "household"}
+	if code != 1 || !slices.Equal(failed, want) || !strings.Contains(out, " 5 failed") {
+		t.Errorf("got code %d, want 1 and that only %v fail for lack of COMFYUI_DIR:\n%s", code, want, out)
 	}
 }
 
