@@ -4,8 +4,8 @@
 """Use my other PCs from end to end: queues go through the hooks, a confined child and two agents. See rig/."""
 
 from rig import OTHER_PC, SWITCH_ON
-from rig.scene import Scene, measure_error
-from rig.workflows import LORA, STEPS, find_seed, make_prompt, make_sampler, node
+from rig.scene import MAX_ROUNDING, Scene, measure_error
+from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
 
 def make_prompts(count, **nodes):
@@ -70,6 +70,30 @@ class Queue(Scene):
         self.assert_like_alone([prompt], [result])
 
 
+class OwnLoader(Scene):
+    def test_a_replica_samples_ahead_without_the_switch(self):
+        def is_one_done():
+            self.rig.find_pcs()
+            return any(row["state"] == "done" for row in self.rig.read_status()["prompts"])
+
+        self.rig.write_settings({})
+        loader = node("DistorchLoadDiffusionModel", model=MODEL, dtype="f32", virtual_vram_gb=0.0, allocation="")
+        prompts = make_prompts(3)
+        gate = self.comfyui.close_gate("parent", find_seed(prompts[0]), 2)
+        ids = [self.comfyui.submit({**prompt, "model": loader}) for prompt in prompts]
+        long = make_prompt(model=loader, sampler=make_sampler(steps=100_000))  # A replica must repay its loading.
+        self.comfyui.close_gate("child", find_seed(long))
+        long_id = self.comfyui.submit(long)
+        self.comfyui.wait_at_gate(gate)
+        self.comfyui.wait_until("a replica has finished a job", is_one_done)
+        self.comfyui.request("/queue", {"delete": [long_id]})
+        self.comfyui.open_gate(gate)
+        results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
+        self.assertTrue(any("sampled ahead on" in result.text for result in results[1:]), self.read_log())
+        for prompt, result in zip(prompts, results):
+            self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
+
+
 class Cache(Scene):
     def test_neither_form_of_a_model_is_loaded_again(self):
         self.rig.run_queue(make_prompts(2))
@@ -107,7 +131,7 @@ class Cache(Scene):
         self.comfyui.request("/free", {"unload_models": True, "free_memory": True})
         before = len(self.comfyui.read_child_events())
         local, served = self.run_and_compare(make_prompts(2))
-        self.assertIn("UNETLoader", local.classes)
+        self.assertEqual(len(local.select("load")), 1)
         self.assert_served(served)
         self.assertIn("loader", [event.get("node") for event in self.comfyui.read_child_events()[before:]])
 
@@ -152,6 +176,13 @@ class Nodes(Scene):
         self.assert_local(other)
         self.assertEqual([list_texts(result.events) for result in (first, same, other)], [texts[:1], [], texts[2:]])
         self.assertFalse(set(texts) & set(list_texts(self.comfyui.read_child_events())))
+
+    def test_a_disabled_branch_runs_nowhere(self):
+        branches = {"used": node("Text", text="used"), "unused": node("Text", text="unused")}
+        choice = node("Choice", first=["unused", 0], second=["used", 0], chosen="second")
+        served = self.run_and_compare([make_prompt(), make_prompt(text=choice, **branches)])[1]
+        self.assert_served(served)
+        self.assertNotIn("unused", list_texts(self.comfyui.read_events() + self.comfyui.read_child_events()))
 
     def test_a_side_effect_between_samplers_happens_once(self):
         for name in ("Diary", "QuietDiary"):

@@ -6,7 +6,7 @@
 import script
 from rig import OTHER_PC
 from rig.scene import Scene, measure_error
-from rig.workflows import MODEL, STEPS, find_seed, make_prompt, node, write_model
+from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node, write_model
 
 LATE_SECONDS = 3.0  # on the virtual clock: more than twice a step, and less than a child has to end a job
 KILL_SECONDS = 11.0  # after which a child that has not ended a cancelled job is killed
@@ -18,11 +18,14 @@ class WrongJobs(Scene):
         self.rig.alone.request("/free", {"free_memory": True})
 
     def test_the_answers_of_a_replaced_model_are_not_used(self):
-        prompts = [make_prompt(), make_prompt()]
-        before = self.rig.alone.run(prompts[1])
-        _, gate = self.rig.hold(prompts[0])
-        (prompt_id,) = self.rig.queue_ahead(prompts[1:])
-        self.addCleanup(lambda: self.rig.warm_up(make_prompt()))
+        """Only the job has read the old file, so ComfyUI's cache gives no hint of the replacement."""
+        prompt = make_prompt()
+        before = self.rig.alone.run(prompt)
+        self.comfyui.request("/free", {"free_memory": True})
+        _, gate = self.rig.hold({"sampler": node("Pause", seed=0)})
+        (prompt_id,) = self.rig.queue_ahead([prompt])
+        self.assertEqual(self.rig.read_state()["jobs"], 1)
+        self.addCleanup(self.comfyui.request, "/free", {"free_memory": True})
         self.addCleanup(self.replace_model, 1.0)
         self.replace_model(0.5)
         self.comfyui.open_gate(gate)
@@ -30,7 +33,7 @@ class WrongJobs(Scene):
         self.assert_local(result)
         self.assertIn("was replaced after it was sampled ahead", self.read_log())
         self.assertGreater(measure_error(result.values, before.values), 1e-2)
-        self.assert_like_alone(prompts[1:], [result])
+        self.assert_like_alone([prompt], [result])
         self.rig.settle()
         self.assert_served(self.run_and_compare([make_prompt(), make_prompt()])[1])
 
@@ -99,7 +102,8 @@ class LostJobs(Scene):
         self.assert_local(self.finish(prompt, prompt_id))
 
     def test_a_pc_is_lost_during_a_replay(self):
-        prompt = make_prompt()
+        lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.8)
+        prompt = make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0]))
         prompt_id, _ = self.rig.begin_replay(prompt, 2)
         self.addCleanup(self.rig.restart_other_pc)
         self.rig.lose_other_pc()
@@ -107,7 +111,7 @@ class LostJobs(Scene):
         self.assert_counts(result, STEPS, 2)
         self.assertIn("computed with ComfyUI's own model", result.text)
         self.assertEqual(result.classes.count("SaveLatent"), 1)
-        self.assertNotIn("UNETLoader", result.classes, "ComfyUI's own model was cached")
+        self.assertEqual(result.select("load"), [], "ComfyUI's own model was cached")
         self.assert_local(self.comfyui.run(make_prompt()))
 
     def test_a_node_fails_in_the_child(self):
@@ -121,7 +125,7 @@ class LostJobs(Scene):
     def test_a_child_hangs(self):
         prompt = make_prompt()
         prompt_id, _ = self.rig.begin_replay(prompt, 2, script.HANG)
-        (scratch,) = (self.comfyui.folder / "temp").glob("distorch-child-*")
+        (scratch,) = self.comfyui.list_child_folders()
         self.rig.plan(LATE_SECONDS)
         self.assert_counts(self.finish(prompt, prompt_id), STEPS, 2)
         self.rig.plan(KILL_SECONDS)
@@ -140,6 +144,15 @@ class LostJobs(Scene):
         deleted, _ = self.rig.begin_job(make_prompt(), 1)
         self.comfyui.request("/queue", {"delete": [deleted]})
         prompt = make_prompt()
+        (prompt_id,) = self.rig.queue_ahead([prompt])
+        self.comfyui.open_gate(gate)
+        self.assert_served(self.finish(prompt, prompt_id))
+
+    def test_a_deleted_prompt_is_sampled_again_if_it_returns(self):
+        _, gate = self.rig.hold(make_prompt())
+        prompt = make_prompt()
+        self.comfyui.request("/queue", {"delete": self.rig.queue_ahead([prompt])})
+        self.rig.settle()
         (prompt_id,) = self.rig.queue_ahead([prompt])
         self.comfyui.open_gate(gate)
         self.assert_served(self.finish(prompt, prompt_id))

@@ -61,6 +61,7 @@ class UNETLoader(Node):
 
     def run(self, unet_name, weight_dtype):
         path = folder_paths.get_full_path_or_raise("diffusion_models", unet_name)
+        script.record("load", name=unet_name)
         return (comfy.local_flux.load(comfy.utils.load_torch_file(path)),)
 
 

@@ -3,9 +3,9 @@
 
 """Two PCs: the double of ComfyUI with the pack, its confined child, a real coordinator and two real agents.
 
-No outcome depends on the machine's speed. The dispatcher reads a virtual clock, on which only a step of ComfyUI's own
-model takes time, and samplers stop at the gates that a test closes (double/script.py). While a prompt waits before its
-first step, the clock stands still, so the other PC is forecast to finish each later prompt in time.
+No outcome depends on the machine's speed. The dispatcher reads a virtual clock, on which only ComfyUI's own steps
+take time, and samplers stop at the gates that a test closes (double/script.py). While a prompt waits before its first
+step, the clock stands still, so the other PC is forecast to finish each later prompt in time.
 """
 
 import contextlib
@@ -60,7 +60,7 @@ class Rig:
             self.models = self.root / "models"
             self.settings_file = self.folder / "user" / "user" / "default" / "comfy.settings.json"
             self._flags = flags
-            self._install([TESTS / "rig" / "packs" / "habits.py", *map(pathlib.Path, packs)])
+            self._install([*(TESTS / "rig" / "packs").glob("*.py"), *map(pathlib.Path, packs)])
             self.write_settings(settings)
             self.cluster = Cluster(self.models)
             self._stack.callback(self.cluster.close)
@@ -81,9 +81,9 @@ class Rig:
         custom_nodes = self.root / "custom_nodes"
         shutil.copytree(TESTS / "double", self.root, ignore=unused)
         shutil.copytree(TESTS.parent, custom_nodes / "distorch", ignore=unused)
-        for pack in (*packs, TESTS / "rig" / "packs" / "probe.py"):
+        for pack in packs:
             (shutil.copytree if pack.is_dir() else shutil.copy)(pack, custom_nodes / pack.name)
-        self._packs = [pack.name for pack in packs]
+        self._packs = [pack.name for pack in packs if pack.name != "probe.py"]
         workflows.write_model(self.models / "diffusion_models" / workflows.MODEL)
         workflows.write_lora(self.models / "loras" / workflows.LORA)
 

@@ -91,8 +91,8 @@ class ComfyUI:
         """Returns the first true value of a condition."""
         try:
             return self.process.wait_for(HANG_SECONDS, condition)
-        except TimeoutError as e:
-            raise TimeoutError(f"ComfyUI has not reached this state: {description}\n{self.process.tail()}") from e
+        except TimeoutError:
+            raise TimeoutError(f"ComfyUI has not reached this state: {description}\n{self.process.tail()}") from None
 
     def request(self, path, body=None):
         """Sends a GET, or with a body a POST, and returns the JSON of the answer."""
@@ -125,6 +125,9 @@ class ComfyUI:
 
     def read_events(self):
         return read_events(self.folder / "temp" / script.EVENTS_FILE)
+
+    def list_child_folders(self):
+        return list((self.folder / "temp").glob("distorch-child-*"))
 
     def read_child_events(self):
         """Returns the events of the children that still run."""

@@ -17,6 +17,7 @@ MAX_ROUNDING = 1e-4  # relative L2 error in float32. Another seed, text or model
 def start_shared_rig():
     rig = Rig()
     atexit.register(rig.close)
+    rig.comfyui.wait_until("a child starts before the first request", rig.comfyui.list_child_folders)
     return rig
 
 
@@ -31,10 +32,10 @@ class Scene(unittest.TestCase):
 
     def setUp(self):
         self.assertFalse(Scene.hanging_test, "an earlier test has left the rig hanging")
+        Scene.hanging_test = self.id()
         self.rig = start_shared_rig()
         self.comfyui = self.rig.comfyui
         self.log_start = len(self.comfyui.read_log())
-        Scene.hanging_test = self.id()
         self.rig.warm_up(make_prompt())
         self.addCleanup(self.restore_rig)
 

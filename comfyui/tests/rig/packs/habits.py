@@ -90,6 +90,31 @@ class PromptReader(nodes.Node):
         return (encode(repr([sorted(node["class_type"] for node in prompt.values()), extra_pnginfo])),)
 
 
+class Pause(nodes.Node):
+    """Waits at the gate of a sampler's first step, without any model."""
+
+    INPUTS = {"seed": "INT"}
+    RETURN_TYPES = ()
+    OUTPUT_NODE = True
+
+    def run(self, seed):
+        script.pass_gate(seed, 0)
+        return ()
+
+
+class Choice(nodes.Node):
+    """Runs only the branch that it chooses."""
+
+    INPUTS = {"first": ("*", {"lazy": True}), "second": ("*", {"lazy": True}), "chosen": "STRING"}
+    RETURN_TYPES = ("CONDITIONING",)
+
+    def check_lazy_status(self, chosen, **branches):
+        return [chosen]
+
+    def run(self, chosen, **branches):
+        return (branches[chosen],)
+
+
 class SamplerWithModel(nodes.KSampler):
     RETURN_TYPES = ("LATENT", "MODEL")
 
@@ -97,5 +122,4 @@ class SamplerWithModel(nodes.KSampler):
         return (*super().run(model, **inputs), model)
 
 
-CLASSES = (Text, LocalEncoderLoader, PaidText, FickleText, Diary, QuietDiary, PromptReader, SamplerWithModel)
-NODE_CLASS_MAPPINGS = {cls.__name__: cls for cls in CLASSES}
+NODE_CLASS_MAPPINGS = {name: value for name, value in globals().items() if hasattr(value, "RETURN_TYPES")}

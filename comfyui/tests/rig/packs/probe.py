@@ -38,12 +38,15 @@ def replace(owner, name, value):
 
 
 def record_forwards():
+    """A forward that ComfyUI waits for takes as long as a step of its own model."""
     client = load("client").Client
     call = client.call
 
     def record_and_call(self, method, path, *args, **kwargs):
         if path.partition("?")[0].endswith(("/forward", "/recorded")):
-            script.record("forward", is_relayed=threading.current_thread().name == "distorch-relay")
+            is_relayed = threading.current_thread().name == "distorch-relay"
+            script.record("forward", is_relayed=is_relayed)
+            script.advance_clock(0 if is_relayed else script.STEP_SECONDS)
         return call(self, method, path, *args, **kwargs)
 
     client.call = record_and_call
@@ -83,7 +86,8 @@ def install(routes):
 
     @routes.post("/probe/survey")
     async def make_survey_due(request):
-        replace(dispatcher._survey, "_nodes_due", -math.inf)
+        for name in ("_nodes_due", "_replicas_due", "_demand_due"):
+            replace(dispatcher._survey, name, -math.inf)
         return web.json_response({})
 
     @routes.post("/probe/fail-check")
