@@ -37,6 +37,9 @@ class ModelPatcher:
     def set_attachments(self, key, attachment):
         self.attachments[key] = attachment
 
+    def loaded_size(self):
+        return 0
+
     def clone(self, disable_dynamic=False, model_override=None, force_deepcopy=False):
         n = self.__class__(
             self.model,

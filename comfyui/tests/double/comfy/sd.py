@@ -3,9 +3,15 @@
 
 """Double: a VAE of one linear layer."""
 
+import enum
+
 import torch
 
 from . import LocalOnly, model_management, model_patcher
+
+
+class CLIPType(enum.Enum):
+    STABLE_DIFFUSION = 1
 
 
 class VAE:
@@ -44,3 +50,15 @@ class CLIP:
 
     def encode_from_tokens_scheduled(self, tokens):
         raise LocalOnly
+
+
+def load_clip(ckpt_paths, embedding_directory=None, clip_type=CLIPType.STABLE_DIFFUSION, model_options=None):
+    raise LocalOnly
+
+
+def load_diffusion_model(unet_path, model_options=None):
+    raise LocalOnly
+
+
+def load_checkpoint_guess_config(ckpt_path, output_vae=True, output_clip=True, **kwargs):
+    raise LocalOnly

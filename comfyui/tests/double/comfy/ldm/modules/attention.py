@@ -16,3 +16,7 @@ def optimized_attention_masked(q, k, v, heads, **kwargs):
 
 def optimized_attention_for_device(device, mask=False, small_input=False):
     raise LocalOnly
+
+
+def attention_pytorch(q, k, v, heads, **kwargs):
+    raise LocalOnly
