@@ -12,6 +12,7 @@ import re
 import socket
 import sys
 import threading
+import traceback
 import urllib.parse
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
@@ -22,6 +23,9 @@ WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
 WINDOWS_WRITING_RIGHTS = 0x50010006  # GENERIC_WRITE, GENERIC_ALL, DELETE, FILE_APPEND_DATA and FILE_WRITE_DATA
 # The null device of Windows, and a folder that tempfile appears to open when it creates a file there.
 WRITABLE_PATHS = ("\\\\.\\nul", "nul", linux.SHARED_MEMORY)
+
+# Libraries call these standard modules to ask about the system. They start a program, and handle its failure.
+PROBING_MODULES = frozenset({"platform", "ctypes.util", "uuid"})
 
 _latest = threading.local()
 
@@ -68,8 +72,12 @@ def _audit_proactor_connections() -> None:
 
 
 def _deny(action: str) -> NoReturn:
-    _latest.text = f"tried to {action}"
-    raise Denied(_latest.text)
+    """Raises Denied, and records it for take_denial unless it only stops a question about the system."""
+    text = f"tried to {action}"
+    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
+    if PROBING_MODULES.isdisjoint(callers):
+        _latest.text = text
+    raise Denied(text)
 
 
 def _resolve(path: str) -> str:

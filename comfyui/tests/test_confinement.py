@@ -243,10 +243,10 @@ class HarmlessActions(Case):
         ]
         self.assert_works(actions)
 
-    def test_probes_of_the_standard_library_fail_softly(self):
+    def test_probes_of_the_standard_library_end_no_job(self):
         actions = ["platform.platform()", "platform.processor()", "platform.architecture()", "ctypes.util.find_library('m')"]
         _, results = self.run_confined(actions)
-        self.assertEqual([error for error, _ in results.values()], [""] * len(actions))
+        self.assertEqual(list(results.values()), [["", ""]] * len(actions))
 
 
 class Gaps(Case):
