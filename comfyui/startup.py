@@ -32,7 +32,7 @@ def start() -> None:
     input_copies.install(server)
     interrupt.install()
     page.serve(server)
-    setup_routes.install(server)
+    setup_routes.install(server, lambda: runtime.lookahead_status.read()["readiness"])
     lookahead.install(server, runtime.lookahead_status)
     heap.freeze_startup_objects()
 

@@ -23,10 +23,12 @@ from typing import Any
 import torch
 
 from .. import boundary, connection, nodes, runtime
+from ..endpoint import agent_errors
 from ..errors import ClusterError
 from ..host import user_settings
 from ..host.running_prompt import CHILD_VARIABLE
-from . import store
+from ..lookahead import failures
+from . import report_history, store
 from .report_redaction import redact
 
 MAX_ERRORS = 40
@@ -56,7 +58,7 @@ class Reporter(logging.Handler):
             entries = [*list(self._queue.currently_running.values()), *waiting, *latest]
             text = record.getMessage()
             if record.module == "setbacks":  # a node's error may quote a prompt that was never queued
-                text = "".join(text.partition(" failed")[:2])
+                text = report_history.cut_node_error(text)
             self._warnings.append((record.created, text + error, [entry[2] for entry in entries]))
         except Exception:
             self.handleError(record)
@@ -71,6 +73,7 @@ class Reporter(logging.Handler):
             "settings": {name: value for name in SETTINGS if isinstance(value := stored.get(f"distorch.{name}"), bool)},
             "turned_off": [clean(notice) for notice in boundary.notices.values()],
             "cluster": _describe_cluster(clean),
+            **_describe_lookahead(clean),
             "outcomes": [_describe_outcome(outcome) for outcome in store.open_store().list_outcomes()],
             "workflow_checks": [_describe_check(check) for check in list(self._checks)],
             "warnings": [{"time": _format_time(at), "text": clean(text, prompts)} for at, text, prompts in list(self._warnings)],
@@ -124,6 +127,30 @@ def _describe_comfyui() -> dict[str, Any]:
     return found
 
 
+def _describe_lookahead(clean: Callable[..., str]) -> dict[str, Any]:
+    status = runtime.lookahead_status.read()
+    content = {"readiness": {**status["readiness"], "text": clean(status["readiness"]["text"])}}
+    content["readiness"]["pcs"] = [_pick(pc, "name", "state") for pc in status["readiness"]["pcs"]]
+    if (dispatcher := runtime.lookahead_status.dispatcher) is None:
+        return content
+    now, records, entries = dispatcher.read_history()
+    offset = time.time() - now
+    return {
+        **content,
+        "records": [{"time": _format_time(offset + r.time), **report_history.describe_record(r, clean)} for r in records],
+        "failures": [{"time": _format_time(offset + e.time), **report_history.describe_failure(e, clean)} for e in entries],
+        "last_queue": _pick(status.get("last_queue", {}), "prompts", "seconds", "alone_seconds", "shares"),
+    }
+
+
+def _describe_agent_error(entry: dict[str, Any], clean: Callable[..., str]) -> dict[str, Any]:
+    return {
+        **_pick(entry, "time", "node", "level", "count"),
+        "text": clean(entry["text"], keeps_quotes=True),
+        "traceback": list(failures.list_frames(entry.get("traceback", ""))),
+    }
+
+
 def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     try:
@@ -133,6 +160,7 @@ def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
         listed = client.get("/v1/summary", TIMEOUT_SECONDS).get("machines") or []
         found["states"] = {pc["name"]: pc.get("state") for pc in listed}
         found["problems"] = [clean(problem["text"]) for pc in listed for problem in pc.get("problems") or []]
+        found["agent_errors"] = [_describe_agent_error(entry, clean) for entry in agent_errors.list_agent_errors(client, TIMEOUT_SECONDS)]
     except ClusterError as e:
         found["error"] = clean(str(e))
     return found
@@ -141,7 +169,7 @@ def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
 def _describe_pc(node: dict[str, Any], clean: Callable[..., str]) -> dict[str, Any]:
     fields = "name", "kind", "model", "driver", "memory", "free", "class", "emulated_dtypes"
     devices = [{**_pick(device, *fields), "lost": clean(device.get("lost", ""))} for device in node.get("devices") or []]
-    return {**_pick(node, "name", "version", "condition"), "runs_comfyui": runtime.machine.is_local(node), "devices": devices}
+    return {**_pick(node, "name", "version", "condition", "link"), "runs_comfyui": runtime.machine.is_local(node), "devices": devices}
 
 
 def _describe_outcome(outcome: store.Outcome) -> dict[str, Any]:

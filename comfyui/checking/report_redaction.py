@@ -15,23 +15,24 @@ REMOVED = "[…]"
 COMMON_WORDS = {"a", "an", "and", "at", "for", "has", "in", "is", "it", "no", "not", "of", "on", "or", "the", "to", "with"}
 MODEL_FILE = re.compile(r"[^\n,]{1,250}\.(safetensors|sft|gguf|ckpt|pth?)", re.IGNORECASE)
 WORD = re.compile(r"[^\W_]+")
-PRIVATE = re.compile(
-    r"""distorch(-join-)?\d+\.[\w.=+/-]{8,}
+PRIVATE = r"""distorch(-join-)?\d+\.[\w.=+/-]{8,}
     | -----BEGIN[\s\S]*?(-----END[A-Z\ ]*-----|$)
     | \b(bearer|basic)\ [\w.=+/-]{8,}
     | (token|secret|password|api[_-]?key)(=|:\ )\S+
     | \w+://\S+
     | (?=[a-z+=]*\d)[a-z0-9+=]{24,}                              # a key of an unknown kind
-    | (?<!\w)b?('(\\.|[^'\\])*('|$)|"(\\.|[^"\\])*("|$))         # a quoted value, which a node may have generated
     | (?<![\w.])([a-z]:[/\\]|\\\\|~?/(?!v1/))[^:;\n]*[/\\][^\s:;]*  # a path, whose folders may have spaces
     | \b\d{1,3}(\.\d{1,3}){3}\b | (?<![\w:])[0-9a-f]{1,4}(:[0-9a-f]{0,4}){3,7}
-    """,
-    re.IGNORECASE | re.VERBOSE,
-)
+    """
+QUOTED = r"""(?<!\w)b?('(\\.|[^'\\])*('|$)|"(\\.|[^"\\])*("|$))"""  # a node may have generated such a value
+FLAGS = re.IGNORECASE | re.VERBOSE
 
 
-def redact(text: str, prompts: Iterable[dict[str, Any]] = (), secrets: Iterable[str] = ()) -> str:
-    """Removes each word that a text input of the prompts has, because an error may quote any part of such an input."""
+def redact(text: str, prompts: Iterable[dict[str, Any]] = (), secrets: Iterable[str] = (), keeps_quotes: bool = False) -> str:
+    """Removes each word that a text input of the prompts has, because an error may quote any part of such an input.
+
+    keeps_quotes is for the text of a process that has never seen a prompt. It quotes only names from the code.
+    """
     for secret in filter(None, secrets):
         text = text.replace(secret, REMOVED)
     inputs = [node.get("inputs") for prompt in prompts for node in prompt.values()]
@@ -42,7 +43,8 @@ def redact(text: str, prompts: Iterable[dict[str, Any]] = (), secrets: Iterable[
         word = match[0].casefold()
         return REMOVED if word in words or (len(word) >= MIN_FRAGMENT or not word.isascii()) and word in private else match[0]
 
-    text = WORD.sub(replace, PRIVATE.sub(REMOVED, text[: 2 * MAX_CHARACTERS]))
+    pattern = PRIVATE if keeps_quotes else f"{PRIVATE}|{QUOTED}"
+    text = WORD.sub(replace, re.sub(pattern, REMOVED, text[: 2 * MAX_CHARACTERS], flags=FLAGS))
     gap = rf"(?:[ ,]|\b(?:{'|'.join(COMMON_WORDS)})\b)*"
     return re.sub(rf"{re.escape(REMOVED)}(?:{gap}{re.escape(REMOVED)})+", REMOVED, text)[:MAX_CHARACTERS]
 

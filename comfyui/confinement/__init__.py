@@ -40,17 +40,17 @@ def work_folder(scratch: str) -> str:
     return os.path.join(scratch, "work")
 
 
-def confine(scratch: str, hidden_files: Sequence[str] = ()) -> list[str]:
+def confine(scratch: str, hidden_files: Sequence[str] = (), lowers_integrity: bool = True) -> list[str]:
     """Confines this process until it ends. Call it while the process has one thread.
 
     Returns the gaps: the actions among "write", "connection" and "program" that native code can still perform.
     Python code is denied all three on every system, and cannot read hidden_files, which may be folders.
-    The caller deletes scratch.
+    The caller deletes scratch. Without lowers_integrity, Windows keeps the gap "write".
     """
     work = os.path.realpath(work_folder(scratch))
     os.makedirs(work, exist_ok=True)
     with selftest.Probe(os.path.join(scratch, "probe")) as probe:
-        gaps = linux.restrict_process(work) | windows.restrict_process(work)
+        gaps = linux.restrict_process(work) | windows.restrict_process(work, lowers_integrity)
         gaps |= probe.find_gaps()
     _redirect_writes(work)
     if sys.platform == "linux":

@@ -28,13 +28,14 @@ JOB_OBJECT_BASIC_LIMIT_INFORMATION, JOB_OBJECT_LIMIT_ACTIVE_PROCESS = 2, 0x8
 FILE_PERSISTENT_ACLS = 0x8
 
 
-def restrict_process(work: str) -> set[str]:
+def restrict_process(work: str, lowers_integrity: bool) -> set[str]:
     """Applies the restrictions that Windows offers. Returns the gaps that the self-test cannot find."""
     if sys.platform != "win32":
         return set()
     kernel, security = ctypes.WinDLL("kernel32"), ctypes.WinDLL("advapi32")
     _forbid_child_processes(kernel)
-    if _set_low_label(kernel, security, work):  # without the label, the work folder would be read-only too
+    # Without the label, the work folder would be read-only too.
+    if lowers_integrity and _set_low_label(kernel, security, work):
         _lower_integrity_level(kernel, security)
     # ComfyUI may be on another volume than the probe. FAT and exFAT have no labels, so they stay writable.
     return set() if all(_has_access_control(kernel, path) for path in (os.getcwd(), __file__)) else {"write"}

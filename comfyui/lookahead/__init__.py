@@ -13,9 +13,10 @@ the queue, ComfyUI waits for a PC of its own speed if that is sooner than comput
 only the prompts that another PC has sampled get the cluster's loaders.
 
 The modules substitution, forecast and schedule decide without ComfyUI. dispatcher owns the lock, the planning
-thread and the state, which includes pool, workflows, switch and setbacks. choices decides about its jobs, and overview
-describes it. hooks, turn, substituter, served, cache_keys, local and fallback run on ComfyUI's execution thread.
-relay stores answers, and replay finds them. child, worker, pipe_client and stand_ins run in a child.
+thread and the state, which includes pool, workflows, switch, setbacks, failures and records. choices decides about its
+jobs, and readiness runs the test job. overview, health and placements describe the state.
+hooks, turn, substituter, served, cache_keys, user_prompt, loaded_files, local and fallback run on ComfyUI's execution
+thread. relay stores answers, and replay finds them. child, launch, worker, pipe_client and stand_ins run in a child.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from .. import boundary
+from ..host import versions
 from ..host.running_prompt import CHILD_VARIABLE
 
 if TYPE_CHECKING:
@@ -35,6 +37,8 @@ log = logging.getLogger("distorch")
 
 OLD_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's cache is too old; update ComfyUI"
 UNKNOWN_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's executor is unknown; update the node pack"
+NO_CACHE = "ComfyUI runs with --cache-none, so it would load each model for each prompt. Start it without that flag."
+NEEDED_FEATURES = (boundary.Feature.LOOKAHEAD, boundary.Feature.MODELS, boundary.Feature.RECORDING)
 
 
 class Status:
@@ -47,8 +51,25 @@ class Status:
     def read(self) -> dict[str, Any]:
         """Any thread may call it."""
         if self.dispatcher is None:
-            return {"prompts": [], "note": self.note}
-        return {**self.dispatcher.status(), "checks": self.dispatcher.checker.describe()}
+            content: dict[str, Any] = {"prompts": [], "note": self.note}
+        else:
+            content = {**self.dispatcher.status(), "checks": self.dispatcher.checker.describe()}
+        readiness = content.get("readiness", {})
+        if obstacle := self._find_obstacle():
+            readiness = {"state": "failed", "text": obstacle, "pcs": []}
+        version = getattr(sys.modules.get("comfyui_version"), "__version__", "")
+        return {**content, "readiness": {**readiness, "versions": versions.describe_switch_versions(version)}}
+
+    def _find_obstacle(self) -> str:
+        """Returns a sentence about why this ComfyUI cannot use other PCs at all, or ""."""
+        for feature in NEEDED_FEATURES:
+            if notice := boundary.notices.get(feature):
+                return f"{notice[0].upper()}{notice[1:]}."
+        if self.dispatcher is None:
+            return f"{self.note}." if self.note else "This process has no queue."
+        from . import settings
+
+        return "" if settings.has_cache() else NO_CACHE
 
 
 def install(server: Any, status: Status) -> None:
@@ -64,11 +85,12 @@ def install(server: Any, status: Status) -> None:
         return
     try:
         from ..checking import workflow_routes
-        from . import next_prompt, retry
+        from . import memory, next_prompt, retry
         from .hooks import Hooks
 
         hooks = Hooks(server)
         hooks.install()
+        memory.free_on_request(server.prompt_queue)
         workflow_routes.serve(server)
         next_prompt.serve(server, hooks.dispatcher)
         retry.serve(server, hooks.dispatcher)

@@ -1,16 +1,14 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The program of a child process. It confines itself, imports ComfyUI and its packs, and then runs worker.py.
+"""The program of a child process. It confines itself, starts ComfyUI with launch.py, and then runs worker.py.
 
-It has the parent's flags and folders. It does not run ComfyUI's main.py, so it opens no port, database or log file, and
-runs no pack's start script.
+It has the parent's flags and folders. It opens no port, database file or log file, and runs no pack's start script.
 """
 
 from __future__ import annotations
 
 import asyncio
-import builtins
 import concurrent.futures
 import contextlib
 import ctypes
@@ -21,16 +19,24 @@ import importlib.util
 import os
 import queue
 import signal
+import struct
 import sys
 import threading
-from collections.abc import Callable, Iterator
+import traceback
+from collections.abc import Callable
 from typing import IO, Any
 
 PR_SET_PDEATHSIG = 1
 IMPORT_NICENESS = 4  # a higher one would starve the import on a busy PC
-THREAD_PRIORITY_LOWEST = -2  # of the Windows API
+# Constants of the Windows API.
+CURRENT_PROCESS = -1
+CURRENT_THREAD = -2
+THREAD_PRIORITY_LOWEST = -2
+PROCESS_POWER_THROTTLING = 4
+POWER_THROTTLING_VERSION = 1
+POWER_THROTTLING_EXECUTION_SPEED = 1
 
-Report = Callable[[dict[str, Any]], None]
+Inbox = queue.SimpleQueue[Any]
 
 
 def take_pipes() -> tuple[IO[bytes], IO[bytes]]:
@@ -54,7 +60,7 @@ def load_module(name: str, *path: str) -> Any:
     return module
 
 
-def read_until_closed(channel: Any, incoming: IO[bytes], inbox: queue.SimpleQueue[Any]) -> None:
+def read_until_closed(channel: Any, incoming: IO[bytes], inbox: Inbox) -> None:
     """Ends the process when the parent's end of the pipe closes, which happens however the parent ends."""
     try:
         while True:
@@ -69,87 +75,72 @@ def lower_priority() -> None:
         with contextlib.suppress(OSError):
             os.nice(IMPORT_NICENESS)
     elif sys.platform == "win32":
-        ctypes.WinDLL("kernel32").SetThreadPriority(ctypes.c_void_p(-2), THREAD_PRIORITY_LOWEST)  # -2 is this thread
+        ctypes.WinDLL("kernel32").SetThreadPriority(ctypes.c_void_p(CURRENT_THREAD), THREAD_PRIORITY_LOWEST)
 
 
-def import_comfyui(setup: dict[str, Any], work: str, loop: asyncio.AbstractEventLoop) -> None:
-    """Follows the order of ComfyUI's main.py, on which the imports of some packs depend."""
-    sys.argv, sys.path[:] = setup["argv"], setup["path"]
-    importlib.import_module("comfy.options").enable_args_parsing()
-    args = importlib.import_module("comfy.cli_args").args
-    args.front_end_root, args.enable_manager, args.enable_assets = work, False, False
-    import folder_paths
-
-    for name, (paths, extensions) in setup["model_folders"].items():
-        folder_paths.folder_names_and_paths[name] = paths, set(extensions)
-    for name, path in {**setup["folders"], "temp": work}.items():
-        getattr(folder_paths, f"set_{name}_directory")(path)
-    for name in ("utils.install_util", "comfy.utils", "execution"):  # ComfyUI's package utils must precede comfy/utils.py
-        importlib.import_module(name)
-    importlib.import_module("server").PromptServer(loop)
-    import nodes
-
-    loop.run_until_complete(nodes.init_extra_nodes(init_custom_nodes=False, init_api_nodes=False))
+def disable_power_throttling() -> None:
+    """Windows 11 otherwise runs a process without a window on its slowest cores."""
+    if sys.platform == "win32":
+        state = struct.pack("III", POWER_THROTTLING_VERSION, POWER_THROTTLING_EXECUTION_SPEED, 0)
+        set_information = ctypes.WinDLL("kernel32").SetProcessInformation
+        set_information(ctypes.c_void_p(CURRENT_PROCESS), PROCESS_POWER_THROTTLING, state, len(state))
 
 
-@contextlib.contextmanager
-def discarding_writes(denied: type[Exception]) -> Iterator[None]:
-    """Lets a pack save its configuration while it is imported. ComfyUI has saved the same file at its own start."""
-    original = builtins.open
-
-    def open_or_discard(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        try:
-            return original(file, mode, *args, **kwargs)
-        except denied:
-            if "r" in mode:
-                raise
-            return original(os.devnull, mode.replace("x", "w"), *args, **kwargs)
-
-    builtins.open = open_or_discard
-    try:
-        yield
-    finally:
-        builtins.open = original
+def describe_start_failure(error: BaseException, stage: str) -> dict[str, Any]:
+    """Returns the last message of a child that cannot start."""
+    text = "".join(traceback.format_exception(error))
+    return {"type": "failed", "stage": stage, "error": f"{type(error).__name__}: {error}", "traceback": text}
 
 
-def import_packs(packs: dict[str, str], confinement: Any, loop: asyncio.AbstractEventLoop, report: Report) -> dict[str, str]:
-    """Returns why each pack that could not be imported failed. The parent ends a child whose import hangs."""
-    import nodes
-
-    failed, own_classes = {}, set(nodes.NODE_CLASS_MAPPINGS)
-    for name, path in packs.items():
-        report({"type": "importing", "pack": name})
-        confinement.take_denial()
-        try:
-            with discarding_writes(confinement.Denied):
-                is_imported = loop.run_until_complete(nodes.load_custom_node(path, own_classes))
-        except SystemExit:
-            is_imported = False
-        if not is_imported:
-            failed[name] = f"{confinement.take_denial() or 'failed'} when the process that samples ahead imported it"
-    return failed
+def start_worker(
+    setup: dict[str, Any], launch: Any, start_reading: Callable[[], None], send: Callable[..., None]
+) -> tuple[Any, dict[str, Any]]:
+    """Returns the worker, and the result of the imports for its first message."""
+    confinement = load_module("distorch_confinement", "confinement", "__init__.py")
+    gaps = confinement.confine(setup["scratch"], setup["secret_files"], setup["lowers_integrity"])
+    start_reading()  # a thread that started before the confinement would stay free
+    gc.disable()  # imports make few cycles, and each full collection visits all modules
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
+    # The start takes seconds of CPU time, which the running prompt and a local agent need more.
+    with concurrent.futures.ThreadPoolExecutor(1, initializer=lower_priority) as background:
+        background.submit(launch.start_comfyui, setup, confinement.work_folder(setup["scratch"]), loop).result()
+    packs = {name: path for name, path in setup["packs"].items() if not gaps or name in setup["trusted"]}
+    failed = launch.import_packs(packs, confinement, loop, lambda name: send({"type": "importing", "pack": name}))
+    gc.enable()
+    if (own_failure := failed.get(setup["own_pack"])) is not None:
+        raise ImportError(f"distorch's node pack {own_failure['reason']}\n{own_failure['traceback']}")
+    send({"type": "importing", "pack": ""})  # a later failure is not the last pack's
+    module = importlib.import_module(setup["package"] + ".worker")
+    worker = module.Worker(send, setup["certificate"], confinement.take_denial)
+    return worker, {
+        "gaps": gaps,
+        "skipped": [name for name in setup["packs"] if name not in packs],
+        "failed": {name: failure["reason"] for name, failure in failed.items()},
+        "tracebacks": {name: failure["traceback"] for name, failure in failed.items()},
+    }
 
 
 def main() -> None:
     if sys.platform == "linux":  # ends even a process that is stopped, or that never releases the interpreter lock
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    channel, (incoming, outgoing) = load_module("distorch_channel", "lookahead", "channel.py"), take_pipes()
+    disable_power_throttling()
+    channel = load_module("distorch_channel", "lookahead", "channel.py")
+    launch = load_module("distorch_launch", "lookahead", "launch.py")
+    incoming, outgoing = take_pipes()
     setup, _ = channel.receive(incoming)
-    confinement = load_module("distorch_confinement", "confinement", "__init__.py")
-    gaps = confinement.confine(setup["scratch"], setup["secret_files"])  # before the first thread, which would stay free
-    inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    threading.Thread(target=read_until_closed, args=(channel, incoming, inbox), daemon=True).start()
-    gc.disable()  # imports make few cycles, and each full collection visits all modules
-    loop = asyncio.new_event_loop()
-    asyncio.set_event_loop(loop)
-    # The import takes seconds of CPU time, which the running prompt and a local agent need more.
-    with concurrent.futures.ThreadPoolExecutor(1, initializer=lower_priority) as background:
-        background.submit(import_comfyui, setup, confinement.work_folder(setup["scratch"]), loop).result()
-    packs = {name: path for name, path in setup["packs"].items() if not gaps or name in setup["trusted"]}
-    failed = import_packs(packs, confinement, loop, functools.partial(channel.send, outgoing))
-    gc.enable()
-    worker = importlib.import_module(setup["package"] + ".worker").Worker(outgoing, setup["certificate"], confinement.take_denial)
-    worker.serve(inbox, {"gaps": gaps, "skipped": [name for name in setup["packs"] if name not in packs], "failed": failed})
+    inbox: Inbox = queue.SimpleQueue()
+    reader = threading.Thread(target=read_until_closed, args=(channel, incoming, inbox), daemon=True)
+    send = functools.partial(channel.send, outgoing)
+    try:
+        worker, imports = start_worker(setup, launch, reader.start, send)
+    except launch.GPUError as error:
+        send(describe_start_failure(error.__cause__, "gpu"))
+    except BaseException as error:  # ComfyUI's start-up may also call sys.exit
+        send(describe_start_failure(error, "start"))
+    else:
+        worker.serve(inbox, imports)
+    os._exit(1)  # a pack's thread could keep the process alive
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ..prompts.plan import Mode, Plan
-from . import answers, schedule
+from . import answers, failures, schedule
 from .forecast import HERE, Pace
 from .pool import Job, Purpose
 from .queued import Queued, Running
@@ -51,6 +51,8 @@ def _choose_other_work(state: State, machine: str, taken: list[Queued], planned:
 
     def is_free(item: Queued) -> bool:
         is_new = item not in taken and not state.has_job(item) and not item.plan.sampler_digests <= sampled
+        if not state.may_try(item.plan, machine):
+            return False
         return is_new and state.is_eligible(item) and machine in state.find_machines(item.plan).all_seconds and state.has_inputs(item)
 
     def needs_warm_up(item: Queued) -> bool:
@@ -66,6 +68,16 @@ def _choose_other_work(state: State, machine: str, taken: list[Queued], planned:
     if state.guess is None or not is_free(state.guess) or _could_share_running(state) or state.has_slow_replay(state.guess.plan):
         return None
     return Start(state.guess, machine, Purpose.GUESS if state.switch.is_warm(state.guess.plan, machine) else Purpose.WARM_UP)
+
+
+def list_early_copies(state: State) -> list[tuple[Plan, str]]:
+    """Returns the workflows and PCs whose warm-up would start now if a child were idle. Their files are copied meanwhile."""
+    latest = state.latest
+    if latest is None or latest.plan.mode is not Mode.OTHER_PCS or state.pool.idle_count or state.failures.is_stopped(failures.CHILD):
+        return []
+    is_queued = any(item.plan.models == latest.plan.models and state.is_eligible(item) for item in state.list_waiting())
+    cold = (pc for pc in state.list_idle_others() if not state.switch.is_warm(latest.plan, pc) and state.may_try(latest.plan, pc))
+    return [(latest.plan, pc) for pc in cold if is_queued or state.needs_idle_warm_up(pc)]
 
 
 def _find_trial(state: State, machine: str, planned: schedule.Schedule) -> Queued | None:
@@ -104,7 +116,7 @@ def make_schedule(state: State, needs_inputs: bool) -> schedule.Schedule:
         machines = state.find_machines(found)
         usable = (pc for pc in machines.all_seconds if is_free and pc in free_in and state.switch.is_warm(found, pc))
         ready_in = state.ready_in(own) if own and not own.is_loading else None
-        seconds_on = {pc: state.forecast.seconds(found, pc) for pc in usable}
+        seconds_on = {pc: state.forecast.seconds(found, pc) for pc in usable if state.may_try(found, pc)}
         entries.append(schedule.Entry(state.forecast.seconds(found, HERE), after, seconds_on, ready_in, machines.home))
         sampled |= found.sampler_digests
     return schedule.assign(_forecast_first_turn(state), entries, free_in)

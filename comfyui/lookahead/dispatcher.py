@@ -27,15 +27,31 @@ from ..forwards import replicas
 from ..gain.queues import Queues
 from ..prompts.graph import Prompt
 from ..prompts.plan import Mode
-from . import catalog, choices, files, memory, overview, payload, queued, schedule, settings
+from . import (
+    catalog,
+    choices,
+    failures,
+    files,
+    job_errors,
+    memory,
+    overview,
+    payload,
+    placements,
+    queued,
+    schedule,
+    settings,
+)
 from .answers import Answers, RecentParts
 from .channel import Message
+from .early_copies import EarlyCopies
 from .forecast import HERE, Pace
 from .local import Held
 from .machines import NODES_SECONDS, Household, Survey
 from .pool import Job, Purpose, backoff_seconds
 from .process import Child
 from .queued import Queued, Running
+from .readiness import Readiness
+from .records import Record
 from .relay import is_outage
 from .replay import Replay
 from .state import State
@@ -52,6 +68,8 @@ class Dispatcher:
         self.lock = threading.Condition()  # guards the state, and is notified when a job changes
         self._state, self._wake = State(queue, clock, self._start_child), threading.Event()
         self.checker = Checker(self._state, self.lock)
+        self._readiness = Readiness(self._state, self.lock)
+        self._early_copies = EarlyCopies()
         self._excluded: tuple[str, ...] = ()  # the PCs whose answers have been discarded
         self._thread: threading.Thread | None = None
         self._survey, self._budget, self._parts = Survey(), memory.Budget(), RecentParts()
@@ -90,19 +108,30 @@ class Dispatcher:
             return household
 
     def report(self, note: str) -> None:
+        """Shows a note in the tab. During a prompt, it is also the reason in that prompt's record."""
         with self.lock:
             self._state.setbacks.report(note)
+            if self._state.running is not None:
+                self._state.running.local_reason = note
 
     def status(self) -> dict[str, Any]:
         self.start()  # the next answer has the PCs that have joined or left
         with self.lock:
             last = self._queues.last
-            return {**overview.describe(self._state), **({"last_queue": dataclasses.asdict(last)} if last else {})}
+            described = overview.describe(self._state, self._readiness, self._early_copies.progress)
+            return {**described, **({"last_queue": dataclasses.asdict(last)} if last else {})}
+
+    def read_history(self) -> tuple[float, list[Record], list[failures.Entry]]:
+        """Returns the clock's time, the records of the recent prompts and the recent failures."""
+        with self.lock:
+            return self._state.clock(), list(self._state.records.recent), list(self._state.failures.recent)
 
     def retry_returned(self) -> None:
-        """Lets the workflows that have returned to ComfyUI use the other PCs again. Any thread may call it."""
+        """Lets the workflows that have returned to ComfyUI, and all failed work, use the other PCs again."""
         with self.lock:
             self._state.switch.forget_returns()
+            self._state.forget_failures()
+            self._readiness.forget_attempts()
         self.wake()
 
     # The following methods are for the running prompt.
@@ -125,10 +154,12 @@ class Dispatcher:
             state.configure(found)
             state.setbacks.begin_prompt()
             item = state.find_item((0, prompt_id, prompt, extra_data, execute_outputs))
-            running = state.running = Running(item, Pace(state.clock()), times)
+            reason = placements.explain_missing_job(state, item)
+            running = state.running = Running(item, Pace(state.clock()), times, began=state.clock(), local_reason=reason)
             if not item.plan.is_empty:
                 state.set_latest(item)
             self.checker.yield_to_prompts()
+            self._readiness.update()
             if not state.jobs and not state.queue.queue:  # a binding of the last queue may be left
                 replicas.bind("")
             if item.plan.models or found.uses_other_pcs:
@@ -138,7 +169,10 @@ class Dispatcher:
 
     def find_usable_job(self, running: Running) -> Job | None:
         with self.lock:
-            return choices.find_usable_job(self._state, running)
+            usable = choices.find_usable_job(self._state, running)
+            if usable is None and (job := self._state.jobs.get(running.item.plan.key)) is not None:
+                running.local_reason = placements.explain_declined_job(self._state, job)
+            return usable
 
     def serve(self, running: Running, replay: Replay | None) -> None:
         """Sets how the running prompt gets its forwards. Its job ends unless the replay has it."""
@@ -250,15 +284,18 @@ class Dispatcher:
             state.setbacks.end_prompt(found)
             replicas.expect_queue(None)
         self.wake()
-        self._record_times(running, is_success)
+        with state.queue.mutex:
+            waiting = {entry[1] for entry in state.queue.queue}
+        with self.lock:
+            machine, reason = placements.explain_result(running)
+            state.records.add(Record(running.item.id, machine, reason, is_success, now - running.began, now, running.item.prompt), waiting)
+        self._record_times(running, is_success, waiting)
 
-    def _record_times(self, running: Running, is_success: bool) -> None:
+    def _record_times(self, running: Running, is_success: bool, waiting: set[str]) -> None:
         """Adds a finished prompt to its queue, and lets the switch compare that queue with ComfyUI alone at its end."""
         state, times = self._state, running.times
         if running.item.run_on == queued.EVERY_PC:  # Check with my workflow repeats the prompt on every PC
             return self._queues.discard()
-        with state.queue.mutex:
-            waiting = {entry[1] for entry in state.queue.queue}
         self._queues.end(times, is_success, waiting)
         compared = times.compare_delegated() if is_success and times.is_substituted and not running.item.run_on else None
         with self.lock:
@@ -315,6 +352,7 @@ class Dispatcher:
             state.set_machines(self._survey.household, found, demands)
             self.apply_exclusions()
             self.checker.yield_to_prompts()
+            self._readiness.update()
             state.consider_sharing()
             state.read_queue()
             state.report_obstacle()
@@ -322,8 +360,12 @@ class Dispatcher:
             self._resize_pool()
             self._bind_running()
             starts = choices.choose_starts(state)
+            early_copies = choices.list_early_copies(state)
+            loading = [job.machine for job in state.jobs.values() if job.is_loading]
         for start in starts:
             self._start(*start)
+        self._early_copies.follow(state.clock(), early_copies, loading)
+        self._readiness.start_due()
         self.checker.start_due(self._make_epoch)
         with self.lock:
             if (latest := state.latest) is not None and latest.plan.targets and latest.plan.mode is Mode.EXPLICIT:
@@ -332,9 +374,9 @@ class Dispatcher:
                 self._payloads = payload.Cache()
             if state.pool.is_busy or state.window and state.machines.spare_count:
                 return BUSY_SECONDS
-            if state.window or state.list_open_guess() or state.running:  # a PC may join or leave while no event comes
+            if state.window or state.list_open_guess() or state.running or self._readiness.is_pending:  # a PC may join or leave while no event comes
                 return NODES_SECONDS
-            return IDLE_SECONDS if state.pool or state.latest and state.latest.plan.moves or self._wants_early_child() else None
+            return IDLE_SECONDS if state.pool or state.settings.uses_other_pcs or state.latest and state.latest.plan.moves else None
 
     def _wants_early_child(self) -> bool:
         state = self._state
@@ -348,18 +390,23 @@ class Dispatcher:
         """
         state = self._state
         is_before_first = state.latest is None and state.settings.uses_other_pcs
-        machines, items = state.household.machines if is_before_first else state.machines, [*state.list_waiting(), *state.list_open_guess()]
+        has_test = settings.has_cache() and any(not self._readiness.is_full(pc) for pc in self._readiness.list_due())
+        machines, items = state.household.machines if is_before_first or has_test else state.machines, [*state.list_waiting(), *state.list_open_guess()]
         is_early = state.running is None and self._wants_early_child()
         has_work = any(map(state.is_eligible, items)) or any(map(state.needs_idle_warm_up, state.household.others))
-        has_work = has_work or self.checker.find_due() is not None
+        has_work = has_work or has_test or self.checker.find_due() is not None
         wanted = min(machines.spare_count, max(1, machines.replica_count)) if has_work else min(machines.spare_count, int(is_early))
         allowed = max(min(MAX_CHILDREN, machines.spare_count), len(state.pool)) if state.settings.samples_ahead else 0
         wanted = min(wanted, allowed)
         state.shortage = self._budget.find_shortage() if wanted > len(state.pool) else ""
         state.pool.resize(state.clock(), min(wanted, len(state.pool) + (not state.shortage)), allowed)
         children = len(state.pool) if state.shortage and self._budget.find_ram_shortage() else max(wanted, len(state.pool))
-        own_bytes = max((item.plan.own_model_bytes for item in items), default=0)
-        self._budget.reserve(children - state.pool.ready_count, children, memory.count_gpu_bytes(own_bytes))
+        if state.failures.is_stopped(failures.CHILD):
+            children = len(state.pool)
+        plans = [*(item.plan for item in items), *(job.plan for job in state.jobs.values() if not job.is_done)]
+        job_bytes = max((state.caps.find(found.kind, found.own_model_bytes) for found in plans), default=memory.WORKING_BYTES)
+        self._budget.reserve(children - state.pool.ready_count, children, job_bytes)
+        self._budget.ask_for_space(state.queue, state.shortage, state.is_comfyui_idle)
 
     def _bind_running(self, is_between_samplings: bool = False) -> None:
         """Keeps ComfyUI's own sampling, encoding and decoding on its PC while the other PCs have jobs to do.
@@ -387,7 +434,7 @@ class Dispatcher:
                 state.switch.note_idle_warm_up(found, machine)
                 held = {digest: h for digest, h in held.items() if digest not in {found.digests[node] for node in found.sampled}}
             excludes = state.household.list_excludes(machine) if found.mode is Mode.OTHER_PCS else state.household.excluded
-            job = Job(found, item.cut(held), machine, Pace(state.clock()), purpose, excludes=excludes)
+            job = Job(found, item.cut(held), machine, Pace(state.clock()), purpose, excludes=excludes, original=item.prompt)
             job.has_other_class = machine in state.find_machines(found).other_classes
         if job.cut.missing:
             return
@@ -399,13 +446,16 @@ class Dispatcher:
             request, inputs = queued.make_request(item, job, sent, self._payloads)
         except (ClusterError, OSError, TypeError, ValueError) as e:
             with self.lock:
+                job.failure = job_errors.describe_refusal(e, item.prompt)
+                state.count_failure(job)
                 state.fail(job, f"cannot start: {e}")
             return self.wake()
         with self.lock:
             job.answers, job.pace = Answers(folder_paths.get_temp_directory(), self._parts, job.revisions), Pace(state.clock())
             is_running = state.running is not None and state.running.item.plan.key == found.key  # it may have begun meanwhile
             is_free = machine in state.list_idle() or item is state.latest and state.running is None
-            if is_free and not is_running and state.pool.start(job, {**request, "epoch": self._make_epoch(job)}, inputs):
+            request.update(epoch=self._make_epoch(job), gpu_bytes=state.caps.find(found.kind, found.own_model_bytes))
+            if is_free and not is_running and state.pool.start(job, request, inputs):
                 state.jobs[found.key] = job
                 if purpose is Purpose.TRIAL:
                     state.forecast.record_trial(state.clock(), found, machine)
@@ -419,7 +469,8 @@ class Dispatcher:
             certificate = runtime.cluster.client().connection.ca
         except ClusterError as e:
             raise OSError(str(e)) from None
-        setup = settings.describe_comfyui(self._state.catalog, certificate)
+        # It is unknown whether every driver works at Windows' low integrity level, so a second attempt does without it.
+        setup = settings.describe_comfyui(self._state.catalog, certificate, lowers_integrity=not self._state.pool.has_failed_to_start)
         return Child(setup, folder_paths.get_temp_directory(), runtime.cluster.client, self._on_message)
 
     def _on_message(self, child: Child, message: Message, data: bytes) -> None:
@@ -433,13 +484,16 @@ class Dispatcher:
             if message["type"] == "ready":
                 self._budget.child_ram_bytes = message["ram_bytes"]
                 state.set_imports(catalog.read_imports(message, state.catalog.imports))
-            if (job := state.pool.receive(state.clock(), child, message)) and not self.checker.receive(job, message):
+            job = state.pool.receive(state.clock(), child, message)
+            if job is not None and message["type"] == "memory":
+                state.caps.record(job.plan.kind, message["gpu_bytes"])
+            if job is not None and not self.checker.receive(job, message) and not self._readiness.receive(job):
                 state.forecast.record_pace(job.plan, job.machine, job.pace)
                 state.switch.record(job)
                 if job.is_done:
                     state.finish(job)
             self.lock.notify_all()
-        if message["type"] in ("ready", "progress", "end", "exit"):
+        if message["type"] in ("ready", "failed", "memory", "progress", "end", "exit"):
             self.wake()
 
     def _keep(self, job: Job | None, key: str, answer: bytes | ClusterError, branch: int | None, begin: float, end: float) -> None:

@@ -55,6 +55,7 @@ class Household:
     others: tuple[str, ...] = ()  # the usable ones that are not this PC
     excluded: tuple[str, ...] = ()  # the PCs that have failed a check; they are not among the others
     pcs: tuple[PC, ...] = dataclasses.field(default=(), compare=False)  # all with a device but this PC, also if paused
+    free_bytes: Mapping[str, int] = dataclasses.field(default_factory=dict, compare=False)  # of each PC's emptiest GPU
 
     def apply_exclusions(self) -> Household:
         """Returns it with the stored exclusions. A PC whose exclusion was lifted becomes usable with the next reading."""
@@ -76,7 +77,13 @@ def read_household(listed: Sequence[dict[str, Any]]) -> Household:
     usable = find_usable(listed)
     others = (node["name"] for node in listed if node["name"] in usable and not runtime.machine.is_local(node))
     pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not runtime.machine.is_local(node))
-    return Household(tuple(sorted(node["name"] for node in listed)), tuple(sorted(others)), pcs=tuple(pcs)).apply_exclusions()
+    names = tuple(sorted(node["name"] for node in listed))
+    free_bytes = {node["name"]: _find_free_bytes(node.get("devices") or []) for node in listed}
+    return Household(names, tuple(sorted(others)), pcs=tuple(pcs), free_bytes=free_bytes).apply_exclusions()
+
+
+def _find_free_bytes(devices: Sequence[dict[str, Any]]) -> int:
+    return max((int(device.get("free") or 0) for device in devices if device.get("kind") != "cpu"), default=0)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -6,7 +6,10 @@
 from __future__ import annotations
 
 import functools
+import logging
 import sys
+from collections.abc import Iterator
+from typing import Any
 
 import comfy.model_management
 import psutil
@@ -14,17 +17,79 @@ import torch
 
 from ..cluster import memory_size
 
+log = logging.getLogger("distorch")
+
 CONTEXT_BYTES = 512 << 20  # an estimate of a GPU context with its kernels
-WORKING_BYTES = 256 << 20  # that a job may allocate on the GPU without a model of its own
-MODEL_WORKING_BYTES = 512 << 20  # more with such a model, beside twice the size of its files
+WORKING_BYTES = 256 << 20  # that any job may allocate on the GPU
+MODEL_WORKING_BYTES = 512 << 20  # more with a model of its own, beside twice the size of its files
+LATENT_COPIES = 24  # in float32, that a multistep sampler with two conditions may hold at once
+CONDITIONING_COPIES = 4
+MAX_INPUT_DEPTH = 8
+MAX_DOUBLINGS = 3  # of a cap, after out-of-memory errors
+MAX_KINDS = 64
+FREE_FLAG = "distorch_free_bytes"  # in ComfyUI's queue; its execution thread frees that much GPU memory
+FULL_GPU = "this PC's GPU is too full to start the process that samples ahead"
 DYNAMIC_HEADROOM_BYTES = 256 << 20  # that dynamic VRAM leaves unused without --reserve-vram
 USUAL_RAM_BYTES = 1 << 30  # of a child, until one has reported its own
 SPARE_RAM_BYTES = 1 << 30  # that must remain available beside a child
 
 
-def count_gpu_bytes(own_model_bytes: int) -> int:
-    """Returns how much GPU memory a job may allocate."""
-    return WORKING_BYTES + (own_model_bytes and 2 * own_model_bytes + MODEL_WORKING_BYTES)
+def count_gpu_bytes(own_model_bytes: int, inputs: Any = None) -> int:
+    """Returns how much GPU memory a job may allocate while it runs a node with these inputs."""
+    model_bytes = 2 * own_model_bytes + MODEL_WORKING_BYTES if own_model_bytes else 0
+    return WORKING_BYTES + model_bytes + sum(_count_input_bytes(inputs, 0, 0))
+
+
+def _count_input_bytes(value: Any, copies: int, depth: int) -> Iterator[int]:
+    """Yields the GPU memory for each tensor of a latent or a conditioning. Images stay in RAM."""
+    if depth > MAX_INPUT_DEPTH:
+        return
+    if isinstance(value, torch.Tensor):
+        yield copies * value.numel() * torch.float32.itemsize
+    elif isinstance(value, dict):
+        for key, inner in value.items():
+            yield from _count_input_bytes(inner, LATENT_COPIES if key == "samples" else copies, depth + 1)
+    elif isinstance(value, (list, tuple)):
+        is_conditioning = len(value) == 2 and isinstance(value[0], torch.Tensor) and isinstance(value[1], dict)
+        for inner in value:
+            yield from _count_input_bytes(inner, CONDITIONING_COPIES if is_conditioning else copies, depth + 1)
+    elif attributes := getattr(value, "__dict__", None):  # a guider, or a latent with both video and audio
+        yield from _count_input_bytes(attributes.get("original_conds"), CONDITIONING_COPIES, depth + 1)
+        yield from _count_input_bytes(attributes.get("tensors"), copies, depth + 1)
+
+
+class Caps:
+    """The GPU memory that the jobs of each Plan.kind have needed. It sets their caps and ComfyUI's reserve."""
+
+    def __init__(self) -> None:
+        self._bytes: dict[str, int] = {}  # the most recently changed last
+        self._doublings: dict[str, int] = {}
+
+    def find(self, kind: str, own_model_bytes: int) -> int:
+        return max(count_gpu_bytes(own_model_bytes), self._bytes.get(kind, 0))
+
+    def record(self, kind: str, gpu_bytes: int) -> None:
+        self._bytes[kind] = max(gpu_bytes, self._bytes.pop(kind, 0))
+        if len(self._bytes) > MAX_KINDS:
+            oldest = next(iter(self._bytes))
+            del self._bytes[oldest]
+            self._doublings.pop(oldest, None)
+
+    def double(self, kind: str) -> bool:
+        """Raises a cap after an out-of-memory error. Returns False if that has not helped before."""
+        doublings = self._doublings.get(kind, 0)
+        if doublings >= MAX_DOUBLINGS:
+            return False
+        self.record(kind, 2 * self.find(kind, 0))
+        self._doublings[kind] = doublings + 1
+        return True
+
+    def forget(self, kind: str) -> None:
+        """Returns the reserve to ComfyUI, because these jobs do not fit."""
+        self._bytes.pop(kind, None)
+
+    def allow_doubling(self) -> None:
+        self._doublings = {}
 
 
 def limit_own_gpu_memory(limit_bytes: int) -> None:
@@ -44,6 +109,7 @@ class Budget:
     def __init__(self) -> None:
         self.child_ram_bytes = USUAL_RAM_BYTES
         self._reserved_bytes = self._headroom_bytes = 0
+        self._has_asked_for_space = False  # since the GPU became full
 
     @functools.cached_property
     def _has_gpu(self) -> bool:
@@ -60,6 +126,14 @@ class Budget:
             if headroom != self._headroom_bytes and has_dynamic_vram():
                 self._headroom_bytes = headroom
                 _set_dynamic_headroom(headroom)
+
+    def ask_for_space(self, queue: Any, shortage: str, is_idle: bool) -> None:
+        """Asks an idle ComfyUI once to evict weights for a child. If another program fills the GPU, that cannot help."""
+        if shortage != FULL_GPU:
+            self._has_asked_for_space = False
+        elif is_idle and not self._has_asked_for_space:
+            self._has_asked_for_space = True
+            queue.set_flag(FREE_FLAG, CONTEXT_BYTES + WORKING_BYTES + DYNAMIC_HEADROOM_BYTES)
 
     def find_shortage(self) -> str:
         """Returns why no further child can start now, or ""."""
@@ -85,10 +159,29 @@ def _set_dynamic_headroom(extra_bytes: int) -> None:
 
 
 def _find_gpu_shortage() -> str:
-    """Dynamic VRAM fills the GPU with weights, and evicts them when another program needs the memory."""
     device = comfy.model_management.get_torch_device()
-    if device.type == "cpu" or has_dynamic_vram():
+    if device.type == "cpu":
         return ""
     free, cached = comfy.model_management.get_free_memory(device, torch_free_too=True)
-    has_room = free - cached >= CONTEXT_BYTES + WORKING_BYTES  # another process cannot use PyTorch's cached blocks
-    return "" if has_room else "this PC's GPU is too full to start the process that samples ahead"
+    has_space = free - cached >= CONTEXT_BYTES + WORKING_BYTES  # another process cannot use PyTorch's cached blocks
+    return "" if has_space else FULL_GPU
+
+
+def free_on_request(queue: Any) -> None:
+    """Has ComfyUI's execution thread evict weights between two prompts when FREE_FLAG is set.
+
+    An idle ComfyUI keeps its weights on the GPU. Dynamic VRAM too evicts them only for its own allocations.
+    """
+    get_flags = queue.get_flags
+
+    def get_flags_and_evict(reset: bool = True) -> dict[str, Any]:
+        flags: dict[str, Any] = get_flags(reset)
+        if reset and FREE_FLAG in flags:
+            try:
+                comfy.model_management.free_memory(flags[FREE_FLAG], comfy.model_management.get_torch_device())
+                comfy.model_management.soft_empty_cache()
+            except Exception:  # it would end ComfyUI's execution thread
+                log.exception("distorch: cannot free GPU memory for the process that samples ahead")
+        return flags
+
+    queue.get_flags = get_flags_and_evict

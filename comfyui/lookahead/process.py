@@ -9,6 +9,7 @@ import collections
 import contextlib
 import os
 import queue
+import re
 import shutil
 import subprocess
 import sys
@@ -35,7 +36,11 @@ VARIABLES = {
     "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_XET": "1",
     "ORT_DISABLE_TELEMETRY": "1",
+    "TORCH_DISABLE_NATIVE_JIT": "1",  # PyTorch would start a compiler for some operations
 }
+MAX_OUTPUT_LINES = 200
+MAX_LINE_BYTES = 1000
+COLOUR_CODE = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class Child:
@@ -62,9 +67,10 @@ class Child:
         )
         self._close_job = job_object.add_process(self._process)
         self._on_message = on_message
-        self.relay = Relay(find_client, self.send)
+        self._open_requests: set[int] = set()  # that the child has made to the cluster
+        self.relay = Relay(find_client, self._reply)
         self._outbox: queue.SimpleQueue[tuple[Message, bytes] | None] = queue.SimpleQueue()
-        self._last_line: collections.deque[bytes] = collections.deque([b""], maxlen=1)
+        self._output: collections.deque[str] = collections.deque(maxlen=MAX_OUTPUT_LINES)
         self._log_reader = _start_thread(self._read_log, self._process.stderr)
         _start_thread(self._write, self._process.stdin)
         _start_thread(self._read, self._process.stdout)
@@ -73,6 +79,15 @@ class Child:
     @property
     def pid(self) -> int:
         return self._process.pid
+
+    @property
+    def output(self) -> list[str]:
+        """The last lines that it has printed."""
+        return list(self._output.copy())
+
+    @property
+    def awaits_cluster(self) -> bool:
+        return bool(self._open_requests)
 
     def send(self, message: Message, payload: bytes = b"") -> None:
         self._outbox.put((message, payload))
@@ -85,6 +100,15 @@ class Child:
     def stop(self) -> None:
         self._process.kill()
 
+    def _reply(self, message: Message, payload: bytes) -> None:
+        self._open_requests.discard(message["call"])
+        self.send(message, payload)
+
+    def _pass_on(self, message: Message, payload: bytes) -> None:
+        if message["type"] == "request":
+            self._open_requests.add(message["call"])
+        self._on_message(self, message, payload)
+
     def _write(self, pipe: IO[bytes]) -> None:
         with contextlib.suppress(OSError), pipe:  # _read reports the child's end
             while item := self._outbox.get():
@@ -93,15 +117,17 @@ class Child:
 
     def _read_log(self, pipe: IO[bytes]) -> None:
         with pipe:
-            while line := pipe.readline(1000):
+            while line := pipe.readline(MAX_LINE_BYTES):
                 if line.strip():
-                    self._last_line.append(line)
+                    self._output.append(COLOUR_CODE.sub("", line.decode(errors="replace")).rstrip())
 
     def _read(self, pipe: IO[bytes]) -> None:
         try:
             with contextlib.suppress(EOFError, OSError, ValueError), pipe:
                 while True:
-                    self._on_message(self, *channel.receive(pipe))
+                    self._pass_on(*channel.receive(pipe))
+            with contextlib.suppress(subprocess.TimeoutExpired):  # killing a process that is ending would hide its exit code
+                self._process.wait(1)
         finally:
             self._process.kill()
             self.relay.cancel()
@@ -110,8 +136,7 @@ class Child:
             self._close_job()
             shutil.rmtree(self._scratch, ignore_errors=True)
             self._log_reader.join(1)
-            last_line = self._last_line[0].decode(errors="replace").strip()
-            self._on_message(self, {"type": "exit", "text": f"exit code {code}, last output {last_line!r}"}, b"")
+            self._on_message(self, {"type": "exit", "code": code}, b"")
 
 
 def _start_thread(function: Callable[[Any], None], pipe: IO[bytes] | None) -> threading.Thread:

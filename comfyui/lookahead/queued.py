@@ -90,10 +90,12 @@ class Running:
     item: Queued
     pace: Pace
     times: PromptTime
+    began: float = 0.0
     replay: Replay | None = None  # set if a job or another PC computes its forwards
     offered: set[str] = dataclasses.field(default_factory=set)  # the digests of its nodes that have run
     has_declined_job: bool = False
     fallback_reason: str = ""  # why it left the cluster
+    local_reason: str = ""  # why no other PC has sampled it, if that turns out to be so
 
     @property
     def job(self) -> Job | None:
@@ -124,7 +126,7 @@ def make_request(item: Queued, job: Job, sent: Mapping[str, list[Any]], payloads
     sources = {source for value in prompt.values() for source, _ in graph.links(value).values()}
     final = (node for node in job.cut.targets if node not in sources and node not in found.loaders and found.classes[node].is_pure)
     request = {
-        **_make_bare_request(item, prompt, job.cut.targets),
+        **make_bare_request(item, prompt, job.cut.targets),
         "machine": "" if found.mode is Mode.OTHER_PCS else job.machine,
         "sampled": sorted(found.sampled & prompt.keys()),
         "final": {node: f"{found.kind} {node}" for node in final},
@@ -138,16 +140,17 @@ def make_loading_request(item: Queued) -> Message:
     """Returns a request that only runs the loaders of an explicit workflow, so that the first job need not."""
     loaders = plan.find_cluster_loaders(item.plan.child_prompt)
     loaders = {node: value for node, value in loaders.items() if not graph.links(value)}
-    return _make_bare_request(item, loaders, list(loaders))
+    return make_bare_request(item, loaders, list(loaders))
 
 
-def _make_bare_request(item: Queued, prompt: Prompt, targets: list[str]) -> Message:
+def make_bare_request(item: Queued, prompt: Prompt, targets: list[str]) -> Message:
     return {
         "prompt": prompt,
         # ComfyUI's execution thread may add keys to the nodes meanwhile.
         "original": {node: {key: part for key, part in value.copy().items() if key != "is_changed"} for node, value in item.prompt.items()},
         "targets": targets,
         "extra_data": {key: item.extra_data[key] for key in SHARED_KEYS if key in item.extra_data},
+        "own_model_bytes": item.plan.own_model_bytes,
         "gpu_bytes": memory.count_gpu_bytes(item.plan.own_model_bytes),
         "machine": "",
         "sampled": [],

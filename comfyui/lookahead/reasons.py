@@ -11,7 +11,7 @@ from typing import Any
 from .catalog import Imports
 from .machines import Machines
 
-NO_LOADER = "Nothing is sampled ahead: no sampler of this workflow uses a diffusion model whose loader distorch can replace."
+NO_LOADER = "no sampler of this workflow uses a diffusion model whose loader distorch can replace"
 GAPS = {"write": "write files", "connection": "open connections", "program": "start programs"}
 
 
@@ -23,6 +23,8 @@ class Conditions:
     has_same_weights: bool = True  # the next prompt keeps the LoRAs and ControlNets of a recorded model
     has_same_models: bool = True  # the next prompt uses the models of the running one, or loaded ones
     has_new_samplers: bool = True  # ComfyUI's cache will not answer all queued prompts
+    failure: str = ""  # that keeps the child or every other PC from working
+    is_paused: bool = False  # see Setbacks.is_paused
     shortage: str = ""  # of memory for a child
     has_child: bool = True
     has_inputs: bool = True  # a queued prompt needs no further output of a local model
@@ -32,10 +34,12 @@ class Conditions:
 
 
 def explain(found: Conditions, machines: Machines) -> str:
-    """Returns the first reason that applies."""
+    """Returns the first reason that applies, as a clause."""
     reasons = (
         (not found.is_enabled, 'the setting "Sample queued prompts on idle PCs" is off'),
         (found.has_returned, "the other PCs made this workflow slower"),
+        (bool(found.failure), found.failure),
+        (found.is_paused, "earlier jobs of this workflow differed from their prompts"),
         (not found.has_same_weights, "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"),
         (not found.has_same_models, "the next prompt must load another diffusion model. Queue the prompts of one model together"),
         (not found.has_new_samplers, "the queued prompts repeat the running sampler"),
@@ -51,8 +55,7 @@ def explain(found: Conditions, machines: Machines) -> str:
         (not found.has_forecast, "the first steps of this workflow are being timed"),
         (found.has_slow_replay, "ComfyUI needs as long to run this workflow with finished steps as to compute them"),
     )
-    reason = next((text for applies, text in reasons if applies), "ComfyUI is expected to finish the queued prompts sooner itself")
-    return f"Nothing is sampled ahead: {reason}."
+    return next((text for applies, text in reasons if applies), "ComfyUI is expected to finish the queued prompts sooner itself")
 
 
 def describe_packs(imports: Imports) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The route of the sidebar's button Try my other PCs again."""
+"""The route of the sidebar's buttons Try my other PCs again and Try again."""
 
 from __future__ import annotations
 

@@ -62,7 +62,13 @@ def _split_names(text: str) -> frozenset[str]:
     return frozenset(filter(None, (line.partition("#")[0].strip().lower() for line in text.splitlines())))
 
 
-def describe_comfyui(known: Catalog, certificate: str) -> dict[str, Any]:
+def _list_flags() -> dict[str, Any]:
+    """Returns the plain values of ComfyUI's parsed flags, because its start-up and its packs change some of them."""
+    flags = vars(sys.modules["comfy.cli_args"].args)
+    return {name: value for name, value in flags.items() if type(value) in (bool, int, float, str)}
+
+
+def describe_comfyui(known: Catalog, certificate: str, lowers_integrity: bool = True) -> dict[str, Any]:
     """Returns the first message to a child. The flags matter because the noise of some samplers depends on the device."""
     listed, trusted = folder_paths.folder_names_and_paths.items(), known.list_trusted_packs()
     packs = {catalog.name_pack(path): path for path in catalog.list_packs()}
@@ -72,12 +78,15 @@ def describe_comfyui(known: Catalog, certificate: str) -> dict[str, Any]:
     needed = [root, *sys.path, *folders.values(), folder_paths.get_temp_directory(), *(path for _, (paths, _) in listed for path in paths)]
     return {
         "argv": sys.argv,
+        "flags": _list_flags(),
         "path": [root, *(str(path) for path in sys.path)],
         "model_folders": {name: [[str(path) for path in paths], sorted(kinds)] for name, (paths, kinds) in listed},
         "folders": folders,
         "packs": {name: path for name, path in packs.items() if name not in known.imports.failed},
         "trusted": [name for name in packs if name.lower() in trusted],
         "secret_files": [*connection.list_secret_files(), *data_dirs.list_hidden_paths(needed)],
+        "own_pack": catalog.name_pack(catalog.find_pack(__file__)),
+        "lowers_integrity": lowers_integrity,
         "certificate": certificate,
         "package": __package__,
     }

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The node classes that replace, in a child process, the nodes that only ComfyUI runs."""
+"""The node classes that exist only in a child process. Most replace the nodes that only ComfyUI runs."""
 
 from __future__ import annotations
 
@@ -31,6 +31,22 @@ def make_input_node(find_outputs: Callable[[str], list[Any]]) -> type:
             return tuple(find_outputs(digest))
 
     return Input
+
+
+class CheckFinite:
+    """Ends the readiness job."""
+
+    RETURN_TYPES = ()
+    FUNCTION = "check"
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        return {"required": {"latent": ("LATENT",)}}
+
+    def check(self, latent: dict[str, Any]) -> tuple[()]:
+        if not torch.isfinite(latent["samples"]).all():
+            raise ArithmeticError("the other PC's result is not finite; update its GPU driver and PyTorch")
+        return ()
 
 
 class AbsentEncoderLoader:

@@ -13,15 +13,17 @@ import heapq
 from collections.abc import Callable
 from typing import Any
 
+from ..checking.store import PC
 from ..prompts import plan
 from ..prompts.plan import Mode, Plan
-from . import queued, schedule
+from . import failures, memory, queued, schedule
 from .catalog import Catalog, Imports
 from .forecast import HERE, Forecast
 from .local import Held
 from .machines import Demand, Household, Machines, Models
 from .pool import Job, Pool, Purpose
 from .queued import Queued, Running
+from .records import Records
 from .setbacks import Setbacks
 from .settings import Settings
 from .switch import Switch
@@ -29,6 +31,7 @@ from .workflows import Workflows
 
 WINDOW = 32  # queued prompts that are considered
 MAX_WARM_UP_SECONDS = 3600.0  # for a PC to copy and load a workflow's files
+FREED_BYTES = 512 << 20  # by which a PC's free memory must rise before work that did not fit is tried again
 
 
 class State:
@@ -49,7 +52,12 @@ class State:
         self.jobs: dict[str, Job] = {}  # by Plan.key
         self.household = Household()
         self.workflows, self.switch, self.setbacks = Workflows(), Switch(), Setbacks()
-        self.pool, self.forecast = Pool(start_child, self._skip_pack), Forecast()
+        self.failures = failures.Failures()
+        self.records = Records()
+        self.caps = memory.Caps()
+        self.pool, self.forecast = Pool(start_child, self._skip_pack, self.failures), Forecast()
+        self._least_free_bytes: dict[str, int] = {}  # by PC, since its latest failure for lack of memory
+        self._known_pcs: dict[str, PC] = {}
         self.shortage = ""  # of memory for a further child
 
     # The following methods follow the settings and the queue.
@@ -66,6 +74,16 @@ class State:
         if not found.uses_other_pcs:
             self.switch.forget_returns()
         self.settings, self.items = found, {}
+        self.forget_failures()
+
+    def forget_failures(self) -> None:
+        """Allows new attempts at all work that has failed."""
+        self.failures.forget_all()
+        self.caps.allow_doubling()
+        self.pool.end_backoff()
+        self.switch.forget_idle_warm_ups()
+        for machine in self.household.others:
+            self.setbacks.forget_machine(machine)
 
     def set_imports(self, imports: Imports) -> None:
         if imports != self.catalog.imports:
@@ -167,6 +185,10 @@ class State:
         stays_local = item.is_refused or self.setbacks.is_paused(item.plan) or self.switch.has_returned(item.plan)
         return bool(item.plan.targets) and not stays_local
 
+    def may_try(self, found: Plan, machine: str) -> bool:
+        """Returns False once a plan's jobs have failed repeatedly on a PC in the same way."""
+        return not self.failures.is_stopped(failures.identify_work(found, machine))
+
     def has_slow_replay(self, found: Plan) -> bool:
         after = self.forecast.seconds_after(found)
         return bool(after) and self.forecast.seconds(found, HERE) - after < schedule.MIN_SAVED_SECONDS
@@ -205,6 +227,7 @@ class State:
         """Leaves the nodes that need one of a prompt's inputs to ComfyUI."""
         item.unavailable.add(node)
         item.is_refused = item.plan.loaders.keys().isdisjoint(item.cut(self.held).prompt)
+        self.records.note_reason(item.id, reason)
         self.setbacks.report(f"a queued prompt is not sampled ahead{'' if item.is_refused else ' whole'}: {reason}")
 
     # The following methods follow the PCs.
@@ -240,6 +263,20 @@ class State:
         self.forecast.set_machines(self.clock(), {m: {HERE: w.machines.home_seconds, **w.machines.all_seconds} for m, w in known})
         self.household = household
         self._leave_lost_machines()
+        self._forget_outdated_failures()
+
+    def _forget_outdated_failures(self) -> None:
+        """A PC gets new attempts with another GPU, driver or version, and with clearly more memory if it was full."""
+        for pc in self.household.pcs:
+            free_bytes = self.household.free_bytes.get(pc.name, 0)
+            was_full = not self.failures.list_stages(pc.name).isdisjoint(failures.FULL_GPU_STAGES)
+            least_bytes = min(free_bytes, self._least_free_bytes.pop(pc.name, free_bytes))
+            if self._known_pcs.get(pc.name, pc) != pc or was_full and free_bytes - least_bytes >= FREED_BYTES:
+                self.failures.forget_machine(pc.name)
+                self.setbacks.forget_machine(pc.name)
+            elif was_full:
+                self._least_free_bytes[pc.name] = least_bytes
+            self._known_pcs[pc.name] = pc
 
     def _leave_lost_machines(self) -> None:
         """A deployment that only one PC may run would wait for that PC."""
@@ -275,10 +312,21 @@ class State:
         busy, now = {job.machine for job in self.jobs.values() if not job.is_done}, self.clock()
         return sorted(pc for pc in self.list_spare() - busy if not self.setbacks.wait_seconds(now, pc))
 
+    def list_idle_others(self) -> list[str]:
+        """Returns the other PCs without an unfinished job, whichever models they have."""
+        busy = {job.machine for job in self.jobs.values() if not job.is_done}
+        return [pc for pc in self.household.others if pc not in busy]
+
+    @property
+    def is_comfyui_idle(self) -> bool:
+        return self.running is None and not self.queue.queue and not self.queue.currently_running
+
     def needs_idle_warm_up(self, machine: str) -> bool:
         """Returns whether a PC should repeat the last prompt, so that it has all files for the first queue."""
         latest, is_idle = self.latest, self.running is None and not self.queue.queue and self.settings.samples_ahead
         if latest is None or not is_idle or not self.has_succeeded or not self.is_eligible(latest):
+            return False
+        if not self.may_try(latest.plan, machine):
             return False
         return self.switch.needs_warm_up(latest.plan, machine) and all(job.is_done or job.machine != machine for job in self.jobs.values())
 
@@ -297,8 +345,13 @@ class State:
     def finish(self, job: Job) -> None:
         if not job.error and job.purpose is not Purpose.WARM_UP:  # a warm-up copies and loads models between its steps
             self.forecast.record_end(self.clock(), job.plan, job.machine, job.pace)
+        if self._retry_with_more_memory(job):
+            return
         if job.has_sampled:
             self.setbacks.forget_machine(job.machine)
+            self.failures.forget(failures.identify_work(job.plan, job.machine))
+            if job.failure is not None:
+                self.failures.keep(self.clock(), job.machine, job.failure)
             if job.error:
                 self.setbacks.report(f"a queued prompt is not sampled ahead whole: {job.error}")
         elif self.switch.keep_refused_encoders(job):
@@ -306,8 +359,32 @@ class State:
             self.drop(job)
             self._plan_again()
         else:
+            self.count_failure(job)
             outcome = "ended when that PC or the coordinator became unavailable" if job.has_outage else f"ended: {job.error}"
             self.fail(job, outcome, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
+
+    def count_failure(self, job: Job) -> None:
+        """Counts the failure that a job's child has reported. An outage is only kept for the report."""
+        if job.failure is None:
+            return
+        if job.has_outage or job.failure.stage in failures.OUTAGE_STAGES:
+            self.failures.keep(self.clock(), job.machine, job.failure)
+        else:
+            self.failures.count(self.clock(), failures.identify_work(job.plan, job.machine), job.failure)
+
+    def _retry_with_more_memory(self, job: Job) -> bool:
+        """Raises the cap of a job that has exceeded it. Returns whether its prompt can get a new job."""
+        if job.failure is None or job.failure.stage != failures.CHILD_MEMORY:
+            return False
+        if not self.caps.double(job.plan.kind):
+            self.caps.forget(job.plan.kind)
+            return False
+        if job.has_sampled or self.running is not None and self.running.job is job:
+            return False
+        self.failures.keep(self.clock(), job.machine, job.failure)
+        self.switch.forget_idle_warm_up(job.plan, job.machine)
+        self.drop(job)
+        return True
 
     def give_up(self, job: Job) -> None:
         if not job.is_done and self.forecast.is_stalled(self.clock(), job.plan, job.machine, job.pace):
@@ -318,7 +395,9 @@ class State:
         """Leaves a job's prompt to ComfyUI. outcome completes the sentence "its job on attic ..."."""
         self.setbacks.count_failure(self.clock(), job, outcome)
         for item in self.items.values():
-            item.is_refused |= item.plan.key == job.plan.key
+            if item.plan.key == job.plan.key:
+                item.is_refused = True
+                self.records.note_reason(item.id, f"its job on {job.machine} {outcome}")
         if keeps_answers and job.answers or self.running is not None and self.running.job is job:
             self.pool.cancel(self.clock(), job)  # the replay can use the answers that have arrived
         else:

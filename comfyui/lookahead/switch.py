@@ -80,6 +80,10 @@ class Switch:
     def forget_idle_warm_up(self, plan: Plan, machine: str) -> None:
         self._find(plan).tried.discard(machine)
 
+    def forget_idle_warm_ups(self) -> None:
+        for found in self._workflows.values():
+            found.tried.clear()
+
     def record(self, job: Job) -> None:
         """Learns from a job's progress or end."""
         if job.plan.mode is not Mode.OTHER_PCS:

@@ -12,7 +12,7 @@ import queue
 import shutil
 import threading
 from collections.abc import Callable
-from typing import IO, Any
+from typing import Any
 
 import comfy.model_management
 import comfy.utils
@@ -25,22 +25,25 @@ from ..checking import repeat
 from ..forwards import replicas
 from ..host import running_prompt
 from ..prompts import graph, plan
-from . import cache_keys, channel, machines, memory, payload, stand_ins
+from . import failures, job_errors, machines, memory, payload, readiness_job, stand_ins, user_prompt
 from .channel import Message
 from .pipe_client import Naming, PipeClient
 
-MAX_ERROR_CHARACTERS = 300
 OUTPUT_FOLDER = "output"  # in the scratch folder
 
 
 class Worker:
-    def __init__(self, pipe: IO[bytes], certificate: str, take_denial: Callable[[], str]) -> None:
+    def __init__(self, send: Callable[[Message, bytes], None], certificate: str, take_denial: Callable[[], str]) -> None:
         """take_denial returns and forgets the latest action that the confinement denied to the calling thread."""
-        self._pipe, self._pipe_lock, self._take_denial = pipe, threading.Lock(), take_denial
+        self._send = send
+        self._send_lock = threading.Lock()
+        self._take_denial = take_denial
         self._job: Message = {"id": 0}
         self._inputs: dict[str, list[Any]] = {}  # the parent's outputs for the job, by the digest of their content
         self._node = ""  # the running one
-        self._failure: tuple[str, str] | None = None  # a node, and the rest of a sentence about it
+        self._failed_node = ""
+        self._failure: Message | None = None  # see failures.parse_failure
+        self._gpu_bytes = 0  # the cap of this job so far
         self._cancelled = 0  # the id of the latest job that the parent has cancelled
         self._has_listed_parts = False  # in this job
         self._client = runtime.cluster.fixed_client = PipeClient(certificate, self.report)
@@ -52,25 +55,56 @@ class Worker:
         nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS[repeat.NODE] = repeat.make_node(self.report)
+        nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
         runtime.forward_cache.handler = naming = Naming()
         sharing.Sharing.is_enabled = False
-        self._shorten_final_nodes(naming)
-        cache_keys.show_original_prompts()
+        self._wrap_nodes(naming)
+        user_prompt.install()
         self._redirect_saving()
         comfy.utils.set_progress_bar_enabled(False)
         comfy.utils.set_progress_bar_global_hook(self._on_progress)
-        logging.disable(logging.WARNING)  # the parent reads only the last line, if this process ends
+        logging.disable(logging.INFO)  # the parent keeps only the last lines
 
-    def _shorten_final_nodes(self, naming: Naming) -> None:
+    def _wrap_nodes(self, naming: Naming) -> None:
+        """Sets the memory cap for each node, shortens the final nodes, and keeps the cause of a failure."""
         original = execution.get_output_data
 
         async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
             name = self._job["final"].get(unique_id)
-            with naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext():
-                return await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
+            self._raise_cap(memory.count_gpu_bytes(self._job["own_model_bytes"], input_data_all))
+            try:
+                with naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext():
+                    return await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
+            except Exception as error:
+                self._check_denial()
+                if not isinstance(error, comfy.model_management.InterruptProcessingException):
+                    self._keep_failure(self._node, job_errors.describe_error(error, self._name_node(self._node)))
+                raise
             return [], {}, False, False
 
         execution.get_output_data = get_output_data
+
+    def _raise_cap(self, gpu_bytes: int) -> None:
+        """Also tells the parent, which reserves that memory in ComfyUI."""
+        if gpu_bytes > self._gpu_bytes:
+            self._gpu_bytes = gpu_bytes
+            memory.limit_own_gpu_memory(gpu_bytes)
+            self.report({"type": "memory", "gpu_bytes": gpu_bytes})
+
+    def _name_node(self, node: str) -> str:
+        original = self._job["original"]
+        return graph.describe_node(original, node) if node in original else "a node"
+
+    def _keep_failure(self, node: str, failure: Message) -> None:
+        """Keeps only the first failure of a job, because later ones follow from it."""
+        if self._failure is None:
+            self._failed_node = node
+            self._failure = failure
+
+    def _refuse(self, node: str, reason: str, error: str = "") -> None:
+        """Ends the job because of a node. reason completes a sentence that begins with that node."""
+        summary = f"{self._name_node(node)} {reason}"
+        self._keep_failure(node, {"stage": failures.NODE, "summary": summary, "error": error, "is_private": True})
 
     def _redirect_saving(self) -> None:
         """Has ComfyUI's own output nodes save into the scratch folder, because a sampler may need what they pass on."""
@@ -92,14 +126,18 @@ class Worker:
             job, inputs = jobs.get()
             if job["epoch"] != self._job.get("epoch"):
                 self._executor.reset()
-            self._job, self._node, self._failure, self._has_listed_parts = job, "", None, False
+            self._job = job
+            self._node = ""
+            self._failure = None
+            self._gpu_bytes = 0
+            self._has_listed_parts = False
             self._run(job, inputs)
             self.report({"type": "end", **self._describe_end()})
             self._clean_up()
 
     def report(self, message: Message, data: bytes = b"") -> None:
-        with self._pipe_lock:
-            channel.send(self._pipe, {**message, "id": self._job["id"]}, data)
+        with self._send_lock:
+            self._send({"id": self._job["id"], **message}, data)
 
     def _read(self, inbox: queue.SimpleQueue[tuple[Message, bytes]], jobs: queue.SimpleQueue[Any]) -> None:
         inputs: dict[str, bytes] = {}
@@ -113,6 +151,7 @@ class Worker:
             elif message["type"] == "input":
                 inputs[message["digest"]] = data
             else:
+                self.report({"type": "accepted", "id": message["id"]})
                 jobs.put((message, inputs))
                 inputs = {}
 
@@ -125,34 +164,37 @@ class Worker:
         known = {digest: outputs for digest, outputs in self._inputs.items() if digest in job["inputs"]}
         self._inputs = {**known, **{digest: payload.decode(data) for digest, data in inputs.items()}}
         if missing := [node for node, value in prompt.items() if value["class_type"] not in nodes.NODE_CLASS_MAPPINGS]:
-            self._failure = missing[0], "does not exist in the process that samples ahead"
+            self._refuse(missing[0], "does not exist in the process that samples ahead")
             return
-        memory.limit_own_gpu_memory(job["gpu_bytes"])
+        self._raise_cap(job["gpu_bytes"])
         replicas.bind(job["machine"], strict=True, parts=True)
         self._server.prompt_queue.currently_running = {0: (0, name, job["original"])}  # for the run's label on the dashboard
-        self._executor.execute(prompt, name, {**job["extra_data"], "client_id": "child", "preview_method": "none"}, job["targets"])
+        extra_data = {**job["extra_data"], "client_id": "child", "preview_method": "none"}
+        with user_prompt.running(self._executor, prompt) as shown:
+            self._executor.execute(shown, name, extra_data, job["targets"])
         self._check_denial()
         for event, details in self._executor.status_messages:
-            if event in ("execution_error", "execution_interrupted") and not self._failure:
-                self._failure = details["node_id"], f"failed: {details.get('exception_message', 'interrupted')}"
+            if event in ("execution_error", "execution_interrupted"):
+                self._refuse(details["node_id"], "failed", details.get("exception_message", "interrupted"))
 
     def _check_denial(self) -> None:
         """Ends the job even if the node has caught the error, because it would have done something else in ComfyUI."""
-        if (denial := self._take_denial()) and self._node and not self._failure:
-            self._failure = self._node, f"{denial}, which only ComfyUI may do"
+        if (denial := self._take_denial()) and self._node:
+            self._refuse(self._node, f"{denial}, which only ComfyUI may do")
 
     def _describe_end(self) -> Message:
         if self._failure is None:
-            return {"error": ""}
-        (node, text), cache = self._failure, self._executor.caches.outputs
-        error = " ".join(f"{graph.describe_node(self._job['original'], node)} {text}".split())[:MAX_ERROR_CHARACTERS]
+            return {}
+        node = self._failed_node
+        cache = self._executor.caches.outputs
         finished = [other for other in self._job["prompt"] if self._node and other != node and cache.get_local(other) is not None]
-        return {"error": error, "finished": finished, "failed_node": node}
+        return {"failure": self._failure, "finished": finished, "failed_node": node}
 
     def _clean_up(self) -> None:
         """Drops the samplers' outputs. If a later job found them in the cache, it would make no forwards."""
         cache = self._executor.caches.outputs
-        for node in (*self._job["sampled"], *(self._failure or ())[:1]) if self._node else ():
+        failed_nodes = [self._failed_node] if self._failure else []
+        for node in (*self._job["sampled"], *failed_nodes) if self._node else ():
             cache.set_local(node, None)
         shutil.rmtree(os.path.join(folder_paths.get_temp_directory(), OUTPUT_FOLDER), ignore_errors=True)
         comfy.model_management.soft_empty_cache()
@@ -162,7 +204,7 @@ class Worker:
             self._check_denial()
             self._node = str(data.get("display_node")) if data["node"] not in self._job["prompt"] else data["node"]
             if self._node != data["node"] and self._node in self._job["unexpandable"]:
-                self._failure = self._failure or (self._node, "expands into further nodes, which cannot return to ComfyUI's models")
+                self._refuse(self._node, "expands into further nodes, which cannot return to ComfyUI's models")
             self.report({"type": "executing"})
         self._interrupt_if_ended()  # the executor clears the interrupt when it starts
 

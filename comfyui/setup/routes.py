@@ -9,12 +9,15 @@ import asyncio
 import json
 import os
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import folder_paths
 
+from .. import runtime
 from ..host.running_prompt import CHILD_VARIABLE
 from .guard import local_only
+from .readiness_screen import apply_readiness
 from .supervisor import Supervisor
 
 MAX_BODY_BYTES = 1024
@@ -22,7 +25,7 @@ LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "127.0.0.1": "127.0.0.1", "localhost":
 BAD_CLICK = f"The request must be a JSON object of at most {MAX_BODY_BYTES} bytes, with only the texts id and value."
 
 
-def install(server: Any) -> None:
+def install(server: Any, read_readiness: Callable[[], dict[str, Any]]) -> None:
     """Adds the routes. It does nothing in a script, in a child that samples ahead, or when the pack is reloaded."""
     if os.environ.get(CHILD_VARIABLE) or server is None or not hasattr(server, "app") or server.app.frozen:
         return
@@ -30,15 +33,21 @@ def install(server: Any) -> None:
 
     supervisor = Supervisor(describe_comfyui)
 
+    async def respond(read_content: Callable[[], dict[str, Any]]) -> Any:
+        content = await asyncio.to_thread(read_content)
+        screen = await asyncio.to_thread(apply_readiness, content["screen"], read_readiness)
+        return web.json_response({**content, "screen": screen}, headers={"Cache-Control": "no-store"})
+
     async def start(_: Any) -> None:
         supervisor.start()
+        runtime.machine.start_reporting(runtime.cluster.client)
 
     server.app.on_startup.append(start)
 
     @server.routes.get("/distorch/setup")
     @local_only
     async def describe(request: Any) -> Any:
-        return web.json_response(await asyncio.to_thread(supervisor.describe), headers={"Cache-Control": "no-store"})
+        return await respond(supervisor.describe)
 
     @server.routes.post("/distorch/setup")
     @local_only
@@ -47,7 +56,7 @@ def install(server: Any) -> None:
         found = parse_click(await request.read()) if request.content_type == "application/json" else None
         if found is None:
             return web.Response(status=400, text=BAD_CLICK)
-        return web.json_response(await asyncio.to_thread(supervisor.click, *found))
+        return await respond(lambda: supervisor.click(*found))
 
 
 def parse_click(body: bytes) -> tuple[str, str] | None:

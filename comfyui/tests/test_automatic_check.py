@@ -125,6 +125,7 @@ class Scheduling(test_lookahead_turn.Planning):
         self.patch(mock.patch.object(self.automatic, "files", self.module.files))
         self.replaced_code = self.enterContext(mock.patch.object(model_changes, "find_replaced_code", return_value=""))
         self.survey.household = machines.Household(("attic", "den"), ("attic",), pcs=(ATTIC,))
+        self.patch(mock.patch.object(self.dispatcher._readiness, "list_due", list))
         self.warm_up()
 
     def offer(self, setup: str = "plain", other_cause: str = "", has_rounded_guidance: bool = False) -> bool:

@@ -22,7 +22,7 @@ from prompts import node, plan, sampler
 
 from comfyui import lookahead
 from comfyui.forwards.replicas import Replica
-from comfyui.lookahead import channel, machines, pool, process, schedule
+from comfyui.lookahead import channel, failures, machines, pool, process, schedule
 from comfyui.lookahead.forecast import HERE, Forecast, Pace
 
 
@@ -263,11 +263,13 @@ class Machines(unittest.TestCase):
         self.assertEqual(machines.find_usable([{**listed[0], "condition": "paused"}, *listed[1:]]), set())
 
 
-READY = {"type": "ready", "ram_bytes": 1 << 29, "gaps": [], "skipped": [], "failed": {}}
+READY = {"type": "ready", "ram_bytes": 1 << 29, "gaps": [], "skipped": [], "failed": {}, "tracebacks": {}}
 
 
 class FakeChild:
     pid = 1
+    output = ()
+    awaits_cluster = False
 
     def __init__(self):
         self.sent, self.is_stopped = [], False
@@ -285,7 +287,7 @@ class FakeChild:
 class Pools(unittest.TestCase):
     def setUp(self):
         self.children, self.broken = [], {}
-        self.pool = pool.Pool(lambda: self.children.append(FakeChild()) or self.children[-1], self.broken.__setitem__)
+        self.pool = pool.Pool(lambda: self.children.append(FakeChild()) or self.children[-1], self.broken.__setitem__, failures.Failures())
         self.job = make_job(plan())
 
     def start_job(self):
@@ -315,13 +317,14 @@ class Pools(unittest.TestCase):
             self.pool.receive(1, self.children[0], {"type": "importing", "pack": "slow"})
             self.pool.resize(2 + pool.IMPORT_SECONDS, 1, 1)
             self.pool.receive(200, self.children[1], {"type": "importing", "pack": "native"})
-            self.pool.receive(200, self.children[1], {"type": "exit", "text": "exit code -11"})
+            self.pool.receive(200, self.children[1], {"type": "exit", "code": -11})
         self.assertEqual({pack: reason.split()[0] for pack, reason in self.broken.items()}, {"slow": "hangs", "native": "crashes"})
 
     def test_idle_child_ends(self):
         self.start_job()
+        self.children[0].awaits_cluster = True
         self.pool.resize(2 * pool.IDLE_SECONDS, 0, 1)
-        self.pool.receive(2 * pool.IDLE_SECONDS, self.children[0], {"type": "end", "error": ""})
+        self.pool.receive(2 * pool.IDLE_SECONDS, self.children[0], {"type": "end"})
         for seconds, count in ((3 * pool.IDLE_SECONDS, 1), (3 * pool.IDLE_SECONDS + 1, 0)):
             self.pool.resize(seconds, 0, 1)
             self.assertEqual(len(self.pool), count)
@@ -329,7 +332,7 @@ class Pools(unittest.TestCase):
     def test_unchanged_data_is_sent_once(self):
         self.start_job()
         for inputs in ({"video": b"1", "text": b"2"}, {"video": b"1", "other": b"3"}):
-            self.pool.receive(0, self.children[0], {"type": "end", "error": ""})
+            self.pool.receive(0, self.children[0], {"type": "end"})
             self.pool.start(make_job(plan()), {}, inputs)
         self.assertEqual(sorted(m["digest"] for m in self.children[0].sent if m["type"] == "input"), ["other", "text", "video"])
 
@@ -337,10 +340,29 @@ class Pools(unittest.TestCase):
         self.start_job()
         with self.assertLogs("distorch", "WARNING"):
             for second in range(100):
-                self.pool.receive(second, self.children[-1], {"type": "exit", "text": "exit code 1"})
+                failure = {"type": "failed", "stage": "start", "error": "x" * second}
+                self.pool.receive(second, self.children[-1], failure if second else {"type": "exit", "code": 1})
                 self.pool.resize(second, 1, 1)
-        self.assertTrue(self.job.is_done and self.job.error)
+        self.assertEqual((self.job.is_done, self.job.error), (True, "the process that samples ahead crashes: exit code 1"))
         self.assertEqual(len(self.children), 7)
+
+    def test_child_that_does_not_accept_its_job_is_replaced(self):
+        self.start_job()
+        with self.assertLogs("distorch", "WARNING"):
+            self.pool.resize(pool.ACCEPT_SECONDS + 1, 1, 1)
+        self.assertIn("hangs", self.job.error)
+
+    def test_silent_child_hangs_unless_it_waits_for_the_cluster(self):
+        self.start_job()
+        self.pool.receive(0, self.children[0], {"type": "accepted"})
+        self.pool.resize(pool.START_SECONDS, 1, 1)
+        self.children[0].awaits_cluster = True
+        self.pool.resize(10 * pool.START_SECONDS, 1, 1)
+        self.assertFalse(self.job.is_done)
+        self.children[0].awaits_cluster = False
+        with self.assertLogs("distorch", "WARNING"):
+            self.pool.resize(11 * pool.START_SECONDS + 1, 1, 1)
+        self.assertIn("hangs", self.job.error)
 
 
 # A parent with one child, whose import of ComfyUI writes its pid into the scratch folder and then hangs.
@@ -351,7 +373,7 @@ for name in ("pack", "pack.lookahead"):
 sys.modules["pack"].__path__, sys.modules["pack.lookahead"].__path__ = [sys.argv[1]], [sys.argv[1] + "/lookahead"]
 sys.modules["folder_paths"] = types.ModuleType("folder_paths")
 from pack.lookahead import process
-child = process.Child({"argv": [], "path": [sys.argv[2], *sys.path], "secret_files": []}, sys.argv[2], None, lambda *args: None)
+child = process.Child({"argv": [], "path": [sys.argv[2], *sys.path], "secret_files": [], "lowers_integrity": True}, sys.argv[2], None, lambda *args: None)
 time.sleep(60)
 """
 IMPORT = """
@@ -387,9 +409,9 @@ def poll(condition):
 class Processes(unittest.TestCase):
     def test_comfyui_without_cache_providers_gets_one_line(self):
         status = lookahead.Status()
-        with self.assertLogs("distorch", "INFO") as logs:
+        with self.assertLogs("distorch", "INFO") as logs, unittest.mock.patch.dict(sys.modules, {"comfy_execution.caching": object()}):
             lookahead.install(types.SimpleNamespace(prompt_queue=object()), status)
-        self.assertEqual(status.read(), {"prompts": [], "note": lookahead.OLD_COMFYUI})
+        self.assertEqual((status.read()["note"], status.read()["readiness"]["state"]), (lookahead.OLD_COMFYUI, "failed"))
         self.assertEqual(len(logs.output), 1)
 
     def test_channel_checks_lengths(self):

@@ -223,12 +223,16 @@ class Planning(Case):
     def setUp(self):
         super().setUp()
         self.module, self.child, self.now = self.load("dispatcher"), FakeChild(), 0.0
-        self.queue = types.SimpleNamespace(queue=[], currently_running={}, mutex=threading.Lock())
+        self.queue = types.SimpleNamespace(queue=[], currently_running={}, mutex=threading.Lock(), set_flag=mock.Mock())
         self.patch(mock.patch.multiple(self.module.catalog.Catalog, classify=staticmethod(CATALOG.classify), measure_models=staticmethod(CATALOG.measure_models)))
         self.patch(mock.patch.multiple(self.module, replicas=mock.Mock(), settings=mock.Mock(), files=mock.Mock()))
         self.patch(mock.patch.object(self.module.Dispatcher, "_start_child", lambda _: self.child))
         self.patch(mock.patch.object(self.module.catalog.nodes, "NODE_CLASS_MAPPINGS", {}, create=True))
         self.patch(mock.patch.object(replicas, "describe_copies", str))
+        self.copies = mock.Mock(**{"read_progress.return_value": ""})
+        self.demo_model = mock.Mock(**{"has_free_memory.return_value": True})
+        self.patch(mock.patch.multiple(self.load("early_copies"), copies=self.copies, runtime=mock.Mock()))
+        self.patch(mock.patch.multiple(self.load("readiness"), demo_model=self.demo_model, runtime=mock.Mock()))
         self.module.files.read_revisions.return_value = {}
         self.module.settings.has_cache.return_value = True
         self.configure()
@@ -271,7 +275,10 @@ class Planning(Case):
         self.receive("ready")
 
     def receive(self, kind, **fields):
-        self.dispatcher._on_message(self.child, {**READY, "type": kind, "error": "", **fields}, b"")
+        """An error in the end of a job stands for a failure with that summary."""
+        if kind == "end" and "error" in fields:
+            fields = {"failure": {"stage": "node", "summary": fields["error"], "error": ""}, "failed_node": "", "finished": [], **fields}
+        self.dispatcher._on_message(self.child, {**READY, "type": kind, **fields}, b"")
         self.dispatcher._plan()
 
     def started(self):
@@ -566,12 +573,16 @@ class Dispatching(Planning):
         self.assertEqual(management.EXTRA_RESERVED_VRAM, 5)
 
     def test_dynamic_vram_makes_room_for_a_child_on_a_full_gpu(self):
-        gpu = {"get_torch_device": lambda: torch.device("cuda"), "get_free_memory": lambda *_, **__: (0, 0), "EXTRA_RESERVED_VRAM": 0}
+        gpu = {"get_torch_device": lambda: torch.device("cuda"), "get_free_memory": mock.Mock(return_value=(0, 0)), "EXTRA_RESERVED_VRAM": 0}
         self.patch(mock.patch.multiple(comfy.model_management, **gpu))
         control = sys.modules["comfy_aimdo.control"] = mock.Mock()
         sys.modules["comfy.memory_management"] = mock.Mock(aimdo_enabled=True)
         sys.modules["comfy.cli_args"] = mock.Mock(**{"args.reserve_vram": 1.0})
         self.start([self.prompt(1), self.prompt(2)])
+        self.assertEqual(len(self.state.pool), 0, "ComfyUI has not evicted its weights yet")
+        gpu["get_free_memory"].return_value = (1 << 30, 0)
+        self.dispatcher._plan()
+        self.receive("ready")
         self.assertEqual(self.started(), ["1"])
         self.configure(samples_ahead=False)
         self.dispatcher._plan()
@@ -711,7 +722,7 @@ class Switching(Planning):
         self.dispatcher._plan()
         self.receive("ready")
         self.now += 3600
-        self.assertEqual([self.dispatcher._plan(), self.dispatcher._plan(), len(self.state.pool), self.child.is_stopped], [None, None, 0, True])
+        self.assertEqual([self.dispatcher._plan(), self.dispatcher._plan(), len(self.state.pool), self.child.is_stopped], [self.module.IDLE_SECONDS] * 2 + [0, True])
 
     def test_child_outlasts_a_short_pause_of_its_pc(self):
         self.dispatcher._plan()
@@ -728,13 +739,13 @@ class Switching(Planning):
 
     def test_no_child_starts_without_comfyuis_cache(self):
         self.module.settings.has_cache.return_value = False
-        self.assertEqual((self.dispatcher._plan(), len(self.state.pool)), (None, 0))
+        self.assertEqual((self.dispatcher._plan(), len(self.state.pool)), (self.module.IDLE_SECONDS, 0))
 
     def test_first_child_starts_again_without_a_pack_that_crashed_it(self):
         self.dispatcher._plan()
         self.receive("importing", pack="other")
         with self.assertLogs("distorch", "WARNING"):
-            self.receive("exit", text="")
+            self.receive("exit", code=1)
         self.assertEqual(len(self.state.pool), 1)
 
     def test_planning_begins_when_the_server_starts(self):
@@ -943,6 +954,7 @@ class Start(Case):
         self.assertEqual(settings.read(previous), previous)
 
     def test_child_finds_comfyui_before_the_modules_of_other_packs(self):
+        sys.modules["comfy.cli_args"] = mock.Mock()
         self.patch(mock.patch.object(folder_paths, "get_input_directory", str, create=True))
         self.patch(mock.patch.object(folder_paths, "get_temp_directory", str, create=True))
         known = mock.Mock(**{"list_trusted_packs.return_value": set()})
@@ -951,6 +963,7 @@ class Start(Case):
         self.assertEqual(path[:2], [os.path.dirname(folder_paths.__file__), os.path.join(PACKS, "other")])
 
     def test_child_cannot_read_the_secrets_of_the_setup(self):
+        sys.modules["comfy.cli_args"] = mock.Mock()
         self.patch(mock.patch.object(folder_paths, "get_input_directory", str, create=True))
         self.patch(mock.patch.object(folder_paths, "get_temp_directory", str, create=True))
         data = os.path.realpath(self.enterContext(tempfile.TemporaryDirectory()))
@@ -963,4 +976,4 @@ class Start(Case):
         status = lookahead.Status()
         with self.assertLogs("distorch", "WARNING"):
             lookahead.install(instance, status)
-        self.assertEqual(status.read(), {"prompts": [], "note": lookahead.UNKNOWN_COMFYUI})
+        self.assertEqual((status.read()["note"], status.read()["readiness"]["state"]), (lookahead.UNKNOWN_COMFYUI, "failed"))

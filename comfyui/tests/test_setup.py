@@ -321,6 +321,8 @@ class Routes(unittest.TestCase):
         web = types.SimpleNamespace(Response=lambda status, text: status, json_response=lambda *_, **__: 200)
         self.enterContext(mock.patch.dict(sys.modules, aiohttp=mock.Mock(web=web)))
         self.supervisor = self.enterContext(mock.patch.object(routes, "Supervisor")).return_value
+        self.supervisor.click.return_value = {"screen": screens.NEW}
+        self.enterContext(mock.patch.object(routes, "runtime"))
 
     def send(self, method, body=b'{"id": "join", "value": " den "}', **fields):
         fields = {"remote": "127.0.0.1", "headers": OWN, "content_type": "application/json", **fields}
@@ -328,15 +330,15 @@ class Routes(unittest.TestCase):
 
     def test_supervisor_starts_with_the_server_and_never_in_a_child(self):
         with mock.patch.dict(os.environ, {routes.CHILD_VARIABLE: "1"}):
-            routes.install(self.server)
+            routes.install(self.server, dict)
         self.assertEqual((self.handlers, self.app.on_startup), ({}, []))
-        routes.install(self.server)
+        routes.install(self.server, dict)
         self.supervisor.start.assert_not_called()
         asyncio.run(self.app.on_startup[0](None))
         self.supervisor.start.assert_called_once()
 
     def test_only_a_local_click_reaches_the_supervisor(self):
-        routes.install(self.server)
+        routes.install(self.server, dict)
         self.assertEqual([self.send(method, remote="192.0.2.7") for method in self.handlers], [403, 403])
         self.assertEqual(self.send("post", content_type="text/plain"), 400)
         for body in (b"", b"[]", b"\xff", b'{"id": 1}', b'{"id": "a", "python": "b"}', b'{"id": "%s"}' % (b"a" * 2000)):

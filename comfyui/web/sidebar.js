@@ -7,12 +7,13 @@ import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { makeCheckSections } from "./check.js";
 import { mountChecks } from "./check_status.js";
+import { drawRetry, mountHealth } from "./health.js";
 import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 import { mountSetup } from "./setup.js";
 import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
 
 /**
- * @typedef {{ checks?: import("./check_status.js").Check[] }} Checks
+ * @typedef {{ checks?: import("./check_status.js").Check[] } & import("./health.js").Health} Checks
  * @typedef {{ kind: string, label: string, deployment?: string, bytes: number }} Owner
  * @typedef {{ name: string, total_bytes: number, free_bytes: number, owners: Owner[] }} Memory
  * @typedef {{ name: string, state: string, condition?: string, local: boolean, memories: Memory[] }} Machine
@@ -99,16 +100,9 @@ function drawLastQueue(queue) {
 /** @param {string[]} notices One for each workflow that has returned to ComfyUI. */
 function drawReturned(notices) {
   if (notices.length === 0) return [];
-  const result = element("p", "distorch-soft");
-  result.role = "status";
-  const button = drawButton("Try my other PCs again", async () => {
-    const answer = await api.fetchApi("/distorch/retry", { method: "POST" }).catch(() => undefined);
-    result.replaceChildren(answer?.ok ? "" : "Nothing has changed: ComfyUI does not answer.");
-  });
   return [
     ...notices.map((text) => element("p", "distorch-item distorch-limit", isolated(text))),
-    element("div", "distorch-actions", button),
-    result,
+    ...drawRetry("Try my other PCs again"),
   ];
 }
 
@@ -294,7 +288,8 @@ function mount(container) {
   ];
   const [queue, comparison] = [element("section", ""), element("section", "")];
   const [returned, lastQueue] = [element("section", ""), element("section", "")];
-  const [otherPCs, packs] = [element("section", ""), element("section", "")];
+  const [otherPCs, packs] = [element("div", ""), element("section", "")];
+  const health = mountHealth();
   const limits = element("section", "");
   const checks = mountChecks();
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
@@ -302,13 +297,15 @@ function mount(container) {
   const sections = element(
     "div",
     "",
+    health.alerts,
     checks.alerts,
     limits,
-    otherPCs,
+    element("section", "", otherPCs, health.readiness),
     checking.check,
     returned,
     queue,
     lastQueue,
+    health.records,
     packs,
     element("section", "", element("h3", "", "Last image on the cluster"), image),
     comparison,
@@ -347,6 +344,7 @@ function mount(container) {
     problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
     const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
     queue.replaceChildren(...drawQueue(content.lookahead));
+    health.update(content.lookahead ?? {});
     checks.update(content.lookahead?.checks ?? []);
     (sections.hidden ? problem : queue).prepend(...notices);
     limits.replaceChildren(...(content.limits ?? []).map(drawLimit));

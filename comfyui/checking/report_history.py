@@ -1,0 +1,43 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The part of Save a report with the records of recent prompts and the failures of children and jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ..lookahead import failures
+from ..lookahead.records import Record
+
+Clean = Callable[..., str]  # report_redaction.redact, with the secrets
+
+
+def cut_node_error(text: str) -> str:
+    """Removes the error that follows "node 3 (KSampler) failed". The list of failures has the part that may be shown."""
+    return "".join(text.partition(" failed")[:2])
+
+
+def describe_record(record: Record, clean: Clean) -> dict[str, Any]:
+    return {**record.describe(), "reason": clean(cut_node_error(record.reason), [record.prompt])}
+
+
+def describe_failure(entry: failures.Entry, clean: Clean) -> dict[str, Any]:
+    """Only a node sees a prompt's texts. Agents get tensors, so their errors keep their words and quoted names."""
+    failure = entry.failure
+    is_in_node = failure.stage == failures.NODE and failure.prompt is not None
+    prompts = [failure.prompt] if is_in_node else []
+    error_type = failure.error.partition(": ")[0]
+    if failure.is_private and is_in_node:
+        error = error_type if error_type.isidentifier() and error_type.endswith(("Error", "Exception")) else ""
+    else:
+        error = clean(failure.error, prompts, keeps_quotes=not is_in_node)
+    return {
+        "pc": entry.machine,
+        "stage": failure.stage,
+        "summary": clean(failure.summary, prompts),
+        "error": error,
+        "traceback": list(failure.frames),
+        "output": [clean(line, keeps_quotes=True) for line in failure.output],
+    }

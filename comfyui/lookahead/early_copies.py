@@ -1,0 +1,43 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Starts the copies of a workflow's files while no child is ready, and reads their progress for the tab."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Sequence
+
+from .. import runtime
+from ..errors import ClusterError
+from ..prompts.plan import Plan
+from . import copies
+
+READ_SECONDS = 2.0  # between two readings of the progress
+
+
+class EarlyCopies:
+    """Only the planning thread calls follow, without the lock. Any thread may read progress."""
+
+    def __init__(self) -> None:
+        self.progress = ""  # a clause, or "" if nothing is being copied
+        self._starter = copies.CopyStarter()
+        self._next_reading = -math.inf
+
+    def follow(self, now: float, wanted: Sequence[tuple[Plan, str]], loading: Sequence[str]) -> None:
+        """wanted has the workflows that each PC will need. loading has the PCs whose job copies and loads by itself."""
+        for plan, machine in wanted:
+            self._starter.start(plan.child_prompt, machine)
+        machines = sorted({*loading, *(machine for _, machine in wanted)})
+        if not machines:
+            self.progress = ""
+        elif now >= self._next_reading:
+            self._next_reading = now + READ_SECONDS
+            self.progress = self._read_progress(machines)
+
+    def _read_progress(self, machines: Sequence[str]) -> str:
+        with contextlib.suppress(ClusterError):  # the tab reports a cluster that does not answer
+            clauses = (copies.read_progress(runtime.cluster.client(), machine) for machine in machines)
+            return ". ".join(filter(None, clauses))
+        return ""

@@ -1,0 +1,153 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Keeps the failures of children and jobs with their causes, and stops work that keeps failing in the same way.
+
+It uses no clock and no I/O.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import re
+from typing import Any, NamedTuple
+
+from ..prompts.graph import Prompt
+from ..prompts.plan import Plan
+
+MAX_IDENTICAL = 3  # failures in a row, after which the same work is not tried again
+MAX_KEPT = 40  # of the recent failures, and of the series
+MAX_FRAMES = 40
+MAX_ERROR_CHARACTERS = 2000
+
+# The stages on ComfyUI's PC. Those on the cluster are in endpoint/faults.py.
+START = "start"  # of ComfyUI in a child
+GPU = "gpu"  # a child opens ComfyUI's GPU
+PACK = "pack"  # a child imports a node pack
+PROCESS = "process"  # a child crashes or hangs
+CHILD_MEMORY = "child_memory"  # a job allocates memory on ComfyUI's GPU
+NODE = "node"  # a node runs in a child
+# These stages of the cluster say nothing about the work itself.
+OUTAGE_STAGES = ("connection", "paused")
+# These may pass when a PC has more free memory.
+FULL_GPU_STAGES = ("plan", "memory", "device")
+
+_FRAME = re.compile(r'File "([^"\n]+)", line (\d+),? in (\S+)')
+_BELOW_PACKAGES = re.compile(r".*/(?:site-packages|dist-packages|custom_nodes)/(.+)")
+_IN_COMFYUI = re.compile(r".*/((?:comfy|comfy_api|comfy_execution|comfy_extras)/.+)")
+
+
+@dataclasses.dataclass(frozen=True)
+class Failure:
+    stage: str
+    summary: str  # a clause for the user, such as "attic could not copy the model"
+    error: str  # the true error, such as "NotImplementedError: ..."
+    frames: tuple[str, ...] = ()  # see list_frames
+    output: tuple[str, ...] = ()  # the last lines of a child that has never had a user's prompt
+    prompt: Prompt | None = None  # the prompt that the error may quote
+    is_private: bool = False  # another pack has raised it, so it may also quote a text that a node generated
+
+    @property
+    def text(self) -> str:
+        return f"{self.summary}: {self.error}" if self.error else self.summary
+
+    def is_identical(self, other: Failure) -> bool:
+        """Numbers are ignored, because an error may have an address, a duration or an amount of free memory."""
+        return self.stage == other.stage and re.sub(r"\d+", "", self.text) == re.sub(r"\d+", "", other.text)
+
+
+def list_frames(traceback: str) -> tuple[str, ...]:
+    """Returns the places of a printed traceback, such as "comfy/samplers.py:12 in sample", without private folders."""
+    frames = []
+    for path, line, function in _FRAME.findall(traceback):
+        path = path.replace("\\", "/")
+        match = _BELOW_PACKAGES.fullmatch(path) or _IN_COMFYUI.fullmatch(path)
+        frames.append(f"{match[1] if match else path.rpartition('/')[2]}:{line} in {function}")
+    return tuple(frames[-MAX_FRAMES:])
+
+
+def parse_failure(fields: dict[str, Any], prompt: Prompt | None = None) -> Failure:
+    """Returns the failure in a child's message."""
+    return Failure(
+        stage=fields["stage"],
+        summary=fields["summary"],
+        error=" ".join(fields["error"].split())[:MAX_ERROR_CHARACTERS],
+        frames=list_frames(fields.get("traceback", "")),
+        prompt=prompt,
+        is_private=fields.get("is_private", False),
+    )
+
+
+def describe_import(pack: str, reason: str, log: str) -> Failure:
+    """Returns the failure of a pack's import, from the warnings that ComfyUI has logged meanwhile."""
+    lines = log.strip().splitlines()
+    return Failure(PACK, f"{pack} {reason}", "".join(lines[-1:])[:MAX_ERROR_CHARACTERS], list_frames(log))
+
+
+class Work(NamedTuple):
+    """Identifies attempts that should have the same outcome."""
+
+    machine: str
+    kind: str = ""  # Plan.kind
+    weights: frozenset[str] = frozenset()  # Plan.weights
+
+
+CHILD = Work("")  # starting a child
+
+
+def identify_work(plan: Plan, machine: str) -> Work:
+    return Work(machine, plan.kind, plan.weights)
+
+
+class Series(NamedTuple):
+    """The identical failures of one work since its last success."""
+
+    latest: Failure
+    length: int
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.length >= MAX_IDENTICAL
+
+
+class Entry(NamedTuple):
+    time: float  # by the caller's clock
+    machine: str
+    failure: Failure
+
+
+class Failures:
+    def __init__(self) -> None:
+        self.recent: collections.deque[Entry] = collections.deque(maxlen=MAX_KEPT)  # for the report
+        self._series: dict[Work, Series] = {}  # the most recent last
+
+    def keep(self, now: float, machine: str, failure: Failure) -> None:
+        """Keeps a failure for the report without counting it."""
+        self.recent.append(Entry(now, machine, failure))
+
+    def count(self, now: float, work: Work, failure: Failure) -> None:
+        self.keep(now, work.machine, failure)
+        earlier = self._series.pop(work, None)
+        repeats = earlier.length if earlier is not None and earlier.latest.is_identical(failure) else 0
+        self._series[work] = Series(failure, repeats + 1)
+        if len(self._series) > MAX_KEPT:
+            del self._series[next(iter(self._series))]
+
+    def find(self, work: Work) -> Series | None:
+        return self._series.get(work)
+
+    def is_stopped(self, work: Work) -> bool:
+        return work in self._series and self._series[work].is_stopped
+
+    def list_stages(self, machine: str) -> set[str]:
+        return {series.latest.stage for work, series in self._series.items() if work.machine == machine}
+
+    def forget(self, work: Work) -> None:
+        self._series.pop(work, None)
+
+    def forget_machine(self, machine: str) -> None:
+        self._series = {work: series for work, series in self._series.items() if work.machine != machine}
+
+    def forget_all(self) -> None:
+        self._series = {}

@@ -1,0 +1,58 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Describes the exception that has ended a job, or has kept it from starting."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator
+
+import torch
+
+from ..endpoint import faults
+from ..prompts.graph import Prompt
+from . import catalog, failures
+from .channel import Message
+
+OUT_OF_MEMORY = "the process that samples ahead ran out of memory on this PC's GPU"
+
+
+def describe_error(error: BaseException, node_name: str) -> Message:
+    """Returns the stage, the summary and the true error for a child's message. A node may have wrapped that error."""
+    fields = {"traceback": "".join(traceback.format_tb(error.__traceback__))}
+    for cause in _list_causes(error):
+        if (fault := faults.find_fault(cause)) is not None and fault.stage != "request":
+            return {**fields, "stage": fault.stage, "summary": fault.summary, "error": fault.detail}
+        if isinstance(cause, torch.cuda.OutOfMemoryError):
+            return {**fields, "stage": failures.CHILD_MEMORY, "summary": OUT_OF_MEMORY, "error": _name_error(cause)}
+    summary = f"{node_name} failed"
+    is_private = _is_raised_by_other_pack(error)
+    return {**fields, "stage": failures.NODE, "summary": summary, "error": _name_error(error), "is_private": is_private}
+
+
+def describe_refusal(error: Exception, prompt: Prompt) -> failures.Failure:
+    """Returns the failure of a job that ComfyUI could not prepare."""
+    fields = describe_error(error, "preparing the job")
+    return failures.parse_failure(fields, prompt)
+
+
+def _name_error(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def _list_causes(error: BaseException | None) -> Iterator[BaseException]:
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _is_raised_by_other_pack(error: BaseException) -> bool:
+    """Returns whether the innermost pack in the traceback is not distorch. PyTorch's own errors quote no text."""
+    if type(error).__module__.partition(".")[0] == "torch":
+        return False
+    packs = [catalog.find_pack(frame.f_code.co_filename) for frame, _ in traceback.walk_tb(error.__traceback__)]
+    innermost = next(filter(None, reversed(packs)), "")
+    return innermost not in ("", catalog.find_pack(__file__))

@@ -1,0 +1,63 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A real child starts through the main.py of the double, and its failures reach the tab and the report."""
+
+import json
+import unittest
+
+from rig import OTHER_PC, SWITCH_ON, Rig
+
+# Only the child reads these changes, because ComfyUI is running already.
+BROKEN_START = "import comfy.options\nraise TypeError(\"start_comfyui() needs 'asset_manager'\")\n"
+NEWER_SERVER = """
+_init = PromptServer.__init__
+PromptServer.__init__ = lambda self, loop, asset_manager: _init(self, loop)
+"""
+
+
+class ChildStart(unittest.TestCase):
+    def setUp(self):
+        self.rig = Rig(settings={})
+        self.addCleanup(self.rig.close)
+
+    def read_failures(self):
+        return self.rig.plan(10)["status"]["failures"]
+
+    def imitate_newer_comfyui(self, main_source):
+        """Its server needs an asset manager. On NVIDIA GPUs, its warning needs a module that only the program imports."""
+        for old, new in (
+            ("server.PromptServer(loop)", "server.PromptServer(loop, object())"),
+            ("def cuda_malloc_warning():\n", "def cuda_malloc_warning():\n    cuda_malloc.blacklist\n"),
+        ):
+            self.assertIn(old, main_source)
+            main_source = main_source.replace(old, new)
+        (self.rig.root / "main.py").write_text(main_source, encoding="utf-8")
+        with open(self.rig.root / "server.py", "a", encoding="utf-8") as file:
+            file.write(NEWER_SERVER)
+
+    def test_failed_start_is_shown_and_a_newer_comfyui_becomes_ready(self):
+        rig = self.rig
+        main_source = (rig.root / "main.py").read_text(encoding="utf-8")
+        (rig.root / "main.py").write_text(BROKEN_START, encoding="utf-8")
+        preview = rig.comfyui.folder / "temp" / "preview.png"
+        preview.touch()
+        rig.write_settings(SWITCH_ON)
+        rig.comfyui.wait_until("it has stopped trying", lambda: any(f["is_stopped"] for f in self.read_failures()))
+        self.assertEqual(rig.plan(3600)["children"], 0)
+        self.assertEqual(rig.read_status()["readiness"]["text"], "The process that samples ahead cannot start.")
+        report = rig.comfyui.request("/distorch/report")
+        self.assertEqual(len(report["failures"]), 3)
+        failure = report["failures"][0]
+        self.assertEqual(failure["stage"], "start")
+        self.assertEqual(failure["error"], "TypeError: start_comfyui() needs 'asset_manager'")
+        self.assertEqual(failure["traceback"][-1], "main.py:2 in <module>")
+        self.assertNotIn(str(rig.folder), json.dumps(report))
+
+        self.imitate_newer_comfyui(main_source)
+        rig.comfyui.request("/distorch/retry", {})
+        rig.wait_for_status("the test job has passed", lambda status: status["readiness"]["state"] == "ready")
+        self.assertEqual([pc["name"] for pc in rig.read_status()["readiness"]["pcs"]], [OTHER_PC])
+        self.assertEqual(sum(event["kind"] == "forward" for event in rig.comfyui.read_events()), 2)
+        self.assertTrue(preview.exists(), "the child has emptied ComfyUI's temporary folder")
+        rig.comfyui.wait_until("the demo model is unloaded", lambda: not rig.comfyui.request("/distorch/sidebar")["models"])
