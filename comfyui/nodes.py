@@ -13,6 +13,7 @@ from . import gantt, runtime, same
 from .endpoint import causal_loading, coded_state, exclusion, namesakes
 from .forwards import outcome
 from .models import diffusion
+from .recording import loading, storage
 from .endpoint import precision as precisions
 from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, memory_size, seconds, size
 from .errors import ClusterError, NeedsLocalModel, shown
@@ -158,7 +159,7 @@ class LoadDiffusionModel:
                 **coded_state.inputs(),
                 **causal_loading.inputs(),
             },
-            "hidden": {"instead_of": ("STRING", {}), **exclusion.INPUTS},  # a file of this ComfyUI, as the coordinator's API gives it
+            "hidden": {"instead_of": ("STRING", {}), **exclusion.INPUTS, **storage.INPUTS},  # a file of this ComfyUI, as the coordinator's API gives it
         }
 
     @classmethod
@@ -192,17 +193,31 @@ class LoadDiffusionModel:
         state_bits=coded_state.OFF,
         causal=False,
         excludes="",
+        stored_as="",
+        dynamic_vram=False,
     ):
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels), **replica_spec(numerics, run_on)}
         options.update(coded_state.spec_of(state_bits), **exclusion.spec_of(excludes))
         if causal:
             options[causal_loading.FIELD] = True
-        loaded = self._load(model, options, workload, instead_of)
+        if stored_as:
+            loaded = self._load_rounded(model, options, instead_of, {"stored_as": stored_as, "dynamic_vram": dynamic_vram})
+        else:
+            loaded = self._load(model, options, workload, instead_of)
         loaded[0].forms.records_apart = record_apart
         loaded[0].forms.replaces_loader = bool(instead_of)
         if loaded[0].forms.remote is not None:
             runtime.loader_generations.track(model, loaded[0].forms)
         return loaded
+
+    def _load_rounded(self, model, options, instead_of, inputs):
+        """Loads a file of ComfyUI's folder diffusion_models whose weights ComfyUI would store in another dtype."""
+        file = loading.path(runtime.cluster, "diffusion_models", model, find_reference(model, instead_of))
+        stored = storage.read(inputs, [file])
+        if not stored.changes_model(file):
+            return self._load(model, options, None, instead_of)
+        same.check(instead_of, file.header)
+        return (diffusion.load_unknown(runtime.cluster, file, options, stored),)
 
     def _load(self, model, options, workload, instead_of):
         reference = find_reference(model, instead_of)

@@ -51,7 +51,7 @@ Slot = tuple[Any, str]  # a class or a Python module, and the name of an attribu
 
 def find_origin(value: Any) -> str:
     """Returns the origin of a function, a class or the class of an object."""
-    return _find_origin(_find_file(value))
+    return _find_origin(find_file(value))
 
 
 def remove_overrides(function: Any) -> Any:
@@ -254,7 +254,7 @@ def unwrap(value: Any) -> Iterator[Any]:
             return
 
 
-def _find_file(value: Any) -> str:
+def find_file(value: Any) -> str:
     """Returns the file that defines a function, a class or the class of an object. It is "" for built-in code."""
     if isinstance(value, types.FunctionType):
         return value.__code__.co_filename

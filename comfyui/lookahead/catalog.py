@@ -16,8 +16,9 @@ from typing import Any
 import folder_paths
 import nodes
 
+from ..prompts.moves import Host
 from ..prompts.plan import NodeClass
-from . import files
+from . import files, loader_host
 
 ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself
 REVIEWED_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "reviewed_packs.json")
@@ -109,6 +110,12 @@ class Catalog:
         self._classes: dict[str, NodeClass] = {}
 
     measure_models = staticmethod(files.measure_models)
+
+    @staticmethod
+    def describe_host() -> Host:
+        """Is never cached, because a pack may wrap a loader when one of its nodes first runs."""
+        find_wrapper = functools.partial(loader_host.find_wrapper, name_pack=lambda file: name_pack(find_pack(file)))
+        return Host(loader_host.read_flags(), find_wrapper)
 
     def list_trusted_packs(self) -> set[str]:
         """Returns the lower-case names of the packs that a child imports even if its confinement has gaps."""

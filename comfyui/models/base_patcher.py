@@ -39,6 +39,10 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
             raise refuse.weights_are_remote()
         return self.merger
 
+    def forbid_patches(self, obstacle: str) -> None:
+        """Makes this patcher and its clones refuse weight patches and weight hooks with a text."""
+        self._require_merger().obstacle = obstacle
+
     def _has_pending_patches(self) -> bool:
         """Returns whether the modules lack this patcher's weight patches, or have those of a clone."""
         return self.merger is not None and self.merger.applied != self.patches_uuid
@@ -112,12 +116,15 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
         self._require_merger()
         return exporting.download(super().state_dict_for_saving(*args, **kwargs))
 
+    @shown
     def add_hook_patches(self, *args: Any, **kwargs: Any) -> Any:
         """Every sampling registers its hooks again, which must not hash and merge the other patches again."""
         revision = self.patches_uuid
         with self._listing_keys():
             taken = super().add_hook_patches(*args, **kwargs)
         if self.merger is not None:
+            if taken:
+                self.merger.require_patchable()
             self.merger.keep_merged(revision, self.patches_uuid)
         return taken
 

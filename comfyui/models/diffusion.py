@@ -21,13 +21,13 @@ from ..errors import ClusterError, Unreachable
 from ..handwritten.causal import CausalModel
 from ..recording import headers, loading
 from ..recording.deployment import Deployment
+from ..recording.storage import PATCH_OBSTACLE, Storage
 from ..remote import RemoteModel
 
 log = logging.getLogger("distorch")
 
 PART = "diffusion"
 DTYPES = {"default": None, "bf16": torch.bfloat16, "f32": torch.float32, "f16": torch.float16}
-CHECKPOINT_PREFIX = "model.diffusion_model."
 
 Spec = dict[str, Any]
 
@@ -43,8 +43,12 @@ def find_unknown(cluster: Cluster, name: str) -> loading.File | None:
     return None
 
 
-def load_file(cluster: Cluster, file: loading.File, options: Spec) -> patcher.RemotePatcher:
+def load_file(
+    cluster: Cluster, file: loading.File, options: Spec, storage: Storage | None = None
+) -> patcher.RemotePatcher:
     """Returns the MODEL of a file of the cluster. options are fields of a deployment's spec."""
+    if storage is not None and storage.changes_model(file):
+        return load_unknown(cluster, file, options, storage)
     if file.header.get("architecture"):
         _, entry = cluster.find(file.id)
         if entry is not None and not entry.get("problem"):
@@ -52,16 +56,21 @@ def load_file(cluster: Cluster, file: loading.File, options: Spec) -> patcher.Re
     return load_unknown(cluster, file, options)
 
 
-def load_unknown(cluster: Cluster, file: loading.File, options: Spec) -> patcher.RemotePatcher:
-    """Returns the MODEL of a file that has no hand-written graph."""
+def load_unknown(
+    cluster: Cluster, file: loading.File, options: Spec, storage: Storage | None = None
+) -> patcher.RemotePatcher:
+    """Returns a MODEL that is always recorded: its file has no hand-written graph, or storage rounds its weights."""
     if obstacle := coded_state.describe_obstacle(options):
         raise ClusterError(f"{file.header['name']} has no hand-written graph, so {obstacle}", "unsupported")
     if is_marked := options.get(causal_loading.FIELD):
         file.header["metadata"] = causal_loading.mark(file.header.get("metadata"))
-    model = _run_loader(cluster, file, DTYPES[options.get("dtype", "default")], options)
+    model = _run_loader(cluster, file, DTYPES[options.get("dtype", "default")], options, storage)
     if is_marked and not hasattr(model.diffusion_model, "init_kv_caches"):
         raise causal_loading.refusal(file.header["name"])
-    return patcher.build(model, None, _deployment(cluster, file, options))
+    built = patcher.build(model, None, _deployment(cluster, file, options))
+    if storage is not None and storage.is_fp8:
+        built.forbid_patches(PATCH_OBSTACLE)
+    return built
 
 
 def load_known(cluster: Cluster, entry: Spec, options: Spec, workload: Spec | None = None) -> patcher.RemotePatcher:
@@ -124,14 +133,20 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
     return patcher.build(model, remote, deployment, obstacle)
 
 
-def _run_loader(cluster: Cluster, file: loading.File, dtype: torch.dtype | None, wanted: Spec | None = None) -> Any:
+def _run_loader(
+    cluster: Cluster,
+    file: loading.File,
+    dtype: torch.dtype | None,
+    wanted: Spec | None = None,
+    storage: Storage | None = None,
+) -> Any:
     """Returns the BaseModel that ComfyUI's own loader builds from a file's header."""
     import comfy.sd
 
     # Only the checkpoint loader sees the tensors beside the model, such as the mark of a v-prediction model.
-    is_checkpoint = any(t["name"].startswith(CHECKPOINT_PREFIX) for t in file.header["tensors"])
+    is_checkpoint = any(t["name"].startswith(headers.CHECKPOINT_PREFIX) for t in file.header["tensors"])
     try:
-        with loading.loading(cluster, dtype, wanted=wanted):
+        with loading.loading(cluster, dtype, wanted=wanted, storage=storage):
             if is_checkpoint:
                 return comfy.sd.load_checkpoint_guess_config(file, output_vae=False, output_clip=False)[0].model
             return comfy.sd.load_diffusion_model(file).model

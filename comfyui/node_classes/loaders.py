@@ -19,7 +19,7 @@ from ..cluster import NOTHING, Target, deployment_name, memory_size
 from ..endpoint import coded_state, exclusion, namesakes, precision
 from ..errors import ClusterError, NeedsLocalModel, shown
 from ..models import diffusion, mmproj, parts
-from ..recording import encoder_dtypes, headers, loading
+from ..recording import encoder_dtypes, headers, loading, storage
 from ..recording.deployment import Deployment
 
 NO_FILE = "(none)"
@@ -47,7 +47,7 @@ class Loader:
         return {
             "required": {cls.INPUT: cls.menu()},
             "optional": {k: v for k, v in nodes.placement_inputs().items() if cls.HAS_DTYPE or k != "dtype"},
-            "hidden": {"compare_files": ("BOOLEAN", {}), **exclusion.INPUTS},
+            "hidden": {"compare_files": ("BOOLEAN", {}), **exclusion.INPUTS, **storage.INPUTS},
         }
 
     @classmethod
@@ -111,9 +111,12 @@ class Loader:
     def load(self, **inputs: Any) -> tuple[Any, ...]:
         files = self.find_files(inputs)
         dtype = nodes.DTYPES[inputs.get("dtype", "default")]
-        with loading.loading(runtime.cluster, dtype, wanted=placement(inputs)):
+        stored = storage.read(inputs, files)
+        with loading.loading(runtime.cluster, dtype, wanted=placement(inputs), storage=stored):
             loaded = self.build(files, inputs)
         self.attach(loaded, files, placement(inputs), dtype)
+        if self.PART == LoadCLIP.PART:
+            forbid_patches_in_fp8(loaded, stored)
         return (loaded,)
 
     def attach(self, loaded: Any, files: list[loading.File], wanted: dict[str, Any], dtype: Any = None) -> None:
@@ -146,6 +149,11 @@ def placement(inputs: dict[str, Any]) -> dict[str, Any]:
     """Returns the part of a deployment's spec that a node's optional inputs choose."""
     manual = nodes.wanted("default", inputs.get("virtual_vram_gb", 0), inputs.get("allocation", ""))
     return {**manual, **exclusion.spec_of(inputs.get("excludes", ""))}
+
+
+def forbid_patches_in_fp8(clip: Any, stored: storage.Storage | None) -> None:
+    if stored is not None and stored.is_fp8:
+        clip.patcher.forbid_patches(storage.PATCH_OBSTACLE)
 
 
 def create_deployment(part: str, file: dict[str, Any], wanted: dict[str, Any], prefix: str = "") -> Deployment:
@@ -392,6 +400,7 @@ class LoadCheckpoint(Loader):
             inputs["optional"][f"{output}_allocation"] = ("STRING", {"default": "", "advanced": True, "tooltip": tooltip})
         inputs["optional"].update(nodes.replica_inputs())
         inputs["optional"].update(coded_state.inputs())
+        inputs["hidden"].update(clip_stored_as=("STRING", {}), vae_dtype=("STRING", {}))
         return inputs
 
     @shown
@@ -405,18 +414,21 @@ class LoadCheckpoint(Loader):
             **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", "")),
             **coded_state.spec_of(inputs.get(coded_state.FIELD, coded_state.OFF)),
         }
-        model = diffusion.load_file(runtime.cluster, file, options)
+        model = diffusion.load_file(runtime.cluster, file, options, storage.read(inputs, [file]))
         model.forms.records_apart = inputs.get("record_apart", False)
         model.forms.replaces_loader = inputs.get("compare_files", False)
         embeddings = folder_paths.get_folder_paths("embeddings")
         excluded = exclusion.spec_of(inputs.get("excludes", ""))
         vae_wanted = {**nodes.wanted("default", 0, inputs.get("vae_allocation", "")), **excluded}
-        with loading.loading(runtime.cluster, wanted=vae_wanted):
+        stored = storage.read(inputs, [file], "clip_stored_as")
+        vae_dtype = nodes.DTYPES[inputs.get("vae_dtype", "default")]
+        with loading.loading(runtime.cluster, wanted=vae_wanted, storage=stored, vae_dtype=vae_dtype):
             loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False)
         clip, vae = loaded[1:3]
         if clip is not None:
             wanted = {**nodes.wanted("default", 0, inputs.get("clip_allocation", "")), **excluded}
             LoadCLIP().attach(clip, [file], wanted)
+            forbid_patches_in_fp8(clip, stored)
         parts.connect_vae(vae, create_deployment("vae", file.header, vae_wanted))
         return model, clip, vae
 

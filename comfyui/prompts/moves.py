@@ -12,17 +12,55 @@ import dataclasses
 import functools
 import json
 import os
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
-from . import graph
+from . import graph, settings
 from .graph import Node, Prompt
 
 TABLE_FILE = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "web", "loaders.json")
 MODEL_LOADER = "DistorchLoadDiffusionModel"
-DIFFUSION_LOADERS = (MODEL_LOADER, "DistorchLoadCheckpoint")
+CHECKPOINT_LOADER = "DistorchLoadCheckpoint"
+DIFFUSION_LOADERS = (MODEL_LOADER, CHECKPOINT_LOADER)
 EXTENSIONS = (".safetensors", ".sft", ".gguf")  # agents read no pickle files
 UPLOADING_LOADERS = ("DistorchLoadControlNet", "DistorchLoadUpscaleModel")  # they read pickle files in ComfyUI
-DTYPES = {"fp16": "f16", "bf16": "bf16", "fp32": "f32"}
+WEIGHT_KINDS = {  # by the pack's loader. ComfyUI's flags do not affect model patches and upscale models.
+    MODEL_LOADER: (settings.MODEL,),
+    CHECKPOINT_LOADER: (settings.MODEL, settings.ENCODER, settings.VAE),
+    "DistorchLoadControlNet": (settings.MODEL,),
+    "DistorchLoadCLIP": (settings.ENCODER,),
+    "DistorchLoadCLIPVision": (settings.ENCODER,),
+    "DistorchLoadLTXTextEncoder": (settings.ENCODER,),
+    "DistorchLoadVAE": (settings.VAE,),
+    "DistorchLoadLTXAudioVAE": (settings.VAE,),
+    "DistorchLoadLatentUpscaleModel": (settings.VAE,),
+}
+STOCK_CLASSES = {  # by the pack's loader: ComfyUI's node that it runs, together with any wrapper of that node
+    "DistorchLoadCLIPVision": "CLIPVisionLoader",
+    "DistorchLoadControlNet": "ControlNetLoader",
+    "DistorchLoadLatentUpscaleModel": "LatentUpscaleModelLoader",
+    "DistorchLoadLTXAudioVAE": "LTXVAudioVAELoader",
+    "DistorchLoadModelPatch": "ModelPatchLoader",
+    "DistorchLoadUpscaleModel": "UpscaleModelLoader",
+    "DistorchLoadVAE": "VAELoader",
+}
+# The pack's loaders run these too. But they discard the patcher, and a hand-written graph reads the file's weights.
+LOAD_FUNCTIONS = {
+    MODEL_LOADER: ("comfy.sd.load_diffusion_model", "comfy.sd.load_diffusion_model_state_dict"),
+    CHECKPOINT_LOADER: ("comfy.sd.load_checkpoint_guess_config", "comfy.sd.load_state_dict_guess_config"),
+}
+MERGE_METHOD = "comfy.model_patcher.ModelPatcher.patch_weight_to_device"  # the pack's patchers never run it
+
+
+class Host(NamedTuple):
+    """The flags and the other packs of the ComfyUI that would run the loaders."""
+
+    flags: frozenset[str] = frozenset()  # as settings.translate takes them
+    # Returns the pack that has wrapped or replaced a node class or a function of the package comfy, or "".
+    find_wrapper: Callable[[str], str] = lambda _: ""
+
+
+PLAIN_HOST = Host()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,9 +69,10 @@ class Move:
 
     node: Node | None = None
     obstacle: str = ""  # completes a sentence that begins with the loader
-    dropped: tuple[str, ...] = ()  # the settings that the pack's loader lacks, such as "weight_dtype fp8_e4m3fn"
+    dropped: tuple[str, ...] = ()  # the settings that change only the rounding, such as "patch_dtype float16"
     name_output: int | None = None  # the socket of an output with the file's name
     name: str = ""
+    patch_obstacle: str = ""  # becomes the obstacle if a LoRA or a merge changes the loader's weights
 
 
 @functools.cache
@@ -43,24 +82,31 @@ def _read_table() -> dict[str, Any]:
     return table
 
 
-def _find_entry(name: str) -> dict[str, Any] | None:
-    """Returns the entry of a class, also of one that ComfyUI-MultiGPU derives from a listed class."""
+def _find_listed_class(name: str) -> str:
+    """Returns a class's name in the table. ComfyUI-MultiGPU derives further classes from listed ones."""
     table = _read_table()
     suffix = next((suffix for suffix in table["multi_gpu"] if name.endswith(suffix)), "")
-    entry: dict[str, Any] | None = table["loaders"].get(name) or table["loaders"].get(name.removesuffix(suffix))
-    return entry
+    return name if name in table["loaders"] else name.removesuffix(suffix)
 
 
-def find_moves(prompt: Prompt) -> dict[str, Move]:
+def find_moves(prompt: Prompt, host: Host = PLAIN_HOST) -> dict[str, Move]:
     """Returns the Move of each loader that the table lists."""
-    entries = {node: _find_entry(value["class_type"]) for node, value in prompt.items()}
-    return {node: _make_move(prompt, node, entry) for node, entry in entries.items() if entry and entry["to"]}
+    loaders = _read_table()["loaders"]
+    entries = {node: loaders.get(_find_listed_class(value["class_type"])) for node, value in prompt.items()}
+    return {node: _make_move(prompt, node, entry, host) for node, entry in entries.items() if entry and entry["to"]}
 
 
-def _make_move(prompt: Prompt, node: str, entry: dict[str, Any]) -> Move:
+def _make_move(prompt: Prompt, node: str, entry: dict[str, Any], host: Host) -> Move:
     values = {name: graph.read_constant(prompt, node, name) for name in prompt[node]["inputs"]}
-    if obstacle := _find_obstacle(values, entry):
+    if obstacle := _find_obstacle(values, entry) or _find_foreign_code(prompt[node]["class_type"], entry, host):
         return Move(obstacle=obstacle)
+    others = {name: value for name, value in values.items() if name not in (*entry["files"], "type")}
+    try:
+        translation = settings.translate(WEIGHT_KINDS.get(entry["to"], ()), others, host.flags)
+    except settings.Unsupported as e:
+        return Move(obstacle=str(e))
+    if translation.fp8_origin and any(values[name].lower().endswith(".gguf") for name in entry["files"]):
+        return Move(obstacle=f"rounds a GGUF file for {translation.fp8_origin}, which your other PCs cannot do")
     inputs: dict[str, Any] = {theirs: values[name].replace("\\", "/") for name, theirs in entry["files"].items()}
     file = values[next(iter(entry["files"]))]
     if entry["to"] == MODEL_LOADER:
@@ -71,18 +117,37 @@ def _make_move(prompt: Prompt, node: str, entry: dict[str, Any]) -> Move:
         inputs["precision"] = "comfyui"
     if "type" in values:
         inputs["type"] = values["type"]
-    kept = {*entry["files"], "type"}
-    if dtype := DTYPES.get(values.get(entry.get("dtype", "")) or ""):
-        inputs["dtype"] = dtype
-        kept.add(entry["dtype"])
-    # Settings that the entry does not list only choose devices and memory in this PC.
-    lost = (name for name, neutral in entry["widgets"].items() if name not in kept and values.get(name, neutral) != neutral)
-    dropped = tuple(f"{name} {values[name]}" for name in lost if not name.endswith("device"))
-    return Move({"class_type": entry["to"], "inputs": inputs}, "", dropped, entry.get("name_output"), file)
+    return Move(
+        node={"class_type": entry["to"], "inputs": {**inputs, **translation.inputs}},
+        dropped=tuple(translation.dropped),
+        name_output=entry.get("name_output"),
+        name=file,
+        patch_obstacle=_find_patch_obstacle(translation.fp8_origin, host),
+    )
+
+
+def _find_foreign_code(name: str, entry: dict[str, Any], host: Host) -> str:
+    """Names a pack whose code takes part in only one of the two loaders."""
+    stock = STOCK_CLASSES.get(entry["to"])
+    classes = () if name == stock else (name, _find_listed_class(name), entry.get("plain"), stock)
+    for code in filter(None, (*classes, *LOAD_FUNCTIONS.get(entry["to"], ()))):
+        if pack := host.find_wrapper(code):
+            return f"is changed by {pack}, whose replacement of {code} your other PCs cannot apply"
+    return ""
+
+
+def _find_patch_obstacle(fp8_origin: str, host: Host) -> str:
+    if fp8_origin:
+        return (
+            "stores its weights in fp8, which ComfyUI rounds after a LoRA or a merge with random numbers of its own "
+            f"GPU; remove {fp8_origin} to use your other PCs"
+        )
+    pack = host.find_wrapper(MERGE_METHOD)
+    return pack and f"gets its LoRAs and merges through code of {pack}, which your other PCs cannot apply"
 
 
 def _find_obstacle(values: dict[str, Any], entry: dict[str, Any]) -> str:
-    linked = [name for name, value in values.items() if value is None and not name.endswith("device")]
+    linked = [name for name, value in values.items() if value is None and not settings.places_memory(name)]
     if unknown := linked or [name for name in entry["files"] if not isinstance(values.get(name), str)]:
         return f"gets its input {unknown[0]} from another node"
     if (extra := entry.get("extra_weights")) and values.get(extra) != entry["widgets"][extra]:

@@ -61,6 +61,8 @@ class Catalog(Protocol):
     def measure_models(self, node: Node) -> int:
         """Returns the bytes of the model files that a node names, other than LoRAs."""
 
+    def describe_host(self) -> moves.Host: ...
+
 
 class Cut(NamedTuple):
     """The nodes of one job."""
@@ -153,8 +155,26 @@ def make_plan(prompt: Prompt, outputs: Iterable[str], catalog: Catalog, mode: Mo
     if mode is Mode.EXPLICIT or any(value["class_type"] in moves.DIFFUSION_LOADERS for value in used.values()):
         return _Planner(used, outputs, catalog, Mode.EXPLICIT, {}).plan()
     kept = Move(obstacle="loads a model that the cluster has refused")
-    found = {node: kept if graph.digest(move.node) in refused else move for node, move in moves.find_moves(used).items()}
-    return _Planner(used, outputs, catalog, mode, found).plan()
+    replacements = moves.find_moves(used, catalog.describe_host())
+    patched = _find_patched_nodes(used, outputs, catalog)
+    for node, move in replacements.items():
+        if graph.digest(move.node) in refused:
+            replacements[node] = kept
+        elif move.patch_obstacle and node in patched:
+            replacements[node] = Move(obstacle=move.patch_obstacle)
+    return _Planner(used, outputs, catalog, mode, replacements).plan()
+
+
+def _find_patched_nodes(prompt: Prompt, outputs: list[str], catalog: Catalog) -> set[str]:
+    """Returns the nodes before a LoRA or a merge that runs. A bypass LoRA leaves the weights as they are."""
+    enabled = graph.drop_disabled_branches(prompt)
+
+    def merges_weights(node: str) -> bool:
+        name = prompt[node]["class_type"]
+        is_merging = bool(MERGING_CLASSES.search(name)) and "bypass" not in name.lower()
+        return is_merging and not {"MODEL", "CLIP"}.isdisjoint(catalog.classify(name).outputs)
+
+    return set(ancestors(enabled, filter(merges_weights, ancestors(enabled, outputs))))
 
 
 def _stand_in(name: str, **inputs: Any) -> Node:

@@ -21,6 +21,7 @@ from ..errors import ClusterError
 from . import blobs, gguf_encoders
 from .api import WEIGHT_DTYPES
 
+CHECKPOINT_PREFIX = "model.diffusion_model."
 MAX_SMALL_ELEMENTS = 16  # of a tensor that stays in ComfyUI, as in a header
 # Agents dequantise. With the last, a newer ComfyUI would choose an attention kernel by its own GPU.
 HIDDEN_TENSORS = (".comfy_quant", "scaled_fp8", ".comfy_attention.config")

@@ -7,8 +7,8 @@
         model = comfy.sd.load_diffusion_model(path(cluster, "diffusion_models", name))
 
 The resulting modules have weights without memory. To ComfyUI they are on the CPU and have a size of one byte, so its
-memory manager never moves, pins or evicts anything for them. ComfyUI's GPU and command-line flags affect neither their
-dtype nor their attention. All replacements apply only to a thread that is loading or recording.
+memory manager never moves, pins or evicts anything for them. Only the arguments of loading() choose their dtype, and
+not ComfyUI's GPU or its flags. All replacements apply only to a thread that is loading or recording.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from . import dtypes, reuse
 from .headers import File, Reader, path
 from .overrides import MANAGEMENT, override, override_flag, override_method, returning
 from .recorder import building_weights
+from .storage import Storage
 
 __all__ = ["File", "assuming_memory", "install", "list_devices", "loading", "path"]
 
@@ -69,16 +70,24 @@ def install() -> None:
 
 @contextlib.contextmanager
 def loading(
-    cluster: Cluster, dtype: torch.dtype | None = None, allocate: bool = False, wanted: dict[str, Any] | None = None
+    cluster: Cluster,
+    dtype: torch.dtype | None = None,
+    allocate: bool = False,
+    wanted: dict[str, Any] | None = None,
+    storage: Storage | None = None,
+    vae_dtype: torch.dtype | None = None,
 ) -> Iterator[None]:
     """Makes ComfyUI's loaders read headers from the cluster in this thread.
 
     Files are named by path(), or by their names in ComfyUI's model folders. A dtype of None selects each model's
     default on the GPUs that the spec `wanted` allows. allocate gives parameters memory until they are loaded, for
-    constructors that compute with them.
+    constructors that compute with them. storage applies to diffusion models and encoders. vae_dtype replaces dtype for
+    the VAE of a checkpoint.
     """
     install()
     load, outer = _Load(cluster, dtype, allocate, wanted or {}), _thread.load
+    load.storage = storage
+    load.vae_dtype = vae_dtype or dtype
     _thread.load = load
     try:
         with building_weights(), load:
@@ -114,6 +123,9 @@ class _Load(torch.overrides.TorchFunctionMode):
     def __init__(self, cluster: Cluster, dtype: torch.dtype | None, allocate: bool, wanted: dict[str, Any]) -> None:
         super().__init__()
         self.cluster, self.dtype, self.allocate, self.wanted = cluster, dtype, allocate, wanted
+        self.storage: Storage | None = None
+        self.vae_dtype = dtype
+        self.compute_dtype: torch.dtype | None = None  # of a diffusion model whose storage has another dtype
         self.reader = Reader(cluster, dtype or torch.bfloat16)
         self.modules: dict[int, torch.nn.Module] = {}  # all that have parameters
         self.replaced: dict[int, tuple[torch.Tensor, torch.nn.Parameter]] = {}  # old and new parameter, by the old one's id
@@ -130,6 +142,13 @@ class _Load(torch.overrides.TorchFunctionMode):
     @functools.cached_property
     def gpus(self) -> list[dtypes.Gpu]:
         return dtypes.find_gpus(_list_nodes(self.cluster), self.wanted)
+
+    def convert(self, module: torch.nn.Module, weight: torch.Tensor, built: torch.dtype, own: list[Any]) -> torch.Tensor:
+        """Returns the value of a parameter that was built in a dtype. own has all of the module's weights."""
+        if self.storage is None or not self.storage.is_fp8 or built != self.storage.dtype:
+            return _convert(weight, built)
+        dtype = self.compute_dtype or weight.dtype  # agents store no weight in fp8 that a graph has computed
+        return _convert(self.storage.round(weight, dtype) if self.storage.rounds_layer(module, own) else weight, dtype)
 
     def fill_missing(self) -> None:
         """Restores tied parameters, and makes those that the file lacks zeros that take no memory."""
@@ -220,11 +239,13 @@ def _assign_weights(
         if buffer is not None and buffer.numel() <= MAX_FETCHED_BUFFER_ELEMENTS and prefix + name in state_dict:
             state_dict[prefix + name] = load.reader.fetch(state_dict[prefix + name])
     given = {name: state_dict.get(prefix + name) for name in parameters}
+    own = [weight for weight in given.values() if weight is not None]
     original(module, state_dict, prefix, {**metadata, "assign_to_params_buffers": True}, *args)
     for name, old in parameters.items():
         if old is not None and module._parameters[name] is not old:
             new: Any = given[name] if getattr(given[name], "shape", None) == old.shape else module._parameters[name]
-            module._parameters[name] = new = torch.nn.Parameter(_convert(new, old.dtype), requires_grad=False)
+            new = torch.nn.Parameter(load.convert(module, new, old.dtype, own), requires_grad=False)
+            module._parameters[name] = new
             load.replaced[id(old)] = old, new
     for name, buffer in buffers.items():
         if buffer is not None and (loaded := module._buffers[name]) is not None and loaded is not buffer:
@@ -267,8 +288,7 @@ def _override_dtypes() -> None:
     override(MANAGEMENT, "unet_dtype", _is_loading, _unet_dtype)
     override(MANAGEMENT, "unet_manual_cast", _is_loading, _unet_manual_cast)
     override(MANAGEMENT, "vae_dtype", _is_loading, _vae_dtype)
-    # ComfyUI stores text encoders in this dtype, and computes them in float32.
-    override(MANAGEMENT, "text_encoder_dtype", _is_loading, lambda *_, **__: _current().dtype or torch.float16)
+    override(MANAGEMENT, "text_encoder_dtype", _is_loading, _text_encoder_dtype)
     override(MANAGEMENT, "force_channels_last", _is_loading, returning(False))
     for name in ("supports_fp8_compute", "supports_nvfp4_compute", "supports_mxfp8_compute"):
         override(MANAGEMENT, name, _is_loading, returning(False))
@@ -282,15 +302,30 @@ def _unet_dtype(
     supported_dtypes: Sequence[torch.dtype] = HALF_DTYPES,
     weight_dtype: torch.dtype | None = None,
 ) -> torch.dtype:
-    return _current().dtype or dtypes.choose_for_diffusion(_current().gpus, supported_dtypes, weight_dtype)
+    load = _current()
+    if load.storage is None:
+        return load.dtype or dtypes.choose_for_diffusion(load.gpus, supported_dtypes, weight_dtype)
+    # A ControlNet's loader passes an earlier result as the only supported dtype.
+    computable = [dtype for dtype in supported_dtypes if dtype.itemsize > 1] or HALF_DTYPES
+    load.compute_dtype = load.dtype or dtypes.choose_for_diffusion(load.gpus, computable, None)
+    return load.storage.dtype
 
 
 def _unet_manual_cast(original: Any, weight_dtype: torch.dtype, *args: Any, **kwargs: Any) -> torch.dtype | None:
-    return None if _current().dtype else dtypes.choose_manual_cast(_current().gpus, weight_dtype)
+    load = _current()
+    if load.dtype:
+        return load.compute_dtype
+    return dtypes.choose_manual_cast(load.gpus, load.compute_dtype or weight_dtype) or load.compute_dtype
+
+
+def _text_encoder_dtype(original: Any, *args: Any, **kwargs: Any) -> torch.dtype:
+    """ComfyUI stores text encoders in this dtype, and computes them in float32."""
+    load = _current()
+    return load.storage.dtype if load.storage else load.dtype or torch.float16
 
 
 def _vae_dtype(original: Any, device: Any = None, allowed_dtypes: Sequence[torch.dtype] = ()) -> torch.dtype:
-    return _current().dtype or dtypes.choose_for_vae(_current().gpus, allowed_dtypes)
+    return _current().vae_dtype or dtypes.choose_for_vae(_current().gpus, allowed_dtypes)
 
 
 def _pick_operations(original: Any, weight_dtype: Any, compute_dtype: Any, *args: Any, **kwargs: Any) -> Any:

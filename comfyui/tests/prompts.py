@@ -6,6 +6,7 @@
 import types
 
 from comfyui.prompts import plan as plans
+from comfyui.prompts.moves import Host
 from comfyui.prompts.plan import Mode, NodeClass
 
 
@@ -54,6 +55,7 @@ CLASSES = {
 # A file whose name begins with "large" is too large for a child.
 CATALOG = types.SimpleNamespace(
     classify=CLASSES.__getitem__,
+    describe_host=Host,
     measure_models=lambda value: sum(2 << 30 if v.startswith("large") else 1 << 20 for v in value["inputs"].values() if str(v).endswith(".safetensors")),
 )
 

@@ -142,9 +142,9 @@ class Moves(unittest.TestCase):
 
     def test_settings_are_kept_or_named(self):
         found = self.move(node("DiffusionModelLoaderKJ", model_name="a.gguf", weight_dtype="fp8_e5m2", compute_dtype="fp16", sage_attention="disabled"))
-        self.assertEqual((found.node["inputs"]["dtype"], found.dropped), ("f16", ("weight_dtype fp8_e5m2",)))
+        self.assertEqual(found.obstacle, "rounds a GGUF file for weight_dtype fp8_e5m2, which your other PCs cannot do")
         found = self.move(node("ROCmDiffusionLoader", unet_name="a.sft", weight_dtype="fp8_e5m2"))
-        self.assertEqual((found.node["inputs"]["model"], found.dropped), ("a.sft", ("weight_dtype fp8_e5m2",)))
+        self.assertEqual((found.node["inputs"]["stored_as"], found.dropped), ("fp8_e5m2", ()))
         found = self.move(node("UNETLoaderDisTorch2MultiGPU", unet_name="a.sft", compute_device=["name", 0], virtual_vram_gb=4.0))
         self.assertEqual((found.node["class_type"], found.dropped), (moves.MODEL_LOADER, ()))
 

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from .. import bypass, recording
+from ..errors import NeedsLocalModel
 from ..recording.deployment import Deployment
 from ..recording.recorder import building_weights
 from . import exporting, merge_code, weight_patches
@@ -29,6 +30,7 @@ class Merger:
     def __init__(self, deployment: Deployment) -> None:
         self.deployment = deployment
         self.hooks = HookedWeights()
+        self.obstacle = ""  # why only ComfyUI can patch these weights
         # A changed dictionary and its first value, by the id of a module or bypass hook and the attribute's name.
         self._undo: dict[tuple[int, str], tuple[dict[str, Any], Any]] = {}
         self._revision: object = None  # the patches_uuid of _merged
@@ -39,11 +41,17 @@ class Merger:
 
     def merge(self, patcher: Any) -> dict[str, torch.Tensor]:
         """Returns the weights that the patcher's patches change, by their keys. The modules stay as they are."""
+        if patcher.patches:
+            self.require_patchable()
         if self._revision != patcher.patches_uuid:
             with building_weights(), torch.inference_mode():
                 self._merged, self._revision = self._merge_all(patcher), patcher.patches_uuid
             self._inputs = _describe_inputs(patcher)
         return self._merged
+
+    def require_patchable(self) -> None:
+        if self.obstacle:
+            raise NeedsLocalModel(self.obstacle)
 
     def keep_merged(self, old: object, new: object) -> None:
         """Keeps the merged weights across a change of patches_uuid that has left the patches as they were."""
