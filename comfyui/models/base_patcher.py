@@ -123,7 +123,7 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
         with self._listing_keys():
             taken = super().add_hook_patches(*args, **kwargs)
         if self.merger is not None:
-            if taken:
+            if any(self.hook_patches.values()):
                 self.merger.require_patchable()
             self.merger.keep_merged(revision, self.patches_uuid)
         return taken

@@ -32,7 +32,8 @@ DTYPES = {
     "bf16": torch.bfloat16,
     "f32": torch.float32,
 }
-INPUTS: dict[str, Any] = {"stored_as": ("STRING", {}), "dynamic_vram": ("BOOLEAN", {})}  # hidden; see prompts/settings.py
+# The loaders' hidden inputs, which prompts/settings.py sets.
+INPUTS: dict[str, Any] = {"stored_as": ("STRING", {}), "dynamic_vram": ("BOOLEAN", {})}
 QUANTISATION_MARKS = (".comfy_quant", "scaled_fp8")  # the ends of names of tensors
 MAX_UNROUNDED_BYTES = 16 << 10  # of a layer that ComfyUI's dynamic VRAM keeps in the dtype of its file
 PATCH_OBSTACLE = (

@@ -127,7 +127,8 @@ class Settings(unittest.TestCase):
         self.assertEqual([name for name in names if not settings.is_decided(name)], [])
 
     def test_stock_classes_are_those_that_the_loaders_run(self):
-        self.assertEqual(moves.STOCK_CLASSES, {name: cls.STOCK for name, (cls, _) in loaders.NODES.items() if cls.STOCK})
+        stock = {name: cls.STOCK for name, (cls, _) in loaders.NODES.items() if cls.STOCK}
+        self.assertEqual(moves.STOCK_CLASSES, stock)
 
 
 class Patches(unittest.TestCase):

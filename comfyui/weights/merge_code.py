@@ -18,7 +18,6 @@ from ..host import provenance
 
 MERGE_METHODS = ("calculate_weight",)
 BYPASS_METHODS = ("h", "g", "bypass_forward")
-BYPASS_HOOK_METHODS = ("_bypass_forward",)
 DORA_FUNCTION = "weight_decompose"
 
 NamedCode = tuple[str, Any]
@@ -38,7 +37,7 @@ def find_foreign(patcher: Any, bypass_hooks: Iterable[Any] = ()) -> dict[str, An
     used = [
         *_list_methods(adapters, MERGE_METHODS),
         *_list_methods([hook.adapter for hook in hooks], BYPASS_METHODS),
-        *_list_methods(hooks, BYPASS_HOOK_METHODS),
+        *_list_methods(hooks, tuple(vars(type(hooks[0]))) if hooks else ()),
         *(("function of a weight patch", function) for function in {patch[4] for patch in patches}),
     ]
     if patches:
