@@ -27,7 +27,9 @@ def explain_missing_job(state: State, item: Queued) -> str:
         return f"{loading.machine} was still copying and loading the models"
     if state.jobs:
         return "the other PCs had other prompts to sample"
-    return overview.find_idle_reason(state, plan)
+    if state.latest is None:
+        return "it was the first prompt with a sampler"
+    return overview.find_idle_reason(state, state.latest.plan)  # as the tab did during the previous prompt
 
 
 def explain_declined_job(state: State, job: Job) -> str:

@@ -341,6 +341,13 @@ class Records(Household):
         ]
         self.assertEqual(self.list_records(), expected)
 
+    def test_last_prompt_has_the_reason_that_the_tab_gave(self):
+        self.enqueue([self.prompt(1)])
+        self.begin(self.prompt(0))
+        self.dispatcher._plan()
+        self.dispatcher.end(self.begin_next(), is_success=True)
+        self.assertIn("distorch is still starting", self.list_records()[-1])
+
     def test_prompt_with_the_switch_off(self):
         self.module.settings.read.return_value = self.load("settings").Settings()
         self.dispatcher.end(self.begin(self.prompt(0)), is_success=False)
