@@ -15,6 +15,7 @@ import nodes
 from ..host import provenance
 from ..prompts import settings
 
+ATTRIBUTE = "DISTORCH_KEEPS_RESULT"  # a wrapper sets it to True on itself if it leaves the loaded model as it is
 UNNAMED_PACK = "another node pack"
 # ComfyUI-MultiGPU's copy of comfy.sd.load_state_dict_guess_config only chooses devices.
 HARMLESS_WRAPPERS = frozenset((("checkpoint_multigpu", "patched_load_state_dict_guess_config"),))
@@ -41,12 +42,19 @@ def find_wrapper(name: str, name_pack: NamePack) -> str:
         owner = sys.modules.get(f"{package}.{module}")
         return _find_pack(functools.reduce(lambda value, key: getattr(value, key, None), attributes, owner), name_pack)
     classes = getattr(nodes.NODE_CLASS_MAPPINGS.get(name), "__mro__", ())
-    # ComfyUI marks the classes that a pack registers. A class that a pack puts into the table itself has no mark.
-    marks = [str(vars(cls).get("RELATIVE_PYTHON_MODULE", "")).partition(".") for cls in classes]
-    owners = {pack for parent, _, pack in marks if parent == "custom_nodes"}
+    owners = {pack for cls in classes for pack in _list_owners(cls, name_pack)}
     names = {"execute", *(function for cls in classes if isinstance(function := vars(cls).get("FUNCTION"), str))}
     methods = [getattr(cls, method) for cls in classes for method in sorted(names) if method in vars(cls)]
     return next(filter(None, (_find_pack(method, name_pack, owners) for method in methods)), "")
+
+
+def _list_owners(cls: type, name_pack: NamePack) -> list[str]:
+    """Returns the packs that have registered and defined a class.
+
+    It is empty for ComfyUI's classes, and for a class that a pack has itself put into ComfyUI's table.
+    """
+    parent, _, pack = str(vars(cls).get("RELATIVE_PYTHON_MODULE", "")).partition(".")
+    return [pack, name_pack(provenance.find_file(cls)) or pack] if parent == "custom_nodes" else []
 
 
 def _find_pack(function: Any, name_pack: NamePack, owners: Collection[str] = ()) -> str:
@@ -63,5 +71,8 @@ def _find_pack(function: Any, name_pack: NamePack, owners: Collection[str] = ())
 
 
 def _is_harmless(function: Any) -> bool:
+    is_inherited = hasattr(getattr(function, "__wrapped__", None), ATTRIBUTE)  # functools.wraps copies attributes
+    if getattr(function, ATTRIBUTE, None) is True and not is_inherited:
+        return True
     module = str(getattr(function, "__module__", "")).rpartition(".")[2]
     return (module, getattr(function, "__qualname__", "")) in HARMLESS_WRAPPERS

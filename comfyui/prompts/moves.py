@@ -132,7 +132,10 @@ def _find_foreign_code(name: str, entry: dict[str, Any], host: Host) -> str:
     classes = () if name == stock else (name, _find_listed_class(name), entry.get("plain"), stock)
     for code in filter(None, (*classes, *LOAD_FUNCTIONS.get(entry["to"], ()))):
         if pack := host.find_wrapper(code):
-            return f"is changed by {pack}, whose replacement of {code} your other PCs cannot apply"
+            return (
+                f"is changed by {pack}, whose replacement of {code} your other PCs cannot apply; "
+                "disable that pack, or use distorch's loader"
+            )
     return ""
 
 

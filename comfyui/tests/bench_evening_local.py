@@ -212,6 +212,7 @@ def wrap(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
     def call(*args: Any, **kwargs: Any) -> Any:
         return replacement(original, *args, **kwargs)
 
+    vars(call)["DISTORCH_KEEPS_RESULT"] = True  # It simulates this PC's GPU, so other PCs may replace the loader.
     setattr(owner, name, classmethod(call) if isinstance(found, classmethod) else call)
 
 

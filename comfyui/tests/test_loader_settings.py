@@ -188,6 +188,20 @@ class Wrappers(unittest.TestCase):
         self.stock.load = functools.wraps(self.stock.load)(self.define("renamer/__init__.py"))
         self.assertIn("is changed by renamer, whose replacement of UNETLoader", self.find_obstacle())
 
+    def test_a_wrapper_can_declare_only_itself_harmless(self):
+        self.stock.load = self.define("timer/__init__.py")
+        self.stock.load.DISTORCH_KEEPS_RESULT = True
+        self.assertEqual(self.find_obstacle(), "")
+        self.stock.load = functools.wraps(self.stock.load)(self.define("renamer/__init__.py"))
+        self.assertIn("renamer", self.find_obstacle())
+
+    def test_loader_that_a_second_pack_registers_again_still_moves(self):
+        members = {"FUNCTION": "load", "load": self.define("KJNodes/a.py"), "__module__": "kj"}
+        members["RELATIVE_PYTHON_MODULE"] = "custom_nodes.collection"
+        self.classes["DiffusionModelLoaderKJ"] = type("Loader", (), members)
+        with mock.patch.dict(sys.modules, kj=mock.Mock(__file__=os.path.join(self.folder, "KJNodes", "a.py"))):
+            self.assertEqual(self.find_obstacle("DiffusionModelLoaderKJ"), "")
+
     def test_replaced_class(self):
         self.classes["UNETLoader"] = type("Louder", (self.stock,), {"load": self.define("louder.py")})
         self.assertIn("is changed by louder", self.find_obstacle())

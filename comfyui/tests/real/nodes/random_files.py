@@ -63,6 +63,7 @@ def also(loader: type, key: str, names: list, method: str, made) -> type:
             return (made(inputs[key]),) if inputs[key].startswith(PREFIX) else load(self, **inputs)
 
     Loader.FUNCTION = "made"
+    Loader.made.DISTORCH_KEEPS_RESULT = True  # for real files, which are the only ones that another PC can load
     return Loader
 
 
