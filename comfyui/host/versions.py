@@ -30,7 +30,7 @@ def describe_switch_versions(version: object) -> str:
     if numbers[:2] in SWITCH_RELEASES:
         return tested
     running = f"This is ComfyUI {version}" if numbers else "The version of this ComfyUI is unknown"
-    return f"{tested} {running}, so the readiness test decides whether your other PCs are used."
+    return f"{tested} {running}, so the test job shows whether it works here."
 
 
 def describe_untested(version: object) -> str | None:

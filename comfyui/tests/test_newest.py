@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import pathlib
 import sys
 from types import SimpleNamespace
 from unittest import mock
@@ -87,7 +88,14 @@ class Versions(case.Connected):
         tested = "Use my other PCs has been tested with ComfyUI 0.33."
         self.assertEqual(versions.describe_switch_versions("0.33.9"), tested)
         for version, named in (("0.46.0", "This is ComfyUI 0.46.0"), ("0.3.64", "0.3.64"), (None, "is unknown")):
-            self.assertRegex(versions.describe_switch_versions(version), f"^{tested} .*{named}, so the readiness test")
+            self.assertRegex(versions.describe_switch_versions(version), f"^{tested} .*{named}, so the test job")
+
+    def test_readme_names_the_same_versions(self):
+        readme = (pathlib.Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8").replace("*", "")
+        oldest, newest = map(versions.format_release, (versions.OLDEST, versions.NEWEST))
+        switch_release = versions.format_release(versions.SWITCH_RELEASES[0])
+        self.assertIn(versions.describe_switch_versions(switch_release), readme)
+        self.assertIn(f"loader nodes have run in {oldest} and {newest}.", readme)
 
     def test_an_untested_version_gives_one_notice(self):
         self.enterContext(mock.patch.object(runtime, "version_notice", versions.Notice()))
