@@ -3,55 +3,20 @@
 
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
-from . import boundary  # first, because other modules read private names while they are imported
-from . import startup
-from .node_classes import loaders, quality_prompt, quality_report, quality_timer, run_on_cluster
-from .demo import DemoPicture, DemoText
-from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
-from .node_classes.parallel_steps import ParallelSteps, StepParallelSampler
-from .text import SaveConditioning
-from .node_classes.transfer import ExportText, Receive, Send
+from . import boundary  # first, because other modules read ComfyUI's names while they are imported
 
 WEB_DIRECTORY = "./web"
 
-NODE_CLASS_MAPPINGS = {
-    "DistorchLoadDiffusionModel": LoadDiffusionModel,
-    "DistorchWorkload": Workload,
-    "DistorchClusterStatus": ClusterStatus,
-    "DistorchPlan": Plan,
-    "DistorchSaveConditioning": SaveConditioning,
-    quality_prompt.TIMER: quality_timer.TimeSampling,
-    quality_prompt.REPORT: quality_report.CompareRenderings,
-    "DistorchDemoText": DemoText,
-    "DistorchDemoPicture": DemoPicture,
-    "DistorchSend": Send,
-    "DistorchReceive": Receive,
-    "DistorchExportText": ExportText,
-    "DistorchRunOnCluster": run_on_cluster.RunOnCluster,
-    "DistorchParallelSteps": ParallelSteps,
-    "DistorchStepParallelSampler": StepParallelSampler,
-    **{name: node for name, (node, _) in loaders.NODES.items()},
-}
+if boundary.is_on(boundary.Feature.PACK):
+    from . import startup
+    from .node_classes.registry import NODE_CLASS_MAPPINGS, NODE_DISPLAY_NAME_MAPPINGS
 
-NODE_DISPLAY_NAME_MAPPINGS = {
-    "DistorchLoadDiffusionModel": "Load Diffusion Model (distorch)",
-    "DistorchWorkload": "Workload (distorch)",
-    "DistorchClusterStatus": "Cluster Status (distorch)",
-    "DistorchPlan": "Plan (distorch)",
-    "DistorchSaveConditioning": "Save Conditioning (distorch)",
-    quality_prompt.TIMER: "Time Sampling (distorch)",
-    quality_prompt.REPORT: "Compare Renderings (distorch)",
-    "DistorchDemoText": "Demo Text (distorch)",
-    "DistorchDemoPicture": "Demo Picture (distorch)",
-    "DistorchSend": "Send (distorch)",
-    "DistorchReceive": "Receive (distorch)",
-    "DistorchExportText": "Export Text (distorch)",
-    "DistorchRunOnCluster": run_on_cluster.TITLE,
-    "DistorchParallelSteps": "Parallel Steps (distorch)",
-    "DistorchStepParallelSampler": "Step-Parallel Sampler (distorch)",
-    **{name: title for name, (_, title) in loaders.NODES.items()},
-}
+    startup.start()
+else:
+    from .ui import turned_off
 
-startup.start()
+    NODE_CLASS_MAPPINGS = {}
+    NODE_DISPLAY_NAME_MAPPINGS = {}
+    turned_off.serve()
 
 __all__ = ["NODE_CLASS_MAPPINGS", "NODE_DISPLAY_NAME_MAPPINGS", "WEB_DIRECTORY"]

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Checks the table of replaced and private names once, when it is imported, and turns mismatched features off."""
+"""Checks the table of ComfyUI's names once, when it is imported, and turns mismatched features off."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from . import inspection
 from .entry import Feature, Use
 from .table import ENTRIES
 
-__all__ = ["Feature", "is_on", "may_be_missing", "notices", "require"]
+__all__ = ["Feature", "is_on", "list_sentences", "may_be_missing", "notices", "require"]
 
 log = logging.getLogger("distorch")
 
@@ -20,19 +20,25 @@ notices: dict[Feature, str] = {}  # for the features that are off. Only check wr
 
 
 def check() -> None:
-    """Fills and logs the notices. Raises ImportError if the rest of the pack cannot be imported."""
-    mismatches: dict[Feature, list[str]] = {}
+    """Fills and logs the notices."""
+    causes: dict[Feature, list[str]] = {}
     for entry in ENTRIES:
-        if entry.feature and (found := inspection.find_mismatch(entry)):
-            mismatches.setdefault(entry.feature, []).append(f"{found} in {' '.join(inspection.find_library(entry))}")
-    for feature, causes in mismatches.items():
+        if mismatch := inspection.find_mismatch(entry):
+            causes.setdefault(entry.feature, []).append(f"{mismatch} in {' '.join(inspection.find_library(entry))}")
+    if Feature.MODELS in causes:  # A child samples with the cluster's models.
+        causes.setdefault(Feature.LOOKAHEAD, []).extend(causes[Feature.MODELS])
+    for feature, texts in causes.items():
+        effect = "may fail" if feature is Feature.SINGLE_NODES else "is turned off"
         notices[feature] = (
-            f"{feature.value} is turned off, because {', and '.join(causes)}; "
+            f"{feature.value} {effect}, because {', and '.join(dict.fromkeys(texts))}; "
             "update distorch and its node pack, or use a tested version of ComfyUI"
         )
         log.warning("distorch: %s", notices[feature])
-    if Feature.PACK in notices:
-        raise ImportError(f"distorch: {notices[Feature.PACK]}")
+
+
+def list_sentences() -> list[str]:
+    """Returns the notices as the tab shows them."""
+    return [f"{notice[0].upper()}{notice[1:]}." for notice in notices.values()]
 
 
 def is_on(feature: Feature) -> bool:

@@ -18,6 +18,7 @@ class Feature(enum.Enum):
     """A part of the pack that a mismatch turns off. The value is its name for users."""
 
     PACK = "the node pack"
+    SINGLE_NODES = "some of distorch's nodes"  # They stay on, because each name matters to only a few workflows.
     MODELS = "loading models on the cluster"
     RECORDING = "running recorded models, patches, text encoders and VAEs on the cluster"
     RUN_ON_CLUSTER = "the node Run on the cluster (distorch)"
@@ -29,7 +30,10 @@ class Feature(enum.Enum):
     TILES = "sending tiles, batches and lists ahead"
     LISTS = "sending the items of a list ahead"
     WINDOWS = "sending context windows ahead"
-    LOOKAHEAD = "sampling queued prompts ahead"
+    LOOKAHEAD = "sampling queued prompts ahead, with or without Use my other PCs,"
+    BUFFER_RELEASE = "freeing ComfyUI's GPU buffers after a node that ran ahead of its turn"
+    VRAM_HEADROOM = "keeping dynamic VRAM free for sampling ahead"
+    NODE_TEXTS = "showing messages below the running node"
     BORROWING = "borrowing GPU memory from the agent"
     INTERRUPT = "reacting to Cancel without a delay"
     CFG_SPLIT = "passing a MODEL of the cluster through MultiGPU CFG Split"
@@ -44,7 +48,7 @@ class Use(enum.Enum):
 
 
 class Entry(NamedTuple):
-    feature: Feature | None  # None for a public name, which raises an error by itself when it changes
+    feature: Feature
     use: Use
     reason: str
     module: str
@@ -75,7 +79,7 @@ class Entry(NamedTuple):
         return ""
 
 
-def declare(feature: Feature | None, use: Use, reason: str, owner: str, *declarations: str) -> list[Entry]:
+def declare(feature: Feature, use: Use, reason: str, owner: str, *declarations: str) -> list[Entry]:
     """Returns the entries of one owner, which is "module" or "module:Class". table.py describes the declarations."""
     module, _, inner = owner.partition(":")
     entries = []

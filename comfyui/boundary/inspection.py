@@ -8,14 +8,19 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
-import re
+import pathlib
 import sys
+from types import ModuleType
 from typing import Any
 
-from .entry import Entry, format_signature, parse_version
+from . import source
+from .entry import Entry, Feature, format_signature, parse_version
 
 # A process that has not imported one of these does not use it. Importing it would be slow or have side effects.
-_OPTIONAL_MODULES = ("execution", "comfy_execution", "comfy_kitchen.tensor", "torch._dynamo")
+_OPTIONAL_MODULES = ("comfy_aimdo", "comfy_kitchen.tensor", "torch._dynamo")
+# The same holds for these in a script. A ComfyUI with a server must have them.
+_MODULES_OF_SERVER = ("execution", "comfy_execution", "comfy.cli_args")
+_FEATURES_OF_SERVER = (Feature.LOOKAHEAD, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)
 
 
 def find_library(entry: Entry) -> tuple[str, str]:
@@ -27,12 +32,19 @@ def find_library(entry: Entry) -> tuple[str, str]:
         return library, "of an unknown version"
 
 
+def has_server() -> bool:
+    """Returns False in a script that imports only parts of ComfyUI."""
+    return all(hasattr(sys.modules.get("server"), name) for name in ("PromptServer", "__file__"))
+
+
 def is_expected(entry: Entry) -> bool:
     """Returns whether this process must have a name."""
-    if entry.package == "server":  # a script has no server
-        if not all(hasattr(sys.modules.get("server"), name) for name in ("PromptServer", "__file__")):
+    optional_modules: tuple[str, ...] = _OPTIONAL_MODULES
+    if not has_server():
+        if entry.package == "server" or entry.feature in _FEATURES_OF_SERVER:
             return False
-    if any(entry.module.startswith(name) and name not in sys.modules for name in _OPTIONAL_MODULES):
+        optional_modules += _MODULES_OF_SERVER
+    if any(entry.module.startswith(name) and name not in sys.modules for name in optional_modules):
         return False
     return entry.is_expected(parse_version(find_library(entry)[1]))
 
@@ -49,21 +61,31 @@ def find_mismatch(entry: Entry) -> str:
 def find_signature(entry: Entry) -> str | None:
     """Returns the argument of Entry.compare."""
     try:
+        if entry.module == "main":  # It is running as __main__. An import would start a second ComfyUI.
+            folder = pathlib.Path(str(importlib.import_module("folder_paths").__file__)).parent
+            return source.find_signature(entry, read_source(folder / "main.py"))
         module = importlib.import_module(entry.module)
+        owner = functools.reduce(getattr, entry.path[:-1], module)
         if entry.is_attribute:
-            with open(str(module.__file__), encoding="utf-8") as file:
-                return "" if is_mentioned(entry, file.read()) else None
-        value = functools.reduce(getattr, entry.path, module)
-    except (ImportError, AttributeError, OSError):
+            is_mentioned = any(source.is_mentioned(entry, read_source(file)) for file in _list_files(module, owner))
+            return "" if is_mentioned else None
+        value = getattr(owner, entry.path[-1])
+    except (ImportError, AttributeError, OSError, SyntaxError):
         return None
     if not entry.signature:
         return ""
     return _describe_function(value, entry.package) if callable(value) else None
 
 
-def is_mentioned(entry: Entry, source: str) -> bool:
-    """Returns whether source code uses an attribute, directly or through a string."""
-    return re.search(rf"""[."']{entry.path[-1]}\b""", source) is not None
+def read_source(file: pathlib.Path) -> str:
+    return file.read_text(encoding="utf-8", errors="replace")
+
+
+def _list_files(module: ModuleType, owner: Any) -> list[pathlib.Path]:
+    """Returns the source files of a module and of a class's bases, because a class may move and be imported again."""
+    modules = [module, *(sys.modules.get(base.__module__) for base in getattr(owner, "__mro__", ()))]
+    names = (getattr(each, "__file__", None) or "" for each in modules)
+    return [pathlib.Path(name) for name in names if name.endswith(".py")]
 
 
 def _describe_function(value: Any, package: str) -> str:

@@ -1,16 +1,18 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Every name of ComfyUI and its libraries that the pack replaces, overrides, or uses although it is private.
+"""Every name of ComfyUI that the pack uses, and the names of its libraries that are private, replaced or overridden.
 
 Each group has the dependent feature, the kind of use, the reason, the owner and the declarations:
 
     f(a, b=)         a function. b is optional, and self is omitted.
     f(a, ..., c=)    the pack ignores or passes on the parameters after a, and uses c by its name
     x                a value, a class or a built-in function
-    .x               an attribute of instances, which the owner's source file must mention
+    .x               an attribute of instances or a string, which the owner's source file must mention
     x since 0.8      the oldest release that is known to have it. Without this, all supported releases have it.
     x optional       any version may lack it, and the pack then has nothing to do
+
+A name has one entry for each feature that depends on it.
 
 docs/contributing/comfyui-boundary.md describes the checks, and how to add a name.
 """
@@ -29,6 +31,19 @@ _WHOLE_MODEL = "a whole local model stays in ComfyUI during a recorded sampling"
 _DOWNLOADS = "remote weights are downloaded before they leave the pack"
 _KNOWN_CODE = "a step is split only if no other pack has replaced it"
 _MEMORY_STATE = "a copied module must not share the state of ComfyUI's memory manager"
+_ARGUMENTS = "comfy.cli_args:args"
+_EXECUTOR = "execution:PromptExecutor"
+_PROMPT_SERVER = "server:PromptServer"
+_WRAPPERS = "comfy.patcher_extension:WrappersMP"
+_AT_START = "the pack's start or its tab needs it"
+_IN_NODE = "a node of the pack uses it"
+_CHILD_START = "a child starts as ComfyUI does"
+_CHILD_PACKS = "a child imports packs as ComfyUI does"
+_OVERLAY = "the executor has the user's prompt, and follows the rewritten one"
+_EARLY_NODES = "nodes run outside the executor's order"
+_GPU_BUDGET = "the children and the agent share ComfyUI's GPU"
+_CHECK = "a check repeats a step with ComfyUI's own model"
+_AFTER_NODE = "ComfyUI calls it after each node with dynamic VRAM"
 _RECORDER = "the recorder is a dispatch mode over tensors without memory"
 
 # fmt: off
@@ -157,7 +172,8 @@ _LOCAL_WEIGHTS = [
 
 _SHORTCUTS = [
     *declare(Feature.SPLIT_STEPS, Use.READ, _KNOWN_CODE, "comfy.samplers",
-        "_calc_cond_batch(model, conds, x_in, timestep, model_options)", "_calc_cond_batch_outer(...)"),
+        "_calc_cond_batch(model, conds, x_in, timestep, model_options)", "_calc_cond_batch_outer(...)",
+        "sampling_function optional"),
     *declare(Feature.SPLIT_STEPS, Use.READ, _KNOWN_CODE, "comfy.model_base:BaseModel", "apply_model(...)", "_apply_model(...)"),
     *declare(Feature.SPLIT_STEPS, Use.READ, _KNOWN_CODE, _PATCHER, "prepare_state(...)"),
     *declare(Feature.TILES, Use.REPLACED, "a rehearsal lists the tiles", "comfy.utils",
@@ -171,7 +187,7 @@ _SHORTCUTS = [
         "comfy.context_windows:IndexListContextHandler", "._step"),
 ]
 
-_SERVER = [
+_SWITCH_HOOKS = [
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a prompt takes its job and its loaders when it begins", "execution:PromptExecutor",
         "execute(prompt, prompt_id, extra_data=, execute_outputs=)", "add_message(event, data, ...)"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a node that has lost the cluster continues on ComfyUI's model", "execution",
@@ -182,17 +198,133 @@ _SERVER = [
         "comfy_execution.caching:CacheKeySetInputSignature", "async get_node_signature(dynprompt, node_id)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "it computes the keys of the user's prompt",
         "comfy_execution.caching:CacheKeySetInputSignature", "__init__(dynprompt, node_ids, is_changed_cache)"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, _OVERLAY, "execution", "ExecutionList"),
+    *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, _OVERLAY, "comfy_execution.graph:ExecutionList",
+        "__init__(dynprompt, ...)", "get_cache(from_node_id, to_node_id) since 0.11", ".dynprompt", ".staged_node_id"),
+    *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, _OVERLAY, "comfy_execution.graph:DynamicPrompt",
+        "get_node(node_id)", "has_node(node_id)", "all_node_ids()", "get_real_node_id(node_id)",
+        "get_display_node_id(node_id)"),
+    *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, _OVERLAY, "comfy_execution.caching:BasicCache",
+        "async set_prompt(dynprompt, node_ids, is_changed_cache)"),
+    *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, _OVERLAY, "execution:IsChangedCache", ".dynprompt"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child saves into its scratch folder", "folder_paths",
         "get_save_image_path(filename_prefix, output_dir, ...)"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "it includes the children's GPU memory", _MANAGEMENT, "EXTRA_RESERVED_VRAM"),
-    *declare(Feature.LOOKAHEAD, Use.READ, "a switch chooses its branch before its prompt's turn", "execution",
-        "async _async_map_node_over_list(prompt_id, unique_id, obj, input_data_all, func, ...)"),
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "a new prompt wakes the dispatcher", "server:PromptServer", "queue_updated()"),
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "they report the running sampler", "comfy_execution.progress:ProgressHandler",
         "start_handler(node_id, state, prompt_id)", "update_handler(node_id, value, max_value, ...)"),
+    *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "a child follows its executor's events", _PROMPT_SERVER,
+        "send_sync(event, data, sid=)"),
+    *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "an idle ComfyUI frees GPU memory on its execution thread",
+        "execution:PromptQueue", "get_flags(reset=)"),
+]
+
+# Use my other PCs needs ComfyUI 0.18 or later. lookahead.install has its own notice for older versions.
+_SWITCH_READS = [
+    *declare(Feature.LOOKAHEAD, Use.READ, "the dispatcher starts with the server", _PROMPT_SERVER,
+        ".app", ".prompt_queue", ".client_id"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the dispatcher and the report read the queue", "execution:PromptQueue",
+        ".mutex", ".queue", ".currently_running", ".history", "set_flag(name, data)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the hooks follow ComfyUI's executor, and a child has its own", _EXECUTOR,
+        "__init__(server, cache_type=, cache_args=) since 0.11", "reset()", ".cache_type", ".caches", ".success",
+        ".status_messages"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "they are the executor's events", "execution",
+        ".execution_cached", ".execution_success", ".execution_error", ".execution_interrupted", ".executing",
+        ".display_node"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "nothing is sampled ahead without a cache", "execution:CacheType",
+        "CLASSIC", "NONE since 0.11"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "they are the executor's caches", "execution:CacheSet",
+        ".outputs", ".objects", ".all"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "it holds a node's outputs", "execution:CacheEntry", ".outputs since 0.3.68"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "outputs are read and stored without cache providers",
+        "comfy_execution.caching:BasicCache",
+        "get_local(node_id) since 0.18", "set_local(node_id, value) since 0.18", ".cache_key_set"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a served node's key is remembered", "comfy_execution.caching:CacheKeySet",
+        "get_data_key(node_id)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the keys of the user's prompt include IS_CHANGED",
+        "comfy_execution.caching:CacheKeySetInputSignature", ".is_changed_cache"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the keys of the user's prompt include IS_CHANGED", "execution:IsChangedCache",
+        "__init__(prompt_id, dynprompt, outputs_cache)", "async get(node_id)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a rewritten prompt is recognised", "comfy_execution.graph:DynamicPrompt",
+        "__init__(original_prompt)", ".original_prompt"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _EARLY_NODES, "execution",
+        "get_input_data(inputs, class_def, unique_id, ...)",
+        "async get_output_data(prompt_id, unique_id, obj, input_data_all, ..., v3_data=) since 0.11",
+        "async _async_map_node_over_list(prompt_id, unique_id, obj, input_data_all, func, ..., v3_data=) since 0.11",
+        ".get_cache since 0.11"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _EARLY_NODES, "comfy_execution.graph",
+        "get_input_info(class_def, input_name, ...)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the page sends prompts that are not queued", "execution",
+        "async validate_prompt(prompt_id, prompt, partial_execution_list)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "they tell whether a node may run early or twice", "execution",
+        ".OUTPUT_NODE", ".IS_CHANGED", ".check_lazy_status"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "it names the pack of a node class", "nodes", ".RELATIVE_PYTHON_MODULE"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a turn follows its prompt's progress", "comfy_execution.progress",
+        "add_progress_handler(handler)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a turn follows its prompt's progress", "comfy_execution.progress:ProgressHandler",
+        "__init__(name)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a child reports its steps", "comfy.utils",
+        "set_progress_bar_enabled(enabled)", "set_progress_bar_global_hook(function)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a job can be cancelled", "nodes", "interrupt_processing(value=)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "Cancel reaches a node that runs early", _MANAGEMENT,
+        "interrupt_current_processing(value=)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _GPU_BUDGET, _MANAGEMENT, "get_total_memory(dev=, ...)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _GPU_BUDGET, "comfy.memory_management", "aimdo_enabled since 0.15"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHECK, "comfy.samplers", "calc_cond_batch(...)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHECK, "comfy.samplers:CFGGuider",
+        "__init__(model_patcher)", "inner_set_conds(conds)", "sample(noise, latent_image, sampler, sigmas, ...)",
+        ".original_conds", ".inner_model"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHECK, "comfy.samplers:KSAMPLER", ".sampler_function"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a check notices a changed model", _PATCHER, ".weight_wrapper_patches"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a check notices a changed model", "comfy.model_base:BaseModel",
+        "get_dtype()", ".manual_cast_dtype"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the setup's manager asks ComfyUI for its state", _ARGUMENTS,
+        "listen", "port", "tls_keyfile", "tls_certfile"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "nothing is sampled ahead without a cache", _ARGUMENTS, "cache_none"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the setup finds ComfyUI's folder", "folder_paths", "base_path optional"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "jobs name model files, and keep their answers in files", "folder_paths",
+        "get_temp_directory()", "get_input_directory()", "get_output_directory()", "get_filename_list(folder_name)"),
+    *declare(Feature.BUFFER_RELEASE, Use.READ, _AFTER_NODE, _MANAGEMENT, "reset_cast_buffers() since 0.20"),
+    *declare(Feature.BUFFER_RELEASE, Use.READ, _AFTER_NODE, "comfy.model_prefetch", "cleanup_prefetch_queues() since 0.21"),
+    *declare(Feature.VRAM_HEADROOM, Use.READ, _GPU_BUDGET, "comfy_aimdo.control",
+        "lib since 0.26", ".set_simple_vram_headroom since 0.26"),
+    *declare(Feature.VRAM_HEADROOM, Use.READ, _GPU_BUDGET, _ARGUMENTS, "reserve_vram"),
+]
+
+# ComfyUI's own process checks these, so that a child which cannot work is never started.
+_CHILD = [
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_START, "comfy.options", "enable_args_parsing()"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_START, "nodes", "async init_extra_nodes(init_custom_nodes=, init_api_nodes=)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_START, "comfy.cli_args", "parser"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_START, "main", "start_comfyui(asyncio_loop)"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child has its own executor", "main", "prompt_worker"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "it fails unless main.py runs as a program", "main",
+        "cuda_malloc_warning optional"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_PACKS, "hook_breaker_ac10a0", "save_functions()", "restore_functions()"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_PACKS, "nodes", "async load_custom_node(module_path, ignore)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_PACKS, _MANAGEMENT, "set_cudnn_benchmark() optional"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a child has the parent's folders", "folder_paths",
+        "set_input_directory(input_dir)", "set_output_directory(output_dir)", "set_user_directory(user_dir)"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child must leave the user's packs, files and logs alone", _ARGUMENTS,
+        "disable_all_custom_nodes", "whitelist_custom_nodes", "temp_directory", "front_end_root", "verbose"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child needs none of these parts, and releases differ in them", _ARGUMENTS,
+        "disable_api_nodes optional", "disable_partner_nodes optional", "enable_manager optional", "enable_agent optional",
+        "enable_assets optional", "enable_asset_hashing optional", "disable_assets optional", "database_url optional",
+        "auto_launch optional", "quick_test_for_ci optional", "extra_model_paths_config optional",
+        "enable_dynamic_vram optional", "disable_dynamic_vram optional"),
+]
+
+_SERVER = [
+    *declare(Feature.NODE_TEXTS, Use.READ, "a slow step says why", _PROMPT_SERVER,
+        "send_progress_text(text, node_id, ...)", ".last_node_id"),
+    *declare(Feature.NODE_TEXTS, Use.READ, "it names the node of a prompt without a client", "comfy_execution.progress",
+        "global_progress_registry optional"),
     *declare(Feature.UNLOAD, Use.OVERRIDDEN, "the flags carry the user's request", "execution:PromptQueue", "get_flags(reset=)"),
     *declare(Feature.INPUT_COPIES, Use.READ, "each prompt marks its copies as used", "server:PromptServer",
         "add_on_prompt_handler(handler)"),
+    *declare(Feature.INPUT_COPIES, Use.READ, "they hold the copies", "folder_paths",
+        "get_input_directory()", "get_output_directory()", "get_temp_directory()"),
+    *declare(Feature.BORROWING, Use.READ, "it is part of the need", _MANAGEMENT, "extra_reserved_memory()"),
     *declare(Feature.BORROWING, Use.REPLACED, "it receives the working memory of a local model", _MANAGEMENT, _LOAD_MODELS),
     *declare(Feature.CFG_SPLIT, Use.REPLACED, "it would copy a MODEL of the cluster to each local GPU", "comfy.multigpu",
         "create_multigpu_deepclones(model, ...) since 0.23"),
@@ -200,50 +332,63 @@ _SERVER = [
         "interrupt_current_processing(value=)"),
 ]
 
-# The public names that the pack only reads or calls. The type check and the tests use them.
-_PUBLIC = {
-    "comfy.conds": ("CONDConstant",),
-    "comfy.lora": ("calculate_weight(patches, weight, key, ..., original_weights=)",),
-    "comfy.model_detection": ("model_config_from_unet(state_dict, unet_key_prefix, ...)",),
-    _MANAGEMENT: (
-        "InterruptProcessingException", "OOM_EXCEPTION", "current_loaded_models", "extra_reserved_memory()",
-        "get_free_memory(dev=, torch_free_too=)", "loaded_models()", "soft_empty_cache()", "throw_exception_if_processing_interrupted()"),
-    _PATCHER: (
-        ".model", ".load_device", ".patches", ".patches_uuid", ".attachments", ".injections", ".hook_patches",
-        ".current_hooks", ".forced_hooks", ".offload_device"),
-    "comfy.nested_tensor": ("NestedTensor since 0.3.67",),
-    "comfy.ops": ("disable_weight_init", "manual_cast"),
-    "comfy.patcher_extension": ("WrapperExecutor",),
-    "comfy.patcher_extension:CallbacksMP": ("ON_PREPARE_STATE",),
-    "comfy.patcher_extension:WrappersMP": ("APPLY_MODEL", "CALC_COND_BATCH", "DIFFUSION_MODEL", "OUTER_SAMPLE", "SAMPLER_SAMPLE"),
-    "comfy.samplers": ("SAMPLER_NAMES", "sampler_object(name)", "calc_cond_batch(...)", "sampling_function(...)"),
-    "comfy.samplers:CFGGuider": (
-        "__init__(model_patcher)", "inner_set_conds(conds)", "sample(noise, latent_image, sampler, sigmas, ...)", ".original_conds"),
-    "comfy.sd": (
-        "CLIPType", "load_clip(ckpt_paths, embedding_directory=, clip_type=, model_options=)", "load_diffusion_model(unet_path)",
-        "load_checkpoint_guess_config(ckpt_path, output_vae=, output_clip=, ...)", ".comfy_has_chunked_io since 0.18",
-        ".comfy_decode_estimate_is_reliable since 0.42", ".preferred_decode_tile since 0.42"),
-    "comfy.utils": ("set_progress_bar_enabled(enabled)", "set_progress_bar_global_hook(function)"),
-    "comfy_execution.caching:BasicCache": ("set_local(node_id, value) since 0.18", ".cache_key_set"),
-    "comfy_execution.graph": ("ExecutionBlocker", "get_input_info(class_def, input_name, ...)"),
-    "comfy_execution.graph:DynamicPrompt": ("__init__(original_prompt)",),
-    "comfy_execution.progress": ("add_progress_handler(handler)",),
-    "comfy_execution.progress:ProgressHandler": ("__init__(name)",),
-    "execution": (
-        "CacheEntry since 0.3.68", "CacheType", "IsChangedCache", "get_input_data(inputs, class_def, unique_id, ...)",
-        "async validate_prompt(prompt_id, prompt, partial_execution_list)"),
-    "execution:PromptExecutor": ("__init__(server, ...)", "reset()", ".caches", ".success", ".status_messages"),
-    "folder_paths": (
-        "folder_names_and_paths", "get_filename_list(folder_name)", "get_folder_paths(folder_name)",
-        "get_full_path(folder_name, filename)",
-        "get_input_directory()", "get_output_directory()", "get_temp_directory()", "get_user_directory()"),
-    "nodes": (
-        "NODE_CLASS_MAPPINGS", "CLIPLoader", "DualCLIPLoader", "VAELoader", "interrupt_processing(value=)",
-        "async init_extra_nodes(init_custom_nodes=, init_api_nodes=)", "async load_custom_node(module_path, ignore=, module_parent=)"),
-}
+# The public names that the pack's start, its models and its nodes read or call.
+_PUBLIC = [
+    *declare(Feature.PACK, Use.READ, _AT_START, _PROMPT_SERVER, ".instance", ".routes"),
+    *declare(Feature.PACK, Use.READ, _AT_START, "folder_paths",
+        "folder_names_and_paths", "get_folder_paths(folder_name)", "get_user_directory()"),
+    *declare(Feature.PACK, Use.READ, _AT_START, "nodes", "NODE_CLASS_MAPPINGS"),
+    *declare(Feature.PACK, Use.READ, _AT_START, _WRAPPERS,
+        "APPLY_MODEL", "CALC_COND_BATCH", "DIFFUSION_MODEL", "OUTER_SAMPLE", "SAMPLER_SAMPLE"),
+    *declare(Feature.PACK, Use.READ, _AT_START, "comfy.patcher_extension:CallbacksMP", "ON_PREPARE_STATE"),
+    *declare(Feature.MODELS, Use.READ, "a sampling runs inside ComfyUI's wrappers", "comfy.patcher_extension:WrapperExecutor",
+        "new_class_executor(original, class_obj, wrappers, ...)", ".class_obj"),
+    *declare(Feature.MODELS, Use.READ, "a sampling's wrapper reads its guider", "comfy.samplers:CFGGuider",
+        ".model_patcher", ".conds", ".model_options", ".cfg"),
+    *declare(Feature.MODELS, Use.READ, "a MODEL of the cluster is a ModelPatcher", _PATCHER,
+        ".model", ".load_device", ".offload_device", ".patches", ".patches_uuid", ".object_patches", ".attachments",
+        ".injections", ".wrappers", ".hook_patches", ".current_hooks", ".forced_hooks", "loaded_size()"),
+    *declare(Feature.MODELS, Use.READ, "a MODEL of the cluster has ComfyUI's own BaseModel", "comfy.model_base:BaseModel",
+        ".diffusion_model", ".model_sampling", ".current_patcher"),
+    *declare(Feature.MODELS, Use.READ, "Cancel ends every wait", _MANAGEMENT,
+        "InterruptProcessingException", "throw_exception_if_processing_interrupted()"),
+    *declare(Feature.MODELS, Use.READ, "a sampling frees ComfyUI's GPU for a local agent", _MANAGEMENT,
+        "get_torch_device()", "get_free_memory(dev=, torch_free_too=)", "free_memory(memory_required, device, ...)",
+        "loaded_models()", "soft_empty_cache()"),
+    *declare(Feature.RUN_ON_CLUSTER, Use.READ, "the original modules are unloaded", _MANAGEMENT, "current_loaded_models"),
+    *declare(Feature.RUN_ON_CLUSTER, Use.READ, _LOCAL_GPU, "comfy.ldm.modules.diffusionmodules.model",
+        "normal_attention optional", "pytorch_attention optional", "xformers_attention optional"),
+    *declare(Feature.RECORDING, Use.READ, _LOCAL_GPU, "comfy.ldm.modules.attention", "attention_pytorch"),
+    *declare(Feature.RECORDING, Use.READ, _LOCAL_GPU, "comfy.ops", "disable_weight_init", "manual_cast"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, _ARGUMENTS, "fast"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.conds", "CONDConstant"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.lora",
+        "calculate_weight(patches, weight, key, ..., original_weights=)"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.model_detection",
+        "model_config_from_unet(state_dict, unet_key_prefix, ...)"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, _MANAGEMENT, "OOM_EXCEPTION"),
+    *declare(Feature.SINGLE_NODES, Use.READ, "a refusal names the model's family", "comfy.model_sampling",
+        "StableCascadeSampling optional", "COSMOS_RFLOW optional", "EDM optional", "EPS optional"),
+    *declare(Feature.SINGLE_NODES, Use.READ, "reports and stored times name the version", "comfyui_version",
+        "__version__ optional"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.nested_tensor", "NestedTensor optional"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.samplers",
+        "SAMPLER_NAMES", "sampler_object(name)"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.sd",
+        "CLIPType", "load_clip(ckpt_paths, embedding_directory=, clip_type=, model_options=)",
+        "load_diffusion_model(unet_path)", "load_checkpoint_guess_config(ckpt_path, output_vae=, output_clip=, ...)",
+        ".comfy_has_chunked_io optional", ".comfy_decode_estimate_is_reliable optional", ".preferred_decode_tile optional"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.weight_adapter.bypass:BypassForwardHook",
+        "_bypass_forward optional"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy_execution.graph", "ExecutionBlocker"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "folder_paths",
+        "get_filename_list(folder_name)", "get_full_path(folder_name, filename)", "get_input_directory()",
+        "get_output_directory()", "get_temp_directory()"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "nodes", "CLIPLoader", "DualCLIPLoader", "VAELoader"),
+]
 # fmt: on
 
 ENTRIES = (
-    *(_PATCHERS + _LOADING + _PARTS + _RECORDING + _LOCAL_WEIGHTS + _SHORTCUTS + _SERVER),
-    *(entry for owner, names in _PUBLIC.items() for entry in declare(None, Use.READ, "it is public", owner, *names)),
+    *(_PATCHERS + _LOADING + _PARTS + _RECORDING + _LOCAL_WEIGHTS + _SHORTCUTS),
+    *(_SWITCH_HOOKS + _SWITCH_READS + _CHILD + _SERVER + _PUBLIC),
 )

@@ -8,9 +8,7 @@
 """
 
 import argparse
-import ast
 import collections
-import functools
 import importlib
 import json
 import pathlib
@@ -19,7 +17,7 @@ import types
 
 HERE = pathlib.Path(__file__).resolve().parent
 RECORDED = HERE / "testdata" / "signatures.json"
-LIBRARIES = ("torch", "safetensors", "comfy_kitchen")
+LIBRARIES = ("torch", "safetensors", "comfy_kitchen", "comfy_aimdo")
 
 
 def load(name):
@@ -28,53 +26,18 @@ def load(name):
     return importlib.import_module(f"bare_boundary.{name}")
 
 
-rows, inspection = load("entry"), load("inspection")
+rows = load("entry")
+source = load("source")
 ENTRIES = [entry for entry in load("table").ENTRIES if entry.package not in LIBRARIES]
-
-
-def list_definitions(scope):
-    """Yields the names that a module or class defines, also under conditions, with their nodes."""
-    for node in ast.iter_child_nodes(scope):
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
-            yield node.name, node
-        elif isinstance(node, ast.alias):
-            yield node.asname or node.name, node
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            yield node.id, node
-        else:
-            yield from list_definitions(node)
-
-
-@functools.lru_cache(64)
-def parse(source):
-    return dict(list_definitions(ast.parse(source)))
-
-
-def find_signature(entry, source):
-    """Does the same as inspection.find_signature, by the syntax tree of the entry's module."""
-    if entry.is_attribute:
-        return "" if inspection.is_mentioned(entry, source) else None
-    node = parse(source).get(entry.path[0])
-    for name in entry.path[1:]:
-        node = node and dict(list_definitions(node)).get(name)
-    if not isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
-        return node and ""
-    a = node.args
-    positional = a.posonlyargs + a.args
-    parameters = [p.arg + "=" * (i >= len(positional) - len(a.defaults)) for i, p in enumerate(positional)]
-    parameters += [f"*{a.vararg.arg}"] if a.vararg else []
-    parameters += [p.arg + "=" * (default is not None) for p, default in zip(a.kwonlyargs, a.kw_defaults)]
-    parameters += [f"*{a.kwarg.arg}"] if a.kwarg else []
-    return rows.format_signature(parameters, isinstance(node, ast.AsyncFunctionDef))
 
 
 def read_checkout(checkout):
     """Returns a checkout's version, and the signatures of the table's names."""
     version = (checkout / "comfyui_version.py").read_text(encoding="utf-8").split('"')[1]
     found = {}
-    for entry in ENTRIES:
+    for entry in sorted(ENTRIES, key=lambda entry: entry.module):  # Only the latest syntax tree is cached.
         file = checkout / f"{entry.module.replace('.', '/')}.py"
-        found[entry.name] = find_signature(entry, file.read_text(encoding="utf-8")) if file.exists() else None
+        found[entry.name] = source.find_signature(entry, file.read_text(encoding="utf-8")) if file.exists() else None
     return version, found
 
 
@@ -112,6 +75,7 @@ def write_stubs(folder):
     for module, scopes in modules.items():
         lines = ["from typing import Any", *scopes.pop((), {}).values()]
         for (name,), members in scopes.items():
+            members.setdefault(f"{module}.{name}.__init__", "def __init__(self, *args: Any, **kwargs: Any) -> None: ...")
             lines += [f"class {name}:", *(f"    {line}" for line in members.values())]
         file = pathlib.Path(*module.split(".")).with_suffix(".pyi")
         (folder / file.parent).mkdir(parents=True, exist_ok=True)

@@ -1,12 +1,11 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The table of replaced and private names, against the pack, the double, PyTorch and recorded ComfyUIs."""
+"""The table of ComfyUI's names, against the pack, the double, PyTorch and recorded ComfyUIs."""
 
 import ast
 import contextlib
 import functools
-import importlib
 import json
 import pathlib
 import sys
@@ -24,12 +23,13 @@ import signatures
 import test_deferred_parts
 import torch
 import unlisted_names
+import used_names
 from comfy import LocalOnly, context_windows
 from test_loaders import FakeCluster
 
 import comfyui
 from comfyui import boundary, lookahead, runtime
-from comfyui.boundary import Feature, inspection
+from comfyui.boundary import Feature
 from comfyui.boundary.entry import Use, declare
 from comfyui.deferred import loops, windows
 from comfyui.endpoint import unload
@@ -40,17 +40,15 @@ from comfyui.recording import dirty_flags, loading, overrides, recorder, reuse
 from comfyui.ui import sidebar
 
 PACK = pathlib.Path(comfyui.__file__).parent
-CHECKED = [entry for entry in boundary.ENTRIES if entry.feature]
+SWITCH = ("checking", "gain", "lookahead", "prompts", "setup", "sharing.py")
+# A mismatch of the first three turns the switch off. The switch works without the others, and the tab names them.
+FEATURES_OF_SWITCH = (Feature.PACK, Feature.MODELS, Feature.LOOKAHEAD, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)
 
 
-class PromptServer:
-    """The double of ComfyUI's class. The module name server belongs to the fake cluster."""
-
-    def queue_updated(self):
-        pass
-
-    def add_on_prompt_handler(self, handler):
-        pass
+def read_sources():
+    """Returns the pack's source texts, by their paths within the pack."""
+    paths = (file.relative_to(PACK) for file in PACK.rglob("*.py"))
+    return {path: (PACK / path).read_text(encoding="utf-8") for path in paths if path.parts[0] not in ("tests", "boundary")}
 
 
 @contextlib.contextmanager
@@ -65,7 +63,7 @@ def checked(entries=boundary.ENTRIES):
 @contextlib.contextmanager
 def without(name):
     """Checks the table while a function of the double is missing, and restores the function."""
-    entry = next(entry for entry in CHECKED if entry.name == name)
+    entry = next(entry for entry in boundary.ENTRIES if entry.name == name)
     owner = functools.reduce(getattr, entry.path[:-1], sys.modules[entry.module])
     with contextlib.ExitStack() as stack:
         with mock.patch.object(owner, entry.path[-1], None):
@@ -78,15 +76,12 @@ def turned_off(feature):
 
 
 class Table(unittest.TestCase):
-    def setUp(self):
-        self.enterContext(mock.patch("server.PromptServer", PromptServer, create=True))
+    """test_missing_names.py checks the names that only a ComfyUI with a server must have."""
 
     def test_the_double_and_the_installed_libraries_match(self):
         self.assertEqual(boundary.notices, {})
-        for entry in boundary.ENTRIES:
-            found = inspection.find_signature(entry)
-            if found is not None or entry.feature and not entry.is_optional:  # the double lacks some public names
-                self.assertEqual(entry.compare(found), "")
+        with checked():
+            self.assertEqual(boundary.notices, {})
 
     def test_real_comfyuis_match(self):
         recorded = json.loads(signatures.RECORDED.read_text(encoding="utf-8"))
@@ -94,18 +89,17 @@ class Table(unittest.TestCase):
         for version, found in recorded.items():
             self.assertEqual(signatures.list_mismatches(version, found), [], "after a new entry, run signatures.py record")
 
-    def test_each_renamed_name_turns_its_feature_off_and_is_named(self):
-        for entry in CHECKED:
-            if not entry.is_optional:
-                importlib.import_module(entry.module)
-            renamed = entry._replace(path=(*entry.path[:-1], f"{entry.path[-1]}_old"), since=(), is_optional=False)
-            with self.subTest(entry.name):
-                if entry.feature is Feature.PACK:
-                    self.assertRaisesRegex(ImportError, renamed.name, checked([renamed]).__enter__)
-                    continue
-                with checked([renamed]) as log:
-                    self.assertEqual([f for f in Feature if not boundary.is_on(f)], [entry.feature])
-                    self.assertIn(f"{entry.feature.value} is turned off, because {renamed.name} is missing", log)
+    def test_main_is_read_and_never_imported(self):
+        entries = declare(Feature.TILES, Use.READ, "", "main", "start_comfyui(asyncio_loop=)", "prompt_worker(queue)")
+        with checked(entries):
+            self.assertRegex(boundary.notices[Feature.TILES], r"because main.prompt_worker takes \(q, [^,]*\) instead of")
+            self.assertNotIn("start_comfyui", boundary.notices[Feature.TILES])
+        self.assertNotIn("main", sys.modules)
+
+    def test_an_attribute_is_found_after_its_class_has_moved(self):
+        entries = declare(Feature.TILES, Use.READ, "", "comfy.utils:Moved", ".currently_running")
+        with mock.patch.object(comfy.utils, "Moved", execution.PromptQueue, create=True), checked(entries):
+            self.assertEqual(boundary.notices, {})
 
     def test_parameters(self):
         for declared, accepted, refused in (
@@ -113,7 +107,7 @@ class Table(unittest.TestCase):
             ("(a)", ["(a)", "(*args, *kwargs)"], ["(a, b)", "(*args)", "async (*args, *kwargs)"]),
             ("(a, ..., c=)", ["(a, b, c=)"], ["(a, b)", "(b, a, c=)"]),
         ):
-            (entry,) = declare(None, Use.READ, "", "module", f"f{declared}")
+            (entry,) = declare(Feature.TILES, Use.READ, "", "module", f"f{declared}")
             self.assertEqual([found for found in accepted + refused if entry.compare(found)], refused)
 
     def test_changed_parameters_count_only_in_comfyuis_own_code(self):
@@ -145,9 +139,38 @@ class Table(unittest.TestCase):
 
 class Pack(unittest.TestCase):
     def test_its_source_has_no_unlisted_name(self):
-        files = [file for file in PACK.rglob("*.py") if file.relative_to(PACK).parts[0] not in ("tests", "boundary")]
-        found = unlisted_names.find_in_sources(file.read_text(encoding="utf-8") for file in files)
-        self.assertEqual(found, set(), "add these names to comfyui/boundary/table.py")
+        unlisted = unlisted_names.find_in_sources(read_sources().values())
+        self.assertEqual(unlisted, set(), "add these names to comfyui/boundary/table.py")
+
+    def test_each_name_of_comfyui_is_listed_for_a_feature_of_its_user(self):
+        of_switch = [entry for entry in boundary.ENTRIES if entry.feature in FEATURES_OF_SWITCH or entry.is_optional]
+        unlisted = {}
+        for path, source in read_sources().items():
+            is_switch = path.parts[0] in SWITCH
+            used = used_names.find_used(source, is_switch)
+            if names := used_names.find_unlisted(used, of_switch if is_switch else boundary.ENTRIES):
+                unlisted[str(path)] = sorted(names)
+        self.assertEqual(unlisted, {}, "add these names to boundary/table.py; the switch needs Feature.LOOKAHEAD")
+
+    def test_each_way_to_reach_a_public_name_is_found(self):
+        for source, name in (
+            ("import comfy.sd; comfy.sd.new()", "comfy.sd.new"),
+            ("from comfy_execution.graph import New", "comfy_execution.graph.New"),
+            ("from comfy import utils as u; u.new", "comfy.utils.new"),
+            ("import latent_preview", "latent_preview"),
+            ("importlib.import_module('server').Other(loop)", "server.Other"),
+            ("args = sys.modules['comfy.cli_args'].args; args.new_flag = True", "comfy.cli_args.args.new_flag"),
+            ("NAME = 'nodes'; getattr(sys.modules.get(NAME), 'new', None)", "nodes.new"),
+            ("if module := sys.modules.get('nodes'): hasattr(module, 'new')", "nodes.new"),
+            ("import execution; execution.CacheType.NEW", "execution.CacheType.NEW"),
+            ("self._server.new", "server.PromptServer.new"),
+            ("server.prompt_queue.new", "execution.PromptQueue.new"),
+            ("state.queue.new", "execution.PromptQueue.new"),
+            ("executor.caches.outputs.new(node)", "comfy_execution.caching.BasicCache.new"),
+            ("executor.class_obj.new", "comfy.samplers.CFGGuider.new"),
+        ):
+            with self.subTest(source):
+                self.assertEqual(used_names.find_unlisted(used_names.find_used(source, True), boundary.ENTRIES), {name})
 
     def test_unlisted_names_are_found(self):
         for source in (
@@ -168,7 +191,7 @@ class Pack(unittest.TestCase):
         unlisted_names.install_replacements(comfyui)
         with reuse.ModuleCache().attach(mock.Mock()):
             replaced = unlisted_names.find_replaced(comfyui)
-        of_the_server = {entry.name for entry in CHECKED if entry.feature is Feature.LOOKAHEAD}
+        of_the_server = {entry.name for entry in boundary.ENTRIES if entry.feature is Feature.LOOKAHEAD}
         self.assertEqual(replaced - of_the_server, unlisted_names.list_names("REPLACED") - of_the_server)
         self.assertEqual(unlisted_names.find_overridden(comfyui) - unlisted_names.list_names(), set())
 
@@ -204,7 +227,9 @@ class TurnedOff(case.Connected):
             self.assertTrue(torch.equal(self.sample(model), want))
 
     def test_run_on_cluster_is_refused_by_name(self):
-        with without("comfy.model_management.free_memory"), self.refused("Run on the cluster", "free_memory is missing"):
+        self.enterContext(mock.patch.dict(vars(mm)))
+        del mm.current_loaded_models
+        with checked(), self.refused("Run on the cluster", "current_loaded_models is missing"):
             run_on_cluster.RunOnCluster().run(model=object())
 
     def test_a_step_stays_together(self):

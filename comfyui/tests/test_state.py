@@ -34,6 +34,10 @@ EXCEPTIONS = {
         "same.py:_known",
     ),
     "it is filled once, before the other modules can be imported": ("boundary/__init__.py:notices",),
+    "it stays empty if the pack is turned off": (
+        "__init__.py:NODE_CLASS_MAPPINGS",
+        "__init__.py:NODE_DISPLAY_NAME_MAPPINGS",
+    ),
     "the recorder uses only its order or identity": ("recording/recorder.py:_positions", "recording/recorder.py:OUTSIDE"),
     "a child sets it once, at its start": ("lookahead/worker.py:sharing.Sharing.is_enabled",),
 }
