@@ -40,6 +40,7 @@ const (
 	ErrorCause_UNPLACED               ErrorCause_Code = 8  // a recorded graph needs other weights or more memory than its deployment has
 	ErrorCause_NOT_READY              ErrorCause_Code = 9  // the deployment is not running; see detail
 	ErrorCause_MISSING_STATE          ErrorCause_Code = 10 // a stage lacks the cached state that a forward of a causal model names
+	ErrorCause_DEVICE_LOST            ErrorCause_Code = 11 // the device or its worker process has failed, and the agent opens it again
 )
 
 // Enum value maps for ErrorCause_Code.
@@ -56,6 +57,7 @@ var (
 		8:  "UNPLACED",
 		9:  "NOT_READY",
 		10: "MISSING_STATE",
+		11: "DEVICE_LOST",
 	}
 	ErrorCause_Code_value = map[string]int32{
 		"CODE_UNSPECIFIED":       0,
@@ -69,6 +71,7 @@ var (
 		"UNPLACED":               8,
 		"NOT_READY":              9,
 		"MISSING_STATE":          10,
+		"DEVICE_LOST":            11,
 	}
 )
 
@@ -106,6 +109,7 @@ type ErrorCause struct {
 	Code          ErrorCause_Code        `protobuf:"varint,1,opt,name=code,proto3,enum=distorch.v1.ErrorCause_Code" json:"code,omitempty"`
 	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`     // id of the node that the cause refers to
 	Detail        string                 `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"` // the underlying reason, for people
+	Fault         *NodeFault             `protobuf:"bytes,4,opt,name=fault,proto3" json:"fault,omitempty"`   // of a forward that a node could not compute
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -161,16 +165,93 @@ func (x *ErrorCause) GetDetail() string {
 	return ""
 }
 
+func (x *ErrorCause) GetFault() *NodeFault {
+	if x != nil {
+		return x.Fault
+	}
+	return nil
+}
+
+// NodeFault says why a model does not run on a node that is reachable.
+type NodeFault struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Stage         string                 `protobuf:"bytes,1,opt,name=stage,proto3" json:"stage,omitempty"`  // the step that failed: copy, load, compute, memory, device or plan
+	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`    // name; empty if no single node is at fault
+	Cause         string                 `protobuf:"bytes,3,opt,name=cause,proto3" json:"cause,omitempty"`  // the node's own error, for people
+	Final         bool                   `protobuf:"varint,4,opt,name=final,proto3" json:"final,omitempty"` // the coordinator has retried it, and the same request would fail again
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeFault) Reset() {
+	*x = NodeFault{}
+	mi := &file_distorch_v1_cause_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeFault) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeFault) ProtoMessage() {}
+
+func (x *NodeFault) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_cause_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeFault.ProtoReflect.Descriptor instead.
+func (*NodeFault) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_cause_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *NodeFault) GetStage() string {
+	if x != nil {
+		return x.Stage
+	}
+	return ""
+}
+
+func (x *NodeFault) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *NodeFault) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *NodeFault) GetFinal() bool {
+	if x != nil {
+		return x.Final
+	}
+	return false
+}
+
 var File_distorch_v1_cause_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_cause_proto_rawDesc = "" +
 	"\n" +
-	"\x17distorch/v1/cause.proto\x12\vdistorch.v1\"\xb6\x02\n" +
+	"\x17distorch/v1/cause.proto\x12\vdistorch.v1\"\xf5\x02\n" +
 	"\n" +
 	"ErrorCause\x120\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x1c.distorch.v1.ErrorCause.CodeR\x04code\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x16\n" +
-	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xc9\x01\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\x12,\n" +
+	"\x05fault\x18\x04 \x01(\v2\x16.distorch.v1.NodeFaultR\x05fault\"\xda\x01\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tRESTARTED\x10\x01\x12\x1a\n" +
@@ -183,7 +264,13 @@ const file_distorch_v1_cause_proto_rawDesc = "" +
 	"\bUNPLACED\x10\b\x12\r\n" +
 	"\tNOT_READY\x10\t\x12\x11\n" +
 	"\rMISSING_STATE\x10\n" +
-	"B;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
+	"\x12\x0f\n" +
+	"\vDEVICE_LOST\x10\v\"a\n" +
+	"\tNodeFault\x12\x14\n" +
+	"\x05stage\x18\x01 \x01(\tR\x05stage\x12\x12\n" +
+	"\x04node\x18\x02 \x01(\tR\x04node\x12\x14\n" +
+	"\x05cause\x18\x03 \x01(\tR\x05cause\x12\x14\n" +
+	"\x05final\x18\x04 \x01(\bR\x05finalB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
 var (
 	file_distorch_v1_cause_proto_rawDescOnce sync.Once
@@ -198,18 +285,20 @@ func file_distorch_v1_cause_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_cause_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_cause_proto_msgTypes = make([]protoimpl.MessageInfo, 1)
+var file_distorch_v1_cause_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
 var file_distorch_v1_cause_proto_goTypes = []any{
 	(ErrorCause_Code)(0), // 0: distorch.v1.ErrorCause.Code
 	(*ErrorCause)(nil),   // 1: distorch.v1.ErrorCause
+	(*NodeFault)(nil),    // 2: distorch.v1.NodeFault
 }
 var file_distorch_v1_cause_proto_depIdxs = []int32{
 	0, // 0: distorch.v1.ErrorCause.code:type_name -> distorch.v1.ErrorCause.Code
-	1, // [1:1] is the sub-list for method output_type
-	1, // [1:1] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	2, // 1: distorch.v1.ErrorCause.fault:type_name -> distorch.v1.NodeFault
+	2, // [2:2] is the sub-list for method output_type
+	2, // [2:2] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_cause_proto_init() }
@@ -223,7 +312,7 @@ func file_distorch_v1_cause_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_cause_proto_rawDesc), len(file_distorch_v1_cause_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   1,
+			NumMessages:   2,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -8857,6 +8857,7 @@ type DeploymentStatus struct {
 	Quarantines   []*Quarantine     `protobuf:"bytes,430,rep,name=quarantines,proto3" json:"quarantines,omitempty"` // that exclude nodes from the deployment's plans, by node name
 	Former        *FasterPlan       `protobuf:"bytes,431,opt,name=former,proto3" json:"former,omitempty"`           // the plan that the deployment returns to, and what the return waits for
 	Cache         *CacheStatus      `protobuf:"bytes,400,opt,name=cache,proto3" json:"cache,omitempty"`             // absent: not a cache entry
+	Fault         *NodeFault        `protobuf:"bytes,970,opt,name=fault,proto3" json:"fault,omitempty"`             // why it has failed or has no plan; absent if a node is lost or paused
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -8992,6 +8993,13 @@ func (x *DeploymentStatus) GetFormer() *FasterPlan {
 func (x *DeploymentStatus) GetCache() *CacheStatus {
 	if x != nil {
 		return x.Cache
+	}
+	return nil
+}
+
+func (x *DeploymentStatus) GetFault() *NodeFault {
+	if x != nil {
+		return x.Fault
 	}
 	return nil
 }
@@ -10680,7 +10688,7 @@ var File_distorch_v1_control_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
-	"\x19distorch/v1/control.proto\x12\vdistorch.v1\x1a\x17distorch/v1/graph.proto\x1a\x1egoogle/protobuf/duration.proto\"\x95\x01\n" +
+	"\x19distorch/v1/control.proto\x12\vdistorch.v1\x1a\x17distorch/v1/cause.proto\x1a\x17distorch/v1/graph.proto\x1a\x1egoogle/protobuf/duration.proto\"\x95\x01\n" +
 	"\bWorkload\x123\n" +
 	"\x04dims\x18\x01 \x03(\v2\x1f.distorch.v1.Workload.DimsEntryR\x04dims\x12\x1b\n" +
 	"\tin_flight\x18\x02 \x01(\rR\binFlight\x1a7\n" +
@@ -11558,7 +11566,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"if_changed\x18\x02 \x01(\bR\tifChanged\"v\n" +
 	"\x0eDeployResponse\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x123\n" +
-	"\x06second\x18n \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x06second\"\xeb\x05\n" +
+	"\x06second\x18n \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x06second\"\x9a\x06\n" +
 	"\x10DeploymentStatus\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12%\n" +
 	"\x04plan\x18\x02 \x01(\v2\x11.distorch.v1.PlanR\x04plan\x121\n" +
@@ -11574,7 +11582,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aloading\x18\xb4\x01 \x03(\rR\aloading\x12:\n" +
 	"\vquarantines\x18\xae\x03 \x03(\v2\x17.distorch.v1.QuarantineR\vquarantines\x120\n" +
 	"\x06former\x18\xaf\x03 \x01(\v2\x17.distorch.v1.FasterPlanR\x06former\x12/\n" +
-	"\x05cache\x18\x90\x03 \x01(\v2\x18.distorch.v1.CacheStatusR\x05cache\x1a?\n" +
+	"\x05cache\x18\x90\x03 \x01(\v2\x18.distorch.v1.CacheStatusR\x05cache\x12-\n" +
+	"\x05fault\x18\xca\a \x01(\v2\x16.distorch.v1.NodeFaultR\x05fault\x1a?\n" +
 	"\x11ReplacementsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"Y\n" +
@@ -11892,6 +11901,7 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	nil,                               // 125: distorch.v1.DeploymentStatus.ReplacementsEntry
 	(*durationpb.Duration)(nil),       // 126: google.protobuf.Duration
 	(*Model)(nil),                     // 127: distorch.v1.Model
+	(*NodeFault)(nil),                 // 128: distorch.v1.NodeFault
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
 	118, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
@@ -11996,67 +12006,68 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	97,  // 99: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
 	96,  // 100: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
 	51,  // 101: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 102: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	126, // 103: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	126, // 104: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	126, // 105: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 106: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	98,  // 107: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	126, // 108: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	126, // 109: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	100, // 110: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	95,  // 111: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	107, // 112: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	108, // 113: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	108, // 114: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	116, // 115: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	105, // 116: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	56,  // 117: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	58,  // 118: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	60,  // 119: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	62,  // 120: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	67,  // 121: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	68,  // 122: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	72,  // 123: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	75,  // 124: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	77,  // 125: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	80,  // 126: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	83,  // 127: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	85,  // 128: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	89,  // 129: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	93,  // 130: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	101, // 131: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	103, // 132: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	109, // 133: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	111, // 134: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	113, // 135: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	115, // 136: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	106, // 137: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	57,  // 138: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	59,  // 139: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	61,  // 140: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	66,  // 141: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	15,  // 142: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	71,  // 143: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	74,  // 144: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	76,  // 145: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	78,  // 146: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	88,  // 147: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	84,  // 148: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	86,  // 149: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	92,  // 150: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	94,  // 151: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	102, // 152: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	104, // 153: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	110, // 154: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	112, // 155: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	114, // 156: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	117, // 157: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	137, // [137:158] is the sub-list for method output_type
-	116, // [116:137] is the sub-list for method input_type
-	116, // [116:116] is the sub-list for extension type_name
-	116, // [116:116] is the sub-list for extension extendee
-	0,   // [0:116] is the sub-list for field type_name
+	128, // 102: distorch.v1.DeploymentStatus.fault:type_name -> distorch.v1.NodeFault
+	0,   // 103: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	126, // 104: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	126, // 105: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	126, // 106: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 107: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	98,  // 108: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	126, // 109: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	126, // 110: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	100, // 111: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	95,  // 112: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	107, // 113: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	108, // 114: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	108, // 115: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	116, // 116: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	105, // 117: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	56,  // 118: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	58,  // 119: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	60,  // 120: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	62,  // 121: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	67,  // 122: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	68,  // 123: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	72,  // 124: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	75,  // 125: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	77,  // 126: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	80,  // 127: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	83,  // 128: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	85,  // 129: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	89,  // 130: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	93,  // 131: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	101, // 132: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	103, // 133: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	109, // 134: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	111, // 135: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	113, // 136: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	115, // 137: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	106, // 138: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	57,  // 139: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	59,  // 140: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	61,  // 141: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	66,  // 142: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	15,  // 143: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	71,  // 144: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	74,  // 145: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	76,  // 146: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	78,  // 147: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	88,  // 148: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	84,  // 149: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	86,  // 150: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	92,  // 151: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	94,  // 152: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	102, // 153: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	104, // 154: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	110, // 155: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	112, // 156: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	114, // 157: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	117, // 158: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	138, // [138:159] is the sub-list for method output_type
+	117, // [117:138] is the sub-list for method input_type
+	117, // [117:117] is the sub-list for extension type_name
+	117, // [117:117] is the sub-list for extension extendee
+	0,   // [0:117] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -12064,6 +12075,7 @@ func file_distorch_v1_control_proto_init() {
 	if File_distorch_v1_control_proto != nil {
 		return
 	}
+	file_distorch_v1_cause_proto_init()
 	file_distorch_v1_graph_proto_init()
 	file_distorch_v1_control_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}

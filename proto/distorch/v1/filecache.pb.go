@@ -80,6 +80,52 @@ func (x *BackgroundCopy) GetError() string {
 	return ""
 }
 
+// CopyRequest is a client's request for background copies of files that it is about to use on a node. The leader
+// deletes it when the node has them.
+type CopyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Files         []string               `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"` // ids, in the order of their copies
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CopyRequest) Reset() {
+	*x = CopyRequest{}
+	mi := &file_distorch_v1_filecache_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CopyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CopyRequest) ProtoMessage() {}
+
+func (x *CopyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_filecache_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CopyRequest.ProtoReflect.Descriptor instead.
+func (*CopyRequest) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *CopyRequest) GetFiles() []string {
+	if x != nil {
+		return x.Files
+	}
+	return nil
+}
+
 // CachedCopy is a complete or partial copy of a model file on one node.
 type CachedCopy struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -101,7 +147,7 @@ type CachedCopy struct {
 
 func (x *CachedCopy) Reset() {
 	*x = CachedCopy{}
-	mi := &file_distorch_v1_filecache_proto_msgTypes[1]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -113,7 +159,7 @@ func (x *CachedCopy) String() string {
 func (*CachedCopy) ProtoMessage() {}
 
 func (x *CachedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_filecache_proto_msgTypes[1]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -126,7 +172,7 @@ func (x *CachedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CachedCopy.ProtoReflect.Descriptor instead.
 func (*CachedCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{1}
+	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *CachedCopy) GetNode() string {
@@ -222,7 +268,7 @@ type ListCopiesRequest struct {
 
 func (x *ListCopiesRequest) Reset() {
 	*x = ListCopiesRequest{}
-	mi := &file_distorch_v1_filecache_proto_msgTypes[2]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -234,7 +280,7 @@ func (x *ListCopiesRequest) String() string {
 func (*ListCopiesRequest) ProtoMessage() {}
 
 func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_filecache_proto_msgTypes[2]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -247,7 +293,7 @@ func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ListCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{2}
+	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ListCopiesRequest) GetNode() string {
@@ -267,7 +313,7 @@ type ListCopiesResponse struct {
 
 func (x *ListCopiesResponse) Reset() {
 	*x = ListCopiesResponse{}
-	mi := &file_distorch_v1_filecache_proto_msgTypes[3]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -279,7 +325,7 @@ func (x *ListCopiesResponse) String() string {
 func (*ListCopiesResponse) ProtoMessage() {}
 
 func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_filecache_proto_msgTypes[3]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -292,7 +338,7 @@ func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ListCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{3}
+	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ListCopiesResponse) GetCopies() []*CachedCopy {
@@ -320,7 +366,7 @@ type DeleteCopiesRequest struct {
 
 func (x *DeleteCopiesRequest) Reset() {
 	*x = DeleteCopiesRequest{}
-	mi := &file_distorch_v1_filecache_proto_msgTypes[4]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -332,7 +378,7 @@ func (x *DeleteCopiesRequest) String() string {
 func (*DeleteCopiesRequest) ProtoMessage() {}
 
 func (x *DeleteCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_filecache_proto_msgTypes[4]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -345,7 +391,7 @@ func (x *DeleteCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteCopiesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{4}
+	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DeleteCopiesRequest) GetNode() string {
@@ -379,7 +425,7 @@ type DeleteCopiesResponse struct {
 
 func (x *DeleteCopiesResponse) Reset() {
 	*x = DeleteCopiesResponse{}
-	mi := &file_distorch_v1_filecache_proto_msgTypes[5]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -391,7 +437,7 @@ func (x *DeleteCopiesResponse) String() string {
 func (*DeleteCopiesResponse) ProtoMessage() {}
 
 func (x *DeleteCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_filecache_proto_msgTypes[5]
+	mi := &file_distorch_v1_filecache_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -404,7 +450,7 @@ func (x *DeleteCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteCopiesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{5}
+	return file_distorch_v1_filecache_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DeleteCopiesResponse) GetDeleted() []*CachedCopy {
@@ -428,7 +474,9 @@ const file_distorch_v1_filecache_proto_rawDesc = "" +
 	"\x1bdistorch/v1/filecache.proto\x12\vdistorch.v1\x1a\x19distorch/v1/control.proto\"T\n" +
 	"\x0eBackgroundCopy\x12,\n" +
 	"\x04copy\x18\x01 \x01(\v2\x18.distorch.v1.WeightsCopyR\x04copy\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05error\"\xc9\x02\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"#\n" +
+	"\vCopyRequest\x12\x14\n" +
+	"\x05files\x18\x01 \x03(\tR\x05files\"\xc9\x02\n" +
 	"\n" +
 	"CachedCopy\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
@@ -474,24 +522,25 @@ func file_distorch_v1_filecache_proto_rawDescGZIP() []byte {
 	return file_distorch_v1_filecache_proto_rawDescData
 }
 
-var file_distorch_v1_filecache_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_distorch_v1_filecache_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_distorch_v1_filecache_proto_goTypes = []any{
 	(*BackgroundCopy)(nil),       // 0: distorch.v1.BackgroundCopy
-	(*CachedCopy)(nil),           // 1: distorch.v1.CachedCopy
-	(*ListCopiesRequest)(nil),    // 2: distorch.v1.ListCopiesRequest
-	(*ListCopiesResponse)(nil),   // 3: distorch.v1.ListCopiesResponse
-	(*DeleteCopiesRequest)(nil),  // 4: distorch.v1.DeleteCopiesRequest
-	(*DeleteCopiesResponse)(nil), // 5: distorch.v1.DeleteCopiesResponse
-	(*WeightsCopy)(nil),          // 6: distorch.v1.WeightsCopy
+	(*CopyRequest)(nil),          // 1: distorch.v1.CopyRequest
+	(*CachedCopy)(nil),           // 2: distorch.v1.CachedCopy
+	(*ListCopiesRequest)(nil),    // 3: distorch.v1.ListCopiesRequest
+	(*ListCopiesResponse)(nil),   // 4: distorch.v1.ListCopiesResponse
+	(*DeleteCopiesRequest)(nil),  // 5: distorch.v1.DeleteCopiesRequest
+	(*DeleteCopiesResponse)(nil), // 6: distorch.v1.DeleteCopiesResponse
+	(*WeightsCopy)(nil),          // 7: distorch.v1.WeightsCopy
 }
 var file_distorch_v1_filecache_proto_depIdxs = []int32{
-	6, // 0: distorch.v1.BackgroundCopy.copy:type_name -> distorch.v1.WeightsCopy
-	1, // 1: distorch.v1.ListCopiesResponse.copies:type_name -> distorch.v1.CachedCopy
-	1, // 2: distorch.v1.DeleteCopiesResponse.deleted:type_name -> distorch.v1.CachedCopy
-	2, // 3: distorch.v1.FileCache.List:input_type -> distorch.v1.ListCopiesRequest
-	4, // 4: distorch.v1.FileCache.Delete:input_type -> distorch.v1.DeleteCopiesRequest
-	3, // 5: distorch.v1.FileCache.List:output_type -> distorch.v1.ListCopiesResponse
-	5, // 6: distorch.v1.FileCache.Delete:output_type -> distorch.v1.DeleteCopiesResponse
+	7, // 0: distorch.v1.BackgroundCopy.copy:type_name -> distorch.v1.WeightsCopy
+	2, // 1: distorch.v1.ListCopiesResponse.copies:type_name -> distorch.v1.CachedCopy
+	2, // 2: distorch.v1.DeleteCopiesResponse.deleted:type_name -> distorch.v1.CachedCopy
+	3, // 3: distorch.v1.FileCache.List:input_type -> distorch.v1.ListCopiesRequest
+	5, // 4: distorch.v1.FileCache.Delete:input_type -> distorch.v1.DeleteCopiesRequest
+	4, // 5: distorch.v1.FileCache.List:output_type -> distorch.v1.ListCopiesResponse
+	6, // 6: distorch.v1.FileCache.Delete:output_type -> distorch.v1.DeleteCopiesResponse
 	5, // [5:7] is the sub-list for method output_type
 	3, // [3:5] is the sub-list for method input_type
 	3, // [3:3] is the sub-list for extension type_name
@@ -511,7 +560,7 @@ func file_distorch_v1_filecache_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_filecache_proto_rawDesc), len(file_distorch_v1_filecache_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
