@@ -307,6 +307,9 @@ func commandCause(err error) *pb.ErrorCause {
 	if errors.Is(err, causal.ErrMissingState) {
 		return &pb.ErrorCause{Code: pb.ErrorCause_MISSING_STATE}
 	}
+	if errors.Is(err, engine.ErrLost) {
+		return &pb.ErrorCause{Code: pb.ErrorCause_DEVICE_LOST}
+	}
 	return &pb.ErrorCause{}
 }
 

@@ -180,6 +180,8 @@ type answer struct {
 	Kind    string `json:"kind"` // of an error: error, memory, lost, refused, unavailable
 	Err     string `json:"err"`
 
+	Traceback string // of the exception behind Err; empty for work that only followed the failed work
+
 	Advanced []uint32 // sessions whose GPU has passed a marker since the previous ping
 
 	Library      string // that provides a kernel
@@ -223,6 +225,8 @@ type worker struct {
 	wg     sync.WaitGroup
 
 	out sync.Mutex // guards writes
+
+	loggedTraceback string // the latest one; only listen uses it
 
 	mu       sync.Mutex
 	err      error // why it is lost
@@ -430,6 +434,10 @@ func (w *worker) reason(err error) error {
 }
 
 func (w *worker) take(a answer) error {
+	if a.Traceback != "" && a.Traceback != w.loggedTraceback { // A failed forward is repeated.
+		w.loggedTraceback = a.Traceback
+		w.log.Warn("torch worker raised an exception", "error", a.Err, "traceback", a.Traceback)
+	}
 	w.mu.Lock()
 	w.liveness.recordAnswer()
 	switch a.Op {
@@ -533,7 +541,7 @@ func (w *worker) lose(err error) {
 		s.lose(err)
 	}
 	if !errors.Is(err, errClosed) {
-		w.log.Error("torch worker lost", "pid", w.cmd.Process.Pid, "error", err)
+		w.log.Error("torch worker lost", "pid", w.cmd.Process.Pid, "error", err, "traceback", w.stderr.text())
 	}
 	_ = w.cmd.Process.Kill()
 	if w.conn != nil {
@@ -564,6 +572,13 @@ func (t *tail) Write(p []byte) (int, error) {
 		t.buf = append(t.buf[:0], t.buf[len(t.buf)-tailBytes:]...)
 	}
 	return len(p), nil
+}
+
+// text returns the end of the output, which has the traceback if an exception has ended the process.
+func (t *tail) text() string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return strings.ToValidUTF8(string(t.buf), "?")
 }
 
 // last is the last line that was printed.

@@ -46,6 +46,7 @@ func (m *Manager) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[
 	}
 	if err != nil {
 		p.Error = strings.ToValidUTF8(strings.ReplaceAll(err.Error(), "\n", "; "), "\ufffd")
+		m.log.Warn("cannot copy a model from other nodes", "model", want.Name, "error", p.Error)
 	}
 	return stream.Send(p)
 }

@@ -298,7 +298,7 @@ class Session:
             self.lock.notify_all()
         out = {"op": "done", "s": self.id, "e": e, "us": int(seconds * 1e6)}
         if fault:
-            out.update(root=fault[0], kind=fault[1], err=fault[2])
+            out.update(root=fault[0], kind=fault[1], err=fault[2], traceback=cmd.get("traceback", ""))
         self.worker.send(out)
         self.worker.trimmer.note_work()
 
@@ -308,6 +308,7 @@ class Session:
             self.worker.do(self, cmd)
         except Exception as err:  # noqa: BLE001: every fault belongs to its event
             found = failure(err)
+            cmd["traceback"] = found.get("traceback", "")
             lost = self.m and found["kind"] in ("error", "unavailable") and driver.is_device_error(err)
             return (cmd["e"], "lost" if lost else found["kind"], found["err"])
         return None
@@ -475,12 +476,17 @@ class Session:
 def failure(err):
     """Returns the fields of a reply that reports an exception."""
     if isinstance(err, calls.RefusedError):
-        return {"kind": "refused", "err": str(err)[:2000]}
+        return {"kind": "refused", "err": str(err)[:2000], "traceback": format_traceback(err)}
     if driver.is_out_of_memory(err):
         return {"kind": "memory", "err": brief(err)}
     if isinstance(err, kernels.UnavailableError):
         return {"kind": "unavailable", "err": str(err).partition("\n")[0][:2000]}
-    return {"kind": "error", "err": brief(err)}
+    return {"kind": "error", "err": brief(err), "traceback": format_traceback(err)}
+
+
+def format_traceback(err):
+    """Returns the end of an exception's traceback, for the agent's log."""
+    return "".join(traceback.format_exception(type(err), err, err.__traceback__))[-4000:]
 
 
 def brief(err):
