@@ -125,8 +125,12 @@ class _Overlay:
         self._private = copy.copy(public)  # Both share the nodes that are added by expansion.
         self._private.original_prompt = self._rewritten
         for node, value in plan.find_cluster_loaders(self._rewritten).items():
-            if self._has_other_class(node) and self._original[node]["class_type"] in nodes.NODE_CLASS_MAPPINGS:
+            if not self._has_other_class(node):
+                continue
+            try:
                 self._loaders[node] = _make_loader(self._original[node], value)
+            except Exception as e:  # A child may lack the class. The cluster's loader then runs under its own name.
+                log.debug("distorch: cannot create %s: %r", graph.describe_node(self._original, node), e)
         self._add_nodes(public)
 
     def _has_other_class(self, node: str) -> bool:
