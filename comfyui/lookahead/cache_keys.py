@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Makes a rewritten prompt look like the user's own: to ComfyUI's cache, and to nodes that read the prompt."""
+"""Makes a rewritten prompt look like the user's own to ComfyUI's cache."""
 
 from __future__ import annotations
 
@@ -14,18 +14,6 @@ from comfy_execution.caching import CacheKeySetInputSignature
 from comfy_execution.graph import DynamicPrompt
 
 from ..prompts.graph import Rewritten
-
-
-def show_original_prompts() -> None:
-    """Gives the user's own prompt to the nodes that read other nodes' inputs, or save the prompt in a file."""
-    stock = DynamicPrompt.get_original_prompt
-
-    @functools.wraps(stock)
-    def get_original_prompt(self: Any) -> Any:
-        prompt = stock(self)
-        return prompt.original if isinstance(prompt, Rewritten) else prompt
-
-    DynamicPrompt.get_original_prompt = get_original_prompt  # type: ignore[method-assign]
 
 
 def install(choose_key: Callable[[str, Any], Any]) -> None:
