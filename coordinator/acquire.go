@@ -22,6 +22,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/faults"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
@@ -312,9 +313,11 @@ func (ac *acquirer) resize(ctx context.Context, a *acquisition, shared *pb.Deplo
 type sized struct {
 	spec, second *pb.DeploymentSpec
 	proposals    []*reconcile.Proposal
+	st           *store.State // for which the proposals were made
 }
 
 func (pr *proposer) proposeWorkload(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, w *pb.Workload) (out sized, err error) {
+	out.st = st
 	asked := operatorSpec(st, spec)
 	asked.Workload = w
 	if second := st.Specs[spec.GetSecond()].Value; second != nil {
@@ -334,7 +337,10 @@ func (pr *proposer) proposeWorkload(ctx context.Context, st *store.State, spec *
 }
 
 // InfeasibleError reports that a deployment fits nowhere. Its gRPC code is FailedPrecondition.
-type InfeasibleError struct{ Deployment, Reason string }
+type InfeasibleError struct {
+	Deployment, Reason string
+	Fault              *pb.NodeFault // may be nil
+}
 
 func (e *InfeasibleError) Error() string {
 	return fmt.Sprintf("deployment %s fits nowhere: %s", e.Deployment, e.Reason)
@@ -361,7 +367,8 @@ func (s sized) refusal(name string) error {
 		}
 		if p.Err != nil {
 			why := strings.TrimPrefix(p.Err.Error(), "deployment "+name+": ")
-			return &InfeasibleError{Deployment: name, Reason: why}
+			fault := faults.OfRefusal(s.st, s.spec, convert.PlanToProto(&p.Plan))
+			return &InfeasibleError{Deployment: name, Reason: why, Fault: fault}
 		}
 	}
 	return nil

@@ -100,7 +100,10 @@ func (ld *leaderLoop) copyModels(ctx context.Context, l *store.Leadership) {
 		_, err := store.Fenced(ctx, l, store.CopyKey(of.Of, of.Node), r)
 		return err
 	}
-	copier.New(copier.Config{State: ld.state, Fetch: ld.agents.Fetch, Record: record, Log: ld.log}).Run(ctx)
+	endRequest := func(ctx context.Context, of store.NodeOf) error {
+		return store.FencedDelete(ctx, l, store.CopyRequestKey(of.Of, of.Node))
+	}
+	copier.New(copier.Config{State: ld.state, Fetch: ld.agents.Fetch, Record: record, EndRequest: endRequest, Log: ld.log}).Run(ctx)
 }
 
 // mover returns the rebalancer for one term of leadership.

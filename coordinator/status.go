@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/faults"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
@@ -113,6 +114,7 @@ func (r *statusReporter) statusOf(st *store.State, name string) *pb.DeploymentSt
 		d.Ready, d.Message = false, "the graph of "+d.Plan.GetModelName()+" was corrected; the leader has not placed it again yet"
 	}
 	quarantine.AddToStatus(st, d, r.monitor.Flapping())
+	d.Fault = faults.OfDeployment(st, d)
 	d.Former = rebalance.DescribeFormer(r.snapshots.snapshot, st, name, false)
 	r.cache.Describe(st, d)
 	compared.Originals.AddReplacements(st, d)
@@ -147,7 +149,7 @@ func (r *statusReporter) deployment(st *store.State, name string) (endpoint.Depl
 		return endpoint.Deployment{}, unknownDeployment(st, name)
 	}
 	s := r.statusOf(st, name)
-	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message, Cached: s.Cache != nil}
+	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message, Fault: s.Fault, Cached: s.Cache != nil}
 	d.Weights, d.Replaced = modelfiles.LoadedVersion(s), len(s.Replacements) > 0
 	d.ByCost = !slices.ContainsFunc(store.Seats(s.Plan), func(seat store.Seat) bool { return !clusterstate.AdmitsByCost(st, seat.GetNode()) })
 	for _, o := range s.Observed {

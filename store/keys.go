@@ -16,6 +16,7 @@ import (
 //	models/<id>                anyone, once; then the leader, by Fenced: its graph
 //	holders/<model>/<node>     that agent, under its lease
 //	copies/<model>/<node>      the leader, by Fenced; agents cannot read them
+//	copy-requests/<id>/<node>  a coordinator, for a while; the leader deletes it; agents cannot read them
 //	file-names/<kind>          the leader, by Fenced; agents cannot read them
 //	deployments/<name>/spec    a coordinator, by Update
 //	deployments/<name>/plan    the leader, by WritePlan
@@ -67,6 +68,7 @@ const (
 	kindQuality     = "quality"
 
 	kindCoordinators = "coordinators"
+	kindCopyRequests = "copy-requests"
 
 	partSpec = "spec"
 	partPlan = "plan"
@@ -103,6 +105,11 @@ func HolderKey(model, node string) Key[*distorchv1.HolderRecord] {
 // CopyKey is the progress or failure of a model's background copy to a node.
 func CopyKey(model, node string) Key[*distorchv1.BackgroundCopy] {
 	return newKey[*distorchv1.BackgroundCopy](kindCopies, model, node)
+}
+
+// CopyRequestKey is a client's request for background copies to a node. id identifies the list of files.
+func CopyRequestKey(id, node string) Key[*distorchv1.CopyRequest] {
+	return newKey[*distorchv1.CopyRequest](kindCopyRequests, id, node)
 }
 
 // FileNamesKey is the history of the file names in one kind of ComfyUI's folders.

@@ -45,6 +45,7 @@ type State struct {
 	ClientMachines map[string]Entry[*distorchv1.ClientMachine]   // by client
 	FileNames      map[string]Entry[*distorchv1.FileNameHistory] // by kind of folder
 	Copies         map[NodeOf]Entry[*distorchv1.BackgroundCopy]  // Of a model, by the receiving node
+	CopyRequests   map[NodeOf]Entry[*distorchv1.CopyRequest]     // Of a list of files, by the receiving node
 }
 
 func newState() *State {
@@ -67,6 +68,7 @@ func newState() *State {
 		ClientMachines: map[string]Entry[*distorchv1.ClientMachine]{},
 		FileNames:      map[string]Entry[*distorchv1.FileNameHistory]{},
 		Copies:         map[NodeOf]Entry[*distorchv1.BackgroundCopy]{},
+		CopyRequests:   map[NodeOf]Entry[*distorchv1.CopyRequest]{},
 	}
 }
 
@@ -92,6 +94,7 @@ func (st *State) clone() *State {
 		ClientMachines: maps.Clone(st.ClientMachines),
 		FileNames:      maps.Clone(st.FileNames),
 		Copies:         maps.Clone(st.Copies),
+		CopyRequests:   maps.Clone(st.CopyRequests),
 	}
 }
 
@@ -170,6 +173,8 @@ func (st *State) apply(key string, kv *mvccpb.KeyValue) (known bool, err error) 
 		err = take(st.FileNames, p[1], kv)
 	case len(p) == 3 && p[0] == kindCopies:
 		err = take(st.Copies, NodeOf{p[1], p[2]}, kv)
+	case len(p) == 3 && p[0] == kindCopyRequests:
+		err = take(st.CopyRequests, NodeOf{p[1], p[2]}, kv)
 	default:
 		return false, nil
 	}

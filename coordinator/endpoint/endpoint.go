@@ -57,9 +57,10 @@ import (
 type Deployment struct {
 	Plan    *pb.Plan
 	Graph   *graph.Model
-	Ready   bool   // every stage of a pipeline reports ready at the plan's epoch
-	Loading []int  // pipelines that are not ready yet; the others may already serve
-	Message string // why it is not ready
+	Ready   bool          // every stage of a pipeline reports ready at the plan's epoch
+	Loading []int         // pipelines that are not ready yet; the others may already serve
+	Message string        // why it is not ready
+	Fault   *pb.NodeFault // why it has failed or has no plan; may be nil
 	// LoadProgress is the sum of the bytes that nodes have downloaded and loaded for the plan. It falls
 	// when a download ends.
 	LoadProgress uint64

@@ -94,7 +94,8 @@ type Fault struct {
 	Kind       pb.StageFault_Kind
 	Reason     string
 
-	cause *pb.ErrorCause // nil if the stage did not report the fault itself
+	cause      *pb.ErrorCause // nil if the stage did not report the fault itself
+	isRepeated bool           // the forward has failed on maxFailedPlans plans
 }
 
 func (f *Fault) Error() string {

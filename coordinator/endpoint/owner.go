@@ -66,9 +66,10 @@ type call struct {
 	conditioning []*pb.Tensor
 	inputs       encodedInputs
 	queuedAt     time.Time
-	lastErr      error  // the latest error that delayed it
-	planMessage  string // the latest reason why the deployment was not ready
-	attempted    bool   // an attempt has started
+	lastErr      error    // the latest error that delayed it
+	planMessage  string   // the latest reason why the deployment was not ready
+	attempted    bool     // an attempt has started
+	failedEpochs []uint64 // of the plans on which a stage has failed while it computed the forward
 	done         chan outcome
 }
 
@@ -537,6 +538,9 @@ func (o *owner) handleFault(s *session, e *pb.StageFault) {
 		}
 		o.step(runcore.Unreached{Link: s.link, Attempt: f.Attempt})
 		return
+	}
+	if fault, ok := errors.AsType[*Fault](why); ok && e.Kind == pb.StageFault_ENGINE {
+		o.failRepeated(f, fault)
 	}
 	o.scheduleRetry(s.link, f, e.Message)
 }

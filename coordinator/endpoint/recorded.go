@@ -6,7 +6,6 @@ package endpoint
 import (
 	"crypto/sha256"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"sync"
 
@@ -226,5 +225,5 @@ func (o *owner) failRefused(f *attempt, why error) {
 		return
 	}
 	// The error must not wrap a *Fault, which tells clients to retry.
-	o.failCalls(func(c *call) bool { return c.key == f.forward }, &InputError{errors.New(why.Error())})
+	o.failCalls(func(c *call) bool { return c.key == f.forward }, &InputError{newRefusedError(why)})
 }

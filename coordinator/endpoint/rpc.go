@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/coordinator/internal/activity"
@@ -84,7 +85,9 @@ func (e *statusError) Unwrap() error { return e.err }
 // GRPCStatus returns the status that a remote caller receives. Its details are the cause and, for a
 // FinalError, the StageFault that IsFinal looks for.
 func (e *statusError) GRPCStatus() *status.Status {
-	s := status.Convert(transport.Errorf(e.code, localCause(e.err), "%s", e.err))
+	cause := proto.CloneOf(localCause(e.err))
+	cause.Fault = localNodeFault(e.err)
+	s := status.Convert(transport.Errorf(e.code, cause, "%s", e.err))
 	if _, final := errors.AsType[*FinalError](e.err); !final {
 		return s
 	}

@@ -4,6 +4,7 @@
 package web
 
 import (
+	"context"
 	"net/http"
 	"strings"
 
@@ -16,7 +17,42 @@ func (s *Server) copyRoutes() []route {
 	return []route{
 		{method: "GET", pattern: "/v1/copies", scope: coordinator.ScopeWatch, serve: s.listCopies},
 		{method: "DELETE", pattern: "/v1/machines/{name}/copies/{model}", scope: coordinator.ScopeOperate, serve: s.deleteCopy},
+		{method: "GET", pattern: "/v1/nodes/{name}/copies", scope: coordinator.ScopeRun, serve: s.nodeCopies},
+		{method: "POST", pattern: "/v1/nodes/{name}/copies", scope: coordinator.ScopeDeploy, serve: s.nodeCopies},
 	}
+}
+
+// copyRequester is the optional part of Control that copies files before a deployment needs them.
+type copyRequester interface {
+	RequestCopies(ctx context.Context, node string, files []string) error
+	ReadCopyProgress(ctx context.Context, node string) (coordinator.CopyProgress, error)
+}
+
+var _ copyRequester = (*coordinator.Coordinator)(nil)
+
+// nodeCopies responds with the progress of the copies to a node. A POST first requests further ones.
+func (s *Server) nodeCopies(w http.ResponseWriter, r *http.Request, _ Client) error {
+	control, ok := s.cfg.Control.(copyRequester)
+	if !ok {
+		return noRoute(r)
+	}
+	if r.Method == http.MethodPost {
+		var b struct {
+			Files []string `json:"files"`
+		}
+		if err := s.readJSON(w, r, "the request for copies", &b); err != nil {
+			return err
+		}
+		if err := control.RequestCopies(r.Context(), r.PathValue("name"), b.Files); err != nil {
+			return err
+		}
+	}
+	progress, err := control.ReadCopyProgress(r.Context(), r.PathValue("name"))
+	if err != nil {
+		return err
+	}
+	writeJSON(w, http.StatusOK, progress)
+	return nil
 }
 
 // listCopies responds with the cached copies of all machines.

@@ -59,3 +59,35 @@ func (r *rig) copyAnswers() {
 	expect("operate", "DELETE", "/v1/machines/a/copies/two", 400, "use an id")
 	expect("operate", "DELETE", "/v1/machines/b/copies/idle", 404, "no cached copy")
 }
+
+func (c *cluster) RequestCopies(ctx context.Context, node string, _ []string) error {
+	_, err := c.ReadCopyProgress(ctx, node)
+	return err
+}
+
+func (*cluster) ReadCopyProgress(_ context.Context, node string) (coordinator.CopyProgress, error) {
+	if node == "gone" {
+		return coordinator.CopyProgress{}, status.Error(codes.NotFound, "no such node")
+	}
+	return coordinator.CopyProgress{TotalBytes: 10, CopiedBytes: 4, SecondsLeft: 2, Error: "no space"}, nil
+}
+
+// nodeCopyAnswers gets the documented answers of the routes of one node's copies.
+func (r *rig) nodeCopyAnswers() {
+	for _, c := range []struct {
+		token, method, node, body string
+		want                      int
+	}{
+		{"run", "GET", "a", "", 200},
+		{"run", "GET", "gone", "", 404},
+		{"run", "POST", "a", `{"files":["f"]}`, 403},
+		{"all", "POST", "a", `{"files":["f"]}`, 200},
+		{"all", "POST", "gone", `{"files":["f"]}`, 404},
+		{"all", "POST", "a", `{"files":1}`, 400},
+		{"all", "POST", "a", strings.Repeat(" ", maxJSONBody+1), 413},
+	} {
+		if a := r.do(c.token, c.method, "/v1/nodes/"+c.node+"/copies", []byte(c.body)); a.status != c.want {
+			r.Errorf("%s for node %s with %.20s: %d %s, want %d", c.method, c.node, c.body, a.status, a.body, c.want)
+		}
+	}
+}

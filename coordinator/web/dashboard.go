@@ -21,6 +21,8 @@ type Dashboard struct {
 	PeerActivities func(context.Context) [][]byte
 	Doctor         Doctor
 	FileCache      pb.FileCacheServer
+	// ReadLog returns the redacted log of a node.
+	ReadLog func(context.Context, *pb.NodeRecord) (*pb.CollectResponse, error)
 	// Coordinators lists the coordinators, and whether this one reaches them.
 	Coordinators func(context.Context, *pb.ListCoordinatorsRequest) (*pb.ListCoordinatorsResponse, error)
 }

@@ -174,6 +174,7 @@ type deploymentView struct {
 	Detail       string               `json:"loading_detail,omitempty"`
 	SecondsLeft  float64              `json:"seconds_left"`
 	UnreadyNodes []string             `json:"unready_nodes,omitempty"`
+	Fault        *faultView           `json:"fault,omitempty"`
 }
 
 func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
@@ -185,6 +186,7 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 	}
 	v.ComfyUIAlone, v.Recorded = view.ComfyUIAlone(p), view.NewRecorded(d.Spec.GetRecorded())
 	v.Detail, v.SecondsLeft, v.UnreadyNodes = readiness.LoadingDetail(d), readiness.SecondsLeft(d), readiness.UnreadyNodes(d)
+	v.Fault = newFaultView(d.GetFault())
 	v.ModelID, v.Content, v.Replaced = d.Spec.GetModel(), p.GetContent(), len(d.GetReplacements()) > 0
 	if next := d.GetReplacements()[v.ModelID]; v.Client != "" && next != "" && next != v.ModelID {
 		v.Spec.Model = v.ModelID // the name means the new file, and older node packs compare names

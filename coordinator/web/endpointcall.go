@@ -52,7 +52,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 			case gone && !resent: // the conditioning is sent again
 				resent = true
 			case f.recorded != nil && endpoint.IsOutOfMemory(err): // the client can send a smaller graph
-				return nil, fail(CodeOutOfMemory, "%s", asError(err).Message)
+				return nil, withFault(fail(CodeOutOfMemory, "%s", asError(err).Message), endpoint.NodeFaultOf(err))
 			default:
 				return answer, withWorkload(err, ask.Dims)
 			}

@@ -462,7 +462,7 @@ func (s *Server) serveForward(w http.ResponseWriter, r *http.Request, c Client, 
 		if cause != nil && r.Context().Err() == nil {
 			err = f.overdue(cause, err)
 		}
-		return err
+		return s.explainForward(r.Context(), r.PathValue("name"), err)
 	}
 	defer res.Close()
 	return f.reply(w, res, time.Since(began))

@@ -40,9 +40,15 @@ type nodeView struct {
 	Models   []string     `json:"models"`
 
 	// CoordinatorHost is the machine's host name, if the node runs in this coordinator's process.
-	CoordinatorHost string `json:"coordinator_host,omitempty"`
-	Condition       string `json:"condition,omitempty"` // why it cannot help: see package problems
-	Version         string `json:"version,omitempty"`   // of its agent
+	CoordinatorHost string    `json:"coordinator_host,omitempty"`
+	Condition       string    `json:"condition,omitempty"` // why it cannot help: see package problems
+	Version         string    `json:"version,omitempty"`   // of its agent
+	Link            *linkView `json:"link,omitempty"`      // nil until it has been measured
+}
+
+type linkView struct {
+	BytesPerSecond float64 `json:"bytes_per_second"`
+	LatencySeconds float64 `json:"latency_seconds"`
 }
 
 type deviceView struct {
@@ -76,6 +82,9 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
 		taken := coordinator.Taken(n.Record.Id, deployed.Deployments)
 		v := nodeView{Name: n.Record.Name, ID: n.Record.Id, NodeName: n.Record.Name, NodeID: n.Record.Id, Address: n.Record.Address, State: "ready", Devices: []deviceView{}, Models: append([]string{}, n.Models...)}
 		v.Condition, v.Version = problems.Condition(n.Record, n.Problems), n.Record.Version
+		if rate := n.GetLink().GetNicBytesPerSecond(); rate > 0 {
+			v.Link = &linkView{BytesPerSecond: rate, LatencySeconds: n.GetLink().GetLatency().AsDuration().Seconds()}
+		}
 		for _, d := range n.Record.Devices {
 			most := d.MemoryAllocatableBytes
 			v.Devices = append(v.Devices, deviceView{

@@ -333,6 +333,45 @@ paths:
                         measuring: {type: boolean, description: Its agent is starting.}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/agent-errors:
+    get:
+      summary: The recent warnings and errors of the nodes' agents, without prompts, secrets or personal paths. Scope run.
+      responses:
+        "200":
+          description: The oldest first. There are at most 20 of each node's log, and 200 in all.
+          content: {application/json: {schema: {type: object, required: [errors], additionalProperties: false, properties: {errors: {type: array, items: {$ref: "#/components/schemas/AgentError"}}}}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "429": {$ref: "#/components/responses/Busy"}
+  /v1/nodes/{name}/copies:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    get:
+      summary: The progress of the files that a node is copying or is about to copy. Scope run.
+      responses:
+        "200":
+          description: The sum over these files.
+          content: {application/json: {schema: {$ref: "#/components/schemas/CopyProgress"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+    post:
+      summary: Start background copies of files to a node, without loading them. It may be repeated. Scope deploy.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {type: object, additionalProperties: false, properties: {files: {type: array, maxItems: 32, items: {type: string}, description: "ids, in the order of their copies"}}}
+      responses:
+        "200":
+          description: The copies have been requested, unless the node has the files or accepts no background copies.
+          content: {application/json: {schema: {$ref: "#/components/schemas/CopyProgress"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
   /v1/nodes/{name}:
     parameters:
       - {$ref: "#/components/parameters/Name"}
@@ -2365,7 +2404,37 @@ components:
           properties:
             code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, missing_state, unplaced, out_of_memory, too_large, quota_exceeded, no_space, canceled, busy, unavailable, paused, deadline, internal]}
             message: {type: string, minLength: 1}
-            details: {type: object}
+            details: {type: object, properties: {fault: {$ref: "#/components/schemas/Fault"}}}
+    Fault:
+      description: Why a model does not run on a node that is reachable.
+      type: object
+      required: [stage, node, cause, final]
+      additionalProperties: false
+      properties:
+        stage: {enum: [copy, load, compute, memory, device, plan]}
+        node: {type: string, description: "its name; empty if no single node is at fault"}
+        cause: {type: string, description: "the node's own error"}
+        final: {type: boolean, description: "the coordinator has retried it, and the same request would fail again"}
+    AgentError:
+      type: object
+      required: [time, node, level, text, count]
+      additionalProperties: false
+      properties:
+        time: {type: string, format: date-time, description: "of its latest occurrence, by the node's clock"}
+        node: {type: string}
+        level: {enum: [warn, error]}
+        text: {type: string}
+        count: {type: integer, description: how often the log has it}
+        traceback: {type: string, description: "of the PyTorch worker's exception, or its last output before a crash"}
+    CopyProgress:
+      type: object
+      required: [total_bytes, copied_bytes, seconds_left]
+      additionalProperties: false
+      properties:
+        total_bytes: {type: integer, description: 0 if nothing is copied}
+        copied_bytes: {type: integer}
+        seconds_left: {type: number, description: 0 if unknown}
+        error: {type: string, description: of a copy that waits for its retry}
     About:
       type: object
       required: [version, protocol, cluster, client, limits]
@@ -2408,6 +2477,12 @@ components:
         coordinator_host: {type: string, description: "the host name, if the node runs in the process of the answering coordinator"}
         condition: {type: string, description: "why the node cannot help: unreachable, paused or gpu_unused"}
         version: {type: string, description: the version of its agent}
+        link:
+          description: Its network, once that has been measured.
+          type: object
+          required: [bytes_per_second, latency_seconds]
+          additionalProperties: false
+          properties: {bytes_per_second: {type: number}, latency_seconds: {type: number, description: one way}}
         state: {const: ready}
         models: {type: array, items: {type: string}}
         devices:
@@ -2673,6 +2748,7 @@ components:
             blocks: {type: array, description: the names of the blocks in order; absent in the list of deployments, items: {type: string}}
         content: {type: string, description: "hash of the model's file; empty if it was not known when it was placed"}
         replaced: {type: boolean, description: one of its files was replaced after it was deployed}
+        fault: {$ref: "#/components/schemas/Fault"}
         plan:
           type: array
           description: with the field names of `distorch status -o json`

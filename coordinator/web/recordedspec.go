@@ -110,7 +110,7 @@ func (s *Server) keepFile(deployment, digest string) (string, error) {
 // withFeasibility marks the error of a deployment that fits nowhere, so that a client can ask for less.
 func withFeasibility(err error) error {
 	if e, ok := errors.AsType[*coordinator.InfeasibleError](err); ok {
-		return &Error{CodeConflict, e.Error(), map[string]any{"feasible": false}}
+		return withFault(&Error{CodeConflict, e.Error(), map[string]any{"feasible": false}}, e.Fault)
 	}
 	return err
 }

@@ -166,6 +166,8 @@ type Server struct {
 
 	acquiring sync.Mutex // held while a shared deployment is chosen and changed
 	turns     changeTurns
+
+	readingLogs sync.Mutex // held while the nodes' logs are read for a client
 }
 
 // New checks the configuration and opens the blob store.
@@ -222,6 +224,7 @@ func (s *Server) routes() []route {
 		{method: "GET", pattern: "/v1/openapi.yaml", serve: s.openAPI},
 		{method: "PUT", pattern: "/v1/client/machine", scope: run, serve: s.setClientMachine},
 		{method: "GET", pattern: "/v1/nodes", scope: run, serve: s.nodes},
+		{method: "GET", pattern: "/v1/agent-errors", scope: run, serve: s.listAgentErrors},
 		{method: "DELETE", pattern: "/v1/nodes/{name}", operator: "distorch nodes remove NAME"},
 		{method: "GET", pattern: "/v1/models", scope: run, serve: s.models},
 		{method: "GET", pattern: "/v1/models/{model}", scope: run, serve: s.model},

@@ -234,7 +234,7 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	if err != nil {
 		return err
 	}
-	clients, dashboard := web.NewDirectory(), web.Dashboard{Store: st, FileCache: co.FileCacheServer()}
+	clients, dashboard := web.NewDirectory(), web.Dashboard{Store: st, FileCache: co.FileCacheServer(), ReadLog: nodeCollector(n)}
 	dashboard.Doctor, dashboard.Coordinators = clusterdoctor.Dashboard{Control: co}, members.Service(st).ListCoordinators
 	if dashboard.Page, err = c.openPage(ctx); err != nil {
 		return err

@@ -13,6 +13,7 @@ import (
 	"github.com/distorch/distorch/internal/base/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
+	"github.com/distorch/distorch/transport/node"
 )
 
 // relayCollect asks the node or coordinator that a request names for its log and settings. It dials
@@ -27,10 +28,17 @@ func (p parts) relayCollect(ctx context.Context, req *pb.CollectRequest) (*pb.Co
 	}
 	for _, n := range nodes.GetNodes() {
 		if r := n.GetRecord(); r.GetId() == req.GetNode() {
-			return unaryCall(p.node, pb.NewSupportClient, pb.SupportClient.Collect)(ctx, r.GetAddress(), r.GetId(), &pb.CollectRequest{})
+			return nodeCollector(p.node)(ctx, r)
 		}
 	}
 	return nil, status.Errorf(codes.NotFound, "node %.80q is not registered", req.GetNode())
+}
+
+// nodeCollector returns a function that asks a node for its log and settings.
+func nodeCollector(n *node.Node) func(context.Context, *pb.NodeRecord) (*pb.CollectResponse, error) {
+	return func(ctx context.Context, r *pb.NodeRecord) (*pb.CollectResponse, error) {
+		return unaryCall(n, pb.NewSupportClient, pb.SupportClient.Collect)(ctx, r.GetAddress(), r.GetId(), &pb.CollectRequest{})
+	}
 }
 
 // collectFromCoordinator tries the addresses of a coordinator in order.

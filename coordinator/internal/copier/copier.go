@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package copier copies the models that clients use to the nodes that could help with them.
+// Package copier copies the models that clients use or request to the nodes that could help with them.
 //
 // Only the coordinator imports it, and the leader runs it.
 // Package copyplan decides, and each copy is one Fetch call to the receiving agent.
@@ -45,7 +45,9 @@ type Config struct {
 	Fetch func(ctx context.Context, address, node string, req *pb.FetchRequest, progress func(*pb.FetchProgress) error) error
 	// Record writes the record of a copy, or deletes it for nil.
 	Record func(context.Context, store.NodeOf, *pb.BackgroundCopy) error
-	Log    *slog.Logger
+	// EndRequest deletes the record of a client's request.
+	EndRequest func(context.Context, store.NodeOf) error
+	Log        *slog.Logger
 }
 
 // Copier runs the background copies of one term of leadership. The goroutine of Run owns its state.
@@ -93,8 +95,9 @@ func (c *Copier) Run(ctx context.Context) {
 		}
 		c.reconcile(ctx, st)
 		c.writeRecords(ctx, st)
+		c.endRequests(ctx, st)
 		var tick <-chan time.Time
-		if len(c.jobs)+len(st.Copies) > 0 {
+		if len(c.jobs)+len(st.Copies)+len(st.CopyRequests) > 0 {
 			tick = time.After(recordInterval)
 		}
 		select {
@@ -129,7 +132,7 @@ func (c *Copier) reconcile(ctx context.Context, st *store.State) {
 func (c *Copier) buildInput(st *store.State) copyplan.Input {
 	c.observeUses(st)
 	in := copyplan.Input{
-		Models: c.models(st), Files: map[string]copyplan.File{}, Held: c.held,
+		Models: append(c.models(st), requestedModels(st)...), Files: map[string]copyplan.File{}, Held: c.held,
 		Running: map[copyplan.Transfer]bool{}, Delayed: map[copyplan.Transfer]int{},
 	}
 	for _, m := range in.Models {

@@ -61,7 +61,11 @@ func startCluster(t *testing.T) *cluster {
 		c.update(func(st *store.State) { put(&st.Copies, of, r) })
 		return nil
 	}
-	go New(Config{State: c.follower, Fetch: c.fetch, Record: record, Log: slog.New(slog.DiscardHandler)}).Run(t.Context())
+	endRequest := func(_ context.Context, of store.NodeOf) error {
+		c.update(func(st *store.State) { put(&st.CopyRequests, of, nil) })
+		return nil
+	}
+	go New(Config{State: c.follower, Fetch: c.fetch, Record: record, EndRequest: endRequest, Log: slog.New(slog.DiscardHandler)}).Run(t.Context())
 	return c
 }
 

@@ -47,13 +47,13 @@ func (c *Copier) models(st *store.State) (out []copyplan.Model) {
 		}
 		part := spec.GetRecorded().GetPart()
 		m := copyplan.Model{
-			Files:    append(specFiles(st, spec), specFiles(st, st.Specs[spec.GetSecond()].Value)...),
+			Files:    append(convert.SpecFiles(st, spec), convert.SpecFiles(st, st.Specs[spec.GetSecond()].Value)...),
 			LastUsed: u.revision, IsDiffusion: part == "" || part == "diffusion", Speed: u.speed, Forwards: u.forwards,
 		}
 		for id, e := range st.Nodes {
 			n := e.Value
 			isExcluded := slices.Contains(spec.GetExcludes(), id) || slices.Contains(spec.GetExcludes(), n.GetName())
-			if speed := speedOf(n, spec); speed > 0 && !isExcluded && !n.GetStopping() && n.GetPause() == nil && st.Cordons[id].Value == nil {
+			if speed := speedOf(n, spec); speed > 0 && !isExcluded && isAvailable(st, n) {
 				m.Nodes = append(m.Nodes, copyplan.Node{ID: id, Speed: speed, CanCopy: n.GetBackgroundCopies()})
 			}
 		}
@@ -62,22 +62,16 @@ func (c *Copier) models(st *store.State) (out []copyplan.Model) {
 	return out
 }
 
-// specFiles returns the ids of a deployment's models and LoRAs, except uploads. spec may be nil.
-func specFiles(st *store.State, spec *pb.DeploymentSpec) []string {
-	ids := append([]string{spec.GetModel()}, convert.HeldFiles(spec.GetRecorded())...)
-	for _, l := range spec.GetLoras() {
-		if !l.GetBrought() {
-			ids = append(ids, l.GetId())
-		}
-	}
-	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return st.Models[id].Value == nil })
+// isAvailable reports whether a node takes new work.
+func isAvailable(st *store.State, n *pb.NodeRecord) bool {
+	return !n.GetStopping() && n.GetPause() == nil && st.Cordons[n.GetId()].Value == nil
 }
 
 // operatorFiles returns the files of operators' deployments. Their copies may be needed for a failover.
 func operatorFiles(st *store.State) (ids []string) {
 	for _, e := range st.Specs {
 		if e.Value.GetClient() == "" {
-			ids = append(ids, specFiles(st, e.Value)...)
+			ids = append(ids, convert.SpecFiles(st, e.Value)...)
 		}
 	}
 	return ids

@@ -230,6 +230,8 @@ func describeState(state string, d *pb.DeploymentStatus) string {
 		return "Unloaded"
 	case state == Infeasible && d.GetPlan().GetPaused():
 		return "Waits for a PC"
+	case state == Infeasible && hasFailure(d):
+		return wordingOf(d).state
 	case state == Infeasible:
 		return "Does not fit"
 	case state == recovering:
@@ -250,6 +252,9 @@ func headlineOf(st *store.State, v *Deployment, d *pb.DeploymentStatus) string {
 	case Failed:
 		return "The model could not be loaded."
 	case Infeasible:
+		if hasFailure(d) {
+			return describeFailure(d) + "."
+		}
 		return "The model does not fit on the machines that are available now."
 	case view.Evicted, view.Waiting:
 		return "The model is " + strings.TrimSuffix(strings.Replace(d.GetMessage(), "it waits", "waiting", 1), ".") + "."

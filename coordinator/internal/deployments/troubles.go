@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
+	"github.com/distorch/distorch/coordinator/internal/faults"
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -22,7 +23,12 @@ const maxTroubles = 6
 func troublesOf(st *store.State, d *pb.DeploymentStatus, state string) []live.Trouble {
 	p, name := d.GetPlan(), cmp.Or(d.GetSpec().GetFirst(), d.GetSpec().GetName())
 	all := []live.Trouble{}
-	if state == Infeasible {
+	if state == Infeasible && hasFailure(d) {
+		all = append(all, live.Trouble{
+			Level: live.Error, What: sentence(describeFailure(d) + ": " + d.GetFault().GetCause()),
+			Fix: wordingOf(d).fix, Command: "distorch doctor",
+		})
+	} else if state == Infeasible {
 		all = append(all, infeasibleTrouble(d.GetSpec(), p))
 	}
 	if p.GetPlannerFailed() {
@@ -50,6 +56,28 @@ func troublesOf(st *store.State, d *pb.DeploymentStatus, state string) []live.Tr
 		})
 	}
 	return all[:min(len(all), maxTroubles)]
+}
+
+// failureWording describes a failure that leaves a deployment without a plan.
+type failureWording struct{ state, headline, fix string }
+
+// wordingOf returns the zero value unless a node has failed.
+func wordingOf(d *pb.DeploymentStatus) failureWording {
+	switch d.GetFault().GetStage() {
+	case faults.Copy:
+		return failureWording{"Could not be copied", "The model could not be copied to ", "Check the network, or put the file into that machine's model folders. The coordinator retries."}
+	case faults.Load:
+		return failureWording{"Could not be loaded", "The model could not be loaded on ", "Check that machine. The coordinator retries."}
+	case faults.Device:
+		return failureWording{"Waits for a GPU", "The model cannot use the GPU of ", "Check that GPU and its driver. The model loads as soon as the GPU works."}
+	}
+	return failureWording{}
+}
+
+func hasFailure(d *pb.DeploymentStatus) bool { return wordingOf(d) != failureWording{} }
+
+func describeFailure(d *pb.DeploymentStatus) string {
+	return wordingOf(d).headline + cmp.Or(d.GetFault().GetNode(), "any machine")
 }
 
 func infeasibleTrouble(spec *pb.DeploymentSpec, p *pb.Plan) live.Trouble {

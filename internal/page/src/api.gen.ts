@@ -69,6 +69,18 @@ export type Activity = {
   }>;
 };
 
+export type AgentError = {
+  /** how often the log has it */
+  count: number;
+  level: "warn" | "error";
+  node: string;
+  text: string;
+  /** of its latest occurrence, by the node's clock */
+  time: string;
+  /** of the PyTorch worker's exception, or its last output before a crash */
+  traceback?: string;
+};
+
 /** The counts waiting, running, done, failed and cancelled add up to total. */
 export type Batch = {
   cancelled: number;
@@ -233,6 +245,16 @@ export type Cluster = {
   troubles: Array<Trouble>;
 };
 
+export type CopyProgress = {
+  copied_bytes: number;
+  /** of a copy that waits for its retry */
+  error?: string;
+  /** 0 if unknown */
+  seconds_left: number;
+  /** 0 if nothing is copied */
+  total_bytes: number;
+};
+
 export type Cordoned = {
   machine: string;
   remaining: Array<{
@@ -261,6 +283,7 @@ export type Deployment = {
   /** hash of the model's file; empty if it was not known when it was placed */
   content?: string;
   epoch: number;
+  fault?: Fault;
   /** of a pair's second deployment: the first one */
   first?: string;
   forecast: Forecast;
@@ -387,7 +410,9 @@ export type Digest = string;
 export type ErrorBody = {
   error: {
     code: "bad_request" | "unauthenticated" | "forbidden" | "not_found" | "timeout" | "conflict" | "missing_blobs" | "missing_state" | "unplaced" | "out_of_memory" | "too_large" | "quota_exceeded" | "no_space" | "canceled" | "busy" | "unavailable" | "paused" | "deadline" | "internal";
-    details?: { [key: string]: unknown };
+    details?: {
+      fault?: Fault;
+    };
     message: string;
   };
 };
@@ -397,6 +422,17 @@ export type ExpectedEnd = {
   earliest: string;
   end: string;
   latest: string;
+};
+
+/** Why a model does not run on a node that is reachable. */
+export type Fault = {
+  /** the node's own error */
+  cause: string;
+  /** the coordinator has retried it, and the same request would fail again */
+  final: boolean;
+  /** its name; empty if no single node is at fault */
+  node: string;
+  stage: "copy" | "load" | "compute" | "memory" | "device" | "plan";
 };
 
 export type Finding = {
@@ -812,6 +848,12 @@ export type Node = {
     uuid?: string;
   }>;
   id: string;
+  /** Its network, once that has been measured. */
+  link?: {
+    bytes_per_second: number;
+    /** one way */
+    latency_seconds: number;
+  };
   models: Array<string>;
   name: string;
   /** the same as id, as all answers call it */

@@ -125,7 +125,7 @@ func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.L
 		}
 	}
 	agent := assemble.Agent{
-		Config: cfg, Dir: dir, Version: c.Version, Log: startup.log, Demo: carried.DemoModel, During: startup.reportIfSlow, Measuring: startup.calibrationProgress, Started: proc.readiness(componentAgent), Metrics: proc.metrics,
+		Config: cfg, Dir: dir, Version: c.Version, Log: startup.logOfAgent(), Demo: carried.DemoModel, During: startup.reportIfSlow, Measuring: startup.calibrationProgress, Started: proc.readiness(componentAgent), Metrics: proc.metrics,
 		Ready: func(address string) {
 			writeReadyFile(log, c.readyFile, address, dir.Path())
 			startup.agentReady(dir, address)

@@ -4,10 +4,12 @@
 package daemon
 
 import (
+	"cmp"
 	"log/slog"
 	"os"
 
 	"github.com/distorch/distorch/cmd/internal/support"
+	"github.com/distorch/distorch/coordinator/web"
 	"github.com/distorch/distorch/transport/identity"
 )
 
@@ -19,9 +21,14 @@ func (r *startupReporter) recordLog(dir identity.Dir, version string) {
 		r.log.Debug("cannot keep a copy of the log", "error", err)
 		return
 	}
+	marked := file.Handler().WithAttrs([]slog.Attr{slog.Bool(web.AgentLogKey, true)})
+	r.agentLog = slog.New(slog.NewMultiHandler(r.log.Handler(), marked))
 	r.logFile, r.log = file, slog.New(slog.NewMultiHandler(r.log.Handler(), file.Handler()))
 	slog.New(file.Handler()).Info("process started", "version", version, "pid", os.Getpid())
 }
+
+// logOfAgent returns the log for the agent of this process. Clients may read its warnings, unlike a coordinator's.
+func (r *startupReporter) logOfAgent() *slog.Logger { return cmp.Or(r.agentLog, r.log) }
 
 // closeLog records the error that ends the process, and returns it.
 func (r *startupReporter) closeLog(err error) error {

@@ -36,6 +36,7 @@ import (
 type startupReporter struct {
 	progress  *output.Progress
 	log       *slog.Logger
+	agentLog  *slog.Logger   // nil without logFile
 	logFile   *support.Log   // nil: no copy of the log is kept
 	isService bool           // started by the service manager, so no person reads the output
 	pending   sync.WaitGroup // calls of suggestNextSteps

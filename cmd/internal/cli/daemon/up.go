@@ -240,7 +240,7 @@ func (c *upCommand) runComponents(parent context.Context, cfg *config.Config, pr
 					c.announce(ctx, cfg, address)
 					return
 				}
-				g.Go(func() error { return c.runAgent(ctx, cfg, proc, log, hosts, address) })
+				g.Go(func() error { return c.runAgent(ctx, cfg, proc, c.startup.logOfAgent(), hosts, address) })
 			},
 		}.Run(ctx)
 		if err == nil {
