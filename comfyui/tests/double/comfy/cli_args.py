@@ -15,6 +15,11 @@ SWITCHES = (
     "disable-api-nodes",
     "enable-assets",
     "enable-manager",
+    "force-fp32",
+    "fp8_e4m3fn-text-enc",
+    "fp8_e4m3fn-unet",
+    "fp8_e5m2-text-enc",
+    "fp8_e5m2-unet",
 )
 TEXTS = (
     "database-url",

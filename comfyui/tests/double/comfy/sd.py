@@ -62,3 +62,11 @@ def load_diffusion_model(unet_path, model_options=None):
 
 def load_checkpoint_guess_config(ckpt_path, output_vae=True, output_clip=True, **kwargs):
     raise LocalOnly
+
+
+def load_diffusion_model_state_dict(sd, model_options=None):
+    raise LocalOnly
+
+
+def load_state_dict_guess_config(sd, **kwargs):
+    raise LocalOnly
