@@ -30,7 +30,6 @@ log = logging.getLogger("distorch")
 ARGUMENTS = ("noise", "latent_image", "sampler", "sigmas", "denoise_mask", "callback", "disable_pbar", "seed")  # of outer_sample
 UNUSED_ARGUMENTS = ("sampler", "callback", "disable_pbar")
 MAX_LATENT_BYTES = 32 << 20  # a kept forward has about five latents
-ROUNDING_SETTINGS = ("weight_dtype fp8_e4m3fn",)  # of Move.dropped: those whose effect is far below the limit
 
 
 @dataclasses.dataclass
@@ -106,7 +105,7 @@ class Observer:
             self._checker.decline(file, "the sampler uses several model files")
             return []
         self._checker.decline(file, plan.obstacle or "no step of this workflow's sampler could be kept yet")
-        dropped = next((f"the loader's {setting}" for setting in move.dropped if setting not in ROUNDING_SETTINGS), "")
+        dropped = next((f"the loader's {setting}" for setting in move.dropped), "")
         captures: dict[int, _Capture] = {}
         for node, socket in links:
             entry = cache.get_local(node)

@@ -29,7 +29,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
     """Returns the tab's content. Its state is ready, no_connection, old_coordinator or error."""
     content = _describe_cluster(cluster)
     if boundary.notices:
-        content["turned_off"] = [f"{notice[0].upper()}{notice[1:]}.".replace("`", "") for notice in boundary.notices.values()]
+        content["turned_off"] = boundary.list_sentences()
     return content
 
 

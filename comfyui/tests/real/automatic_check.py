@@ -227,9 +227,9 @@ class AutomaticCheck(Base):
         for change in (lambda g, model: g.add("DistorchTestDriftingModel", model=model, change="weights"), None):
             self.assert_inconclusive(self.prompt(change=change), "DistorchTestDriftingModel")
 
-    def test_e_weights_that_only_comfyui_rounds(self) -> None:
+    def test_e_weights_in_fp8(self) -> None:
         error = self.assert_passes(self.prompt(weight_dtype="fp8_e4m3fn"))
-        report.row("automatic check: weight_dtype fp8_e4m3fn only in ComfyUI", f"{error:.3f}", str(LIMIT))
+        report.row("automatic check: weight_dtype fp8_e4m3fn", f"{error:.3f}", str(LIMIT))
 
     def test_e_rounded_guidance_hides_no_wrong_kernel(self) -> None:
         self.fault.write_text("wrong")
