@@ -80,10 +80,14 @@ class ServedPrompts(unittest.TestCase):
         seeds = self.options.seeds
         start = time.monotonic()
         distances = {}
+        failed = []
         for scenario in sorted(map(scenarios.draw, seeds), key=lambda scenario: scenario.flag):
-            with self.subTest(scenario):
+            try:
                 if (distance := self.run_scenario(scenario)) is not None:
                     distances[scenario.seed] = distance
+            except (AssertionError, TimeoutError) as e:
+                failed.append(scenario.seed)
+                print(f"seed {scenario.seed} FAILED: {e}\n  {scenario}")
         worst = max(distances, key=distances.get, default=None)
         largest = distances.get(worst, 0.0)
         print(
@@ -91,7 +95,9 @@ class ServedPrompts(unittest.TestCase):
             f"The largest distance is {largest:.1e}, for seed {worst}."
         )
         is_enough = len(distances) >= int(MIN_SERVED * len(seeds))
-        row(f"{len(distances)} of {len(seeds)} seeded prompts on another PC", f"{largest:.1e}", f"{LIMIT:g}", is_enough)
+        title = f"{len(distances)} of {len(seeds)} seeded prompts on another PC"
+        row(title, f"{largest:.1e}", f"{LIMIT:g}", is_enough and not failed)
+        self.assertEqual(failed, [], "these seeds failed")
         self.assertTrue(is_enough, "too few seeds were served")
 
     def test_replaced_file_is_loaded_on_both_pcs(self):

@@ -82,7 +82,8 @@ class Household:
         config.write_text(json.dumps(paths), encoding="utf-8")
         packs = {"distorch": PACK, "small_models.py": PACKS / "small_models.py", **dict(other_packs)}
         env = {"DISTORCH_CONNECTION": self.cluster.connection("comfyui"), "DISTORCH_LOCAL_NODES": "den"}
-        flags = [*FLAGS, "--cache-lru", "300", "--preview-method", "none", "--extra-model-paths-config", config]
+        flags = [*FLAGS, "--force-fp32", "--cache-lru", "300", "--preview-method", "none"]
+        flags += ["--extra-model-paths-config", config]
         return ComfyUI(pathlib.Path(sys.executable), checkout, self._folder / "comfyui", packs, env, flags)
 
     def _write_models(self):

@@ -14,12 +14,13 @@ SAMPLERS = (
 )  # fmt: skip
 SCHEDULERS = ("simple", "normal", "sgm_uniform", "karras", "exponential", "ddim_uniform", "beta", "linear_quadratic")
 WEIGHT_DTYPES = ("fp8_e4m3fn", "fp8_e4m3fn_fast", "fp8_e5m2")
-# These flags choose the type of the weights. The products stay in float32.
+# These flags choose the type of the weights. With --force-fp32, the products stay in float32.
 FLAGS = ("fp8_e4m3fn_unet", "fp8_e5m2_unet", "bf16_unet", "fp32_unet", "fp8_e4m3fn_text_enc", "bf16_text_enc")
 GUIDANCE_PATCHES = {"RescaleCFG": {"multiplier": 0.7}, "CFGZeroStar": {}, "CFGNorm": {"strength": 1.0}}
 PATCHES = {
     "flux": {
         **GUIDANCE_PATCHES,
+        "ModelComputeDtype": {"dtype": "fp32"},
         "ModelSamplingFlux": {"max_shift": 1.15, "base_shift": 0.5, "width": SIDE, "height": SIDE},
         "SkipLayerGuidanceDiT": {
             "double_layers": "1", "single_layers": "2", "scale": 2.0, "start_percent": 0.0, "end_percent": 1.0,
@@ -28,6 +29,7 @@ PATCHES = {
     },
     "xl": {
         **GUIDANCE_PATCHES,
+        "ModelComputeDtype": {"dtype": "fp32"},
         "FreeU_V2": {"b1": 1.3, "b2": 1.4, "s1": 0.9, "s2": 0.2},
         "PerturbedAttentionGuidance": {"scale": 2.0},
         "ModelSamplingDiscrete": {"sampling": "v_prediction", "zsnr": False},
@@ -69,7 +71,6 @@ class Workflow:
     def __call__(self, g):
         model, clip, vae = self._load(g)
         g.model = model
-        model = g.add("ModelComputeDtype", model=model, dtype="fp32")
         for kind, strength in self.loras:
             inputs = {"model": model, "lora_name": f"{self.family}_{kind}.safetensors", "strength_model": strength}
             if self.family == "flux":
@@ -143,6 +144,8 @@ def draw(seed):
         noise_seed=seed,
     )
     flag = rng.choice(FLAGS) if rng.random() < 0.15 else ""
+    if "fp8" in workflow.weight_dtype + flag and rng.random() < 0.7:  # With a LoRA, it would stay in ComfyUI.
+        workflow = dataclasses.replace(workflow, loras=())
     replaced = rng.choice(workflow.list_files()) if rng.random() < 0.1 else ""
     is_prepared = not flag and rng.random() < 0.12  # A running child cannot learn of a changed flag.
     return Scenario(seed, workflow, flag, replaced, is_prepared)

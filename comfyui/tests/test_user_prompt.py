@@ -1,0 +1,72 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Other node packs see the user's prompt while another PC computes it. rig/packs/collector.py is such a pack."""
+
+import json
+
+from rig import OTHER_PC
+from rig.scene import Scene
+from rig.workflows import MODEL, find_seed, make_prompt, node
+
+RUN_ON = {"distorch_run_on": OTHER_PC}
+
+
+def list_hooked(result, node_id):
+    return [(event["name"], event["texts"]) for event in result.select("hooked") if event["node"] == node_id]
+
+
+class UserPrompt(Scene):
+    def test_hooks_and_hidden_inputs_have_the_users_prompt_in_both_processes(self):
+        prompts = [make_prompt(text=node("DescribePrompt", tag=tag)) for tag in range(2)]
+        served = self.run_and_compare(prompts)[1]
+        self.assert_served(served)
+        (encoding,) = served.select("encoding")
+        self.assertEqual(json.loads(encoding["text"]), [prompts[1]] * 3)
+
+    def test_a_hook_sees_the_users_loader(self):
+        self.comfyui.request("/free", {"free_memory": True})
+        self.rig.settle()
+        loader = node("UNETLoader", unet_name=MODEL, weight_dtype="default")
+        result = self.comfyui.run(make_prompt(loader=loader), **RUN_ON)
+        self.assert_counts(result, 0, 4)
+        self.assertEqual(list_hooked(result, "loader"), [("UNETLoader", loader["inputs"])])
+
+    def test_a_node_follows_its_link_to_the_users_loader(self):
+        prompt = make_prompt(name=node("NameModel", model=["loader", 0], after=["sampler", 0]))
+        result = self.comfyui.run(prompt, **RUN_ON)
+        self.assert_counts(result, 0, 4)
+        (named,) = result.select("named")
+        self.assertEqual((named["names"], named["is_local"]), ([MODEL] * 2, True))
+        self.assertLessEqual({event["node"] for event in result.select("hooked")}, prompt.keys())
+
+    def test_a_file_is_named_after_the_loaders_output(self):
+        loader = node("UNet loader with Name (Image Saver)", unet_name=MODEL, weight_dtype="default")
+        save = node("SaveLatent", samples=["sampler", 0], filename_prefix=["loader", 1])
+        result = self.comfyui.run(make_prompt(loader=loader, save=save), **RUN_ON)
+        self.assert_counts(result, 0, 4)
+        self.assertEqual(result.files[0]["filename"], f"{MODEL}_00001_.json")
+
+    def test_a_text_that_is_encoded_early_belongs_to_its_own_prompt(self):
+        texts = ["a fox", "an owl", "a hare"]
+        encoder = node("LocalEncoderLoader")
+        prompts = [make_prompt(clip=encoder, text=node("CLIPTextEncode", clip=["clip", 0], text=t)) for t in texts]
+        _, gate = self.rig.hold(make_prompt())
+        next_gate = self.comfyui.close_gate("parent", find_seed(prompts[0]))
+        ids = [self.comfyui.submit(prompt) for prompt in prompts]
+        self.comfyui.open_gate(gate)
+        self.comfyui.wait_at_gate(next_gate)
+        self.rig.settle()
+        self.comfyui.open_gate(next_gate)
+        results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
+        self.assertGreater(len(results[0].select("encoding")), 1)
+        for result, text in zip(results, texts):
+            hooked = [event["texts"] for event in result.select("hooked") if event["name"] == "CLIPTextEncode"]
+            self.assertEqual(hooked, [{"text": text}])
+
+    def test_a_prompt_that_a_hook_edits_stays_in_comfyui(self):
+        prompt = make_prompt()
+        result = self.comfyui.run(prompt, steps=3, **RUN_ON)
+        self.assert_local(result, 3)
+        self.assertIn("another node pack changes the prompt", self.read_log())
+        self.assert_like_alone([prompt], [result], steps=3)
