@@ -25,7 +25,7 @@ def find_signature(entry: Entry, text: str) -> str | None:
     if entry.is_attribute:
         return "" if is_mentioned(entry, text) else None
     if entry.name.startswith("comfy.cli_args.args."):  # argparse names each attribute after its flag.
-        return "" if f'"--{entry.path[-1].replace("_", "-")}"' in text else None
+        return "" if re.search(f'"--{entry.path[-1].replace("_", "[-_]")}"', text) else None
     node: ast.AST | None = _parse(text)
     for name in entry.path:
         node = node and dict(_list_definitions(node)).get(name)

@@ -40,6 +40,8 @@ _IN_NODE = "a node of the pack uses it"
 _CHILD_START = "a child starts as ComfyUI does"
 _CHILD_PACKS = "a child imports packs as ComfyUI does"
 _OVERLAY = "the executor has the user's prompt, and follows the rewritten one"
+_WRAPPED = "a loader is replaced only if no other pack has wrapped it"
+_FOREIGN_MERGE = "a model is recorded if another pack has replaced it"
 _EARLY_NODES = "nodes run outside the executor's order"
 _GPU_BUDGET = "the children and the agent share ComfyUI's GPU"
 _CHECK = "a check repeats a step with ComfyUI's own model"
@@ -281,6 +283,17 @@ _SWITCH_READS = [
     *declare(Feature.LOOKAHEAD, Use.READ, "the setup's manager asks ComfyUI for its state", _ARGUMENTS,
         "listen", "port", "tls_keyfile", "tls_certfile"),
     *declare(Feature.LOOKAHEAD, Use.READ, "nothing is sampled ahead without a cache", _ARGUMENTS, "cache_none"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a replaced loader stores its weights as ComfyUI's would", _ARGUMENTS,
+        "fp8_e4m3fn_unet", "fp8_e5m2_unet", "fp8_e4m3fn_text_enc", "fp8_e5m2_text_enc", "force_fp32"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "they change only the rounding of a replaced loader", _ARGUMENTS,
+        "fp16_unet optional", "bf16_unet optional", "fp32_unet optional", "fp64_unet optional", "fp16_vae optional",
+        "bf16_vae optional", "fp32_vae optional", "fp16_text_enc optional", "bf16_text_enc optional",
+        "fp32_text_enc optional"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _WRAPPED, "comfy.sd",
+        "load_diffusion_model", "load_diffusion_model_state_dict", "load_checkpoint_guess_config",
+        "load_state_dict_guess_config"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a job's cap follows the size of its latent", "comfy.nested_tensor",
+        "NestedTensor optional", ".tensors optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the setup finds ComfyUI's folder", "folder_paths", "base_path optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, "jobs name model files, and keep their answers in files", "folder_paths",
         "get_temp_directory()", "get_input_directory()", "get_output_directory()", "get_filename_list(folder_name)"),
@@ -294,7 +307,6 @@ _SWITCH_READS = [
 # ComfyUI's own process checks these, so that a child which cannot work is never started.
 _CHILD = [
     *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_START, "comfy.options", "enable_args_parsing()"),
-    *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_START, "nodes", "async init_extra_nodes(init_custom_nodes=, init_api_nodes=)"),
     *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_START, "comfy.cli_args", "parser"),
     *declare(Feature.LOOKAHEAD, Use.READ, _CHILD_START, "main", "start_comfyui(asyncio_loop)"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child has its own executor", "main", "prompt_worker"),
@@ -371,15 +383,16 @@ _PUBLIC = [
         "StableCascadeSampling optional", "COSMOS_RFLOW optional", "EDM optional", "EPS optional"),
     *declare(Feature.SINGLE_NODES, Use.READ, "reports and stored times name the version", "comfyui_version",
         "__version__ optional"),
-    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.nested_tensor", "NestedTensor optional"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _FOREIGN_MERGE, "comfy.weight_adapter.base", "weight_decompose optional"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _FOREIGN_MERGE, "comfy.weight_adapter.base:WeightAdapterBase",
+        "calculate_weight optional", "h optional", "g optional", "bypass_forward optional"),
     *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.samplers",
         "SAMPLER_NAMES", "sampler_object(name)"),
     *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.sd",
         "CLIPType", "load_clip(ckpt_paths, embedding_directory=, clip_type=, model_options=)",
         "load_diffusion_model(unet_path)", "load_checkpoint_guess_config(ckpt_path, output_vae=, output_clip=, ...)",
         ".comfy_has_chunked_io optional", ".comfy_decode_estimate_is_reliable optional", ".preferred_decode_tile optional"),
-    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.weight_adapter.bypass:BypassForwardHook",
-        "_bypass_forward optional"),
+    *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.weight_adapter.bypass", "BypassForwardHook optional"),
     *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy_execution.graph", "ExecutionBlocker"),
     *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "folder_paths",
         "get_filename_list(folder_name)", "get_full_path(folder_name, filename)", "get_input_directory()",
@@ -390,5 +403,5 @@ _PUBLIC = [
 
 ENTRIES = (
     *(_PATCHERS + _LOADING + _PARTS + _RECORDING + _LOCAL_WEIGHTS + _SHORTCUTS),
-    *(_SWITCH_HOOKS + _SWITCH_READS + _CHILD + _SERVER + _PUBLIC),
+    *(_PUBLIC + _SWITCH_HOOKS + _SWITCH_READS + _CHILD + _SERVER),
 )

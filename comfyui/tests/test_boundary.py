@@ -35,6 +35,7 @@ from comfyui.deferred import loops, windows
 from comfyui.endpoint import unload
 from comfyui.errors import NeedsLocalModel
 from comfyui.host import input_copies, interrupt, literals
+from comfyui.lookahead import launch
 from comfyui.node_classes import run_on_cluster
 from comfyui.recording import dirty_flags, loading, overrides, recorder, reuse
 from comfyui.ui import sidebar
@@ -152,6 +153,10 @@ class Pack(unittest.TestCase):
                 unlisted[str(path)] = sorted(names)
         self.assertEqual(unlisted, {}, "add these names to boundary/table.py; the switch needs Feature.LOOKAHEAD")
 
+    def test_each_flag_that_a_child_sets_is_listed(self):
+        flags = {f"comfy.cli_args.args.{name}" for name in (*launch.START_FLAGS, *launch.CHILD_FLAGS)}
+        self.assertEqual(flags - unlisted_names.list_names("REPLACED"), set())
+
     def test_each_way_to_reach_a_public_name_is_found(self):
         for source, name in (
             ("import comfy.sd; comfy.sd.new()", "comfy.sd.new"),
@@ -163,6 +168,7 @@ class Pack(unittest.TestCase):
             ("NAME = 'nodes'; getattr(sys.modules.get(NAME), 'new', None)", "nodes.new"),
             ("if module := sys.modules.get('nodes'): hasattr(module, 'new')", "nodes.new"),
             ("import execution; execution.CacheType.NEW", "execution.CacheType.NEW"),
+            ("WATCHED = ('comfy.sd.new',)", "comfy.sd.new"),
             ("self._server.new", "server.PromptServer.new"),
             ("server.prompt_queue.new", "execution.PromptQueue.new"),
             ("state.queue.new", "execution.PromptQueue.new"),

@@ -3,8 +3,8 @@
 
 """Finds every name of ComfyUI that a source file uses, whether it is public or private.
 
-It follows imports, assignments, sys.modules, importlib, getattr and hasattr. An instance has no type in the pack's
-source, so its class is taken from the name of the variable or attribute that holds it.
+It follows imports, assignments, sys.modules, importlib, getattr and dotted strings. An instance has no type in the
+pack's source, so its class is taken from the name of the variable or attribute that holds it.
 """
 
 import ast
@@ -42,8 +42,11 @@ CLASSES_BY_NAME = {
 }
 # Maps an attribute that only one class has to that class, whatever the variable is called.
 CLASSES_BY_ATTRIBUTE = {"class_obj": "comfy.patcher_extension.WrapperExecutor"}
+FILE_NAMES = ("comfy.settings.json",)
 MODULE_LOOKUPS = ("sys.modules.get", "importlib.import_module", "import_module")
 ATTRIBUTE_LOOKUPS = ("getattr", "hasattr", "setattr")
+# A string that names a function or a method. The modules of single model families are only compared with.
+DOTTED_TEXT = re.compile(r"comfy(?!\.ldm\.)(\.\w+){2,}")
 CLASS_NAME = re.compile(r"[A-Z][a-z]\w*")
 
 
@@ -85,6 +88,8 @@ class Resolver:
 
     def resolve(self, node):
         """Returns the dotted name that an expression looks up, or "" if it is not ComfyUI's."""
+        if isinstance(node, ast.Constant) and DOTTED_TEXT.fullmatch(self._read_text(node)):
+            return "" if node.value in FILE_NAMES else node.value
         if isinstance(node, ast.Subscript) and ast.unparse(node.value) == "sys.modules":
             return _keep_comfyui(self._read_text(node.slice))
         if isinstance(node, ast.Call) and node.args and ast.unparse(node.func) in MODULE_LOOKUPS:
