@@ -194,8 +194,6 @@ _SWITCH_HOOKS = [
         "execute(prompt, prompt_id, extra_data=, execute_outputs=)", "add_message(event, data, ...)"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a node that has lost the cluster continues on ComfyUI's model", "execution",
         _GET_OUTPUT_DATA),
-    *declare(Feature.LOOKAHEAD, Use.REPLACED, "nodes get the user's own prompt", "comfy_execution.graph:DynamicPrompt",
-        "get_original_prompt()"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a sampler keeps its key whichever loaders it has",
         "comfy_execution.caching:CacheKeySetInputSignature", "async get_node_signature(dynprompt, node_id)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "it computes the keys of the user's prompt",
