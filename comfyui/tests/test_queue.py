@@ -3,7 +3,10 @@
 
 """Use my other PCs from end to end: queues go through the hooks, a confined child and two agents. See rig/."""
 
-from rig import OTHER_PC, SWITCH_ON
+import re
+
+import script
+from rig import OTHER_PC, SWITCH_ON, THIS_PC
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
@@ -36,7 +39,7 @@ class Queue(Scene):
             self.assert_served(result)
         self.assert_like_alone(prompts, results, extra_pnginfo={"workflow": 1})
         self.assertEqual(self.rig.settle()["jobs"], 0, "the answers of a finished prompt still take memory")
-        self.assertEqual(self.comfyui.request("/distorch/sidebar")["last_queue"]["shares"], {"den": 1, OTHER_PC: 3})
+        self.assertEqual(self.comfyui.request("/distorch/sidebar")["last_queue"]["shares"], {THIS_PC: 1, OTHER_PC: 3})
 
     def test_the_other_pc_is_checked_against_comfyuis_own_step(self):
         (check,) = self.rig.read_status()["checks"]
@@ -89,7 +92,9 @@ class OwnLoader(Scene):
         self.comfyui.request("/queue", {"delete": [long_id]})
         self.comfyui.open_gate(gate)
         results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
-        self.assertTrue(any("sampled ahead on" in result.text for result in results[1:]), self.read_log())
+        (home,) = re.findall(r"(\w+) 100 %", results[0].text)
+        (spare,) = {THIS_PC, OTHER_PC} - {home}
+        self.assertRegex(results[1].text + results[2].text, f"{spare} 100 %.*sampled ahead on {spare}")
         for prompt, result in zip(prompts, results):
             self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
 
@@ -177,6 +182,18 @@ class Nodes(Scene):
         self.assertEqual([list_texts(result.events) for result in (first, same, other)], [texts[:1], [], texts[2:]])
         self.assertFalse(set(texts) & set(list_texts(self.comfyui.read_child_events())))
 
+    def test_a_nodes_own_executor_disturbs_no_job(self):
+        first, served = self.run_and_compare([make_prompt(run=node("InnerPrompt", samples=["save", 0])), make_prompt()])
+        self.assertIn("inner", list_texts(first.events))
+        self.assert_served(served)
+
+    def test_an_error_of_the_workflow_is_reported_as_in_comfyui_alone(self):
+        gate = self.comfyui.close_gate("parent", 7, action=script.FAIL)
+        result = self.rig.run_queue([make_prompt(), make_prompt(failing=node("Pause", seed=7))])[1]
+        self.assertEqual((result.local_steps, result.cluster_steps), (0, STEPS))
+        self.assertEqual(result.messages["execution_error"]["node_id"], "failing")
+        self.assertEqual([event["name"] for event in result.select("gate")], [gate.name], "it has run twice")
+
     def test_a_disabled_branch_runs_nowhere(self):
         branches = {"used": node("Text", text="used"), "unused": node("Text", text="unused")}
         choice = node("Choice", first=["unused", 0], second=["used", 0], chosen="second")
@@ -245,6 +262,28 @@ class Choices(Scene):
         results.append(self.comfyui.run(prompts[2]))
         self.assert_local(results[1])
         self.assert_like_alone(prompts[::2], results)
+
+    def test_a_single_image_is_shared_once_the_other_pc_is_known_to_be_fast(self):
+        prompts = [make_prompt(sampler=make_sampler(cfg=2.0)) for _ in range(5)]
+        prompts[2]["text"] = node("Text", text="shared")  # An unknown node must have run in a child first.
+        self.comfyui.run(prompts[0])
+        _, held = self.rig.hold(prompts[1])
+        gates = [self.comfyui.close_gate("child", find_seed(prompts[2]), step) for step in range(1, STEPS)]
+        prompt_id = self.comfyui.submit(prompts[2])
+        for step, gate in enumerate(gates, 1):
+            self.rig.wait_for_job(prompt_id, step)
+            self.rig.plan(script.STEP_SECONDS)
+            self.comfyui.open_gate(gate)
+        self.rig.settle()
+        self.comfyui.open_gate(held)
+        self.assert_served(self.comfyui.wait_for_result(prompt_id))
+        self.rig.settle()
+        self.assert_local(self.comfyui.run(prompts[3]))
+        self.rig.write_settings({**SWITCH_ON, "distorch.shareSingleImages": True})
+        self.rig.settle()
+        shared = self.comfyui.run(prompts[4])
+        self.assert_counts(shared, 0, STEPS)
+        self.assert_like_alone(prompts[4:], [shared])
 
     def test_run_on_repeats_a_cached_image_on_that_pc(self):
         prompt = make_prompt()

@@ -55,7 +55,9 @@ class WrongJobs(Scene):
         self.assert_served(self.rig.run_queue(prompts)[1])
         self.exclude_other_pc()
         self.assert_local(self.comfyui.run(prompts[1]))
-        self.assert_local(self.rig.run_queue([make_prompt(), make_prompt()])[1])
+        for result in self.rig.run_queue([make_prompt(), make_prompt()]):
+            self.assert_local(result)
+            self.assertEqual(result.select("load"), [], "the cache was emptied again")
         self.assert_local(self.comfyui.run(make_prompt(), distorch_run_on=OTHER_PC))
 
     def test_an_excluded_pcs_finished_jobs_are_dropped(self):
@@ -113,6 +115,14 @@ class LostJobs(Scene):
         self.assertEqual(result.classes.count("SaveLatent"), 1)
         self.assertEqual(result.select("load"), [], "ComfyUI's own model was cached")
         self.assert_local(self.comfyui.run(make_prompt()))
+
+    def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
+        for method in ("begin", "serve", "offer", "begin_sampling"):
+            with self.subTest(method):
+                self.comfyui.request("/probe/break", {"method": method})
+                self.assert_local(self.comfyui.run(make_prompt()))
+                self.assertIn("the test has broken the dispatcher", self.read_log())
+                self.log_start = len(self.comfyui.read_log())
 
     def test_a_node_fails_in_the_child(self):
         self.assert_local(self.fail_job(script.FAIL))

@@ -167,11 +167,14 @@ class Rig:
         """Queues a prompt behind a held one, and stops its job after some steps. Returns its id and the job's gate."""
         gate = self.comfyui.close_gate("child", workflows.find_seed(prompt), steps, action)
         prompt_id = self.comfyui.submit(prompt)
+        self.wait_for_job(prompt_id, steps)
+        return prompt_id, gate
+
+    def wait_for_job(self, prompt_id, steps):
         self.wait_for_status(
-            "the job has made its steps",
+            f"a job has made {steps} steps",
             lambda status: any((row["id"], row["step"]) == (prompt_id, steps) for row in status["prompts"]),
         )
-        return prompt_id, gate
 
     def begin_replay(self, prompt, steps, action=script.WAIT):
         """Is like begin_job, but ComfyUI has also replayed those steps. The held prompt is cancelled."""

@@ -63,7 +63,7 @@ class Scene(unittest.TestCase):
         """Asserts that the other PC had computed all steps before the prompt's turn."""
         self.assert_counts(result, 0, steps)
         self.assertEqual(result.select("forward"), [], self.read_log())
-        self.assertIn(f"sampled ahead on {OTHER_PC}", result.text)
+        self.assertRegex(result.text, f"{OTHER_PC} 100 %.*sampled ahead on {OTHER_PC}")
 
     def assert_like_alone(self, prompts, results, **extra_data):
         """Compares results with those of ComfyUI without distorch, including the prompts in their files."""

@@ -5,11 +5,14 @@
 
 import contextlib
 import os
+import threading
 import zlib
 
+import execution
 import folder_paths
 import nodes
 import script
+import server
 import torch
 
 
@@ -99,6 +102,22 @@ class Pause(nodes.Node):
 
     def run(self, seed):
         script.pass_gate(seed, 0)
+        return ()
+
+
+class InnerPrompt(nodes.Node):
+    """Runs a prompt of its own in a second executor."""
+
+    INPUTS = {"samples": "LATENT"}
+    RETURN_TYPES = ()
+    OUTPUT_NODE = True
+
+    def run(self, samples):
+        executor = execution.PromptExecutor(server.PromptServer.instance, execution.CacheType.CLASSIC)
+        prompt = {"inner": {"class_type": "Text", "inputs": {"text": "inner"}}}
+        thread = threading.Thread(target=executor.execute, args=(prompt, "inner", {}, ["inner"]))
+        thread.start()
+        thread.join()
         return ()
 
 

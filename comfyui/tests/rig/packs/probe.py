@@ -90,6 +90,18 @@ def install(routes):
             replace(dispatcher._survey, name, -math.inf)
         return web.json_response({})
 
+    @routes.post("/probe/break")
+    async def break_method(request):
+        """Makes the next call of one of the dispatcher's methods fail."""
+        name = (await request.json())["method"]
+
+        def fail(*args, **kwargs):
+            delattr(dispatcher, name)
+            raise RuntimeError("the test has broken the dispatcher")
+
+        replace(dispatcher, name, fail)
+        return web.json_response({})
+
     @routes.post("/probe/fail-check")
     async def fail_check(request):
         store = load("checking.store")
