@@ -68,8 +68,7 @@ class Queue(Scene):
         prompt_id, gate = self.rig.begin_replay(prompt, 2)
         self.comfyui.open_gate(gate)
         result = self.comfyui.wait_for_result(prompt_id)
-        self.assert_counts(result, 0, STEPS)
-        self.assertEqual([event for event in result.select("forward") if not event["is_relayed"]], [])
+        self.assert_served(result)
         self.assert_like_alone([prompt], [result])
 
 

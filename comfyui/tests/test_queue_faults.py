@@ -46,7 +46,7 @@ class WrongJobs(Scene):
         for _ in range(2):
             result = run_queue()
             self.assert_counts(result, 0, STEPS)
-            self.assertEqual(len(result.select("forward")), STEPS)
+            self.assertEqual(result.own_forwards, STEPS)
             self.assertRegex(self.rig.read_status()["note"], "differed from its job on attic.*FickleText")
         self.assert_local(run_queue())
 

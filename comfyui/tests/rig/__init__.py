@@ -119,9 +119,11 @@ class Rig:
 
     def settle(self):
         """Waits until all children are idle, and the dispatcher has no work for them. Returns the state."""
+        begun = self.read_state()["plans_begun"]
 
         def is_idle():
-            return all(state["children"] == state["idle_children"] for state in (self.plan(), self.plan()))
+            state = self.read_state()
+            return state["plans_ended"] >= max(begun, state["last_busy_plan"]) + 2  # One plan may enable the next.
 
         self.comfyui.wait_until("the children are idle", is_idle)
         return self.read_state()

@@ -41,6 +41,11 @@ class Result:
         return len(self.select("step")) - self.local_steps
 
     @property
+    def own_forwards(self):
+        """The number of forwards that ComfyUI has sent to the cluster for itself, and not for a child."""
+        return sum(not event["is_relayed"] for event in self.select("forward"))
+
+    @property
     def classes(self):
         """The names of the Python classes of the nodes that have run, in order."""
         return [event["name"] for event in self.select("node")]

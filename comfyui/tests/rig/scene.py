@@ -62,7 +62,7 @@ class Scene(unittest.TestCase):
     def assert_served(self, result, steps=STEPS):
         """Asserts that the other PC had computed all steps before the prompt's turn."""
         self.assert_counts(result, 0, steps)
-        self.assertEqual(result.select("forward"), [], self.read_log())
+        self.assertEqual(result.own_forwards, 0, self.read_log())
         self.assertRegex(result.text, f"{OTHER_PC} 100 %.*sampled ahead on {OTHER_PC}")
 
     def assert_like_alone(self, prompts, results, **extra_data):

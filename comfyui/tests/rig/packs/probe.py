@@ -52,22 +52,37 @@ def record_forwards():
     client.call = record_and_call
 
 
+def count_plans(dispatcher, pool):
+    """Returns the numbers of the latest plans that have begun, that have ended, and during which a child had work."""
+    plans = types.SimpleNamespace(begun=0, ended=0, busy=0)
+    plan = dispatcher._plan
+    start = pool.start
+
+    def plan_and_count():
+        plans.begun += 1
+        was_busy = pool.is_busy
+        seconds = plan()
+        if was_busy or pool.is_busy:
+            plans.busy = plans.begun
+        plans.ended = plans.begun
+        return seconds
+
+    def start_and_count(*args):
+        plans.busy = plans.begun
+        return start(*args)
+
+    dispatcher._plan = plan_and_count
+    pool.start = start_and_count
+    return plans
+
+
 def install(routes):
     dispatcher = load("runtime").lookahead_status.dispatcher
     state = dispatcher._state
     replace(state, "clock", script.read_clock)
     replace(dispatcher._queues, "_clock", script.read_clock)
     replace(load("lookahead.replay"), "time", types.SimpleNamespace(monotonic=script.read_clock))
-    plans = types.SimpleNamespace(begun=0, ended=0)
-    plan = dispatcher._plan
-
-    def count_plan():
-        plans.begun += 1
-        seconds = plan()
-        plans.ended = plans.begun
-        return seconds
-
-    dispatcher._plan = count_plan
+    plans = count_plans(dispatcher, state.pool)
 
     @routes.post("/probe/state")
     async def describe(request):
@@ -77,8 +92,8 @@ def install(routes):
             content = {
                 "plans_begun": plans.begun,
                 "plans_ended": plans.ended,
+                "last_busy_plan": plans.busy,
                 "children": len(state.pool),
-                "idle_children": state.pool.idle_count,
                 "jobs": len(state.jobs),
             }
         dispatcher.wake()
