@@ -43,6 +43,7 @@ func TestReleasedStateOpens(t *testing.T) {
 		{name: "backup of 35ddda7", release: "35ddda7", deployments: []string{"picture", "shared"}, backup: "cluster.backup"},
 		{name: "9163430", release: "9163430", deployments: []string{"picture", "shared"}},
 		{name: "d4e30a8", release: "d4e30a8", deployments: []string{"picture", "shared"}},
+		{name: "5f943f2", release: "5f943f2", deployments: []string{"picture", "shared"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
