@@ -4,7 +4,7 @@
 """Checks that the tests notice deliberate faults in sampling ahead: python comfyui/tests/mutations.py [NAME ...]
 
 Each fault is a text replacement in a temporary copy of the pack, and names the test that must then fail.
-It needs the Python and the DISTORCH_BIN of run.py. Each fault takes about 15 s.
+It needs the Python and the DISTORCH_BIN of run.py. Each fault takes under a minute.
 """
 
 import os

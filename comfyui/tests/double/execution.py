@@ -269,7 +269,7 @@ class PromptQueue:
     def task_done(self, item, result):
         with self.mutex:
             del self.currently_running[item[0]]
-            self.history[item[1]] = result
+            self.history[item[1]] = {"prompt": item, **result}
             self._notify()
 
     def delete_queue_item(self, is_deleted):

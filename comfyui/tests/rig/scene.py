@@ -46,7 +46,7 @@ class Scene(unittest.TestCase):
         self.rig.write_settings(SWITCH_ON)
         self.assert_served(self.rig.run_queue([make_prompt(), make_prompt()])[1])
         Scene.hanging_test = ""
-        self.assertNotIn("ERROR distorch", self.read_log())
+        self.assertNotRegex(self.read_log(), "ERROR distorch|Logging error")
 
     def read_log(self):
         """Returns ComfyUI's log since this test began."""

@@ -91,7 +91,8 @@ class Transformer(torch.nn.Module):
 
     def _run_single_block(self, block, x, vector, rotations):
         shift, scale, gate = self._linear(f"{block}.modulation.lin", vector).chunk(3, -1)
-        joined, hidden = self._linear(f"{block}.linear1", _modulate(x, shift, scale)).tensor_split([3 * x.shape[-1]], -1)
+        projected = self._linear(f"{block}.linear1", _modulate(x, shift, scale))
+        joined, hidden = projected.tensor_split([3 * x.shape[-1]], -1)
         parts = [_attend(*self._split_heads(block, joined), rotations), functional.gelu(hidden, approximate="tanh")]
         return x + gate * self._linear(f"{block}.linear2", torch.cat(parts, -1))
 
