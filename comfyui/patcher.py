@@ -102,6 +102,13 @@ class RemotePatcher(ClusterPatcher):
     def merger(self) -> merging.Merger | None:
         return self.forms.merger
 
+    @property
+    def weight_dtype(self) -> torch.dtype | None:
+        """If a node asks a replaced loader for float32, both forms read the file's weights without rounding them."""
+        is_float32 = self.model_options["transformer_options"].get(speed.DTYPE) == "f32"
+        is_default = self.forms.deployment is not None and "dtype" not in self.forms.deployment.target.wanted
+        return torch.float32 if self.forms.replaces_loader and is_float32 and is_default else None
+
     def _has_pending_patches(self) -> bool:
         return self.forms.is_recording and super()._has_pending_patches()  # a hand-written forward names its LoRAs
 

@@ -29,6 +29,11 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
         """The state that all clones share. It is None for a model that cannot be recorded."""
         raise NotImplementedError
 
+    @property
+    def weight_dtype(self) -> torch.dtype | None:
+        """The dtype in which agents read the weights for this patcher. It is None if the loader's dtype applies."""
+        return None
+
     def _select_hooks(self, hooks: Any) -> None:
         """Makes the next forwards use a HookGroup, or None, at its present strengths."""
         if self.merger is not None:

@@ -15,7 +15,7 @@ from comfy.weight_adapter import bypass
 from test_lora import QKV, H, LoRAAdapter, pair
 from test_recorded import LAYER
 
-from comfyui import lora, nodes, refuse
+from comfyui import lora, nodes, recording, refuse
 
 COMFYUI_ADAPTER = """
 def weight_decompose(weight):
@@ -141,6 +141,21 @@ class Formulas(test_recorded.WithBothForms):
         self.sample(model, steps=1)
         model.patches[LAYER] = [(1.0, *model.patches[LAYER][0][1:])]
         torch.testing.assert_close(self.sample(model, steps=1), self.expected(weight + weight.flip(0)))
+
+    def test_node_that_asks_for_float32_gets_unrounded_weights(self):
+        for layer in self.model.model.diffusion_model.modules():  # This is the default dtype of a known family.
+            for name, weight in layer._parameters.items():
+                layer._parameters[name] = torch.nn.Parameter(recording.redeclare(weight, torch.bfloat16), False)
+        self.model.forms.replaces_loader = True
+        weight = self.tensors["img_in.weight"]
+        model = self.add({LAYER: (weight.flip(0),)})
+        model.set_model_patch(test_recorded.squash, "double_block")
+        model.set_model_compute_dtype(torch.float32)
+        torch.testing.assert_close(self.sample(model, steps=1), self.expected(weight + weight.flip(0) / 2))
+        self.assertEqual(self.model.model.diffusion_model.final_layer.linear.weight.dtype, torch.bfloat16)
+        self.assertIsNone(self.model.weight_dtype)
+        self.backend.target.wanted = {"dtype": "bf16"}  # A flag has chosen the weights' dtype.
+        self.assertIsNone(model.weight_dtype)
 
     def test_patch_without_a_tensor_only_scales(self):
         model = self.model.clone()

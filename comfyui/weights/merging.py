@@ -123,6 +123,8 @@ class Merger:
     def _merge_all(self, patcher: Any) -> dict[str, torch.Tensor]:
         """Returns the merged weights by their keys."""
         weights = {key: self.find_original(patcher.model, key) for key in patcher.patches if _is_patchable(patcher.model, key)}
+        merged = _redeclare_all(self.list_originals(patcher.model), dtype) if (dtype := patcher.weight_dtype) else {}
+        weights = {key: merged.get(key, weight) for key, weight in weights.items()}
         # One file for the first patch of every weight, one for the second and so on. That is usually one for each LoRA.
         files: dict[int, dict[str, Any]] = collections.defaultdict(dict)
         for key in weights:
@@ -130,7 +132,6 @@ class Merger:
                 for index, patch in enumerate(patcher.patches[key]):
                     files[index][key] = patch[1]
         brought = {index: self._bring(values) for index, values in files.items()}
-        merged: dict[str, torch.Tensor] = {}
         for key, weight in weights.items():
             patches = [(p[0], brought.get(i, {}).get(key, p[1]), *p[2:]) for i, p in enumerate(patcher.patches[key])]
             merged[key] = torch.nn.Parameter(_merge(key, weight, patches), requires_grad=False)
@@ -141,7 +142,17 @@ class Merger:
 
 
 def _describe_inputs(patcher: Any) -> object:
-    return weight_patches.fingerprint_all(patcher.patches), merge_code.find_foreign(patcher)
+    return weight_patches.fingerprint_all(patcher.patches), merge_code.find_foreign(patcher), patcher.weight_dtype
+
+
+def _redeclare_all(weights: dict[str, torch.Tensor], dtype: torch.dtype) -> dict[str, torch.Tensor]:
+    """Returns the remote parameters that have another floating-point dtype, as the agents read them in this one."""
+    return {
+        key: torch.nn.Parameter(recording.redeclare(weight, dtype), requires_grad=False)
+        for key, weight in weights.items()
+        if isinstance(weight, torch.nn.Parameter) and recording.is_remote(weight)
+        if weight.is_floating_point() and weight.dtype != dtype
+    }
 
 
 def _move(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:

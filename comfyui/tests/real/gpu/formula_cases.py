@@ -140,6 +140,19 @@ class Flux(harness.Case):
         return latent
 
 
+class ComputeDtype(Flux):
+    """Without a flag, a known family has bf16 weights. A node that asks for float32 must get the file's own."""
+
+    def load(self, side):
+        with setting_flags({"force_fp32": False}):
+            return super().load(side)
+
+    def run(self, loaded, during):
+        model = loaded[0].clone()
+        model.set_model_compute_dtype(torch.float32)
+        return super().run((model, loaded[1]), during)
+
+
 class Checkpoint(part_cases.Checkpoint):
     def __init__(self, *flags: str):
         self.name = f"gpu/replaced loader:checkpoint with {', '.join(flags)}"
@@ -188,6 +201,7 @@ def cases():
             replace=lambda: replacing(comfy.lora, "calculate_weight", "average"),
         ),
         Flux("edited patches", halve_strengths),
+        ComputeDtype("edited patches in float32 by a node", halve_strengths),
         Flux("scaled blocks", scale_blocks),
         Flux("fp8_e4m3fn", weight_dtype="fp8_e4m3fn"),
         Flux("fp8_e5m2 of a bf16 file", weight_dtype="fp8_e5m2", flag="fp8_e4m3fn_unet", convert=to_bfloat16),
