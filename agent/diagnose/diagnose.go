@@ -199,7 +199,8 @@ const (
 // Checks are all checks in order.
 func Checks() []string {
 	return []string{CheckCard, CheckCards, CheckTorch, CheckKernel, CheckMemory, CheckModels, CheckCopies, CheckDisk, CheckClock, CheckPort,
-		CheckFirewall, CheckRDMA, CheckSleep, problems.CheckLink, problems.CheckAddress, problems.CheckPause, CheckVersion, CheckNode}
+		CheckFirewall, CheckRDMA, CheckSleep, problems.CheckLink, problems.CheckAddress, problems.CheckFullGPU,
+		problems.CheckPause, CheckVersion, CheckNode}
 }
 
 // Finding is one line of a diagnosis.
