@@ -49,7 +49,7 @@ func (a *Agent) unloadComfyUI(ctx context.Context) (hasAccepted bool) {
 	}
 	for _, port := range a.cfg.Sharing.ComfyPorts {
 		if sharing.UnloadComfyUI(ctx, port) {
-			a.log.Info("asked the idle ComfyUI to unload its models, because the cluster needs the GPU's memory", "port", port)
+			a.log.Info("asked the idle ComfyUI to unload its models, because the cluster needs the memory", "port", port)
 			a.unloads.recordRequest()
 			hasAccepted = true
 		}

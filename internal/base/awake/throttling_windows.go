@@ -20,6 +20,7 @@ func DisableThrottling(pid int) {
 	defer func() { _ = windows.CloseHandle(process) }()
 	state := struct{ version, controlMask, stateMask uint32 }{1, executionSpeed, 0}
 	if set := windows.NewLazySystemDLL("kernel32.dll").NewProc("SetProcessInformation"); set.Find() == nil {
-		_, _, _ = set.Call(uintptr(process), processPowerThrottling, uintptr(unsafe.Pointer(&state)), unsafe.Sizeof(state))
+		size := unsafe.Sizeof(state)
+		_, _, _ = set.Call(uintptr(process), processPowerThrottling, uintptr(unsafe.Pointer(&state)), size)
 	}
 }
