@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Two paired PCs with simulated GPUs. den has the models and the queue, and attic shares its GPU.
+// Two paired PCs with simulated GPUs. den has all models and the queue. attic has only SDXL, and shares its GPU.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { cpSync, existsSync, mkdirSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join, relative } from "node:path";
 import { GPUPC, poll, scripts } from "./gpu_pc.mjs";
 import { python } from "./household.mjs";
@@ -49,7 +49,7 @@ export class Household {
   async start(comfyUI, archive) {
     this.#emptyFolder();
     this.source = comfyUI;
-    this.restoreCheckout();
+    this.#copyComfyUI();
     runScript("prepare.py", this.checkout, this.folder);
     for (const name of ["den", "attic"]) {
       this[name] = await GPUPC.create(name, this.folder);
@@ -61,12 +61,31 @@ export class Household {
     den.setAddress(10);
     attic.setAddress(11);
     runScript("model_files.py", this.checkout, join(den.comfyUI, "models"));
+    cpSync(join(den.comfyUI, "models/checkpoints"), join(attic.comfyUI, "models/checkpoints"), { recursive: true });
     await Promise.all(this.pcs.map((pc) => pc.startComfyUI(this.checkout)));
     writeFileSync(join(this.folder, "object_info.json"), JSON.stringify(den.call("/object_info")));
+    await this.#makeImageOnAttic();
     await den.click("Add a PC");
     await attic.click("Share this GPU");
     for (const pc of this.pcs) await pc.click("The digits match");
     await this.awaitReady();
+  }
+
+  /** Leaves weights on attic's GPU. After the pairing, a prompt of its own would pause attic for two minutes. */
+  async #makeImageOnAttic() {
+    await this.attic.awaitFiles(this.attic.queue(this.makePrompts("sdxl", 1, 2)));
+  }
+
+  /** Switches PCs off, and on again. edit gets a function that replaces text in a file of a fresh copy of ComfyUI. */
+  async restart(pcs, edit) {
+    await Promise.all(pcs.map((pc) => pc.switchOff()));
+    this.#copyComfyUI();
+    edit((name, pattern, replacement) => {
+      const source = readFileSync(join(this.checkout, name), "utf8");
+      assert.match(source, pattern, `this ComfyUI's ${name} differs; update the scene`);
+      writeFileSync(join(this.checkout, name), source.replace(pattern, replacement));
+    });
+    await Promise.all(pcs.map((pc) => pc.startComfyUI(this.checkout)));
   }
 
   async destroy() {
@@ -83,7 +102,7 @@ export class Household {
   }
 
   /** Copies ComfyUI's source. Scenes change the copy, and Python writes its bytecode there. */
-  restoreCheckout() {
+  #copyComfyUI() {
     const filter = (path) => !notCopied.test(relative(this.source, path));
     cpSync(this.source, this.checkout, { recursive: true, dereference: true, preserveTimestamps: true, filter });
   }
@@ -97,18 +116,19 @@ export class Household {
     return poll('"Your PCs are ready"', () => this.den.readScreen().title === "Your PCs are ready");
   }
 
-  /** Waits until attic has run a job of the latest workflow, and no job is left. */
-  awaitWarm() {
-    return poll("attic to have the workflow's models", () => {
-      const { warm_pcs, prompts, note } = this.den.call("/distorch/sidebar").lookahead ?? {};
-      return warm_pcs?.includes("attic") && !prompts.length && !note.includes("loading");
-    });
-  }
-
-  /** Gives both GPUs the speed for a template. */
-  async setSpeed(template) {
+  /** Gives both GPUs the speed for a template, and has attic copy and load its models. It undoes earlier failures. */
+  async warmUp(template) {
+    const { den } = this;
     const microseconds = Math.round(templates[template].tokenMicroseconds * this.slowdown);
     await Promise.all(this.pcs.map((pc) => pc.setGPU(`token_microseconds=${microseconds}`)));
+    den.call("/distorch/retry", {});
+    // Only a queue starts a child for a workflow that attic has run before.
+    await this.runQueue(this.makePrompts(template, den.findGPUProcess("child") ? 1 : 3, 4));
+    await poll("a child, and the workflow's models on attic", () => {
+      const { warm_pcs, prompts, note } = den.call("/distorch/sidebar").lookahead ?? {};
+      const hasChild = den.readLog().includes(`process ${den.findGPUProcess("child")?.pid} is ready`);
+      return hasChild && warm_pcs?.includes("attic") && !prompts.length && !note.includes("loading");
+    });
   }
 
   /** Returns prompts of an official template, each with new seeds. With steps, they are shorter than the template. */

@@ -15,7 +15,7 @@ const standIn = join(root, "agent/engine/torch/torchtest/pc.py");
 const settingsMilliseconds = 200; // A simulated GPU sees a changed setting within this time.
 
 /** Is like until, but polls less often, because each request starts a process. */
-export function poll(what, check, timeout = 300_000) {
+export function poll(what, check, timeout = 180_000) {
   return until(what, async () => (await check()) || sleep(400), timeout);
 }
 
@@ -60,11 +60,21 @@ export class GPUPC extends PC {
       const pid = Number(name.match(/^usage-(\d+)\.json$/)?.[1]);
       const environment = readProcessFile(pid, "environ");
       if (!environment.includes(`SIMULATED_GPU=${this.gpu}\0`)) return [];
-      const mib = JSON.parse(readFileSync(join(this.gpu, name), "utf8")).gpus[0] / 2 ** 20;
+      const { gpus, weights } = JSON.parse(readFileSync(join(this.gpu, name), "utf8"));
       let role = readProcessFile(pid, "cmdline").includes("\0-I\0") ? "worker" : "comfyui";
       if (environment.includes("DISTORCH_LOOKAHEAD_CHILD=1")) role = "child";
-      return mib ? [{ pid, role, mib }] : [];
+      return gpus[0] ? [{ pid, role, hasWeights: weights > 0 }] : [];
     });
+  }
+
+  /** Returns the process of a role if it has memory on the GPU. */
+  findGPUProcess(role) {
+    return this.listGPUProcesses().find((process) => process.role === role);
+  }
+
+  /** Returns the GPU's free memory in MiB. */
+  readFreeMemory() {
+    return Number(execFileSync(join(this.gpu, "bin/nvidia-smi"), ["--query-gpu=memory.free"], { encoding: "utf8" }));
   }
 
   /** Sends a request to this PC's ComfyUI, and returns the JSON answer. With a body, it is a POST. */

@@ -2,59 +2,220 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // The scenes of `make test-household`, in their order. Each gets the Household, and returns a line about its result.
+// Household.runQueue also checks in every scene that ComfyUI makes each image, and that den is never paused.
 
 import assert from "node:assert/strict";
-import { runScript } from "./gpu_household.mjs";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
+import { poll } from "./gpu_pc.mjs";
 
-const setback = /^.*distorch: .*(sampled again|itself, because|continued on ComfyUI's own model|failed).*$/m;
-const maxRoundingShare = 0.1; // This is relative to the difference that another seed makes.
+const shortSteps = 10; // Scenes with faults shorten the SDXL template to this many steps.
 
-/** Has attic copy and load the models of a template. */
-async function warmUp(household, template) {
-  await household.setSpeed(template);
-  await household.runQueue(household.makePrompts(template, 1, 5));
-  await household.awaitWarm();
-}
-
-/** Runs a queue of eight, and returns its results. attic must serve at least three, without a miss. */
-async function runWarmQueue(household, prompts) {
-  const { results, log } = await household.runQueue(prompts);
-  assert.equal(log.match(setback)?.[0], undefined);
-  assert.ok(countServed(results) >= 3, `attic served only ${countServed(results)} of ${results.length}`);
-  return results;
-}
-
-function countServed(results) {
-  return results.filter((result) => result.isServed).length;
-}
-
-/** Repeats a served prompt in ComfyUI alone, and returns the difference in levels of 8 bits. */
-async function compareWithComfyUI(household, results) {
-  const { den } = household;
-  const served = results.find((result) => result.isServed);
-  const otherSeed = results.find((result) => !result.isServed);
-  den.call("/settings", { "distorch.useOtherPCs": false });
-  try {
-    den.call("/free", { free_memory: true }); // ComfyUI's cache would return the served result.
-    const [alone] = (await household.runQueue([served.prompt])).results;
-    assert.ok(!alone.isServed);
-    const [rounding, scale] = JSON.parse(runScript("compare.py", alone.file, served.file, otherSeed.file));
-    assert.ok(scale > 1, `another seed changes the result by only ${scale} levels`);
-    assert.ok(rounding < maxRoundingShare * scale, `${served.file} differs from ${alone.file} by ${rounding} levels`);
-    return `${rounding.toFixed(2)} levels from ComfyUI's result (another seed: ${scale.toFixed(0)})`;
-  } finally {
-    den.call("/settings", { "distorch.useOtherPCs": true });
-  }
+function awaitRest({ den }) {
+  return poll("den's agent to release the GPU", () => !den.findGPUProcess("worker"));
 }
 
 async function runTemplate(household, template) {
-  await warmUp(household, template);
-  const results = await runWarmQueue(household, household.makePrompts(template, 8));
+  await awaitRest(household);
+  await household.warmUp(template);
+  const results = await checkWarmQueue(household, template);
+  assert.equal(household.den.findGPUProcess("worker"), undefined, "den's agent has opened the GPU for a queue");
   return `attic served ${countServed(results)} of 8, ${await compareWithComfyUI(household, results)}`;
 }
 
+/** Runs a short queue, and waits until the tab names a cause. Returns that sentence, its tab and the results. */
+async function expectCause(household, cause, { template = "sdxl", onTab } = {}) {
+  const { results, tabs } = await household.runQueue(household.makePrompts(template, 4, shortSteps), onTab);
+  const findSentence = (tab) => listTrouble(tab).find((sentence) => cause.test(sentence));
+  const readLater = () => [household.readTab()].find(findSentence);
+  const tab =
+    tabs.find(findSentence) ??
+    (await poll(`the tab to say ${cause}`, readLater, 90_000).catch((error) => {
+      const said = new Set([...tabs, household.readTab()].flatMap(listTrouble));
+      throw new Error(`${error.message}; it said: ${[...said].join(" | ")}`);
+    }));
+  return { sentence: findSentence(tab), tab, results };
+}
+
+/** Runs a step while a GPU has a setting of pc.py. */
+async function withSetting(pc, name, value, step) {
+  await pc.setGPU(`${name}=${value}`);
+  try {
+    return await step();
+  } finally {
+    await pc.setGPU(`${name}=${name === "faults" ? "" : 0}`);
+  }
+}
+
+/** Runs a queue with a fault of a GPU, which the tab must name instead of saying that the PCs are ready. */
+function expectFault(household, pc, fault, cause, options) {
+  return withSetting(pc, "faults", fault, async () => {
+    const outcome = await expectCause(household, cause, options);
+    assert.equal(outcome.tab.lookahead.readiness.state, "failed");
+    assert.notEqual(household.den.readScreen().title, "Your PCs are ready");
+    assert.equal(countServed(outcome.results), 0);
+    return outcome;
+  });
+}
+
+/** Ends the child as the system does when it lacks RAM, so that the next queue needs a new one. */
+async function endChild({ den }) {
+  process.kill(den.findGPUProcess("child").pid, "SIGKILL");
+  await poll("the child to end", () => !den.findGPUProcess("child"));
+}
+
+/** Presses the tab's button that unloads the models, and waits until they are gone. */
+async function unloadModels({ den }) {
+  den.call("/distorch/unload", {});
+  await poll("the models to unload", () => den.call("/distorch/sidebar").models.length === 0);
+}
+
+/** Runs short queues until attic serves a prompt again. The user presses nothing. */
+function awaitServing(household) {
+  return poll("attic to serve a prompt", async () => {
+    const { results } = await household.runQueue(household.makePrompts("sdxl", 3, shortSteps));
+    return countServed(results);
+  });
+}
+
+async function rest(household) {
+  await awaitRest(household);
+  const { lookahead, machines } = household.readTab();
+  assert.equal(lookahead.readiness.state, "ready");
+  assert.deepEqual(
+    machines.map((pc) => pc.state),
+    ["ready", "ready"],
+  );
+  const roles = household.pcs.map((pc) => pc.listGPUProcesses().map((process) => process.role));
+  assert.deepEqual(
+    roles.map((list) => list.sort().join(" and ")),
+    ["child and comfyui", "comfyui and worker"],
+  );
+  return "den's GPU has only the contexts of ComfyUI and its child";
+}
+
+async function idleComfyUI(household) {
+  const { attic } = household;
+  await household.warmUp("sdxl");
+  await unloadModels(household);
+  assert.ok(attic.findGPUProcess("comfyui").hasWeights, "attic's ComfyUI was unloaded without need");
+  await withSetting(attic, "weights_mib", attic.readFreeMemory() - 32, () => awaitServing(household));
+  assert.ok(!attic.findGPUProcess("comfyui").hasWeights);
+  return "attic's ComfyUI unloaded its weights, and attic served a prompt";
+}
+
+async function fullSecondGPU(household) {
+  const { attic } = household;
+  await household.warmUp("sdxl");
+  await unloadModels(household);
+  const cause = /other programs hold .* on attic/;
+  const { sentence } = await withSetting(attic, "held_mib", attic.readFreeMemory(), () =>
+    expectCause(household, cause),
+  );
+  await awaitServing(household);
+  return sentence;
+}
+
+async function kernelError(household) {
+  const cause = /^attic .*CUDNN_STATUS_EXECUTION_FAILED/;
+  let outcome;
+  // SDXL is a recorded model, and FLUX.2 klein is hand-written. Their errors take different paths.
+  for (const template of ["sdxl", "klein"]) {
+    await household.warmUp(template);
+    outcome = await expectFault(household, household.attic, "worker-kernel-error", cause, { template });
+    checkReport(household, outcome.results, cause);
+  }
+  return outcome.sentence;
+}
+
+async function lostPC(household) {
+  const { attic } = household;
+  await household.warmUp("sdxl");
+  let isConnected = true;
+  const pullCable = ({ lookahead }) => {
+    if (!isConnected || !lookahead.prompts.some(({ machine, step }) => machine === "attic" && step)) return;
+    attic.run("ip", "link", "set", "eth0", "down");
+    isConnected = false;
+  };
+  const { sentence } = await expectCause(household, /attic is missing/, { onTab: pullCable }).finally(() =>
+    attic.setAddress(11),
+  );
+  await awaitServing(household);
+  return sentence;
+}
+
+async function childCrash(household) {
+  await household.warmUp("sdxl");
+  const cause = /samples ahead crashes.*exit code -11/;
+  const { sentence, results } = await expectFault(household, household.den, "child-crash", cause);
+  checkReport(household, results, cause);
+  return sentence;
+}
+
+async function childHang(household) {
+  await household.warmUp("sdxl");
+  return (await expectFault(household, household.den, "child-hang", /samples ahead hangs/)).sentence;
+}
+
+async function childWithoutGPU(household) {
+  await household.warmUp("sdxl");
+  await endChild(household);
+  const cause = /cannot open this PC's GPU.*busy or unavailable/;
+  const { sentence, results } = await expectFault(household, household.den, "child-no-context", cause);
+  checkReport(household, results, cause);
+  return sentence;
+}
+
+async function fullFirstGPU(household) {
+  const { den } = household;
+  await household.warmUp("sdxl");
+  await endChild(household);
+  // ComfyUI can still sample in 200 MiB, but no further context fits.
+  const { sentence } = await withSetting(den, "held_mib", den.readFreeMemory() - 200, () =>
+    expectCause(household, /this PC's GPU is too full/),
+  );
+  return sentence;
+}
+
+async function missingName(household) {
+  await household.restart([household.den], (replace) => {
+    for (const file of ["server.py", "execution.py"]) replace(file, /\bqueue_updated\b/g, "announce_queue");
+  });
+  await poll("den's cluster", () => household.readTab().state === "ready");
+  const { sentence, tab, results } = await expectCause(household, /queue_updated/);
+  assert.notEqual(tab.screen.title, "Your PCs are ready");
+  assert.equal(countServed(results), 0);
+  return sentence;
+}
+
+/** Restarts both PCs with a ComfyUI whose PromptServer requires an asset manager, as releases after 0.35 do. */
+async function restart(household) {
+  await household.restart(household.pcs, (replace) => {
+    if (readFileSync(join(household.checkout, "server.py"), "utf8").includes("asset_manager")) return;
+    const signature = /def __init__\(self, loop\):\n/;
+    replace("server.py", signature, "def __init__(self, loop, asset_manager):\n        asset_manager.enabled\n");
+    const assetManager = 'type("NoAssets", (), {"enabled": False})()';
+    replace("main.py", /server\.PromptServer\(asyncio_loop\)/, `server.PromptServer(asyncio_loop, ${assetManager})`);
+  });
+  await household.awaitReady();
+  await household.warmUp("sdxl");
+  return `attic served ${countServed(await checkWarmQueue(household, "sdxl"))} of 8 with the newer constructor`;
+}
+
 export const scenes = {
+  rest,
   sdxl: (household) => runTemplate(household, "sdxl"),
   klein: (household) => runTemplate(household, "klein"),
   wan: (household) => runTemplate(household, "wan"),
+  "idle-comfyui": idleComfyUI,
+  "full-second-gpu": fullSecondGPU,
+  "kernel-error": kernelError,
+  "lost-pc": lostPC,
+  "child-crash": childCrash,
+  "child-hang": childHang,
+  "child-without-gpu": childWithoutGPU,
+  "full-first-gpu": fullFirstGPU,
+  "missing-name": missingName,
+  restart,
 };

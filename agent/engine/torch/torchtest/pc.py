@@ -106,6 +106,7 @@ class Usage:
 
     gpus: list[int]
     pinned: int = 0
+    weights: int = 0  # that ComfyUI keeps on the first GPU
 
 
 def gpu_uuid(gpu: int) -> str:
@@ -136,7 +137,9 @@ class PC:
                 os.kill(pid, 0)
             except ProcessLookupError:
                 continue
-            found[pid] = Usage(**json.loads(file.read_text()))
+            usage = found[pid] = Usage(**json.loads(file.read_text()))
+            if usage.weights:
+                usage.gpus[0] += max(usage.weights, self.settings().weights_mib * MIB)
         return found
 
     def free_bytes(self, gpu: int) -> int:

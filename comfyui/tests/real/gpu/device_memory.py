@@ -11,7 +11,7 @@ import weakref
 
 MIB = 1 << 20
 SEGMENT_BYTES = 2 * MIB  # PyTorch's allocator asks the driver for multiples of this size.
-USAGE = b'{"gpus": [%16d]}'  # This is a Usage of pc.py with a fixed length.
+USAGE = b'{"gpus": [%16d], "weights": %16d}'  # This is a Usage of pc.py with a fixed length.
 
 
 class Memory:
@@ -31,7 +31,7 @@ class Memory:
         name = f"usage-{os.getpid()}"
         temporary = machine.pc.folder / f"{name}.tmp"
         with open(temporary, "w+b", buffering=0) as file:
-            file.write(USAGE % 0)
+            file.write(USAGE % (0, 0))
             self._usage = mmap.mmap(file.fileno(), 0)
         temporary.replace(machine.pc.folder / f"{name}.json")
 
@@ -102,9 +102,8 @@ class Memory:
             self.allocated_bytes -= size
 
     def _publish(self):
-        settings = self._machine.settings
-        weights = max(self._weight_bytes, settings.weights_mib * MIB) if self._weight_bytes else 0
-        self._usage[:] = USAGE % (self.has_context * settings.context_mib * MIB + self.reserved_bytes + weights)
+        context_bytes = self._machine.settings.context_mib * MIB if self.has_context else 0
+        self._usage[:] = USAGE % (context_bytes + self.reserved_bytes, self._weight_bytes)
 
 
 def _round_up(size):

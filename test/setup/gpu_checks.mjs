@@ -1,0 +1,84 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// What the scenes of `make test-household` require of queues, of the tab and of the report.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { runScript } from "./gpu_household.mjs";
+
+const setback = /^.*distorch: .*(sampled again|itself, because|continued on ComfyUI's own model|failed).*$/m;
+const maxRoundingShare = 0.1; // This is relative to the difference that another seed makes.
+
+export function countServed(results) {
+  return results.filter((result) => result.isServed).length;
+}
+
+/** Runs eight prompts of an unchanged template, and returns their results. attic must serve three without a miss. */
+export async function checkWarmQueue(household, template) {
+  const { results, log, tabs } = await household.runQueue(household.makePrompts(template, 8));
+  const { records } = tabs.at(-1).lookahead;
+  const recorded = results.map(({ id }) => records.find((record) => record.id === id));
+  const account = recorded.map((record) => `\n${record?.machine || "den"}, ${record?.seconds} s: ${record?.reason}`);
+  assert.ok(!setback.test(log), `${log.match(setback)?.[0]}${account}`);
+  assert.ok(countServed(results) >= 3, `attic served only ${countServed(results)} of 8:${account}`);
+  assert.deepEqual(
+    recorded.map((record) => record?.machine),
+    results.map((result) => (result.isServed ? "attic" : "")),
+  );
+  return results;
+}
+
+/** Repeats a served prompt in ComfyUI alone, and describes the difference in levels of 8 bits. */
+export async function compareWithComfyUI(household, results) {
+  const { den } = household;
+  const served = results.find((result) => result.isServed);
+  const otherSeed = results.find((result) => !result.isServed);
+  den.call("/settings", { "distorch.useOtherPCs": false });
+  try {
+    den.call("/free", { free_memory: true }); // ComfyUI's cache would return the served result.
+    const { results: repeated, log } = await household.runQueue([served.prompt]);
+    const [alone] = repeated;
+    assert.ok(!alone.isServed && log.includes("100%"), "ComfyUI has not sampled the prompt itself");
+    const [rounding, scale] = JSON.parse(runScript("compare.py", alone.file, served.file, otherSeed.file));
+    assert.ok(scale > 1, `another seed changes the result by only ${scale} levels`);
+    assert.ok(rounding < maxRoundingShare * scale, `${served.file} differs from ${alone.file} by ${rounding} levels`);
+    return `${rounding.toFixed(2)} levels from ComfyUI's result (another seed: ${scale.toFixed(0)})`;
+  } finally {
+    den.call("/settings", { "distorch.useOtherPCs": true });
+  }
+}
+
+/** Returns the sentences with which a state of the tab reports trouble. */
+export function listTrouble({ screen, lookahead = {}, limits = [], turned_off: turnedOff = [] }) {
+  return [
+    ...(lookahead.failures ?? []).map((failure) => `${failure.what} ${failure.error}`),
+    ...[...(screen.problems ?? []), ...limits].map((problem) => problem.what),
+    ...turnedOff,
+    screen.text,
+    lookahead.note ?? "",
+  ];
+}
+
+/** Checks that Save a report has a record of each prompt, and a failure with its traceback, but nothing private. */
+export function checkReport(household, results, cause) {
+  const report = household.den.call("/distorch/report");
+  for (const { id } of results) assert.ok(report.records.find((record) => record.id === id)?.reason, `no record ${id}`);
+  const failure = report.failures.findLast(({ summary, error }) => cause.test(`${summary}. ${error}`));
+  assert.ok(failure?.traceback.length, `no traceback for ${cause} in ${JSON.stringify(report.failures)}`);
+  const texts = Object.values(results[0].prompt).flatMap(({ inputs }) => (inputs.text?.split ? [inputs.text] : []));
+  assert.ok(texts.length);
+  for (const secret of [...texts.filter(Boolean), ...readSecrets(household.den)]) {
+    assert.ok(!JSON.stringify(report).includes(secret), "the report has a prompt's text or a token");
+  }
+  return report;
+}
+
+/** Returns the connection line that the pairing has given a ComfyUI, and the token in it. */
+function readSecrets(pc) {
+  const line = readFileSync(join(pc.comfyUI, "user/distorch-setup-connection.txt"), "utf8").match(
+    /distorch1\.([\w-]+)/,
+  )[1];
+  return [line, JSON.parse(Buffer.from(line, "base64url")).t];
+}
