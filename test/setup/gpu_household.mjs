@@ -13,11 +13,11 @@ import { python } from "./household.mjs";
 const marker = ".household"; // Only a folder with this file is emptied.
 const notCopied = /^(\..*|models|input|output|temp|user|custom_nodes|tests.*|venv|extra_model_paths\.yaml)$/;
 
-// A step takes 0.3 s, 0.3 s and 1.5 s with these waits. That is more than its CPU time on either PC.
+// A step takes 0.3 s, 0.3 s and 1.9 s with these waits. That is more than its CPU time on either PC.
 const templates = {
   sdxl: { name: "sdxl_simple_example", tokenMicroseconds: 36 },
   klein: { name: "image_flux2_klein_text_to_image", tokenMicroseconds: 16 },
-  wan: { name: "video_wan2_2_5B_ti2v", tokenMicroseconds: 27 },
+  wan: { name: "video_wan2_2_5B_ti2v", tokenMicroseconds: 35 },
 };
 
 /** Runs a Python script of the household, and returns its output. */
