@@ -123,7 +123,7 @@ def read(patches: dict, keys: dict, strength: float) -> LoRA:
     found = []
     for at, value in patches.items():
         key, offset, function = split_key(at)
-        if key in keys and not (strength == 0 and _is_placeholder(value)):
+        if key in keys and not (strength == 0 and _has_no_weights(value)):
             found.append(_patch(keys[key], value, offset, function))
             if any(map(is_remote, found[-1].tensors.values())):
                 raise Unsupported(keys[key], "it is made of weights on the cluster")
@@ -159,7 +159,7 @@ def _overlap(a: tuple | None, b: tuple | None) -> bool:
     return a is None or b is None or a[0] != b[0] or a[1] < b[1] + b[2] and b[1] < a[1] + a[2]
 
 
-def _is_placeholder(value) -> bool:
+def _has_no_weights(value) -> bool:
     """Nodes that only scale a weight pass (None,) as its difference, at strength 0."""
     return isinstance(value, tuple) and len(value) == 1 and value[0] is None
 

@@ -16,17 +16,19 @@ Clean = Callable[..., str]  # report_redaction.redact, with the secrets
 
 def cut_node_error(text: str) -> str:
     """Removes the error that follows "node 3 (KSampler) failed". The list of failures has the part that may be shown."""
-    return "".join(text.partition(" failed")[:2])
+    return "".join(text.partition(") failed")[:2])
 
 
 def describe_record(record: Record, clean: Clean) -> dict[str, Any]:
-    return {**record.describe(), "reason": clean(cut_node_error(record.reason), [record.prompt])}
+    """Only the error after a colon can quote the prompt. Gaps in the fixed clause would disclose the prompt's words."""
+    clause, colon, error = cut_node_error(record.reason).partition(": ")
+    return {**record.describe(), "reason": clean(clause) + colon + clean(error, [record.prompt])}
 
 
 def describe_failure(entry: failures.Entry, clean: Clean) -> dict[str, Any]:
     """Only a node sees a prompt's texts. Agents get tensors, so their errors keep their words and quoted names."""
     failure = entry.failure
-    is_in_node = failure.stage == failures.NODE and failure.prompt is not None
+    is_in_node = failure.stage in failures.WORKFLOW_STAGES and failure.prompt is not None
     prompts = [failure.prompt] if is_in_node else []
     error_type = failure.error.partition(": ")[0]
     if failure.is_private and is_in_node:

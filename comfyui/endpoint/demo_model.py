@@ -23,11 +23,12 @@ def has_free_memory(client: Client, node: str) -> bool:
 
 
 def release(client: Client, node: str) -> None:
-    """Removes this client's deployments of the demo model that may run on a PC. It raises ClusterError."""
+    """Removes this client's deployments of the demo model that are limited to a PC. It raises ClusterError."""
     own = client.get("/v1", TIMEOUT_SECONDS)["client"]["name"]
     for deployment in client.get("/v1/deployments", TIMEOUT_SECONDS)["deployments"]:
         spec = deployment["spec"]
-        if deployment["client"] != own or spec["model"] != DEMO or node in spec.get("excludes", ()):
+        excludes = spec.get("excludes")  # a user's demo workflow has none
+        if deployment["client"] != own or spec["model"] != DEMO or not excludes or node in excludes:
             continue
         route = "/v1/deployments/" + urllib.parse.quote(deployment["name"], safe="")
         try:

@@ -13,6 +13,7 @@ import dataclasses
 import functools
 import logging
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -61,6 +62,10 @@ log = logging.getLogger("distorch")
 MAX_CHILDREN = 7
 BUSY_SECONDS, IDLE_SECONDS = 0.25, 30.0  # between two plans without an event, with and without work
 INTERRUPT_SECONDS = 0.02  # between two checks for an interrupt while ComfyUI waits for an answer
+NORMAL_INTEGRITY = (
+    "the process that samples ahead starts without Windows' low integrity level, because the GPU's driver may not "
+    "work with it. Native code of node packs can write files in that process until ComfyUI restarts"
+)
 
 
 class Dispatcher:
@@ -469,8 +474,10 @@ class Dispatcher:
             certificate = runtime.cluster.client().connection.ca
         except ClusterError as e:
             raise OSError(str(e)) from None
-        # It is unknown whether every driver works at Windows' low integrity level, so a second attempt does without it.
-        setup = settings.describe_comfyui(self._state.catalog, certificate, lowers_integrity=not self._state.pool.has_failed_to_start)
+        lowers_integrity = not self._state.pool.has_native_start_failure
+        if not lowers_integrity and sys.platform == "win32":
+            log.warning("distorch: %s", NORMAL_INTEGRITY)
+        setup = settings.describe_comfyui(self._state.catalog, certificate, lowers_integrity)
         return Child(setup, folder_paths.get_temp_directory(), runtime.cluster.client, self._on_message)
 
     def _on_message(self, child: Child, message: Message, data: bytes) -> None:

@@ -17,6 +17,7 @@ from ..prompts.graph import Prompt
 from ..prompts.plan import Plan
 
 MAX_IDENTICAL = 3  # failures in a row, after which the same work is not tried again
+MAX_DIFFERENT = 6  # the same for failures of any kind, because an error may have a random part
 MAX_KEPT = 40  # of the recent failures, and of the series
 MAX_FRAMES = 40
 MAX_ERROR_CHARACTERS = 2000
@@ -27,11 +28,15 @@ GPU = "gpu"  # a child opens ComfyUI's GPU
 PACK = "pack"  # a child imports a node pack
 PROCESS = "process"  # a child crashes or hangs
 CHILD_MEMORY = "child_memory"  # a job allocates memory on ComfyUI's GPU
+TEST = "test"  # a node of the readiness job runs in a child
+PREPARE = "prepare"  # ComfyUI prepares a job
 NODE = "node"  # a node runs in a child
+# These stages depend on one workflow, and their errors may quote its prompt.
+WORKFLOW_STAGES = (PREPARE, NODE)
 # These stages of the cluster say nothing about the work itself.
 OUTAGE_STAGES = ("connection", "paused")
 # These may pass when a PC has more free memory.
-FULL_GPU_STAGES = ("plan", "memory", "device")
+FULL_GPU_STAGES = ("plan", "memory")
 
 _FRAME = re.compile(r'File "([^"\n]+)", line (\d+),? in (\S+)')
 _BELOW_PACKAGES = re.compile(r".*/(?:site-packages|dist-packages|custom_nodes)/(.+)")
@@ -101,14 +106,15 @@ def identify_work(plan: Plan, machine: str) -> Work:
 
 
 class Series(NamedTuple):
-    """The identical failures of one work since its last success."""
+    """The failures of one work since its last success."""
 
     latest: Failure
-    length: int
+    identical: int  # the latest one, and the equal ones directly before it
+    total: int
 
     @property
     def is_stopped(self) -> bool:
-        return self.length >= MAX_IDENTICAL
+        return self.identical >= MAX_IDENTICAL or self.total >= MAX_DIFFERENT
 
 
 class Entry(NamedTuple):
@@ -128,9 +134,9 @@ class Failures:
 
     def count(self, now: float, work: Work, failure: Failure) -> None:
         self.keep(now, work.machine, failure)
-        earlier = self._series.pop(work, None)
-        repeats = earlier.length if earlier is not None and earlier.latest.is_identical(failure) else 0
-        self._series[work] = Series(failure, repeats + 1)
+        earlier = self._series.pop(work, Series(failure, 0, 0))
+        repeats = earlier.identical if earlier.latest.is_identical(failure) else 0
+        self._series[work] = Series(failure, repeats + 1, earlier.total + 1)
         if len(self._series) > MAX_KEPT:
             del self._series[next(iter(self._series))]
 

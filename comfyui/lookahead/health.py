@@ -22,10 +22,12 @@ FAILED = "failed"
 OFF = "off"
 
 REPORT = 'If that does not help, press "Save a report" and report a bug.'
+UPDATE = f"Update distorch, or use a version of ComfyUI that it has run in. {REPORT}"
 FIXES = {
-    failures.START: f"Update distorch, or use a version of ComfyUI that it has run in. {REPORT}",
+    failures.START: UPDATE,
+    failures.TEST: UPDATE,
+    failures.PREPARE: "ComfyUI computes this workflow itself until that is fixed.",
     failures.GPU: f"Close other programs that use this PC's GPU, or update its driver. {REPORT}",
-    failures.PACK: "distorch continues without that pack.",
     failures.PROCESS: f"Check that this PC has free RAM. {REPORT}",
     failures.CHILD_MEMORY: "Close other programs that use this PC's GPU, or choose a smaller size.",
     failures.NODE: "Change or remove that node to let other PCs help with this workflow.",
@@ -34,13 +36,13 @@ FIXES = {
     "memory": "Close other programs that use that PC's GPU, or choose a smaller model or size.",
 }
 DEFAULT_FIX = f"Update the GPU driver and PyTorch on that PC, and restart ComfyUI there. {REPORT}"
-STOPPED = f"It failed {failures.MAX_IDENTICAL} times in the same way, so distorch has stopped trying."
+STOPPED = "It has failed repeatedly, so distorch has stopped trying."
 
 
 def list_current_failures(state: State) -> list[Series]:
     """Returns the unresolved failures of the child, of the readiness jobs and of the latest workflow."""
     plans = [readiness.PLAN, *([state.latest.plan] if state.latest else [])]
-    machines = sorted({*state.household.others, *state.machines.all_seconds})
+    machines = sorted({*state.household.others, *state.household.lost_devices, *state.machines.all_seconds})
     works = [failures.CHILD, *(failures.identify_work(plan, machine) for machine in machines for plan in plans)]
     by_summary = {series.latest.summary: series for series in filter(None, map(state.failures.find, works))}
     return list(by_summary.values())
@@ -74,7 +76,7 @@ def describe_readiness(state: State, proofs: Readiness) -> dict[str, Any]:
         return {"state": OFF, "text": 'Turn on the setting "Sample queued prompts on idle PCs".', "pcs": []}
     pcs = [_describe_pc(state, proofs, pc) for pc in proofs.list_pcs()]
     # A node that fails in one workflow says nothing about the PCs.
-    faults = [series for series in list_current_failures(state) if series.latest.stage != failures.NODE]
+    faults = [series for series in list_current_failures(state) if series.latest.stage not in failures.WORKFLOW_STAGES]
     unready = [pc for wanted in (FAILED, WAITING) for pc in pcs if pc["state"] == wanted]
     if faults:
         return {"state": FAILED, "text": write_sentence(faults[0].latest.summary, state), "pcs": pcs}
@@ -82,7 +84,7 @@ def describe_readiness(state: State, proofs: Readiness) -> dict[str, Any]:
         return {"state": WAITING, "text": "Waiting for another PC that is switched on and not paused.", "pcs": pcs}
     if unready:
         return {"state": unready[0]["state"], "text": unready[0]["text"], "pcs": pcs}
-    return {"state": READY, "text": "Each other PC has passed a test job.", "pcs": pcs}
+    return {"state": READY, "text": " ".join(pc["text"] for pc in pcs), "pcs": pcs}
 
 
 def _describe_pc(state: State, proofs: Readiness, pc: PC) -> dict[str, str]:
@@ -107,4 +109,6 @@ def _explain_wait(state: State, proofs: Readiness, pc: PC) -> str:
         return f"Waiting for the end of the queue, to run a small test job on {pc.name}."
     if proofs.is_full(pc):
         return f"The GPU of {pc.name} is too full for a test job. Your next queue tests it instead."
+    if error := proofs.find_error(pc):
+        return f"The test job on {pc.name} is repeated soon, because it did not finish: {error}"
     return f"Preparing a small test job for {pc.name}."

@@ -15,6 +15,7 @@ from ..prompts.graph import Prompt
 from . import catalog, failures
 from .channel import Message
 
+CUDA_ERROR_MEMORY_ALLOCATION = 2
 OUT_OF_MEMORY = "the process that samples ahead ran out of memory on this PC's GPU"
 
 
@@ -24,7 +25,7 @@ def describe_error(error: BaseException, node_name: str) -> Message:
     for cause in _list_causes(error):
         if (fault := faults.find_fault(cause)) is not None and fault.stage != "request":
             return {**fields, "stage": fault.stage, "summary": fault.summary, "error": fault.detail}
-        if isinstance(cause, torch.cuda.OutOfMemoryError):
+        if _is_out_of_memory(cause):
             return {**fields, "stage": failures.CHILD_MEMORY, "summary": OUT_OF_MEMORY, "error": _name_error(cause)}
     summary = f"{node_name} failed"
     is_private = _is_raised_by_other_pack(error)
@@ -34,7 +35,17 @@ def describe_error(error: BaseException, node_name: str) -> Message:
 def describe_refusal(error: Exception, prompt: Prompt) -> failures.Failure:
     """Returns the failure of a job that ComfyUI could not prepare."""
     fields = describe_error(error, "preparing the job")
+    if fields["stage"] == failures.NODE:
+        fields["stage"] = failures.PREPARE
     return failures.parse_failure(fields, prompt)
+
+
+def _is_out_of_memory(error: BaseException) -> bool:
+    """The driver itself reports a full GPU when it loads a kernel or a library's workspace."""
+    is_from_driver = isinstance(error, getattr(torch, "AcceleratorError", ()))
+    if is_from_driver and getattr(error, "error_code", None) == CUDA_ERROR_MEMORY_ALLOCATION:
+        return True
+    return isinstance(error, torch.cuda.OutOfMemoryError)
 
 
 def _name_error(error: BaseException) -> str:

@@ -56,6 +56,7 @@ class Household:
     excluded: tuple[str, ...] = ()  # the PCs that have failed a check; they are not among the others
     pcs: tuple[PC, ...] = dataclasses.field(default=(), compare=False)  # all with a device but this PC, also if paused
     free_bytes: Mapping[str, int] = dataclasses.field(default_factory=dict, compare=False)  # of each PC's emptiest GPU
+    lost_devices: Mapping[str, str] = dataclasses.field(default_factory=dict, compare=False)  # the cause, by PC
 
     def apply_exclusions(self) -> Household:
         """Returns it with the stored exclusions. A PC whose exclusion was lifted becomes usable with the next reading."""
@@ -79,7 +80,8 @@ def read_household(listed: Sequence[dict[str, Any]]) -> Household:
     pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not runtime.machine.is_local(node))
     names = tuple(sorted(node["name"] for node in listed))
     free_bytes = {node["name"]: _find_free_bytes(node.get("devices") or []) for node in listed}
-    return Household(names, tuple(sorted(others)), pcs=tuple(pcs), free_bytes=free_bytes).apply_exclusions()
+    lost = {node["name"]: device["lost"] for node in listed for device in node.get("devices") or [] if device.get("lost")}
+    return Household(names, tuple(sorted(others)), pcs=tuple(pcs), free_bytes=free_bytes, lost_devices=lost).apply_exclusions()
 
 
 def _find_free_bytes(devices: Sequence[dict[str, Any]]) -> int:

@@ -16,7 +16,7 @@ def explain_missing_job(state: State, item: Queued) -> str:
     """Returns why no other PC has a job for the prompt that is about to begin."""
     plan = item.plan
     if plan.is_empty and not state.settings.uses_other_pcs and not item.run_on:
-        return '"Use my other PCs" is off'
+        return "the switch Use my other PCs is off"
     if not plan.targets:
         return plan.obstacle or reasons.NO_LOADER
     if reason := state.records.find_reason(item.id):
@@ -48,7 +48,7 @@ def explain_result(running: Running) -> tuple[str, str]:
     plan = running.item.plan
     replay = running.replay
     if running.fallback_reason:
-        return records.THIS_PC, f"it continued on ComfyUI's own model after this node failed: {running.fallback_reason}"
+        return records.THIS_PC, f"it continued on ComfyUI's own model after an error: {running.fallback_reason}"
     if plan.loaders and plan.loaders.keys().isdisjoint(running.times.nodes):
         return records.THIS_PC, "no sampler ran, because ComfyUI had the result or the prompt ended early"
     if replay is not None and replay.job is not None and replay.has_hits:

@@ -121,7 +121,7 @@ class Pool:
         self._slots: list[_Slot] = []
         self._ids = itertools.count(1)
         self.has_started = False  # a child, unless the latest one ended before it was ready
-        self.has_failed_to_start = False  # ever, and not because of a pack
+        self.has_native_start_failure = False  # a child could not open the GPU, or has crashed at its start
         self._failures, self._next_start = 0, 0.0
 
     def __len__(self) -> int:
@@ -190,6 +190,9 @@ class Pool:
                 job.error = job.error or "it was cancelled"
         job.is_done = True
 
+    def awaits_cluster(self, job: Job) -> bool:
+        return any(slot.job is job and slot.child.awaits_cluster for slot in self._slots)
+
     def find_job(self, child: Any, job_id: int) -> Job | None:
         return next((slot.job for slot in self._slots if slot.child is child and slot.job_id == job_id), None)
 
@@ -240,6 +243,7 @@ class Pool:
         frames = failures.list_frames("\n".join(output)) if verb == "crashes" else ()
         failure = Failure(failures.PROCESS, f"{CHILD} {verb}", error, frames, () if slot.has_seen_prompt else tuple(output))
         if not slot.is_ready and not slot.importing:
+            self.has_native_start_failure |= verb == "crashes"
             return self._fail_start(now, slot, dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start"))
         job = slot.job or slot.cancelled_job
         self._remove(slot, failure.text)
@@ -247,12 +251,12 @@ class Pool:
             self.has_started = False
             self._on_broken_pack(slot.importing, f"{verb} when {CHILD} imports it")
             failure = dataclasses.replace(failure, stage=failures.PACK, summary=f"{slot.importing} {verb} when {CHILD} imports it")
-        self._count_failure(now, failures.identify_work(job.plan, job.machine) if job else failures.CHILD, failure)
+        self._count_failure(now, failures.identify_work(job.plan, job.machine) if job else None, failure)
 
     def _fail_start(self, now: float, slot: _Slot, failure: Failure) -> None:
         self._remove(slot, "")
         self.has_started = False
-        self.has_failed_to_start = True
+        self.has_native_start_failure |= failure.stage == failures.GPU
         self._count_failure(now, failures.CHILD, dataclasses.replace(failure, output=tuple(slot.child.output)))
 
     def _remove(self, slot: _Slot, reason: str) -> None:
@@ -261,9 +265,13 @@ class Pool:
         if slot.job is not None:
             slot.job.error, slot.job.is_done = reason, True
 
-    def _count_failure(self, now: float, work: failures.Work, failure: Failure) -> None:
+    def _count_failure(self, now: float, work: failures.Work | None, failure: Failure) -> None:
+        """work is None if nothing has been lost that a new child would attempt again."""
         self._failures += 1
         self._next_start = now + backoff_seconds(self._failures)
-        self._history.count(now, work, failure)
+        if work is None:
+            self._history.keep(now, "", failure)
+        else:
+            self._history.count(now, work, failure)
         place = "".join(f"\n  {frame}" for frame in failure.frames)
         log.warning("distorch: ComfyUI computes its prompts itself, because %s%s", failure.text, place)

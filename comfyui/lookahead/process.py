@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import math
 import os
 import queue
 import re
@@ -15,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable
 from typing import IO, Any
 
@@ -40,6 +42,7 @@ VARIABLES = {
 }
 MAX_OUTPUT_LINES = 200
 MAX_LINE_BYTES = 1000
+POLL_SECONDS = 30.0  # a child that waits for a copy or a load asks the cluster more often than this
 COLOUR_CODE = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -68,6 +71,7 @@ class Child:
         self._close_job = job_object.add_process(self._process)
         self._on_message = on_message
         self._open_requests: set[int] = set()  # that the child has made to the cluster
+        self._last_reply = -math.inf
         self.relay = Relay(find_client, self._reply)
         self._outbox: queue.SimpleQueue[tuple[Message, bytes] | None] = queue.SimpleQueue()
         self._output: collections.deque[str] = collections.deque(maxlen=MAX_OUTPUT_LINES)
@@ -87,7 +91,7 @@ class Child:
 
     @property
     def awaits_cluster(self) -> bool:
-        return bool(self._open_requests)
+        return bool(self._open_requests) or time.monotonic() - self._last_reply < POLL_SECONDS
 
     def send(self, message: Message, payload: bytes = b"") -> None:
         self._outbox.put((message, payload))
@@ -101,6 +105,7 @@ class Child:
         self._process.kill()
 
     def _reply(self, message: Message, payload: bytes) -> None:
+        self._last_reply = time.monotonic()
         self._open_requests.discard(message["call"])
         self.send(message, payload)
 

@@ -38,6 +38,7 @@ Subject = tuple[PC, Permissions]  # what a proof is about
 class _Attempts:
     count: int = 0  # that have failed
     next_start: float = 0.0
+    error: str = ""  # of the latest one
     is_full: bool = False  # the demo model would have evicted another one
 
 
@@ -71,6 +72,10 @@ class Readiness:
     def is_full(self, pc: PC) -> bool:
         return self._attempts.get(self._identify(pc), _Attempts()).is_full
 
+    def find_error(self, pc: PC) -> str:
+        """Returns why the latest attempt has ended without a proof, or ""."""
+        return self._attempts.get(self._identify(pc), _Attempts()).error
+
     @property
     def is_pending(self) -> bool:
         """Whether a job may become due without an event."""
@@ -91,7 +96,8 @@ class Readiness:
     def start_due(self) -> None:
         """Starts jobs, and unloads the demo model after them. It asks the cluster, so it takes the lock itself."""
         with self._lock:
-            released = self._to_release - {job.machine for job in self._running.values()}
+            in_use = {job.machine for job in self._running.values()}
+            released = self._to_release - in_use if self._state.is_comfyui_idle else set()
             self._to_release -= released
             due = self.list_due()[: self._state.pool.idle_count]
         try:
@@ -105,7 +111,7 @@ class Readiness:
             log.debug("distorch: the cluster does not answer about the readiness job: %s", error)
             with self._lock:
                 for pc in due:
-                    self._postpone(self._identify(pc))
+                    self._postpone(self._identify(pc), str(error))
 
     def receive(self, job: Job) -> bool:
         """Learns from a job's progress, and returns whether it is a readiness job. A queued prompt's job is a proof too."""
@@ -127,13 +133,16 @@ class Readiness:
                 log.info("distorch: %s has passed its test job", job.machine)
                 self._prove(subject)
             elif job.is_done:
+                if job.failure is not None and job.failure.stage == failures.NODE:  # the user cannot change that node
+                    summary = f"the test job for {job.machine} fails in this ComfyUI"
+                    job.failure = dataclasses.replace(job.failure, stage=failures.TEST, summary=summary)
                 state.count_failure(job)
-                self._postpone(subject)
+                self._postpone(subject, job.error)
                 log.warning("distorch: the test job on %s has failed: %s", job.machine, job.error)
-            elif state.clock() - job.pace.start > JOB_SECONDS:
+            elif state.clock() - job.pace.start > JOB_SECONDS and state.pool.awaits_cluster(job):
                 late = failures.Failure("compute", f"{job.machine} does not finish its test job", "")
                 state.failures.count(state.clock(), failures.identify_work(PLAN, job.machine), late)
-                self._postpone(subject)
+                self._postpone(subject, late.summary)
             elif state.is_comfyui_idle and subject in present:
                 continue
             state.drop(job)
@@ -151,8 +160,9 @@ class Readiness:
         self._attempts.pop(subject, None)
         self._state.failures.forget(failures.identify_work(PLAN, subject[0].name))
 
-    def _postpone(self, subject: Subject) -> None:
+    def _postpone(self, subject: Subject, error: str) -> None:
         attempts = self._attempts.setdefault(subject, _Attempts())
+        attempts.error = error
         attempts.count += 1
         attempts.next_start = self._state.clock() + backoff_seconds(attempts.count + 1)
 

@@ -268,6 +268,8 @@ class State:
     def _forget_outdated_failures(self) -> None:
         """A PC gets new attempts with another GPU, driver or version, and with clearly more memory if it was full."""
         for pc in self.household.pcs:
+            if pc.name in self.household.lost_devices:  # its identity lacks that device until it is opened again
+                continue
             free_bytes = self.household.free_bytes.get(pc.name, 0)
             was_full = not self.failures.list_stages(pc.name).isdisjoint(failures.FULL_GPU_STAGES)
             least_bytes = min(free_bytes, self._least_free_bytes.pop(pc.name, free_bytes))
@@ -286,6 +288,9 @@ class State:
         for job in list(self.jobs.values()):
             if job.plan.mode is Mode.OTHER_PCS and not job.is_done and job.machine not in self.household.others:
                 job.has_cluster_error = True
+                if cause := self.household.lost_devices.get(job.machine):
+                    job.failure = failures.Failure("device", f"{job.machine} cannot use its GPU", cause)
+                    self.failures.count(self.clock(), failures.identify_work(job.plan, job.machine), job.failure)
                 self.fail(job, "was lost with its PC")
                 self.setbacks.forget_machine(job.machine)
                 self.switch.forget_idle_warm_up(job.plan, job.machine)

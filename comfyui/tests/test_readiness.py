@@ -164,6 +164,32 @@ class Readiness(Household):
         self.wait(301)
         self.assertEqual(self.read(), "failed: attic does not finish its test job.")
 
+    def test_child_that_hangs_is_blamed_instead_of_the_pc(self):
+        for _ in range(3):
+            self.receive("ready")
+            self.now += 1
+            self.receive("accepted")
+            self.wait(299.5)
+            for seconds in (1, 1, 20):
+                self.wait(seconds)
+        (failure,) = self.dispatcher.status()["failures"]
+        self.assertEqual((failure["what"], failure["is_stopped"]), ("The process that samples ahead hangs.", True))
+
+    def test_outage_is_named_while_the_job_is_repeated(self):
+        self.receive("ready")
+        self.fail_job({"stage": "connection", "summary": "a PC became unavailable", "error": "refused"})
+        self.assertRegex(self.read(), "^waiting: .* a PC became unavailable: refused")
+
+    def test_failed_node_of_the_job_is_not_the_users(self):
+        self.receive("ready")
+        self.fail_job({"stage": "node", "summary": "node sampler (KSampler) failed", "error": "TypeError: x"})
+        self.assertRegex(self.dispatcher.status()["failures"][0]["fix"], "^Update distorch")
+
+    def test_death_of_an_idle_child_keeps_the_proof(self):
+        self.become_ready()
+        self.receive("exit", code=-9)
+        self.assertEqual(self.read(), "ready: attic has passed a test job.")
+
     def test_switch_that_is_off_tests_nothing(self):
         self.module.settings.read.return_value = self.load("settings").Settings()
         self.receive("ready")
@@ -204,6 +230,26 @@ class Failures(Household):
         self.assertEqual(self.dispatcher.status()["records"][-1]["reason"], "attic failed while computing")
         self.set_attic(ATTIC._replace(version="0.3"))
         self.assertEqual(self.dispatcher.status()["failures"], [])
+
+    def test_error_with_a_random_part_is_not_retried_forever(self):
+        for letter in "abcdef":
+            self.assertEqual(len(self.state.pool), 1)
+            self.receive("failed", stage="start", error=f"OSError: child-{letter}")
+            self.wait(100)
+        self.assertEqual((len(self.state.pool), self.state.pool.has_native_start_failure), (0, False))
+
+    def test_gpu_that_each_job_loses_gets_three_jobs(self):
+        self.become_ready()
+        without_gpu = ATTIC._replace(device="CPU")
+        lost = machines.Household(("attic", "den"), (), pcs=(without_gpu,), lost_devices={"attic": "illegal address"})
+        for seed in range(5):
+            self.run_alone(seed)
+            self.survey.household = lost
+            self.dispatcher._plan()
+            self.receive("end")
+            self.set_attic(free_bytes=seed << 30)
+        self.assertEqual(len(self.list_jobs(is_test=False)), 3)
+        self.assertEqual(self.read(), "failed: attic cannot use its GPU.")
 
     def test_outage_is_always_retried(self):
         self.become_ready()
@@ -253,6 +299,11 @@ class Failures(Household):
             self.assertIn(wanted, self.report())
         self.assertNotRegex(self.report(), "zebra|walrus")
 
+    def test_report_keeps_the_fixed_words_of_a_reason(self):
+        text = node("CLIPTextEncode", clip=["clip", 0], text="this was an idle zebra")
+        self.dispatcher.end(self.begin(self.prompt(0, text=text)), is_success=True)
+        self.assertIn("this PC was idle when it was queued", self.report())
+
     def test_frames_are_bounded(self):
         self.assertEqual(len(failures.list_frames(TRACEBACK * 100)), failures.MAX_FRAMES)
 
@@ -278,6 +329,13 @@ class Memory(Household):
         self.assertEqual(count(latent=[{"samples": types.SimpleNamespace(tensors=[tensor, tensor])}]), 48)
         self.assertEqual(count(positive=[conditioning]), 8)
         self.assertEqual(count(guider=[types.SimpleNamespace(original_conds={"positive": [{"cross_attn": tensor}]})]), 4)
+
+    def test_drivers_own_error_is_also_a_lack_of_memory(self):
+        describe_error = self.load("job_errors").describe_error
+        errors = [torch.OutOfMemoryError(), torch.AcceleratorError(), torch.AcceleratorError()]
+        errors[1].error_code = 2
+        errors[2].error_code = 700
+        self.assertEqual([describe_error(error, "")["stage"] for error in errors], ["child_memory", "child_memory", "node"])
 
     def test_reserve_follows_the_childs_cap(self):
         self.become_ready()
@@ -351,4 +409,4 @@ class Records(Household):
     def test_prompt_with_the_switch_off(self):
         self.module.settings.read.return_value = self.load("settings").Settings()
         self.dispatcher.end(self.begin(self.prompt(0)), is_success=False)
-        self.assertEqual(self.list_records(), [': "Use my other PCs" is off'])
+        self.assertEqual(self.list_records(), [": the switch Use my other PCs is off"])
