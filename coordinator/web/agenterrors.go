@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/internal/agentlog"
+	"github.com/distorch/distorch/internal/base/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )
@@ -61,7 +62,8 @@ func (s *Server) listAgentErrors(w http.ResponseWriter, r *http.Request, _ Clien
 // readAgentErrors returns the entries of one node, or an entry that says why its log is missing.
 func (s *Server) readAgentErrors(ctx context.Context, n *pb.NodeRecord) []agentlog.Entry {
 	res, err := s.cfg.Dashboard.ReadLog(ctx, n)
-	entries := agentlog.Extract(n.GetName(), res.GetLog())
+	node := nodename.Of(n.GetName(), n.GetId())
+	entries := agentlog.Extract(node, res.GetLog())
 	problem := res.GetLogProblem()
 	if err != nil {
 		problem = cmp.Or(transport.Reason(err), "it does not answer")
@@ -70,5 +72,5 @@ func (s *Server) readAgentErrors(ctx context.Context, n *pb.NodeRecord) []agentl
 		return entries
 	}
 	text := "cannot read the log of this node: " + problem
-	return append(entries, agentlog.Entry{Time: time.Now().UTC(), Node: n.GetName(), Level: "warn", Text: text, Count: 1})
+	return append(entries, agentlog.Entry{Time: time.Now().UTC(), On: node, Level: "warn", Text: text, Count: 1})
 }

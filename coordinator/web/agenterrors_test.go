@@ -28,7 +28,7 @@ func (r *rig) agentErrorAnswers() {
 			r.Errorf("got %d %s, want %d with %q", a.status, body, want, text)
 		}
 	}
-	expect(200, `"time":"2026-05-01T10:00:00Z","node":"a","level":"warn","text":"forward failed; error: boom"`)
+	expect(200, `"time":"2026-05-01T10:00:00Z","node":"a","node_name":"a","node_id":"n-a","level":"warn","text":"forward failed; error: boom"`)
 	failure = status.Error(codes.Unavailable, "no route to host")
 	expect(200, "cannot read the log of this node: no route to host")
 	m.server.readingLogs.Lock()

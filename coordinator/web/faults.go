@@ -9,13 +9,14 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/faults"
+	"github.com/distorch/distorch/internal/base/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // faultView is the schema Fault of openapi.yaml.
 type faultView struct {
-	Stage   string `json:"stage"`
-	Node    string `json:"node"`
+	Stage string `json:"stage"`
+	nodename.On
 	Cause   string `json:"cause"`
 	IsFinal bool   `json:"final"`
 }
@@ -25,7 +26,7 @@ func newFaultView(f *pb.NodeFault) *faultView {
 	if f == nil {
 		return nil
 	}
-	return &faultView{Stage: f.GetStage(), Node: f.GetNode(), Cause: f.GetCause(), IsFinal: f.GetFinal()}
+	return &faultView{Stage: f.GetStage(), On: nodename.Of(f.GetNode(), ""), Cause: f.GetCause(), IsFinal: f.GetFinal()}
 }
 
 // withFault returns the error with details.fault, unless f is nil.

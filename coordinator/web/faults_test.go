@@ -33,8 +33,8 @@ func TestForwardKeepsItsCodeAndNamesTheFault(t *testing.T) {
 		deployment *pb.NodeFault
 		want       any
 	}{
-		"a kernel error": {failAtStage(pb.StageFault_ENGINE), nil, map[string]any{"stage": "compute", "node": "b", "cause": "boom", "final": true}},
-		"a lost GPU":     {notReady, &pb.NodeFault{Stage: "device", Node: "b", Cause: "gone"}, map[string]any{"stage": "device", "node": "b", "cause": "gone", "final": false}},
+		"a kernel error": {failAtStage(pb.StageFault_ENGINE), nil, map[string]any{"stage": "compute", "node": "b", "node_name": "b", "node_id": "", "cause": "boom", "final": true}},
+		"a lost GPU":     {notReady, &pb.NodeFault{Stage: "device", Node: "b", Cause: "gone"}, map[string]any{"stage": "device", "node": "b", "node_name": "b", "node_id": "", "cause": "gone", "final": false}},
 		"a lost stage":   {failAtStage(pb.StageFault_PEER_UNREACHABLE), nil, nil},
 		"too few nodes":  {notReady, &pb.NodeFault{Stage: "plan"}, nil},
 	} {

@@ -2413,6 +2413,8 @@ components:
       properties:
         stage: {enum: [copy, load, compute, memory, device, plan]}
         node: {type: string, description: "its name; empty if no single node is at fault"}
+        node_name: {type: string, description: "the same as node, as all answers call it"}
+        node_id: {type: string, description: empty if it is not known}
         cause: {type: string, description: "the node's own error"}
         final: {type: boolean, description: "the coordinator has retried it, and the same request would fail again"}
     AgentError:
@@ -2422,6 +2424,8 @@ components:
       properties:
         time: {type: string, format: date-time, description: "of its latest occurrence, by the node's clock"}
         node: {type: string}
+        node_name: {type: string}
+        node_id: {type: string}
         level: {enum: [warn, error]}
         text: {type: string}
         count: {type: integer, description: how often the log has it}

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
+	"github.com/distorch/distorch/internal/base/nodename"
 )
 
 // Marker is the key of the attribute that the daemons add to an agent's records.
@@ -31,19 +32,19 @@ const (
 
 // Entry is a warning or an error. The schema AgentError of openapi.yaml describes its fields.
 type Entry struct {
-	Time      time.Time `json:"time"`
-	Node      string    `json:"node"`
-	Level     string    `json:"level"`
-	Text      string    `json:"text"`
-	Count     int       `json:"count"`
-	Traceback string    `json:"traceback,omitempty"`
+	Time time.Time `json:"time"`
+	nodename.On
+	Level     string `json:"level"`
+	Text      string `json:"text"`
+	Count     int    `json:"count"`
+	Traceback string `json:"traceback,omitempty"`
 }
 
 // attribute matches a key and its value, as slog.TextHandler writes them.
 var attribute = regexp.MustCompile(`(?:^| )([\w.]+)=("(?:[^"\\]|\\.)*"|\S*)`)
 
 // Extract returns the latest different warnings and errors of a log in slog's text format, oldest first.
-func Extract(node, log string) (entries []Entry) {
+func Extract(node nodename.On, log string) (entries []Entry) {
 	for line := range strings.Lines(log) {
 		e, ok := parseLine(node, line)
 		if !ok {
@@ -61,7 +62,7 @@ func Extract(node, log string) (entries []Entry) {
 }
 
 // parseLine returns false unless the line is a warning or an error.
-func parseLine(node, line string) (Entry, bool) {
+func parseLine(node nodename.On, line string) (Entry, bool) {
 	if !strings.Contains(line, " level=WARN ") && !strings.Contains(line, " level=ERROR ") {
 		return Entry{}, false
 	}
@@ -76,7 +77,7 @@ func parseLine(node, line string) (Entry, bool) {
 		return Entry{}, false
 	}
 	keys := []string{"device", "model"}
-	e := Entry{Time: at.UTC(), Node: node, Level: strings.ToLower(values["level"]), Text: values["msg"], Count: 1}
+	e := Entry{Time: at.UTC(), On: node, Level: strings.ToLower(values["level"]), Text: values["msg"], Count: 1}
 	if values[Marker] == "true" {
 		keys = append(keys, "error", "failed", "lost", "cause", "reason", "why", "fix")
 		traceback := values["traceback"]

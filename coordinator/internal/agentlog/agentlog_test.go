@@ -8,6 +8,8 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
+
+	"github.com/distorch/distorch/internal/base/nodename"
 )
 
 // newLog returns the loggers of a coordinator and an agent that share one file.
@@ -25,11 +27,11 @@ func TestOnlyAnAgentsErrorsKeepTheirText(t *testing.T) {
 	for step := range 3 {
 		agent.Error("forward failed", "step", step, "label", "secret", "error", "NotImplementedError: a=b", "traceback", traceback)
 	}
-	got := Extract("attic", file.String()+"panic: secret level=WARN x\n")
+	got := Extract(nodename.Of("attic", "id"), file.String()+"panic: secret level=WARN x\n")
 	if len(got) != 2 || strings.Contains(fmt.Sprint(got), "secret") || got[0].Text != "prompt finished" {
 		t.Fatalf("got %v", got)
 	}
-	want := Entry{got[1].Time, "attic", "error", "forward failed; error: NotImplementedError: a=b", 3, traceback}
+	want := Entry{got[1].Time, nodename.Of("attic", "id"), "error", "forward failed; error: NotImplementedError: a=b", 3, traceback}
 	if got[1] != want || got[1].Time.IsZero() {
 		t.Errorf("got %v, want %v", got[1], want)
 	}
@@ -41,7 +43,7 @@ func TestEntriesAreBounded(t *testing.T) {
 	for i := range 2 * MaxEntries {
 		agent.Warn(fmt.Sprint(i), "error", long, "traceback", long+"last line")
 	}
-	got := Extract("attic", file.String())
+	got := Extract(nodename.Of("attic", "id"), file.String())
 	if len(got) != MaxEntries || !strings.HasPrefix(got[0].Text, fmt.Sprint(MaxEntries)) {
 		t.Fatalf("got %d entries, beginning with %.10s", len(got), got[0].Text)
 	}

@@ -74,6 +74,8 @@ export type AgentError = {
   count: number;
   level: "warn" | "error";
   node: string;
+  node_id?: string;
+  node_name?: string;
   text: string;
   /** of its latest occurrence, by the node's clock */
   time: string;
@@ -432,6 +434,10 @@ export type Fault = {
   final: boolean;
   /** its name; empty if no single node is at fault */
   node: string;
+  /** empty if it is not known */
+  node_id?: string;
+  /** the same as node, as all answers call it */
+  node_name?: string;
   stage: "copy" | "load" | "compute" | "memory" | "device" | "plan";
 };
 
