@@ -164,11 +164,11 @@ class Hooks:
         lists = {name: [node for node in data[name] if node not in added] for name in NODE_LISTS if isinstance(data.get(name), list)}
         return {**data, **lists, **({"node_id": data["node_id"].partition(".")[0]} if data.get("node_id") in added else {})}
 
-    def _drop_rewriting(self) -> None:
+    def _drop_rewriting(self, reason: str) -> None:
         with _logging_errors():
             if self._turn is not None:
                 self._prompt = self._turn.running.item.prompt
-                self._turn.drop_substitution()
+                self._turn.drop_substitution(reason)
 
     @contextlib.contextmanager
     def _nesting(self, prompt: graph.Prompt) -> Iterator[graph.Prompt]:

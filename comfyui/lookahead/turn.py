@@ -71,14 +71,14 @@ class Turn(progress.ProgressHandler):
         runtime.forward_cache.handler = replay
         return prompt
 
-    def drop_substitution(self) -> None:
-        """Is called if ComfyUI runs the user's prompt after all, because another pack has edited it since prepare."""
+    def drop_substitution(self, reason: str) -> None:
+        """Is called if ComfyUI runs the user's prompt after all, although prepare has rewritten it."""
         if self._substitution is not None:
-            self._running.fallback_reason = "another node pack changes the prompt when ComfyUI begins it"
+            self._running.fallback_reason = reason
             self._running.times.is_substituted = False
             self._substitution = None
             self._fallback = None
-            self._report_local(self._running.fallback_reason)
+            self._report_local(reason)
 
     def _report_local(self, cause: str) -> None:
         self._dispatcher.report(f"ComfyUI computes this prompt itself, because {cause}")

@@ -33,6 +33,8 @@ log = logging.getLogger("distorch")
 CONNECT_ATTRIBUTE = "distorch_connect"  # of a DynamicPrompt: the function that adapts its execution list
 COPIED_MEMBERS = ("FUNCTION", "RETURN_TYPES", "OUTPUT_IS_LIST")  # ComfyUI and hooks read them from a node's instance
 
+OnDrop = Callable[[str], None]  # gets the reason why the user's prompt runs instead of the rewritten one
+
 
 def install() -> None:
     """Lets the execution list of a prompt inside running() follow the rewritten prompt."""
@@ -43,24 +45,38 @@ def install() -> None:
             if connect := getattr(dynprompt, CONNECT_ATTRIBUTE, None):
                 connect(self)
 
-    execution.ExecutionList = ExecutionList  # type: ignore[misc]
+    execution.ExecutionList = ExecutionList
 
 
 @contextlib.contextmanager
-def running(executor: Any, prompt: Prompt, on_edit: Callable[[], None] | None = None) -> Iterator[Prompt]:
+def running(executor: Any, prompt: Prompt, on_drop: OnDrop | None = None) -> Iterator[Prompt]:
     """Yields the user's prompt, for one call of the executor that then runs the rewritten prompt.
 
-    A pack's hook may edit the user's prompt before ComfyUI begins it. With on_edit, ComfyUI then runs the edited prompt
-    with its own loaders, and on_edit is called.
+    With on_drop, ComfyUI runs the user's prompt with its own loaders if a pack's hook has edited it, or if the executor
+    cannot be adapted. An error would otherwise end ComfyUI's only execution thread.
     """
     if not isinstance(prompt, Rewritten):
         yield prompt
         return
     with contextlib.ExitStack() as cleanup:
-        overlay = _Overlay(prompt, on_edit, cleanup)
-        for cache in executor.caches.all:
-            overlay.wrap_cache(cache, holds_instances=cache is executor.caches.objects)
+        with _dropping_on_error(on_drop, cleanup):
+            overlay = _Overlay(prompt, on_drop, cleanup)
+            for cache in executor.caches.all:
+                overlay.wrap_cache(cache, holds_instances=cache is executor.caches.objects)
         yield prompt.original
+
+
+@contextlib.contextmanager
+def _dropping_on_error(on_drop: OnDrop | None, cleanup: contextlib.ExitStack) -> Iterator[None]:
+    """Undoes all changes to the executor after an error. Without on_drop, the error is raised."""
+    try:
+        yield
+    except Exception as e:
+        if on_drop is None:
+            raise
+        log.exception("distorch: cannot replace the loaders of a prompt")
+        cleanup.close()
+        on_drop(f"its loaders cannot be replaced in this ComfyUI ({e!r})")
 
 
 async def announce(call: Callable[..., Awaitable[Any]], instance: Any, inputs: Any, outputs: list[list[Any]]) -> None:
@@ -81,14 +97,14 @@ async def announce(call: Callable[..., Awaitable[Any]], instance: Any, inputs: A
 class _Overlay:
     """Connects one run of the executor to a rewritten prompt."""
 
-    def __init__(self, rewritten: Rewritten, on_edit: Callable[[], None] | None, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, rewritten: Rewritten, on_drop: OnDrop | None, cleanup: contextlib.ExitStack) -> None:
         self._rewritten = rewritten
         self._original = rewritten.original
-        self._on_edit = on_edit
+        self._on_drop = on_drop
         self._cleanup = cleanup
         self._snapshot = _take_snapshot(rewritten.original)
         self._public: Any = None  # the executor's DynamicPrompt, which other packs get
-        self._private: Any = None  # its twin with the rewritten prompt, or None after an edit
+        self._private: Any = None  # its twin with the rewritten prompt, or None if that is dropped
         self._execution_list: Any = None
         self._loaders: dict[str, Any] = {}  # the instances of the replaced loaders, by node
 
@@ -97,7 +113,8 @@ class _Overlay:
 
         async def set_prompt(dynprompt: Any, node_ids: Any, is_changed_cache: Any) -> None:
             if self._public is None:
-                self._begin(dynprompt)
+                with _dropping_on_error(self._on_drop, self._cleanup):
+                    self._begin(dynprompt)
             if dynprompt is not self._public or self._private is None:
                 await stock(dynprompt, node_ids, is_changed_cache)
                 return
@@ -119,11 +136,11 @@ class _Overlay:
 
     def _begin(self, public: Any) -> None:
         self._public = public
-        if self._on_edit is not None and _take_snapshot(public.original_prompt) != self._snapshot:
-            self._on_edit()
+        if self._on_drop is not None and _take_snapshot(public.original_prompt) != self._snapshot:
+            self._on_drop("another node pack changes the prompt when ComfyUI begins it")
             return
-        self._private = copy.copy(public)  # Both share the nodes that are added by expansion.
-        self._private.original_prompt = self._rewritten
+        private = copy.copy(public)  # Both share the nodes that are added by expansion.
+        private.original_prompt = self._rewritten
         for node, value in plan.find_cluster_loaders(self._rewritten).items():
             if not self._has_other_class(node):
                 continue
@@ -132,6 +149,7 @@ class _Overlay:
             except Exception as e:  # A child may lack the class. The cluster's loader then runs under its own name.
                 log.debug("distorch: cannot create %s: %r", graph.describe_node(self._original, node), e)
         self._add_nodes(public)
+        self._private = private
 
     def _has_other_class(self, node: str) -> bool:
         return node in self._original and self._original[node]["class_type"] != self._rewritten[node]["class_type"]

@@ -4,16 +4,39 @@
 """Other node packs see the user's prompt while another PC computes it. rig/packs/collector.py is such a pack."""
 
 import json
+import unittest
+from unittest import mock
 
+import execution
 from rig import OTHER_PC
 from rig.scene import Scene
 from rig.workflows import MODEL, find_seed, make_prompt, node
+
+from comfyui.lookahead import user_prompt
+from comfyui.prompts.graph import Rewritten
 
 RUN_ON = {"distorch_run_on": OTHER_PC}
 
 
 def list_hooked(result, node_id):
     return [(event["name"], event["texts"]) for event in result.select("hooked") if event["node"] == node_id]
+
+
+class Errors(unittest.TestCase):
+    def test_the_users_prompt_runs_if_the_executor_cannot_be_adapted(self):
+        original = {"image": node("EmptyImage", width=1, height=1)}
+        rewritten = Rewritten({"image": node("Unknown")}, original, {}, {})
+        for method in ("wrap_cache", "_add_nodes"):
+            executor = execution.PromptExecutor(mock.Mock())
+            reasons = []
+            with (
+                mock.patch.object(user_prompt._Overlay, method, side_effect=AttributeError("renamed")),
+                self.assertLogs("distorch", "ERROR"),
+                user_prompt.running(executor, rewritten, reasons.append) as prompt,
+            ):
+                executor.execute(prompt, "id", {}, ["image"])
+            self.assertEqual(executor.status_messages[-1][0], "execution_success")
+            self.assertEqual(["renamed" in reason for reason in reasons], [True])
 
 
 class UserPrompt(Scene):
