@@ -10,7 +10,7 @@ import { join } from "node:path";
 import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
 import { poll } from "./gpu_pc.mjs";
 
-const shortSteps = 10; // Scenes with faults shorten the SDXL template to this many steps.
+const shortSteps = 8; // Scenes with faults shorten the SDXL template to this many steps.
 
 function awaitRest({ den }) {
   return poll("den's agent to release the GPU", () => !den.findGPUProcess("worker"));
@@ -31,7 +31,7 @@ async function expectCause(household, cause, { template = "sdxl", onTab } = {}) 
   const readLater = () => [household.readTab()].find(findSentence);
   const tab =
     tabs.find(findSentence) ??
-    (await poll(`the tab to say ${cause}`, readLater, 90_000).catch((error) => {
+    (await poll(`the tab to say ${cause}`, readLater, 60_000).catch((error) => {
       const said = new Set([...tabs, household.readTab()].flatMap(listTrouble));
       throw new Error(`${error.message}; it said: ${[...said].join(" | ")}`);
     }));
@@ -71,17 +71,21 @@ async function unloadModels({ den }) {
   await poll("the models to unload", () => den.call("/distorch/sidebar").models.length === 0);
 }
 
-/** Runs short queues until attic serves a prompt again. The user presses nothing. */
-function awaitServing(household) {
+/**
+ * Runs queues until attic has loaded its models again and serves a prompt. Each scene has its own number of steps,
+ * because the forecast for equal prompts would include the loading time of earlier scenes.
+ */
+function awaitServing(household, steps) {
   return poll("attic to serve a prompt", async () => {
-    const { results } = await household.runQueue(household.makePrompts("sdxl", 3, shortSteps));
+    const { results } = await household.runQueue(household.makePrompts("sdxl", 4, steps));
     return countServed(results);
   });
 }
 
 async function rest(household) {
   await awaitRest(household);
-  const { lookahead, machines } = household.readTab();
+  const { lookahead, machines, turned_off: turnedOff } = household.readTab();
+  assert.equal(turnedOff, undefined);
   assert.equal(lookahead.readiness.state, "ready");
   assert.deepEqual(
     machines.map((pc) => pc.state),
@@ -100,7 +104,7 @@ async function idleComfyUI(household) {
   await household.warmUp("sdxl");
   await unloadModels(household);
   assert.ok(attic.findGPUProcess("comfyui").hasWeights, "attic's ComfyUI was unloaded without need");
-  await withSetting(attic, "weights_mib", attic.readFreeMemory() - 32, () => awaitServing(household));
+  await withSetting(attic, "weights_mib", attic.readFreeMemory() - 32, () => awaitServing(household, 9));
   assert.ok(!attic.findGPUProcess("comfyui").hasWeights);
   return "attic's ComfyUI unloaded its weights, and attic served a prompt";
 }
@@ -113,7 +117,7 @@ async function fullSecondGPU(household) {
   const { sentence } = await withSetting(attic, "held_mib", attic.readFreeMemory(), () =>
     expectCause(household, cause),
   );
-  await awaitServing(household);
+  await awaitServing(household, 10);
   return sentence;
 }
 
@@ -141,7 +145,7 @@ async function lostPC(household) {
   const { sentence } = await expectCause(household, /attic is missing/, { onTab: pullCable }).finally(() =>
     attic.setAddress(11),
   );
-  await awaitServing(household);
+  await awaitServing(household, 11);
   return sentence;
 }
 

@@ -49,9 +49,9 @@ class Kernels:
         return compute(*args, **kwargs)
 
     def _attend(self, op, query, key, value, mask=None, *args, **kwargs):
-        if self._machine.has_fault("kernel-error"):
-            raise RuntimeError("cuDNN error: CUDNN_STATUS_EXECUTION_FAILED")
         key_count = key.shape[-2]
+        if key_count >= LONG_TOKENS and self._machine.has_fault("kernel-error"):  # Text encoders keep working.
+            raise RuntimeError("cuDNN error: CUDNN_STATUS_EXECUTION_FAILED")
         if query.shape[-2] >= LONG_TOKENS:
             kept = slice(None, None, max(1, key_count // KEPT_KEYS))
             key = key[..., kept, :]

@@ -164,5 +164,5 @@ def install(memory):
     package.__spec__ = importlib.machinery.ModuleSpec("comfy_aimdo", None)
     for name, members in modules.items():
         module = sys.modules[f"comfy_aimdo.{name}"] = types.ModuleType(f"comfy_aimdo.{name}")
-        vars(module).update(members)
+        vars(module).update(members, __file__=__file__)  # The boundary check reads a module's source.
         setattr(package, name, module)
