@@ -21,6 +21,7 @@ HANG_SECONDS = "30"  # Many faults make a test wait for something that never hap
 SERVED = "test_queue.Queue.test_the_other_pc_samples_the_waiting_prompts"
 WRONG_JOBS = "test_queue_faults.WrongJobs"
 LOST_JOBS = "test_queue_faults.LostJobs"
+FAILURES = "test_readiness.Failures"
 
 
 class Fault(NamedTuple):
@@ -56,6 +57,48 @@ FAULTS = {
         f"{WRONG_JOBS}.test_an_excluded_pcs_results_leave_the_cache",
     ),
     "rewritten-prompt": Fault("user_prompt.py", "yield prompt.original", "yield prompt", SERVED),
+    "excluded-texts": Fault(
+        "dispatcher.py",
+        "if set(household.excluded) - set(self._excluded):",
+        "if False:",
+        "test_automatic_check.Scheduling.test_exclusion_discards_finished_answers_and_encoded_texts",
+    ),
+    "counted-outage": Fault(
+        "state.py",
+        "if job.has_outage or job.failure.stage in failures.OUTAGE_STAGES:",
+        "if False:",
+        f"{FAILURES}.test_outage_is_always_retried",
+    ),
+    "endless-retries": Fault(
+        "choices.py",
+        "for pc in usable if state.may_try(found, pc)}",
+        "for pc in usable}",
+        f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_pc_gets_three_more_jobs",
+    ),
+    "mixed-classes": Fault(
+        "replay.py",
+        "request.of.node = job.machine",
+        "pass",
+        "test_forward_cache.Replays.test_miss_after_hits_stays_in_their_class",
+    ),
+    "false-ready": Fault(
+        "readiness.py",
+        "if job.has_sampled and job.plan.mode",
+        "if job.is_done and job.plan.mode",
+        "test_readiness.Readiness.test_prompts_failed_job_is_no_proof",
+    ),
+    "leaked-prompt": Fault(
+        "pool.py",
+        "slot.has_seen_prompt |= not job.plan.is_empty",
+        "pass",
+        f"{FAILURES}.test_report_has_no_text_of_a_prompt",
+    ),
+    "missing-reply": Fault(
+        "relay.py",
+        "except Exception as e:",
+        "except OSError as e:",
+        "test_forward_cache.Relays.test_unexpected_error_gets_a_reply",
+    ),
 }
 
 

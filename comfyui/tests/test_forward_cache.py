@@ -147,6 +147,21 @@ class FinalNodes(unittest.TestCase):
         self.assertRaises(ClusterError, self.decode, "whole")
 
 
+class Relays(unittest.TestCase):
+    def test_unexpected_error_gets_a_reply(self):
+        """A child that waits for a reply has no deadline."""
+        client = mock.Mock(**{"call.side_effect": KeyError("replica")})
+        replies = []
+        parent = relay.Relay(lambda: client, lambda message, _: replies.append(message))
+        request = {"call": 7, "method": "GET", "path": "/v1/nodes", "headers": {}, "timeout": 30, "patience": 0}
+        parent.start(request, b"", mock.Mock())
+        case.join_threads("distorch-relay")
+        self.assertEqual([reply["call"] for reply in replies], [7])
+        text, code, _ = replies[0]["error"]
+        self.assertEqual(code, "internal")
+        self.assertIn("KeyError('replica')", text)
+
+
 class Replays(case.Connected):
     def setUp(self):
         super().setUp()

@@ -135,6 +135,16 @@ class Readiness(Household):
         self.receive("end")
         self.assertEqual((self.read()[:5], len(self.list_jobs(is_test=True))), ("ready", 1))
 
+    def test_prompts_failed_job_is_no_proof(self):
+        self.receive("ready")
+        running = self.begin(self.prompt(0))
+        self.receive("end")  # of the cancelled readiness job
+        self.dispatcher.end(running, is_success=True)
+        self.dispatcher._plan()
+        self.assertEqual(len(self.list_jobs(is_test=False)), 1)
+        self.fail_job({"stage": "node", "summary": "node 6 (KSampler) failed", "error": "ValueError"})
+        self.assertEqual(self.read(), "waiting: Running a small test job on attic.")
+
     def test_job_evicts_no_model(self):
         self.demo_model.has_free_memory.return_value = False
         self.receive("ready")
@@ -250,6 +260,16 @@ class Failures(Household):
             self.set_attic(free_bytes=seed << 30)
         self.assertEqual(len(self.list_jobs(is_test=False)), 3)
         self.assertEqual(self.read(), "failed: attic cannot use its GPU.")
+
+    def test_workflow_that_begins_to_fail_on_a_warm_pc_gets_three_more_jobs(self):
+        self.become_ready()
+        self.run_alone()
+        self.step(range(1, 5), here=False, there=True)
+        self.receive("end")
+        self.assertEqual(self.dispatcher.status()["warm_pcs"], ["attic"])
+        self.child.sent.clear()
+        self.fail_queues(KERNEL_ERROR, 6)
+        self.assertEqual(len(self.list_jobs(is_test=False)), 3)
 
     def test_outage_is_always_retried(self):
         self.become_ready()
