@@ -34,7 +34,7 @@ INHERITED = {
         memory_required model_dtype current_loaded_device get_free_memory loaded_ram_size
         pinned_memory_size match_multigpu_clones""",
     # move and patch weights, of which there are none here
-    "weights": """model_patches_to model_patches_models model_patches_call_function load
+    "weights": """model_patches_to model_patches_models model_patches_call_function
         partially_unload partially_unload_ram detach cleanup pin_weight_to_device unpin_weight
         unpin_all_weights calculate_weight eject_model use_ejected pre_run prepare_state
         writable_models""",

@@ -49,7 +49,7 @@ for action in actions:
 print(json.dumps([gaps, results]))
 """
 
-NO_FACILITIES = "confinement.linux.restrict_process = confinement.windows.restrict_process = lambda work: set()"
+NO_FACILITIES = "confinement.linux.restrict_process = confinement.windows.restrict_process = lambda *_: set()"
 
 
 class Case(unittest.TestCase):

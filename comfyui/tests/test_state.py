@@ -45,7 +45,7 @@ EXCEPTIONS = {
 CONSTANT_CALLS = re.compile(
     r"bytes|frozenset|getattr|object|property|staticmethod|tuple|(typing\.)?TypeVar|(dataclasses\.)?field|enum\.auto"
     r"|c_void_p|logging\.getLogger|operator\.attrgetter|os\.path\.\w+|re\.compile|struct\.Struct|torch\.device"
-    r"|AnyType|Machines|Permissions|Plan|Work"
+    r"|AnyType|Machines|Permissions|Plan|Work|Host"
 )
 MUTATORS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove", "setdefault", "update"}
 
