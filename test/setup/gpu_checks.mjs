@@ -31,34 +31,20 @@ export async function checkWarmQueue(household, template) {
   return results;
 }
 
-/** Returns a lossless file of a result. H.264 would amplify rounding, so a video is saved again from ComfyUI's cache. */
-async function saveLosslessly(household, result) {
-  if (result.file.endsWith(".png")) return result.file;
-  const prompt = structuredClone(result.prompt);
-  const findNode = (type) => Object.keys(prompt).find((id) => prompt[id].class_type === type);
-  const inputs = { images: [findNode("VAEDecode"), 0], filename_prefix: "frames", fps: 24, compress_level: 0 };
-  prompt[findNode("SaveVideo")] = { class_type: "SaveAnimatedPNG", inputs };
-  const { results, log } = await household.runQueue([prompt]);
-  assert.ok(!log.includes(progressBar), "ComfyUI has sampled a cached video again");
-  return results[0].file;
-}
-
 /** Repeats a served prompt in ComfyUI alone, and describes the difference in levels of 8 bits. */
 export async function compareWithComfyUI(household, results) {
   const { den } = household;
   const served = results.findLast((result) => result.isServed);
   const computed = results.findLast((result) => !result.isServed);
-  const files = [await saveLosslessly(household, served), await saveLosslessly(household, computed)];
   den.call("/settings", { "distorch.useOtherPCs": false });
   try {
     den.call("/free", { free_memory: true }); // ComfyUI's cache would return the served result.
     const { results: repeated, log } = await household.runQueue([served.prompt]);
     const [alone] = repeated;
     assert.ok(!alone.isServed && log.includes(progressBar), "ComfyUI has not sampled the prompt itself");
-    const reference = await saveLosslessly(household, alone);
-    const [rounding, scale] = JSON.parse(runScript("compare.py", reference, ...files));
+    const [rounding, scale] = JSON.parse(runScript("compare.py", alone.file, served.file, computed.file));
     assert.ok(scale > 1, `another seed changes the result by only ${scale} levels`);
-    assert.ok(rounding < maxRoundingShare * scale, `${files[0]} differs from ${reference} by ${rounding} levels`);
+    assert.ok(rounding < maxRoundingShare * scale, `${served.file} differs from ${alone.file} by ${rounding} levels`);
     return `${rounding.toFixed(2)} levels from ComfyUI's result (another seed: ${scale.toFixed(0)})`;
   } finally {
     den.call("/settings", { "distorch.useOtherPCs": true });

@@ -203,6 +203,7 @@ async function restart(household) {
     replace("main.py", /server\.PromptServer\(asyncio_loop\)/, `server.PromptServer(asyncio_loop, ${assetManager})`);
   });
   await household.awaitReady();
+  assert.equal(household.readTab().turned_off, undefined);
   await household.warmUp("sdxl");
   return `attic served ${countServed(await checkWarmQueue(household, "sdxl"))} of 8 with the newer constructor`;
 }

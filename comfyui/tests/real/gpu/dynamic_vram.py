@@ -137,10 +137,12 @@ class ModelVBAR(Region):
 
 def install(memory):
     """Registers the package's modules. memory is a Memory of device_memory.py."""
+    library = types.SimpleNamespace()
+    library.set_simple_vram_headroom = _succeed
     modules = {
         "control": {
             **dict.fromkeys(["init", "init_devices", "set_log_info", "set_log_debug", "analyze"], _succeed),
-            "lib": types.SimpleNamespace(set_simple_vram_headroom=_succeed),
+            "lib": library,
         },
         "host_buffer": {
             "HostBuffer": HostBuffer,

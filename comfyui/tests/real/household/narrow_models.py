@@ -4,7 +4,7 @@
 """A node pack with which ComfyUI's own loaders build the narrow models of model_files.py. It replaces no forward.
 
 The VAEs have no upsampling levels, so a decoded image has an eighth of its width and height, and a decoded video also
-has one frame for each latent frame.
+has one frame for each latent frame. Videos are encoded losslessly, because H.264 would amplify rounding errors.
 """
 
 import comfy.clip_model
@@ -15,6 +15,7 @@ import comfy.sd
 import comfy.supported_models
 import comfy.text_encoders.llama
 import comfy.text_encoders.t5
+from comfy_api.latest._input_impl import video_types
 
 NODE_CLASS_MAPPINGS = {}
 
@@ -71,6 +72,7 @@ def override_config(cls, **narrow):
 
 comfy.model_detection.model_config_from_unet_config = match_model
 comfy.sd.detect_te_model = detect_encoder
+video_types.video_encoder_options = lambda *args, **kwargs: {"crf": "0", "preset": "ultrafast"}
 override_arguments(image_vae.Encoder, ch=WIDTH, ch_mult=[1], num_res_blocks=0)
 override_arguments(image_vae.Decoder, ch=WIDTH, ch_mult=[1], num_res_blocks=0)
 override_arguments(video_vae.WanVAE, dim=8, dec_dim=8, dim_mult=[1], num_res_blocks=0)
