@@ -38,6 +38,16 @@ async function expectCause(household, cause, { template = "sdxl", onTab } = {}) 
   return { sentence: findSentence(tab), tab, results };
 }
 
+/** Returns a function for each state of the tab, which calls an action when attic has first made a step. */
+function onceAtticSamples(action) {
+  let hasActed = false;
+  return async ({ lookahead }) => {
+    if (hasActed || !lookahead.prompts.some(({ machine, step }) => machine === "attic" && step)) return;
+    hasActed = true;
+    await action();
+  };
+}
+
 /** Runs a step while a GPU has a setting of pc.py. */
 async function withSetting(pc, name, value, step) {
   await pc.setGPU(`${name}=${value}`);
@@ -136,12 +146,7 @@ async function kernelError(household) {
 async function lostPC(household) {
   const { attic } = household;
   await household.warmUp("sdxl");
-  let isConnected = true;
-  const pullCable = ({ lookahead }) => {
-    if (!isConnected || !lookahead.prompts.some(({ machine, step }) => machine === "attic" && step)) return;
-    attic.run("ip", "link", "set", "eth0", "down");
-    isConnected = false;
-  };
+  const pullCable = onceAtticSamples(() => attic.run("ip", "link", "set", "eth0", "down"));
   const { sentence } = await expectCause(household, /attic is missing/, { onTab: pullCable }).finally(() =>
     attic.setAddress(11),
   );
@@ -157,9 +162,14 @@ async function childCrash(household) {
   return sentence;
 }
 
+/** The child hangs after a step. Before its first one, it would have five minutes to load models. */
 async function childHang(household) {
+  const { den } = household;
   await household.warmUp("sdxl");
-  return (await expectFault(household, household.den, "child-hang", /samples ahead hangs/)).sentence;
+  const onTab = onceAtticSamples(() => den.setGPU("faults=child-hang"));
+  const outcome = await expectCause(household, /samples ahead hangs/, { onTab }).finally(() => den.setGPU("faults="));
+  assert.notEqual(den.readScreen().title, "Your PCs are ready");
+  return outcome.sentence;
 }
 
 async function childWithoutGPU(household) {
