@@ -75,6 +75,24 @@ FAULTS = {
         "for pc in usable}",
         f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_pc_gets_three_more_jobs",
     ),
+    "cached-fallback": Fault(
+        "substituter.py",
+        "self._generation + 1, {}",
+        "self._generation, {}",
+        f"{LOST_JOBS}.test_a_model_that_was_built_after_a_fallback_is_not_taken_for_the_clusters",
+    ),
+    "ignored-gap": Fault(
+        "child.py",
+        ' if not gaps or name in setup["trusted"]}',
+        "}",
+        "test_queue_faults.ConfinementGap.test_a_child_imports_an_unknown_pack_only_after_the_user_has_allowed_it",
+    ),
+    "cached-sampler": Fault(
+        "worker.py",
+        "cache.set_local(node, None)",
+        "pass",
+        f"{LOST_JOBS}.test_a_deleted_prompt_is_sampled_again_if_it_returns",
+    ),
     "mixed-classes": Fault(
         "replay.py",
         "request.of.node = job.machine",

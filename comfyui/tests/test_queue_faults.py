@@ -4,12 +4,16 @@
 """Queues in which a job becomes wrong or is lost. ComfyUI must still make every image, and the same one."""
 
 import script
-from rig import OTHER_PC
+from rig import OTHER_PC, SWITCH_ON
 from rig.scene import Scene, measure_error
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node, write_model
 
 LATE_SECONDS = 3.0  # on the virtual clock: more than twice a step, and less than a child has to end a job
 KILL_SECONDS = 11.0  # after which a child that has not ended a cancelled job is killed
+REPORTED_GAP = """
+_confine = confine
+confine = lambda *args: sorted({*_confine(*args), "connection"})
+"""
 
 
 class WrongJobs(Scene):
@@ -77,6 +81,35 @@ class WrongJobs(Scene):
         self.addCleanup(check_again)
 
 
+class ConfinementGap(Scene):
+    def report_gap(self):
+        """Has later children report the gap of Windows. They stay fully confined."""
+        path = self.rig.root / "custom_nodes" / "distorch" / "confinement" / "__init__.py"
+        source = path.read_text(encoding="utf-8")
+        self.addCleanup(self.stop_children)
+        self.addCleanup(path.write_text, source, encoding="utf-8")
+        path.write_text(source + REPORTED_GAP, encoding="utf-8")
+        self.stop_children()
+
+    def stop_children(self):
+        self.rig.write_settings({"distorch.sampleAhead": False})
+        self.assertEqual(self.rig.plan()["children"], 0)
+
+    def run_queue(self, text, allowed_packs):
+        """Returns the result of a waiting prompt that needs a node of the pack habits."""
+        self.rig.write_settings({**SWITCH_ON, "distorch.allowedPacks": allowed_packs})
+        _, result = self.rig.run_queue([make_prompt(), make_prompt(text=node("Text", text=text))])
+        self.rig.settle()  # A change of the allowed packs may have made a readiness job due.
+        return result
+
+    def test_a_child_imports_an_unknown_pack_only_after_the_user_has_allowed_it(self):
+        self.report_gap()
+        self.assert_local(self.run_queue("forbidden", "probe, collector"))
+        self.assertNotIn("forbidden", [event.get("text") for event in self.comfyui.read_child_events()])
+        self.assertEqual(self.rig.read_status()["packs"]["skipped"], ["habits"])
+        self.assert_served(self.run_queue("allowed", "probe, collector, habits"))
+
+
 class LostJobs(Scene):
     def finish(self, prompt, prompt_id):
         """Returns a prompt's result, which must be that of ComfyUI alone."""
@@ -115,6 +148,15 @@ class LostJobs(Scene):
         self.assertEqual(result.classes.count("SaveLatent"), 1)
         self.assertEqual(result.select("load"), [], "ComfyUI's own model was cached")
         self.assert_local(self.comfyui.run(make_prompt()))
+
+    def test_a_model_that_was_built_after_a_fallback_is_not_taken_for_the_clusters(self):
+        first = make_prompt()
+        patch = node("FlakyPatch", model=["model", 0], seed=find_seed(first))
+        patched = [make_prompt(patch=patch, sampler=make_sampler(model=["patch", 0])) for _ in range(2)]
+        _, returned, following = self.rig.run_queue([first, *patched])
+        self.assert_local(returned)
+        self.assertIn("the test has made this patch fail", returned.text)
+        self.assert_served(following)
 
     def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
         for method in ("begin", "serve", "offer", "begin_sampling"):

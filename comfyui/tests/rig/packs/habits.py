@@ -7,6 +7,7 @@ import contextlib
 import os
 import threading
 import zlib
+from typing import ClassVar
 
 import execution
 import folder_paths
@@ -79,6 +80,20 @@ class QuietDiary(Diary):
         with contextlib.suppress(Exception):
             super().run(samples, line)
         return (samples,)
+
+
+class FlakyPatch(nodes.Node):
+    """Passes a model on, but fails the first time that ComfyUI runs it with a seed."""
+
+    INPUTS = {"model": "MODEL", "seed": "INT"}
+    RETURN_TYPES = ("MODEL",)
+    failed_seeds: ClassVar[set] = set()
+
+    def run(self, model, seed):
+        if script.name_process() == "parent" and seed not in self.failed_seeds:
+            self.failed_seeds.add(seed)
+            raise RuntimeError("the test has made this patch fail")
+        return (model,)
 
 
 class PromptReader(nodes.Node):
