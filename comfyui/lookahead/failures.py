@@ -99,6 +99,7 @@ class Work(NamedTuple):
 
 
 CHILD = Work("")  # starting a child
+LOADERS = Work("", "loaders")  # running a workflow's loaders in a new child, without a job
 
 
 def identify_work(plan: Plan, machine: str) -> Work:

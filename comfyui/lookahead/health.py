@@ -43,7 +43,8 @@ def list_current_failures(state: State) -> list[Series]:
     """Returns the unresolved failures of the child, of the readiness jobs and of the latest workflow."""
     plans = [readiness.PLAN, *([state.latest.plan] if state.latest else [])]
     machines = sorted({*state.household.others, *state.household.lost_devices, *state.machines.all_seconds})
-    works = [failures.CHILD, *(failures.identify_work(plan, machine) for machine in machines for plan in plans)]
+    works = [failures.CHILD, failures.LOADERS]
+    works += [failures.identify_work(plan, machine) for machine in machines for plan in plans]
     by_summary = {series.latest.summary: series for series in filter(None, map(state.failures.find, works))}
     return list(by_summary.values())
 

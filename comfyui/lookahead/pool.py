@@ -176,7 +176,7 @@ class Pool:
     def warm_up(self, now: float, make_request: Callable[[], Message]) -> None:
         """Has each new, idle child run a request that makes no forward."""
         for slot in self._idle():
-            if not slot.is_warm:
+            if not slot.is_warm and not self._history.is_stopped(failures.LOADERS):
                 self._send(now, slot, make_request(), frozenset())
                 slot.has_seen_prompt = True
 
@@ -221,6 +221,8 @@ class Pool:
             if job is not None:
                 job.record(now, message)
         if message["type"] == "end":
+            if job is None and slot.cancelled_job is None:
+                self._history.forget(failures.LOADERS)
             slot.job_id, slot.job, slot.deadline, slot.since = 0, None, None, now
             slot.cancelled_job = None
             self._failures = 0 if job is not None and job.has_sampled else self._failures
@@ -251,7 +253,10 @@ class Pool:
             self.has_started = False
             self._on_broken_pack(slot.importing, f"{verb} when {CHILD} imports it")
             failure = dataclasses.replace(failure, stage=failures.PACK, summary=f"{slot.importing} {verb} when {CHILD} imports it")
-        self._count_failure(now, failures.identify_work(job.plan, job.machine) if job else None, failure)
+        if job is not None:
+            self._count_failure(now, failures.identify_work(job.plan, job.machine), failure)
+        else:
+            self._count_failure(now, failures.LOADERS if slot.job_id else None, failure)
 
     def _fail_start(self, now: float, slot: _Slot, failure: Failure) -> None:
         self._remove(slot, "")

@@ -98,11 +98,12 @@ class Readiness:
         with self._lock:
             in_use = {job.machine for job in self._running.values()}
             released = self._to_release - in_use if self._state.is_comfyui_idle else set()
-            self._to_release -= released
             due = self.list_due()[: self._state.pool.idle_count]
         try:
             for name in released:
                 demo_model.release(runtime.cluster.client(), name)
+                with self._lock:
+                    self._to_release.discard(name)
             for pc in due:
                 has_space = demo_model.has_free_memory(runtime.cluster.client(), pc.name)
                 with self._lock:
