@@ -16,6 +16,8 @@ from .readiness import Readiness
 from .state import State
 
 MAX_RECORDS = 10  # that the tab shows
+SILENT_SECONDS = 30.0  # without a message or a request, after which a child is not loading a model on the cluster
+SILENT_CHILD = "The process that samples ahead hangs, or runs a slow node. It restarts after five minutes without progress."
 
 
 def describe(state: State, proofs: Readiness, copy_progress: str) -> dict[str, Any]:
@@ -39,6 +41,8 @@ def _explain(state: State, copy_progress: str) -> str:
     if copy_progress:
         return f"{copy_progress}."
     if loading := next((job for job in state.jobs.values() if job.is_loading), None):
+        if state.clock() - loading.pace.last_report > SILENT_SECONDS and not state.pool.awaits_cluster(loading):
+            return SILENT_CHILD
         return f"{loading.machine} is copying and loading the models of this workflow."
     if state.jobs or not state.queue.queue:
         return ""

@@ -271,6 +271,15 @@ class Failures(Household):
         self.fail_queues(KERNEL_ERROR, 6)
         self.assertEqual(len(self.list_jobs(is_test=False)), 3)
 
+    def test_silent_child_is_not_described_as_a_copy(self):
+        self.become_ready()
+        self.run_alone()
+        self.receive("accepted")
+        self.wait(60)
+        for awaits_cluster, note in ((False, "samples ahead hangs"), (True, "attic is copying")):
+            self.child.awaits_cluster = awaits_cluster
+            self.assertIn(note, self.dispatcher.status()["note"])
+
     def test_outage_is_always_retried(self):
         self.become_ready()
         self.fail_queues({**KERNEL_ERROR, "stage": "connection"}, 5)
