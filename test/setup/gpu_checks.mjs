@@ -36,6 +36,7 @@ export async function compareWithComfyUI(household, results) {
   const { den } = household;
   const served = results.findLast((result) => result.isServed);
   const computed = results.findLast((result) => !result.isServed);
+  await den.setGPU("token_microseconds=0"); // The next warm-up restores the waits.
   den.call("/settings", { "distorch.useOtherPCs": false });
   try {
     den.call("/free", { free_memory: true }); // ComfyUI's cache would return the served result.
