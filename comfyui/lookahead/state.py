@@ -369,10 +369,16 @@ class State:
             self.fail(job, outcome, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
 
     def count_failure(self, job: Job) -> None:
-        """Counts the failure that a job's child has reported. An outage is only kept for the report."""
+        """Counts the failure that a job's child has reported. An outage is only kept for the report.
+
+        So is a refused forward of a job that is bound to a replica, because the coordinator adds and removes replicas.
+        """
         if job.failure is None:
             return
-        if job.has_outage or job.failure.stage in failures.OUTAGE_STAGES:
+        has_lost_replica = job.has_cluster_error and job.failure.stage == failures.NODE and not job.plan.moves and bool(job.plan.loaders)
+        if has_lost_replica:
+            self.failures.keep(self.clock(), job.machine, job.failure)
+        elif job.has_outage or job.failure.stage in failures.OUTAGE_STAGES:
             self.failures.keep(self.clock(), job.machine, job.failure)
         else:
             self.failures.count(self.clock(), failures.identify_work(job.plan, job.machine), job.failure)

@@ -547,6 +547,16 @@ class Dispatching(Planning):
         self.assertEqual(self.started(), [])
         self.assertIn("needs as long", self.dispatcher.status()["note"])
 
+    def test_replica_that_was_removed_repeatedly_gets_jobs_again(self):
+        with self.assertLogs("distorch", "INFO"):
+            self.start([self.prompt(seed) for seed in range(1, 30)])
+            for _ in range(4):
+                self.dispatcher._keep(*self.state.jobs.values(), "key", self.module.ClusterError("no replica", "conflict"), 0, 0, 0)
+                self.receive("end", error="no replica")
+                self.now += 10
+                self.dispatcher._plan()
+        self.assertEqual((len(self.started()), self.dispatcher.status()["failures"]), (1, []))
+
     def test_too_little_ram_for_a_child(self):
         self.psutil.virtual_memory.return_value.available = 1 << 30
         self.start([self.prompt(1), self.prompt(2)])
