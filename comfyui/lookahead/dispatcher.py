@@ -136,7 +136,8 @@ class Dispatcher:
         with self.lock:
             self._state.switch.forget_returns()
             self._state.forget_failures()
-            self._readiness.forget_attempts()
+            self._state.setbacks.begin_workflow()  # the note is about the forgotten failures
+            self._readiness.reset()
         self.wake()
 
     # The following methods are for the running prompt.

@@ -4,7 +4,7 @@
 """Proves that each other PC can help, by running a tiny job through a child and that PC while ComfyUI is idle.
 
 A proof lasts until ComfyUI ends, because a new ComfyUI, driver or pack needs a restart. It also ends when the other
-PC's GPU, driver or software changes, and when the children get other packs.
+PC's GPU, driver or software changes, when the children get other packs, and when a child cannot start.
 """
 
 from __future__ import annotations
@@ -128,6 +128,8 @@ class Readiness:
     def update(self) -> None:
         """Judges the finished jobs, and cancels those that are in the way of a prompt or have lost their PC."""
         state = self._state
+        if state.failures.find(failures.CHILD) is not None:
+            self._proven = set()
         present = set(map(self._identify, self.list_pcs()))
         for subject, job in list(self._running.items()):
             if job.is_done and not job.error:
@@ -150,7 +152,9 @@ class Readiness:
             del self._running[subject]
             self._to_release.add(job.machine)
 
-    def forget_attempts(self) -> None:
+    def reset(self) -> None:
+        """Has every PC tested again at once."""
+        self._proven = set()
         self._attempts = {}
 
     def _identify(self, pc: PC) -> Subject:

@@ -168,6 +168,26 @@ class Readiness(Household):
         self.receive("end")
         self.assertEqual((self.read()[:5], self.dispatcher.status()["failures"]), ("ready", []))
 
+    def test_try_again_needs_a_new_proof(self):
+        self.become_ready()
+        self.fail_queues(KERNEL_ERROR, 1)
+        self.dispatcher.retry_returned()
+        self.assertEqual((self.read()[:7], self.dispatcher.status()["note"]), ("waiting", ""))
+
+    def test_child_that_cannot_start_ends_the_proof(self):
+        self.become_ready()
+        self.receive("exit", code=-9)
+        self.start_child_for_queue()
+        self.receive("failed", stage="gpu", error="busy")
+        self.configure(prepares_next=True)  # it allows new attempts
+        self.dispatcher._plan()
+        self.assertRegex(self.read(), "^waiting")
+
+    def start_child_for_queue(self):
+        self.enqueue([self.prompt(1)])
+        self.begin(self.prompt(0))
+        self.dispatcher._plan()
+
     def test_pc_that_never_answers_fails(self):
         self.receive("ready")
         self.child.awaits_cluster = True

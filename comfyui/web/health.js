@@ -91,7 +91,8 @@ export function mountHealth() {
     readiness.dataset.readiness = state;
     records.hidden = !health.records?.length;
     showFailures(health.failures ?? []);
-    showReadiness(state === "off" ? [versions] : [text, versions]);
+    const isShownAbove = health.failures?.some(({ what }) => what === text);
+    showReadiness(state === "off" || isShownAbove ? [versions] : [text, versions]);
     showRecords(health.records ?? []);
   }
   return { alerts, readiness, records, update };
