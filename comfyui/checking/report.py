@@ -56,6 +56,8 @@ class Reporter(logging.Handler):
             waiting = heapq.nsmallest(MAX_PROMPTS, list(self._queue.queue), key=lambda entry: entry[0])
             latest = [entry["prompt"] for entry in list(self._queue.history.values())[-1:]]  # an idle PC repeats it
             entries = [*list(self._queue.currently_running.values()), *waiting, *latest]
+            if record.module == "pool":  # a child's start or crash quotes no prompt, and gaps would disclose its words
+                entries = []
             text = record.getMessage()
             if record.module == "setbacks":  # a node's error may quote a prompt that was never queued
                 text = report_history.cut_node_error(text)

@@ -86,7 +86,7 @@ class Child:
 
     @property
     def output(self) -> list[str]:
-        """The last lines that it has printed."""
+        """The last lines that it has printed since the end of its latest job."""
         return list(self._output.copy())
 
     @property
@@ -112,6 +112,8 @@ class Child:
     def _pass_on(self, message: Message, payload: bytes) -> None:
         if message["type"] == "request":
             self._open_requests.add(message["call"])
+        elif message["type"] == "end":
+            self._output.clear()  # a later crash must not get the traceback of this job
         self._on_message(self, message, payload)
 
     def _write(self, pipe: IO[bytes]) -> None:

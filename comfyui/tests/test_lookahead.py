@@ -348,12 +348,12 @@ class Pools(unittest.TestCase):
 
     def test_loaders_that_crash_each_child_run_three_times(self):
         with self.assertLogs("distorch", "WARNING"):
-            for now in range(0, 1000, 100):
-                self.pool.resize(now, 1, 1)
-                self.pool.receive(now, self.children[-1], READY)
-                self.pool.warm_up(now, dict)
+            for second in range(0, 1000, 100):
+                self.pool.resize(second, 1, 1)
+                self.pool.receive(second, self.children[-1], READY)
+                self.pool.warm_up(second, dict)
                 if self.children[-1].sent:
-                    self.pool.receive(now, self.children[-1], {"type": "exit", "code": -11})
+                    self.pool.receive(second, self.children[-1], {"type": "exit", "code": -11})
         self.assertEqual([len(child.sent) for child in self.children], [1, 1, 1, 0])
 
     def test_child_that_does_not_accept_its_job_is_replaced(self):
