@@ -86,7 +86,8 @@ func (h Headline) findTiming(entries []*entry) (*entry, timing, error) {
 
 // renderSlowerCases returns a table of the compared rows that took longer than their baseline.
 func renderSlowerCases(comparisons []Comparison, entries []*entry) (string, error) {
-	table := "| case | benchmark | baseline | distorch |\n|---|---|--:|--:|\n"
+	var table strings.Builder
+	table.WriteString("| case | benchmark | baseline | distorch |\n|---|---|--:|--:|\n")
 	heading := "" // waits for the group's first slower case
 	for _, c := range comparisons {
 		if c.Group != "" {
@@ -97,11 +98,12 @@ func renderSlowerCases(comparisons []Comparison, entries []*entry) (string, erro
 			return "", fmt.Errorf("comparison %q: %w", c.Row, err)
 		}
 		if lines != "" {
-			table += heading + lines
+			table.WriteString(heading)
+			table.WriteString(lines)
 			heading = ""
 		}
 	}
-	return table, nil
+	return table.String(), nil
 }
 
 // renderSlowerRows returns a table line for each selected row that is slower than its baseline. It returns an error

@@ -41,10 +41,10 @@ func TestEntriesAreBounded(t *testing.T) {
 	file, _, agent := newLog()
 	long := strings.Repeat("x", 2*maxTracebackBytes)
 	for i := range 2 * MaxEntries {
-		agent.Warn(fmt.Sprint(i), "error", long, "traceback", long+"last line")
+		agent.Warn("failed", "error", fmt.Sprint(i, long), "traceback", long+"last line")
 	}
 	got := Extract(nodename.Of("attic", "id"), file.String())
-	if len(got) != MaxEntries || !strings.HasPrefix(got[0].Text, fmt.Sprint(MaxEntries)) {
+	if len(got) != MaxEntries || !strings.HasPrefix(got[0].Text, fmt.Sprint("failed; error: ", MaxEntries, "x")) {
 		t.Fatalf("got %d entries, beginning with %.10s", len(got), got[0].Text)
 	}
 	if e := got[0]; len(e.Text) > maxTextBytes+len("…") || len(e.Traceback) > maxTracebackBytes || !strings.HasSuffix(e.Traceback, "last line") {
