@@ -16,7 +16,8 @@ import threading
 import time
 import urllib.parse
 
-from . import connection, runtime
+from . import connection
+from .endpoint import state as endpoint_state
 from .endpoint import causal_loading, coded_state, precision, released
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
@@ -158,7 +159,7 @@ class Cluster:
         with self._lock:
             self._listing = known
         if not known.problem:
-            runtime.machine.report(client)
+            endpoint_state.machine.report(client)
             known.forecasts = self._forecasts(client, known)
 
     def _forecasts(self, client, known):
@@ -404,7 +405,7 @@ class Target:
         """Waits until the deployment is loaded. Asking again keeps this run's turn, and deploys
         the model again if it was removed meanwhile.
         """
-        runtime.machine.report(self.cluster.client())
+        endpoint_state.machine.report(self.cluster.client())
         while True:
             self.notices, status = [], None
             try:

@@ -9,7 +9,9 @@ import functools
 import logging
 import urllib.parse
 
-from . import gantt, runtime, same
+from . import gantt, same
+from .endpoint import state as endpoint_state
+from .node_classes import state as node_classes_state
 from .endpoint import causal_loading, coded_state, exclusion, namesakes
 from .forwards import outcome
 from .models import diffusion
@@ -33,22 +35,22 @@ def waits_for_cluster(load):
     @functools.wraps(load)
     def load_or_wait(self, *args, **inputs):
         def needs_pc(e: ClusterError) -> bool:
-            return e.code != "not_found" or runtime.cluster.has_checked([v for v in (*args, *inputs.values()) if isinstance(v, str)])
+            return e.code != "not_found" or endpoint_state.cluster.has_checked([v for v in (*args, *inputs.values()) if isinstance(v, str)])
 
-        return runtime.waiter.retry(lambda: load(self, *args, **inputs), runtime.cluster.client, needs_pc=needs_pc)
+        return endpoint_state.waiter.retry(lambda: load(self, *args, **inputs), endpoint_state.cluster.client, needs_pc=needs_pc)
 
     return load_or_wait
 
 
 def choice(*before: str):
     """The menu of deployments and models, as INPUT_TYPES gives it."""
-    known = runtime.cluster.listing()
+    known = endpoint_state.cluster.listing()
     return ([*before, *known.names()], known.menu_options())
 
 
 def loader_choice():
     """The loader's menu. It also has the files that run only as recorded graphs."""
-    known = runtime.cluster.listing()
+    known = endpoint_state.cluster.listing()
     names = [name for name in dict.fromkeys([*known.names(), *known.model_files()]) if name != NOTHING]
     names.sort(key=DEMO.__eq__)  # the first entry is the default, which should be one of the user's models
     return (names or [NOTHING], known.menu_options())
@@ -131,7 +133,7 @@ def replica_spec(numerics: str, run_on: str) -> dict:
         raise ClusterError(f"numerics {numerics!r} is unknown; use stable or one", "bad_request")
     spec = {"numerics": ONE} if numerics == ONE else {}
     if name := run_on.strip():
-        names = sorted(node["name"] for node in runtime.cluster.client().get("/v1/nodes")["nodes"])
+        names = sorted(node["name"] for node in endpoint_state.cluster.client().get("/v1/nodes")["nodes"])
         if name not in names:
             raise ClusterError(
                 f"run_on: the cluster has no running PC {name} ({', '.join(names) or 'it has none'}); start its agent, or clear run_on",
@@ -173,7 +175,7 @@ class LoadDiffusionModel:
             weights = revision(find_reference(model, inputs.get("instead_of", "")))
         except ClusterError:
             return float("nan")  # load runs, and reports the reason
-        return f"{weights} {runtime.loader_generations.current(model)}"
+        return f"{weights} {node_classes_state.loader_generations.current(model)}"
 
     @shown
     @waits_for_cluster
@@ -207,42 +209,42 @@ class LoadDiffusionModel:
         loaded[0].forms.records_apart = record_apart
         loaded[0].forms.replaces_loader = bool(instead_of)
         if loaded[0].forms.remote is not None:
-            runtime.loader_generations.track(model, loaded[0].forms)
+            node_classes_state.loader_generations.track(model, loaded[0].forms)
         return loaded
 
     def _load_rounded(self, model, options, instead_of, inputs):
         """Loads a file of ComfyUI's folder diffusion_models whose weights ComfyUI would store in another dtype."""
-        file = loading.path(runtime.cluster, "diffusion_models", model, find_reference(model, instead_of))
+        file = loading.path(endpoint_state.cluster, "diffusion_models", model, find_reference(model, instead_of))
         stored = storage.read(inputs, [file])
         if not stored.changes_model(file):
             return self._load(model, options, None, instead_of)
         same.check(instead_of, file.header)
-        return (diffusion.load_unknown(runtime.cluster, file, options, stored),)
+        return (diffusion.load_unknown(endpoint_state.cluster, file, options, stored),)
 
     def _load(self, model, options, workload, instead_of):
         reference = find_reference(model, instead_of)
         name, entry, file = find(reference)
         if instead_of:
-            same.check(instead_of, file.header if file else entry or model_of(runtime.cluster.deployment(name)))
+            same.check(instead_of, file.header if file else entry or model_of(endpoint_state.cluster.deployment(name)))
         if file is not None:
             if workload:
                 log.info("distorch: %s is recorded and placed at its first step, so the workload does not apply", model)
-            return (diffusion.load_unknown(runtime.cluster, file, options),)
+            return (diffusion.load_unknown(endpoint_state.cluster, file, options),)
         if name is not None:
             return (load_deployment(name, options, workload),)
         if entry.get("problem"):
             raise ClusterError(f"model {entry['name']} cannot be used: {entry['problem']}", "bad_request")
         if reference != model:
-            if runtime.cluster.model(reference).get("pair"):  # the cluster finds its other half by name
+            if endpoint_state.cluster.model(reference).get("pair"):  # the cluster finds its other half by name
                 raise NeedsLocalModel(f"{model} is half of a pair, and your PCs have different files of that name; rename one of them")
             entry = {**entry, "file": model}  # the coordinator compares the copies of this name
-        return (diffusion.load_known(runtime.cluster, entry, options, workload),)
+        return (diffusion.load_known(endpoint_state.cluster, entry, options, workload),)
 
 
 def find_reference(choice: str, instead_of: str) -> str:
     """Returns the name or id by which to ask the cluster for a loader's model."""
     is_same_name = bool(instead_of) and instead_of.partition("/")[2].replace("\\", "/") == choice
-    return namesakes.find_reference(runtime.cluster, choice, instead_of) if is_same_name else choice
+    return namesakes.find_reference(endpoint_state.cluster, choice, instead_of) if is_same_name else choice
 
 
 def find(choice: str) -> tuple:
@@ -250,13 +252,13 @@ def find(choice: str) -> tuple:
     without a hand-written graph. The other two are None.
     """
     try:
-        name, entry = runtime.cluster.find(choice)
+        name, entry = endpoint_state.cluster.find(choice)
     except ClusterError as e:
         if e.code in ("not_found", "bad_request") and (file := find_file(choice)):
             return None, None, file
         raise
     if entry is not None and (entry.get("problem") or not entry.get("architecture")):
-        if file := diffusion.find_unknown(runtime.cluster, entry["id"]):
+        if file := diffusion.find_unknown(endpoint_state.cluster, entry["id"]):
             return None, None, file
     return name, entry, None
 
@@ -264,31 +266,31 @@ def find(choice: str) -> tuple:
 def find_file(choice: str):
     """Returns the diffusion model or checkpoint that a name means, or None. One request searches both folders."""
     try:
-        choice = (runtime.cluster.check(choice) or {}).get("id", choice)
+        choice = (endpoint_state.cluster.check(choice) or {}).get("id", choice)
     except ClusterError as e:
         if e.code == "not_found":
             return None
         if e.code != "bad_request":  # a short name may be ambiguous only among files of other kinds
             raise
-    return diffusion.find_unknown(runtime.cluster, choice)
+    return diffusion.find_unknown(endpoint_state.cluster, choice)
 
 
 def revision(choice: str) -> str:
     """Returns a text that changes whenever an entry of the loader's menu comes to mean other weights."""
-    if known := runtime.revisions.check_known(runtime.cluster, "", choice):  # a file without a hand-written graph
+    if known := endpoint_state.revisions.check_known(endpoint_state.cluster, "", choice):  # a file without a hand-written graph
         return known
     try:
-        return runtime.cluster.revision(choice)
+        return endpoint_state.cluster.revision(choice)
     except ClusterError:
         file = find(choice)[2]
         if file is None:
             raise
-        return runtime.revisions.resolve(runtime.cluster, "", choice, lambda: file.id)
+        return endpoint_state.revisions.resolve(endpoint_state.cluster, "", choice, lambda: file.id)
 
 
 def model_of(deployment: dict) -> dict:
     """By id where the coordinator gives one: the name may mean a newer file."""
-    return runtime.cluster.model(deployment.get("model_id") or (deployment.get("spec") or {}).get("model", ""))
+    return endpoint_state.cluster.model(deployment.get("model_id") or (deployment.get("spec") or {}).get("model", ""))
 
 
 def load_deployment(name: str, options: dict, workload):
@@ -299,13 +301,13 @@ def load_deployment(name: str, options: dict, workload):
             f"deployment {name} is already loaded, so dtype, virtual VRAM, allocation, kernels, numerics, run_on, state_bits and workload do not apply to it: reset these inputs, or choose the model file instead",
             "bad_request",
         )
-    found = runtime.cluster.deployment(name)
+    found = endpoint_state.cluster.deployment(name)
     spec, info = found.get("spec") or {}, model_of(found)
     if is_causal and not causal_loading.is_causal(info, spec):
         raise ClusterError(f"deployment {name} is not causal: deploy it with --causal, or choose the model file instead", "bad_request")
     if (own := spec.get("precision") or precisions.EXACT) != asked:
         log.info("distorch: deployment %s has precision %s, so the loader's %s does not apply", name, own, asked)
-    return diffusion.load_deployment(runtime.cluster, name, spec, info)
+    return diffusion.load_deployment(endpoint_state.cluster, name, spec, info)
 
 
 class Workload:
@@ -362,7 +364,7 @@ class ClusterStatus:
 
 
 def status_text() -> str:
-    client = runtime.cluster.client()
+    client = endpoint_state.cluster.client()
     hello = client.get("/v1")
     lines = [
         f"cluster {hello.get('cluster', '')} at {client.name}, distorch {hello.get('version', '')}, as client {(hello.get('client') or {}).get('name', '')}",
@@ -396,8 +398,8 @@ def status_text() -> str:
         )
         if machines := outcome.describe_machines(d):
             lines.append(f"    on {machines}")
-        if d["name"] in runtime.cluster.last:
-            lines.append(f"    last run: {runtime.cluster.last[d['name']]}")
+        if d["name"] in endpoint_state.cluster.last:
+            lines.append(f"    last run: {endpoint_state.cluster.last[d['name']]}")
     return "\n".join(lines)
 
 
@@ -433,10 +435,10 @@ class Plan:
     @waits_for_cluster
     def plan(self, model, dtype, virtual_vram_gb, allocation, workload=None, precision=precisions.EXACT, kernels=""):
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels)}
-        name, entry = runtime.cluster.find(model)
+        name, entry = endpoint_state.cluster.find(model)
         if name is not None:
             options.pop("precision", None)  # as in the loader, a deployment keeps its own
-            spec = runtime.cluster.deployment(name).get("spec") or {}
+            spec = endpoint_state.cluster.deployment(name).get("spec") or {}
             body = {
                 **{k: v for k, v in spec.items() if k != "loras"},
                 "workload": workload or spec.get("workload"),
@@ -445,7 +447,7 @@ class Plan:
         else:
             body = {"model": entry["id"], "workload": workload or USUAL, **options}
         instead = "?deployment=" + urllib.parse.quote(name) if name else ""  # it has its own memory again
-        answer, knows_precision = precisions.send(lambda spec: runtime.cluster.client().send("POST", "/v1/plan" + instead, spec, 60), body)
+        answer, knows_precision = precisions.send(lambda spec: endpoint_state.cluster.client().send("POST", "/v1/plan" + instead, spec, 60), body)
         text = answer.get("text", "").strip()
         if not knows_precision:
             text += "\n" + precisions.OLD_COORDINATOR

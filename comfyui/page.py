@@ -10,7 +10,8 @@ import uuid
 
 import nodes as comfy_nodes
 
-from . import connection, discovery, runtime
+from . import connection, discovery
+from .endpoint import state as endpoint_state
 from .endpoint import unload
 from .node_classes import quality_prompt
 from .ui import comparison, sidebar
@@ -42,7 +43,7 @@ def connect(line: str) -> dict:
     finally:
         client.close()
     connection.save(line)
-    runtime.cluster.client()  # another line: the menus begin anew
+    endpoint_state.cluster.client()  # another line: the menus begin anew
     return {"cluster": hello.get("cluster", ""), "address": name}
 
 
@@ -52,7 +53,7 @@ def compare(model: str) -> dict:
     file_copy is the text about the one-time copy, if a PC needs one.
     """
     try:
-        found = comparison.for_model(runtime.cluster, model)
+        found = comparison.for_model(endpoint_state.cluster, model)
     except ClusterError:
         found = {}
     copy = {"file_copy": found["file_copy"]["text"]} if found.get("file_copy") else {}
@@ -73,7 +74,7 @@ def serve(server):
 
     report.serve(server)
     routes = server.routes
-    unload.follow_queue(getattr(server, "prompt_queue", None), lambda flags: runtime.cluster.free(flags))
+    unload.follow_queue(getattr(server, "prompt_queue", None), lambda flags: endpoint_state.cluster.free(flags))
 
     @routes.get("/distorch/clusters")
     async def _clusters(request):
@@ -81,7 +82,7 @@ def serve(server):
 
     @routes.get("/distorch/sidebar")
     async def _sidebar(request):
-        return web.json_response(await asyncio.to_thread(sidebar.describe, runtime.cluster))
+        return web.json_response(await asyncio.to_thread(sidebar.describe, endpoint_state.cluster))
 
     @routes.get("/distorch/comparison")
     async def _comparison(request):
@@ -99,7 +100,7 @@ def serve(server):
     @routes.post("/distorch/unload")
     async def _unload(request):
         try:
-            return web.json_response(await asyncio.to_thread(sidebar.unload, runtime.cluster))
+            return web.json_response(await asyncio.to_thread(sidebar.unload, endpoint_state.cluster))
         except ClusterError as e:
             return web.Response(status=502, text=str(e))
 

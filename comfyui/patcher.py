@@ -12,7 +12,9 @@ import torch
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from . import boundary, bypass, inside, late, lora, recording, refuse, runtime, sharing
+from . import boundary, bypass, inside, late, lora, recording, refuse, sharing
+from .host import state as host_state
+from .recording import state as recording_state
 from .endpoint import precision
 from .handwritten import lora_shapes
 from .sampling import batching, forms
@@ -311,7 +313,7 @@ def sample_hand_written(guider, sample, headers: dict, video: causal.Video | Non
     for patch in lora.find_order_dependence(patcher.distorch_loras):
         run.notices.append(f"{patch} changes the checkpoint's weight alone, so the image differs from a local MODEL's")
     try:
-        with patcher.forms.using(forms.HAND_WRITTEN), runtime.downloads.forbidden():
+        with patcher.forms.using(forms.HAND_WRITTEN), recording_state.downloads.forbidden():
             return sample_and_report(sample, run, remote.target, patcher.load_device, "hand-written graph")
     finally:
         remote.run = outer
@@ -350,7 +352,7 @@ def sample_and_report(sample, run: Run, target, device: torch.device, form: str)
     share.before()
     run.routing.begin_sampling()
     log.info("distorch: %s: %s", target.part, form)
-    if notice := runtime.version_notice.take():
+    if notice := host_state.version_notice.take():
         log.warning("distorch: %s", notice)
         run.notices.append(notice)
     late.show("\n".join(run.notices))  # replaces the previous image's line

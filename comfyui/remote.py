@@ -25,7 +25,8 @@ import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
-from . import runtime
+from .endpoint import state as endpoint_state
+from .forwards import state as forwards_state
 from . import inside, late, lora, refuse, wire
 from .endpoint import precision, released
 from .forwards import outcome, replicas
@@ -468,7 +469,7 @@ class Request:
 
     def run(self) -> list[torch.Tensor]:
         try:
-            return runtime.forward_cache.run(self, lambda: runtime.waiter.retry(self._attempt, lambda: self.client, self.call, self._needs_pc))
+            return forwards_state.forward_cache.run(self, lambda: endpoint_state.waiter.retry(self._attempt, lambda: self.client, self.call, self._needs_pc))
         except Cancelled:
             raise
         except ClusterError as e:
@@ -632,10 +633,10 @@ def gather(forwards: list[Request], futures: list, stop: threading.Event | None)
         for _ in interrupt.until_done(futures):
             before, polled = polled, time.monotonic()
             if polled - before > outage.SLEEP_SECONDS:  # on Windows, the clock advances while the PC sleeps
-                runtime.waiter.record_outage()
+                endpoint_state.waiter.record_outage()
                 for f in forwards:
                     f.end = f.end and f.end + polled - before
-            if not runtime.waiter.describe():
+            if not endpoint_state.waiter.describe():
                 lookout.look()
             if stop is None:
                 comfy.model_management.throw_exception_if_processing_interrupted()

@@ -19,7 +19,8 @@ import torch
 
 import comfy.model_management
 
-from . import runtime
+from .endpoint import state as endpoint_state
+from .host import state as host_state
 from .host import borrowing
 from .errors import ClusterError
 
@@ -46,7 +47,7 @@ class Sharing:
         except ClusterError:
             return []
         allowed = [n for n in nodes.get("nodes") or [] if n["name"] not in self.target.wanted.get("excludes", ())]
-        found = [(n["name"], same_gpu(self.device, n.get("devices") or [])) for n in allowed if runtime.machine.is_local(n)]
+        found = [(n["name"], same_gpu(self.device, n.get("devices") or [])) for n in allowed if endpoint_state.machine.is_local(n)]
         # A GPU that ComfyUI has filled is listed as lost, and is in no plan until it is freed.
         shared = [(node, d) for node, d in found if d and (used is None or d.get("lost") or (node, d["name"]) in used)]
         if used is not None and len(shared) == 1:
@@ -68,7 +69,7 @@ class Sharing:
         return {(s.get("node"), s.get("device")) for s in found.get("plan") or []}
 
     def before(self):
-        runtime.borrower.disable()
+        host_state.borrower.disable()
         if not self.shared:
             return
         if self.spare_bytes:
@@ -99,7 +100,7 @@ class Sharing:
 
     def after(self):
         if self.shared:
-            runtime.borrower.enable(borrowing.Lenders(self.device, self.shared, functools.partial(lend, self.target.cluster)))
+            host_state.borrower.enable(borrowing.Lenders(self.device, self.shared, functools.partial(lend, self.target.cluster)))
 
 
 @contextlib.contextmanager

@@ -8,70 +8,81 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from . import cluster, lookahead, page, runtime
+from . import cluster, lookahead, page
+from .checking import state as checking_state
 from .checking import store, workflow_results
 from .deferred import loops
+from .deferred import state as deferred_state
 from .endpoint import machine, outage, revisions
+from .endpoint import state as endpoint_state
 from .forwards import forward_cache, replicas
+from .forwards import state as forwards_state
 from .host import borrowing, console, entries, heap, input_copies, interrupt, running_prompt, stale, versions
+from .host import state as host_state
+from .lookahead import state as lookahead_state
 from .models import cfg_split, mmproj
+from .models import state as models_state
 from .node_classes import quality_timer
+from .node_classes import state as node_classes_state
 from .recording import api, blobs, dirty_flags, guards, overrides, reading, reuse, snapshots
+from .recording import state as recording_state
 from .sampling import known_code
+from .sampling import state as sampling_state
 from .setup import routes as setup_routes
 from .weights import module_copies, weight_guard
+from .weights import state as weights_state
 
 
 def start() -> None:
     """Creates the state, and then connects the pack to ComfyUI."""
     server = running_prompt.find_server()
-    if not hasattr(runtime, "cluster"):  # if ComfyUI loads the pack again, the existing models need their state
+    if not hasattr(endpoint_state, "cluster"):  # if ComfyUI loads the pack again, the existing models need their state
         _create_state(server)
     cfg_split.install()
     console.escape_unencodable_characters()
     input_copies.install(server)
     interrupt.install()
     page.serve(server)
-    setup_routes.install(server, lambda: runtime.lookahead_status.read()["readiness"])
-    lookahead.install(server, runtime.lookahead_status)
+    setup_routes.install(server, lambda: lookahead_state.status.read()["readiness"])
+    lookahead.install(server, lookahead_state.status)
     heap.freeze_startup_objects()
 
 
 def _create_state(server: Any) -> None:
     """No constructor starts a thread, reads a file or uses another of these objects."""
-    runtime.borrower = borrowing.Borrower()
-    runtime.entries = entries.Entries()
-    runtime.version_notice = versions.Notice()
-    runtime.wake_signal = interrupt.Signal()
+    host_state.borrower = borrowing.Borrower()
+    host_state.entries = entries.Entries()
+    host_state.version_notice = versions.Notice()
+    host_state.wake_signal = interrupt.Signal()
 
-    runtime.cluster = cluster.Cluster()
-    runtime.forward_cache = forward_cache.ForwardCache()
-    runtime.machine = machine.Machine()
-    runtime.replicas = replicas.Directory()
-    runtime.revisions = revisions.Revisions()
-    runtime.waiter = outage.Waiter()
+    endpoint_state.cluster = cluster.Cluster()
+    forwards_state.forward_cache = forward_cache.ForwardCache()
+    endpoint_state.machine = machine.Machine()
+    forwards_state.replicas = replicas.Directory()
+    endpoint_state.revisions = revisions.Revisions()
+    endpoint_state.waiter = outage.Waiter()
 
-    runtime.brought_files = blobs.BroughtFiles()
-    runtime.changing_inputs = {}
-    runtime.code_snapshots = guards.CodeSnapshots()
-    runtime.collector = api.Collector()
-    runtime.downloads = reading.Downloads()
-    runtime.memories = dirty_flags.Memories()
-    runtime.module_calls = reuse.ModuleCalls()
-    runtime.overrides = overrides.Overrides()
-    runtime.snapshots = snapshots.Snapshots()
+    recording_state.brought_files = blobs.BroughtFiles()
+    recording_state.changing_inputs = {}
+    recording_state.code_snapshots = guards.CodeSnapshots()
+    recording_state.collector = api.Collector()
+    recording_state.downloads = reading.Downloads()
+    recording_state.memories = dirty_flags.Memories()
+    recording_state.module_calls = reuse.ModuleCalls()
+    recording_state.overrides = overrides.Overrides()
+    recording_state.snapshots = snapshots.Snapshots()
 
-    runtime.code_searches = known_code.SearchCache()
-    runtime.keyframe_lock = threading.Lock()
-    runtime.originals = module_copies.Originals()
-    runtime.prefetching_parts = loops.Deployments()
-    runtime.towers = mmproj.TowerFinder()
-    runtime.weight_guard_lock = threading.Lock()
+    sampling_state.code_searches = known_code.SearchCache()
+    weights_state.keyframe_lock = threading.Lock()
+    weights_state.originals = module_copies.Originals()
+    deferred_state.prefetching_parts = loops.Deployments()
+    models_state.towers = mmproj.TowerFinder()
+    weights_state.weight_guard_lock = threading.Lock()
 
-    runtime.loader_generations = stale.Generations(lambda forms: forms.refused or forms.watch.changes())
-    runtime.sampling_times = quality_timer.SamplingTimes()
-    runtime.upload_generations = stale.Generations(weight_guard.WeightGuard.has_refused)
+    node_classes_state.loader_generations = stale.Generations(lambda forms: forms.refused or forms.watch.changes())
+    node_classes_state.sampling_times = quality_timer.SamplingTimes()
+    node_classes_state.upload_generations = stale.Generations(weight_guard.WeightGuard.has_refused)
 
-    runtime.check_results = workflow_results.Results(server)
-    runtime.check_stores = store.Stores()
-    runtime.lookahead_status = lookahead.Status()
+    checking_state.results = workflow_results.Results(server)
+    checking_state.stores = store.Stores()
+    lookahead_state.status = lookahead.Status()

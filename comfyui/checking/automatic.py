@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 from ..lookahead import files, payload, queued
 from ..lookahead.channel import Message
 from ..lookahead.forecast import Pace
+from ..lookahead.old_state import MAX_WARM_UP_SECONDS, State
 from ..lookahead.pool import Job
 from ..lookahead.queued import Queued
-from ..lookahead.state import MAX_WARM_UP_SECONDS, State
 from ..prompts import graph, plan
 from . import model_changes, repeat, status, verdict
 from .store import PC, Outcome, open_store

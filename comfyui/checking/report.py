@@ -22,13 +22,16 @@ from typing import Any
 
 import torch
 
-from .. import boundary, connection, nodes, runtime
+from .. import boundary, connection, nodes
 from ..endpoint import agent_errors
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from ..host import user_settings
 from ..host.running_prompt import CHILD_VARIABLE
 from ..lookahead import failures
+from ..lookahead import state as lookahead_state
 from . import report_history, store
+from . import state as checking_state
 from .report_redaction import redact
 
 MAX_ERRORS = 40
@@ -89,7 +92,7 @@ def serve(server: Any) -> None:
         return
     from aiohttp import web
 
-    reporter = Reporter(server.prompt_queue, runtime.check_results.ended)
+    reporter = Reporter(server.prompt_queue, checking_state.results.ended)
     logging.getLogger("distorch").addHandler(reporter)
 
     async def read_report(_: Any) -> Any:
@@ -130,10 +133,10 @@ def _describe_comfyui() -> dict[str, Any]:
 
 
 def _describe_lookahead(clean: Callable[..., str]) -> dict[str, Any]:
-    status = runtime.lookahead_status.read()
+    status = lookahead_state.status.read()
     content = {"readiness": {**status["readiness"], "text": clean(status["readiness"]["text"])}}
     content["readiness"]["pcs"] = [_pick(pc, "name", "state") for pc in status["readiness"]["pcs"]]
-    if (dispatcher := runtime.lookahead_status.dispatcher) is None:
+    if (dispatcher := lookahead_state.status.dispatcher) is None:
         return content
     now, records, entries = dispatcher.read_history()
     offset = time.time() - now
@@ -156,7 +159,7 @@ def _describe_agent_error(entry: dict[str, Any], clean: Callable[..., str]) -> d
 def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     try:
-        client = runtime.cluster.client()
+        client = endpoint_state.cluster.client()
         found["version"] = client.get("/v1", TIMEOUT_SECONDS).get("version")
         found["pcs"] = [_describe_pc(node, clean) for node in nodes.listed(client.get("/v1/nodes", TIMEOUT_SECONDS), "nodes")]
         listed = client.get("/v1/summary", TIMEOUT_SECONDS).get("machines") or []
@@ -171,7 +174,7 @@ def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
 def _describe_pc(node: dict[str, Any], clean: Callable[..., str]) -> dict[str, Any]:
     fields = "name", "kind", "model", "driver", "memory", "free", "class", "emulated_dtypes"
     devices = [{**_pick(device, *fields), "lost": clean(device.get("lost", ""))} for device in node.get("devices") or []]
-    return {**_pick(node, "name", "version", "condition", "link"), "runs_comfyui": runtime.machine.is_local(node), "devices": devices}
+    return {**_pick(node, "name", "version", "condition", "link"), "runs_comfyui": endpoint_state.machine.is_local(node), "devices": devices}
 
 
 def _describe_outcome(outcome: store.Outcome) -> dict[str, Any]:

@@ -16,8 +16,8 @@ from typing import Any, Literal, NamedTuple
 
 import folder_paths
 
-from .. import runtime
 from ..host import private_file
+from . import state as checking_state
 
 log = logging.getLogger("distorch")
 
@@ -146,7 +146,7 @@ def _parse(entry: Mapping[str, Any]) -> Outcome:
 
 def open_store() -> Store:
     """Returns the store in ComfyUI's user directory."""
-    return runtime.check_stores.open(os.path.join(folder_paths.get_user_directory(), FILE))
+    return checking_state.stores.open(os.path.join(folder_paths.get_user_directory(), FILE))
 
 
 class Stores:

@@ -11,15 +11,15 @@ from typing import Any
 import execution
 from aiohttp import web
 
-from .. import runtime
 from ..errors import ClusterError
 from ..lookahead import settings
+from . import state as checking_state
 from .workflow_turn import plan_check, read_other_pcs
 
 
 def serve(server: Any) -> None:
     async def read_latest(_: web.Request) -> web.Response:
-        return web.json_response(runtime.check_results.latest)
+        return web.json_response(checking_state.results.latest)
 
     server.routes.get("/distorch/workflow-check")(read_latest)
     server.routes.post("/distorch/workflow-check/plan")(_plan)

@@ -15,8 +15,9 @@ from typing import Any
 import comfy.model_management
 import execution
 
-from .. import runtime
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
+from ..forwards import state as forwards_state
 from ..lookahead import catalog, files, machines, queued, schedule, settings, switch
 from ..lookahead.fallback import Call
 from ..lookahead.local import Evaluator, Inputs, Outputs, Unavailable, run_now
@@ -91,16 +92,16 @@ class CheckTurn(Turn):
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
         if self._active is None:
             return
-        self.is_evaluating, last_image = True, runtime.cluster.last_image
+        self.is_evaluating, last_image = True, endpoint_state.cluster.last_image
         try:
-            with runtime.waiter.disabled():
+            with endpoint_state.waiter.disabled():
                 self._compare_all(self._active)
         except comfy.model_management.InterruptProcessingException:
             self._result.problem = "the check was cancelled"
         except Exception as e:
             self._result.problem = _log_failure(LOCAL, e)
         finally:
-            self.is_evaluating, runtime.cluster.last_image = False, last_image  # the sidebar describes only ordinary prompts
+            self.is_evaluating, endpoint_state.cluster.last_image = False, last_image  # the sidebar describes only ordinary prompts
 
     def end(self) -> None:
         if not self._result.rows and not self._result.problem:
@@ -151,7 +152,7 @@ class CheckTurn(Turn):
                 rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.excluded), None))
             finally:
                 with contextlib.suppress(ClusterError):  # an agent would otherwise keep a second copy on ComfyUI's GPU
-                    runtime.cluster.free({"unload_models": True})
+                    endpoint_state.cluster.free({"unload_models": True})
             if shared.pcs and pcs.keys().isdisjoint(shared.pcs):
                 shared.notes.append("No other PC took part.")
             self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, pcs)
@@ -159,7 +160,7 @@ class CheckTurn(Turn):
     def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, pc: store.PC | None) -> Row:
         """Renders on one PC, or on all if pc is None."""
         found, name = own.repetition, pc.name if pc else SHARED
-        forwards = runtime.forward_cache.handler = Forwards(self._dispatcher, pc.name if pc else "")
+        forwards = forwards_state.forward_cache.handler = Forwards(self._dispatcher, pc.name if pc else "")
         rendering = self._active = Rendering(found, forwards)
         self._dispatcher.serve(self._running, forwards)  # cancels that PC's jobs, and ends the forwards if it is lost
         try:

@@ -16,12 +16,13 @@ from typing import Any
 
 import torch
 
-from .. import boundary, runtime
+from .. import boundary
 from ..recording.deployment import Deployment
 from ..recording.overrides import override
 from ..sampling import known_code
 from ..sampling.known_code import is_comfyui_code
 from . import prefetch
+from . import state as deferred_state
 from .prefetch import Probe
 
 log = logging.getLogger("distorch")
@@ -44,7 +45,7 @@ def connect(module: torch.nn.Module, deployment: Deployment) -> None:
     """Enables prefetching for the module of a VAE or an upscale model, whose calls go through prefetch.call."""
     if boundary.is_on(boundary.Feature.TILES):
         _install()
-        runtime.prefetching_parts[module] = deployment
+        deferred_state.prefetching_parts[module] = deployment
 
 
 @functools.cache
@@ -65,11 +66,11 @@ def _find_deployment(owner: Any) -> Deployment | None:
     It also returns None if the model has unknown code, because a rehearsal would run that code twice.
     """
     module = getattr(getattr(owner, "patcher", None), "model", None)
-    if not isinstance(module, torch.nn.Module) or module not in runtime.prefetching_parts:
+    if not isinstance(module, torch.nn.Module) or module not in deferred_state.prefetching_parts:
         return None
     if known_code.find_in_calls([getattr(owner, name, None) for name in CONVERTERS], [owner]):
         return None
-    return None if known_code.find_in_part(owner.patcher, ("decode", "encode")) else runtime.prefetching_parts[module]
+    return None if known_code.find_in_part(owner.patcher, ("decode", "encode")) else deferred_state.prefetching_parts[module]
 
 
 def _run_loop(deployment: Deployment, loop: Callable[[], Any], probes: list[Probe]) -> Any:

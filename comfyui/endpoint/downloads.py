@@ -13,9 +13,10 @@ from typing import Any
 
 import torch
 
-from .. import runtime, wire
+from .. import wire
 from ..client import PATIENCE_SECONDS, Call, Client
 from ..errors import ClusterError
+from . import state as endpoint_state
 from .meter import Meter, run_interruptibly
 
 RANGE_BYTES = 32 << 20  # of one request: the coordinator's limit, and a whole number of any format's blocks
@@ -56,7 +57,7 @@ def read_tensor(
 def _get_range(client: Client, query: dict[str, Any], call: Call) -> Any:
     route = "/v1/files/tensor?" + urllib.parse.urlencode(query)
     try:
-        return runtime.waiter.retry(lambda: client.call("GET", route, timeout=RANGE_SECONDS, patience=PATIENCE_SECONDS, call=call), lambda: client, call)
+        return endpoint_state.waiter.retry(lambda: client.call("GET", route, timeout=RANGE_SECONDS, patience=PATIENCE_SECONDS, call=call), lambda: client, call)
     except ClusterError as e:
         if e.code == "bad_request" and query.keys() & {"dtype", "count"}:
             advice = "Large and quantised tensors need this node pack's version of distorch on every PC"

@@ -19,11 +19,12 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-from .. import late, runtime
+from .. import late
 from ..client import PATIENCE_SECONDS, Call, Client
 from ..errors import ClusterError, Unreachable
 from ..host import running_prompt, user_settings
 from . import faults
+from . import state as endpoint_state
 from .meter import run_interruptibly
 
 log = logging.getLogger("distorch")
@@ -231,4 +232,4 @@ def _give_up(error: ClusterError, subject: str, limit_seconds: float, gives_back
 
 def get(find_client: Callable[[], Client], path: str) -> Any:
     """Returns the JSON answer of a route that the running node needs."""
-    return runtime.waiter.retry(lambda: find_client().get(path), find_client)
+    return endpoint_state.waiter.retry(lambda: find_client().get(path), find_client)

@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from .. import runtime
 from ..endpoint import coded_state
+from ..endpoint import state as endpoint_state
 from ..gain import timing, wording
 
 
@@ -146,10 +146,10 @@ class Outcome:
             return "the plan changed during the run"
         if len(self._classes) > 1 or self._pipelines != {"0"}:
             return self._describe_replicas()
-        if set(self._shares) <= set(runtime.machine.nodes):
+        if set(self._shares) <= set(endpoint_state.machine.nodes):
             return "this machine computed everything"
         forwards = _parse(self._last, "comfyui", dict)
-        if known := [forwards[name] for name in runtime.machine.nodes if name in forwards]:
+        if known := [forwards[name] for name in endpoint_state.machine.nodes if name in forwards]:
             return "" if any(known) else "expected to be too large for ComfyUI alone"
         return "expected to be too large for one PC" if _parse(self._last, "speedup", dict).get("fits") is False else ""
 

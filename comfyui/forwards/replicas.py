@@ -22,10 +22,10 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .. import runtime
 from ..client import Call
 from ..errors import ClusterError
 from ..wire import Malformed
+from . import state as forwards_state
 
 if TYPE_CHECKING:
     from ..cluster import Cluster, Target
@@ -222,7 +222,7 @@ def demand(target: Target, ready: int, expected: int, *, any_class: bool, interv
     Set any_class only for whole prompts and batch rows, never for parts of one image.
     """
     if ready > 1 and getattr(target, "owned", True):
-        runtime.replicas.find(target).send(target.cluster, Demand(ready, expected, any_class), interval)
+        forwards_state.replicas.find(target).send(target.cluster, Demand(ready, expected, any_class), interval)
 
 
 def list_replicas(target: Target, *, refresh: bool = False) -> list[Replica]:
@@ -230,7 +230,7 @@ def list_replicas(target: Target, *, refresh: bool = False) -> list[Replica]:
 
     Unbound runs use the numerics class of the first one. The list is empty if the coordinator is too old.
     """
-    deployment = runtime.replicas.find(target)
+    deployment = forwards_state.replicas.find(target)
     if refresh:
         deployment.fetch(target.cluster)
     return deployment.replicas()
@@ -238,7 +238,7 @@ def list_replicas(target: Target, *, refresh: bool = False) -> list[Replica]:
 
 def describe_copies() -> str:
     """Returns which PCs still copy the model of the running or latest sampling, with the remaining time, or ""."""
-    return next(filter(None, (runtime.replicas.find(target).copy_progress for target in last_sampling_targets())), "")
+    return next(filter(None, (forwards_state.replicas.find(target).copy_progress for target in last_sampling_targets())), "")
 
 
 def count_ready(target: Target) -> int:
@@ -253,7 +253,7 @@ def bind(node: str, *, strict: bool = False, parts: bool = False) -> None:
     With strict, they fail with the code "conflict" instead of using another replica. With parts, text encoders and
     VAEs prefer that PC too, within their numerics class.
     """
-    runtime.replicas.binding = _Binding(node, strict, parts)
+    forwards_state.replicas.binding = _Binding(node, strict, parts)
 
 
 def expect_queue(wanted: Demand | None, *, has_queue: bool = False) -> None:
@@ -261,12 +261,12 @@ def expect_queue(wanted: Demand | None, *, has_queue: bool = False) -> None:
 
     has_queue means that another PC could sample a queued prompt, so the following forwards count as independent work.
     """
-    runtime.replicas.queue_demand, runtime.replicas.has_queue = wanted, has_queue
+    forwards_state.replicas.queue_demand, forwards_state.replicas.has_queue = wanted, has_queue
 
 
 def last_sampling_targets() -> list[Any]:
     """Returns the Targets that the running or latest sampling has used."""
-    return list(runtime.replicas.sampling_targets)
+    return list(forwards_state.replicas.sampling_targets)
 
 
 def assign_rows(listed: list[Replica], rows: int) -> list[str]:
@@ -311,7 +311,7 @@ class Routing:
         return self._is_sampling
 
     def begin_sampling(self) -> None:
-        self._is_sampling, runtime.replicas.sampling_targets = True, []
+        self._is_sampling, forwards_state.replicas.sampling_targets = True, []
 
     def expect(self, wanted: Demand, rows: int = 1) -> None:
         """Sets the run's demand, unless it has a larger one. rows is the size of a batch of independent images."""
@@ -326,16 +326,16 @@ class Routing:
 
         By it, the coordinator chooses between devices that share each forward and a replica on each of them.
         """
-        if self._demand is None or self.node or runtime.replicas.binding.node:
+        if self._demand is None or self.node or forwards_state.replicas.binding.node:
             return ""
-        return runtime.replicas.find(target).query(max(self._demand, runtime.replicas.queue_demand or self._demand))
+        return forwards_state.replicas.find(target).query(max(self._demand, forwards_state.replicas.queue_demand or self._demand))
 
     def route(self, target: Target, row: int) -> dict[str, str]:
         """Returns the HTTP headers of a forward, and reports the run's demand. The deployment must be placed."""
-        binding = runtime.replicas.binding
+        binding = forwards_state.replicas.binding
         with self._lock:
-            if self._is_sampling and target not in runtime.replicas.sampling_targets:
-                runtime.replicas.sampling_targets.append(target)
+            if self._is_sampling and target not in forwards_state.replicas.sampling_targets:
+                forwards_state.replicas.sampling_targets.append(target)
             node = self.node or (binding.node if self._is_sampling else _preferred_node(target, binding))
             is_strict = self._is_sampling and binding.is_strict and node == binding.node
             if not node and self._demand is not None:
@@ -386,7 +386,7 @@ class Routing:
         try:
             metadata, size = repeat({HEADER: urllib.parse.quote(node), HEADER_ONLY: "1"}, TRIAL_BRANCH, call)
             if stages := _stages_of(metadata):
-                runtime.replicas.find(target).record(stages[0], size, max(s.seconds for s in stages))
+                forwards_state.replicas.find(target).record(stages[0], size, max(s.seconds for s in stages))
         except (ClusterError, Malformed) as e:
             log.debug("distorch: cannot measure the replica on %s: %s", node, e)
         finally:
@@ -407,8 +407,8 @@ class Routing:
                 self._lost.add(bound)
             elif bound and bound in self._assigned.get(target.part, ()):
                 self._computed.setdefault((bound, numerics), set()).add(row)
-            is_independent = runtime.replicas.has_queue or self._demand is not None and self._demand.ready > 1
-        deployment = runtime.replicas.find(target)
+            is_independent = forwards_state.replicas.has_queue or self._demand is not None and self._demand.ready > 1
+        deployment = forwards_state.replicas.find(target)
         deployment.count_forward(is_independent)
         deployment.record(stages[0], size, max(s.seconds for s in stages))
 

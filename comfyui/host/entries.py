@@ -18,7 +18,7 @@ from typing import Any, Callable
 
 import torch
 
-from .. import runtime
+from . import state as host_state
 
 Method = Callable[..., Any]
 Runner = Callable[..., Any]  # receives the bound method of the module's class, and then the call's arguments
@@ -62,7 +62,7 @@ def list_public_methods(cls: type) -> list[str]:
 
 
 def is_entry(value: Any) -> bool:
-    return type(value) in (types.MethodType, _WeakMethod) and value.__func__ in runtime.entries.functions
+    return type(value) in (types.MethodType, _WeakMethod) and value.__func__ in host_state.entries.functions
 
 
 def is_replaced(module: Any, name: str) -> bool:
@@ -86,7 +86,7 @@ def divert(module: Any, name: str, run: Runner, is_weak: bool = True) -> None:
 
 def attach(module: Any, name: str, function: Method, is_weak: bool = True) -> None:
     """Makes a function a method of one module and of its copies."""
-    runtime.entries.functions.update((function, _reduce))
+    host_state.entries.functions.update((function, _reduce))
     vars(module)[name] = _WeakMethod(function, module) if is_weak else types.MethodType(function, module)
     vars(module)["__reduce_ex__"] = _WeakMethod(_reduce, module)
 
@@ -104,12 +104,12 @@ def _observe_class_changes(cls: Any) -> None:
 
 
 def _renew_entries(module: Any) -> None:
-    cls, runtime.entries.class_ids[module] = type(module), id(type(module))
+    cls, host_state.entries.class_ids[module] = type(module), id(type(module))
     for name, value in list(vars(module).items()):
         if _find_class(value) not in (None, cls) and value.__self__ is module and hasattr(cls, name):
             first = value.__func__.first or value.__func__  # restoring the class leaves no change behind
             entry = first if first.cls is cls else _make_entry(cls, name, first.run, first)
-            runtime.entries.functions.add(entry)
+            host_state.entries.functions.add(entry)
             vars(module)[name] = type(value)(entry, module)
 
 
@@ -126,7 +126,7 @@ def _make_entry(cls: type, name: str, run: Runner, first: Method | None = None) 
 
     def find_method(module: Any) -> Any:
         is_saved = type(module) is not cls and _find_class(vars(module).get(name)) is not cls
-        return getattr(cls if is_saved and runtime.entries.class_ids.get(module) == id(type(module)) else type(module), name)
+        return getattr(cls if is_saved and host_state.entries.class_ids.get(module) == id(type(module)) else type(module), name)
 
     def call_replacement(module: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Suspends the entry. The replacement may have saved it as the old method, and may also call itself."""

@@ -15,7 +15,8 @@ from typing import Any
 
 import comfy.model_management
 
-from .. import boundary, runtime
+from .. import boundary
+from . import state as host_state
 
 POLL_SECONDS = 0.1  # for deadlines, and for a flag that was set in another way
 
@@ -50,7 +51,7 @@ def install() -> None:
 
 def wake() -> None:
     """Makes every loop over until_done run its body again. Call it after setting the flag that the body checks."""
-    runtime.wake_signal.send()
+    host_state.wake_signal.send()
 
 
 def until_done(futures: Iterable[concurrent.futures.Future[Any]]) -> Iterator[None]:
@@ -60,7 +61,7 @@ def until_done(futures: Iterable[concurrent.futures.Future[Any]]) -> Iterator[No
     """
     pending = set(futures)
     while pending:
-        signal = runtime.wake_signal.next  # taken before the body checks its flag, so that no wake is missed
+        signal = host_state.wake_signal.next  # taken before the body checks its flag, so that no wake is missed
         yield
         done, _ = concurrent.futures.wait([*pending, signal], POLL_SECONDS, concurrent.futures.FIRST_COMPLETED)
         for future in done:

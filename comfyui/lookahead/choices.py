@@ -10,9 +10,9 @@ from typing import NamedTuple
 from ..prompts.plan import Mode, Plan
 from . import answers, failures, schedule
 from .forecast import HERE, Pace
+from .old_state import State
 from .pool import Job, Purpose
 from .queued import Queued, Running
-from .state import State
 
 MIN_TRIAL_PROMPTS = 3  # that wait; a slower PC is normally idle during the last ones
 

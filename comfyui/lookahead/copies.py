@@ -12,10 +12,12 @@ import time
 import urllib.parse
 from collections.abc import Callable, Iterator
 
-from .. import nodes, runtime
+from .. import nodes
 from ..client import Client
 from ..endpoint import faults
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
+from ..models import state as models_state
 from ..node_classes import loaders
 from ..prompts import graph, moves, plan
 
@@ -67,12 +69,12 @@ def start_copies(prompt: graph.Prompt, node: str) -> None:
     for loader in ordered:
         try:
             for folder, reference in _list_references(loader):
-                ids.append((runtime.cluster.check(reference, folder) or {}).get("id", ""))
+                ids.append((endpoint_state.cluster.check(reference, folder) or {}).get("id", ""))
         except ClusterError as e:
             if e.code not in SKIPPED_CODES:
                 raise
     if files := list(dict.fromkeys(filter(None, ids))):
-        runtime.cluster.client().send("POST", _build_route(node), {"files": files[:MAX_FILES]})
+        endpoint_state.cluster.client().send("POST", _build_route(node), {"files": files[:MAX_FILES]})
 
 
 def _list_references(loader: graph.Node) -> Iterator[tuple[str, str]]:
@@ -89,7 +91,7 @@ def _list_references(loader: graph.Node) -> Iterator[tuple[str, str]]:
             reference = cls.find_reference(name, inputs)
             yield cls.FOLDER, reference
             if cls is loaders.LoadCLIP and cls.needs_name(name):
-                if tower := runtime.towers.find_name(runtime.cluster, name, cls.revision(reference)):
+                if tower := models_state.towers.find_name(endpoint_state.cluster, name, cls.revision(reference)):
                     yield cls.FOLDER, tower
 
 

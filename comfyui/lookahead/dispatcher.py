@@ -21,8 +21,8 @@ from typing import Any
 
 import folder_paths
 
-from .. import runtime
 from ..checking.automatic import Checker
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from ..forwards import replicas
 from ..gain.queues import Queues
@@ -48,6 +48,7 @@ from .early_copies import EarlyCopies
 from .forecast import HERE, Pace
 from .local import Held
 from .machines import NODES_SECONDS, Household, Survey
+from .old_state import State
 from .pool import Job, Purpose, backoff_seconds
 from .process import Child
 from .queued import Queued, Running
@@ -55,7 +56,6 @@ from .readiness import Readiness
 from .records import Record
 from .relay import is_outage
 from .replay import Replay
-from .state import State
 
 log = logging.getLogger("distorch")
 
@@ -472,14 +472,14 @@ class Dispatcher:
 
     def _start_child(self) -> Child:
         try:
-            certificate = runtime.cluster.client().connection.ca
+            certificate = endpoint_state.cluster.client().connection.ca
         except ClusterError as e:
             raise OSError(str(e)) from None
         lowers_integrity = not self._state.pool.has_native_start_failure
         if not lowers_integrity and sys.platform == "win32":
             log.warning("distorch: %s", NORMAL_INTEGRITY)
         setup = settings.describe_comfyui(self._state.catalog, certificate, lowers_integrity)
-        return Child(setup, folder_paths.get_temp_directory(), runtime.cluster.client, self._on_message)
+        return Child(setup, folder_paths.get_temp_directory(), endpoint_state.cluster.client, self._on_message)
 
     def _on_message(self, child: Child, message: Message, data: bytes) -> None:
         """Handles a child's message. It takes the lock."""

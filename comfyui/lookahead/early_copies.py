@@ -9,7 +9,7 @@ import contextlib
 import math
 from collections.abc import Sequence
 
-from .. import runtime
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from ..prompts.plan import Plan
 from . import copies
@@ -38,6 +38,6 @@ class EarlyCopies:
 
     def _read_progress(self, machines: Sequence[str]) -> str:
         with contextlib.suppress(ClusterError):  # the tab reports a cluster that does not answer
-            clauses = (copies.read_progress(runtime.cluster.client(), machine) for machine in machines)
+            clauses = (copies.read_progress(endpoint_state.cluster.client(), machine) for machine in machines)
             return ". ".join(filter(None, clauses))
         return ""

@@ -20,7 +20,8 @@ from typing import Any
 import comfy.model_management
 import execution
 
-from .. import late, runtime
+from .. import late
+from ..endpoint import state as endpoint_state
 from ..prompts import graph
 from .local import Evaluator, Inputs, Outputs, Unavailable
 from .queued import Queued
@@ -50,7 +51,7 @@ class Fallback:
         is_moved = node in self._substitution.moved
         if not is_moved or not self.reason and node not in left_out:
             try:
-                with runtime.waiter.disabled() if is_moved else contextlib.nullcontext():
+                with endpoint_state.waiter.disabled() if is_moved else contextlib.nullcontext():
                     result = await call(instance, inputs)
             except Exception as e:
                 if not is_moved or isinstance(e, comfy.model_management.InterruptProcessingException):

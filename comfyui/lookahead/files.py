@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 import folder_paths
 
-from .. import nodes, runtime
+from .. import nodes
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from ..node_classes import loaders
 from ..prompts import graph, moves, plan
@@ -100,7 +101,7 @@ def check_copies(prompt: graph.Prompt) -> None:
     """
     for value in plan.find_cluster_loaders(prompt).values():
         for name in _find_texts(value["inputs"].values()):
-            if warning := runtime.cluster.find_warning(name):
+            if warning := endpoint_state.cluster.find_warning(name):
                 raise ClusterError(warning, "conflict")
 
 

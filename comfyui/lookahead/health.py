@@ -13,8 +13,8 @@ from typing import Any
 from ..checking.store import PC
 from . import failures, readiness
 from .failures import Series
+from .old_state import State
 from .readiness import Readiness
-from .state import State
 
 READY = "ready"
 WAITING = "waiting"

@@ -14,10 +14,11 @@ from typing import Any
 
 import execution
 
-from .. import runtime
+from ..checking import state as checking_state
 from ..checking import status
 from ..checking.capture import Observer
 from ..checking.workflow_turn import CheckTurn
+from ..forwards import state as forwards_state
 from ..prompts import graph
 from ..prompts.plan import Mode
 from . import cache_keys, local, queued, user_prompt
@@ -190,7 +191,7 @@ class Hooks:
                 running = self.dispatcher.begin(prompt, *args, **kwargs)
                 has_current_files = self._reload_replaced_files(executor, running.item)
                 parts = self.dispatcher, self._substituter, running, executor.caches.outputs
-                turn = CheckTurn(runtime.check_results.publish, *parts) if queued.is_check(running.item.extra_data) else Turn(*parts)
+                turn = CheckTurn(checking_state.results.publish, *parts) if queued.is_check(running.item.extra_data) else Turn(*parts)
                 self._prompt, self._turn = turn.prepare(must_stay=not has_current_files), turn
         try:
             with user_prompt.running(executor, self._prompt, self._drop_rewriting) as shown:
@@ -199,7 +200,7 @@ class Hooks:
             with _logging_errors():
                 if self._turn is not None:
                     self._turn.end()
-            self._turn = self._executor = runtime.forward_cache.handler = None
+            self._turn = self._executor = forwards_state.forward_cache.handler = None
             self._prompt = {}
             with _logging_errors():
                 if running is not None:

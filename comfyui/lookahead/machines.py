@@ -10,8 +10,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .. import nodes, runtime
+from .. import nodes
 from ..checking.store import PC, identify_pc, open_store
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from ..forwards import replicas
 from ..models import parts
@@ -76,8 +77,8 @@ class Household:
 def read_household(listed: Sequence[dict[str, Any]]) -> Household:
     """listed are the nodes of /v1/nodes."""
     usable = find_usable(listed)
-    others = (node["name"] for node in listed if node["name"] in usable and not runtime.machine.is_local(node))
-    pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not runtime.machine.is_local(node))
+    others = (node["name"] for node in listed if node["name"] in usable and not endpoint_state.machine.is_local(node))
+    pcs = sorted(identify_pc(node) for node in listed if node.get("devices") and not endpoint_state.machine.is_local(node))
     names = tuple(sorted(node["name"] for node in listed))
     free_bytes = {node["name"]: _find_free_bytes(node.get("devices") or []) for node in listed}
     lost = {node["name"]: device["lost"] for node in listed for device in node.get("devices") or [] if device.get("lost")}
@@ -123,7 +124,7 @@ def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Machines:
 
 
 def list_nodes() -> list[dict[str, Any]]:
-    return nodes.listed(runtime.cluster.client().get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
+    return nodes.listed(endpoint_state.cluster.client().get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
 
 
 def find_usable(listed: Sequence[dict[str, Any]]) -> set[str]:

@@ -11,9 +11,9 @@ from ..forwards import replicas
 from ..prompts.plan import Mode, Plan
 from . import choices, failures, health, reasons
 from .forecast import HERE
+from .old_state import State
 from .queued import Queued
 from .readiness import Readiness
-from .state import State
 
 MAX_RECORDS = 10  # that the tab shows
 SILENT_SECONDS = 30.0  # without a message or a request, after which a child is not loading a model on the cluster

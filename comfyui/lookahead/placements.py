@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from ..prompts.plan import Mode
 from . import overview, reasons, records
+from .old_state import State
 from .pool import Job, Purpose
 from .queued import Queued, Running
-from .state import State
 
 
 def explain_missing_job(state: State, item: Queued) -> str:

@@ -14,17 +14,17 @@ import itertools
 import logging
 import threading
 
-from .. import runtime
 from ..checking.store import PC
 from ..endpoint import demo_model
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from ..prompts.plan import Cut, Mode, Plan
 from . import failures, queued, readiness_job
 from .catalog import Permissions
 from .forecast import Pace
 from .machines import NODES_SECONDS
+from .old_state import State
 from .pool import Job, backoff_seconds
-from .state import State
 
 log = logging.getLogger("distorch")
 
@@ -101,11 +101,11 @@ class Readiness:
             due = self.list_due()[: self._state.pool.idle_count]
         try:
             for name in released:
-                demo_model.release(runtime.cluster.client(), name)
+                demo_model.release(endpoint_state.cluster.client(), name)
                 with self._lock:
                     self._to_release.discard(name)
             for pc in due:
-                has_space = demo_model.has_free_memory(runtime.cluster.client(), pc.name)
+                has_space = demo_model.has_free_memory(endpoint_state.cluster.client(), pc.name)
                 with self._lock:
                     self._start(pc, has_space)
         except ClusterError as error:

@@ -15,8 +15,8 @@ import comfy.model_management
 import execution
 from comfy_execution import progress
 
-from .. import runtime
 from ..forwards import replicas
+from ..forwards import state as forwards_state
 from ..prompts import graph
 from ..prompts.plan import INPUT_NODE, Mode
 from . import files, local, machines
@@ -68,7 +68,7 @@ class Turn(progress.ProgressHandler):
         if job is not None or placement is not None and placement.machine:
             replay = Replay(self._dispatcher, job, placement.machine if placement else "", self._describe_difference())
         self._dispatcher.serve(self._running, replay)
-        runtime.forward_cache.handler = replay
+        forwards_state.forward_cache.handler = replay
         return prompt
 
     def drop_substitution(self, reason: str) -> None:
@@ -122,7 +122,7 @@ class Turn(progress.ProgressHandler):
         self._offer_outputs()
 
     def end(self) -> None:
-        runtime.forward_cache.handler = None
+        forwards_state.forward_cache.handler = None
         reason = self._running.fallback_reason = self._fallback.reason if self._fallback else self._running.fallback_reason
         self._substituter.record(self._plan, self._substitution, bool(reason), self._cache)
         self._offer_outputs()

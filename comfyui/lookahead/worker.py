@@ -20,9 +20,11 @@ import execution
 import folder_paths
 import nodes
 
-from .. import runtime, sharing
+from .. import sharing
 from ..checking import repeat
+from ..endpoint import state as endpoint_state
 from ..forwards import replicas
+from ..forwards import state as forwards_state
 from ..host import running_prompt
 from ..prompts import graph, plan
 from . import failures, job_errors, machines, memory, payload, readiness_job, stand_ins, user_prompt
@@ -46,7 +48,7 @@ class Worker:
         self._gpu_bytes = 0  # the cap of this job so far
         self._cancelled = 0  # the id of the latest job that the parent has cancelled
         self._has_listed_parts = False  # in this job
-        self._client = runtime.cluster.fixed_client = PipeClient(certificate, self.report)
+        self._client = endpoint_state.cluster.fixed_client = PipeClient(certificate, self.report)
         self._server = running_prompt.find_server()
         self._server.send_sync = self._on_event
         # The classic cache keeps only the outputs of the latest job.
@@ -56,7 +58,7 @@ class Worker:
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS[repeat.NODE] = repeat.make_node(self.report)
         nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
-        runtime.forward_cache.handler = naming = Naming()
+        forwards_state.forward_cache.handler = naming = Naming()
         sharing.Sharing.is_enabled = False
         self._wrap_nodes(naming)
         user_prompt.install()

@@ -13,10 +13,11 @@ from typing import Any
 import comfy.model_patcher
 import torch
 
-from .. import refuse, runtime
+from .. import refuse
 from ..errors import shown
 from ..recording import calls
 from ..weights import exporting
+from ..weights import state as weights_state
 from ..weights.merging import Merger
 from ..weights.weight_patches import keep_weight
 
@@ -135,7 +136,7 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
 
     def prepare_hook_patches_current_keyframe(self, *args: Any, **kwargs: Any) -> None:
         # Its comparisons differ between steps. As events of a recording, they would defeat the prediction of inputs.
-        with runtime.keyframe_lock, calls.unrecorded():
+        with weights_state.keyframe_lock, calls.unrecorded():
             super().prepare_hook_patches_current_keyframe(*args, **kwargs)
 
     @shown

@@ -13,10 +13,11 @@ import comfy.model_detection
 import comfy.model_management
 import torch
 
-from .. import inside, patcher, runtime
+from .. import inside, patcher
 from ..client import Call
 from ..cluster import MODEL_FOLDERS, Cluster, Target
 from ..endpoint import causal_loading, coded_state, exclusion, precision
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, Unreachable
 from ..handwritten.causal import CausalModel
 from ..recording import headers, loading
@@ -108,7 +109,7 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
 
     if not obstacle:
         try:  # ComfyUI caches the MODEL, so an obstacle would outlast the outage that caused it
-            model, deployment = runtime.waiter.retry(load_recorded_form, cluster.client, needs_pc=lambda _: False)
+            model, deployment = endpoint_state.waiter.retry(load_recorded_form, cluster.client, needs_pc=lambda _: False)
         except Unreachable:
             raise
         except ClusterError as e:

@@ -14,11 +14,13 @@ import comfy.utils
 import folder_paths
 import nodes as comfy_nodes
 
-from .. import nodes, runtime, same
+from .. import nodes, same
 from ..cluster import NOTHING, Target, deployment_name, memory_size
 from ..endpoint import coded_state, exclusion, namesakes, precision
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, NeedsLocalModel, shown
 from ..models import diffusion, mmproj, parts
+from ..models import state as models_state
 from ..recording import encoder_dtypes, headers, loading, storage
 from ..recording.deployment import Deployment
 
@@ -84,7 +86,7 @@ class Loader:
         """Returns the name or id by which to ask the cluster for a file."""
         if not inputs.get("compare_files") or cls.needs_name(name):
             return name
-        return namesakes.find_reference(runtime.cluster, name, f"{cls.FOLDER}/{name}", cls.FOLDER)
+        return namesakes.find_reference(endpoint_state.cluster, name, f"{cls.FOLDER}/{name}", cls.FOLDER)
 
     @classmethod
     def needs_name(cls, name: str) -> bool:
@@ -93,7 +95,7 @@ class Loader:
 
     @classmethod
     def revision(cls, name: str) -> str:
-        return runtime.revisions.resolve(runtime.cluster, cls.FOLDER, name, lambda: loading.path(runtime.cluster, cls.FOLDER, name).id)
+        return endpoint_state.revisions.resolve(endpoint_state.cluster, cls.FOLDER, name, lambda: loading.path(endpoint_state.cluster, cls.FOLDER, name).id)
 
     @classmethod
     def file_names(cls, inputs: dict[str, Any]) -> list[str]:
@@ -101,7 +103,7 @@ class Loader:
 
     @classmethod
     def menu(cls, *more: str) -> tuple[list[str], dict[str, Any]]:
-        known = runtime.cluster.listing()
+        known = endpoint_state.cluster.listing()
         names = list(dict.fromkeys([*more, *known.file_names(cls.FOLDER)]))
         tooltip = known.problem or f"A file in a {cls.FOLDER} folder of one of the cluster's machines."
         return names or [NOTHING if known.problem else NO_FILES], {"tooltip": tooltip}
@@ -112,7 +114,7 @@ class Loader:
         files = self.find_files(inputs)
         dtype = nodes.DTYPES[inputs.get("dtype", "default")]
         stored = storage.read(inputs, files)
-        with loading.loading(runtime.cluster, dtype, wanted=placement(inputs), storage=stored):
+        with loading.loading(endpoint_state.cluster, dtype, wanted=placement(inputs), storage=stored):
             loaded = self.build(files, inputs)
         self.attach(loaded, files, placement(inputs), dtype)
         if self.PART == LoadCLIP.PART:
@@ -127,13 +129,13 @@ class Loader:
         files = []
         for name in self.file_names(inputs):
             if name in ("", NOTHING, NO_FILES):
-                runtime.cluster.client()  # reports a missing connection first
+                endpoint_state.cluster.client()  # reports a missing connection first
                 raise ClusterError(
                     f"no file is chosen: put one into a {self.FOLDER} folder of a machine of the cluster, press R to "
                     "refresh the menus, and choose it",
                     "bad_request",
                 )
-            files.append(loading.path(runtime.cluster, self.FOLDER, name, self.find_reference(name, inputs)))
+            files.append(loading.path(endpoint_state.cluster, self.FOLDER, name, self.find_reference(name, inputs)))
             if inputs.get("compare_files"):
                 same.check(f"{self.FOLDER}/{name}", files[-1].header)
         return files
@@ -158,11 +160,11 @@ def forbid_patches_in_fp8(clip: Any, stored: storage.Storage | None) -> None:
 
 def create_deployment(part: str, file: dict[str, Any], wanted: dict[str, Any], prefix: str = "") -> Deployment:
     """Returns the backend of one part. The cluster places it at its first use, when the graph is known."""
-    client = (runtime.cluster.client().get("/v1").get("client") or {}).get("name", "comfyui")
+    client = (endpoint_state.cluster.client().get("/v1").get("client") or {}).get("name", "comfyui")
     name = deployment_name(client, f"{prefix}{part}-{os.path.splitext(os.path.basename(file['name']))[0]}")
     if part in FLOAT32_PARTS:
         wanted = {**wanted, "dtype": "f32"}
-    return Deployment(Target(runtime.cluster, exclusion.extend_name(name, wanted), {"id": file["id"], "name": file["name"]}, wanted), part)
+    return Deployment(Target(endpoint_state.cluster, exclusion.extend_name(name, wanted), {"id": file["id"], "name": file["name"]}, wanted), part)
 
 
 class LoadCLIP(Loader):
@@ -200,12 +202,12 @@ class LoadCLIP(Loader):
     @classmethod
     def revision(cls, name: str) -> str:
         own = super().revision(name)
-        tower = runtime.towers.find_name(runtime.cluster, name, own)
+        tower = models_state.towers.find_name(endpoint_state.cluster, name, own)
         return f"{own} {super().revision(tower)}" if tower else own
 
     def build(self, files: list[loading.File], inputs: dict[str, Any]) -> Any:
         for file in files:
-            mmproj.attach(runtime.cluster, file)
+            mmproj.attach(endpoint_state.cluster, file)
             if inputs.get("compare_files"):
                 mmproj.compare_with_local(file)
         clip_type = getattr(comfy.sd.CLIPType, inputs.get("type", "").upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
@@ -272,7 +274,7 @@ class UploadingLoader(Loader):
         name = name.replace("\\", "/")
         local = folder_paths.get_full_path(cls.FOLDER, name) if cls.can_upload(name) else None
         try:
-            if local and loading.path(runtime.cluster, cls.FOLDER, name).header["name"] != name:
+            if local and loading.path(endpoint_state.cluster, cls.FOLDER, name).header["name"] != name:
                 return local
         except ClusterError as e:
             if e.code not in ("not_found", "bad_request"):
@@ -299,7 +301,7 @@ class LoadControlNet(UploadingLoader):
         name = inputs.get(self.INPUT) or ""
         if not (local := self.find_local_file(name)):
             return super().find_files(inputs)
-        copies = 1 if runtime.cluster.fixed_client is None else 2  # ComfyUI needs one too when it replays a child's job
+        copies = 1 if endpoint_state.cluster.fixed_client is None else 2  # ComfyUI needs one too when it replays a child's job
         needed = copies * os.path.getsize(local) + SPARE_RAM_BYTES
         if comfy.model_management.get_free_memory(loading.CPU) < needed:
             raise NeedsLocalModel(f'uploading {name} needs {memory_size(needed)} of free RAM; use its safetensors version, or convert it with "distorch models convert"')
@@ -333,7 +335,7 @@ class LoadUpscaleModel(UploadingLoader):
             file = headers.bring(inputs[self.INPUT], tensors)
         else:
             (file,) = self.find_files(inputs)
-        with loading.loading(runtime.cluster, allocate=True):
+        with loading.loading(endpoint_state.cluster, allocate=True):
             upscaler = self.build([file], inputs)
         parts.connect_upscaler(upscaler, create_deployment(self.PART, file.header, placement(inputs)))
         return (upscaler,)
@@ -414,7 +416,7 @@ class LoadCheckpoint(Loader):
             **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", "")),
             **coded_state.spec_of(inputs.get(coded_state.FIELD, coded_state.OFF)),
         }
-        model = diffusion.load_file(runtime.cluster, file, options, storage.read(inputs, [file]))
+        model = diffusion.load_file(endpoint_state.cluster, file, options, storage.read(inputs, [file]))
         model.forms.records_apart = inputs.get("record_apart", False)
         model.forms.replaces_loader = inputs.get("compare_files", False)
         embeddings = folder_paths.get_folder_paths("embeddings")
@@ -422,7 +424,7 @@ class LoadCheckpoint(Loader):
         vae_wanted = {**nodes.wanted("default", 0, inputs.get("vae_allocation", "")), **excluded}
         stored = storage.read(inputs, [file], "clip_stored_as")
         vae_dtype = nodes.DTYPES[inputs.get("vae_dtype", "default")]
-        with loading.loading(runtime.cluster, wanted=vae_wanted, storage=stored, vae_dtype=vae_dtype):
+        with loading.loading(endpoint_state.cluster, wanted=vae_wanted, storage=stored, vae_dtype=vae_dtype):
             loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False)
         clip, vae = loaded[1:3]
         if clip is not None:

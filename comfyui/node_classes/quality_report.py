@@ -16,9 +16,11 @@ import folder_paths
 import torch
 from PIL import Image
 
-from .. import nodes, runtime, wire
+from .. import nodes, wire
 from ..cluster import lacks_route, seconds
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, shown
+from . import state as node_classes_state
 from .quality_prompt import EXACT, METHOD, timer_key
 
 MAX_FRAMES = 8  # that the coordinator measures
@@ -42,7 +44,7 @@ class CompareRenderings:
 
     @shown
     def compare(self, key: list[str], name: list[str], **inputs: list[Any]) -> dict[str, Any]:
-        times = {side: runtime.sampling_times.take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)}
+        times = {side: node_classes_state.sampling_times.take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)}
         if not all(times.values()):
             raise ClusterError("cannot compare: no sampling was timed; use one of ComfyUI's sampler nodes")
         exact, method = (_to_finite_frames(inputs[side], side) for side in (EXACT, METHOD))
@@ -93,10 +95,10 @@ def _request_report(model: str, rendering: dict[str, Any], chosen: list[int], si
     body, headers = wire.pack(tensors, metadata), {"Content-Type": "application/octet-stream"}
 
     def post() -> Any:
-        return runtime.cluster.client().call("POST", "/v1/quality", body, headers, TIMEOUT_SECONDS)
+        return endpoint_state.cluster.client().call("POST", "/v1/quality", body, headers, TIMEOUT_SECONDS)
 
     try:
-        return json.loads(runtime.waiter.retry(post, runtime.cluster.client, needs_pc=lambda _: False))
+        return json.loads(endpoint_state.waiter.retry(post, endpoint_state.cluster.client, needs_pc=lambda _: False))
     except ClusterError as e:
         if lacks_route(e):
             raise ClusterError(OLD_COORDINATOR, "unsupported") from None

@@ -15,9 +15,11 @@ from typing import Any
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from .. import nodes, runtime
+from .. import nodes
+from ..endpoint import state as endpoint_state
 from ..forwards import replicas
 from ..sampling import hook_conditions
+from . import state as node_classes_state
 
 log = logging.getLogger("distorch")
 
@@ -75,8 +77,8 @@ def _sample_timed(key: str, is_parallel: bool, executor: Any, /, *args: Any, **k
     if in_flight > 1 and _load_replicas(in_flight, EXPECTED_IMAGES * per_step * len(args[SIGMAS_AT])):
         _warm_up(steps, executor, args, kwargs)
     result = executor(*args, **kwargs)
-    if image := runtime.cluster.last_image:
-        runtime.sampling_times.add(key, image.seconds)
+    if image := endpoint_state.cluster.last_image:
+        node_classes_state.sampling_times.add(key, image.seconds)
     return result
 
 

@@ -19,8 +19,9 @@ import comfy.model_patcher
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import boundary, nodes, patcher, refuse, runtime
+from .. import boundary, nodes, patcher, refuse
 from ..endpoint import precision, uploads
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, NeedsLocalModel, shown
 from ..host import entries, speed
 from ..models.part_patcher import PartPatcher
@@ -31,6 +32,7 @@ from ..recording.deployment import Deployment
 from ..weights.module_copies import FP8_DTYPES, ChooseDtype, Copies
 from ..weights.weight_guard import WeightGuard
 from . import loaders
+from . import state as node_classes_state
 
 log = logging.getLogger("distorch")
 
@@ -67,7 +69,7 @@ class RunOnCluster:
         """Has ComfyUI run the node again after a refusal of changed weights."""
         # The key is the kind of input, because this method sees only which inputs are connected. With the node's id as
         # an input, ComfyUI would not reuse the output in another workflow.
-        return sum(runtime.upload_generations.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs)
+        return sum(node_classes_state.upload_generations.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs)
 
     @shown
     @nodes.waits_for_cluster
@@ -214,13 +216,13 @@ def _deploy(
 
     def send(files: list[Any]) -> None:
         _check_patcher(source, copies.label)  # after the weights' classes, which explain more
-        uploads.send(runtime.cluster.client(), files)
+        uploads.send(endpoint_state.cluster.client(), files)
 
     loading.install()
     guard = WeightGuard(copies.label, [getattr(source, name, ()) for name in BACKUPS])
     with guard.uploading(module, "" if module is source.model else "diffusion_model"):
         digest = copies.upload(module, choose_dtype, send)
-    runtime.upload_generations.track(copies.label, guard)
+    node_classes_state.upload_generations.track(copies.label, guard)
     name = f"{digest[:NAME_DIGITS]}-{type(module).__name__}"
     deployment = loaders.create_deployment(part, {"id": "", "name": name}, wanted)
     deployment.surround = functools.partial(_surround_call, weakref.proxy(deployment), copies, guard)

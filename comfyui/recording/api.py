@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
-from .. import runtime, wire
+from .. import wire
 from ..forwards import model_calls
 from . import calls, recorder, tensors
+from . import state as recording_state
 from .graph import Graph, Value, Weight
 from .recorder import Backend, Recorder
 from .refusal import Refused
@@ -84,7 +85,7 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
         return function(*args, **kwargs)
     if outer is None and (scheduler := model_calls.find_scheduler(_parent(backend))):
         return scheduler(cast("Branch", backend).defer(function, args, kwargs))
-    with runtime.collector.paused():  # until the recorded values are freed, so that no collection has to visit them
+    with recording_state.collector.paused():  # until the recorded values are freed, so that no collection has to visit them
         return _record_and_compute(backend, function, args, kwargs)
 
 
@@ -140,7 +141,7 @@ def _record(
             results.append(t)
         return t
 
-    with runtime.collector.paused(), getattr(active.backend, "attach", contextlib.nullcontext)(active):
+    with recording_state.collector.paused(), getattr(active.backend, "attach", contextlib.nullcontext)(active):
         tensors.map_tensors(lambda t: type(t) is Remote or active.note(t), (args, kwargs))
         out = tensors.map_tensors(pin, active.enter(function, *args, **kwargs))
         active.has_returned.set()

@@ -17,10 +17,11 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import runtime, wire
+from .. import wire
 from ..client import Call, Client, digest
 from ..endpoint import uploads
 from . import api, calls
+from . import state as recording_state
 from .ahead import is_equal
 from .graph import Graph, Weight
 
@@ -124,15 +125,15 @@ def make_files(tensors: dict[str, torch.Tensor], send: Sender | None = None) -> 
         files = [BroughtFile(part) for part in ([tensors] if is_one_file else uploads.split(tensors))]
         crcs = [thread.submit(_compute_crc, file) for file in files]
         for file, crc in zip(files, crcs):
-            if (known := runtime.brought_files.by_memory.get(_describe_memory(file))) and known.crc == crc.result():
+            if (known := recording_state.brought_files.by_memory.get(_describe_memory(file))) and known.crc == crc.result():
                 file.known_digest = known.digest
             if send is not None:
                 comfy.model_management.throw_exception_if_processing_interrupted()
         if send is not None:
             send(files)
-        files = [runtime.brought_files.register(file) for file in files]
+        files = [recording_state.brought_files.register(file) for file in files]
         for file, crc in zip(files, crcs):
-            file.crc, runtime.brought_files.by_memory[_describe_memory(file)] = crc.result(), file
+            file.crc, recording_state.brought_files.by_memory[_describe_memory(file)] = crc.result(), file
     return {name: file for file in files for name in file.tensors}
 
 
@@ -155,7 +156,7 @@ class GraphBlob(Blob):
     def __init__(self, graph: Graph):
         super().__init__({"graph": torch.frombuffer(bytearray(graph.text), dtype=torch.uint8)})
         self.key, self.files = graph.digest, graph.files
-        self.brought = [file for file in map(runtime.brought_files.find, graph.files) if file is not None]
+        self.brought = [file for file in map(recording_state.brought_files.find, graph.files) if file is not None]
 
 
 class _SeenInput:

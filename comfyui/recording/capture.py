@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import runtime
 from . import graph, guards, recorder
+from . import state as recording_state
 from .calls import TensorType
 from .graph import Input, Subgraph, Value
 from .guards import Function, Snapshot, StateSnapshot, Unguardable
@@ -84,7 +84,7 @@ class Capture:
         guards.describe_arguments(given, self._key, self._tensors)
         self._indices = {id(t): i for i, t in enumerate(self._tensors)}
         self._values = {i: self._tensors[i]._value for i in self._indices.values() if type(self._tensors[i]) is Remote}
-        self._classes = runtime.code_snapshots.take(state.classes)
+        self._classes = recording_state.code_snapshots.take(state.classes)
         self._functions: dict[Function, Snapshot] = {}  # each snapshot is older than its function's first call
         self._codes: dict[int, types.CodeType] = {}  # that have run, by id, because hashing code is slow
         self._failure = ""
@@ -111,7 +111,7 @@ class Capture:
             self._codes[id(frame.f_code)] = frame.f_code
             try:
                 if function := guards.identify_function(frame):
-                    self._functions[function] = runtime.code_snapshots.take([function])
+                    self._functions[function] = recording_state.code_snapshots.take([function])
             except Exception as e:  # it would be raised inside the model's code
                 self.stop(str(e) or type(e).__name__)
 
@@ -128,7 +128,7 @@ class Capture:
         if not all(s.is_current() for s in (self._state, self._classes, *self._functions.values())):
             raise Unguardable("a change of state")
         updates = self._find_updates()
-        code = runtime.code_snapshots.take([*self._functions, *self._state.classes])
+        code = recording_state.code_snapshots.take([*self._functions, *self._state.classes])
         guards.check_objects_unused(self._before, code)
         container = type(out) if type(out) in (tuple, list) else None
         listed = out if container else [out]

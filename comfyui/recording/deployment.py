@@ -16,13 +16,16 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import remote, runtime, sharing
+from .. import remote, sharing
 from ..client import Call
 from ..cluster import Target
 from ..endpoint import released, uploads
+from ..endpoint import state as endpoint_state
 from ..errors import Cancelled, ClusterError
+from ..forwards import state as forwards_state
 from ..host import interrupt
 from . import blobs, pack_weights
+from . import state as recording_state
 from .ahead import FirstStepPredictor, Prediction, Predictor
 from .blobs import Blob, GraphBlob
 from .deferral import RecordedCall
@@ -194,7 +197,7 @@ class _History:
     """What the forwards of one branch of a run teach about the next one."""
 
     def __init__(self) -> None:
-        self.kept, self.bundled, self.predictor = blobs.KeptInputs(), blobs.BundledInputs(), Predictor(runtime.changing_inputs)
+        self.kept, self.bundled, self.predictor = blobs.KeptInputs(), blobs.BundledInputs(), Predictor(recording_state.changing_inputs)
         self.has_stepped = False  # a forward has followed Deployment.begin_steps
 
 
@@ -211,7 +214,7 @@ class _Sampling:
         history = self.histories[branch]
         if self.first_steps is None or history.has_stepped:
             return history.predictor
-        return self.first_steps.setdefault(branch, FirstStepPredictor(runtime.changing_inputs))
+        return self.first_steps.setdefault(branch, FirstStepPredictor(recording_state.changing_inputs))
 
     def learn(self, branch: Hashable, graph: Graph, prediction: Prediction | None) -> bool:
         """Remembers a branch's recorded graph, and returns whether the prediction was right."""
@@ -237,7 +240,7 @@ class Branch:
     def observe(self) -> Iterator[Callable | None]:
         """Surrounds one recorded call. Yields the observer of its events, which sends a predicted forward ahead."""
         sampling = self.parent.sampling
-        if sampling is not None and not runtime.forward_cache.is_replaying():
+        if sampling is not None and not forwards_state.forward_cache.is_replaying():
             self._prediction = sampling.find_predictor(self.key).predict(self._send_ahead)
         try:
             yield self._prediction.observe if self._prediction else None
@@ -266,7 +269,7 @@ class Branch:
         """Uploads files of weights. It is cancelled in the same way as a forward."""
         self._cancel_ahead()  # its graph lacks these files
         client, call = self.parent.target.cluster.client(), Call()
-        sent = client.threads.submit(runtime.waiter.retry, lambda: uploads.send(client, files, call), lambda: client, call)
+        sent = client.threads.submit(endpoint_state.waiter.retry, lambda: uploads.send(client, files, call), lambda: client, call)
         try:
             for _ in interrupt.until_done([sent]):
                 if self.stop is None:

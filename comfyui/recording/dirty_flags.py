@@ -17,7 +17,8 @@ from collections.abc import Hashable, Iterable, Iterator
 
 import torch
 
-from .. import boundary, runtime
+from .. import boundary
+from . import state as recording_state
 from .calls import CPU
 
 READ_ONLY = "_comfy_tensor_mmap_refs"  # an attribute of the storages in DynamicVRAM's read-only mapping of a file
@@ -37,7 +38,7 @@ Memories = weakref.WeakKeyDictionary[torch.UntypedStorage, Memory]
 
 def find_memory(t: torch.Tensor) -> Memory | None:
     """Returns the state of a tensor's storage, or None if it has never been passed to reading."""
-    return runtime.memories.get(t.untyped_storage())
+    return recording_state.memories.get(t.untyped_storage())
 
 
 def describe_view(t: torch.Tensor) -> Hashable:
@@ -53,12 +54,12 @@ def is_clean(t: torch.Tensor) -> bool:
 
 def find_checksum(t: torch.Tensor) -> Hashable:
     """Returns the stored checksum of a clean tensor, or None."""
-    return runtime.memories[t.untyped_storage()].checksums.get(describe_view(t)) if is_clean(t) else None
+    return recording_state.memories[t.untyped_storage()].checksums.get(describe_view(t)) if is_clean(t) else None
 
 
 def store_checksum(t: torch.Tensor, checksum: Hashable) -> None:
     """Keeps a checksum that was computed inside reading."""
-    runtime.memories[t.untyped_storage()].checksums[describe_view(t)] = checksum
+    recording_state.memories[t.untyped_storage()].checksums[describe_view(t)] = checksum
 
 
 @contextlib.contextmanager
@@ -71,8 +72,8 @@ def reading(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
     markable = []
     for t in tensors:
         storage = t.untyped_storage()
-        if (memory := runtime.memories.get(storage)) is None:
-            memory = runtime.memories[storage] = Memory()
+        if (memory := recording_state.memories.get(storage)) is None:
+            memory = recording_state.memories[storage] = Memory()
             if t.device == CPU and storage.resizable() and not storage.is_shared():
                 markable.append((t, memory))
         elif memory.is_marked and is_clean(t):

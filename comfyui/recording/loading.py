@@ -22,11 +22,12 @@ from typing import Any, Callable
 
 import torch
 
-from .. import boundary, recording, runtime
+from .. import boundary, recording
 from ..cluster import Cluster
 from ..endpoint import outage
 from ..host import provenance
 from . import dtypes, reuse
+from . import state as recording_state
 from .headers import File, Reader, path
 from .overrides import MANAGEMENT, override, override_flag, override_method, returning
 from .recorder import building_weights
@@ -63,9 +64,9 @@ _thread = _Thread()
 def install() -> None:
     """Installs the replacements once. A model that loading() did not build needs them before it is recorded."""
     boundary.require(boundary.Feature.MODELS, boundary.Feature.RECORDING)
-    with runtime.overrides.install_lock:
+    with recording_state.overrides.install_lock:
         _install()
-        runtime.overrides.restore_management()
+        recording_state.overrides.restore_management()
 
 
 @contextlib.contextmanager

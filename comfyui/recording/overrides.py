@@ -12,7 +12,8 @@ import sys
 import threading
 from typing import Any, Callable
 
-from .. import boundary, runtime
+from .. import boundary
+from . import state as recording_state
 
 Predicate = Callable[[], bool]
 
@@ -57,11 +58,11 @@ def override(module: str, name: str, applies: Predicate, replacement: Callable[.
     if original is None:
         return
     if module == MANAGEMENT:
-        runtime.overrides.restore_management()
+        recording_state.overrides.restore_management()
         original = _find(module, name)
     switch = _switch(original, applies, replacement)
     if module == MANAGEMENT:
-        runtime.overrides.record(name, applies, replacement, switch)
+        recording_state.overrides.record(name, applies, replacement, switch)
     for loaded in list(sys.modules.values()):
         names = getattr(loaded, "__dict__", {})
         if names.get(name) is original:

@@ -22,9 +22,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import runtime, wire
+from .. import wire
 from ..endpoint import uploads
 from . import blobs, calls, checksums, dirty_flags, snapshots
+from . import state as recording_state
 from .calls import Call
 from .graph import Input, Value
 from .recorder import Recorder
@@ -178,8 +179,8 @@ class Finder:
         if not self._uses:
             return
         self._verify_guesses()
-        with runtime.snapshots.lock, calls.unrecorded():
-            files = {s.file: runtime.brought_files.find(s.file) for _, s in self._uses}
+        with recording_state.snapshots.lock, calls.unrecorded():
+            files = {s.file: recording_state.brought_files.find(s.file) for _, s in self._uses}
             if new := list(dict.fromkeys(s for _, s in self._uses if files[s.file] is None)):
                 files.update(_upload(new, self._send))
                 if self._changing_bytes > MAX_CHANGING_BYTES:
@@ -209,7 +210,7 @@ class Finder:
         Waiting for each of thousands of checksums would take longer than a step, above all on a GPU that computes it.
         """
         storage = memory.untyped_storage()
-        if snapshot := runtime.snapshots.by_checksum.get(self._history.checksums.get(storage, {}).get(dirty_flags.describe_view(memory))):
+        if snapshot := recording_state.snapshots.by_checksum.get(self._history.checksums.get(storage, {}).get(dirty_flags.describe_view(memory))):
             guess = _Guess(len(self._uses), memory, checksums.start_checksum(memory))
             self._guesses.setdefault(storage, []).append(guess)
         return snapshot
@@ -219,7 +220,7 @@ class Finder:
         guesses, self._guesses = [guess for listed in self._guesses.values() for guess in listed], {}
         if not guesses:
             return
-        with runtime.snapshots.lock, calls.unrecorded():
+        with recording_state.snapshots.lock, calls.unrecorded():
             found = checksums.finish_checksums([g.memory for g in guesses], [g.sums for g in guesses])
             for (use, memory, _), checksum in zip(guesses, found):
                 value, guessed = self._uses[use]
@@ -229,7 +230,7 @@ class Finder:
                     raise Refused(f"a kernel that rewrites a weight of shape {list(memory.shape)} during a forward")
                 self._history.may_guess = False
                 self._changing_bytes += memory.nbytes
-                self._uses[use] = value, runtime.snapshots.by_checksum.get(checksum) or Snapshot(memory, guessed.data.dtype, checksum)
+                self._uses[use] = value, recording_state.snapshots.by_checksum.get(checksum) or Snapshot(memory, guessed.data.dtype, checksum)
 
     def _find_source(self, t: torch.Tensor) -> _Source | None:
         if type(t) is torch.nn.Parameter:
@@ -252,12 +253,12 @@ class Finder:
         of = type_of(t)
         if of.layout.extent < t.numel() or t.dtype not in wire.FILE_NAMES or t.is_meta or t.is_conj() or t.is_neg():
             return None
-        with runtime.snapshots.lock, calls.unrecorded():
+        with recording_state.snapshots.lock, calls.unrecorded():
             memory, key = _view_memory(t), source.parameter or (t.dtype, t.shape)
             may_guess = self._history.may_guess and checksums.is_asynchronous(t)
             guessed = self._guess_snapshot(memory) if may_guess else None
             checksum = guessed.checksum if guessed else checksums.compute_checksum(memory)
-            snapshot = runtime.snapshots.by_checksum.get(checksum)
+            snapshot = recording_state.snapshots.by_checksum.get(checksum)
             is_matrix = is_product and not source.parameter
             if snapshot is None and is_matrix and self._admit_prompt_matrix(memory, checksum):
                 return None
@@ -313,11 +314,11 @@ def _upload(new: list[Snapshot], send: blobs.Sender) -> dict[str, blobs.BroughtF
         size += snapshot.data.nbytes
     files = [blobs.BroughtFile(part) for part in uploads.split({name: s.data for name, s in named.items()})]
     send(files)
-    files = [runtime.brought_files.register(file) for file in files]
+    files = [recording_state.brought_files.register(file) for file in files]
     for file in files:
         for name in file.tensors:
             named[name].file, named[name].name = file.name, name
             file.snapshots.append(named[name])
         if file.size >= MIN_SPILLED_BYTES:
-            runtime.snapshots.spiller.submit(snapshots.spill, file, named)
+            recording_state.snapshots.spiller.submit(snapshots.spill, file, named)
     return {file.name: file for file in files}

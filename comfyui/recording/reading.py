@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from .. import runtime
 from . import calls, graph
+from . import state as recording_state
 from .calls import TensorType
 from .graph import Value, Weight
 
@@ -74,10 +74,10 @@ def compute(root: Value, of: TensorType, weights: Sequence[Value]) -> torch.Tens
     with calls.unrecorded():
         if type(root.source) is Weight:
             assert root.source.fetch is not None
-            data = runtime.downloads.download(root.source.fetch).to(calls.NAMED[root.type.layout.dtype]).contiguous()
+            data = recording_state.downloads.download(root.source.fetch).to(calls.NAMED[root.type.layout.dtype]).contiguous()
             start = of.layout.offset * calls.NAMED[of.layout.dtype].itemsize
             span = data.view(-1).view(torch.uint8)[start : start + of.layout.bytes].to(of.device, copy=True)
             return of.layout._replace(offset=0).view(span.untyped_storage())
         fetches = {(v.source.file, v.source.name): v.source.fetch for v in weights}
-        (data,) = graph.evaluate(graph.build([root]), lambda file, name: runtime.downloads.download(fetches[file, name]))
+        (data,) = graph.evaluate(graph.build([root]), lambda file, name: recording_state.downloads.download(fetches[file, name]))
         return of.layout.view(data.to(of.device).untyped_storage())

@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from .. import boundary, runtime
+from .. import boundary
 from . import calls, graph, masks, reading, rewrites
+from . import state as recording_state
 from .calls import Call, TensorType
 from .graph import Graph, Input, Macro, Value, Weight
 from .refusal import Refused
@@ -161,7 +162,7 @@ def building_weights() -> Iterator[None]:
 def _can_download(tensors: Sequence[torch.Tensor]) -> bool:
     """Returns whether all Remotes among tensors can be read without a forward on the cluster."""
     roots = [root_of(t) for t in tensors if type(t) is Remote]
-    return all(root.owner is None for root in roots) and runtime.downloads.can_download(reading.find_weights(roots))
+    return all(root.owner is None for root in roots) and recording_state.downloads.can_download(reading.find_weights(roots))
 
 
 class Recorder(TorchDispatchMode):
@@ -541,7 +542,7 @@ class Recorder(TorchDispatchMode):
         """Returns a value that is made of weights. It is computed here if they can be downloaded."""
         weights = reading.find_weights([root_of(t)])
         name = weights[0].source.name if weights else ""
-        if not runtime.downloads.can_download(weights) and sum(v.type.layout.bytes for v in weights) > reading.MAX_SMALL_BYTES:
+        if not recording_state.downloads.can_download(weights) and sum(v.type.layout.bytes for v in weights) > reading.MAX_SMALL_BYTES:
             raise Refused(f"code that reads the values of the weight {name} (by {reason})")
         if all(v.source.fetch for v in weights):
             return reading.compute(root_of(t), t._type, weights)

@@ -19,8 +19,9 @@ from typing import Any
 
 import torch
 
-from .. import boundary, runtime
+from .. import boundary
 from . import guards
+from . import state as recording_state
 from .capture import Capture, Replay
 from .graph import GraphCache
 from .guards import StateSnapshot, Unguardable
@@ -112,7 +113,7 @@ class ModuleCache:
         """Evicts the modules that the sampling has not called, because their entries keep LoRAs in memory."""
         self._entries, self._earlier = {}, self._entries
         self.graphs.evict_unused()
-        runtime.code_snapshots.clear()
+        recording_state.code_snapshots.clear()
 
     @contextlib.contextmanager
     def attach(self, active: Recorder) -> Iterator[None]:
@@ -120,7 +121,7 @@ class ModuleCache:
         if not boundary.is_on(boundary.Feature.REUSE):
             yield
             return
-        with runtime.module_calls.intercepted_for(active):
+        with recording_state.module_calls.intercepted_for(active):
             active.module_cache = self
             yield
 

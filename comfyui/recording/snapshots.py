@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 import folder_paths
 import torch
 
-from .. import runtime
+from . import state as recording_state
 from .blobs import BroughtFile
 from .calls import CPU
 from .checksums import compute_checksum
@@ -44,7 +44,7 @@ class Snapshot:
         memory = mmap.mmap(-1, data.nbytes)  # malloc would keep it from the system after spill
         self.data = torch.frombuffer(memory, dtype=torch.uint8).view(data.dtype).view(data.shape).copy_(data)
         self.file, self.name = "", ""  # in graphs; empty until it is uploaded
-        self.checksum, runtime.snapshots.by_checksum[checksum] = checksum, self
+        self.checksum, recording_state.snapshots.by_checksum[checksum] = checksum, self
 
 
 class Snapshots:

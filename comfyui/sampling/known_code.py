@@ -20,9 +20,10 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import boundary, refuse, runtime
+from .. import boundary, refuse
 from ..host import entries, provenance
 from . import forms
+from . import state as sampling_state
 
 OWN_WRAPPER = "distorch"  # the key of batching.compute
 UNKNOWN_SAMPLING = "the changed sampling code of this ComfyUI"
@@ -66,7 +67,7 @@ def find_in_step(model: Any, conds: list[Any], options: dict[str, Any]) -> str:
         return found
     run = getattr(forms.of(model), "recorded_run", None)
     modules = (v for control in _list_controls(conds) for v in vars(control).values() if isinstance(v, torch.nn.Module))
-    return next(filter(None, (runtime.code_searches.find_once_per_run(module, run) for module in modules)), "")
+    return next(filter(None, (sampling_state.code_searches.find_once_per_run(module, run) for module in modules)), "")
 
 
 def list_step_objects(model: Any, conds: list[Any]) -> list[Any]:

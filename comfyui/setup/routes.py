@@ -14,7 +14,7 @@ from typing import Any
 
 import folder_paths
 
-from .. import runtime
+from ..endpoint import state as endpoint_state
 from ..host.running_prompt import CHILD_VARIABLE
 from .guard import local_only
 from .readiness_screen import apply_readiness
@@ -40,7 +40,7 @@ def install(server: Any, read_readiness: Callable[[], dict[str, Any]]) -> None:
 
     async def start(_: Any) -> None:
         supervisor.start()
-        runtime.machine.start_reporting(runtime.cluster.client)
+        endpoint_state.machine.start_reporting(endpoint_state.cluster.client)
 
     server.app.on_startup.append(start)
 

@@ -13,7 +13,8 @@ import torch
 import comfy.model_management as mm
 import server
 from comfy.samplers import Guider
-from comfyui import nodes, runtime
+from comfyui import nodes
+from comfyui.endpoint import state as endpoint_state
 from comfyui.cluster import Cluster
 
 HANG_SECONDS = 60  # a deadline that only a hanging test reaches
@@ -51,7 +52,7 @@ class Connected(unittest.TestCase):
             "workload": {"width": 1024, "height": 1024, "text_tokens": 512, "in_flight": 2},
         }
         self.connect(self.server.line())
-        self.cluster = runtime.cluster = Cluster()
+        self.cluster = endpoint_state.cluster = Cluster()
         self.addCleanup(self.close_client)
         self.addCleanup(join_threads, "distorch-replicas")  # a late one would connect to the next test's server
         mm.interrupted.clear()

@@ -11,8 +11,9 @@ import types
 
 import torch
 
-from comfyui import recording, runtime, wire
+from comfyui import recording, wire
 from comfyui.recording import blobs, graph
+from comfyui.recording import state as recording_state
 
 WORKER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "agent", "engine", "torch", "worker")
 
@@ -46,7 +47,7 @@ class LocalBackend:
 
     def tensors(self, file):
         if file.startswith(blobs.PREFIX):
-            return runtime.brought_files.find(file).tensors
+            return recording_state.brought_files.find(file).tensors
         if isinstance(self.files[file], str):
             with open(self.files[file], "rb") as f:
                 self.files[file] = wire.unpack(bytearray(f.read()))[0]

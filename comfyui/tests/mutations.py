@@ -64,7 +64,7 @@ FAULTS = {
         "test_automatic_check.Scheduling.test_exclusion_discards_finished_answers_and_encoded_texts",
     ),
     "counted-outage": Fault(
-        "state.py",
+        "old_state.py",
         "if job.has_outage or job.failure.stage in failures.OUTAGE_STAGES:",
         "if False:",
         f"{FAILURES}.test_outage_is_always_retried",

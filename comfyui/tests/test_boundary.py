@@ -28,13 +28,14 @@ from comfy import LocalOnly, context_windows
 from test_loaders import FakeCluster
 
 import comfyui
-from comfyui import boundary, lookahead, runtime
+from comfyui import boundary, lookahead
 from comfyui.boundary import Feature
 from comfyui.boundary.entry import Use, declare
 from comfyui.deferred import loops, windows
 from comfyui.endpoint import unload
 from comfyui.errors import NeedsLocalModel
 from comfyui.host import input_copies, interrupt, literals
+from comfyui.host import state as host_state
 from comfyui.lookahead import launch
 from comfyui.node_classes import run_on_cluster
 from comfyui.recording import dirty_flags, loading, overrides, recorder, reuse
@@ -260,7 +261,7 @@ class TurnedOff(case.Connected):
         self.enterContext(mock.patch.dict(vars(comfy.utils)))
         for feature, install, owner, name in (
             (Feature.INTERRUPT, interrupt.install, mm, "interrupt_current_processing"),
-            (Feature.BORROWING, lambda: runtime.borrower.enable(mock.Mock()), runtime.borrower, "_lenders"),
+            (Feature.BORROWING, lambda: host_state.borrower.enable(mock.Mock()), host_state.borrower, "_lenders"),
             (Feature.UNLOAD, lambda: unload.follow_queue(queue, None), queue, "get_flags"),
             (Feature.WINDOWS, windows.install.__wrapped__, handler, "execute"),
             (Feature.LISTS, loops._install.__wrapped__, execution, "get_output_data"),

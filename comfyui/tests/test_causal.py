@@ -21,9 +21,10 @@ from comfy.patcher_extension import WrappersMP
 from comfy.samplers import Guider
 from test_lora import LoRAAdapter
 
-from comfyui import nodes, remote, runtime, wire
+from comfyui import nodes, remote, wire
 from comfyui.cluster import DEMO, Cluster, Listing
 from comfyui.endpoint import outage
+from comfyui.endpoint import state as endpoint_state
 from comfyui.handwritten import causal
 from comfyui.host import easycache
 from comfyui.models import diffusion
@@ -138,7 +139,7 @@ class FakeCluster(case.Connected):
                 raise outage.Unreachable("away", "unavailable")
             return post(*args)
 
-        with mock.patch.object(runtime.waiter, "_wait", return_value=True) as wait, mock.patch.object(remote.Request, "_post", fail_first_replay):
+        with mock.patch.object(endpoint_state.waiter, "_wait", return_value=True) as wait, mock.patch.object(remote.Request, "_post", fail_first_replay):
             self.assertTrue(torch.equal(sample(self.causal, noise(3)), want))
         wait.assert_called_once()
         self.assertEqual(read_header(self.server.forwards[-1][1])[3:], read_header(self.server.forwards[last][1])[3:])
@@ -221,10 +222,10 @@ class RealAgents(unittest.TestCase):
         self.addCleanup(cluster.close)
         with (
             mock.patch.dict(os.environ, DISTORCH_CONNECTION=cluster.line),
-            mock.patch.object(runtime, "cluster", Cluster()),
+            mock.patch.object(endpoint_state, "cluster", Cluster()),
             mock.patch.object(model_detection, "model_config_from_unet", causal_wan.Config),
         ):
-            self.addCleanup(runtime.cluster.client().close)
+            self.addCleanup(endpoint_state.cluster.client().close)
             model, steps = nodes.LoadDiffusionModel().load("unmarked.safetensors", "f32", 0.0, "", causal=True)[0], []
             x, text = noise(5, batch=2), [[torch.eye(2, 16)[None], {"pooled_output": torch.zeros(1, 1)}]]
             want = sample(model, x, chunk=2, text=text)
@@ -232,7 +233,7 @@ class RealAgents(unittest.TestCase):
             def kill(step, _):
                 steps.append(step)
                 if len(steps) == 5:
-                    cluster.agents[runtime.cluster.deployment(model.remote.target.part)["plan"][0]["node"]].kill()
+                    cluster.agents[endpoint_state.cluster.deployment(model.remote.target.part)["plan"][0]["node"]].kill()
 
             with self.assertLogs(level="WARNING") as logs:
                 self.assertTrue(torch.equal(sample(model, x, chunk=2, text=text, callback=kill), want))

@@ -21,7 +21,8 @@ import torch
 
 import comfy.model_management as mm
 from comfy.samplers import Guider
-from comfyui import client, connection, nodes, runtime, wire
+from comfyui import client, connection, nodes, wire
+from comfyui.endpoint import state as endpoint_state
 from comfyui.host import interrupt
 from comfyui.demo import DemoText
 from real.processes import free_port
@@ -145,8 +146,8 @@ def setUpModule():
 
 def tearDownModule():
     os.environ.pop("DISTORCH_CONNECTION", None)
-    if runtime.cluster._client is not None:
-        runtime.cluster._client.close()
+    if endpoint_state.cluster._client is not None:
+        endpoint_state.cluster._client.close()
     cluster.close()
 
 
@@ -285,10 +286,10 @@ class Picture(unittest.TestCase):
         cut = sample(
             load("cut (deployment)", "default"), noise[:1], cfg=3.0, steps=4, negative="small blue square on white"
         )
-        self.assertEqual([s["node"] for s in runtime.cluster.deployment("cut")["plan"]], ["a", "b"])
+        self.assertEqual([s["node"] for s in endpoint_state.cluster.deployment("cut")["plan"]], ["a", "b"])
         cluster.tell("undeploy", "cut")
         self.assertTrue(torch.equal(cut, together[:1]))
-        self.assertIn("equals one device", runtime.cluster.last["cut"])
+        self.assertIn("equals one device", endpoint_state.cluster.last["cut"])
 
     def test_coordinator_restarted_in_order(self):
         patcher = load()
@@ -545,7 +546,7 @@ class Picture(unittest.TestCase):
         """
         patcher = load()
         want = sample(patcher, self.noise, steps=6)
-        where = runtime.cluster.deployment("tests-demo")["plan"][0]["node"]
+        where = endpoint_state.cluster.deployment("tests-demo")["plan"][0]["node"]
 
         def lose(names, at):
             def callback(i, x0):

@@ -22,8 +22,9 @@ import test_cluster
 import torch
 from test_cluster import kohya, patches, sample
 
-from comfyui import client, cluster, connection, nodes, runtime, wire
+from comfyui import client, cluster, connection, nodes, wire
 from comfyui.endpoint import machine, unload
+from comfyui.endpoint import state as endpoint_state
 from comfyui.ui import comparison
 
 GPU = "sim:0 memory=14MB h2d=20MB/s threads=1"
@@ -55,7 +56,7 @@ class ComfyUI(cluster.Cluster):
 
     def load(self, name: str) -> Any:
         """Runs the loader as ComfyUI does: only if IS_CHANGED has another value."""
-        with unittest.mock.patch.object(runtime, "cluster", self):
+        with unittest.mock.patch.object(endpoint_state, "cluster", self):
             key = nodes.LoadDiffusionModel.IS_CHANGED(model=name)
             if name not in self.cached or self.cached[name][0] != key:
                 self.cached[name] = key, test_cluster.load(name, "default")
@@ -206,7 +207,7 @@ class Daily(unittest.TestCase):
     def test_comparisons_are_with_comfyui_on_this_machine(self) -> None:
         with (
             unittest.mock.patch.dict(os.environ, {machine.VARIABLE: "b"}),
-            unittest.mock.patch.object(runtime, "machine", machine.Machine()),
+            unittest.mock.patch.object(endpoint_state, "machine", machine.Machine()),
         ):
             image(self.studio.load("demo"))
             assert self.studio.last_image is not None

@@ -13,7 +13,8 @@ import stat
 import unittest.mock
 
 import case
-from comfyui import client, connection, discovery, page, runtime
+from comfyui import client, connection, discovery, page
+from comfyui.endpoint import state as endpoint_state
 from comfyui.endpoint import machine
 from comfyui.errors import ClusterError
 
@@ -70,10 +71,10 @@ class Offers(case.Connected):
         with open(self.path, "w", encoding="utf-8") as f:  # which others may read
             f.write("\n")
         os.chmod(self.path, 0o644)
-        runtime.cluster.listing()
+        endpoint_state.cluster.listing()
         self.assertEqual(page.connect(f"  {line}\n")["address"], self.server.address)
         self.addCleanup(os.remove, self.path)
-        self.assertIn("there (deployment)", runtime.cluster.listing().names())
+        self.assertIn("there (deployment)", endpoint_state.cluster.listing().names())
         self.assertEqual(stat.S_IMODE(os.stat(self.path).st_mode), 0o600)
         self.assertEqual(connection.find().token, connection.parse(line, "").token)
         self.assertEqual(page.clusters(), {"connected": True, "clusters": []})
@@ -147,7 +148,7 @@ class WithoutNetwork(case.Connected):
             asked = unittest.mock.Mock(is_on_loopback=is_on_loopback)
             den = {"name": "den", "address": "192.0.2.1:7800", "devices": [{}], "coordinator_host": host}
             asked.get.return_value = {"nodes": [den]}
-            with unittest.mock.patch.object(runtime, "machine", machine.Machine()), unittest.mock.patch.dict(os.environ):
+            with unittest.mock.patch.object(endpoint_state, "machine", machine.Machine()), unittest.mock.patch.dict(os.environ):
                 os.environ.pop(machine.VARIABLE, None)
-                runtime.machine.report(asked)
-                self.assertEqual(runtime.machine.nodes, want)
+                endpoint_state.machine.report(asked)
+                self.assertEqual(endpoint_state.machine.nodes, want)

@@ -16,10 +16,11 @@ import server
 import torch
 from prompts import plan
 
-from comfyui import remote, runtime
+from comfyui import remote
 from comfyui.cluster import Target
 from comfyui.errors import ClusterError
 from comfyui.forwards import replicas
+from comfyui.forwards import state as forwards_state
 from comfyui.handwritten import causal
 from comfyui.lookahead import answers, pipe_client, pool, relay, replay
 from comfyui.lookahead.answers import Answers, RecentParts
@@ -165,7 +166,7 @@ class Relays(unittest.TestCase):
 class Replays(case.Connected):
     def setUp(self):
         super().setUp()
-        self.addCleanup(setattr, runtime.forward_cache, "handler", None)
+        self.addCleanup(setattr, forwards_state.forward_cache, "handler", None)
         self.job = pool.Job(plan(), plan().cut(lambda _: False), "attic", Pace(0.0), is_done=True)
         self.owner = mock.Mock(**{"await_answer.return_value": False, "is_sooner_here.return_value": False})
         self.usual = self.enterContext(mock.patch.object(replicas, "list_replicas", return_value=[replicas.Replica(("den",), "", 1, True)]))
@@ -179,12 +180,12 @@ class Replays(case.Connected):
             parent.start(message, bytes(data), lambda key, answer, *rest: self.job.answers.add(key, answer, *rest))
 
         client = self.cluster.fixed_client = pipe_client.PipeClient(real.connection.ca, send)
-        parent, runtime.forward_cache.handler = relay.Relay(lambda: real, client.receive), pipe_client.Naming()
+        parent, forwards_state.forward_cache.handler = relay.Relay(lambda: real, client.receive), pipe_client.Naming()
         try:
             yield routes
         finally:
             case.join_threads("distorch-end")
-            self.cluster.fixed_client = runtime.forward_cache.handler = None
+            self.cluster.fixed_client = forwards_state.forward_cache.handler = None
             client.close()
 
     def fill(self, **options):
@@ -196,11 +197,11 @@ class Replays(case.Connected):
     def replay(self, machine="", wanted=(), **options):
         model = self.load()
         model.remote.target.wanted.update(wanted)
-        runtime.forward_cache.handler = replay.Replay(self.owner, self.job, machine)
+        forwards_state.forward_cache.handler = replay.Replay(self.owner, self.job, machine)
         try:
             return self.sample(model, 3.0, **options)
         finally:
-            runtime.forward_cache.handler = None
+            forwards_state.forward_cache.handler = None
 
     def test_replay_sends_no_forward(self):
         expected = self.fill()

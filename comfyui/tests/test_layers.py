@@ -4,7 +4,6 @@
 """The layers of the pack, which docs/contributing/architecture.md describes."""
 
 import ast
-import re
 import unittest
 
 import sources
@@ -14,7 +13,7 @@ from comfyui.host import values
 
 # Packages and root modules, the lowest layer first. A module may import its own layer and lower ones.
 LAYERS = (
-    "boundary confinement errors runtime wire",
+    "boundary confinement errors wire",
     "host refuse",
     "prompts",
     "endpoint client cluster connection discovery late same sharing",
@@ -52,21 +51,9 @@ def list_imports(path, source):
             yield from ((node.module or alias.name).partition(".")[0] for alias in node.names)
 
 
-def find_state_units(source):
-    """Returns the package or root module that defines the class of each object of runtime.py."""
-    nodes = list(ast.walk(ast.parse(source)))
-    units = {alias.name: n.module.partition(".")[0] for n in nodes if isinstance(n, ast.ImportFrom) and n.level for alias in n.names}
-    return {n.target.id: units.get(n.annotation.id, "runtime") for n in nodes if isinstance(n, ast.AnnAssign)}
-
-
 def find_upward_imports(files):
-    """runtime.py names classes of all layers for type checking. Each counts as an import of the modules that use its object."""
-    state_units = find_state_units(files.get("runtime.py", ""))
-    found = set()
-    for path in files.keys() - {"runtime.py"}:
-        used = [unit for name, unit in state_units.items() if re.search(rf"runtime\.{name}\b", files[path])]
-        found |= {(path, unit) for unit in (*list_imports(path, files[path]), *used) if RANKS[unit] > RANKS[find_unit(path)]}
-    return found
+    imports = {(path, unit) for path, source in files.items() for unit in list_imports(path, source)}
+    return {(path, unit) for path, unit in imports if RANKS[unit] > RANKS[find_unit(path)]}
 
 
 class Layers(unittest.TestCase):
@@ -88,10 +75,6 @@ class Layers(unittest.TestCase):
             "host/inner/nested.py": "from ... import ui",
         }
         self.assertEqual(find_upward_imports({**files, "host/own.py": "from . import ui"}), {(path, "ui") for path in files})
-
-    def test_state_belongs_to_the_layer_of_its_class(self):
-        files = {"runtime.py": "from .ui.sidebar import Tab\ntab: Tab", "wire.py": "runtime.tab.show()", "page.py": "runtime.tab.show()"}
-        self.assertEqual(find_upward_imports(files), {("wire.py", "ui")})
 
 
 class ReportedNames(unittest.TestCase):

@@ -20,8 +20,9 @@ import comfy.utils
 import torch
 from local_backend import LocalBackend
 
-from comfyui import recording, runtime, wire
+from comfyui import recording, wire
 from comfyui.cluster import Listing
+from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError, NeedsLocalModel
 from comfyui.models import mmproj
 from comfyui.node_classes import loaders
@@ -90,7 +91,7 @@ class PickledControlNets(unittest.TestCase):
         self.path.write_bytes(b"1")
         paths = mock.Mock(get_full_path=lambda *_: str(self.path), get_filename_list=lambda _: ["tile.pth", "b.safetensors"])
         for patcher in (
-            mock.patch.object(runtime, "cluster", FakeCluster({})),
+            mock.patch.object(endpoint_state, "cluster", FakeCluster({})),
             mock.patch.object(loaders, "folder_paths", paths),
             mock.patch.object(comfy.utils, "load_torch_file", return_value={"w": torch.ones(8, 8)}),
             mock.patch.object(comfy.model_management, "get_free_memory", self.free_ram),
@@ -114,7 +115,7 @@ class PickledControlNets(unittest.TestCase):
     def test_file_is_not_read_with_too_little_ram(self):
         self.free_ram.return_value = 1 << 30
         self.assertRaisesRegex(NeedsLocalModel, "tile.pth needs .* of free RAM", self.find, "tile.pth")
-        self.free_ram.return_value, runtime.cluster.fixed_client = (1 << 30) + 1, "of a child"
+        self.free_ram.return_value, endpoint_state.cluster.fixed_client = (1 << 30) + 1, "of a child"
         self.assertRaises(NeedsLocalModel, self.find, "tile.pth")
         comfy.utils.load_torch_file.assert_not_called()
 
@@ -155,7 +156,7 @@ class Loading(unittest.TestCase):
             encoder.load_state_dict(read(cluster)[0])
         for layer in encoder:
             layer.comfy_cast_weights = True
-        with mock.patch.object(runtime, "cluster", cluster), mock.patch.object(loaders.LoadCLIP, "connect") as connect:
+        with mock.patch.object(endpoint_state, "cluster", cluster), mock.patch.object(loaders.LoadCLIP, "connect") as connect:
             loaders.LoadCLIP().attach(mock.Mock(cond_stage_model=encoder), [loading.path(cluster, "vae", "a.safetensors")], {})
         self.assertEqual([layer.weight.dtype for layer in encoder], [torch.float16, torch.float32, torch.float16])
         graph = recording.trace(lambda: torch.nn.functional.linear(torch.ones(2, WIDTH), encoder[1].weight.float()))
@@ -223,7 +224,7 @@ class Nodes(unittest.TestCase):
     def setUp(self):
         self.file = {"weight": torch.randn(WIDTH, WIDTH), "bias": torch.randn(WIDTH)}
         self.cluster = FakeCluster(self.file)
-        for patch in (mock.patch.object(runtime, "cluster", self.cluster), mock.patch("comfyui.remote.end")):
+        for patch in (mock.patch.object(endpoint_state, "cluster", self.cluster), mock.patch("comfyui.remote.end")):
             patch.start()
             self.addCleanup(patch.stop)
 

@@ -21,8 +21,10 @@ import torch
 from prompts import CATALOG, CLASSES, node, plan, plan_of, prompt, sampler, unchanged
 from test_lookahead import READY, FakeChild
 
-from comfyui import lookahead, runtime
+from comfyui import lookahead
+from comfyui.endpoint import state as endpoint_state
 from comfyui.forwards import replicas
+from comfyui.forwards import state as forwards_state
 from comfyui.lookahead import answers, machines, substitution
 from comfyui.lookahead.replay import Replay
 from comfyui.prompts import graph
@@ -231,8 +233,8 @@ class Planning(Case):
         self.patch(mock.patch.object(replicas, "describe_copies", str))
         self.copies = mock.Mock(**{"read_progress.return_value": ""})
         self.demo_model = mock.Mock(**{"has_free_memory.return_value": True})
-        self.patch(mock.patch.multiple(self.load("early_copies"), copies=self.copies, runtime=mock.Mock()))
-        self.patch(mock.patch.multiple(self.load("readiness"), demo_model=self.demo_model, runtime=mock.Mock()))
+        self.patch(mock.patch.multiple(self.load("early_copies"), copies=self.copies, endpoint_state=mock.Mock()))
+        self.patch(mock.patch.multiple(self.load("readiness"), demo_model=self.demo_model, endpoint_state=mock.Mock()))
         self.module.files.read_revisions.return_value = {}
         self.module.settings.has_cache.return_value = True
         self.configure()
@@ -389,7 +391,7 @@ class Dispatching(Planning):
 
     def test_first_plan_is_requested_for_the_whole_queue(self):
         self.patch(mock.patch.object(self.module, "replicas", replicas))
-        self.patch(mock.patch.object(runtime, "replicas", replicas.Directory()))
+        self.patch(mock.patch.object(forwards_state, "replicas", replicas.Directory()))
         self.machines = machines.Machines(spare_count=1)
         self.start([self.prompt(1), self.prompt(2)])
         self.dispatcher.begin_sampling()
@@ -401,14 +403,14 @@ class Dispatching(Planning):
 
     def test_earlier_queues_count_towards_a_replica(self):
         self.patch(mock.patch.object(self.module, "replicas", replicas))
-        self.patch(mock.patch.object(runtime, "replicas", replicas.Directory()))
+        self.patch(mock.patch.object(forwards_state, "replicas", replicas.Directory()))
         target, answer = mock.Mock(part="flux"), {"timing": '{"stages": [{"node_name": "den", "device": "cpu", "compute_seconds": 1}]}'}
         self.start([self.prompt(1)])
         self.dispatcher.begin_sampling()
         replicas.Routing().record(target, 0, {}, answer, 4)
         self.dispatcher.end(self.state.running, is_success=True)
         replicas.Routing().record(target, 0, {}, answer, 4)  # outside a queue
-        self.assertIn("expected=9", runtime.replicas.find(target).query(replicas.Demand(2, 8, True)))
+        self.assertIn("expected=9", forwards_state.replicas.find(target).query(replicas.Demand(2, 8, True)))
 
     def test_prompt_that_is_about_to_begin_gets_no_job(self):
         """ComfyUI's PC would be idle meanwhile, and all rows of a batch would run on the other one."""
@@ -949,7 +951,7 @@ class Start(Case):
     def test_file_whose_copies_differ_is_not_substituted(self):
         files, nodes = self.load("files"), plan_of(unchanged()).child_prompt
         checked = {("vae", "ae.safetensors"): {"warning": ""}}
-        self.patch(mock.patch.object(runtime.cluster, "_checked", checked))
+        self.patch(mock.patch.object(endpoint_state.cluster, "_checked", checked))
         files.check_copies(nodes)
         checked["vae", "ae.safetensors"]["warning"] = "the copies on den and attic differ"
         self.assertRaisesRegex(files.ClusterError, "den and attic differ", files.check_copies, nodes)

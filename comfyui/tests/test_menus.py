@@ -6,13 +6,14 @@
 import unittest
 from unittest import mock
 
-from comfyui import cluster, late, nodes, runtime
+from comfyui import cluster, late, nodes
 from comfyui.endpoint import meter
+from comfyui.endpoint import state as endpoint_state
 
 
 class Menu(unittest.TestCase):
     def menu(self, listing: cluster.Listing) -> list[str]:
-        with mock.patch.object(runtime.cluster, "listing", return_value=listing):
+        with mock.patch.object(endpoint_state.cluster, "listing", return_value=listing):
             return list(nodes.loader_choice()[0])
 
     def test_the_demo_is_offered_before_its_first_use(self) -> None:
@@ -87,7 +88,7 @@ class Loading(unittest.TestCase):
         waiting = [{"name": "klein", "state": "waiting", "seconds_left": left} for left in (7, 6)]
         target.cluster.deployment.side_effect = waiting
         self.enterContext(mock.patch.object(cluster.Target, "owned", True))
-        self.enterContext(mock.patch.object(runtime, "machine"))
+        self.enterContext(mock.patch.object(endpoint_state, "machine"))
         self.enterContext(mock.patch.object(target, "_acquire", side_effect=[*busy, *waiting, {"name": "klein", "state": "ready"}]))
         with self.assertLogs("distorch", "INFO") as logs:
             target._await({}, [], call, "run", {})

@@ -11,8 +11,9 @@ import subprocess
 import unittest
 from unittest import mock
 
-from comfyui import NODE_CLASS_MAPPINGS, nodes, runtime
+from comfyui import NODE_CLASS_MAPPINGS, nodes
 from comfyui.cluster import Listing
+from comfyui.endpoint import state as endpoint_state
 
 THERE, BACK = "distorch.moveLoadersToCluster", "distorch.moveLoadersBack"
 ALL = "distorch.moveAllLoadersToCluster"
@@ -47,7 +48,7 @@ def node(number, kind, *values, **more):
 def run(workflow, *commands, faster_here=None, file_copy=None):
     """Returns the workflow and the message after each command."""
     files = [{"folder": folder, "name": name, "id": name} for folder, names in CLUSTER_FILES.items() for name in names]
-    with mock.patch.object(runtime.cluster, "listing", return_value=Listing([{"id": "m", "name": "dev.sft"}], files=files)):
+    with mock.patch.object(endpoint_state.cluster, "listing", return_value=Listing([{"id": "m", "name": "dev.sft"}], files=files)):
         definitions = {name: {"input": c.INPUT_TYPES()} for name, c in NODE_CLASS_MAPPINGS.items() if "Load" in name}
     definitions.update({name: {"input": {"required": inputs}} for name, inputs in STOCK.items()})
     case = {"definitions": definitions, "workflow": {"links": [], **workflow}, "commands": commands}
@@ -255,7 +256,7 @@ class OtherPacks(unittest.TestCase):
     def test_the_table_names_inputs_of_the_pack(self):
         table = json.loads((pathlib.Path(nodes.__file__).parent / "web" / "loaders.json").read_text(encoding="utf-8"))
         for name, loader in table["loaders"].items():
-            with self.subTest(name), mock.patch.object(runtime.cluster, "listing", return_value=Listing()):
+            with self.subTest(name), mock.patch.object(endpoint_state.cluster, "listing", return_value=Listing()):
                 self.assertLessEqual(set(loader["files"]), set(loader["widgets"]))
                 if loader["to"]:
                     inputs = NODE_CLASS_MAPPINGS[loader["to"]].INPUT_TYPES()

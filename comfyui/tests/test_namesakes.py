@@ -13,8 +13,9 @@ import folder_paths
 import test_cluster
 import torch
 
-from comfyui import nodes, runtime, same, wire
+from comfyui import nodes, same, wire
 from comfyui.cluster import Cluster
+from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError, NeedsLocalModel
 from comfyui.lookahead import files
 from comfyui.models import mmproj
@@ -58,8 +59,8 @@ class Namesakes(unittest.TestCase):
         paths = {"get_full_path": lambda _, name: str(self.local / name), "folder_names_and_paths": {"vae": ([str(self.local)], set())}}
         self.enterContext(mock.patch.multiple(folder_paths, create=True, **paths))
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_CONNECTION=self.pcs.line))
-        self.enterContext(mock.patch.object(runtime, "cluster", Cluster()))
-        self.addCleanup(runtime.cluster.client().close)
+        self.enterContext(mock.patch.object(endpoint_state, "cluster", Cluster()))
+        self.addCleanup(endpoint_state.cluster.client().close)
 
     def write(self, pc, body):
         path = pathlib.Path(self.pcs.models, pc, self.name)
@@ -98,7 +99,7 @@ class Namesakes(unittest.TestCase):
     def test_namesake_that_appears_later(self):
         own = self.use(self.write("a", make_vae(5.0)))
         files.read_revisions(self.prompt)
-        with mock.patch.object(runtime.cluster, "check", wraps=runtime.cluster.check) as check:
+        with mock.patch.object(endpoint_state.cluster, "check", wraps=endpoint_state.cluster.check) as check:
             files.read_revisions(self.prompt)
         check.assert_called_once_with(self.name, "vae")
         self.write("b", make_vae(6.0))
@@ -115,7 +116,7 @@ class Namesakes(unittest.TestCase):
     def test_copies_that_differ_are_not_substituted(self):
         own = self.use(self.write("a", make_vae(10.0)))
         answers = {self.name: {"id": "other"}, own: {"id": own, "warning": f"copies of {own} differ"}}
-        with mock.patch.object(runtime.cluster, "check", lambda reference, _: answers[reference]):
+        with mock.patch.object(endpoint_state.cluster, "check", lambda reference, _: answers[reference]):
             self.assertRaisesRegex(NeedsLocalModel, f"copies of {self.name} differ", loaders.LoadVAE().find_files, self.inputs)
 
     def test_files_that_need_their_names(self):
@@ -127,7 +128,7 @@ class Namesakes(unittest.TestCase):
     def test_half_of_a_pair_is_refused(self):
         self.write("b", make_model(3))
         self.use(self.write("a", make_model(4)))
-        self.enterContext(mock.patch.object(runtime.cluster, "model", return_value={"pair": {"first": "a", "second": "b"}}))
+        self.enterContext(mock.patch.object(endpoint_state.cluster, "model", return_value={"pair": {"first": "a", "second": "b"}}))
         with self.assertRaisesRegex(RuntimeError, "half of a pair"):
             nodes.LoadDiffusionModel().load(self.name, "f32", 0.0, "", instead_of=f"diffusion_models/{self.name}")
 

@@ -18,7 +18,8 @@ import torch
 from comfy import model_base
 from comfy.patcher_extension import CallbacksMP
 
-from comfyui import late, runtime
+from comfyui import late
+from comfyui.host import state as host_state
 from comfyui.host import versions
 
 
@@ -98,7 +99,7 @@ class Versions(case.Connected):
         self.assertIn(f"loader nodes have run in {oldest} and {newest}.", readme)
 
     def test_an_untested_version_gives_one_notice(self):
-        self.enterContext(mock.patch.object(runtime, "version_notice", versions.Notice()))
+        self.enterContext(mock.patch.object(host_state, "version_notice", versions.Notice()))
         with mock.patch.dict(sys.modules, comfyui_version=SimpleNamespace(__version__="0.45.1")):
             for want in (True, False):
                 with mock.patch.object(late, "show") as show, self.assertLogs("distorch", "INFO") as logs:

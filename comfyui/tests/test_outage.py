@@ -17,8 +17,9 @@ import torch
 from real.processes import wait_for
 from test_causes import CAUSES
 
-from comfyui import client, connection, nodes, remote, runtime
+from comfyui import client, connection, nodes, remote
 from comfyui.endpoint import outage
+from comfyui.endpoint import state as endpoint_state
 from comfyui.models import diffusion
 
 FARM = "distorch-" + "a2" * 13
@@ -51,7 +52,7 @@ class Waiting(case.Connected):
         for patch in (
             mock.patch.object(server, "PromptServer", types.SimpleNamespace(instance=comfyui), create=True),
             mock.patch.object(client.Client, "_once", refuse_while_down),
-            mock.patch.object(runtime, "waiter", outage.Waiter(lambda: self.now)),
+            mock.patch.object(endpoint_state, "waiter", outage.Waiter(lambda: self.now)),
             mock.patch.object(outage, "_pause", pause),
             mock.patch.object(outage, "log"),
             mock.patch("comfyui.remote.PATIENCE_SECONDS", 0),
@@ -74,7 +75,7 @@ class Waiting(case.Connected):
 
     def assert_right(self, latent):
         self.assertLess((latent - case.local(server.condition(), dtype=torch.bfloat16)).abs().max(), 1e-5)
-        self.assertEqual(runtime.waiter.describe(), "")
+        self.assertEqual(endpoint_state.waiter.describe(), "")
 
     def test_loader_waits_and_says_why(self):
         self.down_until = 600
@@ -111,7 +112,7 @@ class Waiting(case.Connected):
     def test_nested_requests_wait_once(self):
         self.down_until = 1e9
         with self.assertRaises(outage.Unreachable):
-            runtime.waiter.retry(lambda: outage.get(self.cluster.client, "/v1"), self.cluster.client)
+            endpoint_state.waiter.retry(lambda: outage.get(self.cluster.client, "/v1"), self.cluster.client)
         self.assertEqual(self.now, 1800)
 
     def test_limit_ignores_invalid_values(self):
@@ -149,7 +150,7 @@ class Waiting(case.Connected):
 
     def test_only_prompts_without_another_way_wait(self):
         self.down_until = 1e9
-        with runtime.waiter.disabled(), self.refused("does not answer"):
+        with endpoint_state.waiter.disabled(), self.refused("does not answer"):
             self.load()
         self.running[0] = self.running[0][:3]  # as in a child
         self.assertRaises(RuntimeError, self.load)
@@ -174,7 +175,7 @@ class Waiting(case.Connected):
         self.refuse_forwards(300, 503, "paused", "it is paused")
         self.on_pause = lambda: setattr(self, "down_until", 200)
         listed = {"nodes": [{"name": "attic", "condition": "paused"}, {"name": "den"}]}
-        with mock.patch.object(runtime.waiter, "_list_nodes", lambda *_: None if self.now < self.down_until else listed):
+        with mock.patch.object(endpoint_state.waiter, "_list_nodes", lambda *_: None if self.now < self.down_until else listed):
             self.assert_right(self.sample(self.load()))
         subjects = [text.partition(",")[0] for text in self.texts if text.startswith("Waiting")]
         self.assertEqual(subjects[:2], ["Waiting for attic to resume", "Waiting for the cluster"])
@@ -258,7 +259,7 @@ class Waiting(case.Connected):
         model, clock = self.load(), [0.0]
 
         def sleep(handler, _):
-            with mock.patch.object(runtime.waiter, "record_outage", wraps=runtime.waiter.record_outage) as record:
+            with mock.patch.object(endpoint_state.waiter, "record_outage", wraps=endpoint_state.waiter.record_outage) as record:
                 clock[0] += 8 * 3600
                 wait_for("the sleep to be noticed", case.HANG_SECONDS, lambda: record.called)
             handler.fail(504, "deadline", "no progress")

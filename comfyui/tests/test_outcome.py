@@ -14,7 +14,8 @@ from unittest import mock
 import case
 import server
 
-from comfyui import nodes, runtime
+from comfyui import nodes
+from comfyui.endpoint import state as endpoint_state
 from comfyui.forwards import outcome
 
 BOTH = [{"node_name": "attic", "share": 0.37}, {"node_name": "den", "share": 0.63}]
@@ -40,7 +41,7 @@ class Line(unittest.TestCase):
         run = outcome.Outcome()
         for metadata in answers:
             run.record(metadata)
-        with mock.patch.object(runtime.machine, "nodes", local):
+        with mock.patch.object(endpoint_state.machine, "nodes", local):
             return run.describe()
 
     def test_the_ratio_is_measured_whatever_the_forecast(self) -> None:

@@ -18,11 +18,13 @@ import torch.nn.functional as F
 from local_backend import LocalBackend
 from test_recorder import foreign_kernel, noise
 
-from comfyui import recording, remote, runtime
+from comfyui import recording, remote
 from comfyui.cluster import Target
 from comfyui.errors import NeedsLocalModel
 from comfyui.node_classes import run_on_cluster
+from comfyui.node_classes import state as node_classes_state
 from comfyui.recording import blobs, checksums, deployment, pack_weights
+from comfyui.recording import state as recording_state
 from comfyui.sampling import local_layers
 from comfyui.weights import module_copies, weight_guard
 
@@ -101,7 +103,7 @@ class Finding(Case):
             return self.graphs.pop().files
 
         files = find_files()
-        self.assertIsNone(runtime.brought_files.find(files[1]))  # the copies are freed with their last graph
+        self.assertIsNone(recording_state.brought_files.find(files[1]))  # the copies are freed with their last graph
         self.assertEqual(find_files(), files)
 
     def test_tensors_of_a_prompt_stay_inputs(self):
@@ -201,9 +203,9 @@ class Changes(Case):
     def test_uploaded_copies_leave_the_ram(self):
         own, folder = layer(1), self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         self.enterContext(mock.patch("folder_paths.get_temp_directory", return_value=folder, create=True))
-        with mock.patch.object(pack_weights, "MIN_SPILLED_BYTES", 0), mock.patch.object(runtime.snapshots.spiller, "submit", operator.call):
+        with mock.patch.object(pack_weights, "MIN_SPILLED_BYTES", 0), mock.patch.object(recording_state.snapshots.spiller, "submit", operator.call):
             self.sample(lambda h, x: own(h))
-        file = runtime.brought_files.find(self.graphs[0].files[1])
+        file = recording_state.brought_files.find(self.graphs[0].files[1])
         self.assertEqual(len({t.untyped_storage() for t in (*file.tensors.values(), *(s.data for s in file.snapshots))}), 1)
         self.assertEqual(blobs.BroughtFile(file.tensors).digest, file.digest)
 
@@ -277,7 +279,7 @@ class Guard(Case):
         def read_cache_keys():  # ComfyUI passes None for a connected input
             return [run_on_cluster.RunOnCluster.IS_CHANGED(**{name: None}) for name in ("model", "vae")]
 
-        runtime.upload_generations.track("MODEL", guard := self.watch(original := layer(1)))
+        node_classes_state.upload_generations.track("MODEL", guard := self.watch(original := layer(1)))
         model_key, vae_key = read_cache_keys()
         original.weight.neg_()
         for _ in range(2):
@@ -314,7 +316,7 @@ class ModuleCopies(Case):
         made, _ = self.copy(original)
         self.assertTrue(torch.equal(recording.call(self.deployment, made, x), original(x)))
         self.assertEqual(len(json.loads(self.graphs[0].text)["weights"]), 3)
-        stored = runtime.brought_files.find(self.graphs[0].files[0]).tensors
+        stored = recording_state.brought_files.find(self.graphs[0].files[0]).tensors
         self.assertEqual(stored["0.weight"].data_ptr(), original[0].weight.data_ptr())
 
     def test_a_captured_layer_has_the_patches_of_its_copy(self):

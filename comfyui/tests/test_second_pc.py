@@ -17,9 +17,10 @@ import torch
 from case import HANG_SECONDS
 from test_namesakes import TwoPCs, make_model, make_vae
 
-from comfyui import nodes, remote, runtime, same
+from comfyui import nodes, remote, same
 from comfyui.cluster import DEMO, Cluster
 from comfyui.endpoint import agent_errors, demo_model, faults
+from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ORIGINAL, ClusterError
 from comfyui.lookahead import copies
 from comfyui.lookahead.relay import is_outage
@@ -57,8 +58,8 @@ class SecondPC(unittest.TestCase):
 
     def setUp(self):
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_CONNECTION=self.pcs.line))
-        self.enterContext(mock.patch.object(runtime, "cluster", Cluster()))
-        self.client = runtime.cluster.client()
+        self.enterContext(mock.patch.object(endpoint_state, "cluster", Cluster()))
+        self.client = endpoint_state.cluster.client()
         self.addCleanup(self.client.close)
         self.addCleanup(demo_model.release, self.client, "b")
         self.addCleanup(self.pcs.fault.unlink, missing_ok=True)

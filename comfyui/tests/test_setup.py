@@ -322,7 +322,7 @@ class Routes(unittest.TestCase):
         self.enterContext(mock.patch.dict(sys.modules, aiohttp=mock.Mock(web=web)))
         self.supervisor = self.enterContext(mock.patch.object(routes, "Supervisor")).return_value
         self.supervisor.click.return_value = {"screen": screens.NEW}
-        self.enterContext(mock.patch.object(routes, "runtime"))
+        self.enterContext(mock.patch.object(routes, "endpoint_state"))
 
     def send(self, method, body=b'{"id": "join", "value": " den "}', **fields):
         fields = {"remote": "127.0.0.1", "headers": OWN, "content_type": "application/json", **fields}

@@ -13,8 +13,9 @@ import case
 import torch
 from comfy import model_management
 
-from comfyui import cluster, runtime, sharing
+from comfyui import cluster, sharing
 from comfyui.errors import ClusterError
+from comfyui.host import state as host_state
 
 GPU = torch.device("cuda", 0)
 GB = 10**9
@@ -34,7 +35,7 @@ class Shared(case.Connected):
         ):
             patch.start()
             self.addCleanup(patch.stop)
-        self.addCleanup(runtime.borrower.disable)
+        self.addCleanup(host_state.borrower.disable)
 
     def list_nodes(self, *_):
         nodes = (("a", "127.0.0.1:7800"), ("b", "192.0.2.1:7800"))

@@ -10,9 +10,11 @@ from unittest import mock
 import case
 import server
 
-from comfyui import page, runtime
+from comfyui import page
 from comfyui.client import Client
+from comfyui.endpoint import state as endpoint_state
 from comfyui.gain import queues
+from comfyui.lookahead import state as lookahead_state
 from comfyui.ui import sidebar
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
@@ -53,7 +55,7 @@ class Sidebar(case.Connected):
             self.assertIn("Switch b on", self.describe()["limits"][0]["fix"])
 
     def test_a_wait_is_shown_while_the_coordinator_answers(self) -> None:
-        with mock.patch.object(runtime.waiter, "describe", return_value="Waiting for a paused PC"):
+        with mock.patch.object(endpoint_state.waiter, "describe", return_value="Waiting for a paused PC"):
             self.assertEqual([limit["fix"] for limit in self.describe()["limits"]], ["Waiting for a paused PC"])
 
     def sample_on(self, node):
@@ -80,10 +82,10 @@ class Sidebar(case.Connected):
 
     def test_finished_queue(self):
         self.assertNotIn("last_queue", self.describe())
-        self.enterContext(mock.patch.object(runtime.machine, "is_local", lambda machine: machine["name"] == "a"))
+        self.enterContext(mock.patch.object(endpoint_state.machine, "is_local", lambda machine: machine["name"] == "a"))
         for alone, obstacle, ratio, reason in ((30.0, "", ", 1.5 times as fast as ComfyUI alone", ""), (None, "it failed", "", " No comparison: it failed.")):
             summary = queues.Summary(8, 20.0, {queues.COMFYUI: 5.0, "a": 1.0, "b": 2.0}, alone, obstacle)
-            with mock.patch.object(runtime.lookahead_status, "read", return_value={"last_queue": dataclasses.asdict(summary)}):
+            with mock.patch.object(lookahead_state.status, "read", return_value={"last_queue": dataclasses.asdict(summary)}):
                 found = self.describe()["last_queue"]
             self.assertEqual((found["headline"], found["detail"]), (f"8 prompts took 20 s{ratio}", f"a sampled 6 (75 %), b sampled 2 (25 %).{reason}"))
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The pack's state is declared in runtime.py and created in startup.py. No other module or class holds any."""
+"""Each layer declares its state in its state.py, and startup.py creates it. No other module or class holds any."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from unittest import mock
 
 import sources
 
-from comfyui import runtime, startup
+from comfyui import startup
 
 # The variables that stay in their modules, by reason.
 EXCEPTIONS = {
@@ -93,10 +93,16 @@ def find_state(source: str) -> set[str]:
     for function in (node for node in nodes if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))):
         for changed in list_changed(function):
             owner, *path = changed.split(".")
-            is_declared = owner in found or owner == "runtime" and len(path) > 1
+            is_declared = owner in found or owner.endswith("_state") and len(path) > 1
             if owner in shared and not is_declared:
                 found.add(changed)
     return found
+
+
+def list_declared() -> list[tuple[str, str]]:
+    """Returns each declared object: the name of its state.py in startup.py, and its own name."""
+    aliases = [file.replace("/", "_").removesuffix(".py") for file in sources.read_files() if re.fullmatch(r"\w+/state\.py", file)]
+    return [(alias, name) for alias in aliases for name in getattr(startup, alias).__annotations__]
 
 
 class State(unittest.TestCase):
@@ -105,8 +111,8 @@ class State(unittest.TestCase):
     def test_only_the_start_creates_state(self) -> None:
         found = {f"{file}:{name}" for file, source in sources.read_files().items() for name in find_state(source)}
         allowed = {name for names in EXCEPTIONS.values() for name in names}
-        allowed |= {f"startup.py:runtime.{name}" for name in runtime.__annotations__}
-        self.assertEqual(found, allowed, "keep state in an object, and pass that or declare it in runtime.py")
+        allowed |= {f"startup.py:{alias}.{name}" for alias, name in list_declared()}
+        self.assertEqual(found, allowed, "keep state in an object, and pass that or declare it in its layer's state.py")
 
     def test_each_kind_of_state_is_found(self) -> None:
         for source, expected in (
@@ -118,8 +124,8 @@ class State(unittest.TestCase):
             ("count = 0\ndef add():\n global count", {"count"}),
             ("SIZES = {'a': 1}\ndef add(): SIZES['b'] = 2", {"SIZES.__setitem__"}),
             ("SIZES = [1]\ndef add(): SIZES.append(2)", {"SIZES.append"}),
-            ("from . import runtime\ndef reset(): runtime.cluster = None", {"runtime.cluster"}),
-            ("from . import runtime\ndef reset(): runtime.cluster.last_image = None", set()),
+            ("from . import state as a_state\ndef reset(): a_state.cluster = None", {"a_state.cluster"}),
+            ("from . import state as a_state\ndef reset(): a_state.cluster.last_image = None", set()),
             ("SIZES = {'a': 1}\nNAME = re.compile('a')\ndef read(): found = {}", set()),
         ):
             with self.subTest(source):
@@ -130,8 +136,8 @@ class State(unittest.TestCase):
         self.assertEqual([file for file, source in sources.read_files().items() if lookup.search(source)], ["host/running_prompt.py"])
 
     def test_loading_the_pack_again_keeps_the_state(self) -> None:
-        before = dict(vars(runtime))
+        before = {(alias, name): getattr(getattr(startup, alias), name) for alias, name in list_declared()}
         with mock.patch.multiple(startup, cfg_split=mock.DEFAULT, console=mock.DEFAULT, heap=mock.DEFAULT, interrupt=mock.DEFAULT):
             startup.start()
-        for name in runtime.__annotations__:
-            self.assertIs(getattr(runtime, name), before[name], name)
+        for (alias, name), value in before.items():
+            self.assertIs(getattr(getattr(startup, alias), name), value, name)

@@ -17,8 +17,9 @@ from comfy.model_patcher import ModelPatcher
 from local_backend import LocalBackend
 from test_recorded import LAYER
 
-from comfyui import recording, refuse, runtime
+from comfyui import recording, refuse
 from comfyui.recording import reading
+from comfyui.recording import state as recording_state
 from comfyui.weights import exporting
 
 
@@ -115,16 +116,16 @@ class Reads(unittest.TestCase):
             recording.call(backend, lambda x: torch.cholesky_inverse(self.weight[:8] * x), torch.ones(8))
 
     def test_hand_written_sampling_downloads_no_large_weight(self):
-        with runtime.downloads.forbidden(), self.assertRaisesRegex(recording.Refused, "the weight table"):
+        with recording_state.downloads.forbidden(), self.assertRaisesRegex(recording.Refused, "the weight table"):
             self.weight.tolist()
 
     def test_overlapping_samplings_allow_downloads_when_both_have_ended(self):
-        first, second = runtime.downloads.forbidden(), runtime.downloads.forbidden()
+        first, second = recording_state.downloads.forbidden(), recording_state.downloads.forbidden()
         first.__enter__()
         with second:
             first.__exit__(None, None, None)
-            self.assertFalse(runtime.downloads.can_download([]))
-        self.assertTrue(runtime.downloads.can_download([]))
+            self.assertFalse(recording_state.downloads.can_download([]))
+        self.assertTrue(recording_state.downloads.can_download([]))
 
     def test_a_refusal_in_another_node_has_the_documented_type(self):
         with self.assertRaises(recording.Refused) as raised, torch.inference_mode():

@@ -11,9 +11,9 @@ from __future__ import annotations
 import urllib.parse
 from typing import Any
 
-from .. import runtime
 from ..client import Client
 from ..cluster import USUAL, Cluster
+from ..endpoint import state as endpoint_state
 from ..models import diffusion
 
 TIMEOUT_SECONDS = 20
@@ -56,8 +56,8 @@ def for_deployment(client: Client, name: str, steps: int) -> dict[str, Any]:
 
 def _for_recorded_file(client: Client, file_id: str) -> dict[str, Any]:
     """Returns the comparison with the first node of this machine on which ComfyUI alone can run the model."""
-    runtime.machine.report(client)
-    for node in runtime.machine.nodes:
+    endpoint_state.machine.report(client)
+    for node in endpoint_state.machine.nodes:
         query = urllib.parse.urlencode({"id": file_id, "comfyui": node})
         found: dict[str, Any] = client.get(f"/v1/files/comparison?{query}", TIMEOUT_SECONDS).get("comparison") or {}
         if found.get("comfyui_alone"):
@@ -66,9 +66,9 @@ def _for_recorded_file(client: Client, file_id: str) -> dict[str, Any]:
 
 
 def _request(client: Client, query: str, spec: dict[str, Any]) -> dict[str, Any]:
-    runtime.machine.report(client)
+    endpoint_state.machine.report(client)
     plan = client.send("POST", f"/v1/plan?verdict=true{query}", spec, TIMEOUT_SECONDS)
     verdict = (plan.get("report") or {}).get("verdict") or {}  # an older coordinator ignores the query
     found: dict[str, Any] = verdict.get("comparison") or {}
     steps = (verdict.get("request") or {}).get("steps", 0)
-    return {**found, "steps": steps} if found.get("comfyui_node") in runtime.machine.nodes else {}
+    return {**found, "steps": steps} if found.get("comfyui_node") in endpoint_state.machine.nodes else {}

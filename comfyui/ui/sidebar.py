@@ -11,13 +11,15 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from .. import boundary, connection, runtime
+from .. import boundary, connection
 from ..client import Client
 from ..cluster import Cluster, lacks_route, seconds
+from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, Unreachable
 from ..forwards import outcome
 from ..gain import queues, wording
 from ..host import bundle
+from ..lookahead import state as lookahead_state
 from ..setup import advice
 from . import comparison
 
@@ -50,21 +52,21 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
         if lacks_route(e):
             fix = "Install this version of distorch on the coordinator's machine. Workflows run without the update."
             return _problem("old_coordinator", "The coordinator is too old for this tab.", fix)
-        if waiting := runtime.waiter.describe():
+        if waiting := endpoint_state.waiter.describe():
             return _problem("error", "The queue waits for the cluster, and continues when it answers.", waiting)
         if isinstance(e, Unreachable) and connection.is_managed():  # the setup screen shows the start or the failure
             return {"state": "error"}
         return _problem("error", "The cluster cannot be read.", str(e))
     machines = summary.get("machines") or []
     for machine in machines:
-        machine["local"] = runtime.machine.is_local(machine)
+        machine["local"] = endpoint_state.machine.is_local(machine)
         if connection.is_managed():
             advice.replace_fixes(machine)
     content: dict[str, Any] = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["limits"] = _describe_limits(machines)
-    if waiting := runtime.waiter.describe():  # the node shows only two lines of it, and may be off the screen
+    if waiting := endpoint_state.waiter.describe():  # the node shows only two lines of it, and may be off the screen
         content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
-    content["lookahead"] = runtime.lookahead_status.read()
+    content["lookahead"] = lookahead_state.status.read()
     if queue := content["lookahead"].pop("last_queue", None):
         content["last_queue"] = _describe_queue(queues.Summary(**queue), machines)
     if image := cluster.last_image:

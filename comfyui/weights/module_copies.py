@@ -16,10 +16,12 @@ from typing import Any
 
 import torch
 
-from .. import runtime, wire
+from .. import wire
 from ..errors import NeedsLocalModel
 from ..recording import api, blobs, loading
+from ..recording import state as recording_state
 from ..recording.overrides import override
+from . import state as weights_state
 
 FP8_DTYPES = (torch.float8_e4m3fn, torch.float8_e5m2)
 FP8_LAYOUTS = ("TensorCoreFP8Layout", "TensorCoreFP8E4M3Layout", "TensorCoreFP8E5M2Layout")  # with one scale
@@ -81,7 +83,7 @@ class Copies:
                     slots.append((module, tensors, key, name, data, scale))
         if not self._stored:
             raise self._refuse("no weights")
-        files = runtime.originals.uploaded[original] = blobs.make_files(self._stored, send)
+        files = weights_state.originals.uploaded[original] = blobs.make_files(self._stored, send)
         dtypes: dict[str, torch.dtype] = {}  # a graph reads a tied weight in one dtype
         for module, tensors, key, name, data, scale in slots:
             dtype = dtypes.setdefault(name, choose_dtype(module, data))
@@ -121,8 +123,8 @@ class Copies:
         A pack may reach an original through a closure or a global variable. It would lack the copy's LoRAs there.
         """
         _install()
-        runtime.overrides.restore_management()
-        with runtime.originals.redirected_to(self):
+        recording_state.overrides.restore_management()
+        with weights_state.originals.redirected_to(self):
             yield
 
     def _redirect(self) -> None:
@@ -149,7 +151,7 @@ def _is_weight(module: torch.nn.Module, key: str, t: torch.Tensor) -> bool:
 @functools.cache
 def _install() -> None:
     for name in ("load_models_gpu", "free_memory"):
-        override("comfy.model_management", name, runtime.originals.is_redirected, runtime.originals.call_restored)
+        override("comfy.model_management", name, weights_state.originals.is_redirected, weights_state.originals.call_restored)
 
 
 class Originals:

@@ -17,10 +17,10 @@ from typing import Any
 
 import torch
 
-from .. import runtime
 from ..errors import NeedsLocalModel
 from ..recording import calls, dirty_flags
 from ..recording.checksums import compute_checksum
+from . import state as weights_state
 
 SAMPLED_ELEMENTS = 32  # of a weight on the CPU that has no clean flag
 THREADS = 4  # that compute the checksums of a check
@@ -63,7 +63,7 @@ class WeightGuard:
 
     def check(self, is_last: bool) -> None:
         """Raises an error if a weight has changed. is_last marks the end of a run."""
-        with runtime.weight_guard_lock, calls.unrecorded():
+        with weights_state.weight_guard_lock, calls.unrecorded():
             if not self._changed:
                 self._changed = self._find_change(is_last)
         if self._changed:

@@ -38,7 +38,8 @@ import safetensors.torch  # noqa: E402
 import torch  # noqa: E402
 from classes.agents import Agents  # noqa: E402
 
-from comfyui import nodes, runtime  # noqa: E402
+from comfyui import nodes  # noqa: E402
+from comfyui.endpoint import state as endpoint_state  # noqa: E402
 from comfyui.node_classes import loaders  # noqa: E402
 from comfyui.recording import capture, reuse  # noqa: E402
 from comfyui.sampling import batching  # noqa: E402
@@ -199,7 +200,7 @@ class UNet(Case):
         self.addCleanup(cutting.__exit__, None, None, None)
 
     def test_plain(self):
-        runtime.cluster._fetch()
+        endpoint_state.cluster._fetch()
         self.assertIn(self.file, nodes.LoadDiffusionModel.INPUT_TYPES()["required"]["model"][0])
         self.assertIsInstance(nodes.LoadDiffusionModel.IS_CHANGED(model=self.file), str)
         latent, form = self.sample_remote(self.remote)
@@ -250,7 +251,7 @@ class UNet(Case):
                     epochs = []
 
                     def note_epoch(*_, epochs=epochs):
-                        found = runtime.cluster.deployment(target.part)
+                        found = endpoint_state.cluster.deployment(target.part)
                         epochs.append((found["name"], found["epoch"]))
 
                     expected = self.controlled(self.local, local, start)
@@ -306,7 +307,7 @@ class UNet(Case):
             expected = self.sample(self.local)
         with mock.patch.object(batching, "MAX_BATCH_BYTES", 0):
             torch.testing.assert_close(self.sample(self.remote), expected, rtol=0, atol=0)
-        self.assertRegex(runtime.cluster.last[self.remote.forms.deployment.target.part], f"^{2 * STEPS} model calls")
+        self.assertRegex(endpoint_state.cluster.last[self.remote.forms.deployment.target.part], f"^{2 * STEPS} model calls")
 
     def test_refusals(self):
         def patched(function):
@@ -404,7 +405,7 @@ class Flux(Case):
             plans = set()
 
             def note_plan(*_, plans=plans, backend=backend):
-                found = runtime.cluster.deployment(backend.target.part)
+                found = endpoint_state.cluster.deployment(backend.target.part)
                 plans.add((found["name"], found["epoch"]))
 
             latent, line = self.sample_remote(patch(self.remote), hooks=hooks, negative_tokens=7, callback=note_plan)

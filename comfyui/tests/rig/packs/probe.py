@@ -77,7 +77,7 @@ def count_plans(dispatcher, pool):
 
 
 def install(routes):
-    dispatcher = load("runtime").lookahead_status.dispatcher
+    dispatcher = load("lookahead.state").status.dispatcher
     state = dispatcher._state
     replace(state, "clock", script.read_clock)
     replace(dispatcher._queues, "_clock", script.read_clock)
@@ -97,7 +97,7 @@ def install(routes):
                 "jobs": len(state.jobs),
             }
         dispatcher.wake()
-        return web.json_response({**content, "status": load("runtime").lookahead_status.read()})
+        return web.json_response({**content, "status": load("lookahead.state").status.read()})
 
     @routes.post("/probe/survey")
     async def make_survey_due(request):
