@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The loaders' hidden input that keeps a model off some PCs. Use my other PCs sets it, to choose one PC."""
+"""The loaders' hidden input that keeps a model off some PCs. Use my other GPUs sets it, to choose one PC."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ class PromptTime:
     def __init__(self, works: dict[str, keys.Work], baselines: Baselines, clock: Callable[[], float]) -> None:
         self.works, self._baselines, self._clock = works, baselines, clock
         self.nodes: dict[str, NodeTime] = {}  # that have started; a cached node never does
-        self.is_substituted = False  # Use my other PCs has replaced its loaders
+        self.is_substituted = False  # Use my other GPUs has replaced its loaders
         self.first_step_ahead: float | None = None  # the time, if another PC has sampled it ahead
 
     @property

@@ -12,7 +12,7 @@ from ..boundary.entry import Version, parse_version
 # The oldest and the newest release that tests/real has run in. Later patch releases count as tested.
 OLDEST = (0, 3, 64)
 NEWEST = (0, 33)
-# The releases in which Use my other PCs has run, the oldest first.
+# The releases in which Use my other GPUs has run, the oldest first.
 SWITCH_RELEASES = ((0, 33),)
 
 
@@ -21,11 +21,11 @@ def format_release(release: Version) -> str:
 
 
 def describe_switch_versions(version: object) -> str:
-    """Returns the tab's sentences about the releases in which Use my other PCs has run.
+    """Returns the tab's sentences about the releases in which Use my other GPUs has run.
 
     version is that of the running ComfyUI, such as "0.46.0". It is None or "" if it is unknown.
     """
-    tested = f"Use my other PCs has been tested with ComfyUI {' and '.join(map(format_release, SWITCH_RELEASES))}."
+    tested = f"Use my other GPUs has been tested with ComfyUI {' and '.join(map(format_release, SWITCH_RELEASES))}."
     numbers = parse_version(version)
     if numbers[:2] in SWITCH_RELEASES:
         return tested

@@ -35,7 +35,7 @@ STABLE_SECONDS = 120.0  # after which a running manager's earlier crashes no lon
 REPORTED_CRASHES = 3  # in a row, which the tab reports as a failure
 CLICK_SECONDS = 2.0  # that a request waits for its click's result, which a later poll shows otherwise
 STALE = "That button is no longer available."
-SWITCHED_ON = '"Use my other PCs" is now on.'
+SWITCHED_ON = '"Use my other GPUs" is now on.'
 
 
 @dataclasses.dataclass(frozen=True)

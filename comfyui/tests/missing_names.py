@@ -53,7 +53,7 @@ class TestImage:
 
 
 def import_comfyui(folder, scratch):
-    """Imports main.py with the pack as its only custom node, and with Use my other PCs on."""
+    """Imports main.py with the pack as its only custom node, and with Use my other GPUs on."""
     settings = scratch / "user" / "default" / "comfy.settings.json"
     settings.parent.mkdir(parents=True)
     settings.write_text(json.dumps({"distorch.useOtherPCs": True}), encoding="utf-8")

@@ -41,7 +41,7 @@ class MissingNames(unittest.TestCase):
 
     def test_the_switch_is_off_without_the_clusters_models(self):
         notices = self.notices["comfy.model_patcher.ModelPatcher._load_list"]
-        self.assertRegex(notices["LOOKAHEAD"], "Use my other PCs, is turned off, because .*_load_list is missing")
+        self.assertRegex(notices["LOOKAHEAD"], "Use my other GPUs, is turned off, because .*_load_list is missing")
 
     def test_comfyui_makes_the_image(self):
         self.assertEqual({name for start in self.starts for name in start["names"]}, NAMES)

@@ -86,7 +86,7 @@ class Versions(case.Connected):
             self.assertRegex(versions.describe_untested(version), f"this is {version};.*update {update}$")
 
     def test_the_tab_names_the_versions_of_the_switch(self):
-        tested = "Use my other PCs has been tested with ComfyUI 0.33."
+        tested = "Use my other GPUs has been tested with ComfyUI 0.33."
         self.assertEqual(versions.describe_switch_versions("0.33.9"), tested)
         for version, named in (("0.46.0", "This is ComfyUI 0.46.0"), ("0.3.64", "0.3.64"), (None, "is unknown")):
             self.assertRegex(versions.describe_switch_versions(version), f"^{tested} .*{named}, so the test job")

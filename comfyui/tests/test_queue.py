@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Use my other PCs from end to end: queues go through the hooks, a confined child and two agents. See rig/."""
+"""Use my other GPUs from end to end: queues go through the hooks, a confined child and two agents. See rig/."""
 
 import re
 

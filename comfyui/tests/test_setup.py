@@ -207,7 +207,7 @@ class Supervision(Archive):
         private_file.write(user_settings.find_file(), '{"other": 1}')
         self.supervisor.step()
         self.assertEqual(user_settings.read(), {"other": 1, USE_OTHER_PCS: True})
-        self.assertIn("Use my other PCs", self.supervisor.describe()["notice"]["text"])
+        self.assertIn("Use my other GPUs", self.supervisor.describe()["notice"]["text"])
         user_settings.write(USE_OTHER_PCS, False)
         self.assertNotIn("notice", self.supervisor.describe())
         self.restart_comfyui()

@@ -185,7 +185,7 @@ app.registerExtension({
 		{
 			id: "distorch.sampleAhead",
 			category: ["distorch", "Queue", "Sample ahead"],
-			name: "Sample queued prompts on idle PCs",
+			name: "Sample queued prompts on idle GPUs",
 			type: "boolean",
 			defaultValue: true,
 			tooltip: "While one prompt runs, other PCs of the cluster sample the next ones, where that is expected to be faster. Order, history and saved files stay the same.",

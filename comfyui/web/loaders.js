@@ -462,7 +462,7 @@ async function moveLoaders(toCluster, isForced = false) {
 	if (moved > 0 || results.some(({ staysAs }) => staysAs)) {
 		await app.refreshComboInNodes?.(); // the page's menus may be older than the definitions
 		if (!(await replaceWorkflow(workflow))) {
-			const detail = "The page could not open the changed workflow, so the former one was opened again. Update the node pack that the page's error names, or turn on Use my other PCs instead.";
+			const detail = "The page could not open the changed workflow, so the former one was opened again. Update the node pack that the page's error names, or turn on Use my other GPUs instead.";
 			app.extensionManager.toast.add({ severity: "error", summary: "No loader was moved", detail });
 			return;
 		}

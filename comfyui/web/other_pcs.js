@@ -84,7 +84,7 @@ app.registerExtension({
     {
       id: USE_OTHER_PCS,
       category: ["distorch", "Queue", "Other PCs"],
-      name: "Use my other PCs",
+      name: "Use my other GPUs",
       type: "boolean",
       defaultValue: false,
       sortOrder: 3,
@@ -99,7 +99,7 @@ app.registerExtension({
       defaultValue: false,
       sortOrder: 2,
       tooltip:
-        "With Use my other PCs, a workflow runs on the whole cluster if one image gains clearly, as with guidance, a batch or a faster second PC.",
+        "With Use my other GPUs, a workflow runs on the whole cluster if one image gains clearly, as with guidance, a batch or a faster second PC.",
     },
     {
       id: PREPARE_NEXT,

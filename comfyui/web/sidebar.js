@@ -102,7 +102,7 @@ function drawReturned(notices) {
   if (notices.length === 0) return [];
   return [
     ...notices.map((text) => element("p", "distorch-item distorch-limit", isolated(text))),
-    ...drawRetry("Try my other PCs again"),
+    ...drawRetry("Try my other GPUs again"),
   ];
 }
 
@@ -182,7 +182,7 @@ function drawSwitch(names) {
     drawButton(`Run on ${name}`, async () => result.replaceChildren(isolated(await runOn(name)))),
   );
   return [
-    element("label", "distorch-switch", box, "Use my other PCs"),
+    element("label", "distorch-switch", box, "Use my other GPUs"),
     element("p", "distorch-soft", "They sample queued prompts, and your workflow stays unchanged."),
     ...(buttons.length > 0 ? [element("div", "distorch-actions", ...buttons), result] : []),
   ];

@@ -85,7 +85,7 @@ test("two ComfyUIs", async (t) => {
   await compareDigits(den, attic);
   for (const pc of pcs) await click(pc, "The digits match");
   await see(attic, "ready", "Sharing with den");
-  await see(den, "ready", /Your PCs are ready.*"Use my other PCs" is now on/);
+  await see(den, "ready", /Your PCs are ready.*"Use my other GPUs" is now on/);
   assert.equal(den.clicks + attic.clicks, 6);
   t.diagnostic(
     `ready after ${den.clicks + attic.clicks} clicks and ${Math.round((performance.now() - start) / 1000)} s`,

@@ -55,7 +55,7 @@ func TestPortableArchive(t *testing.T) {
 
 	var isSwitchedOn bool
 	if comfy.request(http.MethodGet, "/settings/distorch.useOtherPCs", nil, &isSwitchedOn); !isSwitchedOn {
-		t.Error("pairing did not turn on Use my other PCs")
+		t.Error("pairing did not turn on Use my other GPUs")
 	}
 	demo := comfy.demoPrompt()
 	local := node{"UNETLoader", inputs{"unet_name": modelName, "weight_dtype": "default"}}

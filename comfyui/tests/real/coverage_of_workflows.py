@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Counts the saved workflows whose samplers all run ahead with Use my other PCs. It plans them, and runs no node.
+"""Counts the saved workflows whose samplers all run ahead with Use my other GPUs. It plans them, and runs no node.
 
     coverage_of_workflows.py COMFYUI_DIR OBJECT_INFO_FILE FOLDER
 

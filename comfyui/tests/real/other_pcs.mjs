@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Turns on Use my other PCs and Prepare the next image in a real ComfyUI's page. other_pcs.py sends the settings.
+// Turns on Use my other GPUs and Prepare the next image in a real ComfyUI's page. other_pcs.py sends the settings.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -23,7 +23,7 @@ try {
   await page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]").click();
   const tab = page.locator(".distorch-tab");
   const stored = page.waitForResponse((answer) => answer.url().endsWith("/settings/distorch.useOtherPCs"));
-  await tab.getByLabel("Use my other PCs").check();
+  await tab.getByLabel("Use my other GPUs").check();
   await stored;
   await page.evaluate(async (nodes) => {
     await window.app.extensionManager.setting.set("distorch.prepareNext", true);
@@ -64,7 +64,7 @@ try {
   assert.equal((await allowed).postDataJSON(), "<b>first</b>, second");
   await tab.getByText("<b>a</b> itself again").waitFor();
   const retried = page.waitForResponse((answer) => answer.url().endsWith("/distorch/retry"));
-  await press(page, tab.getByRole("button", { name: "Try my other PCs again" }));
+  await press(page, tab.getByRole("button", { name: "Try my other GPUs again" }));
   assert.ok((await retried).ok());
   await page.unrouteAll({ behavior: "ignoreErrors" });
 } finally {

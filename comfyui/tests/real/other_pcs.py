@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""With Use my other PCs, a second PC samples the queued prompts of unchanged workflows, beside other node packs.
+"""With Use my other GPUs, a second PC samples the queued prompts of unchanged workflows, beside other node packs.
 
 The agents a and b count as ComfyUI's PC. The other PC has PyTorch, so it also decodes.
 """

@@ -62,7 +62,7 @@ export async function checkSetupScreens(page, out) {
       { id: "remove", label: "Remove from this PC" },
     ],
   };
-  const paired = { connected: true, notice: { pairing: 1, text: "Use my other PCs is now on." } };
+  const paired = { connected: true, notice: { pairing: 1, text: "Use my other GPUs is now on." } };
   await show(ready, paired);
   assert.ok((await root.boundingBox()).height < 130, "a finished setup fills the tab");
   await page.waitForFunction(() => window.app.extensionManager.setting.get("distorch.useOtherPCs"));

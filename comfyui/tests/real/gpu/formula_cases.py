@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Loaders as Use my other PCs replaces them, with settings, flags and patches that change the weights.
+"""Loaders as Use my other GPUs replaces them, with settings, flags and patches that change the weights.
 
 The models compute in float32. A hand-written graph rounds differently from ComfyUI, so a bit-identical result also
 shows that the model was recorded.

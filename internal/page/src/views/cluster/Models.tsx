@@ -15,7 +15,7 @@ export function Models() {
       {!isLoaded("deployment") && <Loading />}
       {isLoaded("deployment") && all.length === 0 && (
         <p class="soft">
-          No model is loaded. Queue a workflow in ComfyUI with <i>Use my other PCs</i> or a distorch loader, or run{" "}
+          No model is loaded. Queue a workflow in ComfyUI with <i>Use my other GPUs</i> or a distorch loader, or run{" "}
           <code>distorch deploy</code>.
         </p>
       )}

@@ -22,7 +22,7 @@ export function List() {
       <Troubles troubles={overview?.troubles ?? []} />
       {all.length === 0 && (
         <Empty title="Run a workflow to load a model" command="distorch deploy NAME --model MODEL">
-          A model appears here as soon as ComfyUI asks for it, through <i>Use my other PCs</i> or a distorch loader. To
+          A model appears here as soon as ComfyUI asks for it, through <i>Use my other GPUs</i> or a distorch loader. To
           keep a model loaded, deploy it.
         </Empty>
       )}

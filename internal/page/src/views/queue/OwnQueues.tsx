@@ -17,7 +17,7 @@ export function OwnQueues() {
           <Entries deployments={used} />
         ) : (
           <p class="soft">
-            No model is in use. Turn on <i>Use my other PCs</i> in ComfyUI's sidebar, and queue several prompts.
+            No model is in use. Turn on <i>Use my other GPUs</i> in ComfyUI's sidebar, and queue several prompts.
           </p>
         )}
         <p class="note">ComfyUI lists the waiting prompts. Its distorch tab shows each PC's share of a queue.</p>
