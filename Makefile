@@ -406,8 +406,9 @@ bench: $(BIN)/distorch ## run the benchmarks and record their figures in bench/f
 bench-real: $(BIN)/distorch ## a checkpoint of FLUX.1-dev's size on three agents of 6 GB
 	$(GO) run ./bench real -page $(value BENCHFLAGS)
 
-bench-evening: $(BIN)/distorch ## COMFYUI_DIR=DIR: models of the published sizes on one PC and on two (Linux, as root; uses the Python of test-comfyui)
-	$(GO) run ./bench evening -page -comfyui '$(COMFYUI_DIR)' -python $(CACHE)/comfyui-venv/bin/python $(value BENCHFLAGS)
+bench-evening: $(BIN)/distorch ## COMFYUI_DIR=DIR: models of the published sizes on one to four PCs (Linux, as root; uses the Python of test-comfyui)
+	venv="$$(readlink -f $(CACHE)/comfyui-venv)"; if [ -d "$$venv/bytecode" ]; then export PYTHONPYCACHEPREFIX="$$venv/bytecode"; fi; \
+		$(GO) run ./bench evening -page -comfyui '$(COMFYUI_DIR)' -python "$$venv/bin/python" $(value BENCHFLAGS)
 
 bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and the hardware guide
 	$(GO) run ./bench page -page $(value BENCHFLAGS)

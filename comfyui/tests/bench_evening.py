@@ -5,7 +5,8 @@
 
 usage: bench_evening.py COMFYUI_DIR FOLDER sparse|dense FILE...
 
-A FILE is a key of BUILDERS. A sparse file has values only in the first 64 KiB of each tensor.
+A FILE is a key of BUILDERS. With a suffix such as -variant2, it is another model of that architecture.
+A sparse file has values only in the first 64 KiB of each tensor.
 """
 
 from __future__ import annotations
@@ -319,4 +320,4 @@ BUILDERS = {
 
 if __name__ == "__main__":
     for wanted in FILES:
-        save(Path(FOLDER, wanted + ".safetensors"), BUILDERS[wanted](), DENSITY == "sparse")
+        save(Path(FOLDER, wanted + ".safetensors"), BUILDERS[wanted.partition("-variant")[0]](), DENSITY == "sparse")

@@ -3,27 +3,28 @@
 
 """A custom node file of `bench evening`: ComfyUI's own models take the time of the agents' GPU stand-in.
 
-ComfyUI's loaders run on the files' headers, and the weights have no memory. The first call with each set of shapes runs
-the model's code on the meta device, which gives its FLOPs and the shapes of its results. Each call then sleeps, and
-returns values that depend only on its inputs. Models of the cluster, and the node pack's child, are left unchanged.
+ComfyUI's loaders run on the files' headers, and the weights have no memory. A trace of the model's code gives the work
+of a call and the shapes of its results. Each call then sleeps, and returns values that depend only on its inputs.
+Models of the cluster, and the node pack's child, are left unchanged.
 
-The base directory has the settings in local-gpu.json. local-gpu.txt gets a line for each read, load and call.
+local-gpu.json in the base directory names the simulated PC (pc.py), ComfyUI's GPU in it, and the folder of traces.
+local-gpu.txt gets a line for each read, load, trace and call.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-import glob
 import inspect
 import json
-import math
 import os
 import struct
+import sys
 import threading
 import time
 import zlib
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Callable
 
 import comfy.model_management
@@ -33,8 +34,13 @@ import comfy.utils
 import folder_paths
 import nodes
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
+
+TESTS = str(Path(__file__).resolve().parent)  # ComfyUI imports this file through a link.
+sys.path.append(TESTS)
+import bench_evening_trace as tracing  # noqa: E402
+
+sys.path.remove(TESTS)
 
 NODE_CLASS_MAPPINGS: dict[str, Any] = {}
 
@@ -44,7 +50,7 @@ LOADERS = (
 )  # fmt: skip
 QUANTISATION_SUFFIXES = ("scaled_fp8", ".scale_weight", ".weight_scale", ".weight_scale_2", ".input_scale")
 MAX_KEPT_ELEMENTS = 1 << 10  # nodes use small buffers, such as a VAE's means, outside of any call
-# A result is constant except for this many values. So it is as cheap to save as the constant result of an agent.
+# A result is constant except for this many values. An agent's result is constant too.
 VARYING_VALUES = 256
 BASE = Path(folder_paths.base_path)
 
@@ -63,15 +69,19 @@ def log(event: str, detail: object) -> None:
 
 
 class GPU:
-    """The first PC's GPU. Work that its agent issues during a local call extends that call."""
+    """ComfyUI's GPU. Work that an agent issues to that GPU during a local call extends the call."""
 
     def __init__(self) -> None:
-        settings = json.loads((BASE / "local-gpu.json").read_text(encoding="utf-8"))
-        self.flop_rate, self.memory_rate = settings["flop_rate"], settings["memory_rate"]
-        self.memory_bytes, self.busy_pattern = settings["memory_bytes"], settings["busy_pattern"]
+        config = json.loads((BASE / "local-gpu.json").read_text(encoding="utf-8"))
+        self.pc = tracing.pc.PC(config["pc"])
+        self.settings = self.pc.settings()
+        self.index = config["gpu"]
+        self.memory_bytes = self.settings.memory_mib[self.index] << 20
+        self.traces = tracing.TraceCache(Path(config["traces"]))
 
     def read_agent_seconds(self) -> float:
-        return sum(float((Path(file).read_bytes().split() or [b"0"])[0]) for file in glob.glob(self.busy_pattern))
+        files = self.pc.folder.glob(f"busy-{self.index}-*")
+        return sum(float((file.read_bytes().split() or [b"0"])[0]) for file in files)
 
     def occupy(self, begin: float, seconds: float) -> None:
         """Sleeps until work that was issued at begin has ended."""
@@ -80,64 +90,26 @@ class GPU:
             time.sleep(left)
 
 
-class WorkCounter(TorchDispatchMode):
-    """Adds up the time of a model's products by the roofline model. Operations without a meta operand really compute."""
-
-    def __init__(self, gpu: GPU) -> None:
-        super().__init__()
-        self.gpu, self.seconds = gpu, 0.0
-
-    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, function.overloadpacket.__name__
-        if not any(t.is_meta for t in list_tensors((args, kwargs))):
-            return function(*args, **kwargs)
-        if name in ("item", "is_nonzero", "_local_scalar_dense"):
-            return 1.0 if name != "is_nonzero" and args[0].is_floating_point() else True
-        args, kwargs = tree_map_only(torch.Tensor, lambda t: t.to("meta"), (args, kwargs))
-        args, kwargs = tree_map_only(torch.device, lambda _: torch.device("meta"), (args, kwargs))
-        result = function(*args, **kwargs)
-        if flops := count_flops(name, args, result):
-            traffic = 2 * sum(t.numel() for t in list_tensors((args, result)))  # a GPU computes with 16 bits
-            self.seconds += max(flops / self.gpu.flop_rate, traffic / self.gpu.memory_rate)
-        return result
-
-
-def list_tensors(tree: Any) -> list[torch.Tensor]:
-    return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, torch.Tensor)]
-
-
-def count_flops(name: str, args: Any, result: Any) -> int:
-    """Returns the FLOPs of a product as the agents' stand-in counts them, or 0. Inference mode keeps these operations whole."""
-    if name in ("linear", "matmul", "mm", "bmm"):
-        return 2 * result.numel() * args[0].shape[-1]
-    if name in ("addmm", "baddbmm"):
-        return 2 * result.numel() * args[1].shape[-1]
-    if name.startswith("conv"):
-        return 2 * (args[0] if "transpose" in name else result).numel() * math.prod(args[1].shape[1:])
-    if name == "scaled_dot_product_attention":
-        return 4 * result.numel() * args[1].shape[-2]
-    return 0
-
-
 @dataclasses.dataclass
 class TimedCall:
     """Replaces one method of a model."""
 
     gpu: GPU
     original: Callable[..., Any]
-    traces: dict[str, tuple[float, Any]] = dataclasses.field(default_factory=dict)  # seconds and result, by the inputs' shapes
+    name: str  # identifies the model's architecture and the method
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         begin, buffer = time.perf_counter(), kwargs.pop("output_buffer", None)
         inputs = tree_leaves((args, {name: value for name, value in kwargs.items() if name != "transformer_options"}))
-        shapes = repr([getattr(value, "shape", None) for value in inputs])
-        if shapes not in self.traces:
-            with torch.inference_mode(), torch.random.fork_rng(devices=[]), WorkCounter(self.gpu) as counter:
-                traced = self.original(*args, **kwargs)
-            self.traces[shapes] = counter.seconds, traced
-        seconds, traced = self.traces[shapes]
+        key = repr([self.name, [getattr(value, "shape", None) for value in inputs]])
+        trace = self.gpu.traces.find(key)
+        if trace is None:
+            trace = tracing.trace_call(lambda: self.original(*args, **kwargs))
+            self.gpu.traces.add(key, trace)
+            log("trace", f"{time.perf_counter() - begin:.4f}")
+        seconds = trace.compute_seconds(self.gpu.settings, self.gpu.index)
         generator = torch.Generator().manual_seed(compute_checksum(inputs))
-        result = tree_map_only(torch.Tensor, lambda t: draw_values(t, generator), traced)
+        result = tree_map_only(torch.Tensor, lambda t: draw_values(t, generator), trace.result)
         if buffer is not None:
             result = buffer.copy_(result)
         self.gpu.occupy(begin, seconds)
@@ -147,7 +119,7 @@ class TimedCall:
 
 def compute_checksum(values: list[Any]) -> int:
     checksum = zlib.crc32(repr([value for value in values if isinstance(value, (int, float, str))]).encode())
-    for t in list_tensors(values):
+    for t in tracing.list_tensors(values):
         checksum = zlib.crc32(t.float().contiguous().numpy().data, checksum)
     return checksum
 
@@ -186,9 +158,10 @@ def replace_methods(gpu: GPU, module: Any, names: tuple[str, ...]) -> None:
         for name, t in part._buffers.items():
             if t is not None and t.is_floating_point():
                 part._buffers[name] = torch.ones_like(t, device="meta" if t.numel() > MAX_KEPT_ELEMENTS else None)
+    architecture = tracing.describe_model(module)
     for name in names:
         if hasattr(module, name):
-            setattr(module, name, TimedCall(gpu, getattr(module, name)))
+            setattr(module, name, TimedCall(gpu, getattr(module, name), f"{architecture} {name}"))
 
 
 def adopt(gpu: GPU, output: Any) -> None:
@@ -259,6 +232,8 @@ def get_total_memory(gpu: GPU, original: Any, dev: Any = None, torch_total_too: 
 
 def install() -> None:
     gpu = GPU()
+    # ComfyUI computes on the CPU. The node pack recognises its GPU among an agent's devices by this UUID.
+    torch.cpu.get_device_properties = lambda _: SimpleNamespace(uuid=tracing.pc.gpu_uuid(gpu.index))
     for name in LOADERS:
         loader = nodes.NODE_CLASS_MAPPINGS[name]
         wrap(loader, "execute" if hasattr(loader, "execute") else loader.FUNCTION, functools.partial(run_loader, gpu))

@@ -29,10 +29,14 @@ type Timeline struct {
 	parallel                time.Duration // in encoders, samplers and VAEs, which another PC can run
 	Saved, Succeeded        int           // prompts
 	Ends                    []time.Time   // of each prompt
+	Files                   []SavedFile
 
 	class string // of the running node
 	since time.Time
 }
+
+// SavedFile is an image or a video in ComfyUI's output folder.
+type SavedFile struct{ Filename, Subfolder string }
 
 func isSampler(class string) bool {
 	return slices.Contains([]string{"KSampler", "KSamplerAdvanced", "SamplerCustomAdvanced"}, class)
@@ -134,7 +138,10 @@ func (c *Server) followPrompt(ctx context.Context, t *Timeline, prompt Graph, lo
 		}
 		var event struct {
 			Type string
-			Data struct{ Node string }
+			Data struct {
+				Node   string
+				Output struct{ Images []SavedFile }
+			}
 		}
 		if err := json.Unmarshal(message, &event); err != nil {
 			return fmt.Errorf("read ComfyUI's event %.200s: %w", message, err)
@@ -144,6 +151,7 @@ func (c *Server) followPrompt(ctx context.Context, t *Timeline, prompt Graph, lo
 		}
 		class := prompt.classOf(event.Data.Node)
 		t.Add(now, event.Type, class)
+		t.Files = append(t.Files, event.Data.Output.Images...)
 		if event.Type != "progress_state" && event.Type != "status" {
 			fmt.Fprintln(log, now.Format(time.StampMilli), event.Type, class)
 		}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package evening measures a ComfyUI user's session on one PC and on two, with models of the published sizes on
+// Package evening measures a ComfyUI user's session on one to four PCs, with models of the published sizes on
 // simulated GPUs.
 //
 // Only the command bench imports it.
@@ -18,7 +18,6 @@ import (
 
 	"github.com/distorch/distorch/bench/internal/comfyui"
 	"github.com/distorch/distorch/bench/internal/harness"
-	"github.com/distorch/distorch/bench/internal/household"
 	"github.com/distorch/distorch/internal/base/backoff"
 )
 
@@ -30,7 +29,7 @@ func Sections() (all []harness.Section) {
 	for _, m := range eveningModels() {
 		all = append(all, harness.Section{Name: m.name, Title: "an evening with " + m.title + ", on one PC and on two", Run: m.measure})
 	}
-	return append(append(all, unchangedSections()...), harness.Section{Name: "equal", Title: "SDXL and FLUX.2 klein 4B on the CPU, against ComfyUI's own results", Run: equalityFigures})
+	return append(slices.Concat(all, unchangedSections(), queueSections()), harness.Section{Name: "equal", Title: "SDXL and FLUX.2 klein 4B on the CPU, against ComfyUI's own results", Run: equalityFigures})
 }
 
 // eveningScene is one action of the user.
@@ -115,7 +114,7 @@ func (m eveningModel) measure(ctx context.Context, o *harness.Options, r *harnes
 		return fmt.Errorf("-parts %s matches none of the scenes %v", o.Parts, names)
 	}
 	b, begin := &eveningBench{Options: o, Report: r, model: m}, time.Now()
-	if b.files, err = writeModelFiles(ctx, o, sparseFolder, "sparse", slices.Concat(m.files(), m.other().files())); err != nil {
+	if b.files, err = provideSparseFiles(ctx, o, slices.Concat(m.files(), m.other().files())); err != nil {
 		return err
 	}
 	defer os.RemoveAll(b.files)
@@ -161,8 +160,11 @@ func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int
 	if err := h.linkFiles(b.model.other().vae); err != nil { // an agent measures its disk with a model file
 		return result, err
 	}
-	for _, pc := range household.AgentNames()[:pcs] {
-		if err := h.addPC(ctx, pc); err != nil {
+	if err := linkCustomNodes(h.inComfyUI(""), grainNodes); err != nil {
+		return result, err
+	}
+	for range pcs {
+		if err := h.addPC(ctx); err != nil {
 			return result, err
 		}
 	}

@@ -16,42 +16,22 @@ import (
 	"github.com/distorch/distorch/bench/internal/comfyui"
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/bench/internal/household"
-	"github.com/distorch/distorch/bench/internal/pytorch"
 	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (
-	eveningScript = "comfyui/tests/bench_evening.py"
-	eveningLink   = 1e9 // bits per second
-	// sparseFolder is a tmpfs, which reads holes without allocating pages. A disk's file system caches their zeros.
-	sparseFolder = "/dev/shm"
+	eveningLink = 1e9 // bits per second
 	// eveningMemory is the agent.memory of a PC with 32 GB. An agent refuses more than this machine has.
 	eveningMemory = 24e9
-	// The memory of the stand-in for an RTX 3060, and its bytes per second from RAM.
-	eveningGPUBytes, eveningBusRate = 12 << 30, 25e9
-	// Its FLOPs per second, and the bytes per second of its memory.
-	eveningFLOPRate, eveningMemoryRate = 21e12, 320e9
+	// grainNodes makes saving an image as slow as saving a photograph.
+	grainNodes = "comfyui/tests/bench_evening_grain.py"
+	// maxPCs is the number of hosts in each household's network.
+	maxPCs = 4
 )
 
-// writeModelFiles writes files into a new folder below parent, and returns its path. density is "sparse" or "dense".
-func writeModelFiles(ctx context.Context, o *harness.Options, parent, density string, files []modelFile) (string, error) {
-	if o.ComfyUI == "" {
-		return "", errors.New("give a checkout of ComfyUI with -comfyui, and its Python with -python")
-	}
-	dir, err := os.MkdirTemp(parent, "distorch-evening-")
-	if err != nil {
-		return "", err
-	}
-	write := exec.CommandContext(ctx, o.Python, "-B", filepath.FromSlash(eveningScript), o.ComfyUI, dir, density)
-	for _, file := range files {
-		write.Args = append(write.Args, string(file))
-	}
-	if out, err := write.CombinedOutput(); err != nil {
-		return "", errors.Join(fmt.Errorf("write the model files: %w\n%s", err, out), os.RemoveAll(dir))
-	}
-	return filepath.Abs(dir)
-}
+// pcName returns the name of a household's PC. ComfyUI runs on PC 0.
+func pcName(pc int) string { return append(household.AgentNames(), "cellar", "garage")[pc] }
 
 // eveningHome is a household with its own folders and network. Its node pack is the one in its distorch program.
 type eveningHome struct {
@@ -70,14 +50,12 @@ func startHome(ctx context.Context, o *harness.Options, name, binary, files stri
 	if h.dir, err = filepath.Abs(filepath.Join(o.Dir, name)); err != nil {
 		return h, err
 	}
-	for _, folder := range []string{"custom_nodes", "user", "models/checkpoints", "models/diffusion_models", "models/latent_upscale_models", "models/loras", "models/text_encoders", "models/vae"} {
-		if err := os.MkdirAll(h.inComfyUI(folder), 0o700); err != nil {
-			return h, err
-		}
+	if err := createBaseDirectory(h.inComfyUI("")); err != nil {
+		return h, err
 	}
 	h.Cluster, err = cluster.Start(ctx, cluster.Config{
 		Binary: binary, Dir: h.dir, Models: h.inComfyUI("models"), Env: []string{"DISTORCH_LOG_LEVEL=info", "DISTORCH_MODELS_COMFYUI="},
-		Network: netns.Options{Hosts: 2, BitsPerSecond: eveningLink},
+		Network: netns.Options{Hosts: maxPCs, BitsPerSecond: eveningLink},
 		State:   func(name string) (string, error) { return filepath.Join(h.dir, name), nil },
 	})
 	if err != nil {
@@ -89,39 +67,72 @@ func startHome(ctx context.Context, o *harness.Options, name, binary, files stri
 	return h, nil
 }
 
+// createBaseDirectory creates ComfyUI's folders.
+func createBaseDirectory(base string) error {
+	for _, folder := range []string{"custom_nodes", "user", "models/checkpoints", "models/diffusion_models", "models/latent_upscale_models", "models/loras", "models/text_encoders", "models/vae"} {
+		if err := os.MkdirAll(filepath.Join(base, folder), 0o700); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// linkCustomNodes installs files and folders as custom nodes of the ComfyUI in base.
+func linkCustomNodes(base string, targets ...string) (err error) {
+	for _, target := range targets {
+		absolute, failed := filepath.Abs(target)
+		err = errors.Join(err, failed, os.Symlink(absolute, filepath.Join(base, "custom_nodes", filepath.Base(target))))
+	}
+	return err
+}
+
 func (h *eveningHome) inComfyUI(path string) string { return filepath.Join(h.dir, "ComfyUI", path) }
 
-// addPC starts an agent with a stand-in for an RTX 3060. Only the first PC has model files.
-func (h *eveningHome) addPC(ctx context.Context, name string) error {
+// gpuFolder returns the folder of a PC's simulated GPUs.
+func (h *eveningHome) gpuFolder(pc string) string { return filepath.Join(h.dir, "gpu-"+pc) }
+
+// addPC starts the agent of the next PC, with an RTX 3060. Only the first PC has model files.
+func (h *eveningHome) addPC(ctx context.Context) error {
+	return h.addPCWith(ctx, simulatedPC{rtx3060}, len(h.Agents) == 0)
+}
+
+// addPCWith starts the agent of the next PC. With hasFiles, that PC has the model files of ComfyUI.
+func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bool) error {
 	ram, err := device.RAM()
 	if err != nil {
 		return err
 	}
-	env, err := pytorch.CreateStandIn(ctx, h.options, filepath.Join(h.dir, "gpu-"+name), "rtx3060", "sparse=1",
-		fmt.Sprint("mflops=", int(eveningFLOPRate/1e6)), fmt.Sprint("memory_mbps=", int(eveningMemoryRate/1e6)), fmt.Sprint("copy_mbps=", int(eveningBusRate/1e6)))
+	host := len(h.Agents)
+	name := pcName(host)
+	env, err := pc.create(ctx, h.options, h.gpuFolder(name))
 	if err != nil {
 		return err
 	}
-	host := len(h.Agents)
 	h.Agents = append(h.Agents, name)
-	if host > 0 {
+	if !hasFiles {
 		if err := h.mountCopies(ctx, filepath.Join(h.dir, name, "weights")); err != nil {
 			return err
 		}
 	}
-	// All stand-ins are equal, so only the first one is calibrated.
-	shared, own := filepath.Join(h.options.Dir, "calibration"), filepath.Join(h.dir, name, "calibration")
+	// A run calibrates each kind of PC once.
+	shared := filepath.Join(h.options.Dir, fmt.Sprint("calibration-", pc))
+	own := filepath.Join(h.dir, name, "calibration")
 	_, missing := os.Stat(shared)
 	if missing == nil {
-		if err := errors.Join(os.MkdirAll(own, 0o700), os.CopyFS(own, os.DirFS(shared))); err != nil {
+		if err := copyFolder(own, shared); err != nil {
 			return err
 		}
 	}
-	err = h.Cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1, Memory: min(eveningMemory, ram.Total), Bare: host > 0, Args: []string{"--device", "cpu off"}, Env: env})
+	err = h.Cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1, Memory: min(eveningMemory, ram.Total), Bare: !hasFiles, Args: []string{"--device", "cpu off"}, Env: env})
 	if err != nil || missing == nil {
 		return err
 	}
-	return os.CopyFS(shared, os.DirFS(own))
+	return copyFolder(shared, own)
+}
+
+// copyFolder copies a folder. Only the owner can read the copy, as an agent requires of its data directory.
+func copyFolder(to, from string) error {
+	return errors.Join(os.MkdirAll(to, 0o700), os.CopyFS(to, os.DirFS(from)))
 }
 
 // mountCopies makes a folder a tmpfs like sparseFolder, with the nominal size of a disk.
@@ -164,12 +175,7 @@ func (h *eveningHome) restartComfyUI(ctx context.Context) error {
 
 // linkFiles puts files into ComfyUI's folders, unless they are there.
 func (h *eveningHome) linkFiles(files ...modelFile) error {
-	for _, file := range files {
-		if err := os.Symlink(file.pathIn(h.files), file.pathIn(h.inComfyUI("models"))); err != nil && !errors.Is(err, os.ErrExist) {
-			return err
-		}
-	}
-	return nil
+	return linkModelFiles(h.inComfyUI(""), h.files, files)
 }
 
 // addModel gives the first PC a model's files, as a download would, and waits until the cluster lists them.

@@ -143,7 +143,7 @@ func (m eveningModel) measureUnchanged(ctx context.Context, o *harness.Options, 
 		return err
 	}
 	b, begin := &eveningBench{Options: o, Report: r, model: m}, time.Now()
-	if b.files, err = writeModelFiles(ctx, o, sparseFolder, "sparse", append(m.files(), calibrationFile)); err != nil {
+	if b.files, err = provideSparseFiles(ctx, o, append(m.files(), calibrationFile)); err != nil {
 		return err
 	}
 	defer os.RemoveAll(b.files)
@@ -163,6 +163,10 @@ func (b *eveningBench) compareUnchanged(ctx context.Context, scenes []unchangedS
 		name += "-cold"
 	}
 	alone, err := b.runAlone(ctx, name+"-alone", scenes)
+	if err == nil && scenes[0].kind == coldScene && alone[scenes[0].name].traces > 0 {
+		// Tracing has delayed this side only, because the other side finds the traces.
+		alone, err = b.runAlone(ctx, name+"-alone", scenes)
+	}
 	if err != nil || b.PCs == 1 {
 		return err
 	}

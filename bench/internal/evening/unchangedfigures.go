@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 
+	"github.com/distorch/distorch/bench/internal/comfyui"
 	"github.com/distorch/distorch/bench/internal/harness"
 )
 
@@ -18,8 +19,8 @@ func (r *unchangedResult) seconds() float64 {
 }
 
 // listWaits returns the seconds for each prompt, since its press of Run or the end of the prompt before it in the queue.
-func (r *unchangedResult) listWaits() (waits []float64) {
-	for _, press := range r.presses {
+func listWaits(presses ...comfyui.Timeline) (waits []float64) {
+	for _, press := range presses {
 		since := press.Begin
 		for _, end := range press.Ends {
 			waits, since = append(waits, end.Sub(since).Seconds()), end
@@ -27,6 +28,8 @@ func (r *unchangedResult) listWaits() (waits []float64) {
 	}
 	return waits
 }
+
+func (r *unchangedResult) listWaits() []float64 { return listWaits(r.presses...) }
 
 // extrapolate returns the seconds of count prompts in a row. Each counts as the fastest measured one, so that a
 // delay from another program does not inflate a gain.

@@ -15,7 +15,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/bench/internal/comfyui"
-	"github.com/distorch/distorch/bench/internal/household"
+	"github.com/distorch/distorch/bench/internal/harness"
 )
 
 const (
@@ -24,23 +24,27 @@ const (
 	calibrationFile modelFile = "vae/ae"
 )
 
-// addCustomNodes links the stand-in for ComfyUI's own models, and the node packs in the folder -packs.
+// addCustomNodes gives ComfyUI the first GPU of the first PC.
 func (h *eveningHome) addCustomNodes() error {
-	settings, err := json.Marshal(map[string]any{
-		"flop_rate": eveningFLOPRate, "memory_rate": eveningMemoryRate, "memory_bytes": eveningGPUBytes,
-		"busy_pattern": h.busyPattern(household.AgentNames()[0]),
-	})
-	err = errors.Join(err, os.WriteFile(h.inComfyUI("local-gpu.json"), settings, 0o600))
-	targets := []string{localStandInNodes}
-	if h.options.Packs != "" {
-		packs, failed := listPacks(h.options.Packs)
-		targets, err = append(targets, packs...), errors.Join(err, failed)
+	return installStandIn(h.options, h.inComfyUI(""), h.gpuFolder(pcName(0)), 0)
+}
+
+// installStandIn makes the ComfyUI in base compute on one GPU of the simulated PC in gpuFolder. It also installs the
+// node packs in the folder -packs.
+func installStandIn(o *harness.Options, base, gpuFolder string, gpu int) error {
+	cache, err := locateCache(o)
+	if err != nil {
+		return err
 	}
-	for _, target := range targets {
-		absolute, failed := filepath.Abs(target)
-		err = errors.Join(err, failed, os.Symlink(absolute, h.inComfyUI("custom_nodes/"+filepath.Base(target))))
+	settings, err := json.Marshal(map[string]any{"pc": gpuFolder, "gpu": gpu, "traces": filepath.Join(cache, "traces")})
+	err = errors.Join(err, os.WriteFile(filepath.Join(base, "local-gpu.json"), settings, 0o600))
+	targets := []string{localStandInNodes, grainNodes}
+	if o.Packs != "" {
+		packs, failed := listPacks(o.Packs)
+		targets = append(targets, packs...)
+		err = errors.Join(err, failed)
 	}
-	return err
+	return errors.Join(err, linkCustomNodes(base, targets...))
 }
 
 // listPacks returns the paths of a folder's subfolders, without hidden ones.
@@ -63,6 +67,9 @@ func listPacks(dir string) (packs []string, err error) {
 
 // startAlone ends the coordinator, removes distorch's node pack and starts ComfyUI.
 func (h *eveningHome) startAlone(ctx context.Context, m eveningModel) error {
+	if _, err := (simulatedPC{rtx3060}).create(ctx, h.options, h.gpuFolder(pcName(0))); err != nil {
+		return err
+	}
 	nodes := h.inComfyUI("custom_nodes")
 	if err := errors.Join(h.Cluster.StopProcesses(), os.RemoveAll(nodes), os.Mkdir(nodes, 0o700), h.addCustomNodes(), h.linkFiles(m.files()...)); err != nil {
 		return err
@@ -75,8 +82,8 @@ func (h *eveningHome) startWithOtherPC(ctx context.Context, m eveningModel) erro
 	if err := errors.Join(h.addCustomNodes(), h.linkFiles(calibrationFile)); err != nil {
 		return err
 	}
-	for _, pc := range household.AgentNames()[:2] {
-		if err := h.addPC(ctx, pc); err != nil {
+	for range 2 {
+		if err := h.addPC(ctx); err != nil {
 			return err
 		}
 	}
@@ -98,6 +105,7 @@ func (h *eveningHome) readLog() string {
 type unchangedCounters struct {
 	served       int        // prompts that were sampled ahead
 	loads        int        // reads of a local model's file, and transfers of its weights to the GPU
+	traces       int        // calls that ComfyUI's stand-in had to trace, which takes real time
 	localSeconds float64    // GPU time of ComfyUI's own models
 	agentSeconds [2]float64 // GPU time, by PC
 	comfyUI      float64    // CPU time, without the child
@@ -105,12 +113,20 @@ type unchangedCounters struct {
 
 func (c unchangedCounters) since(before unchangedCounters) unchangedCounters {
 	agents := [2]float64{c.agentSeconds[0] - before.agentSeconds[0], c.agentSeconds[1] - before.agentSeconds[1]}
-	return unchangedCounters{c.served - before.served, c.loads - before.loads, c.localSeconds - before.localSeconds, agents, c.comfyUI - before.comfyUI}
+	return unchangedCounters{c.served - before.served, c.loads - before.loads, c.traces - before.traces, c.localSeconds - before.localSeconds, agents, c.comfyUI - before.comfyUI}
 }
 
 func (c unchangedCounters) describe() string {
 	return fmt.Sprintf("%d served; %d local loads; GPU s: ComfyUI's models %.1f, agents %.1f + %.1f; ComfyUI's CPU %.1f s",
-		c.served, c.loads, c.localSeconds, c.agentSeconds[0], c.agentSeconds[1], c.comfyUI)
+		c.served, c.loads, c.localSeconds, c.agentSeconds[0], c.agentSeconds[1], c.comfyUI) + describeTraces(c.traces)
+}
+
+// describeTraces returns a warning about the traces within a measurement, or "" if it had none.
+func describeTraces(count int) string {
+	if count == 0 {
+		return ""
+	}
+	return fmt.Sprintf("; delayed by %d traces, which the next run finds in its cache", count)
 }
 
 // parseCounters reads ComfyUI's log, and that of the stand-in for its models.
@@ -120,6 +136,8 @@ func parseCounters(comfyLog, standInLog string) (c unchangedCounters) {
 		switch event, detail, _ := strings.Cut(strings.TrimSpace(line), " "); event {
 		case "read", "load":
 			c.loads++
+		case "trace":
+			c.traces++
 		case "call":
 			seconds, _ := strconv.ParseFloat(detail, 64) // the stand-in writes a number
 			c.localSeconds += seconds
@@ -128,9 +146,13 @@ func parseCounters(comfyLog, standInLog string) (c unchangedCounters) {
 	return c
 }
 
+func readStandInLog(base string) string {
+	text, _ := os.ReadFile(filepath.Join(base, "local-gpu.txt")) // it is missing until the first load
+	return string(text)
+}
+
 func (h *eveningHome) readCounters() unchangedCounters {
-	text, _ := os.ReadFile(h.inComfyUI("local-gpu.txt")) // it is missing until the first load
-	c := parseCounters(h.readLog(), string(text))
+	c := parseCounters(h.readLog(), readStandInLog(h.inComfyUI("")))
 	c.comfyUI, _ = splitCPUSeconds(h.Comfy.Process)
 	for i, name := range h.Agents {
 		c.agentSeconds[i], _ = h.readGPUSeconds(name)

@@ -68,12 +68,18 @@ func splitCPUSeconds(p *cluster.Process) (own, descendants float64) {
 	return used.Seconds(), (cores.TreeCPUTime(p) - used).Seconds()
 }
 
+// readMachineCPUSeconds returns the CPU time of all programs since the machine has started.
+func readMachineCPUSeconds() float64 {
+	ticks := readNumbers("/proc/stat", "cpu", 3) // user, nice and system, of 10 ms each
+	return (ticks[0] + ticks[1] + ticks[2]) / 100
+}
+
 func (h *eveningHome) readUsage() (u eveningUsage) {
 	u.comfyUI, u.child = splitCPUSeconds(h.Comfy.Process)
 	u.coordinator, _ = splitCPUSeconds(h.Cluster.Process(cluster.Coordinator))
 	sent, _ := h.Cluster.Network.Hosts()[0].Sent() // the link exists as long as the cluster
-	ticks := readNumbers("/proc/stat", "cpu", 3)   // user, nice and system, of 10 ms each
-	u.sent, u.machine = float64(sent), (ticks[0]+ticks[1]+ticks[2])/100
+	u.sent = float64(sent)
+	u.machine = readMachineCPUSeconds()
 	for i, name := range h.Agents {
 		agent, pc := h.Cluster.Process(name), &u.pcs[i]
 		pc.agent, pc.worker = splitCPUSeconds(agent)
@@ -84,7 +90,7 @@ func (h *eveningHome) readUsage() (u eveningUsage) {
 }
 
 // busyPattern matches the files in which the workers of a PC report their GPU time.
-func (h *eveningHome) busyPattern(pc string) string { return filepath.Join(h.dir, "gpu-"+pc, "busy-*") }
+func (h *eveningHome) busyPattern(pc string) string { return filepath.Join(h.gpuFolder(pc), "busy-*") }
 
 func (h *eveningHome) readGPUSeconds(pc string) (compute, transfer float64) {
 	files, _ := filepath.Glob(h.busyPattern(pc)) // the pattern is valid

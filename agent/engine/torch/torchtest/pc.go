@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch"
 )
 
-//go:embed pc.py pc_cuda.py pc_sparse.py pc_speed.py streams.py
+//go:embed pc.py pc_cost.py pc_cuda.py pc_sparse.py pc_speed.py streams.py
 var pcSources embed.FS
 
 // PC is the GPU stand-in: a PC with consumer GPUs, on which the real worker computes with the CPU.

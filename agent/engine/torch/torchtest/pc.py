@@ -23,7 +23,8 @@ from typing import Any
 
 MIB = 1 << 20
 SYSTEMS = ("linux", "windows", "wsl")
-MODULES = ("streams", "pc", "pc_sparse", "pc_speed", "pc_cuda")  # that the worker gets, in the order of their imports
+# The worker gets these modules, in the order of their imports.
+MODULES = ("streams", "pc", "pc_cost", "pc_sparse", "pc_speed", "pc_cuda")
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,7 @@ class Settings:
     mflops: int = 0
     memory_mbps: int = 1_000_000  # MB/s of the GPU's memory
     copy_mbps: int = 25_000  # MB/s between RAM and the GPU
+    speed_percent: list[int] = field(default_factory=list)  # by GPU: scales mflops and memory_mbps; 100 if empty
     # Only comfyui/tests/real/gpu/every_process.py has the following settings.
     token_microseconds: int = 0  # that an attention over an image or a video waits for each token
     weights_mib: int = 0  # ComfyUI's resident weights count as at least this much, like those of a large model
@@ -86,6 +88,11 @@ class Settings:
     def model(self, gpu: int) -> Model:
         return MODELS[self.gpus[gpu]]
 
+    def compute_rates(self, gpu: int) -> tuple[float, float]:
+        """Returns a GPU's FLOPs per second, and the bytes per second of its memory."""
+        scale = 1e6 * (self.speed_percent[gpu] / 100 if self.speed_percent else 1)
+        return scale * self.mflops, scale * self.memory_mbps
+
     def change(self, assignments: list[str]) -> None:
         for assignment in assignments:
             key, _, text = assignment.partition("=")
@@ -94,7 +101,7 @@ class Settings:
             items = [item for item in text.split(",") if item]
             if key in ("attention", "programs", "faults"):
                 setattr(self, key, items)
-            elif key in ("memory_mib", "held_mib"):  # one number applies to all GPUs
+            elif key in ("memory_mib", "held_mib", "speed_percent"):  # one number applies to all GPUs
                 setattr(self, key, ([int(item) for item in items] * len(self.gpus))[: len(self.gpus)])
             else:
                 setattr(self, key, int(text))

@@ -49,7 +49,7 @@ class Cuda:
         self.current = 0  # the device that was named last
         self.timing: Any = pc_speed if self.settings.mflops else streams
         self.Event = self.timing.Event
-        self.gpus = [pc_speed.GPU(self.settings, machine.folder / f"busy-{gpu}-{os.getpid()}") for gpu in self.visible]
+        self.gpus = [pc_speed.GPU(self.settings, gpu, machine.folder / f"busy-{gpu}-{os.getpid()}") for gpu in self.visible]
 
     def index(self, device: Any = None) -> int:
         index = device if device is None or isinstance(device, int) else torch.device(device).index
@@ -313,7 +313,7 @@ def run_program(cuda: Cuda, session: Any, program: Any, run: Callable[[], None])
         cuda.allocate(index, program.temp)  # after the run, which shrinks the scratch buffer by this much
         cuda.release(index, program.temp)
     elif not cuda.settings.mflops:
-        time.sleep(1e-4 + sum(flops for flops, _ in pc_speed.work(program)) / 50e12)
+        time.sleep(1e-4 + sum(flops for flops, _ in pc_speed.list_work(program)) / 50e12)
     if cuda.settings.system != "linux" and cuda.pc.free_bytes(cuda.visible[index]) < 0:
         time.sleep((cuda.pc.settings().paging_slowdown - 1) * (time.perf_counter() - begin))
 

@@ -12,10 +12,12 @@ from __future__ import annotations
 import os
 import threading
 import time
+import weakref
 from pathlib import Path
 from typing import Any
 
 import pc
+import pc_cost
 
 current = threading.local()  # its attribute stream is the thread's current stream
 
@@ -69,35 +71,57 @@ class Engine:
 
 
 class GPU:
-    def __init__(self, settings: pc.Settings, busy_file: Path) -> None:
-        self.flop_rate, self.memory_rate, self.copy_rate = (1e6 * n for n in (settings.mflops, settings.memory_mbps, settings.copy_mbps))
+    def __init__(self, settings: pc.Settings, gpu: int, busy_file: Path) -> None:
+        self.rates = pc_cost.Rates(*settings.compute_rates(gpu))
+        self.copy_rate = 1e6 * settings.copy_mbps
+        self.seconds: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()  # of each program's run
         self.compute, self.copy = Engine(), Engine()
         self.busy_fd = os.open(busy_file, os.O_WRONLY | os.O_CREAT, 0o600)
 
     def occupy(self, command: dict[str, Any], programs: dict[int, Any], buffers: dict[int, Any], issued_at: float) -> None:
-        """Adds the time of a worker's command. A program follows the roofline model."""
+        """Adds the time of a worker's command."""
         if command["op"] == "run":
-            parts = work(programs[command["p"]])
-            self.compute.occupy(issued_at, sum(max(flops / self.flop_rate, n / self.memory_rate) for flops, n in parts))
+            program = programs[command["p"]]
+            if program not in self.seconds:
+                self.seconds[program] = pc_cost.compute_seconds(list_work(program), self.rates)
+            self.compute.occupy(issued_at, self.seconds[program])
         elif command["op"] in ("copy", "pack"):
             size, source = (command["n"], command["f"][0]) if command["op"] == "copy" else (programs[command["p"]].packed, command["f"])
             hosts = buffers[source].host + buffers[command["d"][0]].host
             if hosts < 2:
-                self.copy.occupy(issued_at, size / self.copy_rate if hosts else 2 * size / self.memory_rate)
+                self.copy.occupy(issued_at, size / self.copy_rate if hosts else 2 * size / self.rates.bytes_per_second)
         os.pwrite(self.busy_fd, b"%16.6f %16.6f\n" % (self.compute.busy_seconds, self.copy.busy_seconds), 0)
 
 
-def work(program: Any) -> list[tuple[float, float]]:
-    """Returns the FLOPs and the bytes of memory traffic of each step. A recorded program is one step that reads its weights."""
+def list_work(program: Any) -> list[pc_cost.Work]:
+    """Returns the work of a program's products.
+
+    A hand-written program without a product pays for its memory traffic, because an agent calibrates with one.
+    """
     if not hasattr(program, "steps"):
-        return [(program.flops, program.packed)]
-    parts: list[tuple[float, float]] = []
-    for step in program.steps:
-        inputs, outputs = ([program.values[v] for v in step[side]] for side in ("in", "out"))
-        flops = 0
-        if step["op"] == "linear":
-            flops = 2 * outputs[0].elements * inputs[0].shape[-1]
-        elif step["op"] == "attention":
-            flops = 4 * outputs[0].elements * inputs[1].shape[1]
-        parts.append((flops, sum(value.bytes for value in inputs + outputs)))
-    return parts
+        calls = [operation.call for operation in program.executable.piece.operations]
+        return [work for work in map(count_recorded_call, calls) if work]
+    if works := [work for step in program.steps if (work := count_step(program, step))]:
+        return works
+    values = [program.values[value] for step in program.steps for value in step["in"] + step["out"]]
+    return [pc_cost.Work(0, sum(value.bytes for value in values))]
+
+
+def count_recorded_call(call: Any) -> pc_cost.Work | None:
+    if not call.results:  # It writes in place.
+        return None
+    shapes = [operand.shape for operand in call.operands]
+    return pc_cost.count_work(call.name.partition(".")[0], shapes, call.results[0].layout.shape)
+
+
+def count_step(program: Any, step: dict[str, Any]) -> pc_cost.Work | None:
+    """Returns the work of a hand-written step as that of PyTorch's equivalent operation."""
+    if step["op"] not in ("linear", "conv3x3", "attention"):
+        return None
+    inputs = [program.values[value].shape for value in step["in"]]
+    result = program.values[step["out"][0]].shape
+    if step["op"] == "attention":
+        heads_first = [(batch, heads, tokens, width) for batch, tokens, heads, width in inputs[:3]]
+        return pc_cost.count_work(pc_cost.ATTENTION, heads_first, result)
+    weight_shape, _ = program.weights[step["w"][0]]
+    return pc_cost.count_work(step["op"], [inputs[0], weight_shape], result)

@@ -1,0 +1,140 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package evening
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/netns"
+)
+
+const (
+	// alonePrompts is the length of the queue of ComfyUI alone. Each prompt of a workload has the same cost.
+	alonePrompts = 2
+	firstPort    = 8188
+)
+
+// baselines are the measurements of a scene without the node pack.
+type baselines struct {
+	promptSeconds float64 // of the fastest prompt of ComfyUI alone
+	dispatched    comfyui.Dispatched
+}
+
+// aloneKey has the properties of a scene on which ComfyUI alone depends.
+type aloneKey struct {
+	workload workload
+	gpu      simulatedGPU
+}
+
+// dispatcherKey has the properties of a scene on which the dispatcher depends.
+type dispatcherKey struct {
+	workload workload
+	gpus     string
+	prompts  int
+}
+
+func (s dispatchScene) aloneKey() aloneKey { return aloneKey{s.workload, s.pcs[0][0]} }
+
+func (s dispatchScene) dispatcherKey() dispatcherKey {
+	return dispatcherKey{s.workload, fmt.Sprint(s.listGPUs()), s.prompts}
+}
+
+// baselineCache keeps the baselines of one run, so that later scenes do not repeat them.
+type baselineCache struct {
+	alone      map[aloneKey]float64
+	dispatched map[dispatcherKey]comfyui.Dispatched
+}
+
+func newBaselineCache() *baselineCache {
+	return &baselineCache{alone: map[aloneKey]float64{}, dispatched: map[dispatcherKey]comfyui.Dispatched{}}
+}
+
+// find returns a scene's baselines, and whether both have been measured.
+func (c *baselineCache) find(s dispatchScene) (baselines, bool) {
+	promptSeconds, hasAlone := c.alone[s.aloneKey()]
+	dispatched, hasDispatcher := c.dispatched[s.dispatcherKey()]
+	return baselines{promptSeconds, dispatched}, hasAlone && hasDispatcher
+}
+
+// measure starts one plain ComfyUI per GPU, and adds the scene's missing baselines. files has the model files.
+func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispatchScene, files string) (err error) {
+	network, err := netns.New(netns.Options{Hosts: 1})
+	if err != nil {
+		return err
+	}
+	dir, err := filepath.Abs(filepath.Join(o.Dir, "dispatcher-"+s.name))
+	defer func() { err = errors.Join(err, network.Close(), os.RemoveAll(dir)) }()
+	if err != nil {
+		return err
+	}
+	servers, err := startPlainComfyUIs(ctx, o, network.Hosts()[0], s, dir, files)
+	defer func() {
+		for _, server := range servers {
+			err = errors.Join(err, server.Stop())
+		}
+	}()
+	if err != nil {
+		return err
+	}
+	if _, err := comfyui.Dispatch(ctx, servers, slices.Repeat(s.workload.buildQueue(0, 1), len(servers))); err != nil {
+		return fmt.Errorf("warm up the dispatcher: %w", err)
+	}
+	backoff.Sleep(ctx, time.Second) // ComfyUI collects garbage after a prompt.
+	dispatched, err := comfyui.Dispatch(ctx, servers, s.workload.buildQueue(1, s.prompts))
+	if err != nil {
+		return fmt.Errorf("the dispatcher's queue: %w", err)
+	}
+	c.dispatched[s.dispatcherKey()] = dispatched
+	if _, ok := c.alone[s.aloneKey()]; ok {
+		return nil
+	}
+	var queue comfyui.Timeline
+	if err := servers[0].Follow(ctx, &queue, s.workload.buildQueue(1+s.prompts, alonePrompts)); err != nil {
+		return fmt.Errorf("the queue of ComfyUI alone: %w", err)
+	}
+	c.alone[s.aloneKey()] = slices.Min(listWaits(queue))
+	return nil
+}
+
+// startPlainComfyUIs starts a ComfyUI without the node pack for each GPU. All are on one host, so the dispatcher pays
+// for no network. The caller stops the returned servers, also after an error.
+func startPlainComfyUIs(
+	ctx context.Context, o *harness.Options, host *netns.Host, s dispatchScene, dir, files string,
+) ([]*comfyui.Server, error) {
+	gpus := s.listGPUs()
+	gpuFolder := filepath.Join(dir, "gpus")
+	if _, err := simulatedPC(gpus).create(ctx, o, gpuFolder); err != nil {
+		return nil, err
+	}
+	servers := make([]*comfyui.Server, len(gpus))
+	var group errgroup.Group
+	for i := range gpus {
+		group.Go(func() (err error) {
+			base := filepath.Join(dir, fmt.Sprint("ComfyUI-", i))
+			err = errors.Join(
+				createBaseDirectory(base),
+				linkModelFiles(base, files, s.workload.listFiles()),
+				installStandIn(o, base, gpuFolder, i),
+			)
+			if err == nil {
+				servers[i], err = comfyui.Launch(ctx, o, host, strconv.Itoa(firstPort+i), base, "")
+			}
+			return err
+		})
+	}
+	err := group.Wait()
+	return slices.DeleteFunc(servers, func(server *comfyui.Server) bool { return server == nil }), err
+}

@@ -1,0 +1,127 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package evening
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+
+	"github.com/distorch/distorch/bench/internal/harness"
+)
+
+const (
+	eveningScript = "comfyui/tests/bench_evening.py"
+	// sparseFolder is a tmpfs, which reads holes without allocating pages. A disk's file system caches their zeros.
+	sparseFolder = "/dev/shm"
+	// cacheFolder keeps sparse model files and traces between runs. It can be deleted at any time between them.
+	cacheFolder = ".cache/evening"
+)
+
+var errNoComfyUI = errors.New("give a checkout of ComfyUI with -comfyui, and its Python with -python")
+
+// locateCache returns the cache's folder for this version of ComfyUI and of the scripts that fill it.
+func locateCache(o *harness.Options) (string, error) {
+	if o.ComfyUI == "" {
+		return "", errNoComfyUI
+	}
+	digest := sha256.New()
+	for _, source := range []string{
+		filepath.Join(o.ComfyUI, "comfyui_version.py"), eveningScript, localStandInNodes,
+		"comfyui/tests/bench_evening_trace.py", "agent/engine/torch/torchtest/pc_cost.py",
+	} {
+		text, err := os.ReadFile(source)
+		if err != nil {
+			return "", fmt.Errorf("%w; run this in the repository, with a checkout of ComfyUI in -comfyui", err)
+		}
+		digest.Write(text)
+	}
+	return filepath.Abs(filepath.Join(cacheFolder, fmt.Sprintf("%.8x", digest.Sum(nil))))
+}
+
+// writeModelFiles writes files into a new folder below parent, and returns its path. density is "sparse" or "dense".
+func writeModelFiles(
+	ctx context.Context, o *harness.Options, parent, density string, files []modelFile,
+) (string, error) {
+	if o.ComfyUI == "" {
+		return "", errNoComfyUI
+	}
+	dir, err := os.MkdirTemp(parent, "distorch-evening-")
+	if err != nil {
+		return "", err
+	}
+	write := exec.CommandContext(ctx, o.Python, "-B", filepath.FromSlash(eveningScript), o.ComfyUI, dir, density)
+	for _, file := range files {
+		write.Args = append(write.Args, string(file))
+	}
+	if out, err := write.CombinedOutput(); err != nil {
+		return "", errors.Join(fmt.Errorf("write the model files: %w\n%s", err, out), os.RemoveAll(dir))
+	}
+	return filepath.Abs(dir)
+}
+
+// cacheSparseFiles writes the files that the cache lacks. A file appears there only when it is complete.
+func cacheSparseFiles(ctx context.Context, o *harness.Options, cache string, files []modelFile) error {
+	missing := slices.DeleteFunc(slices.Clone(files), func(file modelFile) bool {
+		_, err := os.Stat(file.pathIn(cache))
+		return err == nil
+	})
+	if len(missing) == 0 {
+		return nil
+	}
+	if err := os.MkdirAll(cache, 0o700); err != nil {
+		return err
+	}
+	written, err := writeModelFiles(ctx, o, cache, "sparse", missing)
+	if err != nil {
+		return err
+	}
+	for _, file := range missing {
+		target := file.pathIn(cache)
+		err = errors.Join(err, os.MkdirAll(filepath.Dir(target), 0o700), os.Rename(file.pathIn(written), target))
+	}
+	return errors.Join(err, os.RemoveAll(written))
+}
+
+// provideSparseFiles copies files from the cache into a new folder below sparseFolder, and returns its path.
+func provideSparseFiles(ctx context.Context, o *harness.Options, files []modelFile) (string, error) {
+	files = slices.Compact(slices.Sorted(slices.Values(files)))
+	cache, err := locateCache(o)
+	if err != nil {
+		return "", err
+	}
+	if err := cacheSparseFiles(ctx, o, cache, files); err != nil {
+		return "", err
+	}
+	dir, err := os.MkdirTemp(sparseFolder, "distorch-evening-")
+	if err != nil {
+		return "", err
+	}
+	// An agent takes a file with holes and a recent time for an unfinished download.
+	command := exec.CommandContext(ctx, "cp", "--sparse=always", "--preserve=timestamps", "--parents", "-t", dir)
+	command.Dir = cache
+	for _, file := range files {
+		command.Args = append(command.Args, file.pathIn(""))
+	}
+	if out, err := command.CombinedOutput(); err != nil {
+		return "", errors.Join(fmt.Errorf("copy the model files from %s: %w\n%s", cache, err, out), os.RemoveAll(dir))
+	}
+	return dir, nil
+}
+
+// linkModelFiles puts files of the folder source into the base directory of a ComfyUI, unless they are there.
+func linkModelFiles(base, source string, files []modelFile) error {
+	for _, file := range files {
+		err := os.Symlink(file.pathIn(source), file.pathIn(filepath.Join(base, "models")))
+		if err != nil && !errors.Is(err, os.ErrExist) {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,52 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package evening
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/bench/internal/pytorch"
+)
+
+// These are the specifications of the simulated RTX 3060. Rates are per second.
+const (
+	eveningGPUBytes   = 12 << 30
+	eveningBusRate    = 25e9 // bytes from RAM
+	eveningFLOPRate   = 21e12
+	eveningMemoryRate = 320e9 // bytes
+)
+
+// simulatedGPU is a GPU that the stand-in knows by this name.
+type simulatedGPU string
+
+const (
+	rtx3060 simulatedGPU = "rtx3060"
+	rtx3090 simulatedGPU = "rtx3090"
+	rtx4090 simulatedGPU = "rtx4090"
+)
+
+// speedPercent returns the GPU's speed relative to an RTX 3060. An RTX 4090 then needs 130 ms for a step of SDXL.
+func (g simulatedGPU) speedPercent() int {
+	return map[simulatedGPU]int{rtx3060: 100, rtx3090: 260, rtx4090: 490}[g]
+}
+
+// simulatedPC lists the GPUs of one PC.
+type simulatedPC []simulatedGPU
+
+// create writes the PC's stand-in into dir, and returns the environment of its agent.
+func (pc simulatedPC) create(ctx context.Context, o *harness.Options, dir string) ([]string, error) {
+	var profile, speeds []string
+	for _, gpu := range pc {
+		profile = append(profile, string(gpu))
+		speeds = append(speeds, fmt.Sprint(gpu.speedPercent()))
+	}
+	profile = append(profile, "sparse=1", "speed_percent="+strings.Join(speeds, ","),
+		fmt.Sprint("mflops=", int(eveningFLOPRate/1e6)),
+		fmt.Sprint("memory_mbps=", int(eveningMemoryRate/1e6)),
+		fmt.Sprint("copy_mbps=", int(eveningBusRate/1e6)))
+	return pytorch.CreateStandIn(ctx, o, dir, profile...)
+}

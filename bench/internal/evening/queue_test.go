@@ -1,0 +1,102 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package evening
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/distorch/distorch/bench/internal/comfyui"
+	"github.com/distorch/distorch/bench/internal/harness"
+)
+
+func findScene(t *testing.T, name string) dispatchScene {
+	t.Helper()
+	scenes := dispatchScenes()
+	i := slices.IndexFunc(scenes, func(s dispatchScene) bool { return s.name == name })
+	if i < 0 {
+		t.Fatalf("there is no scene %s", name)
+	}
+	return scenes[i]
+}
+
+// TestQueuePromptsDiffer checks that ComfyUI's cache can answer no prompt, and that each row has its own name.
+func TestQueuePromptsDiffer(t *testing.T) {
+	labels := map[string]bool{}
+	for _, s := range dispatchScenes() {
+		if labels[s.label()] || len(s.pcs) > maxPCs {
+			t.Errorf("%s has the label of another scene, or too many PCs", s.name)
+		}
+		labels[s.label()] = true
+		graphs := map[string]bool{}
+		for i, prompt := range s.workload.buildQueue(0, 1+s.prompts+alonePrompts) {
+			graph := fmt.Sprint(prompt)
+			if graphs[graph] || strings.Contains(graph, "Distorch") {
+				t.Errorf("%s: prompt %d is repeated, or has a node of the pack", s.name, i)
+			}
+			graphs[graph] = true
+		}
+	}
+}
+
+func TestSixModelsAreNewToEveryGPU(t *testing.T) {
+	s := findScene(t, "six-models")
+	models := map[modelFile]bool{}
+	for i := range 1 + s.prompts {
+		file := s.workload.findModel(i).diffusion[0]
+		if models[file] || !slices.Contains(s.workload.listFiles(), file) {
+			t.Errorf("the file %s of prompt %d is repeated or not provided", file, i)
+		}
+		models[file] = true
+	}
+}
+
+func TestOnlyEqualBaselinesAreReused(t *testing.T) {
+	cache := newBaselineCache()
+	measured := findScene(t, "klein")
+	cache.alone[measured.aloneKey()] = 7
+	cache.dispatched[measured.dispatcherKey()] = comfyui.Dispatched{Seconds: 30}
+	var complete, withAlone []string
+	for _, s := range dispatchScenes() {
+		reference, isComplete := cache.find(s)
+		if isComplete {
+			complete = append(complete, s.name)
+		} else if reference.promptSeconds > 0 {
+			withAlone = append(withAlone, s.name)
+		}
+	}
+	if got, want := fmt.Sprint(complete, withAlone), "[klein one-pc] [unequal-second-pc klein-32]"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+func TestQueueFigures(t *testing.T) {
+	const line = "[INFO] distorch: this prompt was sampled ahead on attic/cuda:0"
+	result := queueResult{served: countServed(line + "\n" + line + ", 2 misses\nPrompt executed\n"), traces: 1}
+	result.Begin = time.Unix(0, 0)
+	result.End = time.Unix(40, 0)
+	reference := baselines{promptSeconds: 8, dispatched: comfyui.Dispatched{Seconds: 32, Prompts: []int{4, 4}}}
+	r := harness.NewReport(io.Discard)
+	for _, name := range []string{"one-pc", "unequal-first-pc", "unequal-second-pc", "six-models", "klein-32"} {
+		findScene(t, name).report(r, reference, result)
+	}
+	rows := joinRows(r)
+	for _, want := range []string{
+		"in one PC, Run × 8: gain | 1.600 | ≥ 1.7 (missed) | alone 64.0 s, dispatcher 32.0 s, distorch 40.0 s",
+		"in one PC, Run × 8: speed ÷ the dispatcher's | 0.800 |  | the dispatcher gains 2.000, with [4 4] prompts",
+		"delayed by 1 traces",
+		"ComfyUI's PC, Run × 8: GPUs that work | 2 | ≥ 2 | prompts: ComfyUI 6, attic/cuda:0 2\n",
+		"second PC, Run × 8: GPUs that work | 2 | ≥ 3 (missed) |",
+		"Run × 6: prompts served | 2 | ≥ 2 |",
+		"Run × 32: speed ÷ the dispatcher's | 0.800 | ≥ 0.95 (missed) |",
+	} {
+		if !strings.Contains(rows, want) {
+			t.Errorf("no row has %q:\n%s", want, rows)
+		}
+	}
+}
