@@ -60,8 +60,20 @@ export class PC {
     return execFileSync(nsenter, [...this.#enter, ...command], { encoding: "utf8", maxBuffer: 1 << 26 });
   }
 
-  connectTo(other) {
-    this.run("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", String(other.#holder.pid));
+  connectTo(other, itsInterface = "eth0") {
+    this.run(
+      "ip",
+      "link",
+      "add",
+      "eth0",
+      "type",
+      "veth",
+      "peer",
+      "name",
+      itsInterface,
+      "netns",
+      String(other.#holder.pid),
+    );
   }
 
   setAddress(host) {
@@ -78,19 +90,29 @@ export class PC {
     return lines.filter((line) => line && !line.includes('"chrom')).map((line) => line.split(/\s+/)[4]);
   }
 
+  /** Returns the listeners that another PC could reach. */
+  listNetworkListeners() {
+    return this.listListeners().filter((address) => !/^(127\.|\[::1\]:)/.test(address));
+  }
+
   listHomeFiles() {
     const isFile = (name) => statSync(join(this.home, name), { throwIfNoEntry: false })?.isDirectory() === false;
     return readdirSync(this.home, { recursive: true }).filter(isFile); // a temporary file may be gone already
+  }
+
+  /** Starts a program as the PC's user, and returns its process. */
+  spawn(command, stdio) {
+    const child = spawn(nsenter, [...this.#enter, ...command], { env: this.env, cwd: this.home, stdio });
+    this.#programs.add(child);
+    child.on("exit", () => this.#programs.delete(child));
+    return child;
   }
 
   /** Starts a program as the PC's user, and returns the first match of a pattern in its output. */
   async start(command, pattern) {
     this.log = join(this.folder, `${++this.#starts}.log`);
     const out = openSync(this.log, "w");
-    const options = { env: this.env, cwd: this.home, stdio: ["ignore", out, out] };
-    const child = spawn(nsenter, [...this.#enter, ...command], options);
-    this.#programs.add(child);
-    child.on("exit", () => this.#programs.delete(child));
+    const child = this.spawn(command, ["ignore", out, out]);
     return until(`${command[0]} on ${this.name}`, () => {
       if (!this.#programs.has(child)) throw new Error(`${command[0]} ended on ${this.name}:\n${this.readLog()}`);
       return this.readLog().match(pattern)?.[0];

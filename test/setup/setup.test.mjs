@@ -10,6 +10,7 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { root, until } from "../page/harness/cluster.mjs";
 import { comfyURL, PC, python } from "./household.mjs";
+import { ManagerPipe } from "./manager_pipe.mjs";
 import { click, compareDigits, modelFile, openTab, postClick, remove, runQueue, see } from "./steps.mjs";
 
 const { COMFYUI_DIR: checkout, PACK_ARCHIVE: archive } = process.env;
@@ -63,6 +64,46 @@ async function assertRemoved(pc, listeners) {
   await until(`the ports of ${pc.name} to close`, () => pc.listListeners().join() === listeners);
   assert.deepEqual([...pc.listHomeFiles(), ...listPackFiles(pc)], []);
 }
+
+test("a single PC listens only on loopback until another one joins", async (t) => {
+  const pcs = await createHousehold(t, "single-pc");
+  const [den, attic] = pcs;
+  for (const pc of pcs) Object.assign(pc.env, { DISTORCH_AGENT_ENGINE: "native", DISTORCH_TEST_RATES: "fixed" });
+  const assertClosed = () => assert.deepEqual(den.listNetworkListeners(), []);
+  const running = /^No other GPU can help/; // These PCs have only CPUs.
+  let manager = new ManagerPipe(den);
+  async function restart() {
+    await manager.close();
+    manager = new ManagerPipe(den);
+  }
+
+  await manager.click("Use this PC's GPUs");
+  await manager.see(running, assertClosed);
+  assertClosed();
+  for (const port of [7800, 7801, 7802]) assert.ok(den.listListeners().includes(`127.0.0.1:${port}`), String(port));
+  t.diagnostic(`listeners: ${den.listListeners().join(" ")}`);
+  await restart();
+  await manager.see(running, assertClosed);
+
+  await manager.click("Add a PC");
+  await manager.see(/^Waiting for your other PC/);
+  assert.ok(den.listNetworkListeners().includes(`${den.address}:7801`));
+  await manager.click("Cancel");
+  await manager.see(running);
+  assertClosed();
+  await restart(); // `up` now remembers the network's address from the invitation, unless the manager has replaced it.
+  await manager.see(running, assertClosed);
+
+  const second = new ManagerPipe(attic);
+  await manager.click("Add a PC");
+  await second.click("Share this GPU");
+  for (const pipe of [manager, second]) await pipe.click("The digits match");
+  await manager.see(/^Your PCs are ready/);
+  await restart();
+  await manager.see(/^Your PCs are ready/);
+  await second.see(/^Sharing with den/);
+  await Promise.all([manager.close(), second.close()]);
+});
 
 test("two ComfyUIs", async (t) => {
   const pcs = await createHousehold(t, "two-comfyuis");

@@ -42,7 +42,10 @@ func (s *localSystem) specifyChild(ctx context.Context, stored storedState) chil
 		spec.build = info.ModTime().UnixNano()
 	}
 	if spec.role == flow.First && !s.HasSavedNetwork && !slices.ContainsFunc([]string{"address", "coordinator.listen", "coordinator.advertise"}, s.isConfigured) {
-		spec.address = advertise.ChooseAddress(ctx, s.Config.DataDir, stored.HasPeers)
+		spec.address = loopbackAddress
+		if !stored.listensOnLoopback() {
+			spec.address = advertise.ChooseAddress(ctx, s.Config.DataDir, stored.HasPeers)
+		}
 	}
 	return spec
 }

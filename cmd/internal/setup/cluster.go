@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -195,6 +196,12 @@ var fixesWithoutCommands = map[string]string{
 	problems.CheckNode: "Check that it is on, awake and connected.",
 }
 
+// rewordFix adapts a fix of `doctor` to a PC on which the manager starts the agent.
+func rewordFix(fix string) string {
+	const place = "where ComfyUI or distorch is started. Then close that program and start it again"
+	return strings.ReplaceAll(nameFirewallButton(fix), "where the agent is started", place)
+}
+
 func summariseNode(n *pb.NodeStatus) flow.Node {
 	r := n.GetRecord()
 	condition := problems.Condition(r, n.Problems)
@@ -217,7 +224,7 @@ func summariseNode(n *pb.NodeStatus) flow.Node {
 		if severity, ok := severities[f.Severity]; ok {
 			node.HasFullGPU = node.HasFullGPU || f.Check == problems.CheckFullGPU
 			node.HasClosedPort = node.HasClosedPort || f.Check == problems.CheckPort
-			node.Problems = append(node.Problems, screen.Problem{Severity: severity, What: f.Text, Fix: cmp.Or(fixesWithoutCommands[f.Check], nameFirewallButton(f.Mend))})
+			node.Problems = append(node.Problems, screen.Problem{Severity: severity, What: f.Text, Fix: cmp.Or(fixesWithoutCommands[f.Check], rewordFix(f.Mend))})
 		}
 	}
 	return node

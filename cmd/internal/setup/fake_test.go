@@ -5,6 +5,7 @@ package setup
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -33,9 +34,15 @@ type fakeState struct {
 	torchPlan          []string
 	firewall           []screen.Problem
 	failure            error // of the methods that call try
+	gpus               []string
+	networkSetting     string
+	isOnLoopback       bool // the latest child was
 
-	starts, children, joins, invitations int
+	starts, children, joins, invitations, firewallChecks int
 }
+
+// expiredAttempt is the id of an attempt that ends the invitation with an error.
+const expiredAttempt = "expired"
 
 // fakePC implements system.
 type fakePC struct {
@@ -65,14 +72,15 @@ func (p *fakePC) set(change func(*fakeState)) fakeState {
 
 func (p *fakePC) get() fakeState { return p.set(func(*fakeState) {}) }
 
-func (p *fakePC) readMembership() flow.Role                      { return p.get().membership }
-func (p *fakePC) findExternal() string                           { return p.get().external }
-func (p *fakePC) isPaused() bool                                 { return p.get().isPaused }
-func (p *fakePC) startsAtLogin() bool                            { return p.get().hasLogin }
-func (p *fakePC) discover(context.Context) []flow.Inviter        { return p.get().inviters }
-func (p *fakePC) planTorch(context.Context) ([]string, error)    { return p.get().torchPlan, nil }
-func (p *fakePC) checkFirewall(context.Context) []screen.Problem { return p.get().firewall }
-func (p *fakePC) listCreated(context.Context) []string           { return []string{"cached weights"} }
+func (p *fakePC) readMembership() flow.Role                   { return p.get().membership }
+func (p *fakePC) findExternal() string                        { return p.get().external }
+func (p *fakePC) isPaused() bool                              { return p.get().isPaused }
+func (p *fakePC) startsAtLogin() bool                         { return p.get().hasLogin }
+func (p *fakePC) discover(context.Context) []flow.Inviter     { return p.get().inviters }
+func (p *fakePC) planTorch(context.Context) ([]string, error) { return p.get().torchPlan, nil }
+func (p *fakePC) hasLoopbackCluster() bool                    { return p.get().isOnLoopback }
+func (p *fakePC) findNetworkSetting() string                  { return p.get().networkSetting }
+func (p *fakePC) listCreated(context.Context) []string        { return []string{"cached weights"} }
 
 func (p *fakePC) setPaused(on bool) error       { return p.try(func(s *fakeState) { s.isPaused = on }) }
 func (p *fakePC) setStartAtLogin(on bool) error { return p.try(func(s *fakeState) { s.hasLogin = on }) }
@@ -84,6 +92,10 @@ func (p *fakePC) try(change func(*fakeState)) error {
 	}
 	p.set(change)
 	return nil
+}
+
+func (p *fakePC) checkFirewall(context.Context) []screen.Problem {
+	return p.set(func(s *fakeState) { s.firewallChecks++ }).firewall
 }
 
 func (p *fakePC) allowFirewall(context.Context) error {
@@ -109,6 +121,9 @@ func (p *fakePC) deleteCreated(context.Context) ([]string, error) {
 }
 
 func (p *fakePC) specifyChild(_ context.Context, s storedState) childSpec {
+	if s.listensOnLoopback() {
+		return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: loopbackAddress}
+	}
 	return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: p.get().address}
 }
 
@@ -119,6 +134,7 @@ func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
 	if p.set(func(s *fakeState) { s.children++; s.membership = spec.role }).children > 1 {
 		p.t.Error("two children run at once")
 	}
+	p.set(func(s *fakeState) { s.isOnLoopback = spec.address == loopbackAddress })
 	<-ctx.Done()
 	p.set(func(s *fakeState) { s.children-- })
 	return childExit{}
@@ -126,7 +142,7 @@ func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
 
 func (p *fakePC) observe(context.Context, flow.Role) flow.Cluster {
 	if s := p.get(); s.children > 0 {
-		return flow.Cluster{IsReachable: true, Self: &flow.Node{}, Others: s.others}
+		return flow.Cluster{IsReachable: true, Self: &flow.Node{GPUs: s.gpus}, Others: s.others}
 	}
 	return flow.Cluster{}
 }
@@ -134,7 +150,9 @@ func (p *fakePC) observe(context.Context, flow.Role) flow.Cluster {
 func (p *fakePC) ensureConnection(context.Context, string) (string, error) { return "secret-line", nil }
 
 func (p *fakePC) invite(ctx context.Context, user pairing.Callbacks) (string, error) {
-	p.set(func(s *fakeState) { s.invitations++ })
+	if p.set(func(s *fakeState) { s.invitations++ }).isOnLoopback {
+		p.t.Error("a coordinator invites although it listens only on loopback")
+	}
 	user.Opened([]string{"192.168.1.10:7801"})
 	for {
 		select {
@@ -143,6 +161,9 @@ func (p *fakePC) invite(ctx context.Context, user pairing.Callbacks) (string, er
 		case id := <-p.attempts:
 			if id == "" {
 				return "", errCoordinatorLost
+			}
+			if id == expiredAttempt {
+				return "", errors.New("the invitation has expired")
 			}
 			if user.Confirm(ctx, pairing.Attempt{ID: id, Name: "attic", Digits: "123 456"}) {
 				return "attic", nil

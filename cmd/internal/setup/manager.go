@@ -87,7 +87,7 @@ func newManager(ctx context.Context, sys system, folder string, comfyUI *ComfyUI
 	membership := sys.readMembership()
 	if err := readJSON(folder, stateFile, &m.stored); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		log.Warn("cannot read the setup state; using the role of this machine's identity", "folder", folder, "error", err)
-		m.stored = storedState{Role: membership, HasPeers: membership != ""}
+		m.stored = storedState{Role: membership, HasPeers: membership != "", IsSinglePC: sys.hasLoopbackCluster()}
 	}
 	if m.stored.Role != membership { // after `distorch leave`, or with a cluster that commands have set up
 		m.stored = storedState{Pairings: m.stored.Pairings}
@@ -142,6 +142,8 @@ func (m *manager) describe(isPage bool) screen.Screen {
 	f, s := m.facts, m.stored
 	f.Role, f.Inviter, f.HasPeers, f.HasComfyUI = s.Role, s.Inviter, s.HasPeers, s.ComfyUI != nil
 	f.IsPage, f.IsPaused, f.StartsAtLogin = isPage, m.system.isPaused(), m.system.startsAtLogin()
+	f.IsSinglePC = s.listensOnLoopback()
+	f.NetworkSetting = m.system.findNetworkSetting()
 	if step := f.Dialog.Step; !f.Child.IsRunning && (step == flow.Idle || step == flow.Opening) {
 		f.External = m.system.findExternal()
 	}
@@ -153,6 +155,10 @@ func (m *manager) act(request Request) error {
 	switch id, argument, _ := strings.Cut(request.Action, ":"); id {
 	case flow.AddPC, flow.ShareGPU:
 		m.chooseRole(id)
+	case flow.UseGPUs:
+		m.chooseOwnGPUs()
+	case flow.LeaveAndUse:
+		m.begin(flow.Preparing, flow.UseGPUs, m.leave, m.storeSinglePC, m.runRole)
 	case flow.LeaveAndAdd:
 		m.begin(flow.Preparing, flow.AddPC, m.leave, m.invite)
 	case flow.LeaveAndShare:

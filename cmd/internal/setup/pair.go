@@ -27,6 +27,7 @@ func (m *manager) invite(ctx context.Context) error {
 	if err := m.store(func(s *storedState) { s.Role = flow.First }); err != nil {
 		return err
 	}
+	defer m.openNetwork(ctx)()
 	m.startSupervisor()
 	defer m.startJob(ctx, func(ctx context.Context) { m.search(ctx, false) }).stop()
 	for {
@@ -45,7 +46,11 @@ func (m *manager) invite(ctx context.Context) error {
 			return err
 		}
 		m.update(ctx, func(f *flow.Facts) { f.Dialog, f.Joining = flow.Dialog{}, name })
-		return m.store(func(s *storedState) { s.Pairings, s.HasPeers = s.Pairings+1, true })
+		return m.store(func(s *storedState) {
+			s.Pairings++
+			s.HasPeers = true
+			s.IsSinglePC = false
+		})
 	}
 }
 

@@ -42,6 +42,10 @@ type storedState struct {
 	HasPeers   bool      `json:"has_peers"`
 	Connection string    `json:"connection,omitempty"` // contains a secret
 	ComfyUI    *ComfyUI  `json:"comfyui,omitempty"`    // for a start at login
+	// IsSinglePC is true from "Use this PC's GPUs" until another PC has joined.
+	IsSinglePC bool `json:"single_pc,omitempty"`
+	// isInviting is true while a single PC waits for another one. It is not saved, so a restart closes the network.
+	isInviting bool
 }
 
 func readJSON(folder, name string, value any) error {

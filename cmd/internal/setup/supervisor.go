@@ -58,7 +58,9 @@ func (m *manager) stopSupervisor(ctx context.Context) error {
 
 // supervise keeps the child running, with exponential backoff. It waits while distorch runs without the manager.
 func (m *manager) supervise(ctx context.Context) {
-	defer m.startJob(ctx, m.watchFirewall).stop()
+	if stored, _ := m.snapshot(); !stored.listensOnLoopback() { // Windows Firewall does not filter loopback.
+		defer m.startJob(ctx, m.watchFirewall).stop()
+	}
 	retry := backoff.Retry{First: time.Second, Max: time.Minute}
 	for ctx.Err() == nil {
 		if m.system.findExternal() != "" {
@@ -124,6 +126,9 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 		}
 		if isFirstPeer := !stored.HasPeers && len(cluster.Others) > 0; isFirstPeer || line != stored.Connection {
 			m.storeOrLog(func(s *storedState) { s.Connection, s.HasPeers = line, s.HasPeers || isFirstPeer })
+		}
+		if stored.IsSinglePC && stored.isInviting && len(cluster.Others) > 0 { // The pairing ended on the other PC, but not on this one.
+			m.storeOrLog(func(s *storedState) { s.IsSinglePC = false })
 		}
 		isStable := time.Since(began) > stableTime
 		m.update(ctx, func(f *flow.Facts) { recordCluster(f, spec.role, cluster, isStable) })

@@ -29,6 +29,10 @@ type system interface {
 	readMembership() flow.Role
 	// findExternal returns flow.Facts.External. It is valid only while the manager has no child.
 	findExternal() string
+	// hasLoopbackCluster reports whether this PC coordinates a cluster whose addresses are all on loopback.
+	hasLoopbackCluster() bool
+	// findNetworkSetting returns flow.Facts.NetworkSetting.
+	findNetworkSetting() string
 	isPaused() bool
 	setPaused(bool) error
 	startsAtLogin() bool

@@ -141,8 +141,11 @@ func describeMembership(f Facts) screen.Screen {
 	if f.Dialog.IsCoordinator {
 		text = "It coordinates that cluster. Without another coordinator, leaving ends the cluster for all its PCs."
 	}
-	if f.Dialog.Action == AddPC {
+	switch f.Dialog.Action {
+	case AddPC:
 		leave.ID = LeaveAndAdd
+	case UseGPUs:
+		leave.ID = LeaveAndUse
 	}
 	return newScreen(screen.Consent, "This PC already belongs to a cluster", text+" Your model files are kept.", primaryButton(KeepCluster, "Keep using it"), leave, cancelButton)
 }

@@ -21,6 +21,7 @@ const (
 const (
 	AddPC         = "add-pc"
 	ShareGPU      = "share-gpu"
+	UseGPUs       = "use-gpus"
 	JoinFound     = "join"
 	JoinTyped     = "join-address"
 	ShowDigits    = "show-digits"
@@ -31,6 +32,7 @@ const (
 	KeepCluster   = "keep-cluster"
 	LeaveAndAdd   = "leave-and-add"
 	LeaveAndShare = "leave-and-share"
+	LeaveAndUse   = "leave-and-use-gpus"
 	Pause         = "pause"
 	Resume        = "resume"
 	Autostart     = "autostart"
@@ -135,4 +137,9 @@ type Facts struct {
 	IsElevating   bool   // Windows' administrator prompt is open
 	Dialog        Dialog
 	Child         Child
+
+	// IsSinglePC is true after "Use this PC's GPUs", while the node listens only on loopback.
+	IsSinglePC bool
+	// NetworkSetting names a setting of the user that opens a port of a single PC nevertheless.
+	NetworkSetting string
 }

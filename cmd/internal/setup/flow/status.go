@@ -26,8 +26,9 @@ func describeStatus(f Facts) (s screen.Screen) {
 	case f.Dialog.Step == Opening:
 		return newScreen(screen.Starting, "Starting distorch", `Meanwhile, click "Share this GPU" on your other PC.`, cancelButton)
 	case f.Role == "" && f.HasComfyUI:
-		return newScreen(screen.New, "Use your other PCs", `Click "Add a PC" on the PC where you press Run, and "Share this GPU" on the other one.`,
+		s = newScreen(screen.New, "Use your other PCs", `Click "Add a PC" on the PC where you press Run, and "Share this GPU" on the other one.`,
 			primaryButton(AddPC, "Add a PC"), button(ShareGPU, "Share this GPU"), removeButton)
+		return offerOwnGPUs(s, f)
 	case f.Role == "":
 		return newScreen(screen.New, "Help your other PC", "Let the ComfyUI on your other PC use this PC's GPU.", primaryButton(ShareGPU, "Share this GPU"), removeButton)
 	case f.Role == First:
@@ -37,6 +38,9 @@ func describeStatus(f Facts) (s screen.Screen) {
 	}
 	if f.Role == First && isAlone(f) {
 		s.Actions = append(s.Actions, button(ShareGPU, "Share this GPU instead"))
+		if !f.IsSinglePC && s.State != screen.Failed {
+			s = offerOwnGPUs(s, f)
+		}
 	} else if f.Role == Second && !f.Child.Cluster.IsReachable && !f.Child.IsRemoved {
 		s.Actions = append(s.Actions, button(ShareGPU, "Pair again"))
 	}
@@ -44,6 +48,9 @@ func describeStatus(f Facts) (s screen.Screen) {
 		s.Actions = append(s.Actions, screen.Action{ID: Autostart, Label: "Start at login", Checked: &f.StartsAtLogin})
 	}
 	s.Actions = append(s.Actions, removeButton)
+	if f.IsSinglePC {
+		return warnOfNetworkSetting(s, f)
+	}
 	return addFirewall(s, f)
 }
 
@@ -64,10 +71,18 @@ func describeFirst(f Facts) screen.Screen {
 		return newScreen(screen.Waiting, "Paired with "+f.Joining, "Waiting for it to start. Its own screen shows the progress.", add)
 	case c.Self == nil:
 		return newScreen(screen.Starting, "Starting distorch", measuringText, add)
+	case len(c.Others) == 0 && f.IsSinglePC:
+		return describeSinglePC(f)
+	case len(c.Others) == 0 && len(c.Self.GPUs) > 1:
+		return newScreen(screen.Ready, "No other PC yet", "The GPUs of this PC can work together without one.", add)
 	case len(c.Others) == 0:
 		return newScreen(screen.Ready, "No other PC yet", "ComfyUI works as usual until you add one.", primaryButton(AddPC, "Add a PC"))
 	case !slices.ContainsFunc(c.Others, func(n Node) bool { return !n.IsAbsent && !n.CannotHelp && !n.IsPaused }):
-		return newScreen(screen.Waiting, "No other PC can help right now", "ComfyUI works as usual meanwhile.", add)
+		text := "ComfyUI works as usual meanwhile."
+		if len(c.Self.GPUs) > 1 {
+			text = "The other GPUs of this PC can still help."
+		}
+		return newScreen(screen.Waiting, "No other PC can help right now", text, add)
 	}
 	return newScreen(screen.Ready, "Your PCs are ready", "Press Run as usual.", add)
 }

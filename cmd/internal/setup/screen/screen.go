@@ -37,6 +37,8 @@ type Screen struct {
 	Progress *Progress `json:"progress,omitempty"`
 	Items    []string  `json:"items,omitempty"`
 	Problems []Problem `json:"problems,omitempty"`
+	// IsSinglePC marks the ready screen of a cluster that consists of this PC's GPUs.
+	IsSinglePC bool `json:"single_pc,omitempty"`
 	// Actions is never nil.
 	Actions []Action `json:"actions"`
 }
