@@ -280,6 +280,8 @@ _SWITCH_READS = [
         "get_dtype()", ".manual_cast_dtype"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the setup's manager asks ComfyUI for its state", _ARGUMENTS,
         "listen", "port", "tls_keyfile", "tls_certfile"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the agent must see the GPUs that these flags hide", _ARGUMENTS,
+        "cuda_device optional", "default_device optional", "oneapi_device_selector optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, "nothing is sampled ahead without a cache", _ARGUMENTS, "cache_none"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a replaced loader stores its weights as ComfyUI's would", _ARGUMENTS,
         "fp8_e4m3fn_unet", "fp8_e5m2_unet", "fp8_e4m3fn_text_enc", "fp8_e5m2_text_enc", "force_fp32"),

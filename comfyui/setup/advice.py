@@ -21,6 +21,8 @@ FIXES = {
 
 def replace_fixes(machine: dict[str, Any]) -> None:
     """Changes the problems of a machine of /v1/summary."""
+    if machine["local"]:  # The setup screen above already shows the faults of this PC's GPUs, with their fixes.
+        machine["problems"] = [problem for problem in machine.get("problems") or [] if problem.get("check") != "card"]
     for problem in machine.get("problems") or []:
         if fix := FIXES.get(problem.get("check")):
             problem["fix"] = fix.format(name=machine["name"])

@@ -23,7 +23,7 @@ class Marker:
     # The folder of the program's copy. It is only tested for existence: a stored path is never run.
     program_dir: str = ""
     data_dir: str = ""
-    pairings: int = 0  # for which Use my other GPUs has been turned on
+    pairings: int = 0  # for which Use my other GPUs has been turned on. Use this PC's GPUs counts as one.
 
 
 def read() -> Marker | None:

@@ -18,6 +18,7 @@ import sys
 
 from ..host import bundle
 from ..host.job_object import CREATION_FLAGS
+from . import visibility
 
 MANIFEST = "program.json"
 INSTALL_SECONDS = 120.0  # a virus scanner may first read the whole program
@@ -107,7 +108,7 @@ def install_copy() -> str:
 
 
 def make_environment() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if name not in PACK_VARIABLES}
+    return visibility.widen({name: value for name, value in os.environ.items() if name not in PACK_VARIABLES})
 
 
 def redact(output: bytes) -> str:

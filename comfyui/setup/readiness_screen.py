@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Keeps the first PC's screen from saying "Your PCs are ready" until a test job has proven it."""
+"""Keeps the first PC's screen from saying that the PCs or GPUs are ready until a test job has proven it."""
 
 from __future__ import annotations
 
@@ -11,20 +11,23 @@ from typing import Any
 from .screens import Screen
 
 REMOVE_PC = "remove-pc:"  # the manager offers this action on the first PC, for each other PC
-# The state and the title of the screen, by the state of the readiness.
-HEADINGS = {
-    "waiting": ("waiting", "Testing your PCs"),
-    "failed": ("waiting", "Your PCs are not ready"),
-    "off": ("waiting", "Your PCs are paired"),
-}
+# The title of the screen, by the state of the readiness.
+TITLES = {"waiting": "Testing your PCs", "failed": "Your PCs are not ready", "off": "Your PCs are paired"}
+SINGLE_PC_TITLES = {"waiting": "Testing your GPUs", "failed": "Your GPUs are not ready", "off": "Your GPUs are set up"}
+NO_GPU_TITLE = "No other GPU can help right now"
+SEE_BELOW = "The cause is below."  # The tab shows each failure once, with its fix.
 
 
 def apply_readiness(screen: Screen, read_readiness: Callable[[], dict[str, Any]]) -> Screen:
-    """The manager knows only that the PCs are connected."""
-    if screen["state"] != "ready" or not any(action["id"].startswith(REMOVE_PC) for action in screen["actions"]):
+    """The manager knows only that the PCs are connected, and which GPUs they have."""
+    has_other_pcs = any(action["id"].startswith(REMOVE_PC) for action in screen["actions"])
+    if screen["state"] != "ready" or not (has_other_pcs or screen.get("single_pc")):
         return screen
     readiness = read_readiness()
-    if readiness["state"] not in HEADINGS:
+    state = readiness["state"]
+    if state not in TITLES:
         return screen
-    state, title = HEADINGS[readiness["state"]]
-    return {**screen, "state": state, "title": title, "text": readiness["text"]}
+    title = (TITLES if has_other_pcs else SINGLE_PC_TITLES)[state]
+    if state == "waiting" and not readiness["pcs"]:
+        title = NO_GPU_TITLE
+    return {**screen, "state": "waiting", "title": title, "text": SEE_BELOW if state == "failed" else readiness["text"]}

@@ -16,6 +16,7 @@ import folder_paths
 
 from ..endpoint import state as endpoint_state
 from ..host.running_prompt import CHILD_VARIABLE
+from . import visibility
 from .guard import local_only
 from .readiness_screen import apply_readiness
 from .supervisor import Supervisor
@@ -31,6 +32,7 @@ def install(server: Any, read_readiness: Callable[[], dict[str, Any]]) -> None:
         return
     from aiohttp import web
 
+    visibility.mark_default_of_windows()
     supervisor = Supervisor(describe_comfyui)
 
     async def respond(read_content: Callable[[], dict[str, Any]]) -> Any:

@@ -13,7 +13,18 @@ Screen = dict[str, Any]
 
 RETRY, GIVE_UP = "pack-retry", "pack-give-up"  # the actions that the pack handles itself
 SHARE_GPU = "share-gpu"
-FIRST_ACTIONS = [{"id": "add-pc", "label": "Add a PC", "style": "primary"}, {"id": SHARE_GPU, "label": "Share this GPU"}]
+USE_GPUS = "use-gpus"
+FIRST_ACTIONS = [
+    {"id": USE_GPUS, "label": "Use this PC's GPUs", "style": "primary"},
+    {"id": "add-pc", "label": "Add a PC", "style": "primary"},
+    {"id": SHARE_GPU, "label": "Share this GPU"},
+]
+NEW_WITH_SEVERAL_GPUS = {
+    "title": "Use your GPUs together",
+    "text": "This PC has more than one GPU. With \"Use this PC's GPUs\", they share your queue. distorch then starts "
+    'with ComfyUI, and only this PC can connect to it. To work with another PC, click "Add a PC" where you make '
+    'images, and "Share this GPU" on the PC that helps. distorch then listens on your local network.',
+}
 NEW: Screen = {
     "state": "new",
     "title": "Use your PCs together",
@@ -23,7 +34,7 @@ NEW: Screen = {
 ALREADY_SET_UP: Screen = {
     "state": "new",
     "title": "distorch is already set up on this PC",
-    "text": "This ComfyUI can use the same PCs without pairing again. distorch then also starts with this ComfyUI.",
+    "text": "This ComfyUI can use the same GPUs without pairing again. distorch then also starts with this ComfyUI.",
     "actions": [{"id": RETRY, "label": "Use it in this ComfyUI", "style": "primary"}],
 }
 STARTING: Screen = {
@@ -37,6 +48,14 @@ STARTING: Screen = {
 
 def is_offered(screen: Screen, action: str) -> bool:
     return any(offered["id"] == action for offered in screen["actions"])
+
+
+def fit_to_gpus(screen: Screen, gpu_count: int) -> Screen:
+    """Adapts a screen that offers Use this PC's GPUs. That is the main action with several GPUs, and absent otherwise."""
+    if gpu_count < 2:
+        return {**screen, "actions": [action for action in screen["actions"] if action["id"] != USE_GPUS]}
+    actions = [action if action["id"] == USE_GPUS else {**action, "style": ""} for action in screen["actions"]]
+    return {**screen, **(NEW_WITH_SEVERAL_GPUS if screen["state"] == "new" else {}), "actions": actions}
 
 
 def describe_configured(source: str) -> Screen:

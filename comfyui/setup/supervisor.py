@@ -9,6 +9,7 @@ One thread changes the state. Other threads queue clicks, and read fields that t
 from __future__ import annotations
 
 import dataclasses
+import functools
 import logging
 import os
 import queue
@@ -19,7 +20,7 @@ from typing import Any
 
 from .. import connection
 from ..host import user_settings
-from . import data_dirs, marker, program, screens
+from . import data_dirs, gpu_count, marker, program, screens
 from .marker import Marker
 from .pipe import Manager, Reply
 from .program import Crash, SetupError
@@ -104,7 +105,16 @@ class Supervisor:
             if click:
                 click.done.set()
 
+    @functools.cached_property
+    def _gpu_count(self) -> int:
+        """The GPUs are counted when the tab first needs them, so that ComfyUI's start does not wait for that."""
+        return gpu_count.count_gpus(program.make_environment())
+
     def _find_screen(self) -> Screen:
+        screen = self._choose_screen()
+        return screens.fit_to_gpus(screen, self._gpu_count) if screens.is_offered(screen, screens.USE_GPUS) else screen
+
+    def _choose_screen(self) -> Screen:
         screen, source = self._screen, connection.find_configured_source()
         if self._marker:
             if source and connection.read_managed():

@@ -23,6 +23,7 @@ if sys.argv[1:] == ["setup", "--install-copy"]:
     print(shutil.copy(sys.argv[0], folder / "copy"))
     sys.exit()
 
+(folder / "visible").write_text(os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
 with open(folder / "log", "a", buffering=1) as log:
     log.write(sys.stdin.readline())
     for line in sys.stdin:

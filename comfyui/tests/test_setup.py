@@ -24,7 +24,7 @@ from comfyui import connection, page
 from comfyui.client import Client
 from comfyui.errors import ClusterError
 from comfyui.host import bundle, private_file, user_settings
-from comfyui.setup import data_dirs, guard, marker, pipe, program, routes, screens, supervisor
+from comfyui.setup import data_dirs, gpu_count, guard, marker, pipe, program, routes, screens, supervisor
 from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
 from comfyui.ui import sidebar
 
@@ -60,6 +60,7 @@ class Archive(case.Connected):
         self.enterContext(mock.patch.dict(os.environ, variables, DISTORCH_DATA_DIR=self.data_dir))
         self.enterContext(mock.patch.object(bundle, "FOLDER", self.program.parent))
         self.log = self.enterContext(mock.patch.object(supervisor.log, "warning"))
+        self.count_gpus = self.enterContext(mock.patch.object(gpu_count, "count_gpus", return_value=1))
         self.program.parent.mkdir()
         self.unpack(f"#!{sys.executable} -IS\n".encode() + (HERE / "fake_manager.py").read_bytes())
         self.supervisor = Supervisor(lambda: GREETING, lambda: self.now)
@@ -303,6 +304,12 @@ class Connections(Archive):
         paused = {"severity": "note", "check": "pause", "text": "", "fix": "Run `distorch resume`."}
         fixes = self.list_fixes({"name": "den", "state": "ready"}, {"name": "{attic}", "state": "missing", "problems": [paused]})
         self.assertEqual([("{attic}" in fix, "`" in fix) for fix in fixes], [(True, False)] * 2)
+
+    def test_fault_of_an_own_gpu_is_left_to_the_setup_screen(self):
+        connection.set_managed(self.server.line())
+        hidden = {"severity": "warning", "check": "card", "text": "It does not use its RTX 3060."}
+        fixes = self.list_fixes(*({"name": name, "state": "ready", "problems": [dict(hidden)]} for name in ("den", "attic")))
+        self.assertEqual(fixes, ["Open the distorch tab or page on attic, which shows the fix."])
 
     def test_starting_pc_does_not_report_itself_as_missing(self):
         connection.set_managed(self.server.line())

@@ -123,11 +123,14 @@ def _describe_image(image: outcome.Image) -> dict[str, Any]:
 
 
 def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> dict[str, Any]:
-    """Returns the last finished queue with the fields of an image, and with each PC's number of prompts."""
+    """Returns the last finished queue with the fields of an image, and with each GPU's number of prompts."""
     local = [machine["name"] for machine in machines if machine["local"]]
+    own_label = local[0] if len(local) == 1 else "This PC"
+    if any(name.startswith(f"{node}/") for name in queue.shares for node in local):  # Another GPU of this PC has helped.
+        own_label = "ComfyUI's GPU"
     counts: dict[str, float] = {}
     for name, count in queue.shares.items():
-        label = name or (local[0] if len(local) == 1 else "This PC")
+        label = name or own_label
         counts[label] = counts.get(label, 0.0) + count
     total = sum(counts.values())
     shares = ", ".join(f"{name} sampled {round(count, 1):g} ({100 * count / total:.0f} %)" for name, count in counts.items())
