@@ -21,7 +21,7 @@ const ROUTE = "/distorch/workflow-check";
 const SHARE_IMAGES = "distorch.shareSingleImages";
 const NOTE =
   "Each time is one measurement. Loading includes copying the models, and does not count for the speed. " +
-  "Another PC rounds differently, so details can change. It is a fault if the middle image is noise or black.";
+  "Another GPU rounds differently, so details can change. It is a fault if the middle image is noise or black.";
 
 /** @param {number} seconds */
 const formatSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;
@@ -166,7 +166,7 @@ function showResult({ problem, rows, offers_sharing: offersSharing, difference_g
   );
 }
 
-/** Returns the sidebar's two sections. The first one appears when update gets another PC, as after pairing. */
+/** Returns the sidebar's two sections. The first one appears when update gets another GPU, as after pairing. */
 export function makeCheckSections() {
   const status = element("p", { className: "distorch-soft", role: "status" });
   const start = element("button", { onclick: startCheck }, TITLE);
@@ -187,11 +187,11 @@ export function makeCheckSections() {
     ),
     element("div", { className: "distorch-actions" }, element("button", { onclick: saveReport }, "Save a report")),
   );
-  /** @param {string[]} names The other PCs. */
+  /** @param {string[]} names The other GPUs. */
   async function update(names) {
     /** @type {Result | null} */
     const result = await readAnswer(api.fetchApi(ROUTE)).catch(() => null);
-    const offer = `Does your workflow give the same image on ${names.join(" and ") || "another PC"}, and how fast? Open it, and check.`;
+    const offer = `Does your workflow give the same image on ${names.join(" and ") || "another GPU"}, and how fast? Open it, and check.`;
     const text = result?.activity || offer;
     if (status.textContent !== text) status.textContent = text; // a screen reader would repeat it
     check.hidden = names.length === 0 && !result;

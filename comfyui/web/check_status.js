@@ -30,7 +30,7 @@ function hasFailed({ state }) {
   return !["checked", "unchecked"].includes(state);
 }
 
-/** Returns a section for the PCs that have failed, one for the others, and the function that fills both. */
+/** Returns a section for the GPUs that have failed, one for the others, and the function that fills both. */
 export function mountChecks() {
   /** @param {Check} check */
   function draw(check) {

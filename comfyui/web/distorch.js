@@ -188,7 +188,7 @@ app.registerExtension({
 			name: "Sample queued prompts on idle GPUs",
 			type: "boolean",
 			defaultValue: true,
-			tooltip: "While one prompt runs, other PCs of the cluster sample the next ones, where that is expected to be faster. Order, history and saved files stay the same.",
+			tooltip: "While one prompt runs, other GPUs of the cluster sample the next ones, where that is expected to be faster. Order, history and saved files stay the same.",
 		},
 	],
 	beforeRegisterNodeDef(nodeType, nodeData) {

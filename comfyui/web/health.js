@@ -4,7 +4,7 @@
 // The sidebar's readiness, failures and records of prompts. It only draws what lookahead/overview.py returns.
 
 import { api } from "../../scripts/api.js";
-import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
+import { drawButton, element, isolated, pair, redrawOnChange } from "./sidebar_elements.js";
 
 /**
  * @typedef {{ state: string, text: string, versions: string }} Readiness
@@ -16,7 +16,7 @@ import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
 const SHORT_ERROR_CHARACTERS = 200;
 
 /**
- * Returns a button that lets the other PCs try all failed or returned work again, and the line for its result.
+ * Returns a button that lets the other GPUs try all failed or returned work again, and the line for its result.
  * @param {string} label
  */
 export function drawRetry(label) {
@@ -51,24 +51,12 @@ function drawRecord({ machine, reason, has_succeeded: hasSucceeded, seconds }) {
   return element(
     "div",
     "distorch-item",
-    pair(element("b", "", isolated(machine || "This PC")), hasSucceeded ? `${seconds.toFixed(1)} s` : "not finished"),
+    pair(
+      element("b", "", isolated(machine || "This ComfyUI")),
+      hasSucceeded ? `${seconds.toFixed(1)} s` : "not finished",
+    ),
     element("p", "distorch-soft", isolated(reason)),
   );
-}
-
-/**
- * Returns a function that redraws parent only when its value has changed. That keeps the focus and open details.
- * @template T
- * @param {HTMLElement} parent
- * @param {(value: T) => HTMLElement[]} draw
- * @returns {(value: T) => void}
- */
-function redrawOnChange(parent, draw) {
-  let shown = "";
-  return (value) => {
-    if (shown !== JSON.stringify(value)) parent.replaceChildren(...draw(value));
-    shown = JSON.stringify(value);
-  };
 }
 
 /** Returns the section of failures, the lines below the switch, the section of records, and the function that fills them. */

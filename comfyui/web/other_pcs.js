@@ -1,12 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// The settings that let other PCs compute unchanged workflows, and the requests that belong to them.
+// The settings that let other GPUs compute unchanged workflows, and the requests that belong to them.
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 
 export const USE_OTHER_PCS = "distorch.useOtherPCs";
+// This setting maps a GPU's key to the user's choice. A GPU without an entry keeps its default.
+export const GPU_CHOICES = "distorch.gpus";
 const PREPARE_NEXT = "distorch.prepareNext";
 const ALLOWED_PACKS = "distorch.allowedPacks";
 const EDIT_MILLISECONDS = 500; // without a further edit, before the next prompt is reported
@@ -41,7 +43,7 @@ export function post(route, body) {
 }
 
 /**
- * Queues the open workflow for one other PC, and returns a sentence about the result.
+ * Queues the open workflow for one other GPU, and returns a sentence about the result.
  * @param {string} name
  */
 export async function runOn(name) {
@@ -83,14 +85,15 @@ app.registerExtension({
   settings: [
     {
       id: USE_OTHER_PCS,
-      category: ["distorch", "Queue", "Other PCs"],
+      category: ["distorch", "Queue", "Other GPUs"],
       name: "Use my other GPUs",
       type: "boolean",
       defaultValue: false,
       sortOrder: 3,
       tooltip:
-        "Other PCs sample queued prompts of unchanged workflows, while this one keeps ComfyUI's own loaders. Their images differ from this PC's by rounding.",
+        "Your other GPUs, in this PC or in others, sample queued prompts of unchanged workflows. Their images differ from ComfyUI's own by rounding.",
     },
+    { id: GPU_CHOICES, name: "GPUs that are switched on or off", type: "hidden", defaultValue: {} },
     {
       id: "distorch.shareSingleImages",
       category: ["distorch", "Queue", "Single images"],
@@ -99,7 +102,7 @@ app.registerExtension({
       defaultValue: false,
       sortOrder: 2,
       tooltip:
-        "With Use my other GPUs, a workflow runs on the whole cluster if one image gains clearly, as with guidance, a batch or a faster second PC.",
+        "With Use my other GPUs, a workflow runs on the whole cluster if one image gains clearly, as with guidance, a batch or a faster second GPU.",
     },
     {
       id: PREPARE_NEXT,
@@ -109,7 +112,7 @@ app.registerExtension({
       defaultValue: false,
       sortOrder: 1,
       tooltip:
-        "An idle PC samples the prompt that Run would queue now. That uses power for images that you may never ask for. The seed must change after each Run, not before it.",
+        "An idle GPU samples the prompt that Run would queue now. That uses power for images that you may never ask for. The seed must change after each Run, not before it.",
     },
     {
       id: ALLOWED_PACKS,

@@ -7,8 +7,9 @@ import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { makeCheckSections } from "./check.js";
 import { mountChecks } from "./check_status.js";
+import { mountGPUControls } from "./gpu_controls.js";
 import { drawRetry, mountHealth } from "./health.js";
-import { allowPacks, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+import { allowPacks } from "./other_pcs.js";
 import { mountSetup } from "./setup.js";
 import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
 
@@ -23,7 +24,8 @@ import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
  * @typedef {{ title?: string, text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
  * @typedef {{ skipped: string[], risk: string, failed: string[] }} Packs
- * @typedef {{ note: string, prompts: Prompt[], other_pcs?: string[], packs?: Packs, returned?: string[] }} Lookahead
+ * @typedef {{ gpus?: import("./gpu_controls.js").GPU[], other_pcs?: string[] }} OtherGPUs
+ * @typedef {OtherGPUs & { note: string, prompts: Prompt[], packs?: Packs, returned?: string[] }} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
  * @typedef {{ severity: string, what: string, fix: string }} Limit
  * @typedef {{ image?: Measured, last_queue?: Measured, comparison?: Comparison, lookahead?: Lookahead & Checks, limits?: Limit[] }} Work
@@ -143,7 +145,7 @@ function drawQueue(lookahead) {
   const { prompts = [], note = "" } = lookahead ?? {};
   if (prompts.length === 0 && !note) return [];
   const started = prompts.filter((prompt) => prompt.state !== "waiting");
-  const reason = note || (started.length < prompts.length ? "Further prompts are waiting for a free PC." : "");
+  const reason = note || (started.length < prompts.length ? "Further prompts are waiting for a free GPU." : "");
   return [
     element("h3", "", "Queue"),
     ...started.map(drawPrompt),
@@ -171,23 +173,6 @@ function drawPacks(packs) {
   ];
 }
 
-/** @param {string[]} names The other PCs, which can each compute the open workflow. */
-function drawSwitch(names) {
-  const box = Object.assign(document.createElement("input"), { type: "checkbox" });
-  box.checked = readSetting(USE_OTHER_PCS) === true;
-  box.onchange = () => writeSetting(USE_OTHER_PCS, box.checked);
-  const result = element("p", "distorch-soft");
-  result.role = "status";
-  const buttons = (box.checked ? names : []).map((name) =>
-    drawButton(`Run on ${name}`, async () => result.replaceChildren(isolated(await runOn(name)))),
-  );
-  return [
-    element("label", "distorch-switch", box, "Use my other GPUs"),
-    element("p", "distorch-soft", "They sample queued prompts, and your workflow stays unchanged."),
-    ...(buttons.length > 0 ? [element("div", "distorch-actions", ...buttons), result] : []),
-  ];
-}
-
 /** @param {Model[]} models */
 function drawModels(models) {
   if (models.length === 0) return [element("p", "distorch-soft", "No model is loaded on the cluster.")];
@@ -209,7 +194,9 @@ function drawMachine(machine, models) {
   const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this PC" : "");
   const showsCondition = machine.state === "ready" || machine.condition === "unreachable";
   const label = (showsCondition && machine.condition?.replace("gpu_", "GPU ")) || machine.state;
-  const state = element("span", ["ready", "paused", "measuring"].includes(label) ? "" : "distorch-warning", label);
+  const classes = ["ready", "paused", "measuring"].includes(label) ? "" : "distorch-warning";
+  // Only a test job shows that a PC is ready, and its result is above.
+  const state = element("span", classes, label === "ready" ? "connected" : label);
   const memories = machine.memories.flatMap((memory) => [
     pair(isolated(memory.name), `${size(memory.free_bytes)} of ${size(memory.total_bytes)} free`, "distorch-memory"),
     element(
@@ -288,7 +275,9 @@ function mount(container) {
   ];
   const [queue, comparison] = [element("section", ""), element("section", "")];
   const [returned, lastQueue] = [element("section", ""), element("section", "")];
-  const [otherPCs, packs] = [element("div", ""), element("section", "")];
+  const packs = element("section", "");
+  const controls = mountGPUControls();
+  const machinesTitle = element("h3", "");
   const health = mountHealth();
   const limits = element("section", "");
   const checks = mountChecks();
@@ -300,7 +289,7 @@ function mount(container) {
     health.alerts,
     checks.alerts,
     limits,
-    element("section", "", otherPCs, health.readiness),
+    element("section", "", controls.root, health.readiness),
     checking.check,
     returned,
     queue,
@@ -311,7 +300,7 @@ function mount(container) {
     comparison,
     checks.section,
     element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
-    element("section", "", element("h3", "", "PCs"), machines),
+    element("section", "", machinesTitle, machines),
   );
   button.textContent = "Unload";
   button.title = "Unload the models that ComfyUI loaded. They load again on their next use.";
@@ -322,7 +311,7 @@ function mount(container) {
   container.replaceChildren(tab);
   tab.append(checking.report);
 
-  let [shown, shownSwitch, shownReturns] = ["", "", ""];
+  let [shown, shownReturns] = ["", ""];
   let isReading = false;
   async function refresh() {
     if (isReading || document.hidden || tab.offsetParent === null) return;
@@ -331,9 +320,7 @@ function mount(container) {
     isReading = false;
     const names = content.lookahead?.other_pcs ?? [];
     checking.update(names);
-    const state = JSON.stringify([readSetting(USE_OTHER_PCS), names]);
-    if (state !== shownSwitch) otherPCs.replaceChildren(...drawSwitch(names)); // keeps the focus otherwise
-    shownSwitch = state;
+    controls.update(content.lookahead?.gpus ?? [], names);
     if (shown === JSON.stringify(content)) return; // keeps the user's text selection
     shown = JSON.stringify(content);
     const loaded = content.models ?? [];
@@ -356,6 +343,7 @@ function mount(container) {
     image.replaceChildren(...drawImage(content.image));
     comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
     models.replaceChildren(...drawModels(loaded));
+    machinesTitle.textContent = content.machines?.length === 1 ? "PC" : "PCs";
     machines.replaceChildren(...(content.machines ?? []).map((machine) => drawMachine(machine, loaded)));
     if (!machines.firstChild) machines.append(element("p", "distorch-soft", "No PC has joined the cluster."));
   }

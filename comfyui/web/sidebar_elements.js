@@ -51,3 +51,18 @@ export function drawButton(text, action) {
   };
   return button;
 }
+
+/**
+ * Returns a function that redraws parent only when its value has changed. That keeps the focus and open details.
+ * @template T
+ * @param {HTMLElement} parent
+ * @param {(value: T) => HTMLElement[]} draw
+ * @returns {(value: T) => void}
+ */
+export function redrawOnChange(parent, draw) {
+  let shown = "";
+  return (value) => {
+    if (shown !== JSON.stringify(value)) parent.replaceChildren(...draw(value));
+    shown = JSON.stringify(value);
+  };
+}

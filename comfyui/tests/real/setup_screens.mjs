@@ -19,6 +19,40 @@ export async function checkSetupGuard(page, url) {
   }
 }
 
+/** Tests the checkbox and the button of each GPU, in a tab whose switch is off. */
+export async function checkGPUControls(page, out) {
+  const tab = page.locator(".distorch-tab");
+  const model = "NVIDIA GeForce RTX 3060";
+  const makeGPU = (key, name, more) => ({ key, name, model, is_on: true, is_used: true, reason: "", ...more });
+  const gpus = [
+    makeGPU("first", "den/cuda:1", { is_local: true }),
+    makeGPU("second", "den/cuda:2", { is_local: true, is_on: false, is_used: false, reason: "A game is using it." }),
+    makeGPU("third", NAME, { model: NAME, is_used: false, reason: `${NAME} is paused.` }),
+  ];
+  const machines = [{ name: "den", state: "ready", local: true, memories: [] }];
+  const content = { machines, lookahead: { gpus, other_pcs: ["den/cuda:1"] } };
+  await page.route("**/distorch/sidebar", (route) => route.fulfill({ json: content }));
+  await tab.getByLabel("Use my other GPUs").check();
+  await tab.getByRole("button", { name: "Run on den/cuda:1" }).waitFor();
+  await tab.locator("[data-gpu=second]").getByText("A game is using it.").waitFor();
+  assert.equal(await tab.locator("img").count(), 0, "a name became markup");
+  await page.screenshot({ path: join(out, "sidebar-gpus.png") });
+
+  async function toggle(name) {
+    const stored = page.waitForResponse((answer) => answer.url().endsWith("/settings/distorch.gpus"));
+    await tab.getByLabel(name).click();
+    return (await stored).request().postDataJSON();
+  }
+  assert.deepEqual(await toggle("den/cuda:2"), { second: true });
+  assert.deepEqual(await toggle("den/cuda:1"), { second: true, first: false });
+  Object.assign(gpus[0], { is_on: false, is_used: false, reason: "You have switched it off." });
+  await tab.getByText("You have switched it off.").waitFor();
+  assert.equal(await tab.locator("[data-gpu=first] :focus").count(), 1, "the checkbox has lost the focus");
+  await tab.getByLabel("Use my other GPUs").uncheck();
+  await tab.locator("[data-gpu=first]").waitFor({ state: "detached" });
+  await page.unroute("**/distorch/sidebar");
+}
+
 export async function checkSetupScreens(page, out) {
   const root = page.locator("[data-setup-state]");
   let answer = { status: 403, body: "This is not possible from another PC." };
