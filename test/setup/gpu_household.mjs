@@ -38,32 +38,53 @@ function shorten(inputs, steps) {
 export class Household {
   #converted = new Map();
   #seed = 0;
+  #allPCs = [];
   pcs = [];
 
-  /** folder gets all state and logs. slowdown multiplies the waiting time of both GPUs. */
-  constructor(folder, slowdown) {
-    Object.assign(this, { folder, slowdown, checkout: join(folder, "checkout") });
+  /**
+   * folder gets all state and logs. slowdown multiplies the waiting time of all GPUs. helper is the name of the GPU
+   * that samples ahead.
+   */
+  constructor(folder, slowdown, helper = "attic") {
+    Object.assign(this, { folder, slowdown, helper, checkout: join(folder, "checkout") });
   }
 
-  /** Installs everything, starts both ComfyUIs, and pairs them. */
-  async start(comfyUI, archive) {
+  /** Writes the files that all PCs need: ComfyUI, its Python, the templates and the models. */
+  prepare(comfyUI, archive) {
     this.#emptyFolder();
     this.source = comfyUI;
+    this.archive = archive;
     this.#copyComfyUI();
     runScript("prepare.py", this.checkout, this.folder);
+    runScript("model_files.py", this.checkout, join(this.folder, "models"));
+  }
+
+  /** Returns a new PC that has the archive, and GPUs of pc.py. destroy ends it. */
+  async createPC(name, models = ["rtx3060"]) {
+    const pc = await GPUPC.create(name, this.folder);
+    this.#allPCs.push(pc);
+    pc.install(this.archive, join(this.folder, "venv/bin/python"), models);
+    return pc;
+  }
+
+  /** Copies all models to a PC, or those of one folder. */
+  addModels(pc, folder = "") {
+    cpSync(join(this.folder, "models", folder), join(pc.comfyUI, "models", folder), { recursive: true });
+  }
+
+  /** Starts the ComfyUIs of den and attic, and pairs them. */
+  async pair() {
     for (const name of ["den", "attic"]) {
-      this[name] = await GPUPC.create(name, this.folder);
+      this[name] = await this.createPC(name);
       this.pcs.push(this[name]);
-      this[name].install(archive, join(this.folder, "venv/bin/python"));
     }
     const { den, attic } = this;
     den.connectTo(attic);
     den.setAddress(10);
     attic.setAddress(11);
-    runScript("model_files.py", this.checkout, join(den.comfyUI, "models"));
-    cpSync(join(den.comfyUI, "models/checkpoints"), join(attic.comfyUI, "models/checkpoints"), { recursive: true });
+    this.addModels(den);
+    this.addModels(attic, "checkpoints");
     await Promise.all(this.pcs.map((pc) => pc.startComfyUI(this.checkout)));
-    writeFileSync(join(this.folder, "object_info.json"), JSON.stringify(den.call("/object_info")));
     await this.#makeImageOnAttic();
     await den.click("Add a PC");
     await attic.click("Share this GPU");
@@ -89,7 +110,7 @@ export class Household {
   }
 
   async destroy() {
-    await Promise.all(this.pcs.map((pc) => pc.destroy()));
+    await Promise.all(this.#allPCs.map((pc) => pc.destroy()));
   }
 
   #emptyFolder() {
@@ -116,25 +137,27 @@ export class Household {
     return poll('"Your PCs are ready"', () => this.den.readScreen().title === "Your PCs are ready");
   }
 
-  /** Gives both GPUs the speed for a template, and has attic copy and load its models. It undoes earlier failures. */
+  /** Gives both GPUs the speed for a template, and has the helper copy and load its models. It undoes earlier failures. */
   async warmUp(template) {
     const { den } = this;
     const microseconds = Math.round(templates[template].tokenMicroseconds * this.slowdown);
     await Promise.all(this.pcs.map((pc) => pc.setGPU(`token_microseconds=${microseconds}`)));
     den.call("/distorch/retry", {});
-    // Only a queue starts a child for a workflow that attic has run before.
-    await this.runQueue(this.makePrompts(template, den.findGPUProcess("child") ? 1 : 3, 4));
-    await poll("a child, and the workflow's models on attic", () => {
+    // Only a queue starts a child for a workflow that the helper has run before.
+    await this.runQueue(this.makePrompts(template, den.findChild() ? 1 : 3, 4));
+    await poll(`a child, and the workflow's models on ${this.helper}`, () => {
       const { warm_pcs, prompts, note } = den.call("/distorch/sidebar").lookahead ?? {};
-      const hasChild = den.readLog().includes(`process ${den.findGPUProcess("child")?.pid} is ready`);
-      return hasChild && warm_pcs?.includes("attic") && !prompts.length && !note.includes("loading");
+      const hasChild = den.readLog().includes(`process ${den.findChild()?.pid} is ready`);
+      return hasChild && warm_pcs?.includes(this.helper) && !prompts.length && !note.includes("loading");
     });
   }
 
   /** Returns prompts of an official template, each with new seeds. With steps, they are shorter than the template. */
   makePrompts(template, count, steps) {
     if (!this.#converted.has(template)) {
-      const files = [join(this.folder, "templates"), templates[template].name, join(this.folder, "object_info.json")];
+      const nodesFile = join(this.den.folder, "object_info.json");
+      writeFileSync(nodesFile, JSON.stringify(this.den.call("/object_info")));
+      const files = [join(this.folder, "templates"), templates[template].name, nodesFile];
       this.#converted.set(template, JSON.parse(runScript("convert.py", ...files)));
     }
     return Array.from({ length: count }, () => {
@@ -167,7 +190,7 @@ export class Household {
       assert.doesNotMatch(JSON.stringify(machines.filter((pc) => pc.local)), /paused/i);
     }
     const logs = splitLog();
-    const isServed = (i) => logs[i].includes("this prompt was sampled ahead on attic");
+    const isServed = (i) => logs[i].includes(`this prompt was sampled ahead on ${this.helper}`);
     const results = ids.map((id, i) => ({ id, prompt: prompts[i], file: files[i], isServed: isServed(i) }));
     return { results, log: logs.join("Prompt executed in"), tabs };
   }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// A PC whose ComfyUI, child and worker all compute on one simulated CUDA GPU. It is driven through the tab's routes.
+// A PC whose ComfyUI, child and worker all compute on simulated CUDA GPUs. It is driven through the tab's routes.
 
 import { execFileSync } from "node:child_process";
 import { copyFileSync, existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
@@ -21,12 +21,13 @@ export function poll(what, check, timeout = 180_000) {
 
 export class GPUPC extends PC {
   deviceFlags = [];
+  comfyUIsGPU = 0;
 
-  /** Installs the GPU, the archive and the pack that builds narrow models. gpuPython is the Python of prepare.py. */
-  install(archive, gpuPython) {
+  /** Installs GPUs of pc.py, the archive and the pack that builds narrow models. gpuPython is from prepare.py. */
+  install(archive, gpuPython, models) {
     this.python = gpuPython;
     this.gpu = join(this.folder, "gpu");
-    execFileSync(python, [standIn, "create", this.gpu, "linux", "rtx3060"]);
+    execFileSync(python, [standIn, "create", this.gpu, "linux", ...models]);
     rmSync(join(this.gpu, "bin/python")); // The worker runs in ComfyUI's Python, as it does for a user.
     this.env = {
       HOME: this.home,
@@ -54,8 +55,8 @@ export class GPUPC extends PC {
     await sleep(settingsMilliseconds);
   }
 
-  /** Returns the running processes that have memory on the GPU. A role is comfyui, child or worker. */
-  listGPUProcesses() {
+  /** Returns the running processes that have memory on a GPU. A role is comfyui, child or worker. */
+  listGPUProcesses(gpu = 0) {
     return readdirSync(this.gpu).flatMap((name) => {
       const pid = Number(name.match(/^usage-(\d+)\.json$/)?.[1]);
       const environment = readProcessFile(pid, "environ");
@@ -63,13 +64,17 @@ export class GPUPC extends PC {
       const { gpus, weights } = JSON.parse(readFileSync(join(this.gpu, name), "utf8"));
       let role = readProcessFile(pid, "cmdline").includes("\0-I\0") ? "worker" : "comfyui";
       if (environment.includes("DISTORCH_LOOKAHEAD_CHILD=1")) role = "child";
-      return gpus[0] ? [{ pid, role, hasWeights: weights > 0 }] : [];
+      return gpus[gpu] ? [{ pid, role, hasWeights: weights > 0 }] : [];
     });
   }
 
-  /** Returns the process of a role if it has memory on the GPU. */
-  findGPUProcess(role) {
-    return this.listGPUProcesses().find((process) => process.role === role);
+  /** Returns the process of a role if it has memory on a GPU. */
+  findGPUProcess(role, gpu = 0) {
+    return this.listGPUProcesses(gpu).find((process) => process.role === role);
+  }
+
+  findChild() {
+    return this.findGPUProcess("child", this.comfyUIsGPU);
   }
 
   /** Returns the GPU's free memory in MiB. */

@@ -9,6 +9,7 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
 import { poll } from "./gpu_pc.mjs";
+import { onePC } from "./gpu_single_pc.mjs";
 
 const shortSteps = 8; // Scenes with faults shorten the SDXL template to this many steps.
 
@@ -218,6 +219,10 @@ async function restart(household) {
   return `attic served ${countServed(await checkWarmQueue(household, "sdxl"))} of 8 with the newer constructor`;
 }
 
+// A scene with its own PC runs beside the scenes after it, which mostly wait for timeouts and compare no speeds. Its
+// value is the first scene that must wait for its end, because that one changes ComfyUI's files.
+export const scenesWithOwnPC = { "one-pc": "missing-name" };
+
 export const scenes = {
   rest,
   sdxl: (household) => runTemplate(household, "sdxl"),
@@ -226,6 +231,7 @@ export const scenes = {
   "idle-comfyui": idleComfyUI,
   "full-second-gpu": fullSecondGPU,
   "kernel-error": kernelError,
+  "one-pc": onePC,
   "lost-pc": lostPC,
   "child-crash": childCrash,
   "child-hang": childHang,

@@ -7,7 +7,7 @@ import { once } from "node:events";
 import { resolve } from "node:path";
 import { parseArgs } from "node:util";
 import { Household } from "./gpu_household.mjs";
-import { scenes } from "./gpu_scenes.mjs";
+import { scenes, scenesWithOwnPC } from "./gpu_scenes.mjs";
 
 const text = { type: "string" };
 const { values: options, positionals: names } = parseArgs({
@@ -31,6 +31,20 @@ async function report(name, step) {
   }
 }
 
+/** Runs scenes in their order, and returns whether all have passed. */
+async function runScenes(household, selected) {
+  const results = {};
+  for (const name of Object.keys(scenes)) {
+    for (const [other, waiter] of Object.entries(scenesWithOwnPC)) {
+      if (waiter === name) await results[other];
+    }
+    if (!selected.includes(name)) continue;
+    results[name] = report(name, () => scenes[name](household));
+    if (!scenesWithOwnPC[name]) await results[name];
+  }
+  return (await Promise.all(Object.values(results))).every(Boolean);
+}
+
 async function hold(household) {
   console.log("The PCs run until you press Ctrl+C. Each has its ComfyUI at 127.0.0.1:8188:");
   for (const pc of household.pcs) console.log(`  ${pc.name}: ${pc.enterCommand} COMMAND`);
@@ -44,11 +58,12 @@ async function main() {
     return 2;
   }
   const household = new Household(resolve(options.keep), Number(options.slowdown ?? 1));
-  let hasPassed = await report("set-up", () => household.start(resolve(options.comfyui), resolve(options.archive)));
   const selected = Object.keys(scenes).filter((name) => !names.length || names.includes(name));
-  for (const name of hasPassed ? selected : []) {
-    hasPassed = (await report(name, () => scenes[name](household))) && hasPassed;
-  }
+  const isSetUp = await report("set-up", async () => {
+    household.prepare(resolve(options.comfyui), resolve(options.archive));
+    if (selected.some((name) => !scenesWithOwnPC[name])) await household.pair();
+  });
+  const hasPassed = isSetUp && (await runScenes(household, selected));
   console.log(`${hasPassed ? "passed" : "FAILED"} in ${Math.round(process.uptime())} s; see ${household.folder}`);
   if (options.hold) await hold(household);
   await household.destroy();

@@ -113,7 +113,7 @@ class Usage:
 
     gpus: list[int]
     pinned: int = 0
-    weights: int = 0  # that ComfyUI keeps on the first GPU
+    weights: int = 0  # that ComfyUI keeps on its GPU
 
 
 def gpu_uuid(gpu: int) -> str:
@@ -146,7 +146,8 @@ class PC:
                 continue
             usage = found[pid] = Usage(**json.loads(file.read_text()))
             if usage.weights:
-                usage.gpus[0] += max(usage.weights, self.settings().weights_mib * MIB)
+                own = usage.gpus.index(max(usage.gpus))
+                usage.gpus[own] += max(usage.weights, self.settings().weights_mib * MIB)
         return found
 
     def free_bytes(self, gpu: int) -> int:

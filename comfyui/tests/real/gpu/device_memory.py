@@ -11,29 +11,31 @@ import weakref
 
 MIB = 1 << 20
 SEGMENT_BYTES = 2 * MIB  # PyTorch's allocator asks the driver for multiples of this size.
-USAGE = b'{"gpus": [%16d], "weights": %16d}'  # This is a Usage of pc.py with a fixed length.
 
 
 class Memory:
     """A context and a caching allocator without fragmentation."""
 
     def __init__(self, machine):
-        self.total_bytes = machine.settings.memory_mib[0] * MIB
         self.has_context = False
         self.allocated_bytes = 0
         self.reserved_bytes = 0
         self.peak_bytes = 0
         self._weight_bytes = 0  # Dynamic VRAM keeps weights outside PyTorch's allocator.
-        self._limit_bytes = self.total_bytes
+        self._fraction = 1.0
         self._machine = machine
         self._lock = threading.RLock()  # The garbage collector can release a tensor during an allocation.
         # A confined child can open no file for writing, but it keeps this mapping.
         name = f"usage-{os.getpid()}"
         temporary = machine.pc.folder / f"{name}.tmp"
         with open(temporary, "w+b", buffering=0) as file:
-            file.write(USAGE % (0, 0))
+            file.write(_encode_usage([0] * len(machine.settings.gpus), 0))
             self._usage = mmap.mmap(file.fileno(), 0)
         temporary.replace(machine.pc.folder / f"{name}.json")
+
+    @property
+    def total_bytes(self):
+        return self._machine.settings.memory_mib[self._machine.gpu] * MIB
 
     def create_context(self):
         with self._lock:
@@ -41,18 +43,18 @@ class Memory:
                 return
             if self._machine.has_fault("no-context"):
                 raise RuntimeError("CUDA error: CUDA-capable device(s) is/are busy or unavailable")
-            if self._machine.pc.free_bytes(0) < self._machine.settings.context_mib * MIB:
+            if self._machine.pc.free_bytes(self._machine.gpu) < self._machine.settings.context_mib * MIB:
                 raise RuntimeError("CUDA error: out of memory")
             self.has_context = True
             self._publish()
 
     def read_free_bytes(self):
         self.create_context()
-        return max(0, self._machine.pc.free_bytes(0))
+        return max(0, self._machine.pc.free_bytes(self._machine.gpu))
 
     def set_fraction(self, fraction):
         self.create_context()
-        self._limit_bytes = fraction * self.total_bytes
+        self._fraction = fraction
 
     def count(self, storage):
         """Counts a new storage for as long as it exists, or raises PyTorch's OutOfMemoryError."""
@@ -89,10 +91,11 @@ class Memory:
     def _reserve(self, size):
         wanted = _round_up(self.allocated_bytes + size)
         free = self.read_free_bytes()
-        if wanted > self._limit_bytes or wanted - self.reserved_bytes > free:
+        limit_bytes = self._fraction * self.total_bytes
+        if wanted > limit_bytes or wanted - self.reserved_bytes > free:
             raise sys.modules["torch"].OutOfMemoryError(
                 f"CUDA out of memory. Tried to allocate {size / MIB:.2f} MiB. {free // MIB} MiB are free, "
-                f"{self.allocated_bytes // MIB} MiB are allocated, and {self._limit_bytes // MIB:.0f} MiB are allowed."
+                f"{self.allocated_bytes // MIB} MiB are allocated, and {limit_bytes // MIB:.0f} MiB are allowed."
             )
         self.reserved_bytes = wanted
         self._publish()
@@ -103,7 +106,14 @@ class Memory:
 
     def _publish(self):
         context_bytes = self._machine.settings.context_mib * MIB if self.has_context else 0
-        self._usage[:] = USAGE % (context_bytes + self.reserved_bytes, self._weight_bytes)
+        bytes_by_gpu = [0] * len(self._machine.settings.gpus)
+        bytes_by_gpu[self._machine.gpu] = context_bytes + self.reserved_bytes
+        self._usage[:] = _encode_usage(bytes_by_gpu, self._weight_bytes)
+
+
+def _encode_usage(bytes_by_gpu, weight_bytes):
+    """Returns a Usage of pc.py whose length does not depend on the numbers."""
+    return b'{"gpus": [%s], "weights": %16d}' % (b",".join(b"%16d" % size for size in bytes_by_gpu), weight_bytes)
 
 
 def _round_up(size):

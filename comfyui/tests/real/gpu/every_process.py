@@ -9,6 +9,7 @@ unless the variable SIMULATED_GPU names a folder of torchtest/pc.py. It adds the
 - Contexts and allocations count against the PC's GPU, and the memory fraction is enforced (device_memory.py).
 - Kernels round differently from the CPU's, take waiting time, and can fail (device_kernels.py).
 - ComfyUI has dynamic VRAM (dynamic_vram.py).
+- A process lists all GPUs that CUDA_VISIBLE_DEVICES leaves, but can compute only on the first of them.
 """
 
 import collections
@@ -19,6 +20,7 @@ import os
 import pathlib
 import sys
 import time
+import types
 
 HERE = pathlib.Path(__file__).resolve().parent
 PC_SOURCE = HERE.parents[3] / "agent/engine/torch/torchtest/pc.py"
@@ -51,6 +53,19 @@ class Machine:
             self._settings = self.pc.settings()
             self._read_at = time.monotonic()
         return self._settings
+
+    def list_visible_gpus(self):
+        """Returns indexes of pc.py. ComfyUI sets the variable after the start of its process."""
+        indexes = range(len(self.settings.gpus))
+        if "CUDA_VISIBLE_DEVICES" not in os.environ:
+            return list(indexes)
+        by_name = {name: gpu for gpu in indexes for name in (str(gpu), f"GPU-{self.stand_in.gpu_uuid(gpu)}")}
+        return [by_name[name] for name in os.environ["CUDA_VISIBLE_DEVICES"].split(",") if name in by_name]
+
+    @property
+    def gpu(self):
+        """The GPU on which this process computes."""
+        return self.list_visible_gpus()[0]
 
     def has_fault(self, name):
         return f"{self.role}-{name}" in self.settings.faults
@@ -113,26 +128,44 @@ def install():
     sys.meta_path.insert(0, AfterImport(actions))
 
 
+def _describe_gpu(machine, gpu):
+    """Returns the fields of torch.cuda.get_device_properties."""
+    model = machine.settings.model(gpu)
+    return {
+        "name": model.name,
+        "major": model.capability[0],
+        "minor": model.capability[1],
+        "total_memory": machine.settings.memory_mib[gpu] * machine.stand_in.MIB,
+        "uuid": machine.stand_in.gpu_uuid(gpu),
+        "is_integrated": 0,
+    }
+
+
 def _install_gpu(torch, machine, memory):
     fake_gpu = load(HERE / "fake_gpu.py")
     kernels = load(HERE / "device_kernels.py").Kernels(machine)
-    model = machine.settings.model(0)
-    vars(fake_gpu.properties).update(
-        name=model.name,
-        major=model.capability[0],
-        minor=model.capability[1],
-        total_memory=memory.total_bytes,
-        uuid=machine.stand_in.gpu_uuid(0),
-        is_integrated=0,
-    )
+    visible = machine.list_visible_gpus()
+    properties = [types.SimpleNamespace(**vars(fake_gpu.properties) | _describe_gpu(machine, gpu)) for gpu in visible]
+    fake_gpu.properties = properties[0]
+
+    def find_index(device):
+        return device if isinstance(device, int) else torch.device(device or "cuda").index or 0
+
+    def set_device(device):
+        if find_index(device):
+            raise RuntimeError(f"a process can simulate only cuda:0, not {device}; set agent.torch.workers to per-gpu")
+        memory.create_context()
+
     fake_gpu.install(choose_kernel=kernels.choose, on_allocation=memory.count)
     vars(torch.cuda).update(
         Event=Event,
         device=Device,
         set_stream=lambda stream: None,
-        get_arch_list=lambda: [model.arch],
+        device_count=lambda: len(visible),
+        get_device_properties=lambda device=None: properties[find_index(device)],
+        get_arch_list=lambda: [machine.settings.model(gpu).arch for gpu in visible],
         is_initialized=lambda: memory.has_context,
-        set_device=lambda device: memory.create_context(),
+        set_device=set_device,
         synchronize=lambda device=None: memory.create_context(),
         empty_cache=memory.empty_cache,
         mem_get_info=lambda device=None: (memory.read_free_bytes(), memory.total_bytes),
