@@ -104,6 +104,7 @@ func run(ctx context.Context, args []string) error {
 
 // runSuite continues after a failed section, and returns all errors at the end.
 func runSuite(ctx context.Context, o *harness.Options, selected suite) error {
+	defer o.RunCleanups()
 	r := harness.NewReport(os.Stdout)
 	commit := figures.FindCommit(ctx, ".")
 	var failed []error

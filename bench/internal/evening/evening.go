@@ -117,7 +117,6 @@ func (m eveningModel) measure(ctx context.Context, o *harness.Options, r *harnes
 	if b.files, err = provideSparseFiles(ctx, o, slices.Concat(m.files(), m.other().files())); err != nil {
 		return err
 	}
-	defer os.RemoveAll(b.files)
 	for _, file := range m.diffusion {
 		info, err := os.Stat(file.pathIn(b.files))
 		if err != nil {

@@ -66,12 +66,17 @@ func writeModelFiles(
 	return filepath.Abs(dir)
 }
 
-// cacheSparseFiles writes the files that the cache lacks. A file appears there only when it is complete.
-func cacheSparseFiles(ctx context.Context, o *harness.Options, cache string, files []modelFile) error {
-	missing := slices.DeleteFunc(slices.Clone(files), func(file modelFile) bool {
-		_, err := os.Stat(file.pathIn(cache))
+// listMissing returns the files that a folder lacks, without duplicates.
+func listMissing(dir string, files []modelFile) []modelFile {
+	return slices.DeleteFunc(slices.Compact(slices.Sorted(slices.Values(files))), func(file modelFile) bool {
+		_, err := os.Stat(file.pathIn(dir))
 		return err == nil
 	})
+}
+
+// cacheSparseFiles writes the files that the cache lacks. A file appears there only when it is complete.
+func cacheSparseFiles(ctx context.Context, o *harness.Options, cache string, files []modelFile) error {
+	missing := listMissing(cache, files)
 	if len(missing) == 0 {
 		return nil
 	}
@@ -89,9 +94,9 @@ func cacheSparseFiles(ctx context.Context, o *harness.Options, cache string, fil
 	return errors.Join(err, os.RemoveAll(written))
 }
 
-// provideSparseFiles copies files from the cache into a new folder below sparseFolder, and returns its path.
+// provideSparseFiles copies files from the cache into the run's folder below sparseFolder, and returns its path. The
+// files stay until the run ends, because an agent's stored hashes are valid only for the same inode.
 func provideSparseFiles(ctx context.Context, o *harness.Options, files []modelFile) (string, error) {
-	files = slices.Compact(slices.Sorted(slices.Values(files)))
 	cache, err := locateCache(o)
 	if err != nil {
 		return "", err
@@ -99,18 +104,23 @@ func provideSparseFiles(ctx context.Context, o *harness.Options, files []modelFi
 	if err := cacheSparseFiles(ctx, o, cache, files); err != nil {
 		return "", err
 	}
-	dir, err := os.MkdirTemp(sparseFolder, "distorch-evening-")
-	if err != nil {
+	dir := filepath.Join(sparseFolder, filepath.Base(o.Dir)) // That name is unique to the run.
+	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
+	}
+	o.AddCleanup(func() { _ = os.RemoveAll(dir) }) // The measurements are complete, so a failure loses nothing.
+	missing := listMissing(dir, files)
+	if len(missing) == 0 {
+		return dir, nil
 	}
 	// An agent takes a file with holes and a recent time for an unfinished download.
 	command := exec.CommandContext(ctx, "cp", "--sparse=always", "--preserve=timestamps", "--parents", "-t", dir)
 	command.Dir = cache
-	for _, file := range files {
+	for _, file := range missing {
 		command.Args = append(command.Args, file.pathIn(""))
 	}
 	if out, err := command.CombinedOutput(); err != nil {
-		return "", errors.Join(fmt.Errorf("copy the model files from %s: %w\n%s", cache, err, out), os.RemoveAll(dir))
+		return "", fmt.Errorf("copy the model files from %s: %w\n%s", cache, err, out)
 	}
 	return dir, nil
 }

@@ -37,6 +37,7 @@ func pcName(pc int) string { return append(household.AgentNames(), "cellar", "ga
 type eveningHome struct {
 	household.Home
 	options *harness.Options
+	name    string        // of the folder of its logs
 	edits   templateEdits // of the latest prompt
 	dir     string        // has the data of each process, the stand-ins and ComfyUI's base directory
 	files   string        // has all model files, including those that no PC has yet
@@ -46,8 +47,9 @@ type eveningHome struct {
 
 // startHome starts a coordinator. The caller adds agents and ComfyUI, and calls close, also after an error.
 func startHome(ctx context.Context, o *harness.Options, name, binary, files string) (h *eveningHome, err error) {
-	h = &eveningHome{options: o, files: files}
-	if h.dir, err = filepath.Abs(filepath.Join(o.Dir, name)); err != nil {
+	h = &eveningHome{options: o, name: name, files: files}
+	// All homes of a run have one path, because an agent stores a file's hash under its path.
+	if h.dir, err = filepath.Abs(filepath.Join(o.Dir, "home")); err != nil {
 		return h, err
 	}
 	if err := createBaseDirectory(h.inComfyUI("")); err != nil {
@@ -207,7 +209,7 @@ func (h *eveningHome) keepLogs() error {
 	if h.options.Logs == "" {
 		return nil
 	}
-	dir := filepath.Join(h.options.Logs, filepath.Base(h.dir))
+	dir := filepath.Join(h.options.Logs, h.name)
 	err := os.MkdirAll(dir, 0o755)
 	for _, pattern := range []string{"cluster-*/*.log", "ComfyUI/*.txt"} {
 		logs, _ := filepath.Glob(filepath.Join(h.dir, pattern)) // the patterns are valid

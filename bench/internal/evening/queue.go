@@ -57,7 +57,6 @@ func (s dispatchScene) measure(ctx context.Context, o *harness.Options, r *harne
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(files)
 	if _, isMeasured := cache.find(s); !isMeasured {
 		if err := cache.measure(ctx, o, s, files); err != nil {
 			return err
@@ -102,26 +101,30 @@ func (s dispatchScene) runWithDistorch(
 	return result, err
 }
 
-// startWithFiles starts PCs that all have the model files, and a ComfyUI that uses its other GPUs. The files are hashed
-// once and in advance, because hashing would take CPU time from the queue.
+// startWithFiles starts PCs that all have the model files, and a ComfyUI that uses its other GPUs. A run hashes each
+// file once and in advance, because hashing would take CPU time from the queue.
 func (h *eveningHome) startWithFiles(ctx context.Context, pcs []simulatedPC, files []modelFile) error {
-	if err := errors.Join(h.addCustomNodes(), h.linkFiles(files...)); err != nil {
+	hashes := filepath.Join(h.options.Dir, "hashes")
+	if err := errors.Join(h.addCustomNodes(), h.linkFiles(files...), os.MkdirAll(hashes, 0o700)); err != nil {
 		return err
 	}
-	if err := h.addPCWith(ctx, pcs[0], true); err != nil {
-		return err
-	}
-	for _, file := range files {
-		if _, err := h.Cluster.Command(ctx, "models", "verify", file.name()); err != nil {
-			return err
-		}
-	}
-	hashes := filepath.Join(h.dir, pcName(0), "content")
-	for _, pc := range pcs[1:] {
-		if err := copyFolder(filepath.Join(h.dir, pcName(len(h.Agents)), "content"), hashes); err != nil {
+	for i, pc := range pcs {
+		own := filepath.Join(h.dir, pcName(i), "content")
+		if err := copyFolder(own, hashes); err != nil {
 			return err
 		}
 		if err := h.addPCWith(ctx, pc, true); err != nil {
+			return err
+		}
+		if i > 0 {
+			continue
+		}
+		for _, file := range files {
+			if _, err := h.Cluster.Command(ctx, "models", "verify", file.name()); err != nil {
+				return err
+			}
+		}
+		if err := errors.Join(os.RemoveAll(hashes), copyFolder(hashes, own)); err != nil {
 			return err
 		}
 	}

@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"time"
 
@@ -146,7 +145,6 @@ func (m eveningModel) measureUnchanged(ctx context.Context, o *harness.Options, 
 	if b.files, err = provideSparseFiles(ctx, o, append(m.files(), calibrationFile)); err != nil {
 		return err
 	}
-	defer os.RemoveAll(b.files)
 	for _, group := range splitByHousehold(scenes) {
 		if err := b.compareUnchanged(ctx, group); err != nil {
 			return err

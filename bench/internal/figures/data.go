@@ -53,13 +53,13 @@ type Headline struct {
 	Group string `toml:"group,omitempty"` // begins a group of headlines
 	Title string `toml:"title"`
 	Selector
-	// Times is a regular expression for a part of Row.String. In it, {time} and the optional {baseline}
-	// each stand for a number with the unit s or ms.
+	// Times is a regular expression for a part of Row.String. In it, {time} and the optional {baseline} and
+	// {dispatcher} each stand for a number with the unit s or ms.
 	Times string `toml:"times"`
 	// ReadmeTitle also puts the headline into README, under this title. The baseline must be ComfyUI alone.
 	ReadmeTitle string `toml:"readme_title,omitempty"`
 	// PerGPUFraction is the fraction of the baseline that one ComfyUI per GPU would need, for README.
-	// It is 0 if that time cannot be computed from the baseline.
+	// It is 0 if Times has {dispatcher}, or if that time cannot be computed from the baseline.
 	PerGPUFraction float64 `toml:"per_gpu_fraction,omitempty"`
 }
 
@@ -77,10 +77,12 @@ type Comparison struct {
 
 // Table has the runs that share a method.
 type Table struct {
-	Section    string       `toml:"section,omitempty"` // a heading, or "" to continue the previous section
-	Method     string       `toml:"method,multiline"`  // Markdown, with links relative to the pages
-	Favourable []Favourable `toml:"favourable,omitempty"`
-	Runs       []*Run       `toml:"run"`
+	Section string `toml:"section,omitempty"` // a heading, or "" to continue the previous section
+	Method  string `toml:"method,multiline"`  // Markdown, with links relative to the pages
+	// CommandPart selects this table for the first rows of each command that contains it.
+	CommandPart string       `toml:"command_part,omitempty"`
+	Favourable  []Favourable `toml:"favourable,omitempty"`
+	Runs        []*Run       `toml:"run"`
 }
 
 // Favourable marks rows that meet their target only by a favourable method. They count as missed
@@ -144,15 +146,20 @@ func Record(root string, measured Run) error {
 }
 
 // replaceRows keeps each row in the table that has its method. A row with a new name follows the row before it.
-// The rows of a new command go to the last table.
+// The rows of a new command go to the table whose CommandPart it contains, or else to the last table.
 func (d *Data) replaceRows(measured Run) {
 	isReplaced := func(r *Run) bool { return r.Command == measured.Command }
 	if len(d.Tables) == 0 {
 		d.Tables = []*Table{{}}
 	}
 	if !slices.ContainsFunc(d.Runs(), isReplaced) {
-		last := d.Tables[len(d.Tables)-1]
-		last.Runs = append(last.Runs, &Run{Command: measured.Command})
+		destination := d.Tables[len(d.Tables)-1]
+		for _, t := range d.Tables {
+			if t.CommandPart != "" && strings.Contains(measured.Command, t.CommandPart) {
+				destination = t
+			}
+		}
+		destination.Runs = append(destination.Runs, &Run{Command: measured.Command})
 	}
 	var current *Run
 	destinations := map[string]*Run{} // by row name: the command's first run in that row's table

@@ -75,8 +75,9 @@ func TestDataIsComplete(t *testing.T) {
 		t.Fatal(err)
 	}
 	dividesByComfyUI := regexp.MustCompile(`÷ (ComfyUI alone|local ComfyUI|ComfyUI's own)$`)
+	hasOwnLoaders := regexp.MustCompile(`bench-evening.*\^(unchanged|queue)-`)
 	for _, e := range entries {
-		isUnchangedGain := strings.Contains(e.run.Command, "^unchanged-") && strings.HasSuffix(e.Name, ": gain")
+		isUnchangedGain := hasOwnLoaders.MatchString(e.run.Command) && strings.HasSuffix(e.Name, ": gain")
 		isCompared := slices.ContainsFunc(d.Comparisons, func(c Comparison) bool {
 			return c.Section == e.section && c.Tolerance == 0 && regexp.MustCompile("^(?:"+c.Row+")$").MatchString(e.Name)
 		})
@@ -171,7 +172,7 @@ func TestRecordUpdatesHeadlinesAndMisses(t *testing.T) {
 		if err := Record(root, newMeasuredRun(c.queue, pauseRow, ratioRow)); err != nil {
 			t.Fatal(err)
 		}
-		requireOnce(t, root, ReadmePage, "| Eight images | 12.0 s | 3.0 s | "+c.time+" |\n")
+		requireOnce(t, root, ReadmePage, "| Eight images | 12.0 s | 3.0 s (computed) | "+c.time+" |\n")
 		requireOnce(t, root, SummaryPage,
 			"Before.\n<!-- main figures",
 			"| [A queue](measurements.md#two-pcs) | 12.0 s | "+c.time+" |\n<!-- end of main figures -->\nAfter.\n",
@@ -184,6 +185,38 @@ func TestRecordUpdatesHeadlinesAndMisses(t *testing.T) {
 			`| pause | 0.9 | ≤ 1 (missed) | a \| b<br>**Favourable method:** A best case. |`,
 		)
 	}
+}
+
+func TestFirstRunOfASectionHasAMeasuredDispatcher(t *testing.T) {
+	root := newRepository(t)
+	const tables = `
+[[comparison]]
+section = "Queues"
+row = "(.*): gain"
+times = "alone {baseline}.* distorch {time}"
+[[table]]
+section = "Queues"
+command_part = "queue-"
+[[table]]
+section = "Others"`
+	writeFile(t, root, DataFile, tables)
+	if err := Record(root, newMeasuredRun(queueRow)); err != nil {
+		t.Fatal(err)
+	}
+	requireOnce(t, root, detailsPage, "No run has been recorded.\n\n## Others")
+
+	writeFile(t, root, DataFile, `
+[[headline]]
+command = "queue-klein"
+row = "klein: gain"
+times = "alone {baseline}, dispatcher {dispatcher}, distorch {time}"
+readme_title = "Eight images"`+tables)
+	row := Row{Name: "klein: gain", Details: "alone 8 s, dispatcher 5 s, distorch 9 s"}
+	if err := Record(root, Run{Command: "queue-klein", Rows: []Row{row}}); err != nil {
+		t.Fatal(err)
+	}
+	requireOnce(t, root, ReadmePage, "| Eight images | 8.0 s | 5.0 s | 9.0 s |")
+	requireOnce(t, root, SummaryPage, "| klein | [`queue-klein`](measurements.md#queues) | 8.0 s | 9.0 s |")
 }
 
 func TestRecordListsExactlyTheSlowerCases(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"path"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -101,7 +102,7 @@ func (d *Data) renderPages(root string) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	slowerTable, err := renderSlowerCases(d.Comparisons, entries)
+	slowerTable, err := renderSlowerCases(slices.DeleteFunc(slices.Clone(d.Comparisons), d.awaitsFirstRun), entries)
 	if err != nil {
 		return nil, err
 	}
@@ -121,6 +122,11 @@ func (d *Data) renderPages(root string) (map[string]string, error) {
 		SummaryPage: summary,
 		detailsPage: d.renderDetails(entries) + "\n## Missed targets\n\n" + renderMisses(entries),
 	}, nil
+}
+
+// awaitsFirstRun reports whether a comparison's section has a method but no run.
+func (d *Data) awaitsFirstRun(c Comparison) bool {
+	return slices.ContainsFunc(d.Tables, func(t *Table) bool { return t.Section == c.Section && len(t.Runs) == 0 })
 }
 
 // replaceBlock replaces a generated block of page. It appends a missing block, so a page without it is stale.
@@ -182,7 +188,12 @@ func (d *Data) renderDetails(entries []*entry) string {
 		if t.Section != "" {
 			fmt.Fprintf(&page, "\n## %s\n", t.Section)
 		}
-		fmt.Fprintf(&page, "\n%s\n\n| figure | measured | target | details |\n|---|--:|---|---|\n", strings.TrimSpace(t.Method))
+		fmt.Fprintf(&page, "\n%s\n\n", strings.TrimSpace(t.Method))
+		if len(t.Runs) == 0 {
+			page.WriteString("No run has been recorded.\n")
+			continue
+		}
+		page.WriteString("| figure | measured | target | details |\n|---|--:|---|---|\n")
 		for _, run := range t.Runs {
 			command := "`" + run.Command + "`"
 			if run.Command == "" {

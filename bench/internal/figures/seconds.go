@@ -11,12 +11,17 @@ import (
 	"time"
 )
 
-var timeGroups = strings.NewReplacer("{time}", `(?P<time>[\d.]+ m?s)`, "{baseline}", `(?P<baseline>[\d.]+ m?s)`)
+var timeGroups = strings.NewReplacer(
+	"{time}", `(?P<time>[\d.]+ m?s)`,
+	"{baseline}", `(?P<baseline>[\d.]+ m?s)`,
+	"{dispatcher}", `(?P<dispatcher>[\d.]+ m?s)`,
+)
 
-// timing holds the times of one row in seconds. The baseline is 0 if the row has none.
+// timing holds the times of one row in seconds. A time that the row lacks is 0.
 type timing struct {
-	time     float64
-	baseline float64
+	time       float64
+	baseline   float64
+	dispatcher float64 // with one ComfyUI per GPU
 }
 
 // readTiming returns the times that a pattern finds in a row. Headline.Times describes the pattern.
@@ -34,7 +39,7 @@ func readTiming(pattern string, row Row) (timing, error) {
 	if seconds["time"] == 0 {
 		return timing{}, fmt.Errorf("%q finds no time in %q", pattern, row)
 	}
-	return timing{time: seconds["time"], baseline: seconds["baseline"]}, nil
+	return timing{time: seconds["time"], baseline: seconds["baseline"], dispatcher: seconds["dispatcher"]}, nil
 }
 
 // formatSeconds returns a time for a table's cell, or a dash for 0.
@@ -51,7 +56,7 @@ func formatSeconds(seconds float64) string {
 // renderHeadlines returns the table of main figures for SummaryPage, and the table for README.
 func renderHeadlines(headlines []Headline, entries []*entry) (mainTable, readmeTable string, err error) {
 	mainTable = "| case | baseline | distorch |\n|---|--:|--:|\n"
-	readmeTable = "| two simulated RTX 3060 | ComfyUI alone | one ComfyUI per GPU (computed) | distorch |\n" +
+	readmeTable = "| two simulated RTX 3060 | ComfyUI alone | one ComfyUI per GPU | distorch |\n" +
 		"|---|--:|--:|--:|\n"
 	for _, h := range headlines {
 		e, measured, err := h.findTiming(entries)
@@ -64,7 +69,10 @@ func renderHeadlines(headlines []Headline, entries []*entry) (mainTable, readmeT
 		baseline := formatSeconds(measured.baseline)
 		mainTable += formatCells(e.linkMethod(h.Title, path.Base(detailsPage)), baseline, formatSeconds(measured.time))
 		if h.ReadmeTitle != "" {
-			perGPU := formatSeconds(measured.baseline * h.PerGPUFraction)
+			perGPU := formatSeconds(measured.dispatcher)
+			if h.PerGPUFraction > 0 {
+				perGPU = formatSeconds(measured.baseline*h.PerGPUFraction) + " (computed)"
+			}
 			readmeTable += formatCells(h.ReadmeTitle, baseline, perGPU, formatSeconds(measured.time))
 		}
 	}

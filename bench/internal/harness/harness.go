@@ -37,6 +37,19 @@ type Options struct {
 	Small    bool
 	Only     *regexp.Regexp
 	Page     bool // record the figures
+
+	cleanups []func()
+}
+
+// AddCleanup registers a function that frees a resource which several sections share. It runs after the last section.
+func (o *Options) AddCleanup(cleanup func()) { o.cleanups = append(o.cleanups, cleanup) }
+
+// RunCleanups calls the functions of AddCleanup, the latest first.
+func (o *Options) RunCleanups() {
+	for _, cleanup := range slices.Backward(o.cleanups) {
+		cleanup()
+	}
+	o.cleanups = nil
 }
 
 // Section is one group of figures.
