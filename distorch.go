@@ -45,6 +45,7 @@ var GoldenCases embed.FS
 // runs them. The pattern [^t]* matches every Python package and leaves out tests.
 //
 //go:embed comfyui/*.py comfyui/*.safetensors comfyui/example_workflows comfyui/web
-//go:embed comfyui/[^t]*/*.py comfyui/recording/operations.txt comfyui/lookahead/reviewed_packs.json
+//go:embed comfyui/[^t]*/*.py comfyui/lookahead/*/*.py
+//go:embed comfyui/recording/operations.txt comfyui/lookahead/driver/reviewed_packs.json
 //go:embed comfyui/LICENSE comfyui/README.md comfyui/icon.png comfyui/pyproject.toml
 var NodePack embed.FS

@@ -8,7 +8,8 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from . import cluster, lookahead, page
+from . import cluster, page
+from .checking import installation as checks
 from .checking import state as checking_state
 from .checking import store, workflow_results
 from .deferred import loops
@@ -19,6 +20,7 @@ from .forwards import forward_cache, replicas
 from .forwards import state as forwards_state
 from .host import borrowing, console, entries, heap, input_copies, interrupt, running_prompt, stale, versions
 from .host import state as host_state
+from .lookahead import installation
 from .lookahead import state as lookahead_state
 from .models import cfg_split, mmproj
 from .models import state as models_state
@@ -43,8 +45,8 @@ def start() -> None:
     input_copies.install(server)
     interrupt.install()
     page.serve(server)
-    setup_routes.install(server, lambda: lookahead_state.status.read()["readiness"])
-    lookahead.install(server, lookahead_state.status)
+    setup_routes.install(server, lambda: lookahead_state.installation.describe()["readiness"])
+    lookahead_state.installation.install(server, checks.create_hooks)
     heap.freeze_startup_objects()
 
 
@@ -85,4 +87,5 @@ def _create_state(server: Any) -> None:
 
     checking_state.results = workflow_results.Results(server)
     checking_state.stores = store.Stores()
-    lookahead_state.status = lookahead.Status()
+    lookahead_state.installation = installation.Installation()
+    lookahead_state.make_check_nodes = checks.make_check_nodes

@@ -219,7 +219,7 @@ _SWITCH_HOOKS = [
         "execution:PromptQueue", "get_flags(reset=)"),
 ]
 
-# Use my other GPUs needs ComfyUI 0.18 or later. lookahead.install has its own notice for older versions.
+# Use my other GPUs needs ComfyUI 0.18 or later. Installation.install has its own notice for older versions.
 _SWITCH_READS = [
     *declare(Feature.LOOKAHEAD, Use.READ, "the dispatcher starts with the server", _PROMPT_SERVER,
         ".app", ".prompt_queue", ".client_id"),

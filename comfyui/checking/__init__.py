@@ -5,5 +5,5 @@
 
 capture keeps a forward on ComfyUI's execution thread, automatic schedules it, and repeat computes it in a child.
 verdict and model_changes decide what a difference means. store owns the outcomes, and status shows them.
-This file imports nothing, because this package and lookahead import each other's modules.
+This package builds on lookahead, which knows it only through the interfaces of installation.py.
 """

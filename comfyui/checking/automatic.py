@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Schedules the automatic check: a child repeats a kept forward on another PC while ComfyUI and all PCs are idle."""
+"""The automatic check: a child repeats a kept forward on another GPU. lookahead's core chooses the moment."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ import hashlib
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from ..lookahead import files, payload, queued
-from ..lookahead.channel import Message
-from ..lookahead.forecast import Pace
-from ..lookahead.old_state import MAX_WARM_UP_SECONDS, State
-from ..lookahead.pool import Job
-from ..lookahead.queued import Queued
+from ..lookahead.core import events
+from ..lookahead.core.gpus import GPU, Household, Identity
+from ..lookahead.core.job import Job
+from ..lookahead.core.queued import Queued
+from ..lookahead.driver import files
+from ..lookahead.driver.requests import Payloads
+from ..lookahead.protocol.messages import CheckResult, JobRequest
 from ..prompts import graph, plan
 from . import model_changes, repeat, status, verdict
-from .store import PC, Outcome, open_store
+from .store import Outcome, open_store
 from .verdict import Verdict
 
 log = logging.getLogger("distorch")
@@ -55,182 +56,191 @@ class Reference:
     has_rounded_guidance: bool = False
 
 
+class Attempt(NamedTuple):
+    """Identifies the checks that would have the same outcome."""
+
+    gpu: Identity
+    file: ModelFile
+    setup: str  # See Reference.
+
+
 @dataclasses.dataclass(eq=False)
 class Check:
-    pc: PC
+    """The subject of a check's job."""
+
+    gpu: Identity
     reference: Reference
-    job: Job
     other_cause: str = ""
     has_result: bool = False
 
+    @property
+    def attempt(self) -> Attempt:
+        return Attempt(self.gpu, self.reference.file, self.reference.setup)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Kept:
+    """The forwards of one workflow. Its dictionaries are by the name of a model file, and are never changed."""
+
+    workflow: frozenset[str] = frozenset()  # Plan.files.
+    files: dict[str, ModelFile] = dataclasses.field(default_factory=dict)
+    references: dict[str, Reference] = dataclasses.field(default_factory=dict)
+    obstacles: dict[str, str] = dataclasses.field(default_factory=dict)  # Why a file has no reference.
+
 
 class Checker:
-    """Owns the kept forwards and the running check. Each public method takes the dispatcher's lock, which is reentrant.
+    """Implements lookahead's interface Checks.
 
-    A check's job is not among State.jobs, so that no forecast learns from it and no prompt waits for it.
+    Its fields are replaced instead of changed, so that any thread can read them, and the store, without a lock. Only
+    ComfyUI's execution thread replaces the kept forwards.
     """
 
-    def __init__(self, state: State, lock: threading.Condition) -> None:
-        self._state, self._lock = state, lock
-        self._workflow: frozenset[str] = frozenset()  # the Plan.files to which the next three fields belong
-        self._files: dict[str, ModelFile] = {}  # by name, as are the next two
-        self._references: dict[str, Reference] = {}
-        self._obstacles: dict[str, str] = {}  # why a file has no reference
-        self._attempts: dict[tuple[PC, ModelFile, str], str] = {}  # why a check had no outcome, by Reference.setup
-        self._running: Check | None = None
+    def __init__(self) -> None:
+        self._kept = _Kept()
+        self._household = Household()
+        self._attempts: dict[Attempt, str] = {}  # Why each has had no outcome.
+        self._attempts_lock = threading.Lock()  # For replacing them.
 
     # The following methods are for capture.py.
 
-    def is_known_node(self, name: str) -> bool:
-        with self._lock:
-            return self._state.catalog.classify(name).is_pure
-
     def wants_reference(self, item: Queued, file: ModelFile, setup: str) -> bool:
         """Notes that a sampler uses a file. A kept forward is replaced only if it may not give an outcome."""
-        with self._lock:
-            if item.plan.files != self._workflow:
-                self._workflow, self._files, self._references, self._obstacles = item.plan.files, {}, {}, {}
-            if self._files.get(file.name) != file:
-                self._references.pop(file.name, None)
-            self._files[file.name], kept, pcs = file, self._references.get(file.name), self._state.household.pcs
-            if pcs and not any(self._needs_check(pc, file, setup) for pc in pcs):
-                return False
-            if kept is None or kept.find_model() is None:
-                return True
-            return kept.setup != setup and (bool(kept.other_cause) or any((pc, file, kept.setup) in self._attempts for pc in pcs))
+        kept = self._kept if item.plan.files == self._kept.workflow else _Kept(item.plan.files)
+        references = {name: each for name, each in kept.references.items() if name != file.name or each.file == file}
+        self._kept = dataclasses.replace(kept, files={**kept.files, file.name: file}, references=references)
+        gpus = [gpu.identity for gpu in self._household.gpus]
+        if gpus and not any(self._is_due(Attempt(gpu, file, setup)) for gpu in gpus):
+            return False
+        reference = references.get(file.name)
+        if reference is None or reference.find_model() is None:
+            return True
+        has_failed = any(Attempt(gpu, file, reference.setup) in self._attempts for gpu in gpus)
+        return reference.setup != setup and (bool(reference.other_cause) or has_failed)
 
     def keep(self, reference: Reference) -> None:
-        with self._lock:
-            self._references[reference.file.name] = reference
-            self._obstacles.pop(reference.file.name, None)
+        name = reference.file.name
+        references = {**self._kept.references, name: reference}
+        obstacles = {other: text for other, text in self._kept.obstacles.items() if other != name}
+        self._kept = dataclasses.replace(self._kept, references=references, obstacles=obstacles)
 
     def decline(self, file: ModelFile, obstacle: str) -> None:
-        with self._lock:
-            self._obstacles[file.name] = obstacle
+        self._kept = dataclasses.replace(self._kept, obstacles={**self._kept.obstacles, file.name: obstacle})
 
     # The following methods are for the dispatcher.
 
     def reset(self) -> None:
-        """Allows new attempts, because ComfyUI loads its models again."""
-        with self._lock:
-            self._attempts, self._references = {}, {}
+        self._kept = dataclasses.replace(self._kept, references={})
+        self._forget_attempts(lambda attempt: True)
 
-    def find_due(self) -> Check | None:
-        """Returns a check that could start now. Another workflow's model would evict the latest one from the PC."""
-        state = self._state
-        with self._lock:
-            is_latest = state.latest is not None and state.latest.plan.files == self._workflow
-            for pc in state.household.pcs if is_latest and self._running is None else ():
-                for kept in self._references.values() if self._is_idle(pc) else ():
-                    if self._needs_check(pc, kept.file, kept.setup):
-                        # The other nodes do not run. They keep the workflow's models in the child's cache.
-                        cut = plan.Cut(kept.item.plan.child_prompt, [], [], [])
-                        excludes = state.household.list_excludes(pc.name)
-                        return Check(pc, kept, Job(kept.item.plan, cut, pc.name, Pace(state.clock()), excludes=excludes))
+    def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
+        return tuple(gpu.name for gpu in gpus if open_store().is_excluded(gpu))
+
+    def list_due(self, household: Household, files: frozenset[str]) -> list[events.Check]:
+        """A GPU that has left gets new attempts. Another workflow's model would evict the latest one from a GPU."""
+        self._household = household
+        self._forget_attempts(lambda attempt: attempt.gpu.name not in household.others)
+        kept = self._kept
+        references = kept.references.values() if files == kept.workflow else ()
+        checks = (Check(gpu.identity, reference) for gpu in household.usable for reference in references)
+        return [events.Check(each.gpu.name, each.reference.item, each) for each in checks if self._is_due(each.attempt)]
+
+    def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
+        check = _find_check(job.subject)
+        if not self._is_due(check.attempt):
             return None
+        reference = check.reference
+        check.other_cause = _find_other_cause(reference)
+        digest = hashlib.sha256(reference.data).hexdigest()
+        inputs = {"model": list(reference.link), "forward": [FORWARD_ID, 0]}
+        added = {
+            FORWARD_ID: {"class_type": plan.INPUT_NODE, "inputs": {"digest": digest}},
+            REPEAT_ID: {"class_type": repeat.NODE, "inputs": inputs},
+        }
+        request["prompt"] = {**request["prompt"], **added}
+        request["original"] = {**request["original"], **added}
+        request["targets"] = [REPEAT_ID]
+        request["sampled"] = [REPEAT_ID]
+        return request, {digest: reference.data}
 
-    def start_due(self, make_epoch: Callable[[Job], Any]) -> None:
-        """Starts a check if one is due and a child is idle. It asks the cluster, so the caller must not hold the lock."""
-        with self._lock:
-            check = self.find_due() if self._state.pool.idle_count else None
-        if check is None:
-            return
-        try:
-            check.job.revisions = files.read_revisions(check.job.cut.prompt)
-            files.check_copies(check.job.cut.prompt)
-            check.other_cause = _find_other_cause(check.reference)
-            request, inputs = _make_request(check)
-        except Exception as e:  # the search reads the code of other packs
-            with self._lock:
-                return self._note_attempt(check, f"The check cannot start: {e}")
-        with self._lock:
-            if self._is_idle(check.pc) and self._state.pool.start(check.job, {**request, "epoch": make_epoch(check.job)}, inputs):
-                self._running = check
-
-    def yield_to_prompts(self) -> None:
-        """Removes a finished check, and cancels one if there is other work. A PC that has left gets new attempts."""
-        state = self._state
-        with self._lock:
-            self._attempts = {key: note for key, note in self._attempts.items() if key[0].name in state.household.others}
-            if (check := self._running) is None:
-                return
-            has_ended = check.job.is_done or state.clock() - check.job.pace.start > MAX_WARM_UP_SECONDS
-            is_idle = self._is_idle(check.pc)
-            if has_ended and is_idle and not check.has_result:
-                self._note_attempt(check, f"The check did not finish: {check.job.error or 'the PC did not answer'}")
-            if has_ended or not is_idle and not check.has_result:
-                state.drop(check.job)
-                self._running = None
-
-    def receive(self, job: Job, message: Message) -> bool:
-        """Handles a child's message, and returns False if the job is no check."""
-        with self._lock:
-            if (check := self._running) is None or check.job is not job:
-                return False
-            if message["type"] == repeat.MESSAGE:
-                self._conclude(check, message["relative_error"], check.other_cause or message["other_cause"])
-                check.has_result = True  # cancelling the job now would abort the request that ends its run on the cluster
-            return True
-
-    # The following methods are for the sidebar.
-
-    def describe(self) -> list[dict[str, Any]]:
-        with self._lock:
-            household = self._state.household
-            used = household.others if self._state.settings.uses_other_pcs else ()
-            return [entry for entry in map(self._describe_pc, household.pcs) if entry["name"] in used or entry["actions"]]
-
-    def act(self, name: str, action: str) -> bool:
-        """Returns False if the sidebar does not offer that action for that PC."""
-        with self._lock:
-            pc = next((pc for pc in self._state.household.pcs if pc.name == name), None)
-            if pc is None or all(offered["id"] != action for offered in self._describe_pc(pc)["actions"]):
-                return False
-            if action == status.AGAIN:
-                open_store().forget_failures(pc)
-                self._attempts = {key: note for key, note in self._attempts.items() if key[0] != pc}
-            else:
-                open_store().override(pc, action == status.USE)
-            return True
-
-    def _describe_pc(self, pc: PC) -> dict[str, Any]:
-        unchecked = {file.name: self._explain(pc, file) for file in self._files.values() if not _has_outcome(pc, file)}
-        can_retry = any(tried == pc and file.name in unchecked for tried, file, _ in self._attempts)
-        return status.describe_pc(pc, open_store().list_outcomes(pc), list(self._files), unchecked, can_retry)
-
-    def _explain(self, pc: PC, file: ModelFile) -> str:
-        if (kept := self._references.get(file.name)) is not None:
-            return self._attempts.get((pc, file, kept.setup), status.WAITS_FOR_IDLE)
-        return f"It is not checked, because {self._obstacles[file.name]}." if file.name in self._obstacles else status.WAITS_FOR_PROMPT
-
-    def _needs_check(self, pc: PC, file: ModelFile, setup: str) -> bool:
-        return (pc, file, setup) not in self._attempts and not _has_outcome(pc, file)
-
-    def _is_idle(self, pc: PC) -> bool:
-        state = self._state
-        has_work = state.running or state.queue.queue or state.queue.currently_running or not all(job.is_done for job in state.jobs.values())
-        is_present = pc in state.household.pcs and pc.name in state.household.others
-        return not has_work and is_present and state.settings.uses_other_pcs and state.settings.samples_ahead
-
-    def _conclude(self, check: Check, error: float | None, other_cause: str) -> None:
+    def conclude(self, subject: object, result: CheckResult) -> None:
+        check = _find_check(subject)
+        check.has_result = True
+        error = result["relative_error"]
+        other_cause = check.other_cause or result["other_cause"]
         if not other_cause and check.reference.has_rounded_guidance and verdict.is_within_guidance_rounding(error):
             other_cause = "the rounding of the guidance value"
-        found, file = verdict.judge(error, bool(other_cause)), check.reference.file
-        if found is Verdict.INCONCLUSIVE:
-            return self._note_attempt(check, f"Its result {verdict.describe_error(error)}, but {other_cause} may be the cause. Look at its images.")
-        outcome = Outcome(check.pc, file.name, file.revision, "automatic", found is Verdict.PASSED, error, time.time())
+        judgement = verdict.judge(error, bool(other_cause))
+        if judgement is Verdict.INCONCLUSIVE:
+            note = f"Its result {verdict.describe_error(error)}, but {other_cause} may be the cause. Look at its images."
+            self._note_attempt(check, note)
+            return
+        file = check.reference.file
+        outcome = Outcome(check.gpu, file.name, file.revision, "automatic", judgement is Verdict.PASSED, error, time.time())
         open_store().record(outcome)
-        level, verb = (logging.INFO, "passed the automatic check") if outcome.has_passed else (logging.WARNING, "is excluded (see the distorch tab)")
-        log.log(level, "distorch: %s %s: %s", check.pc.name, verb, status.describe_outcome(outcome))
+        if outcome.has_passed:
+            log.info("distorch: %s passed the automatic check: %s", check.gpu.name, status.describe_outcome(outcome))
+        else:
+            log.warning("distorch: %s is excluded (see the distorch tab): %s", check.gpu.name, status.describe_outcome(outcome))
+
+    def note_failure(self, subject: object, note: str) -> None:
+        check = _find_check(subject)
+        if not check.has_result:
+            self._note_attempt(check, note)
+
+    # The following methods are for the tab.
+
+    def describe(self, household: Household, is_switch_on: bool) -> list[dict[str, Any]]:
+        used = household.others if is_switch_on else ()
+        return [entry for entry in map(self._describe_gpu, household.gpus) if entry["name"] in used or entry["actions"]]
+
+    def act(self, name: str, action: str) -> bool:
+        """Returns False if the tab does not offer that action for that GPU."""
+        gpu = self._household.find(name)
+        if gpu is None or all(offered["id"] != action for offered in self._describe_gpu(gpu)["actions"]):
+            return False
+        for identity in filter(None, (gpu.identity, gpu.former_identity)):
+            if action == status.AGAIN:
+                open_store().forget_failures(identity)
+            else:
+                open_store().override(identity, action == status.USE)
+        if action == status.AGAIN:
+            self._forget_attempts(lambda attempt: attempt.gpu == gpu.identity)
+        return True
+
+    def _describe_gpu(self, gpu: GPU) -> dict[str, Any]:
+        kept = self._kept
+        unchecked_files = (file for file in kept.files.values() if not _has_outcome(gpu.identity, file))
+        unchecked = {file.name: self._explain(kept, gpu.identity, file) for file in unchecked_files}
+        can_retry = any(attempt.gpu == gpu.identity and attempt.file.name in unchecked for attempt in self._attempts)
+        return status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), list(kept.files), unchecked, can_retry)
+
+    def _explain(self, kept: _Kept, gpu: Identity, file: ModelFile) -> str:
+        if (reference := kept.references.get(file.name)) is not None:
+            return self._attempts.get(Attempt(gpu, file, reference.setup), status.WAITS_FOR_IDLE)
+        if file.name in kept.obstacles:
+            return f"It is not checked, because {kept.obstacles[file.name]}."
+        return status.WAITS_FOR_PROMPT
+
+    def _is_due(self, attempt: Attempt) -> bool:
+        return attempt not in self._attempts and not _has_outcome(attempt.gpu, attempt.file)
 
     def _note_attempt(self, check: Check, note: str) -> None:
-        key = check.pc, check.reference.file, check.reference.setup
-        self._attempts = dict([*self._attempts.items(), (key, note)][-MAX_ATTEMPTS:])
-        log.info("distorch: %s stays unchecked for %s. %s", check.pc.name, check.reference.file.name, note)
+        with self._attempts_lock:
+            self._attempts = dict([*self._attempts.items(), (check.attempt, note)][-MAX_ATTEMPTS:])
+        log.info("distorch: %s stays unchecked for %s. %s", check.gpu.name, check.reference.file.name, note)
+
+    def _forget_attempts(self, is_outdated: Callable[[Attempt], bool]) -> None:
+        with self._attempts_lock:
+            self._attempts = {attempt: note for attempt, note in self._attempts.items() if not is_outdated(attempt)}
 
 
-def _has_outcome(pc: PC, file: ModelFile) -> bool:
-    return any(outcome.key == (pc, *file, "automatic") for outcome in open_store().list_outcomes(pc))
+def _find_check(subject: object) -> Check:
+    assert isinstance(subject, Check)
+    return subject
+
+
+def _has_outcome(gpu: Identity, file: ModelFile) -> bool:
+    return any(outcome.key == (gpu, *file, "automatic") for outcome in open_store().list_outcomes(gpu))
 
 
 def _find_other_cause(reference: Reference) -> str:
@@ -239,15 +249,3 @@ def _find_other_cause(reference: Reference) -> str:
     if (model := reference.find_model()) is None:
         return "a change of the model that ComfyUI has unloaded since"
     return reference.other_cause or model_changes.find_replaced_code(model)
-
-
-def _make_request(check: Check) -> tuple[Message, dict[str, bytes]]:
-    kept = check.reference
-    request, _ = queued.make_request(kept.item, check.job, {}, payload.Cache())
-    digest = hashlib.sha256(kept.data).hexdigest()
-    added = {
-        FORWARD_ID: {"class_type": plan.INPUT_NODE, "inputs": {"digest": digest}},
-        REPEAT_ID: {"class_type": repeat.NODE, "inputs": {"model": list(kept.link), "forward": [FORWARD_ID, 0]}},
-    }
-    prompts = {name: {**request[name], **added} for name in ("prompt", "original")}
-    return {**request, **prompts, "targets": [REPEAT_ID], "sampled": [REPEAT_ID]}, {digest: kept.data}

@@ -15,9 +15,10 @@ from typing import Any
 from comfy.patcher_extension import WrappersMP
 
 from ..host import values
-from ..lookahead import files, payload
-from ..lookahead.local import Inputs, Outputs
-from ..lookahead.queued import Queued, Running
+from ..lookahead.core.queued import Inputs, Outputs, Queued
+from ..lookahead.driver import files
+from ..lookahead.executor.running import RunningPrompt
+from ..lookahead.protocol import payload
 from ..prompts import graph
 from ..prompts.plan import INPUT_NODE, Mode
 from ..sampling import known_code
@@ -57,12 +58,14 @@ def _list_models(sockets: Iterable[Any]) -> list[Any]:
 class Observer:
     """Follows the models through all nodes, because ComfyUI's cache keeps a changed model for later prompts."""
 
-    def __init__(self, checker: Checker) -> None:
+    def __init__(self, checker: Checker, is_known_node: Callable[[str], bool]) -> None:
+        """is_known_node returns whether a node class has no side effects."""
+        self._is_known_node = is_known_node
         self._checker = checker
         self._histories: weakref.WeakKeyDictionary[Any, _History] = weakref.WeakKeyDictionary()
 
     @contextlib.contextmanager
-    def observing(self, running: Running, cache: Any, node: str, inputs: Inputs) -> Iterator[None]:
+    def observing(self, running: RunningPrompt, cache: Any, node: str, inputs: Inputs) -> Iterator[None]:
         """Surrounds each node of a prompt."""
         item = running.item
         with contextlib.ExitStack() as stack:
@@ -84,7 +87,7 @@ class Observer:
 
     def _note_use(self, name: str, models: list[Any]) -> None:
         """The LoRA loaders of other packs count as known, because a digest compares their patches."""
-        if models and "lora" not in name.lower() and not self._checker.is_known_node(name):
+        if models and "lora" not in name.lower() and not self._is_known_node(name):
             for model in models:
                 history = self._histories.setdefault(model, _History({}))
                 history.unknown_node = history.unknown_node or name

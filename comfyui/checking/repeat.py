@@ -16,7 +16,6 @@ from comfy.patcher_extension import WrappersMP
 from . import model_changes, verdict
 
 NODE = "DistorchRepeatForward"  # exists only in a child
-MESSAGE = "repeated"
 
 
 @dataclasses.dataclass
@@ -37,7 +36,8 @@ class _Sampler:
 
     def __init__(self, forward: Forward) -> None:
         self._forward = forward
-        self.result: dict[str, Any] = {}
+        self.error: float | None = None
+        self.other_cause = ""
 
     def replace_arguments(self, executor: Any, *args: Any, **kwargs: Any) -> Any:
         """The OUTER_SAMPLE wrapper. The guider would otherwise pack the kept latents and scale the kept mask again."""
@@ -52,12 +52,13 @@ class _Sampler:
         error = verdict.measure_error(kept.x, kept.denoised, [output for name, output in zip(kept.names, outputs) if name])
         is_same = model_changes.digest_data(patcher, kept.sigma) == kept.digest
         cause = model_changes.find_patch(patcher, options) if is_same else "a LoRA or a model setting that changes between runs"
-        self.result = {"type": MESSAGE, "relative_error": error, "other_cause": cause}
+        self.error = error
+        self.other_cause = cause
         return noise
 
 
-def make_node(report: Callable[[dict[str, Any]], None]) -> type:
-    """Returns the class of NODE. report sends a message to ComfyUI."""
+def make_node(report: Callable[[float | None, str], None]) -> type:
+    """Returns the class of NODE. report sends the relative error and its possible other cause to ComfyUI."""
 
     class RepeatForward:
         RETURN_TYPES, FUNCTION = (), "repeat"
@@ -72,7 +73,7 @@ def make_node(report: Callable[[dict[str, Any]], None]) -> type:
             guider.inner_set_conds({name: [[None, condition] for condition in listed] for name, listed in kept.conditions.items()})
             with model_changes.wrapping(model, {WrappersMP.OUTER_SAMPLE: sampler.replace_arguments}):
                 guider.sample(kept.arguments["noise"], kept.arguments["latent_image"], sampler, kept.arguments["sigmas"])
-            report(sampler.result)
+            report(sampler.error, sampler.other_cause)
             return ()
 
     return RepeatForward

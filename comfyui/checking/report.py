@@ -28,8 +28,8 @@ from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from ..host import user_settings
 from ..host.running_prompt import CHILD_VARIABLE
-from ..lookahead import failures
 from ..lookahead import state as lookahead_state
+from ..lookahead.core import failures
 from . import report_history, store
 from . import state as checking_state
 from .report_redaction import redact
@@ -133,12 +133,12 @@ def _describe_comfyui() -> dict[str, Any]:
 
 
 def _describe_lookahead(clean: Callable[..., str]) -> dict[str, Any]:
-    status = lookahead_state.status.read()
+    status = lookahead_state.installation.describe()
     content = {"readiness": {**status["readiness"], "text": clean(status["readiness"]["text"])}}
     content["readiness"]["pcs"] = [_pick(pc, "name", "state") for pc in status["readiness"]["pcs"]]
-    if (dispatcher := lookahead_state.status.dispatcher) is None:
+    if (hooks := lookahead_state.installation.hooks) is None:
         return content
-    now, records, entries = dispatcher.read_history()
+    now, records, entries = hooks.dispatcher.read_history()
     offset = time.time() - now
     return {
         **content,

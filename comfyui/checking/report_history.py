@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..lookahead import failures
-from ..lookahead.records import Record
+from ..lookahead.core import failures
+from ..lookahead.core.records import Record
 
 Clean = Callable[..., str]  # report_redaction.redact, with the secrets
 
@@ -36,7 +36,7 @@ def describe_failure(entry: failures.Entry, clean: Clean) -> dict[str, Any]:
     else:
         error = clean(failure.error, prompts, keeps_quotes=not is_in_node)
     return {
-        "pc": entry.machine,
+        "pc": entry.gpu,
         "stage": failure.stage,
         "summary": clean(failure.summary, prompts),
         "error": error,

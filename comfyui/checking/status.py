@@ -11,15 +11,15 @@ from typing import Any
 
 from ..setup.guard import local_only
 from . import verdict
-from .store import PC, Outcome
+from .store import Outcome
 
 CHECKED, UNCHECKED, EXCLUDED, OVERRIDDEN = "checked", "unchecked", "excluded", "used anyway"
 USE, EXCLUDE, AGAIN = "use", "exclude", "again"
 LABELS = {USE: "Use it anyway", EXCLUDE: "Exclude it", AGAIN: "Check again"}
 WAITS_FOR_PROMPT = "It is checked after the next prompt that ComfyUI computes itself."
-WAITS_FOR_IDLE = "It is checked while both PCs are idle."
-FIX = "One of the two PCs computes wrongly. If ComfyUI's own images are good, update the GPU driver and PyTorch on {name}."
-ROUNDING = "Small differences are normal, because PCs round differently."
+WAITS_FOR_IDLE = "It is checked while ComfyUI and that GPU are idle."
+FIX = "One of the two GPUs computes wrongly. If ComfyUI's own images are good, update the GPU driver and PyTorch on {name}."
+ROUNDING = "Small differences are normal, because GPUs round differently."
 PASSED_WORKFLOW_CHECK = 'It has passed "Check with my workflow", which is a separate check.'
 MAX_MODELS = 3  # whose passes are shown
 
@@ -28,12 +28,12 @@ def describe_outcome(outcome: Outcome) -> str:
     return f"{outcome.model}: Its result {verdict.describe_error(outcome.error)}."
 
 
-def describe_pc(pc: PC, outcomes: Sequence[Outcome], models: Collection[str], unchecked: Mapping[str, str], can_retry: bool) -> dict[str, Any]:
-    """Returns a PC's entry. models are the latest workflow's files, and unchecked has a sentence for each without an outcome."""
+def describe_gpu(name: str, outcomes: Sequence[Outcome], models: Collection[str], unchecked: Mapping[str, str], can_retry: bool) -> dict[str, Any]:
+    """Returns a GPU's entry. models are the latest workflow's files, and unchecked has a sentence for each without an outcome."""
     if failures := [outcome for outcome in outcomes if not outcome.has_passed]:
         is_used = all(outcome.is_overridden for outcome in failures)
         state, actions = (OVERRIDDEN, [EXCLUDE, AGAIN]) if is_used else (EXCLUDED, [USE, AGAIN])
-        lines = [*map(describe_outcome, failures), FIX.format(name=pc.name)]
+        lines = [*map(describe_outcome, failures), FIX.format(name=name)]
     else:
         current = (o for o in outcomes if o.source == "automatic" and o.model not in unchecked and (not models or o.model in models))
         passed = list({outcome.model: describe_outcome(outcome) for outcome in current}.values())[-MAX_MODELS:]
@@ -43,7 +43,7 @@ def describe_pc(pc: PC, outcomes: Sequence[Outcome], models: Collection[str], un
             lines.append(ROUNDING)
         elif any(o.source == "workflow" and (not models or o.model in models) for o in outcomes):
             lines.append(PASSED_WORKFLOW_CHECK)
-    return {"name": pc.name, "state": state, "lines": lines, "actions": [{"id": action, "label": LABELS[action]} for action in actions]}
+    return {"name": name, "state": state, "lines": lines, "actions": [{"id": action, "label": LABELS[action]} for action in actions]}
 
 
 def serve(server: Any, act: Callable[[str, str], bool]) -> None:

@@ -12,11 +12,12 @@ import logging
 import os
 import threading
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import folder_paths
 
 from ..host import private_file
+from ..lookahead.core.gpus import GPU, Identity
 from . import state as checking_state
 
 log = logging.getLogger("distorch")
@@ -25,40 +26,21 @@ FILE = "distorch-checks.json"  # in ComfyUI's user directory
 MAX_OUTCOMES = 256
 
 
-class PC(NamedTuple):
-    """A PC with its current hardware and software. An outcome applies only while all fields stay equal."""
-
-    name: str
-    device: str
-    driver: str  # empty if the agent reports none
-    version: str  # of distorch, followed by the numerics classes, which include PyTorch's version
-
-
-def identify_pc(node: Mapping[str, Any]) -> PC:
-    """Returns the identity of an entry of /v1/nodes."""
-    listed = [device for device in node.get("devices") or [] if not device.get("lost")]
-    devices = [device for device in listed if device.get("kind") != "cpu"] or listed
-    models = sorted(f"{device.get('model', '')} {device.get('uuid', '')}".strip() for device in devices)
-    drivers = sorted({device["driver"] for device in devices if device.get("driver")})
-    classes = sorted({name for device in devices for name in device.get("class") or []})
-    return PC(node["name"], ", ".join(models), ", ".join(drivers), " ".join([node.get("version", ""), *classes]).strip())
-
-
 @dataclasses.dataclass(frozen=True)
 class Outcome:
     """The result of one check. It holds no prompt, image or secret."""
 
-    pc: PC
+    pc: Identity
     model: str  # the file's name
     revision: str  # changes when the file is replaced; each source has its own form
     source: Literal["automatic", "workflow"]
-    has_passed: bool  # False excludes the PC, so it is only for a gross or non-finite error
+    has_passed: bool  # False excludes the GPU, so it is only for a gross or non-finite error
     error: float | None  # relative L2; None if the PC's result is not finite
     time: float  # seconds since 1970
     is_overridden: bool = False  # the user uses the PC although it has failed
 
     @property
-    def key(self) -> tuple[PC, str, str, str]:
+    def key(self) -> tuple[Identity, str, str, str]:
         return self.pc, self.model, self.revision, self.source
 
     def to_json(self) -> dict[str, Any]:
@@ -73,16 +55,21 @@ class Store:
         self._outcomes: list[Outcome] = []
         self._stamp: tuple[int, int, int] | None = None  # of the file that was read last
 
-    def list_outcomes(self, pc: PC | None = None) -> list[Outcome]:
+    def list_outcomes(self, pc: Identity | None = None) -> list[Outcome]:
         """Returns the outcomes of one PC or of all, the oldest first."""
         with self._lock:
             if (stamp := self._read_stamp()) != self._stamp:
                 self._stamp, self._outcomes = stamp, self._read() if stamp else []
             return [outcome for outcome in self._outcomes if pc in (None, outcome.pc)]
 
-    def find_exclusion(self, pc: PC) -> Outcome | None:
-        """Returns a failure that the user has not overridden, or None if the PC may be used."""
-        return next((o for o in self.list_outcomes(pc) if not o.has_passed and not o.is_overridden), None)
+    def list_for_gpu(self, gpu: GPU) -> list[Outcome]:
+        """Also returns the failures of its whole PC, because earlier releases did not check single GPUs."""
+        former = self.list_outcomes(gpu.former_identity) if gpu.former_identity else []
+        return [*self.list_outcomes(gpu.identity), *(outcome for outcome in former if not outcome.has_passed)]
+
+    def is_excluded(self, gpu: GPU) -> bool:
+        """Returns whether a GPU has a failure that the user has not overridden."""
+        return any(not outcome.has_passed and not outcome.is_overridden for outcome in self.list_for_gpu(gpu))
 
     def record(self, outcome: Outcome) -> None:
         """Replaces the outcome with the same key, and keeps its override. A full store evicts the oldest pass first."""
@@ -94,13 +81,13 @@ class Store:
                 kept.remove(next((o for o in kept if o.has_passed), kept[0]))
             self._write([*kept, dataclasses.replace(outcome, is_overridden=is_overridden)])
 
-    def override(self, pc: PC, is_overridden: bool) -> None:
+    def override(self, pc: Identity, is_overridden: bool) -> None:
         """Sets whether a PC is used in spite of its failures so far."""
         with self._lock:
             known = self.list_outcomes()
             self._write([dataclasses.replace(o, is_overridden=is_overridden) if o.pc == pc and not o.has_passed else o for o in known])
 
-    def forget_failures(self, pc: PC) -> None:
+    def forget_failures(self, pc: Identity) -> None:
         """Also forgets the other check's pass with the same file, which would make the PC seem checked."""
         with self._lock:
             failed = {o.model for o in self.list_outcomes(pc) if not o.has_passed}
@@ -133,7 +120,7 @@ class Store:
 def _parse(entry: Mapping[str, Any]) -> Outcome:
     """Ignores the fields of later releases."""
     return Outcome(
-        pc=PC(*(str(entry["pc"][name]) for name in PC._fields)),
+        pc=Identity(*(str(entry["pc"][name]) for name in Identity._fields)),
         model=str(entry["model"]),
         revision=str(entry["revision"]),
         source=entry["source"],

@@ -9,10 +9,11 @@ import dataclasses
 from collections.abc import Collection, Iterable
 
 from ..errors import ClusterError
-from ..lookahead import substitution
 from ..prompts import graph, plan
 from ..prompts.graph import Link, Prompt, ancestors, links
-from ..prompts.plan import Catalog, Mode, Plan
+from ..prompts.moves import place_loader
+from ..prompts.plan import Mode, Plan
+from ..prompts.planner import RESULT_TYPES, Catalog, make_plan
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,12 +48,12 @@ class Repetition:
     def uses_model(self, node: str) -> bool:
         """Returns whether a node samples, decodes or upscales with a model."""
         takes_model = not self.plan.objects.isdisjoint(links(self.prompt[node]).values())
-        return takes_model and node in self.plan.sampled and not plan.RESULT_TYPES.isdisjoint(self.plan.classes[node].outputs)
+        return takes_model and node in self.plan.sampled and not RESULT_TYPES.isdisjoint(self.plan.classes[node].outputs)
 
     def place(self, mode: Mode, excludes: Collection[str]) -> Prompt:
         """Returns the prompt with the same loaders that Run on or Also share single images would use."""
         replaced = {node: plan.replace_loader(self.prompt, node, self.plan.moves) for node in self.nodes}
-        placed = {node: substitution.place_loader(replaced[node], mode, excludes) for node in self.nodes & self.plan.moves.keys()}
+        placed = {node: place_loader(replaced[node], excludes, mode is Mode.SHARED) for node in self.nodes & self.plan.moves.keys()}
         return {**self.prompt, **replaced, **placed}
 
 
@@ -62,7 +63,7 @@ def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) 
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
     if plan.find_cluster_loaders(used) or any(value["class_type"] == "DistorchRunOnCluster" for value in used.values()):
         raise ClusterError('this workflow has distorch\'s loaders, so ComfyUI cannot run it alone; use "Move loaders back" first')
-    found = plan.make_plan(prompt, outputs, catalog, Mode.OTHER_PCS)
+    found = make_plan(prompt, outputs, catalog, Mode.OTHER_PCS)
     if not found.targets:
         raise ClusterError(f"{found.obstacle or 'no sampler uses a model that another PC can load'}; check with another workflow")
     sources = sorted({link for value in used.values() for link in links(value).values()})

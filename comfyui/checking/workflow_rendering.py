@@ -13,10 +13,12 @@ import torch
 
 from ..errors import ClusterError
 from ..forwards.forward_cache import Send
-from ..lookahead import local
-from ..lookahead.fallback import Call
-from ..lookahead.local import Evaluator, Inputs, Outputs
-from ..lookahead.replay import Owner, Replay
+from ..lookahead.core.queued import Inputs, Outputs
+from ..lookahead.driver.dispatcher import Dispatcher
+from ..lookahead.executor import local
+from ..lookahead.executor.fallback import Call
+from ..lookahead.executor.local import Evaluator
+from ..lookahead.executor.replay import Replay
 from ..node_classes import quality_timer
 from ..prompts import graph
 from ..remote import Request
@@ -29,8 +31,8 @@ TIMER_KEY = "check"
 class Forwards(Replay):
     """Sends every forward to the cluster, and records which PCs the answers name."""
 
-    def __init__(self, owner: Owner, machine: str) -> None:
-        super().__init__(owner, None, machine, " for the check")
+    def __init__(self, dispatcher: Dispatcher, gpu: str) -> None:
+        super().__init__(dispatcher, None, gpu, " for the check")
         self.node = ""  # the running one
         self.pcs: dict[str, set[str]] = {}  # by node
 
@@ -73,7 +75,7 @@ class Rendering:
                 return self.run_node(node, make_call(node), instance, inputs, **options)
 
             local.run_now(Evaluator(prompt, {}, call, lambda other: None if other == node else find(other), lambda *_: None).evaluate(node))
-            if self.forwards is not None and not self.forwards.machine and node in self.repetition.list_model_loaders():
+            if self.forwards is not None and not self.forwards.gpu and node in self.repetition.list_model_loaders():
                 # It loads the replicas before the first reported step.
                 self.outputs[node][0] = list(quality_timer.TimeSampling().attach(self.outputs[node][0], [TIMER_KEY], [False]))
             return self.outputs[node]
@@ -117,6 +119,6 @@ class Rendering:
             return
         if not self.list_sampling_pcs():
             raise ClusterError("no step was computed on the cluster; check with a workflow that has ComfyUI's own sampler")
-        others = set().union(*self.forwards.pcs.values()) - {self.forwards.machine}
-        if self.forwards.machine and others:
+        others = set().union(*self.forwards.pcs.values()) - {self.forwards.gpu}
+        if self.forwards.gpu and others:
             raise ClusterError(f"{', '.join(sorted(others))} computed a part of the image; check again")

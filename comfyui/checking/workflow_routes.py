@@ -6,26 +6,28 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from typing import Any
 
 import execution
 from aiohttp import web
 
 from ..errors import ClusterError
-from ..lookahead import settings
+from ..lookahead.driver import settings
+from ..lookahead.driver.dispatcher import Dispatcher
 from . import state as checking_state
-from .workflow_turn import plan_check, read_other_pcs
+from .workflow_turn import plan_check, read_other_gpus
 
 
-def serve(server: Any) -> None:
+def serve(server: Any, dispatcher: Dispatcher) -> None:
     async def read_latest(_: web.Request) -> web.Response:
         return web.json_response(checking_state.results.latest)
 
     server.routes.get("/distorch/workflow-check")(read_latest)
-    server.routes.post("/distorch/workflow-check/plan")(_plan)
+    server.routes.post("/distorch/workflow-check/plan")(functools.partial(_plan, dispatcher))
 
 
-async def _plan(request: web.Request) -> web.Response:
+async def _plan(dispatcher: Dispatcher, request: web.Request) -> web.Response:
     """Takes the body of POST /prompt. Returns the PCs and the node classes that need consent, or status 400 and a reason."""
     try:
         if not settings.has_cache():
@@ -35,9 +37,9 @@ async def _plan(request: web.Request) -> web.Response:
         if not is_valid:
             raise ClusterError("the workflow is empty or has errors; press Run to see them")
         found = await asyncio.to_thread(plan_check, prompt, list(outputs))
-        _, pcs = await asyncio.to_thread(read_other_pcs)
+        household = await asyncio.to_thread(read_other_gpus, dispatcher)
     except ClusterError as e:
         return web.Response(status=400, text=str(e))
     except (AttributeError, LookupError, TypeError, ValueError) as e:
         return web.Response(status=400, text=f"the request has no prompt in ComfyUI's API format ({e!r})")
-    return web.json_response({"pcs": list(pcs), "unknown_classes": found.list_unknown_classes()})
+    return web.json_response({"pcs": list(household.others), "unknown_classes": found.list_unknown_classes()})

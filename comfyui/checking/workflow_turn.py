@@ -17,11 +17,15 @@ import execution
 
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
-from ..forwards import state as forwards_state
-from ..lookahead import catalog, files, machines, queued, schedule, settings, switch
-from ..lookahead.fallback import Call
-from ..lookahead.local import Evaluator, Inputs, Outputs, Unavailable, run_now
-from ..lookahead.turn import Turn
+from ..lookahead.core import queued, schedule, switch
+from ..lookahead.core.gpus import Household, Identity
+from ..lookahead.core.options import Imports
+from ..lookahead.core.queued import Inputs, Outputs
+from ..lookahead.driver import catalog, files, settings
+from ..lookahead.driver.dispatcher import Dispatcher
+from ..lookahead.executor.fallback import Call
+from ..lookahead.executor.local import Evaluator, Unavailable, run_now
+from ..lookahead.executor.turn import Turn
 from ..node_classes import quality_report
 from ..prompts import graph
 from ..prompts.plan import Mode
@@ -38,15 +42,15 @@ LOCAL, SHARED = "ComfyUI alone", "Whole cluster"
 
 def plan_check(prompt: graph.Prompt, outputs: list[str]) -> Repetition:
     """Returns the nodes to repeat. They run in this process, so they may be of packs that a child cannot import."""
-    return choose_repetition(prompt, outputs, catalog.Catalog(settings.read().permissions, catalog.Imports()))
+    return choose_repetition(prompt, outputs, catalog.Catalog(settings.read().permissions, Imports()))
 
 
-def read_other_pcs() -> tuple[machines.Household, dict[str, store.PC]]:
-    """Returns the household, and the identity of each usable other PC. It raises ClusterError if there is none."""
-    household = machines.read_household(machines.list_nodes())
+def read_other_gpus(dispatcher: Dispatcher) -> Household:
+    """Raises ClusterError if no other GPU is usable."""
+    household = dispatcher.read_household()
     if not household.others:
-        raise ClusterError("no other PC is ready; see the machines in the distorch tab")
-    return household, {pc.name: pc for pc in household.pcs if pc.name in household.others}
+        raise ClusterError("no other GPU is ready; see the list in the distorch tab")
+    return household
 
 
 class CheckTurn(Turn):
@@ -88,8 +92,8 @@ class CheckTurn(Turn):
         if self._active is not None:
             self._active.record_step(value, max_value)
 
-    def repeat(self) -> None:
-        """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
+    def finish(self) -> None:
+        """Repeats the prompt on the other GPUs."""
         if self._active is None:
             return
         self.is_evaluating, last_image = True, endpoint_state.cluster.last_image
@@ -133,7 +137,9 @@ class CheckTurn(Turn):
         return None if node in repeated else run_now(Evaluator(found.prompt, {}, self._make_call(node), find, keep).evaluate(node))
 
     def _compare_all(self, own: Rendering) -> None:
-        found, (household, pcs) = own.repetition, read_other_pcs()
+        found = own.repetition
+        household = read_other_gpus(self._dispatcher)
+        pcs = {gpu.node: gpu for gpu in household.usable}
         sampled = found.nodes & found.plan.sampled
         if not sampled.isdisjoint(self._cached):  # a cached sampler has no time, and another PC may have computed it
             own.outputs = {node: outputs for node, outputs in own.outputs.items() if node not in sampled}
@@ -142,14 +148,14 @@ class CheckTurn(Turn):
             raise ClusterError("ComfyUI's own image has NaN or infinite values; check with another workflow")
         frames, rows = quality_report.to_frames(images), self._result.rows
         rows.append(Row(LOCAL, times, frames=quality_report.save_frames(frames)))
-        for name, pc in pcs.items():
-            self._announce(f"Repeating it on {name}, which may first copy the models…")
-            rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, household.list_excludes(name)), pc))
+        for gpu in household.usable:
+            self._announce(f"Repeating it on {gpu.name}, which may first copy the models…")
+            rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, gpu.excludes), gpu.identity))
         slowdowns = [row.times.sampling / times.sampling for row in rows[1:] if row.times]
-        if len(slowdowns) == len(pcs) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= switch.MIN_SHARED_SPEEDUP:
+        if len(slowdowns) == len(household.usable) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= switch.MIN_SHARED_SPEEDUP:
             self._announce("Repeating it on the whole cluster…")
             try:
-                rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.excluded), None))
+                rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.shared_excludes), None))
             finally:
                 with contextlib.suppress(ClusterError):  # an agent would otherwise keep a second copy on ComfyUI's GPU
                     endpoint_state.cluster.free({"unload_models": True})
@@ -157,12 +163,13 @@ class CheckTurn(Turn):
                 shared.notes.append("No other PC took part.")
             self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, pcs)
 
-    def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, pc: store.PC | None) -> Row:
+    def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, pc: Identity | None) -> Row:
         """Renders on one PC, or on all if pc is None."""
         found, name = own.repetition, pc.name if pc else SHARED
-        forwards = forwards_state.forward_cache.handler = Forwards(self._dispatcher, pc.name if pc else "")
+        forwards = Forwards(self._dispatcher, pc.name if pc else "")
         rendering = self._active = Rendering(found, forwards)
-        self._dispatcher.serve(self._running, forwards)  # cancels that PC's jobs, and ends the forwards if it is lost
+        self._running.replay = forwards
+        forwards.install()
         try:
             revisions = files.read_revisions(prompt)
             files.check_copies(prompt)
@@ -203,7 +210,7 @@ def _list_notes(rendering: Rendering) -> list[str]:
     return notes + [f"The loader's {setting} is not applied." for node, move in found.plan.moves.items() if node in found.nodes for setting in move.dropped]
 
 
-def _store_outcome(pc: store.PC | None, models: dict[str, str], error: float | None) -> None:
+def _store_outcome(pc: Identity | None, models: dict[str, str], error: float | None) -> None:
     """models has the revision of each file. An error of None means a non-finite image, which excludes the PC."""
     if pc is not None:
         for model, revision in models.items():

@@ -156,7 +156,7 @@ class Outcome:
     def _describe_replicas(self) -> str:
         """Names the numerics classes if they differ, because equal seeds give equal images only within a class.
 
-        lookahead/replay.py names the class of a whole prompt that ran in another one than the first replica's.
+        lookahead/executor/replay.py names the class of a whole prompt that ran in another one than the first replica's.
         """
         if len(self._classes) > 1:
             return "numerics class " + ", ".join(f"{c} on {' and '.join(on)}" for c, on in self._classes.items())

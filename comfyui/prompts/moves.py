@@ -12,7 +12,7 @@ import dataclasses
 import functools
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 from . import graph, settings
@@ -161,3 +161,11 @@ def _find_obstacle(values: dict[str, Any], entry: dict[str, Any]) -> str:
         if entry.get("converts_gguf") and file.lower().endswith(".gguf"):
             return f"converts the tensors of {file} differently from the cluster"
     return ""
+
+
+def place_loader(node: Node, excludes: Collection[str], is_shared: bool, generation: int = 0) -> Node:
+    """Returns a replacing loader for some GPUs. Another generation gives it another key in ComfyUI's cache."""
+    inputs: dict[str, Any] = {"excludes": "\n".join(excludes), "generation": generation}
+    if node["class_type"] in DIFFUSION_LOADERS:
+        inputs["record_apart"] = is_shared  # One GPU gains nothing from it, and a replay would take longer.
+    return graph.with_inputs(node, inputs)

@@ -5,7 +5,7 @@
 
 import types
 
-from comfyui.prompts import plan as plans
+from comfyui.prompts import planner
 from comfyui.prompts.moves import Host
 from comfyui.prompts.plan import Mode, NodeClass
 
@@ -93,7 +93,7 @@ def unchanged(**changes):
 
 
 def plan_of(nodes, mode=Mode.OTHER_PCS):
-    return plans.make_plan(nodes, {"save", "show"} & set(nodes), CATALOG, mode)
+    return planner.make_plan(nodes, {"save", "show"} & set(nodes), CATALOG, mode)
 
 
 def plan(**changes):

@@ -19,7 +19,7 @@ import test_lookahead_turn
 import torch
 
 from comfyui.checking import model_changes, status, store, verdict
-from comfyui.lookahead import machines
+from comfyui.lookahead.driver import survey as machines
 
 GPU = {"name": "cuda:0", "kind": "cuda", "model": "RTX 3060", "uuid": "GPU-1", "driver": "580.1", "class": ["torch/2.9/bf16"]}
 NODE = {"name": "attic", "version": "0.2.0", "devices": [GPU]}

@@ -36,7 +36,7 @@ from comfyui.endpoint import unload
 from comfyui.errors import NeedsLocalModel
 from comfyui.host import input_copies, interrupt, literals
 from comfyui.host import state as host_state
-from comfyui.lookahead import launch
+from comfyui.lookahead.child import launch
 from comfyui.node_classes import run_on_cluster
 from comfyui.recording import dirty_flags, loading, overrides, recorder, reuse
 from comfyui.ui import sidebar

@@ -11,8 +11,8 @@ from case import Connected
 from comfyui import client, errors
 from comfyui.endpoint import agent_errors, faults, outage
 from comfyui.errors import ClusterError, Unreachable
-from comfyui.lookahead import copies
-from comfyui.lookahead.relay import is_outage
+from comfyui.lookahead.driver import copies
+from comfyui.lookahead.driver.relay import is_outage
 
 KERNEL_ERROR = {"stage": "compute", "node": "attic", "cause": "NotImplementedError: no kernel", "final": True}
 

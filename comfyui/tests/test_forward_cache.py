@@ -22,9 +22,12 @@ from comfyui.errors import ClusterError
 from comfyui.forwards import replicas
 from comfyui.forwards import state as forwards_state
 from comfyui.handwritten import causal
-from comfyui.lookahead import answers, pipe_client, pool, relay, replay
-from comfyui.lookahead.answers import Answers, RecentParts
-from comfyui.lookahead.forecast import Pace
+from comfyui.lookahead.child import pipe_client
+from comfyui.lookahead.core import pool
+from comfyui.lookahead.core.forecast import Pace
+from comfyui.lookahead.driver import answers, relay
+from comfyui.lookahead.driver.answers import Answers, RecentParts
+from comfyui.lookahead.executor import replay
 from comfyui.recording import blobs, deployment
 from comfyui.recording.graph import Graph, Input
 

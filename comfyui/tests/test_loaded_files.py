@@ -28,7 +28,7 @@ class Stamps(unittest.TestCase):
         self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         listed = {name: ([str(self.root / name)], set()) for name in FOLDERS}
         self.enterContext(mock.patch.object(folder_paths, "folder_names_and_paths", listed))
-        self.loaded = importlib.import_module("comfyui.lookahead.loaded_files").LoadedFiles()
+        self.loaded = importlib.import_module("comfyui.lookahead.executor.loaded_files").LoadedFiles()
 
     def write(self, name, value=0.0):
         workflows.write_file(self.root / name, {"weight": torch.full([64], value)})

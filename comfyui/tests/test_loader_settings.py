@@ -28,8 +28,8 @@ from prompts import node, plan_of, sampler, unchanged
 
 from comfyui import nodes, recording
 from comfyui.errors import ClusterError
-from comfyui.lookahead import loader_host
-from comfyui.lookahead.catalog import Catalog
+from comfyui.lookahead.driver import loader_host
+from comfyui.lookahead.driver.catalog import Catalog
 from comfyui.node_classes import loaders
 from comfyui.prompts import moves, settings
 from comfyui.prompts.plan import NodeClass

@@ -22,8 +22,11 @@ from prompts import node, plan, sampler
 
 from comfyui import lookahead
 from comfyui.forwards.replicas import Replica
-from comfyui.lookahead import channel, failures, machines, pool, process, schedule
-from comfyui.lookahead.forecast import HERE, Forecast, Pace
+from comfyui.lookahead.core import failures, pool, schedule
+from comfyui.lookahead.core.forecast import HERE, Forecast, Pace
+from comfyui.lookahead.driver import process
+from comfyui.lookahead.driver import survey as machines
+from comfyui.lookahead.protocol import channel
 
 
 def make_job(found):

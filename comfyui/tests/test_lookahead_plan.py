@@ -8,8 +8,8 @@ import unittest
 
 from prompts import node, plan, plan_of, prompt, sampler, unchanged
 
-from comfyui.lookahead import substitution
-from comfyui.lookahead.substitution import Placement
+from comfyui.lookahead.executor import substitution
+from comfyui.lookahead.executor.substitution import Placement
 from comfyui.prompts import graph, moves
 from comfyui.prompts.plan import ABSENT_ENCODER_NODE, INPUT_NODE, Mode
 

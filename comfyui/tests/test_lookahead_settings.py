@@ -13,8 +13,8 @@ from unittest import mock
 
 import sources
 
-from comfyui.lookahead import settings
-from comfyui.lookahead.catalog import Permissions
+from comfyui.lookahead.driver import settings
+from comfyui.lookahead.driver.catalog import Permissions
 
 
 class Files(unittest.TestCase):

@@ -25,8 +25,10 @@ from comfyui import lookahead
 from comfyui.endpoint import state as endpoint_state
 from comfyui.forwards import replicas
 from comfyui.forwards import state as forwards_state
-from comfyui.lookahead import answers, machines, substitution
-from comfyui.lookahead.replay import Replay
+from comfyui.lookahead.driver import answers
+from comfyui.lookahead.driver import survey as machines
+from comfyui.lookahead.executor import substitution
+from comfyui.lookahead.executor.replay import Replay
 from comfyui.prompts import graph
 from comfyui.prompts.plan import Mode, Plan
 from comfyui.recording.deployment import RecordedTarget

@@ -17,7 +17,7 @@ from comfyui import nodes, same, wire
 from comfyui.cluster import Cluster
 from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError, NeedsLocalModel
-from comfyui.lookahead import files
+from comfyui.lookahead.driver import files
 from comfyui.models import mmproj
 from comfyui.node_classes import loaders
 from comfyui.recording.headers import File

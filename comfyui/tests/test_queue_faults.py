@@ -159,9 +159,9 @@ class LostJobs(Scene):
         self.assert_served(following)
 
     def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
-        for method in ("begin", "serve", "offer", "begin_sampling"):
-            with self.subTest(method):
-                self.comfyui.request("/probe/break", {"method": method})
+        for event in ("PromptBegan", "TurnPlaced", "OutputsHeld", "SamplingBegan"):
+            with self.subTest(event):
+                self.comfyui.request("/probe/break", {"event": event})
                 self.assert_local(self.comfyui.run(make_prompt()))
                 self.assertIn("the test has broken the dispatcher", self.read_log())
                 self.log_start = len(self.comfyui.read_log())

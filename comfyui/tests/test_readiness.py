@@ -17,7 +17,8 @@ import torch
 from prompts import node
 
 from comfyui.checking import store
-from comfyui.lookahead import failures, machines
+from comfyui.lookahead.core import failures
+from comfyui.lookahead.driver import survey as machines
 from comfyui.setup import readiness_screen
 
 ATTIC = store.PC("attic", "RTX 3060", "580.1", "0.2")

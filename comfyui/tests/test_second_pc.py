@@ -22,8 +22,8 @@ from comfyui.cluster import DEMO, Cluster
 from comfyui.endpoint import agent_errors, demo_model, faults
 from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ORIGINAL, ClusterError
-from comfyui.lookahead import copies
-from comfyui.lookahead.relay import is_outage
+from comfyui.lookahead.driver import copies
+from comfyui.lookahead.driver.relay import is_outage
 
 # Starts the agent's worker, which runs the file `fault` before each of its commands.
 PYTHON = """#!{python}

@@ -12,7 +12,7 @@ from rig import OTHER_PC
 from rig.scene import Scene
 from rig.workflows import MODEL, find_seed, make_prompt, node
 
-from comfyui.lookahead import user_prompt
+from comfyui.lookahead.executor import user_prompt
 from comfyui.prompts.graph import Rewritten
 
 RUN_ON = {"distorch_run_on": OTHER_PC}

@@ -66,7 +66,7 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     content["limits"] = _describe_limits(machines)
     if waiting := endpoint_state.waiter.describe():  # the node shows only two lines of it, and may be off the screen
         content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
-    content["lookahead"] = lookahead_state.status.read()
+    content["lookahead"] = lookahead_state.installation.describe()
     if queue := content["lookahead"].pop("last_queue", None):
         content["last_queue"] = _describe_queue(queues.Summary(**queue), machines)
     if image := cluster.last_image:

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// The sidebar's readiness, failures and records of prompts. It only draws what lookahead/overview.py returns.
+// The sidebar's readiness, failures and records of prompts. It only draws what lookahead/core/overview.py returns.
 
 import { api } from "../../scripts/api.js";
 import { drawButton, element, isolated, pair, redrawOnChange } from "./sidebar_elements.js";

@@ -125,7 +125,7 @@ class AutomaticCheck(Base):
         def find() -> tuple[str, str] | None:
             entry = self.read_entry()
             text = " ".join(entry["lines"])
-            return (entry["state"], text) if text and "while both PCs are idle" not in text else None
+            return (entry["state"], text) if text and "and that GPU are idle" not in text else None
 
         found = wait_for("the check", WAIT_SECONDS, find, 0.2)
         self.assertNotIn("Traceback", self.log())

@@ -37,7 +37,7 @@ def import_planner(checkout):
     asyncio.run(nodes.init_extra_nodes(init_custom_nodes=False, init_api_nodes=False))
     sys.modules["pack"] = types.ModuleType("pack")
     sys.modules["pack"].__path__ = [str(HERE.parents[1])]
-    return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in ("lookahead.catalog", "lookahead.files", "prompts.graph", "prompts.plan"))
+    return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in ("lookahead.driver.catalog", "lookahead.driver.files", "prompts.graph", "prompts.plan"))
 
 
 def make_class(name, described):

@@ -23,8 +23,8 @@ SHORT_LIMITS = (
     "cluster.LIST_TIMEOUT",
     "endpoint.machine.TIMEOUT_SECONDS",
     "forwards.replicas.TIMEOUT_SECONDS",
-    "lookahead.machines.TIMEOUT_SECONDS",
-    "lookahead.turn.ASK_SECONDS",
+    "lookahead.driver.gpus.TIMEOUT_SECONDS",
+    "lookahead.executor.turn.ASK_SECONDS",
 )
 
 
@@ -52,76 +52,78 @@ def record_forwards():
     client.call = record_and_call
 
 
-def count_plans(dispatcher, pool):
+def count_plans(dispatcher):
     """Returns the numbers of the latest plans that have begun, that have ended, and during which a child had work."""
     plans = types.SimpleNamespace(begun=0, ended=0, busy=0)
-    plan = dispatcher._plan
-    start = pool.start
+    pool = dispatcher.query(lambda state: state.pool)
+    plan = dispatcher.poller.plan
+    reserve = pool.reserve
 
     def plan_and_count():
         plans.begun += 1
-        was_busy = pool.is_busy
+        was_busy = dispatcher.query(lambda _: pool.is_busy)
         seconds = plan()
-        if was_busy or pool.is_busy:
+        if was_busy or dispatcher.query(lambda _: pool.is_busy):
             plans.busy = plans.begun
         plans.ended = plans.begun
         return seconds
 
-    def start_and_count(*args):
+    def reserve_and_count(*args):
         plans.busy = plans.begun
-        return start(*args)
+        return reserve(*args)
 
-    dispatcher._plan = plan_and_count
-    pool.start = start_and_count
+    dispatcher.poller.plan = plan_and_count
+    pool.reserve = reserve_and_count
     return plans
 
 
 def install(routes):
-    dispatcher = load("lookahead.state").status.dispatcher
-    state = dispatcher._state
-    replace(state, "clock", script.read_clock)
-    replace(dispatcher._queues, "_clock", script.read_clock)
-    replace(load("lookahead.replay"), "time", types.SimpleNamespace(monotonic=script.read_clock))
-    plans = count_plans(dispatcher, state.pool)
+    installation = load("lookahead.state").installation
+    dispatcher = installation.hooks.dispatcher
+    replace(dispatcher, "clock", script.read_clock)
+    plans = count_plans(dispatcher)
+
+    def count(state):
+        return {
+            "plans_begun": plans.begun,
+            "plans_ended": plans.ended,
+            "last_busy_plan": plans.busy,
+            "children": len(state.pool),
+            "jobs": len(state.jobs),
+        }
 
     @routes.post("/probe/state")
     async def describe(request):
         """Also advances the clock, and has the dispatcher plan again."""
         script.advance_clock((await request.json())["seconds"])
-        with dispatcher.lock:
-            content = {
-                "plans_begun": plans.begun,
-                "plans_ended": plans.ended,
-                "last_busy_plan": plans.busy,
-                "children": len(state.pool),
-                "jobs": len(state.jobs),
-            }
-        dispatcher.wake()
-        return web.json_response({**content, "status": load("lookahead.state").status.read()})
+        return web.json_response({**dispatcher.query(count), "status": installation.describe()})
 
     @routes.post("/probe/survey")
     async def make_survey_due(request):
         for name in ("_nodes_due", "_replicas_due", "_demand_due"):
-            replace(dispatcher._survey, name, -math.inf)
+            replace(dispatcher.poller.survey, name, -math.inf)
         return web.json_response({})
 
     @routes.post("/probe/break")
     async def break_method(request):
-        """Makes the next call of one of the dispatcher's methods fail."""
-        name = (await request.json())["method"]
+        """Makes the core fail at the next event of a type."""
+        name = (await request.json())["event"]
+        step = dispatcher._scheduler.step
 
-        def fail(*args, **kwargs):
-            delattr(dispatcher, name)
+        def fail_once(now, event):
+            if type(event).__name__ != name:
+                return step(now, event)
+            del dispatcher._scheduler.step
             raise RuntimeError("the test has broken the dispatcher")
 
-        replace(dispatcher, name, fail)
+        replace(dispatcher._scheduler, "step", fail_once)
         return web.json_response({})
 
     @routes.post("/probe/fail-check")
     async def fail_check(request):
         store = load("checking.store")
-        for pc in state.household.pcs:
-            store.open_store().record(store.Outcome(pc, "other.safetensors", "1", "automatic", False, 1.0, 0.0))
+        for gpu in dispatcher.query(lambda state: state.household.gpus):
+            store.open_store().record(store.Outcome(gpu.identity, "other.safetensors", "1", "automatic", False, 1.0, 0.0))
         return web.json_response({})
 
 

@@ -1,0 +1,43 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Adds the checks to sampling ahead. Its imports are late, because they need names that an old ComfyUI lacks."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from . import state as checking_state
+
+if TYPE_CHECKING:
+    from ..lookahead.executor.hooks import Hooks
+
+
+def create_hooks(server: Any) -> Hooks:
+    from ..lookahead.driver.dispatcher import Dispatcher
+    from ..lookahead.executor.hooks import Hooks
+    from . import status, workflow_routes
+    from .automatic import Checker
+    from .capture import Observer
+    from .workflow_turn import CheckTurn
+
+    checker = Checker()
+    dispatcher = Dispatcher(server.prompt_queue, checker)
+
+    def act(name: str, action: str) -> bool:
+        is_offered = checker.act(name, action)
+        dispatcher.poller.wake()
+        return is_offered
+
+    status.serve(server, act)
+    workflow_routes.serve(server, dispatcher)
+    observer = Observer(checker, lambda name: dispatcher.find_catalog().classify(name).is_pure)
+    return Hooks(server, dispatcher, observer, functools.partial(CheckTurn, checking_state.results.publish))
+
+
+def make_check_nodes(report: Callable[[float | None, str], None]) -> dict[str, type]:
+    from . import repeat
+
+    return {repeat.NODE: repeat.make_node(report)}

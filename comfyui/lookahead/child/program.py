@@ -1,0 +1,152 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The program of a child process. It confines itself, starts ComfyUI with launch.py, and then runs worker.py.
+
+It has the parent's flags and folders. It opens no port, database file or log file, and runs no pack's start script.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import ctypes
+import functools
+import gc
+import importlib
+import importlib.util
+import os
+import queue
+import signal
+import struct
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from typing import IO, TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from ..protocol import messages
+
+PR_SET_PDEATHSIG = 1
+IMPORT_NICENESS = 4  # a higher one would starve the import on a busy PC
+# Constants of the Windows API.
+CURRENT_PROCESS = -1
+CURRENT_THREAD = -2
+THREAD_PRIORITY_LOWEST = -2
+PROCESS_POWER_THROTTLING = 4
+POWER_THROTTLING_VERSION = 1
+POWER_THROTTLING_EXECUTION_SPEED = 1
+
+Inbox = queue.SimpleQueue[Any]
+
+
+def take_pipes() -> tuple[IO[bytes], IO[bytes]]:
+    """Moves the pipes off the standard streams.
+
+    A node may print. On Windows, loading a DLL can also block while another thread reads the standard input.
+    """
+    incoming, outgoing = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(2, 1)
+    return incoming, outgoing
+
+
+def load_module(name: str, *path: str) -> Any:
+    """Imports a file of the pack without the pack, which would import PyTorch."""
+    folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    spec = importlib.util.spec_from_file_location(name, os.path.join(folder, *path))
+    assert spec is not None and spec.loader is not None
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def read_until_closed(channel: Any, incoming: IO[bytes], inbox: Inbox) -> None:
+    """Ends the process when the parent's end of the pipe closes, which happens however the parent ends."""
+    try:
+        while True:
+            inbox.put(channel.receive(incoming))
+    finally:
+        os._exit(0)
+
+
+def lower_priority() -> None:
+    """Lowers the CPU priority of the calling thread alone. Linux does not let a process raise it again."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            os.nice(IMPORT_NICENESS)
+    elif sys.platform == "win32":
+        ctypes.WinDLL("kernel32").SetThreadPriority(ctypes.c_void_p(CURRENT_THREAD), THREAD_PRIORITY_LOWEST)
+
+
+def disable_power_throttling() -> None:
+    """Windows 11 otherwise runs a process without a window on its slowest cores."""
+    if sys.platform == "win32":
+        state = struct.pack("III", POWER_THROTTLING_VERSION, POWER_THROTTLING_EXECUTION_SPEED, 0)
+        set_information = ctypes.WinDLL("kernel32").SetProcessInformation
+        set_information(ctypes.c_void_p(CURRENT_PROCESS), PROCESS_POWER_THROTTLING, state, len(state))
+
+
+def describe_start_failure(error: BaseException, stage: str) -> messages.StartFailed:
+    """Returns the last message of a child that cannot start."""
+    text = "".join(traceback.format_exception(error))
+    return {"type": "failed", "stage": stage, "error": f"{type(error).__name__}: {error}", "traceback": text}
+
+
+def start_worker(
+    setup: messages.Setup, launch: Any, start_reading: Callable[[], None], send: Callable[..., None]
+) -> tuple[Any, messages.Ready]:
+    """Returns the worker, and its first message."""
+    confinement = load_module("distorch_confinement", "confinement", "__init__.py")
+    gaps = confinement.confine(setup["scratch"], setup["secret_files"], setup["lowers_integrity"])
+    start_reading()  # a thread that started before the confinement would stay free
+    gc.disable()  # imports make few cycles, and each full collection visits all modules
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
+    # The start takes seconds of CPU time, which the running prompt and a local agent need more.
+    with concurrent.futures.ThreadPoolExecutor(1, initializer=lower_priority) as background:
+        background.submit(launch.start_comfyui, setup, confinement.work_folder(setup["scratch"]), loop).result()
+    packs = {name: path for name, path in setup["packs"].items() if not gaps or name in setup["trusted"]}
+    failed = launch.import_packs(packs, confinement, loop, lambda name: send({"type": "importing", "pack": name}))
+    gc.enable()
+    if (own_failure := failed.get(setup["own_pack"])) is not None:
+        raise ImportError(f"distorch's node pack {own_failure['reason']}\n{own_failure['traceback']}")
+    send({"type": "importing", "pack": ""})  # a later failure is not the last pack's
+    module = importlib.import_module(setup["package"] + ".child.worker")
+    worker = module.Worker(send, setup["certificate"], confinement.take_denial)
+    return worker, {
+        "type": "ready",
+        "ram_bytes": 0,  # The worker measures it.
+        "gaps": gaps,
+        "skipped": [name for name in setup["packs"] if name not in packs],
+        "failed": {name: failure["reason"] for name, failure in failed.items()},
+        "tracebacks": {name: failure["traceback"] for name, failure in failed.items()},
+    }
+
+
+def main() -> None:
+    if sys.platform == "linux":  # ends even a process that is stopped, or that never releases the interpreter lock
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    disable_power_throttling()
+    channel = load_module("distorch_channel", "lookahead", "protocol", "channel.py")
+    launch = load_module("distorch_launch", "lookahead", "child", "launch.py")
+    incoming, outgoing = take_pipes()
+    setup, _ = channel.receive(incoming)
+    inbox: Inbox = queue.SimpleQueue()
+    reader = threading.Thread(target=read_until_closed, args=(channel, incoming, inbox), daemon=True)
+    send = functools.partial(channel.send, outgoing)
+    try:
+        worker, ready = start_worker(setup, launch, reader.start, send)
+    except launch.GPUError as error:
+        send(describe_start_failure(error.__cause__, "gpu"))
+    except BaseException as error:  # ComfyUI's start-up may also call sys.exit
+        send(describe_start_failure(error, "start"))
+    else:
+        worker.serve(inbox, ready)
+    os._exit(1)  # a pack's thread could keep the process alive
+
+
+if __name__ == "__main__":
+    main()

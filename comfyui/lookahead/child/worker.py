@@ -1,0 +1,233 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Runs jobs in a child process with ComfyUI's executor, and reports their progress to the parent."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import queue
+import shutil
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import comfy.model_management
+import comfy.utils
+import execution
+import folder_paths
+import nodes
+
+from ... import sharing
+from ...endpoint import state as endpoint_state
+from ...forwards import replicas
+from ...forwards import state as forwards_state
+from ...host import running_prompt
+from ...prompts import graph, plan
+from .. import state as lookahead_state
+from ..core import failures
+from ..driver import job_errors, memory, readiness_job, survey
+from ..executor import user_prompt
+from ..protocol import messages, payload
+from . import stand_ins
+from .pipe_client import Naming, PipeClient
+
+OUTPUT_FOLDER = "output"  # in the scratch folder
+
+Inbox = queue.SimpleQueue[tuple[messages.ToChild, bytes]]
+
+
+class Worker:
+    def __init__(self, send: Callable[[messages.FromChild, bytes], None], certificate: str, take_denial: Callable[[], str]) -> None:
+        """take_denial returns and forgets the latest action that the confinement denied to the calling thread."""
+        self._send = send
+        self._send_lock = threading.Lock()
+        self._take_denial = take_denial
+        self._job: messages.JobRequest  # the running one, or the last one
+        self._job_id = 0
+        self._epoch = ""
+        self._inputs: dict[str, list[Any]] = {}  # the parent's outputs for the job, by the digest of their content
+        self._node = ""  # the running one
+        self._failed_node = ""
+        self._failure: messages.JobFailure | None = None
+        self._gpu_bytes = 0  # the cap of this job so far
+        self._cancelled = 0  # the id of the latest job that the parent has cancelled
+        self._has_listed_parts = False  # in this job
+        self._client = PipeClient(certificate, self.report)
+        endpoint_state.cluster.fixed_client = self._client
+        self._server = running_prompt.find_server()
+        self._server.send_sync = self._on_event
+        # The classic cache keeps only the outputs of the latest job.
+        limits = {"lru": 0, "ram": 0, "ram_inactive": 0}
+        self._executor = execution.PromptExecutor(self._server, execution.CacheType.CLASSIC, limits)
+        nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
+        nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
+        nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
+        nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
+        forwards_state.forward_cache.handler = naming = Naming()
+        sharing.Sharing.is_enabled = False
+        self._wrap_nodes(naming)
+        user_prompt.install()
+        self._redirect_saving()
+        comfy.utils.set_progress_bar_enabled(False)
+        comfy.utils.set_progress_bar_global_hook(self._on_progress)
+        logging.disable(logging.INFO)  # the parent keeps only the last lines
+
+    def _wrap_nodes(self, naming: Naming) -> None:
+        """Sets the memory cap for each node, shortens the final nodes, and keeps the cause of a failure."""
+        original = execution.get_output_data
+
+        async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
+            name = self._job["final"].get(unique_id)
+            self._raise_cap(memory.count_gpu_bytes(self._job["own_model_bytes"], input_data_all))
+            try:
+                with naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext():
+                    return await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
+            except Exception as error:
+                self._check_denial()
+                if not isinstance(error, comfy.model_management.InterruptProcessingException):
+                    self._keep_failure(self._node, job_errors.describe_error(error, self._name_node(self._node)))
+                raise
+            return [], {}, False, False
+
+        execution.get_output_data = get_output_data
+
+    def _raise_cap(self, gpu_bytes: int) -> None:
+        """Also tells the parent, which reserves that memory in ComfyUI."""
+        if gpu_bytes > self._gpu_bytes:
+            self._gpu_bytes = gpu_bytes
+            memory.limit_own_gpu_memory(gpu_bytes)
+            self.report({"type": "memory", "id": self._job_id, "gpu_bytes": gpu_bytes})
+
+    def _name_node(self, node: str) -> str:
+        original = self._job["original"]
+        return graph.describe_node(original, node) if node in original else "a node"
+
+    def _keep_failure(self, node: str, failure: messages.JobFailure) -> None:
+        """Keeps only the first failure of a job, because later ones follow from it."""
+        if self._failure is None:
+            self._failed_node = node
+            self._failure = failure
+
+    def _refuse(self, node: str, reason: str, error: str = "") -> None:
+        """Ends the job because of a node. reason completes a sentence that begins with that node."""
+        summary = f"{self._name_node(node)} {reason}"
+        self._keep_failure(node, {"stage": failures.NODE, "summary": summary, "error": error, "traceback": "", "is_private": True})
+
+    def _redirect_saving(self) -> None:
+        """Has ComfyUI's own output nodes save into the scratch folder, because a sampler may need what they pass on."""
+        original = folder_paths.get_save_image_path
+
+        def get_save_image_path(filename_prefix: str, output_dir: str, *args: Any, **kwargs: Any) -> Any:
+            if self._node and self._node in self._job["saving"]:
+                output_dir = os.path.join(folder_paths.get_temp_directory(), OUTPUT_FOLDER)
+            return original(filename_prefix, output_dir, *args, **kwargs)
+
+        folder_paths.get_save_image_path = get_save_image_path
+
+    def serve(self, inbox: Inbox, ready: messages.Ready) -> None:
+        """Runs one job after another until the process ends."""
+        jobs: queue.SimpleQueue[tuple[messages.JobRequest, dict[str, bytes]]] = queue.SimpleQueue()
+        threading.Thread(target=self._read, args=(inbox, jobs), daemon=True).start()
+        self.report({**ready, "ram_bytes": memory.measure_own_ram()})
+        while True:
+            job, inputs = jobs.get()
+            if job["epoch"] != self._epoch:
+                self._executor.reset()
+            self._job = job
+            self._job_id = job["id"]
+            self._epoch = job["epoch"]
+            self._client.job_id = job["id"]
+            self._node = ""
+            self._failure = None
+            self._gpu_bytes = 0
+            self._has_listed_parts = False
+            self._run(job, inputs)
+            self.report(self._describe_end())
+            self._clean_up()
+
+    def report(self, message: messages.FromChild, data: bytes = b"") -> None:
+        with self._send_lock:
+            self._send(message, data)
+
+    def _report_check(self, relative_error: float | None, other_cause: str) -> None:
+        self.report({"type": "repeated", "id": self._job_id, "relative_error": relative_error, "other_cause": other_cause})
+
+    def _read(self, inbox: Inbox, jobs: queue.SimpleQueue[Any]) -> None:
+        inputs: dict[str, bytes] = {}
+        while True:
+            message, data = inbox.get()
+            if message["type"] == "reply":
+                self._client.receive(message, data)
+            elif message["type"] == "cancel":
+                self._cancelled = message["id"]
+                self._interrupt_if_ended()
+            elif message["type"] == "input":
+                inputs[message["digest"]] = data
+            else:
+                self.report({"type": "active", "id": message["id"]})
+                jobs.put((message, inputs))
+                inputs = {}
+
+    def _interrupt_if_ended(self) -> None:
+        if self._cancelled == self._job_id or self._failure:
+            nodes.interrupt_processing()
+
+    def _run(self, job: messages.JobRequest, inputs: dict[str, bytes]) -> None:
+        prompt, name = graph.Rewritten(job["prompt"], job["original"], {}, {}), f"ahead-{job['id']}"
+        known = {digest: outputs for digest, outputs in self._inputs.items() if digest in job["inputs"]}
+        self._inputs = {**known, **{digest: payload.decode(data) for digest, data in inputs.items()}}
+        if missing := [node for node, value in prompt.items() if value["class_type"] not in nodes.NODE_CLASS_MAPPINGS]:
+            self._refuse(missing[0], "does not exist in the process that samples ahead")
+            return
+        self._raise_cap(job["gpu_bytes"])
+        replicas.bind(job["replica"], strict=True, parts=True)
+        self._server.prompt_queue.currently_running = {0: (0, name, job["original"])}  # for the run's label on the dashboard
+        extra_data = {**job["extra_data"], "client_id": "child", "preview_method": "none"}
+        with user_prompt.running(self._executor, prompt) as shown:
+            self._executor.execute(shown, name, extra_data, job["targets"])
+        self._check_denial()
+        for event, details in self._executor.status_messages:
+            if event in ("execution_error", "execution_interrupted"):
+                self._refuse(details["node_id"], "failed", details.get("exception_message", "interrupted"))
+
+    def _check_denial(self) -> None:
+        """Ends the job even if the node has caught the error, because it would have done something else in ComfyUI."""
+        if (denial := self._take_denial()) and self._node:
+            self._refuse(self._node, f"{denial}, which only ComfyUI may do")
+
+    def _describe_end(self) -> messages.End:
+        if self._failure is None:
+            return {"type": "end", "id": self._job_id, "failure": None, "finished": [], "failed_node": ""}
+        node = self._failed_node
+        cache = self._executor.caches.outputs
+        finished = [other for other in self._job["prompt"] if self._node and other != node and cache.get_local(other) is not None]
+        return {"type": "end", "id": self._job_id, "failure": self._failure, "finished": finished, "failed_node": node}
+
+    def _clean_up(self) -> None:
+        """Drops the samplers' outputs. If a later job found them in the cache, it would make no forwards."""
+        cache = self._executor.caches.outputs
+        failed_nodes = [self._failed_node] if self._failure else []
+        for node in (*self._job["sampled"], *failed_nodes) if self._node else ():
+            cache.set_local(node, None)
+        shutil.rmtree(os.path.join(folder_paths.get_temp_directory(), OUTPUT_FOLDER), ignore_errors=True)
+        comfy.model_management.soft_empty_cache()
+
+    def _on_event(self, event: str, data: Any, sid: Any = None) -> None:
+        if self._job_id and event == "executing" and isinstance(data, dict) and data.get("node"):
+            self._check_denial()
+            self._node = str(data.get("display_node")) if data["node"] not in self._job["prompt"] else data["node"]
+            if self._node != data["node"] and self._node in self._job["unexpandable"]:
+                self._refuse(self._node, "expands into further nodes, which cannot return to ComfyUI's models")
+            self.report({"type": "active", "id": self._job_id})
+        self._interrupt_if_ended()  # the executor clears the interrupt when it starts
+
+    def _on_progress(self, value: float, total: float, preview: Any, node_id: str | None = None, **_: Any) -> None:
+        comfy.model_management.throw_exception_if_processing_interrupted()
+        if not self._has_listed_parts and self._job["replica"]:  # the binding applies only to the replicas that this process knows
+            self._has_listed_parts = True
+            for target in survey.find_parts(self._job["prompt"], self._executor.caches.outputs):
+                threading.Thread(target=replicas.list_replicas, args=(target,), kwargs={"refresh": True}, daemon=True).start()
+        self.report({"type": "progress", "id": self._job_id, "node": self._node, "value": value, "total": total})

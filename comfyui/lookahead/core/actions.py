@@ -1,0 +1,185 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The outputs of the core. The driver carries them out in order, except for the replies to an event's sender."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ...prompts.plan import Plan
+    from .job import Job
+    from .queued import Outputs, Queued
+    from .workflows import Demand
+
+
+class Action:
+    pass
+
+
+class Reply(Action):
+    """An action for the thread that has sent the event."""
+
+
+class Choice(enum.Enum):
+    USE_JOB = enum.auto()
+    WAIT = enum.auto()  # The sender asks again after a change of the job, or after a moment.
+    COMPUTE = enum.auto()
+
+
+@dataclass(frozen=True)
+class Decision(Reply):
+    choice: Choice
+    reason: str
+    job: Job | None = None
+
+
+@dataclass(frozen=True)
+class ComputeInputs(Reply):
+    """Has ComfyUI compute the data of queued prompts before its sampler, so that a GPU can start them meanwhile."""
+
+    items: Sequence[Queued]
+
+
+@dataclass(frozen=True)
+class TickAfter(Reply):
+    seconds: float | None  # None if only an event can make another tick necessary.
+
+
+@dataclass(frozen=True)
+class FollowCopies(Reply):
+    wanted: Sequence[tuple[Plan, str]]  # The workflows whose files a GPU's PC should copy before a child is ready.
+    loading: Sequence[str]  # The GPUs whose job copies and loads by itself.
+
+
+@dataclass(frozen=True)
+class TickSoon(Action):
+    pass
+
+
+@dataclass(frozen=True)
+class Log(Action):
+    text: str
+    is_warning: bool = False
+
+
+@dataclass(frozen=True)
+class StartChild(Action):
+    child: int
+    lowers_integrity: bool
+    reason: str
+
+
+@dataclass(frozen=True)
+class StopChild(Action):
+    child: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class PrepareJob(Action):
+    """The driver answers with JobPrepared or JobNotPrepared."""
+
+    job: Job
+    sent: Mapping[str, Outputs]  # By node: the outputs that the child gets from ComfyUI.
+    epoch: int  # A child drops its cache when this changes.
+
+
+@dataclass(frozen=True)
+class SendJob(Action):
+    job: Job
+    child: int
+    gpu_bytes: int  # The job's cap on ComfyUI's GPU.
+
+
+@dataclass(frozen=True)
+class CancelJob(Action):
+    job: Job
+    child: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class DiscardJob(Action):
+    """Frees the answers of a job that the core has forgotten."""
+
+    job: Job
+    reason: str
+
+
+@dataclass(frozen=True)
+class FailCheck(Action):
+    """Notes that a check has ended without a result, so that it is not listed again."""
+
+    subject: object
+    note: str
+
+
+@dataclass(frozen=True)
+class ReleaseDemoModel(Action):
+    gpu: str
+
+
+@dataclass(frozen=True)
+class FailForwards(Action):
+    """Ends the requests that the running prompt makes to a GPU."""
+
+    gpu: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class Bind(Action):
+    """Keeps ComfyUI's own forwards on one replica, or ends that if gpu is empty."""
+
+    gpu: str
+
+
+@dataclass(frozen=True)
+class ExpectQueue(Action):
+    """Sets the queued work that a sampling reports when it requests its deployment."""
+
+    demand: Demand | None
+    has_queue: bool = False
+
+
+@dataclass(frozen=True)
+class ReserveMemory(Action):
+    """Keeps ComfyUI's models out of the memory that children need on its GPU."""
+
+    starting_children: int
+    children: int
+    job_bytes: int
+
+
+@dataclass(frozen=True)
+class EvictWeights(Action):
+    """Has an idle ComfyUI free enough of its GPU for a child."""
+
+
+class Outbox:
+    """Collects the actions of one step."""
+
+    def __init__(self) -> None:
+        self._actions: list[Action] = []
+
+    def add(self, action: Action) -> None:
+        self._actions.append(action)
+
+    def log(self, text: str) -> None:
+        self.add(Log(text))
+
+    def warn(self, text: str) -> None:
+        self.add(Log(text, is_warning=True))
+
+    def tick_soon(self) -> None:
+        self.add(TickSoon())
+
+    def take(self) -> list[Action]:
+        actions = self._actions
+        self._actions = []
+        return actions

@@ -1,0 +1,95 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Handles the events about the cluster: GPUs that join, leave, change or fail a check."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from ...prompts.plan import Mode
+from . import events, failures, jobs
+from .actions import FailForwards
+from .forecast import HERE
+from .gpus import Candidates, Household
+from .job import ClusterFault
+from .state import State
+
+FREED_BYTES = 512 << 20  # A GPU's free memory must rise by this much before work that did not fit is tried again.
+
+
+def read_cluster(state: State, event: events.ClusterRead) -> None:
+    _set_candidates(state, event)
+    _set_household(state, event.household)
+    _leave_lost_gpus(state)
+    _forget_outdated_failures(state)
+
+
+def read_exclusions(state: State, event: events.ExclusionsRead) -> None:
+    _set_household(state, dataclasses.replace(state.household, excluded=event.excluded))
+
+
+def _set_candidates(state: State, event: events.ClusterRead) -> None:
+    """Ignores the workflows whose deployments have changed during the reading."""
+    unknown = Candidates(spare_count=max((listed.spare_count for listed in event.candidates.values()), default=0))
+    forward_seconds = {}
+    for models, workflow in state.workflows.known.items():
+        is_current = models in event.candidates and event.demands[models].models == state.describe_demand(models).models
+        before = workflow.candidates
+        current = event.candidates[models] if is_current else unknown
+        workflow.candidates = current
+        workflow.is_blocked = models in event.blocked
+        if current.home or not current.spare_count:
+            for lost in before.seconds.keys() - current.seconds.keys():  # It gets a job as soon as it returns.
+                state.setbacks.forget_gpu(lost)
+                state.forecast.forget_speed(models, lost)
+        forward_seconds[models] = {HERE: current.home_seconds, **current.all_seconds}
+    state.forecast.set_forward_seconds(state.now, forward_seconds)
+
+
+def _set_household(state: State, household: Household) -> None:
+    """Discards all answers of the GPUs that have failed a check, including those of finished jobs."""
+    if set(household.excluded) - set(state.household.excluded):
+        state.epoch += 1  # The children's caches hold texts that such a GPU has encoded.
+    state.household = household
+    if state.running is not None and state.running.gpu in household.excluded:
+        state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} has failed a check"))
+    for job in list(state.jobs.values()):
+        if state.is_excluded(job.plan, job.gpu):
+            jobs.drop(state, job, "its GPU has failed a check")
+
+
+def _leave_lost_gpus(state: State) -> None:
+    """A deployment that only one GPU may run would wait for that GPU."""
+    others = state.household.others
+    if state.running is not None and state.running.gpu and state.running.gpu not in others:
+        state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} does not answer, or is paused"))
+    for job in state.list_active_jobs():
+        if job.plan.mode is not Mode.OTHER_PCS or job.gpu in others:
+            continue
+        job.cluster_fault = ClusterFault.OUTAGE
+        gpu = state.household.find(job.gpu)
+        if gpu is not None and gpu.lost_cause:
+            job.failure = failures.Failure("device", f"{job.gpu} cannot use its GPU", gpu.lost_cause)
+            state.failures.count(state.now, failures.identify_work(job.plan, job.gpu), job.failure)
+        jobs.fail(state, job, f"ended, because {gpu.absence}" if gpu and gpu.absence else "was lost with its PC")
+        state.setbacks.forget_gpu(job.gpu)
+        state.switch.forget_idle_warm_up(job.plan, job.gpu)
+    if not state.jobs and state.switch.forget_refusals(others):  # New plans would drop all jobs.
+        state.outdate_plans(includes_latest=True)
+
+
+def _forget_outdated_failures(state: State) -> None:
+    """A GPU gets new attempts with another driver or version, and with clearly more memory if it was full."""
+    for gpu in state.household.gpus:
+        if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
+            continue
+        was_full = not state.failures.list_stages(gpu.name).isdisjoint(failures.FULL_GPU_STAGES)
+        least_bytes = min(gpu.free_bytes, state.least_free_bytes.pop(gpu.name, gpu.free_bytes))
+        has_changed = state.identities.get(gpu.name, gpu.identity) != gpu.identity
+        if has_changed or was_full and gpu.free_bytes - least_bytes >= FREED_BYTES:
+            state.failures.forget_gpu(gpu.name)
+            state.setbacks.forget_gpu(gpu.name)
+        elif was_full:
+            state.least_free_bytes[gpu.name] = least_bytes
+        state.identities[gpu.name] = gpu.identity

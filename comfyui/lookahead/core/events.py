@@ -1,0 +1,283 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The inputs of the core. Children and jobs are named by the ids that the core has given them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from .failures import Failure
+from .gpus import Candidates, Household
+from .job import ClusterFault, Job
+from .options import Imports, Settings
+from .queued import Held, Queued
+from .workflows import Demand, Models
+
+
+class Event:
+    pass
+
+
+# The driver has read the settings, the queue or the cluster.
+
+
+@dataclass(frozen=True)
+class SettingsRead(Event):
+    settings: Settings
+
+
+class Revision(NamedTuple):
+    """Identifies the state before a reading of the queue. The core ignores a reading that it has overtaken."""
+
+    turn_changes: int
+    plan_version: int
+
+
+@dataclass(frozen=True)
+class QueueRead(Event):
+    revision: Revision
+    prompts: Sequence[Queued]  # The first ones, in order. The core considers only state.WINDOW of them.
+    length: int
+    is_executing: bool = False  # ComfyUI has taken a prompt from the queue.
+    guess: Queued | None = None  # The prompt that Run would queue now.
+    latest: Queued | None = None  # The latest prompt with a new plan, if the core has asked for one.
+
+
+@dataclass(frozen=True)
+class ClusterRead(Event):
+    household: Household
+    candidates: Mapping[Models, Candidates] = field(default_factory=dict)
+    demands: Mapping[Models, Demand] = field(default_factory=dict)  # As they were before the reading.
+    blocked: Collection[Models] = ()  # The workflows with a model that waits for another run to end.
+
+
+@dataclass(frozen=True)
+class ExclusionsRead(Event):
+    excluded: tuple[str, ...]
+
+
+class ChildStatus(NamedTuple):
+    awaits_cluster: bool = False
+    output: tuple[str, ...] = ()  # The last lines that it has printed since the end of its latest job.
+    cpu_seconds: float = 0.0
+
+
+class Check(NamedTuple):
+    """A forward of ComfyUI that a GPU has yet to repeat."""
+
+    gpu: str
+    item: Queued
+    subject: object
+
+
+@dataclass(frozen=True)
+class Tick(Event):
+    """Has the core plan. It follows a reading of the queue."""
+
+    children: Mapping[int, ChildStatus] = field(default_factory=dict)
+    checks: Sequence[Check] = ()
+    ram_shortage: str = ""  # A clause on why no further child fits into this PC's RAM.
+    is_gpu_full: bool = False  # No further child fits on ComfyUI's GPU.
+    has_cache: bool = True  # False if ComfyUI runs with --cache-none.
+
+
+# The user has asked for something.
+
+
+@dataclass(frozen=True)
+class RetryRequested(Event):
+    pass
+
+
+# A child has reported about itself.
+
+
+@dataclass(frozen=True)
+class ChildImporting(Event):
+    child: int
+    pack: str  # Empty after the last pack.
+
+
+@dataclass(frozen=True)
+class ChildReady(Event):
+    child: int
+    imports: Imports = Imports()
+    import_failures: Sequence[Failure] = ()
+
+
+@dataclass(frozen=True)
+class ChildStartFailed(Event):
+    child: int
+    failure: Failure
+
+
+@dataclass(frozen=True)
+class ChildExited(Event):
+    child: int
+    code: int
+    output: tuple[str, ...] = ()
+
+
+# The driver or a child has reported about a job.
+
+
+@dataclass(frozen=True)
+class JobPrepared(Event):
+    job: int
+
+
+@dataclass(frozen=True)
+class JobNotPrepared(Event):
+    job: int
+    error: str
+    failure: Failure | None = None  # None for an error that may pass by itself.
+    is_gpu_full: bool = False  # The model of a readiness job would evict another one.
+
+
+@dataclass(frozen=True)
+class JobActive(Event):
+    """A sign that a job's child does not hang."""
+
+    job: int
+
+
+@dataclass(frozen=True)
+class JobStepped(Event):
+    job: int
+    node: str
+    value: float
+    total: float
+
+
+@dataclass(frozen=True)
+class JobMemoryRaised(Event):
+    job: int
+    gpu_bytes: int
+
+
+@dataclass(frozen=True)
+class AnswerReceived(Event):
+    job: int
+    answer_bytes: int  # Of all answers of that job.
+    fault: ClusterFault = ClusterFault.NONE
+    storage_error: str = ""
+
+
+@dataclass(frozen=True)
+class CheckAnswered(Event):
+    job: int
+
+
+@dataclass(frozen=True)
+class JobEnded(Event):
+    job: int
+    failure: Failure | None = None
+    failed_node: str = ""
+    finished_nodes: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
+class DemoModelNotReleased(Event):
+    gpu: str
+
+
+# ComfyUI's execution thread has reported about the running prompt, in about this order.
+
+
+@dataclass(frozen=True)
+class CacheEmptied(Event):
+    pass
+
+
+@dataclass(frozen=True)
+class PromptBegan(Event):
+    item: Queued
+    queue_length: int = 0
+
+
+@dataclass(frozen=True)
+class TurnReached(Event):
+    """Asks whether the running prompt replays its job. The reply is a Decision."""
+
+
+@dataclass(frozen=True)
+class TurnPlaced(Event):
+    """Tells how the running prompt gets its forwards. Its job ends unless it is named here."""
+
+    job: Job | None = None
+    gpu: str = ""  # The only GPU that its replaced loaders may use.
+    is_delegated: bool = False
+
+
+@dataclass(frozen=True)
+class OutputsHeld(Event):
+    outputs: Mapping[str, Held]  # By the digests of their nodes.
+    is_of_running: bool = True  # Otherwise they are of a queued prompt.
+
+
+@dataclass(frozen=True)
+class SamplingBegan(Event):
+    """The reply is ComputeInputs."""
+
+
+@dataclass(frozen=True)
+class InputUnavailable(Event):
+    item: Queued
+    node: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class StepMade(Event):
+    """ComfyUI has computed a step itself, or with the first replica."""
+
+    sampler: str
+    value: float
+    total: float
+    targets: Sequence[Any] = ()  # The cluster.Target of each of the sampler's models. The core only compares them.
+    is_recorded: bool = False  # One of them is a recorded model.
+
+
+@dataclass(frozen=True)
+class AnswerMissing(Event):
+    """Asks whether a replay waits for an answer of its job. The reply is a Decision."""
+
+    waited_seconds: float
+
+
+@dataclass(frozen=True)
+class ForwardDiffered(Event):
+    """Asks whether the job's GPU computes the rest of a prompt that differs from its job. The reply is a Decision."""
+
+
+@dataclass(frozen=True)
+class JobAbandoned(Event):
+    is_wrong: bool  # The child has computed something else.
+
+
+@dataclass(frozen=True)
+class PartsFound(Event):
+    targets: Sequence[Any]  # The cluster.Target of each text encoder and VAE of the latest prompt.
+
+
+@dataclass(frozen=True)
+class Noted(Event):
+    """A note for the tab. During a prompt, it is also the reason in that prompt's record."""
+
+    note: str
+
+
+@dataclass(frozen=True)
+class PromptEnded(Event):
+    is_success: bool = True
+    waiting_ids: Collection[str] = ()
+    has_run_sampler: bool = True
+    is_substituted: bool = False  # Its loaders were replaced.
+    has_hits: bool = False  # It has used answers of its job.
+    has_wrong_job: bool = False
+    waited_seconds: float = 0.0
+    fallback_reason: str = ""  # Why it has left the cluster.
+    delegated_times: tuple[float, float] | None = None  # See PromptTime.compare_delegated.

@@ -1,0 +1,52 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Decides about the data of queued prompts that only ComfyUI can compute, such as texts of a local encoder."""
+
+from __future__ import annotations
+
+from . import choices, schedule
+from .queued import Queued
+from .state import State
+
+
+def list_needed_soon(state: State) -> list[Queued]:
+    """Returns the prompts that a GPU could start during the running one, if ComfyUI computed their inputs now."""
+    if not any(item.plan.inputs for item in state.window) or not state.pool.ready_count:
+        return []
+    deadline = (1 - schedule.TOLERANCE) * choices.forecast_first_turn(state)
+    planned = choices.make_schedule(state, needs_inputs=False)
+    idle = state.list_idle()
+    unassigned = [gpu for gpu in idle if all(assignment.gpu != gpu for assignment in planned.assignments)]
+    items = [state.window[assignment.index] for assignment in planned.assignments if assignment.start_in < deadline]
+    items += filter(None, (choices.find_trial(state, gpu, planned) for gpu in unassigned))
+    if not deadline:  # Nothing is measured yet.
+        items += list(filter(state.is_eligible, state.window))[: len(idle)]
+    if any(not state.switch.is_warm(state.window[-1].plan, gpu) for gpu in idle):
+        items.append(state.window[-1])
+    computed = set(state.latest.plan.digests.values() if state.latest else ())  # A later prompt may add to these.
+    lacking = (item for item in items if item.cut(state.held).missing)
+    return [item for item in lacking if not item.list_impossible_inputs(state.held, computed)]
+
+
+def give_up(state: State, item: Queued, node: str, reason: str) -> None:
+    """Leaves the nodes that need one of a prompt's inputs to ComfyUI, unless that input has arrived."""
+    if node not in item.cut(state.held).missing:
+        return
+    item.unavailable.add(node)
+    item.is_refused = item.plan.loaders.keys().isdisjoint(item.cut(state.held).prompt)
+    state.records.note_reason(item.id, reason)
+    state.setbacks.report(f"a queued prompt is not sampled ahead{'' if item.is_refused else ' whole'}: {reason}")
+
+
+def give_up_impossible(state: State) -> None:
+    """Gives up the inputs that ComfyUI could compute early only by running a node with side effects."""
+    if not state.candidates.spare_count or not any(item.plan.inputs for item in state.window):
+        return
+    earlier = set(state.latest.plan.digests.values() if state.latest else ())
+    waiting = state.list_waiting()
+    for item in state.window:
+        if item in waiting and state.is_eligible(item):
+            for node, reason in item.list_impossible_inputs(state.held, earlier):
+                give_up(state, item, node, reason)
+        earlier.update(item.plan.digests.values())

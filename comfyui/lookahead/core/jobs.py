@@ -1,0 +1,144 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Starts and ends jobs, and learns from their ends."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ...prompts.plan import Cut, Mode
+from . import failures
+from .actions import DiscardJob, PrepareJob
+from .job import ClusterFault, Job, Purpose
+from .pace import Pace
+from .pool import Child
+from .queued import Held, Queued
+from .state import State
+
+
+def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, reason: str) -> Job:
+    job = Job(next(state.job_ids), item, cut, gpu, purpose, reason, Pace(state.now))
+    chosen = state.household.find(gpu)
+    if chosen is not None and (item.plan.mode is Mode.OTHER_PCS or purpose is Purpose.READINESS):
+        job.excludes = chosen.excludes
+    else:
+        job.excludes = state.household.shared_excludes
+    job.has_other_class = gpu in state.find_candidates(item.plan).other_classes
+    return job
+
+
+def prepare(state: State, job: Job, child: Child, held: Mapping[str, Held]) -> None:
+    """Reserves a child for a job, and has the driver make its request."""
+    sent = {node: held[job.plan.digests[node]].outputs for node in job.cut.sent}
+    state.pool.reserve(child, job)
+    state.outbox.add(PrepareJob(job, sent, state.epoch))
+
+
+def start(state: State, item: Queued, gpu: str, child: Child, purpose: Purpose, reason: str) -> None:
+    """Gives a prompt to a GPU, unless the job lacks data that only ComfyUI can compute."""
+    plan = item.plan
+    held = state.held
+    if item is state.latest:  # A repetition must sample again.
+        state.switch.note_idle_warm_up(plan, gpu)
+        results = {plan.digests[node] for node in plan.sampled}
+        held = {digest: outputs for digest, outputs in held.items() if digest not in results}
+    cut = item.cut(held)
+    if cut.missing:
+        return
+    job = create(state, item, cut, gpu, purpose, reason)
+    state.jobs[plan.key] = job
+    if purpose is Purpose.TRIAL:
+        state.forecast.record_trial(state.now, plan, gpu)
+    prepare(state, job, child, held)
+
+
+def drop(state: State, job: Job, reason: str) -> None:
+    """Cancels a job if it runs, and discards its answers."""
+    state.pool.cancel(state.now, job, reason)
+    state.outbox.add(DiscardJob(job, reason))
+    if state.jobs.get(job.plan.key) is job:
+        del state.jobs[job.plan.key]
+
+
+def drop_kind(state: State, kind: str, reason: str) -> None:
+    for job in [job for job in state.jobs.values() if job.plan.kind == kind]:
+        drop(state, job, reason)
+
+
+def give_up(state: State, job: Job, reason: str) -> None:
+    """Drops the running prompt's job. It counts as a failure if that job has stalled."""
+    if job.is_sent and state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace):
+        fail(state, job, "is slower than forecast")
+    drop(state, job, reason)
+
+
+def fail(state: State, job: Job, outcome: str, keeps_answers: bool = False) -> None:
+    """Leaves a job's prompt to ComfyUI. outcome completes the sentence "its job on attic ..."."""
+    reason = f"its job on {job.gpu} {outcome}"
+    state.setbacks.count_failure(state.now, job.gpu, reason)
+    for item in state.items:
+        if item.plan.key == job.plan.key:
+            item.is_refused = True
+            state.records.note_reason(item.id, reason)
+    is_replayed = state.running is not None and state.running.job is job
+    if is_replayed or keeps_answers and job.answer_bytes:
+        state.pool.cancel(state.now, job, reason)  # The replay can use the answers that have arrived.
+    else:
+        drop(state, job, reason)
+
+
+def finish(state: State, job: Job) -> None:
+    """Learns from the end of a prompt's job."""
+    state.switch.record(job)
+    if not job.error and job.purpose is not Purpose.WARM_UP:  # A warm-up copies and loads models between its steps.
+        state.forecast.record_end(state.now, job.plan, job.gpu, job.pace)
+    if _retry_with_more_memory(state, job):
+        return
+    if job.has_sampled:
+        state.setbacks.forget_gpu(job.gpu)
+        state.failures.forget(failures.identify_work(job.plan, job.gpu))
+        if job.failure is not None:
+            state.failures.keep(state.now, job.gpu, job.failure)
+        if job.error:
+            state.setbacks.report(f"a queued prompt is not sampled ahead whole: {job.error}")
+    elif state.switch.keep_refused_encoders(job):
+        state.setbacks.report(f"ComfyUI encodes this workflow's texts for {job.gpu}, because {job.error}")
+        drop(state, job, "its text encoder stays in ComfyUI")
+        state.outdate_plans(includes_latest=True)
+    else:
+        count_failure(state, job)
+        has_outage = job.cluster_fault is ClusterFault.OUTAGE
+        outcome = "ended when that PC or the coordinator became unavailable" if has_outage else f"ended: {job.error}"
+        fail(state, job, outcome, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
+
+
+def count_failure(state: State, job: Job) -> None:
+    """Counts the failure that a job's child has reported. An outage is only kept for the report.
+
+    So is a refused forward of a job that is bound to a replica, because the coordinator adds and removes replicas.
+    """
+    if job.failure is None:
+        return
+    is_outage = job.cluster_fault is ClusterFault.OUTAGE or job.failure.stage in failures.OUTAGE_STAGES
+    is_bound = bool(job.plan.loaders) and not job.plan.moves
+    has_lost_replica = is_bound and job.cluster_fault is ClusterFault.REFUSAL and job.failure.stage == failures.NODE
+    if is_outage or has_lost_replica:
+        state.failures.keep(state.now, job.gpu, job.failure)
+    else:
+        state.failures.count(state.now, failures.identify_work(job.plan, job.gpu), job.failure)
+
+
+def _retry_with_more_memory(state: State, job: Job) -> bool:
+    """Raises the cap of a job that has exceeded it. Returns whether its prompt can get a new job."""
+    if job.failure is None or job.failure.stage != failures.CHILD_MEMORY:
+        return False
+    if not state.caps.double(job.plan.kind):
+        state.caps.forget(job.plan.kind)
+        return False
+    if job.has_sampled or state.running is not None and state.running.job is job:
+        return False
+    state.failures.keep(state.now, job.gpu, job.failure)
+    state.switch.forget_idle_warm_up(job.plan, job.gpu)
+    drop(state, job, "it starts again with more memory")
+    return True

@@ -1,0 +1,47 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The user's settings, and the other facts on which the plans of prompts depend."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+
+
+@dataclasses.dataclass(frozen=True)
+class Permissions:
+    """The user's choices about node packs. Names of packs are in lower case."""
+
+    listed: frozenset[str] = frozenset()  # Classes and packs without side effects.
+    allowed: frozenset[str] = frozenset()  # Packs that a child imports although its confinement has gaps.
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    samples_ahead: bool = True
+    uses_other_gpus: bool = False
+    shares_images: bool = False
+    prepares_next: bool = False
+    permissions: Permissions = Permissions()
+    gpu_choices: tuple[tuple[str, bool], ...] = ()  # Each GPU.key that the user has switched on or off.
+
+
+@dataclasses.dataclass(frozen=True)
+class Imports:
+    """The result of a child's import of the node packs."""
+
+    gaps: tuple[str, ...] = ()  # The side effects that its confinement cannot deny.
+    skipped: tuple[str, ...] = ()  # The packs that it has left out for that reason.
+    failed: Mapping[str, str] = dataclasses.field(default_factory=dict)  # By pack: the rest of a sentence about it.
+
+
+@dataclasses.dataclass(frozen=True)
+class PlanRules:
+    """The inputs of planner.make_plan, apart from the prompt. Plans of another version are outdated."""
+
+    version: int
+    uses_other_gpus: bool
+    permissions: Permissions
+    imports: Imports
+    refused_loaders: frozenset[str]

@@ -1,0 +1,131 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Describes the state of sampling ahead for the tab."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from ...prompts.plan import Mode, Plan
+from . import choices, failures, health, reasons
+from .forecast import HERE
+from .gpus import GPU
+from .queued import Queued
+from .state import State
+
+MAX_RECORDS = 10  # The tab shows so many.
+SILENT_SECONDS = 30.0  # After so long without a message or a request, a child is not loading a model on the cluster.
+SILENT_CHILD = (
+    "The process that samples ahead hangs, or runs a slow node. It restarts after five minutes without progress."
+)
+
+
+class Texts(NamedTuple):
+    """The parts of the tab that only the driver knows."""
+
+    copy_progress: str = ""  # A clause about the copies for the switch's jobs.
+    replica_copy_progress: str = ""  # The same for the replicas of a workflow with distorch's loaders.
+    find_label: Callable[[Queued], str] = lambda item: ""
+
+
+def describe(state: State, texts: Texts) -> dict[str, Any]:
+    items = [state.running.item] if state.running else []
+    items += state.window
+    if state.guess is not None and state.has_job(state.guess):
+        items.append(state.guess)
+    is_active = bool(state.jobs or state.list_spare())
+    return {
+        "prompts": [_describe_prompt(state, item, texts.find_label(item)) for item in items if is_active],
+        "note": state.setbacks.note or _explain(state, texts),
+        "readiness": health.describe_readiness(state),
+        "failures": health.describe_failures(state),
+        "records": [record.describe() for record in list(state.records.recent)[-MAX_RECORDS:]],
+        "gpus": [_describe_gpu(state, gpu) for gpu in state.household.gpus],
+        "other_pcs": list(state.household.others),
+        "warm_pcs": state.switch.list_complete(state.latest.plan) if state.latest else [],
+        "returned": state.switch.list_returns(),
+        "packs": reasons.describe_packs(state.imports),
+    }
+
+
+def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
+    absence = gpu.absence or ("it has failed a check" if gpu.name in state.household.excluded else "")
+    if not absence and state.latest is not None:
+        series = state.failures.find(failures.identify_work(state.latest.plan, gpu.name))
+        absence = series.latest.summary if series is not None and series.is_stopped else ""
+    return {
+        "key": gpu.key,
+        "name": gpu.name,
+        "model": gpu.model,
+        "is_local": gpu.is_local,
+        "is_on": gpu.is_on,
+        "is_used": not absence,
+        "reason": health.write_sentence(absence, state) if absence else "",
+    }
+
+
+def _explain(state: State, texts: Texts) -> str:
+    """Returns why no GPU works on a queued prompt, or "" if there is no queue or a GPU does."""
+    if texts.copy_progress:
+        return f"{texts.copy_progress}."
+    if loading := next((job for job in state.jobs.values() if job.is_loading), None):
+        if state.now - loading.pace.last_report > SILENT_SECONDS and not state.pool.awaits_cluster(loading):
+            return SILENT_CHILD
+        return f"{loading.gpu} is copying and loading the models of this workflow."
+    if state.jobs or not state.queue_length:
+        return ""
+    if state.latest is None or state.running is not None and state.running.item.plan.is_empty:
+        has_tried = state.settings.uses_other_gpus and state.running is not None
+        return f"Nothing is sampled ahead: {reasons.NO_LOADER}." if has_tried else ""
+    if state.pool.list_idle() and state.list_spare() and choices.make_schedule(state, needs_inputs=True).assignments:
+        return ""  # A job is about to start.
+    return f"Nothing is sampled ahead: {find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)}."
+
+
+def _find_blocking_failure(state: State, plan: Plan) -> str:
+    if (series := state.failures.find(failures.CHILD)) is not None and not state.pool.ready_count:
+        return series.latest.summary
+    by_gpu = [state.failures.find(failures.identify_work(plan, gpu)) for gpu in state.household.others]
+    return by_gpu[0].latest.summary if by_gpu and by_gpu[0] and all(by_gpu) else ""
+
+
+def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
+    """Returns a clause about why the other GPUs get no job with this plan."""
+    absent = [gpu for gpu in state.household.gpus if gpu.absence and plan.mode is Mode.OTHER_PCS]
+    conditions = reasons.Conditions(
+        is_enabled=state.settings.samples_ahead,
+        has_returned=state.switch.has_returned(plan),
+        has_own_models=plan.mode is Mode.OTHER_PCS,
+        has_same_weights=state.has_same_weights,
+        has_same_models=bool(state.window),
+        has_new_samplers=any(item.plan.sampler_digests - plan.sampler_digests for item in state.window),
+        failure=_find_blocking_failure(state, plan),
+        is_paused=state.setbacks.is_paused(plan),
+        absence=f"{absent[0].name} is left out, because {absent[0].absence}" if absent else "",
+        shortage=state.shortage,
+        has_child=bool(state.pool.ready_count),
+        has_inputs=any(map(state.has_inputs, state.window)),
+        has_slow_replay=state.has_slow_replay(plan),
+        has_forecast=bool(state.forecast.seconds(plan, HERE)),
+        copy_progress=copy_progress,
+    )
+    return reasons.explain(conditions, state.candidates)
+
+
+def _describe_prompt(state: State, item: Queued, label: str) -> dict[str, Any]:
+    job = state.jobs.get(item.plan.key)
+    running = state.running if state.running and state.running.item is item else None
+    entry = {"id": item.id, "number": None if item is state.guess else item.number, "label": label}
+    if job is not None and not job.is_loading and (job.has_sampled or not job.is_done):
+        step = job.pace.done
+        steps = job.pace.count_steps(item.plan)
+        activity = "done" if job.is_done else "encoding" if not step else "sampling" if step < steps else "decoding"
+        entry |= {"machine": job.gpu, "state": "running" if running else activity, "step": step, "steps": steps}
+        return {**entry, "is_next": True} if item is state.guess else entry
+    if running is not None:
+        gpu = running.gpu or ", ".join(state.candidates.home)
+        steps = running.pace.count_steps(item.plan)
+        return {**entry, "machine": gpu, "state": "running", "step": running.pace.done, "steps": steps}
+    return {**entry, "machine": "", "state": "waiting", "step": 0, "steps": item.plan.steps}

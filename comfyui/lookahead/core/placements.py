@@ -1,0 +1,53 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Explains where a prompt has run, for its record."""
+
+from __future__ import annotations
+
+from ...prompts.plan import Mode
+from . import overview, reasons, records
+from .events import PromptEnded
+from .job import Purpose
+from .queued import Queued, Running
+from .state import State
+
+
+def explain_missing_job(state: State, item: Queued) -> str:
+    """Returns why no other GPU has a job for the prompt that is about to begin."""
+    plan = item.plan
+    if plan.is_empty and not state.settings.uses_other_gpus and not item.run_on:
+        return "the switch Use my other GPUs is off"
+    if not plan.targets:
+        return plan.obstacle or reasons.NO_LOADER
+    if reason := state.records.find_reason(item.id):
+        return reason
+    if not state.records.has_waited(item.id):
+        return "ComfyUI was idle when it was queued"
+    if loading := next((job for job in state.jobs.values() if job.is_loading), None):
+        return f"{loading.gpu} was still copying and loading the models"
+    if state.jobs:
+        return "the other GPUs had other prompts to sample"
+    if state.latest is None:
+        return "it was the first prompt with a sampler"
+    return overview.find_idle_reason(state, state.latest.plan)  # The tab had this during the previous prompt.
+
+
+def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
+    """Returns the place where a finished prompt was sampled, and the reason."""
+    plan = running.item.plan
+    job = running.taken_job
+    if end.fallback_reason:
+        return records.COMFYUI, f"it continued on ComfyUI's own model after an error: {end.fallback_reason}"
+    if plan.loaders and not end.has_run_sampler:
+        return records.COMFYUI, "no sampler ran, because ComfyUI had the result or the prompt ended early"
+    if job is not None and end.has_hits:
+        reason = "it was prepared as the next image" if job.purpose is Purpose.GUESS else "it was sampled ahead"
+        return job.gpu, reason if running.job else f"{reason} in part, and then differed from its job"
+    if running.gpu:
+        return running.gpu, "it differed from its job, and was sampled again" if job else "you chose this GPU"
+    if plan.mode is Mode.SHARED and end.is_substituted:
+        return records.CLUSTER, "the GPUs share the images of this workflow"
+    if plan.mode is Mode.EXPLICIT and plan.loaders:
+        return records.CLUSTER, "the workflow has one of distorch's loaders"
+    return records.COMFYUI, running.local_reason

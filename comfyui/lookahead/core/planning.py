@@ -1,0 +1,135 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Handles a tick: it starts and ends children and jobs, and says when the next tick is due."""
+
+from __future__ import annotations
+
+from ...prompts import plan as plans
+from ...prompts.plan import Cut, Mode
+from . import binding, caps, child_events, choices, events, failures, idle_jobs, inputs, jobs
+from .actions import EvictWeights, FollowCopies, ReserveMemory, TickAfter
+from .job import Purpose
+from .state import State
+
+MAX_CHILDREN = 7
+# These are the times between two ticks without an event.
+BUSY_SECONDS = 0.25
+QUEUED_SECONDS = 5.0  # A GPU may join or leave while no event comes.
+IDLE_SECONDS = 30.0
+FULL_GPU = "this PC's GPU is too full to start the process that samples ahead"
+
+
+def plan(state: State, tick: events.Tick) -> None:
+    if state.is_between_turns:
+        state.outbox.add(TickAfter(BUSY_SECONDS))
+        return
+    for loss in state.pool.kill_overdue(state.now, tick.children):
+        child_events.apply_loss(state, loss)
+    idle_jobs.cancel_unwanted(state)
+    _consider_sharing(state)
+    inputs.give_up_impossible(state)
+    _report_obstacle(state)
+    choices.yield_to_running(state)
+    _resize_pool(state, tick)
+    binding.update(state)
+    starts = choices.choose_starts(state)
+    early_copies = choices.list_early_copies(state)
+    for start, child in zip(starts, state.pool.list_idle()):
+        jobs.start(state, start.item, start.gpu, child, start.purpose, start.reason)
+    idle_jobs.start_due(state, tick.checks)
+    _run_loaders(state)
+    state.outbox.add(FollowCopies(early_copies, [job.gpu for job in state.jobs.values() if job.is_loading]))
+    state.outbox.add(TickAfter(_choose_interval(state)))
+
+
+def _choose_interval(state: State) -> float | None:
+    if state.pool.is_busy or state.window and state.candidates.spare_count:
+        return BUSY_SECONDS
+    has_pending_proof = idle_jobs.list_unproven(state) and not state.failures.is_stopped(failures.CHILD)
+    if state.window or state.list_open_guess() or state.running or has_pending_proof:
+        return QUEUED_SECONDS
+    return IDLE_SECONDS if state.pool or state.follows_gpus else None
+
+
+def _consider_sharing(state: State) -> None:
+    """The choice is made between two queues."""
+    if not state.settings.shares_images or not state.is_comfyui_idle or state.latest is None:
+        return
+    if state.switch.consider_sharing(state.latest.plan, state.forecast):
+        state.outdate_plans()
+        state.outbox.tick_soon()
+
+
+def _report_obstacle(state: State) -> None:
+    has_spare = state.candidates.spare_count > 0
+    obstructed = [item.plan for item in state.list_waiting() if item.plan.obstacle]
+    skipped = [item.plan for item in state.items if item.plan.is_empty and item.plan.obstacle]
+    if obstructed and has_spare:
+        extent = " whole" if obstructed[0].targets else ""
+        state.setbacks.report(f"queued prompts are not sampled ahead{extent}: {obstructed[0].obstacle}")
+    elif skipped and state.queue_length and (has_spare or state.settings.uses_other_gpus):
+        state.setbacks.report(f"a queued prompt is not sampled ahead: {skipped[0].obstacle}")
+
+
+def _count_children(state: State, tick: events.Tick) -> tuple[int, int]:
+    """Returns how many children are wanted now, and how many may stay.
+
+    A child needs seconds of CPU time to start, so a single prompt starts none while it runs. With the switch, the first
+    one starts with ComfyUI, so that the first queue need not wait for it. A child does not wait for a replica. The
+    child of a lost GPU stays until its idle timeout, because that GPU may return.
+    """
+    is_before_first = state.latest is None and state.settings.uses_other_gpus
+    attempts = (state.proofs.find_attempts(idle_jobs.identify(state, gpu)) for gpu in idle_jobs.list_due_proofs(state))
+    has_proof = tick.has_cache and any(not attempt.is_gpu_full for attempt in attempts)
+    candidates = state.household.candidates if is_before_first or has_proof else state.candidates
+    has_work = (
+        has_proof
+        or any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
+        or any(map(state.needs_idle_warm_up, state.household.others))
+        or idle_jobs.find_due_check(state, tick.checks) is not None
+    )
+    is_early = is_before_first and state.running is None and tick.has_cache and not state.pool.has_started
+    wanted = max(1, candidates.replica_count) if has_work else int(is_early)
+    allowed = max(min(MAX_CHILDREN, candidates.spare_count), len(state.pool)) if state.settings.samples_ahead else 0
+    return min(wanted, candidates.spare_count, allowed), allowed
+
+
+def _resize_pool(state: State, tick: events.Tick) -> None:
+    """Starts at most one child, so that the next tick sees the memory that remains."""
+    pool = state.pool
+    wanted, allowed = _count_children(state, tick)
+    shortage = tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
+    state.shortage = shortage if wanted > len(pool) else ""
+    for loss in pool.shrink(state.now, allowed, keeps_idle=wanted > 0):
+        child_events.apply_loss(state, loss)
+    if not state.shortage:
+        pool.grow(state.now, min(wanted, len(pool) + 1), "a GPU can take a job")
+    cannot_grow = bool(state.shortage and tick.ram_shortage) or state.failures.is_stopped(failures.CHILD)
+    _reserve_memory(state, len(pool) if cannot_grow else max(wanted, len(pool)))
+    if state.shortage != FULL_GPU:
+        state.has_asked_for_space = False
+    elif state.is_comfyui_idle and not state.has_asked_for_space:  # Asking again cannot help against another program.
+        state.has_asked_for_space = True
+        state.outbox.add(EvictWeights())
+
+
+def _reserve_memory(state: State, children: int) -> None:
+    items = [*state.list_waiting(), *state.list_open_guess(), *(job.item for job in state.list_active_jobs())]
+    needed = (state.caps.find(item.plan.kind, item.plan.own_model_bytes) for item in items)
+    reserve = ReserveMemory(children - state.pool.ready_count, children, max(needed, default=caps.WORKING_BYTES))
+    if reserve != state.reserve:
+        state.reserve = reserve
+        state.outbox.add(reserve)
+
+
+def _run_loaders(state: State) -> None:
+    """Has each new, idle child run the loaders of a workflow with distorch's loaders, so that its first job need not."""
+    latest = state.latest
+    if latest is None or not latest.plan.targets or latest.plan.mode is not Mode.EXPLICIT:
+        return
+    for child in state.pool.list_idle():
+        if not child.has_had_job and not state.failures.is_stopped(failures.LOADERS):
+            loaders = plans.find_plain_cluster_loaders(latest.plan.child_prompt)
+            job = jobs.create(state, latest, Cut(loaders, list(loaders), [], []), "", Purpose.LOADERS, "its child is new")
+            jobs.prepare(state, job, child, {})

@@ -1,0 +1,224 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The child processes: which one has which job, their deadlines, and the backoff after their failures."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from . import failures
+from .actions import CancelJob, Outbox, SendJob, StartChild, StopChild
+from .events import ChildStatus
+from .failures import Failure, backoff_seconds
+from .job import Job, Phase, Purpose
+
+START_SECONDS = 300.0  # For a child to start ComfyUI, or to make progress with a job without the cluster.
+ACCEPT_SECONDS = 30.0  # For a child to confirm that it has received a job.
+IMPORT_SECONDS = 120.0  # For one pack.
+CANCEL_SECONDS = 10.0  # For a child to end a cancelled job.
+IDLE_SECONDS = 600.0  # After this time without a job, a child ends.
+CHILD = "the process that samples ahead"
+START_SUMMARIES = {failures.START: f"{CHILD} cannot start", failures.GPU: f"{CHILD} cannot open this PC's GPU"}
+
+
+@dataclasses.dataclass(eq=False)
+class Child:
+    id: int
+    idle_since: float  # Or its start, until it is ready.
+    deadline: float | None  # At this time, it is killed.
+    is_ready: bool = False
+    importing: str = ""  # The name of a pack.
+    job: Job | None = None  # It keeps a cancelled job until it has reported that job's end.
+    has_had_job: bool = False
+    has_seen_prompt: bool = False  # If it has, its output may quote a user's prompt.
+    status: ChildStatus = ChildStatus()
+
+    @property
+    def is_idle(self) -> bool:
+        return self.is_ready and self.job is None
+
+    @property
+    def is_working(self) -> bool:
+        return self.job is not None and self.job.is_sent
+
+
+class Loss(NamedTuple):
+    """The consequences of a child's end."""
+
+    job: Job | None = None  # It has failed with that child.
+    broken_pack: str = ""  # Its import has ended the child.
+    pack_reason: str = ""  # The rest of a sentence about that pack.
+
+
+class Pool:
+    def __init__(self, outbox: Outbox, history: failures.Failures) -> None:
+        """history gets the failures of the children themselves."""
+        self.children: dict[int, Child] = {}
+        self.has_started = False  # A child has, unless the latest one ended before it was ready.
+        self._outbox = outbox
+        self._history = history
+        self._ids = itertools.count(1)
+        self._has_native_start_failure = False  # A child could not open the GPU, or has crashed at its start.
+        self._failure_count = 0
+        self._next_start = 0.0
+
+    def __len__(self) -> int:
+        return len(self.children)
+
+    def list_idle(self) -> list[Child]:
+        return [child for child in self.children.values() if child.is_idle]
+
+    @property
+    def ready_count(self) -> int:
+        return sum(child.is_ready for child in self.children.values())
+
+    @property
+    def is_busy(self) -> bool:
+        return not all(child.is_idle for child in self.children.values())
+
+    def find_holder(self, job_id: int) -> Child | None:
+        return next((child for child in self.children.values() if child.job and child.job.id == job_id), None)
+
+    def awaits_cluster(self, job: Job) -> bool:
+        child = self.find_holder(job.id)
+        return child is not None and child.status.awaits_cluster
+
+    # The following methods start and end children.
+
+    def kill_overdue(self, now: float, statuses: Mapping[int, ChildStatus]) -> list[Loss]:
+        losses = []
+        for child in list(self.children.values()):
+            child.status = statuses.get(child.id, ChildStatus())
+            if child.is_working and child.status.awaits_cluster:
+                child.deadline = now + START_SECONDS
+            if child.deadline is not None and now > child.deadline:
+                losses.append(self._lose(now, child, "hangs", "it does not answer", ()))
+        return losses
+
+    def shrink(self, now: float, max_children: int, keeps_idle: bool) -> list[Loss]:
+        """Ends the children beyond a number, and those that have been idle for long unless keeps_idle."""
+        for child in self.list_idle():
+            if now - child.idle_since > IDLE_SECONDS and not keeps_idle:
+                self._remove(child, "it has had no job for ten minutes")
+        idle_last = sorted(self.children.values(), key=lambda child: child.job is None)
+        return [Loss(self._remove(child, "its child process was stopped")) for child in idle_last[max_children:]]
+
+    def grow(self, now: float, min_children: int, reason: str) -> None:
+        while len(self) < min_children and now >= self._next_start and not self._history.is_stopped(failures.CHILD):
+            child = Child(next(self._ids), now, now + START_SECONDS)
+            self.children[child.id] = child
+            self.has_started = True
+            self._outbox.add(StartChild(child.id, not self._has_native_start_failure, reason))
+
+    def end_backoff(self) -> None:
+        self._failure_count = 0
+        self._next_start = 0.0
+
+    def note_import(self, now: float, child: Child, pack: str) -> None:
+        child.importing = pack
+        child.deadline = now + IMPORT_SECONDS
+
+    def note_ready(self, now: float, child: Child) -> None:
+        child.is_ready = True
+        child.importing = ""
+        child.deadline = None
+        child.idle_since = now
+        self._history.forget(failures.CHILD)
+
+    def note_exit(self, now: float, child: Child, code: int, output: tuple[str, ...]) -> Loss:
+        child.status = ChildStatus(output=output)
+        frames = failures.list_frames("\n".join(output))
+        return self._lose(now, child, "crashes", f"exit code {code}", frames)
+
+    def fail_start(self, now: float, child: Child, failure: Failure) -> None:
+        self._remove(child, failure.summary)
+        self.has_started = False
+        self._has_native_start_failure |= failure.stage == failures.GPU
+        self._count_failure(now, failures.CHILD, failure)
+
+    # The following methods follow the jobs of children.
+
+    def reserve(self, child: Child, job: Job) -> None:
+        child.job = job
+
+    def send(self, now: float, child: Child, job: Job, gpu_bytes: int) -> None:
+        child.deadline = now + ACCEPT_SECONDS
+        child.has_had_job = True
+        child.has_seen_prompt |= job.purpose is not Purpose.READINESS
+        self._outbox.add(SendJob(job, child.id, gpu_bytes))
+
+    def note_progress(self, now: float, child: Child) -> None:
+        if child.is_working:
+            child.deadline = now + START_SECONDS
+
+    def cancel(self, now: float, job: Job, reason: str) -> None:
+        """Ends an unfinished job. Its child stays busy until it has confirmed that."""
+        if job.is_done:
+            return
+        child = self.find_holder(job.id)
+        if child is not None and job.phase is Phase.PREPARING:
+            child.job = None
+        elif child is not None:
+            child.deadline = now + CANCEL_SECONDS
+            self._outbox.add(CancelJob(job, child.id, reason))
+        job.phase = Phase.CANCELLED
+        job.error = job.error or "it was cancelled"
+
+    def release(self, now: float, child: Child) -> None:
+        """Makes a child idle after the end of its job."""
+        if child.job is not None and child.job.purpose is Purpose.LOADERS:
+            self._history.forget(failures.LOADERS)
+        elif child.job is not None and child.job.has_sampled:
+            self._failure_count = 0
+        child.job = None
+        child.deadline = None
+        child.idle_since = now
+
+    def _lose(self, now: float, child: Child, verb: str, error: str, frames: tuple[str, ...]) -> Loss:
+        """Removes a child that crashes or hangs."""
+        output = () if child.has_seen_prompt else child.status.output
+        failure = Failure(failures.PROCESS, f"{CHILD} {verb}", error, frames, output)
+        if not child.is_ready and not child.importing:
+            self._has_native_start_failure |= verb == "crashes"
+            self.fail_start(now, child, dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start"))
+            return Loss()
+        failed_job = self._remove(child, failure.text)
+        if child.importing:
+            self.has_started = False
+            pack_reason = f"{verb} when {CHILD} imports it"
+            summary = f"{child.importing} {pack_reason}"
+            self._count_failure(now, None, dataclasses.replace(failure, stage=failures.PACK, summary=summary))
+            return Loss(None, child.importing, pack_reason)
+        self._count_failure(now, _identify_work(child.job), failure)
+        return Loss(failed_job)
+
+    def _remove(self, child: Child, reason: str) -> Job | None:
+        """Returns the job that fails with that child."""
+        del self.children[child.id]
+        self._outbox.add(StopChild(child.id, reason))
+        if child.job is None or child.job.is_done:
+            return None
+        child.job.phase = Phase.FAILED
+        child.job.error = reason
+        return child.job
+
+    def _count_failure(self, now: float, work: failures.Work | None, failure: Failure) -> None:
+        """work is None if nothing has been lost that a new child would attempt again."""
+        self._failure_count += 1
+        self._next_start = now + backoff_seconds(self._failure_count)
+        if work is None:
+            self._history.keep(now, "", failure)
+        else:
+            self._history.count(now, work, failure)
+        place = "".join(f"\n  {frame}" for frame in failure.frames)
+        self._outbox.warn(f"ComfyUI computes its prompts itself, because {failure.text}{place}")
+
+
+def _identify_work(job: Job | None) -> failures.Work | None:
+    if job is None:
+        return None
+    return failures.LOADERS if job.purpose is Purpose.LOADERS else failures.identify_work(job.plan, job.gpu)

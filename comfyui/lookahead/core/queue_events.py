@@ -1,0 +1,115 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Handles the events about the user's settings and ComfyUI's queue."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from ...prompts.plan import Mode, Plan
+from . import child_events, events, jobs
+from .job import Job, Purpose
+from .state import WINDOW, State
+
+MAX_WARM_UP_SECONDS = 3600.0  # For a PC to copy and load a workflow's files.
+
+
+def configure(state: State, event: events.SettingsRead) -> None:
+    settings = event.settings
+    if settings == state.settings:
+        return
+    if settings.permissions != state.settings.permissions and state.imports.skipped:
+        for loss in state.pool.shrink(state.now, 0, keeps_idle=False):  # A new child imports the packs in order.
+            child_events.apply_loss(state, loss)
+        state.imports = dataclasses.replace(state.imports, skipped=())
+    if not settings.shares_images:
+        state.switch.forget_sharing()
+    if not settings.uses_other_gpus:
+        state.switch.forget_returns()
+    state.settings = settings
+    state.outdate_plans()
+    _forget_failures(state)
+
+
+def retry(state: State, event: events.RetryRequested) -> None:
+    """Lets the workflows that have returned to ComfyUI, and all failed work, use the other GPUs again."""
+    state.switch.forget_returns()
+    _forget_failures(state)
+    state.setbacks.begin_workflow()  # The note is about the forgotten failures.
+    state.proofs.reset()
+    state.outbox.tick_soon()
+
+
+def _forget_failures(state: State) -> None:
+    state.failures.forget_all()
+    state.caps.allow_doubling()
+    state.pool.end_backoff()
+    state.switch.forget_idle_warm_ups()
+    for gpu in state.household.others:
+        state.setbacks.forget_gpu(gpu)
+
+
+def read_queue(state: State, event: events.QueueRead) -> None:
+    """Updates the window, and drops the jobs and data that no prompt needs any more.
+
+    The window ends before a prompt that must load other models on the cluster. They may need the memory or the GPU
+    that a job would use.
+    """
+    if event.revision != state.revision:
+        state.outbox.tick_soon()
+        return
+    state.queue_length = event.length
+    state.is_executing = event.is_executing
+    if state.is_between_turns:
+        return
+    if event.latest is not None:
+        state.latest = event.latest
+        state.is_latest_outdated = False
+    settings = state.settings
+    queued = list(event.prompts[:WINDOW]) if settings.samples_ahead else []
+    guesses = [event.guess] if event.guess and settings.prepares_next and settings.samples_ahead else []
+    current = [state.running.item] if state.running else []
+    state.items = current + queued + guesses
+    planned = [item for item in queued if not item.plan.is_empty]
+    count = next((index for index, item in enumerate(planned) if not _is_in_window(state, item.plan)), len(planned))
+    state.window = planned[:count]
+    state.guess = next((item for item in guesses if _is_in_window(state, item.plan)), None)
+    state.has_same_weights = not (planned and state.workflows.needs_other_weights(planned[0].plan))
+
+    others = guesses if state.running and state.running.has_declined_job else current + guesses
+    keys_in_window = {item.plan.key for item in others + state.window}
+    keys_in_queue = {item.plan.key for item in others + planned}
+    for key, job in list(state.jobs.items()):
+        if key not in (keys_in_queue if job.is_done else keys_in_window) and not _may_continue_alone(state, job):
+            jobs.drop(state, job, "no queued prompt needs it")
+
+    latest = [state.latest] if state.latest and (state.running or _may_repeat_latest(state)) else []
+    needed = {digest for item in latest + planned + guesses for digest in item.plan.digests.values()} if state.held else set()
+    state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
+    if not state.window and not state.running:
+        state.setbacks.end_queue()
+
+
+def _may_repeat_latest(state: State) -> bool:
+    """Returns whether an idle ComfyUI may still need the latest prompt's data for a job."""
+    if state.settings.prepares_next or state.jobs:
+        return True
+    return any(map(state.needs_idle_warm_up, state.household.others))
+
+
+def _is_in_window(state: State, plan: Plan) -> bool:
+    if state.latest is None or plan.is_empty:
+        return False
+    if Mode.OTHER_PCS in (plan.mode, state.latest.plan.mode):
+        return plan.mode is state.latest.plan.mode
+    return state.workflows.can_run_beside_latest(plan)
+
+
+def _may_continue_alone(state: State, job: Job) -> bool:
+    """A warm-up without a prompt ends with its first step if other work waits, and otherwise runs to its end."""
+    if job.purpose is not Purpose.WARM_UP or job.is_done or state.now - job.pace.start > MAX_WARM_UP_SECONDS:
+        return False
+    if not state.settings.samples_ahead or state.latest is None or state.latest.plan.models != job.plan.models:
+        return False
+    return job.is_loading or not state.window and state.guess is None

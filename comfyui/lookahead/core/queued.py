@@ -1,0 +1,123 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Prompts and their data, as the core sees them."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ...prompts import graph
+from ...prompts.graph import Prompt
+from ...prompts.plan import Cut, Plan
+from .job import Job
+from .pace import Pace
+
+# These are keys of a prompt's extra_data.
+RUN_ON_KEY = "distorch_run_on"  # The other GPU that must compute the prompt.
+CHECK_KEY = "distorch_check"  # For Check with my workflow: the unknown node classes that it may repeat.
+EVERY_GPU = "*"  # The run_on of such a check, which is neither sampled ahead nor shared.
+
+Outputs = list[list[Any]]  # The values of each socket of a node.
+Inputs = dict[str, Any]  # The values of each input, as ComfyUI's get_input_data returns them.
+
+
+@dataclasses.dataclass(frozen=True)
+class Held:
+    """The outputs of a node that a child may need, or that ComfyUI has computed before its turn.
+
+    The core only keeps the values alive, and never looks into them.
+    """
+
+    outputs: Outputs
+    sockets: frozenset[int] | None  # Those that hold only data, or None if a child cannot use any.
+    inputs: Inputs | None = None  # The inputs from which it was computed early.
+    stamps: dict[str, tuple[int, ...]] = dataclasses.field(default_factory=dict)  # Of the files that it named then.
+
+
+@dataclasses.dataclass(eq=False)
+class Queued:
+    """A prompt in ComfyUI's queue, the running one, or the one that Run would queue."""
+
+    id: str
+    number: float
+    prompt: Prompt
+    plan: Plan
+    extra_data: dict[str, Any]
+    outputs: Sequence[str] = ()
+    is_refused: bool = False  # A job for it has failed, or could not be made.
+    unavailable: set[str] = dataclasses.field(default_factory=set)  # The Plan.inputs that cannot be computed early.
+    _cut_key: tuple[set[str], set[str]] | None = None
+    _cut: Cut | None = None
+
+    @property
+    def run_on(self) -> str:
+        return find_run_on(self.extra_data)
+
+    def list_classes(self) -> set[str]:
+        return {value["class_type"] for value in self.prompt.values()}
+
+    def cut(self, held: Mapping[str, Held]) -> Cut:
+        """Returns the nodes of its job. The result is memoised, because each tick asks for every prompt."""
+
+        def is_held(node: str) -> bool:
+            entry = held.get(self.plan.digests[node])
+            return entry is not None and entry.sockets is not None and self.plan.shareable[node] <= entry.sockets
+
+        held_nodes = set(filter(is_held, self.plan.shareable))
+        key = (held_nodes, set(self.unavailable))
+        if self._cut is None or self._cut_key != key:
+            self._cut = self.plan.cut(held_nodes.__contains__, self.unavailable)
+            self._cut_key = key
+        return self._cut
+
+    def list_impossible_inputs(self, held: Mapping[str, Held], earlier: set[str]) -> list[tuple[str, str]]:
+        """Returns the inputs that ComfyUI could compute early only by a node with side effects, each with a reason.
+
+        earlier has the digests of the nodes that ComfyUI runs for the prompts before this one.
+        """
+        if not self.plan.inputs:
+            return []
+        known = {*earlier, *held}
+        digests = self.plan.digests
+        classes = self.plan.classes
+        impossible = []
+        for node in self.cut(held).missing:
+            # Only a lazy node can tell which of its inputs would run.
+            changed = graph.ancestors(self.prompt, [node], lambda n: digests[n] in known or classes[n].is_lazy)
+            impure = [other for other in changed if digests[other] not in known and not classes[other].is_pure]
+            if impure:
+                impossible.append((node, self.describe_impure(impure[0])))
+        return impossible
+
+    def describe_impure(self, node: str) -> str:
+        reason = self.plan.classes[node].obstacle or "must run before a model in ComfyUI, and may have side effects"
+        return f"{graph.describe_node(self.prompt, node)} {reason}"
+
+
+@dataclasses.dataclass(eq=False)
+class Running:
+    """The prompt whose turn it is."""
+
+    item: Queued
+    pace: Pace
+    began: float
+    local_reason: str  # Why no other GPU has sampled it, if that turns out to be so.
+    job: Job | None = None  # The job that answers its forwards, until one has missed.
+    taken_job: Job | None = None  # The same, also after a miss.
+    gpu: str = ""  # The only GPU that its replaced loaders may use.
+    is_delegated: bool = False  # A job or a chosen GPU computes its forwards.
+    has_declined_job: bool = False
+    waited_seconds: float = 0.0  # For answers that had not arrived.
+    offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
+
+
+def is_check(extra_data: dict[str, Any]) -> bool:
+    return isinstance(extra_data.get(CHECK_KEY), list)
+
+
+def find_run_on(extra_data: dict[str, Any]) -> str:
+    name = EVERY_GPU if is_check(extra_data) else extra_data.get(RUN_ON_KEY)
+    return name if isinstance(name, str) else ""

@@ -1,0 +1,70 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Chooses the tab's sentence for a queue of which no prompt is sampled ahead, although nothing has failed."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from .gpus import Candidates
+from .options import Imports
+
+NO_LOADER = "no sampler of this workflow uses a diffusion model whose loader distorch can replace"
+GAPS = {"write": "write files", "connection": "open connections", "program": "start programs"}
+
+
+@dataclasses.dataclass(frozen=True)
+class Conditions:
+    is_enabled: bool = True
+    has_returned: bool = False  # see Switch.has_returned
+    has_own_models: bool = False  # the running prompt keeps ComfyUI's loaders
+    has_same_weights: bool = True  # the next prompt keeps the LoRAs and ControlNets of a recorded model
+    has_same_models: bool = True  # the next prompt uses the models of the running one, or loaded ones
+    has_new_samplers: bool = True  # ComfyUI's cache will not answer all queued prompts
+    failure: str = ""  # that keeps the child or every other GPU from working
+    is_paused: bool = False  # see Setbacks.is_paused
+    absence: str = ""  # names a GPU that is left out, and the reason
+    shortage: str = ""  # of memory for a child
+    has_child: bool = True
+    has_inputs: bool = True  # a queued prompt needs no further output of a local model
+    has_slow_replay: bool = False
+    has_forecast: bool = True
+    copy_progress: str = ""  # see replicas.describe_copies
+
+
+def explain(facts: Conditions, candidates: Candidates) -> str:
+    """Returns the first reason that applies, as a clause."""
+    reasons = (
+        (not facts.is_enabled, 'the setting "Sample queued prompts on idle GPUs" is off'),
+        (facts.has_returned, "the other GPUs made this workflow slower"),
+        (bool(facts.failure), facts.failure),
+        (facts.is_paused, "earlier jobs of this workflow differed from their prompts"),
+        (not facts.has_same_weights, "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"),
+        (not facts.has_same_models, "the next prompt must load another diffusion model. Queue the prompts of one model together"),
+        (not facts.has_new_samplers, "the queued prompts repeat the running sampler"),
+        (not candidates.spare_count and bool(facts.absence), facts.absence),
+        (not candidates.spare_count, "the cluster has no second GPU that can run the model"),
+        (not candidates.home and not facts.has_own_models, "the model has not made its first step yet"),
+        (not candidates.replica_count and not candidates.has_idle, "the GPUs share each step instead"),
+        (not candidates.replica_count and bool(facts.copy_progress), facts.copy_progress),
+        (not candidates.replica_count, "no other GPU has the model. One loads it if it has the file and the memory"),
+        (not candidates.seconds, "the other GPU is loading the model"),
+        (not facts.has_child and bool(facts.shortage), facts.shortage),
+        (not facts.has_child, "distorch is still starting, which takes about as long as the start of ComfyUI"),
+        (not facts.has_inputs, "ComfyUI encodes the queued texts before its next sampler"),
+        (not facts.has_forecast, "the first steps of this workflow are being timed"),
+        (facts.has_slow_replay, "ComfyUI needs as long to run this workflow with finished steps as to compute them"),
+    )
+    return next((text for applies, text in reasons if applies), "ComfyUI is expected to finish the queued prompts sooner itself")
+
+
+def describe_packs(imports: Imports) -> dict[str, Any]:
+    """Returns the packs that the children lack, and what allowing the skipped ones means."""
+    risk = (
+        f"On this system, distorch cannot stop native code that tries to {' or '.join(GAPS[gap] for gap in imports.gaps)}. "
+        "A node that does so could do it twice, or for a prompt that you delete. Python code is always stopped."
+    )
+    failed = [f"{pack} {reason}, so its nodes run only in ComfyUI." for pack, reason in imports.failed.items()]
+    return {"skipped": list(imports.skipped), "risk": risk if imports.skipped else "", "failed": failed}

@@ -1,0 +1,58 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Keeps a record of where each recent prompt ran, and why."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+from ...prompts.graph import Prompt
+
+MAX_RECORDS = 100
+COMFYUI = ""
+CLUSTER = "the cluster"  # the coordinator has chosen the GPUs
+
+
+class Record(NamedTuple):
+    id: str  # ComfyUI's id of the prompt
+    gpu: str  # that has sampled it: another GPU, CLUSTER or COMFYUI
+    reason: str  # a clause
+    has_succeeded: bool
+    seconds: float  # from its turn to its end
+    time: float  # of its end, by the caller's clock
+    prompt: Prompt  # which the reason may quote
+
+    def describe(self) -> dict[str, Any]:
+        """Returns the fields that the tab and the report have in common."""
+        return {
+            "id": self.id,
+            "machine": self.gpu,
+            "reason": self.reason,
+            "has_succeeded": self.has_succeeded,
+            "seconds": round(self.seconds, 2),
+        }
+
+
+class Records:
+    def __init__(self) -> None:
+        self.recent: collections.deque[Record] = collections.deque(maxlen=MAX_RECORDS)
+        self._reasons: dict[str, str] = {}  # by the id of a waiting prompt: why it has lost its job, or gets none
+        self._waiting: Collection[str] = ()  # the ids of the prompts that waited when the last one ended
+
+    def note_reason(self, prompt_id: str, reason: str) -> None:
+        self._reasons[prompt_id] = reason
+
+    def find_reason(self, prompt_id: str) -> str:
+        return self._reasons.get(prompt_id, "")
+
+    def has_waited(self, prompt_id: str) -> bool:
+        return prompt_id in self._waiting
+
+    def add(self, record: Record, waiting: Collection[str]) -> None:
+        """waiting has the ids of the prompts that are still queued."""
+        self.recent.append(record)
+        self._waiting = waiting
+        self._reasons = {prompt_id: reason for prompt_id, reason in self._reasons.items() if prompt_id in waiting}

@@ -1,0 +1,70 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The entry point of the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from . import child_events, cluster_events, events, idle_jobs, planning, queue_events, turn_events
+from .actions import Action
+from .queued import Running
+from .state import State
+
+HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
+    events.SettingsRead: queue_events.configure,
+    events.QueueRead: queue_events.read_queue,
+    events.RetryRequested: queue_events.retry,
+    events.ClusterRead: cluster_events.read_cluster,
+    events.ExclusionsRead: cluster_events.read_exclusions,
+    events.Tick: planning.plan,
+    events.ChildImporting: child_events.note_import,
+    events.ChildReady: child_events.note_ready,
+    events.ChildStartFailed: child_events.note_failed_start,
+    events.ChildExited: child_events.note_exit,
+    events.JobPrepared: child_events.send_job,
+    events.JobNotPrepared: child_events.refuse_job,
+    events.JobActive: child_events.note_activity,
+    events.JobStepped: child_events.note_step,
+    events.JobMemoryRaised: child_events.note_memory,
+    events.AnswerReceived: child_events.note_answer,
+    events.CheckAnswered: child_events.note_check_result,
+    events.JobEnded: child_events.note_end,
+    events.DemoModelNotReleased: idle_jobs.release_later,
+    events.CacheEmptied: turn_events.empty_cache,
+    events.PromptBegan: turn_events.begin,
+    events.Noted: turn_events.note,
+}
+# These events are ignored unless a prompt is running.
+TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] = {
+    events.TurnReached: turn_events.decide_turn,
+    events.TurnPlaced: turn_events.place,
+    events.OutputsHeld: turn_events.hold_outputs,
+    events.SamplingBegan: turn_events.begin_sampling,
+    events.InputUnavailable: turn_events.give_up_input,
+    events.StepMade: turn_events.note_step,
+    events.AnswerMissing: turn_events.decide_wait,
+    events.ForwardDiffered: turn_events.decide_after_miss,
+    events.JobAbandoned: turn_events.abandon_job,
+    events.PartsFound: turn_events.set_parts,
+    events.PromptEnded: turn_events.end,
+}
+
+
+class Scheduler:
+    """Equal events at equal times give equal actions. One thread at a time may use it."""
+
+    def __init__(self) -> None:
+        self.state = State()
+
+    def step(self, now: float, event: events.Event) -> list[Action]:
+        """If it raises an error, the actions that it had chosen until then are returned by the next step."""
+        state = self.state
+        state.now = now
+        if type(event) not in TURN_HANDLERS:
+            HANDLERS[type(event)](state, event)
+        elif state.running is not None:
+            TURN_HANDLERS[type(event)](state, state.running, event)
+        return state.outbox.take()

@@ -1,0 +1,219 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""All facts that the core knows, and questions about them. The modules that handle events change it."""
+
+from __future__ import annotations
+
+import itertools
+
+from ...prompts.plan import Mode, Plan
+from . import failures, schedule
+from .actions import Outbox, ReserveMemory
+from .caps import Caps
+from .events import Revision
+from .forecast import HERE, Forecast
+from .gpus import Candidates, Household, Identity
+from .job import Job, Purpose
+from .options import Imports, PlanRules, Settings
+from .pool import Pool
+from .proofs import Proofs
+from .queued import Held, Queued, Running
+from .records import Records
+from .setbacks import Setbacks
+from .switch import Switch
+from .workflows import Demand, Models, Workflows
+
+WINDOW = 32  # So many queued prompts are considered.
+
+
+class State:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.outbox = Outbox()
+
+        # The plans of prompts depend on these.
+        self.settings = Settings()
+        self.imports = Imports()
+        self.plan_version = 0
+        self.is_latest_outdated = False  # The latest prompt needs a new plan too.
+
+        # These describe ComfyUI's queue.
+        self.turn_changes = 0  # How often a prompt has begun or ended.
+        self.queue_length = 0
+        self.is_executing = False
+        self.running: Running | None = None
+        self.latest: Queued | None = None  # The running prompt, or the last one, of those with a plan.
+        self.has_succeeded = False  # The last prompt has.
+        self.items: list[Queued] = []  # The prompts of the latest reading, with the running one and the guess.
+        self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
+        self.guess: Queued | None = None  # The prompt that Run would queue now, if it could be sampled ahead.
+        self.has_same_weights = True  # See reasons.Conditions.
+        self.held: dict[str, Held] = {}  # By the digest of the node. It is replaced, and never changed.
+
+        # These describe the GPUs.
+        self.household = Household()
+        self.workflows = Workflows()
+        self.identities: dict[str, Identity] = {}  # By GPU, as of the latest reading that had it.
+        self.least_free_bytes: dict[str, int] = {}  # By GPU, since its latest failure for lack of memory.
+        self.bound_gpu = ""  # See actions.Bind.
+
+        # These describe the children and their jobs.
+        self.failures = failures.Failures()
+        self.pool = Pool(self.outbox, self.failures)
+        self.job_ids = itertools.count(1)
+        self.jobs: dict[str, Job] = {}  # Those for prompts, by Plan.key.
+        self.tests: list[Job] = []  # The running readiness jobs and checks.
+        self.epoch = 0  # A child drops its cache when this changes.
+        self.shortage = ""  # A clause on why no further child can start.
+        self.has_asked_for_space = False  # Since ComfyUI's GPU became too full for a child.
+        self.reserve = ReserveMemory(0, 0, 0)
+
+        # These are learned from prompts and jobs.
+        self.caps = Caps()
+        self.forecast = Forecast()
+        self.proofs = Proofs()
+        self.records = Records()
+        self.setbacks = Setbacks(self.outbox)
+        self.switch = Switch(self.outbox)
+
+    # The following methods are about prompts.
+
+    @property
+    def revision(self) -> Revision:
+        return Revision(self.turn_changes, self.plan_version)
+
+    @property
+    def plan_rules(self) -> PlanRules:
+        settings = self.settings
+        refused_loaders = frozenset(self.switch.refused_loaders)
+        return PlanRules(self.plan_version, settings.uses_other_gpus, settings.permissions, self.imports, refused_loaders)
+
+    def outdate_plans(self, includes_latest: bool = False) -> None:
+        """Has the driver plan the queued prompts again. The running prompt keeps its plan."""
+        self.plan_version += 1
+        self.is_latest_outdated |= includes_latest
+
+    @property
+    def is_between_turns(self) -> bool:
+        """Whether a prompt has left the queue and has not begun, or the reverse."""
+        return self.is_executing and self.running is None
+
+    @property
+    def is_comfyui_idle(self) -> bool:
+        return self.running is None and not self.queue_length and not self.is_executing
+
+    def list_waiting(self) -> list[Queued]:
+        """Returns the window without the prompt that an idle ComfyUI is about to begin."""
+        return self.window if self.running else self.window[1:]
+
+    def list_open_guess(self) -> list[Queued]:
+        """Returns the prompt that Run would queue, unless it is ready."""
+        job = self.jobs.get(self.guess.plan.key) if self.guess else None
+        return [self.guess] if self.guess and not (job and job.is_done) else []
+
+    def is_eligible(self, item: Queued) -> bool:
+        stays_local = item.is_refused or self.setbacks.is_paused(item.plan) or self.switch.has_returned(item.plan)
+        return bool(item.plan.targets) and not item.run_on and not stays_local
+
+    def has_slow_replay(self, plan: Plan) -> bool:
+        replay_seconds = self.forecast.seconds_after(plan)
+        return bool(replay_seconds) and self.forecast.seconds(plan, HERE) - replay_seconds < schedule.MIN_SAVED_SECONDS
+
+    def has_inputs(self, item: Queued) -> bool:
+        """Returns False while ComfyUI has yet to compute data that a job needs, or would compute a second time."""
+        running = self.running
+        if running is not None and not running.is_delegated and not running.pace.done:  # A disabled branch never runs.
+            plan = running.item.plan
+            pending = {plan.digests[node] for node in plan.shareable} - running.offered
+            if not pending.isdisjoint(item.plan.digests[node] for node in item.plan.list_costly()):
+                return False
+        return not item.plan.inputs or not item.cut(self.held).missing
+
+    # The following methods are about GPUs.
+
+    @property
+    def candidates(self) -> Candidates:
+        """The candidates of the latest prompt."""
+        return self.find_candidates(self.latest.plan) if self.latest else Candidates()
+
+    def find_candidates(self, plan: Plan) -> Candidates:
+        return self.household.candidates if plan.mode is Mode.OTHER_PCS else self.workflows.find_candidates(plan)
+
+    def describe_demands(self) -> dict[Models, Demand]:
+        """Returns the work of each known workflow that is in use or in the queue."""
+        listed = {item.plan.models for item in self.items}
+        in_use = (self.workflows.latest, self.workflows.own)
+        known = self.workflows.known.items()
+        return {models: self.describe_demand(models) for models, flow in known if models in listed or flow in in_use}
+
+    def describe_demand(self, models: Models) -> Demand:
+        items = [*self.window, *filter(None, [self.guess])]
+        plans = [item.plan for item in items if item.plan.models == models and self.is_eligible(item)]
+        return self.workflows.known[models].describe_demand(plans, self.running is not None)
+
+    @property
+    def follows_gpus(self) -> bool:
+        """Whether the tab or a prompt needs the list of GPUs, even without queued work."""
+        return self.settings.uses_other_gpus or bool(self.latest and self.latest.plan.moves)
+
+    @property
+    def needs_cluster(self) -> bool:
+        return bool(self.workflows.latest.samplers or self.pool or self.window or self.follows_gpus)
+
+    @property
+    def may_need_child(self) -> bool:
+        return len(self.pool) < max(self.candidates.spare_count, len(self.household.others))
+
+    def may_try(self, plan: Plan, gpu: str) -> bool:
+        """Returns False once a plan's jobs have failed repeatedly on a GPU in the same way."""
+        return not self.failures.is_stopped(failures.identify_work(plan, gpu))
+
+    def is_excluded(self, plan: Plan, gpu: str) -> bool:
+        if plan.mode is Mode.OTHER_PCS:
+            return gpu in self.household.excluded
+        return self.household.has_excluded_on_pc(gpu)
+
+    def list_spare(self) -> set[str]:
+        """Returns the GPUs that can sample a waiting prompt, and that the running prompt does not use itself."""
+        plans = {item.plan.models: item.plan for item in (*self.window, *filter(None, [self.guess]))}.values()
+        spare = {gpu for plan in plans for gpu in self.find_candidates(plan).all_seconds if not self.is_excluded(plan, gpu)}
+        running_gpu = self.running.gpu if self.running and self.running.job is None else ""
+        return spare - {*self.workflows.own.candidates.home, running_gpu}
+
+    def list_busy(self) -> set[str]:
+        return {job.gpu for job in self.list_active_jobs()}
+
+    def list_idle(self) -> list[str]:
+        idle = self.list_spare() - self.list_busy()
+        return sorted(gpu for gpu in idle if not self.setbacks.wait_seconds(self.now, gpu))
+
+    def list_idle_others(self) -> list[str]:
+        """Returns the other GPUs without an unfinished job, whichever models they have."""
+        busy = self.list_busy()
+        return [gpu for gpu in self.household.others if gpu not in busy]
+
+    def needs_idle_warm_up(self, gpu: str) -> bool:
+        """Returns whether a GPU should repeat the last prompt, so that it has all files for the first queue."""
+        latest = self.latest
+        if latest is None or not self.is_comfyui_idle or not self.settings.samples_ahead or not self.has_succeeded:
+            return False
+        if not self.is_eligible(latest) or not self.may_try(latest.plan, gpu):
+            return False
+        return self.switch.needs_warm_up(latest.plan, gpu) and gpu not in self.list_busy()
+
+    # The following methods are about jobs.
+
+    def list_active_jobs(self) -> list[Job]:
+        return [job for job in self.jobs.values() if not job.is_done]
+
+    def has_job(self, item: Queued | None) -> bool:
+        return item is not None and item.plan.key in self.jobs
+
+    def is_guess(self, job: Job) -> bool:
+        """Returns whether a job is for the prompt that Run would queue, and that prompt is not queued yet."""
+        items = [*self.window, *([self.running.item] if self.running else [])]
+        return job.purpose is Purpose.GUESS and all(item.plan.key != job.plan.key for item in items)
+
+    def ready_in(self, job: Job) -> float:
+        return 0.0 if job.is_done else self.forecast.remaining(self.now, job.plan, job.gpu, job.pace)

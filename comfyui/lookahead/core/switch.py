@@ -1,0 +1,207 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What Use my other GPUs has learned about each workflow: which GPUs have its models, whether they share its images,
+and whether it has returned to ComfyUI because they made it slower.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+from collections.abc import Container
+
+from ...prompts import graph
+from ...prompts.plan import Mode, Plan
+from . import schedule
+from .actions import Outbox
+from .forecast import Forecast
+from .job import ClusterFault, Job, Purpose
+
+MAX_WORKFLOWS = 32
+MIN_SHARED_SPEEDUP = 1.3  # of a step, by the forecast
+MAX_SLOW_IMAGES = 3  # in a row, after which a shared workflow returns to ComfyUI
+MAX_SLOW_QUEUES = 3  # the same for any workflow; a single prompt counts as a queue
+# A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
+SLOW_RATIO, MIN_LOSS_SECONDS = 1.1, 1.0
+
+
+@dataclasses.dataclass
+class _Sharing:
+    """The choice for one workflow. After a return to ComfyUI, only the user can undo it."""
+
+    shape: str
+    local_step_seconds: float  # for that shape
+    slow_images: int = 0
+    notice: str = ""  # set when it returns to ComfyUI
+
+
+@dataclasses.dataclass
+class _Workflow:
+    warm: set[str] = dataclasses.field(default_factory=set)  # GPUs that have made a step
+    complete: set[str] = dataclasses.field(default_factory=set)  # GPUs that have run a job with all of its models
+    tried: set[str] = dataclasses.field(default_factory=set)  # GPUs that have been given a warm-up while ComfyUI was idle
+    sharing: dict[int, _Sharing] = dataclasses.field(default_factory=dict)  # by Plan.forwards_per_step
+    slow_queues: dict[str, int] = dataclasses.field(default_factory=dict)  # in a row, by Plan.kind
+    notices: dict[str, str] = dataclasses.field(default_factory=dict)  # by the Plan.kind that has returned to ComfyUI
+
+
+class Switch:
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self._workflows: collections.OrderedDict[frozenset[str], _Workflow] = collections.OrderedDict()
+        self._clean_classes: set[str] = set()  # that a confined child has run to their end
+        self._times: dict[str, tuple[Plan, float, float]] = {}  # the running queue's sums of record_times, by Plan.kind
+        self.refused_loaders: dict[str, str] = {}  # the GPU that refused each; see plan.make_plan
+
+    def _find(self, plan: Plan) -> _Workflow:
+        workflow = self._workflows.setdefault(plan.files, _Workflow())
+        self._workflows.move_to_end(plan.files)
+        if len(self._workflows) > MAX_WORKFLOWS:
+            self._workflows.popitem(last=False)
+        return workflow
+
+    def is_warm(self, plan: Plan, gpu: str) -> bool:
+        return plan.mode is not Mode.OTHER_PCS or gpu in self._find(plan).warm
+
+    def list_complete(self, plan: Plan) -> list[str]:
+        return sorted(self._find(plan).complete)
+
+    def needs_warm_up(self, plan: Plan, gpu: str) -> bool:
+        workflow = self._find(plan)
+        return plan.mode is Mode.OTHER_PCS and gpu not in workflow.complete | workflow.tried
+
+    def note_idle_warm_up(self, plan: Plan, gpu: str) -> None:
+        """An idle ComfyUI tries each GPU once, so that a GPU that cannot run a workflow is not kept busy."""
+        self._find(plan).tried.add(gpu)
+
+    def forget_idle_warm_up(self, plan: Plan, gpu: str) -> None:
+        self._find(plan).tried.discard(gpu)
+
+    def forget_idle_warm_ups(self) -> None:
+        for workflow in self._workflows.values():
+            workflow.tried.clear()
+
+    def record(self, job: Job) -> None:
+        """Learns from a job's progress or end."""
+        if job.plan.mode is not Mode.OTHER_PCS:
+            return
+        workflow = self._find(job.plan)
+        if job.pace.done:
+            workflow.warm.add(job.gpu)
+        if job.has_sampled:
+            workflow.complete.add(job.gpu)
+            self._clean_classes.update(job.cut.prompt[node]["class_type"] for node in job.list_nodes())
+
+    def keep_refused_encoders(self, job: Job) -> bool:
+        """Leaves a text encoder in ComfyUI if a GPU's first job has failed to encode a text. Returns whether there is one."""
+        plan = job.plan
+        if job.cluster_fault is ClusterFault.OUTAGE or job.failed_node not in plan.list_conditionings() or job.gpu in self._find(plan).complete:
+            return False
+        before = graph.ancestors(plan.child_prompt, [job.failed_node])
+        loaders = [plan.moves[node].node for node in before if node in plan.moves and set(plan.classes[node].outputs) == {"CLIP"}]
+        self.refused_loaders.update(dict.fromkeys(map(graph.digest, loaders), job.gpu))
+        if loaders:
+            self.forget_idle_warm_up(plan, job.gpu)
+        return bool(loaders)
+
+    def forget_refusals(self, present: Container[str]) -> bool:
+        """Forgets those of absent GPUs, and returns whether there were any. A model also fits nowhere if its GPU has just left."""
+        before = self.refused_loaders
+        self.refused_loaders = {loader: gpu for loader, gpu in before.items() if gpu in present}
+        return self.refused_loaders != before
+
+    def record_late(self, job: Job) -> None:
+        """Lets a job that has made no step by its turn continue as a warm-up, because its GPU probably loads a model."""
+        if job.plan.mode is Mode.OTHER_PCS and not job.is_done and not job.pace.done and job.purpose is Purpose.QUEUED:
+            job.purpose = Purpose.WARM_UP
+            self._find(job.plan).warm.discard(job.gpu)
+
+    def is_shared(self, plan: Plan) -> bool:
+        """Returns whether a prompt runs on the whole cluster."""
+        sharing = self._find(plan).sharing.get(plan.forwards_per_step)
+        return sharing is not None and not sharing.notice and self._can_share(plan)
+
+    def _can_share(self, plan: Plan) -> bool:
+        """A node that uses a prompt's models must be free of side effects, because it starts again if the cluster is lost."""
+        if plan.obstacle or self.has_returned(plan):
+            return False
+        unknown = (node for node in plan.child_prompt if not plan.classes[node].is_pure and node not in plan.moves)
+        return all(node in plan.inputs or plan.child_prompt[node]["class_type"] in self._clean_classes for node in unknown)
+
+    def consider_sharing(self, plan: Plan, forecast: Forecast) -> bool:
+        """Moves a workflow to the cluster if the GPUs that have its files make one image clearly faster. Returns whether it did."""
+        workflow, seconds = self._find(plan), forecast.step_seconds(plan)
+        if plan.mode is not Mode.OTHER_PCS or plan.forwards_per_step in workflow.sharing or not seconds or not self._can_share(plan):
+            return False
+        slowdowns = list(filter(None, (forecast.find_slowdown(plan, gpu) for gpu in workflow.complete)))
+        speedup = schedule.forecast_shared_speedup(plan.forwards_per_step, slowdowns)
+        if speedup < MIN_SHARED_SPEEDUP:
+            return False
+        workflow.sharing[plan.forwards_per_step] = _Sharing(plan.shape, seconds)
+        self._outbox.log(f"the GPUs share this workflow's images from now on, which is expected to be {speedup:.1f} times as fast")
+        return True
+
+    def record_shared_image(self, plan: Plan, step_seconds: float | None, has_failed: bool) -> bool:
+        """Returns whether a shared workflow now returns to ComfyUI."""
+        sharing = self._find(plan).sharing.get(plan.forwards_per_step)
+        if sharing is None or sharing.notice:
+            return False
+        if step_seconds and plan.shape == sharing.shape:
+            sharing.slow_images = sharing.slow_images + 1 if step_seconds >= sharing.local_step_seconds else 0
+        if has_failed or sharing.slow_images >= MAX_SLOW_IMAGES:
+            sharing.notice = self._announce_return(plan, "failed" if has_failed else f"was no faster {MAX_SLOW_IMAGES} times in a row")
+        return bool(sharing.notice)
+
+    def record_times(self, plan: Plan, seconds: float, alone_seconds: float) -> None:
+        """Adds the time that ComfyUI spent on a prompt's delegated nodes, and their time in ComfyUI alone."""
+        _, spent, alone = self._times.get(plan.kind, (plan, 0.0, 0.0))
+        self._times[plan.kind] = plan, spent + seconds, alone + alone_seconds
+
+    def end_queue(self) -> bool:
+        """Counts the slow workflows of a finished queue. Returns whether one of them now returns to ComfyUI."""
+        times, self._times, has_return = self._times, {}, False
+        for kind, (plan, seconds, alone) in times.items():
+            workflow = self._find(plan)
+            count = workflow.slow_queues.pop(kind, 0) + 1
+            if seconds <= max(SLOW_RATIO * alone, alone + MIN_LOSS_SECONDS):
+                continue
+            if count < MAX_SLOW_QUEUES:
+                workflow.slow_queues[kind] = count
+                continue
+            cause = f"was slower {count} times in a row. It last took {seconds:.1f} s instead of {alone:.1f} s"
+            if plan.mode is Mode.OTHER_PCS:
+                workflow.notices[kind] = self._announce_return(plan, cause)
+            elif sharing := workflow.sharing.get(plan.forwards_per_step):
+                sharing.notice = sharing.notice or self._announce_return(plan, cause)
+            has_return = True
+        return has_return
+
+    def has_returned(self, plan: Plan) -> bool:
+        """Returns whether ComfyUI computes all prompts of this kind, because the other GPUs were repeatedly slower."""
+        return plan.files in self._workflows and plan.kind in self._workflows[plan.files].notices
+
+    def list_returns(self) -> list[str]:
+        """Returns the sidebar's notice for each workflow that has returned to ComfyUI."""
+        workflows = self._workflows.values()
+        shared = (sharing.notice for workflow in workflows for sharing in workflow.sharing.values() if sharing.notice)
+        return sorted({*shared, *(notice for workflow in workflows for notice in workflow.notices.values())})
+
+    def forget_returns(self) -> None:
+        for workflow in self._workflows.values():
+            workflow.slow_queues, workflow.notices = {}, {}
+            for sharing in workflow.sharing.values():
+                sharing.slow_images, sharing.notice = 0, ""
+
+    def forget_sharing(self) -> None:
+        for workflow in self._workflows.values():
+            workflow.sharing.clear()
+
+    def _announce_return(self, plan: Plan, cause: str) -> str:
+        """Logs and returns the notice about a return to ComfyUI. cause completes the sentence "the cluster ..."."""
+        loaders = {node for listed in plan.loaders.values() for node in listed}
+        files = " and ".join(sorted({plan.moves[node].name for node in loaders & plan.moves.keys()}))
+        subject = "single images of the workflow" if plan.mode is Mode.SHARED else "the workflow"
+        notice = f"ComfyUI computes {subject} with {files} itself again, because the cluster {cause}."
+        self._outbox.log(f"{notice} To undo that, press Try my other GPUs again in the distorch tab.")
+        return notice

@@ -1,0 +1,197 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Handles the events about the running prompt, and answers the questions of ComfyUI's execution thread."""
+
+from __future__ import annotations
+
+from ...prompts.plan import Mode
+from . import binding, choices, events, idle_jobs, inputs, jobs, placements, waiting
+from .actions import Choice, ComputeInputs, ExpectQueue
+from .forecast import HERE
+from .job import Phase
+from .pace import Pace
+from .queued import EVERY_GPU, Queued, Running
+from .records import Record
+from .state import State
+
+
+def empty_cache(state: State, event: events.CacheEmptied) -> None:
+    """Forgets the data that ComfyUI has dropped with its cache, and has the children do the same."""
+    state.held = {}
+    state.epoch += 1
+    state.workflows.reset()
+    for job in list(state.jobs.values()):
+        jobs.drop(state, job, "ComfyUI has emptied its cache")
+
+
+def begin(state: State, event: events.PromptBegan) -> None:
+    item = event.item
+    state.turn_changes += 1
+    state.queue_length = event.queue_length
+    state.is_executing = True
+    state.setbacks.begin_prompt()
+    state.running = Running(item, Pace(state.now), state.now, placements.explain_missing_job(state, item))
+    if not item.plan.is_empty:
+        _set_latest(state, item)
+    state.window = [other for other in state.window if other.prompt is not item.prompt]
+    idle_jobs.cancel_unwanted(state)
+    if not state.jobs and not state.queue_length:  # A binding of the last queue may be left.
+        binding.bind(state, "")
+    state.outbox.tick_soon()
+
+
+def _set_latest(state: State, item: Queued) -> None:
+    before = state.latest
+    if (before is None or before.plan.kind != item.plan.kind) and item not in state.window:
+        state.setbacks.begin_workflow()
+    if before is None or before.plan.mode is not item.plan.mode:
+        state.held = {}
+    elif before.list_classes() != item.list_classes():
+        # A node of this prompt may patch the code that has computed outputs for the later ones.
+        state.held = {digest: outputs for digest, outputs in state.held.items() if outputs.inputs is None}
+    if item.plan.mode is Mode.OTHER_PCS:
+        state.workflows.leave()
+    else:
+        state.workflows.select(item.plan)
+    state.latest = item
+
+
+def decide_turn(state: State, running: Running, event: events.TurnReached) -> None:
+    decision = waiting.decide_turn(state, running)
+    if decision.choice is Choice.COMPUTE:
+        running.local_reason = decision.reason
+    state.outbox.add(decision)
+
+
+def place(state: State, running: Running, event: events.TurnPlaced) -> None:
+    running.job = event.job
+    running.taken_job = event.job
+    running.gpu = event.gpu
+    running.is_delegated = event.is_delegated
+    running.pace = Pace(state.now)
+    job = state.jobs.get(running.item.plan.key)
+    if job is not None and job is not running.job:
+        running.has_declined_job = True
+        if job.phase is Phase.STARTING:
+            state.switch.record_late(job)
+        if not job.is_loading:
+            jobs.give_up(state, job, running.local_reason)
+    if running.job is None:
+        choices.reserve_home(state)
+    state.outbox.tick_soon()
+
+
+def hold_outputs(state: State, running: Running, event: events.OutputsHeld) -> None:
+    if event.is_of_running:
+        running.offered.update(event.outputs)
+    state.held = {**state.held, **event.outputs}
+    state.outbox.tick_soon()
+
+
+def begin_sampling(state: State, running: Running, event: events.SamplingBegan) -> None:
+    """Has a model that is not placed yet planned for the whole queue, instead of again for the second prompt."""
+    binding.update(state, is_between_samplings=True)
+    if state.latest is not None and state.latest.plan.mode is not Mode.OTHER_PCS:
+        demand = state.describe_demand(state.latest.plan.models)
+        has_queue = demand.prompts > 1
+        state.outbox.add(ExpectQueue(demand if has_queue and not state.candidates.home else None, has_queue))
+    state.outbox.add(ComputeInputs(inputs.list_needed_soon(state)))
+
+
+def give_up_input(state: State, running: Running, event: events.InputUnavailable) -> None:
+    inputs.give_up(state, event.item, event.node, event.reason)
+
+
+def note_step(state: State, running: Running, event: events.StepMade) -> None:
+    plan = running.item.plan
+    if plan.mode is not Mode.OTHER_PCS:
+        state.workflows.latest.set_sampler(plan.loaders[event.sampler], event.targets, event.is_recorded)
+    running.pace.record_step(state.now, event.sampler, event.value, event.total, plan.steps_at_once)
+    state.forecast.record_pace(plan, HERE, running.pace)
+    if state.window or running.pace.done <= 1:
+        state.outbox.tick_soon()
+
+
+def decide_wait(state: State, running: Running, event: events.AnswerMissing) -> None:
+    running.waited_seconds = event.waited_seconds
+    state.outbox.add(waiting.decide_wait(state, running))
+
+
+def decide_after_miss(state: State, running: Running, event: events.ForwardDiffered) -> None:
+    state.outbox.add(waiting.decide_after_miss(state, running))
+
+
+def abandon_job(state: State, running: Running, event: events.JobAbandoned) -> None:
+    job = running.job
+    if job is None:
+        return
+    running.job = None
+    if event.is_wrong:
+        state.epoch += 1  # The child may have cached a file that was replaced.
+        state.setbacks.count_miss(job)
+        jobs.drop_kind(state, job.plan.kind, "a job of its workflow has differed from its prompt")
+    jobs.give_up(state, job, "its prompt does not wait for it")
+    choices.reserve_home(state)
+    state.outbox.tick_soon()
+
+
+def set_parts(state: State, running: Running, event: events.PartsFound) -> None:
+    if event.targets:
+        state.workflows.latest.parts = list(event.targets)
+
+
+def note(state: State, event: events.Noted) -> None:
+    state.setbacks.report(event.note)
+    if state.running is not None:
+        state.running.local_reason = event.note
+
+
+def end(state: State, running: Running, event: events.PromptEnded) -> None:
+    item = running.item
+    plan = item.plan
+    state.turn_changes += 1
+    state.running = None
+    state.queue_length = len(event.waiting_ids)
+    state.has_succeeded = event.is_success and not plan.is_empty
+    _learn_times(state, running, event)
+    if running.job is not None:
+        jobs.drop(state, running.job, "its prompt has ended")
+        if event.fallback_reason and not event.has_hits:  # A loader may fail only in ComfyUI.
+            state.setbacks.count_unused(running.job)
+            if state.setbacks.is_paused(plan):
+                jobs.drop_kind(state, plan.kind, "the jobs of its workflow could not be used")
+    if event.fallback_reason and not event.has_wrong_job:  # The note about a wrong job names the cause.
+        state.setbacks.report(f"a prompt continued on ComfyUI's own model: {event.fallback_reason}")
+    state.setbacks.end_prompt(plan)
+    place_name, reason = placements.explain_result(running, event)
+    record = Record(item.id, place_name, reason, event.is_success, state.now - running.began, state.now, item.prompt)
+    state.records.add(record, event.waiting_ids)
+    _judge_switch(state, running, event)
+    state.outbox.add(ExpectQueue(None))
+    state.outbox.tick_soon()
+
+
+def _learn_times(state: State, running: Running, event: events.PromptEnded) -> None:
+    if not event.is_success or event.fallback_reason:
+        return
+    plan = running.item.plan
+    if not running.is_delegated:
+        state.forecast.record_end(state.now, plan, HERE, running.pace)
+    elif running.job is not None and event.has_hits:
+        state.forecast.record_after(plan, state.now - running.pace.start - event.waited_seconds)
+        state.setbacks.count_hit(running.job)
+
+
+def _judge_switch(state: State, running: Running, event: events.PromptEnded) -> None:
+    """Returns a workflow to ComfyUI if the other GPUs have made it slower."""
+    item = running.item
+    has_failed = bool(event.fallback_reason)
+    if item.plan.mode is Mode.SHARED and state.switch.record_shared_image(item.plan, running.pace.step_seconds, has_failed):
+        state.outdate_plans()
+    if item.run_on == EVERY_GPU:  # Check with my workflow repeats the prompt on every GPU.
+        return
+    if event.delegated_times and event.is_success and event.is_substituted and not item.run_on:
+        state.switch.record_times(item.plan, *event.delegated_times)
+    if not event.waiting_ids and state.switch.end_queue():
+        state.outdate_plans()

@@ -1,0 +1,39 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The interface of the automatic check, which the package checking implements on top of this one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from ..core.events import Check
+from ..core.gpus import GPU, Household
+from ..core.job import Job
+from ..protocol.messages import CheckResult, JobRequest
+from .requests import Payloads
+
+
+class Checks(Protocol):
+    """Any thread may call these methods. None is called under the dispatcher's lock."""
+
+    def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
+        """Returns the names of the GPUs that have failed a check."""
+
+    def list_due(self, household: Household, files: frozenset[str]) -> list[Check]:
+        """Returns the checks that are still to be made. files is Plan.files of the latest prompt."""
+
+    def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
+        """Turns the request of a check's workflow into that of the check. Returns None if it is no longer due."""
+
+    def conclude(self, subject: object, result: CheckResult) -> None: ...
+
+    def note_failure(self, subject: object, note: str) -> None:
+        """Keeps a check from being listed again. It does nothing if that check has had a result."""
+
+    def describe(self, household: Household, is_switch_on: bool) -> list[dict[str, Any]]:
+        """Returns the tab's entry for each GPU."""
+
+    def reset(self) -> None:
+        """Allows new attempts, because ComfyUI loads its models again."""

@@ -1,0 +1,130 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The running child processes. It turns their messages into events, and stores the answers to their forwards."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import logging
+import sys
+import time
+from collections.abc import Callable, Mapping
+
+import folder_paths
+
+from ...cluster import memory_size
+from ...endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ..core import events, failures, pool
+from ..core.actions import StartChild
+from ..core.job import ClusterFault
+from ..protocol import messages
+from . import catalog, settings
+from .checks import Checks
+from .memory import Budget
+from .preparation import JobData
+from .process import Child
+from .relay import is_outage
+
+log = logging.getLogger("distorch")
+
+NORMAL_INTEGRITY = (
+    "the process that samples ahead starts without Windows' low integrity level, because the GPU's driver may not "
+    "work with it. Native code of node packs can write files in that process until ComfyUI restarts"
+)
+
+
+class Children:
+    """Only the thread of the actions starts and stops children. Any thread may use the other methods."""
+
+    def __init__(
+        self, post: Callable[[events.Event], object], jobs: Mapping[int, JobData], budget: Budget, checks: Checks
+    ) -> None:
+        self._post = post
+        self._jobs = jobs
+        self._budget = budget
+        self._checks = checks
+        self._running: dict[int, Child] = {}  # By the core's ids.
+
+    def find(self, child_id: int) -> Child | None:
+        return self._running.get(child_id)
+
+    def read_statuses(self) -> dict[int, events.ChildStatus]:
+        running = dict(self._running).items()
+        return {child_id: events.ChildStatus(child.awaits_cluster, tuple(child.output)) for child_id, child in running}
+
+    def start(self, action: StartChild, known: catalog.Catalog) -> None:
+        if not action.lowers_integrity and sys.platform == "win32":
+            log.warning("distorch: %s", NORMAL_INTEGRITY)
+        on_message = functools.partial(self._receive, action.child)
+        on_exit = functools.partial(self._note_exit, action.child)
+        try:
+            find_client = endpoint_state.cluster.client
+            setup = settings.describe_comfyui(known, find_client().connection.ca, action.lowers_integrity)
+            self._running[action.child] = Child(setup, folder_paths.get_temp_directory(), find_client, on_message, on_exit)
+        except (ClusterError, OSError) as error:
+            failure = failures.Failure(failures.START, pool.START_SUMMARIES[failures.START], str(error))
+            self._post(events.ChildStartFailed(action.child, failure))
+
+    def stop(self, child_id: int) -> None:
+        if child := self._running.pop(child_id, None):
+            child.stop()
+
+    def _note_exit(self, child_id: int, child: Child, code: int) -> None:
+        self._post(events.ChildExited(child_id, code, tuple(child.output)))
+
+    def _receive(self, child_id: int, child: Child, message: messages.FromChild, body: bytes) -> None:
+        if message["type"] == "abort":
+            child.relay.cancel(message["call"])
+        elif message["type"] == "request":
+            child.relay.start(message, body, functools.partial(self._keep_answer, message["id"]))
+        elif message["type"] == "importing":
+            self._post(events.ChildImporting(child_id, message["pack"]))
+        elif message["type"] == "ready":
+            self._note_ready(child_id, child, message)
+        elif message["type"] == "failed":
+            failure = failures.parse_failure({**message, "summary": pool.START_SUMMARIES[message["stage"]]})
+            self._post(events.ChildStartFailed(child_id, dataclasses.replace(failure, output=tuple(child.output))))
+        elif message["type"] == "active":
+            self._post(events.JobActive(message["id"]))
+        elif message["type"] == "progress":
+            self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
+        elif message["type"] == "memory":
+            self._post(events.JobMemoryRaised(message["id"], message["gpu_bytes"]))
+        elif message["type"] == "repeated":
+            self._note_check_result(message)
+        else:
+            cause = failures.parse_failure(message["failure"]) if message["failure"] else None
+            self._post(events.JobEnded(message["id"], cause, message["failed_node"], frozenset(message["finished"])))
+
+    def _note_ready(self, child_id: int, child: Child, message: messages.Ready) -> None:
+        self._budget.child_ram_bytes = message["ram_bytes"]
+        cost = f"after {time.monotonic() - child.start_time:.1f} s, with {memory_size(message['ram_bytes'])} of RAM"
+        log.info("distorch: process %d is ready to sample queued prompts on another GPU %s", child.pid, cost)
+        reasons = message["failed"].items()
+        causes = [failures.describe_import(pack, reason, message["tracebacks"][pack]) for pack, reason in reasons]
+        self._post(events.ChildReady(child_id, catalog.read_imports(message), causes))
+
+    def _note_check_result(self, message: messages.CheckResult) -> None:
+        if data := self._jobs.get(message["id"]):
+            self._post(events.CheckAnswered(message["id"]))
+            self._checks.conclude(data.job.subject, message)
+
+    def _keep_answer(
+        self, job_id: int, key: str, answer: bytes | ClusterError, branch: int | None, begin: float, end: float
+    ) -> None:
+        data = self._jobs.get(job_id)
+        if data is None:
+            return
+        fault = ClusterFault.NONE
+        storage_error = ""
+        if isinstance(answer, ClusterError):
+            fault = ClusterFault.OUTAGE if is_outage(answer) else ClusterFault.REFUSAL
+        elif data.job.purpose.is_for_prompt:
+            try:
+                data.answers.add(key, answer, branch, begin, end)
+            except OSError as error:
+                storage_error = str(error)
+        self._post(events.AnswerReceived(job_id, data.answers.size, fault, storage_error))

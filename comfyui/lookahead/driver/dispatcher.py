@@ -1,0 +1,133 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Owns the core, and is the only way to it.
+
+One lock guards the core. It is held only during a step or a query, which do no I/O. These threads take it:
+
+    ComfyUI's execution thread   reports the running prompt, and asks about its job
+    the planning thread          reads the settings, the queue and the cluster, and ticks (polling.py)
+    the thread of the actions    starts and stops children, and sends them jobs (effects.py)
+    the thread of the requests   prepares jobs, and makes the other slow requests to the cluster (effects.py)
+    each child's threads         report its messages, and the answers to its forwards (children.py)
+    ComfyUI's web server         reads the tab, from a worker thread
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from ...forwards import replicas
+from ...host import progress
+from ...prompts.plan import Plan
+from ..core import actions, events, failures, overview
+from ..core.gpus import Household
+from ..core.queued import Queued
+from ..core.records import Record
+from ..core.scheduler import Scheduler
+from ..core.state import State
+from . import gpus, settings
+from .catalog import Catalog
+from .checks import Checks
+from .effects import Effects
+from .plans import Entry, Plans
+from .polling import Poller
+
+T = TypeVar("T")
+R = TypeVar("R", bound=actions.Reply)
+
+
+class Dispatcher:
+    def __init__(self, queue: Any, checks: Checks, clock: Callable[[], float] = time.monotonic) -> None:
+        """queue is ComfyUI's PromptQueue."""
+        self.queue = queue
+        self.checks = checks
+        self.clock = clock
+        self.plans = Plans(self._is_shared)
+        self.effects = Effects(self.post, self.find_catalog, queue, checks)
+        self.poller = Poller(self)
+        self._scheduler = Scheduler()
+        self._lock = threading.Condition()  # It is notified after each step.
+        self._first_start = threading.Lock()  # It is acquired once, and never released.
+
+    def start(self) -> None:
+        """Starts the threads, or plans again. Call it only after ComfyUI has imported its packs."""
+        if self._first_start.acquire(blocking=False):
+            self.effects.start()
+            self.poller.start()
+        self.poller.wake()
+
+    def post(self, event: events.Event) -> list[actions.Reply]:
+        """Gives an event to the core, and returns the replies. The other actions are carried out in the background."""
+        replies = []
+        with self._lock:
+            for action in self._scheduler.step(self.clock(), event):
+                if isinstance(action, actions.Reply):
+                    replies.append(action)
+                elif isinstance(action, actions.TickSoon):
+                    self.poller.wake()
+                else:
+                    self.effects.submit(action)
+            if not isinstance(event, (events.TurnReached, events.AnswerMissing)):  # Waiters would wake each other.
+                self._lock.notify_all()
+        return replies
+
+    def ask(self, event: events.Event, kind: type[R]) -> R:
+        """Posts an event that has one reply."""
+        return next(reply for reply in reversed(self.post(event)) if isinstance(reply, kind))
+
+    def decide(self, event: events.Event, max_wait_seconds: float) -> actions.Decision:
+        """Posts a question. If the decision is to wait, it returns after the next event or after max_wait_seconds."""
+        with self._lock:
+            decision = self.ask(event, actions.Decision)
+            if decision.choice is actions.Choice.WAIT:
+                self._lock.wait(max_wait_seconds)
+        return decision
+
+    def query(self, read: Callable[[State], T]) -> T:
+        """Returns what a function reads from the core's state. That function must change nothing, and do no I/O."""
+        with self._lock:
+            self._scheduler.state.now = self.clock()
+            return read(self._scheduler.state)
+
+    def find_catalog(self) -> Catalog:
+        return self.plans.find_catalog(self.query(lambda state: state.plan_rules))
+
+    def read_settings(self) -> None:
+        self.post(events.SettingsRead(settings.read(self.query(lambda state: state.settings))))
+
+    def find_item(self, entry: Entry) -> Queued:
+        return self.plans.find(entry, self.query(lambda state: state.plan_rules))
+
+    def read_household(self) -> Household:
+        """Asks the cluster for its GPUs now. It raises ClusterError."""
+        listed = gpus.list_gpus(gpus.read_nodes(), dict(settings.read().gpu_choices))
+        return Household(listed, self.checks.list_excluded(listed))
+
+    def apply_exclusions(self) -> Household:
+        """Has the core discard the work of the GPUs that have failed a check. Returns the known GPUs."""
+        known = self.query(lambda state: state.household.gpus)
+        self.post(events.ExclusionsRead(self.checks.list_excluded(known)))
+        return self.query(lambda state: state.household)
+
+    def describe(self) -> dict[str, Any]:
+        """Returns the content of the tab."""
+        self.start()  # The next answer has the GPUs that have joined or left.
+        texts = overview.Texts(self.poller.copy_progress, replicas.describe_copies(), _find_label)
+        content = self.query(lambda state: overview.describe(state, texts))
+        household, is_on = self.query(lambda state: (state.household, state.settings.uses_other_gpus))
+        return {**content, "checks": self.checks.describe(household, is_on)}
+
+    def read_history(self) -> tuple[float, list[Record], list[failures.Entry]]:
+        """Returns the clock's time, the records of the recent prompts and the recent failures."""
+        return self.query(lambda state: (state.now, list(state.records.recent), list(state.failures.recent)))
+
+    def _is_shared(self, plan: Plan) -> bool:
+        return self.query(lambda state: state.switch.is_shared(plan))
+
+
+def _find_label(item: Queued) -> str:
+    return progress.find_prompt(item.prompt, next(iter(item.plan.loaders), None))[: progress.LABEL_CHARACTERS]

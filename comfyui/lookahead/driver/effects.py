@@ -1,0 +1,131 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Carries out the core's actions."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from ...endpoint import demo_model
+from ...endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ...forwards import replicas
+from ..core import actions, events
+from . import memory
+from .catalog import Catalog
+from .checks import Checks
+from .children import Children
+from .preparation import JobData, Preparer
+from .task_thread import TaskThread
+
+log = logging.getLogger("distorch")
+
+
+class Forwards(Protocol):
+    """The requests that the running prompt makes to one GPU."""
+
+    gpu: str
+
+    def fail(self, reason: str) -> None: ...
+
+
+class Effects:
+    def __init__(
+        self, post: Callable[[events.Event], object], find_catalog: Callable[[], Catalog], queue: Any, checks: Checks
+    ) -> None:
+        """queue is ComfyUI's PromptQueue."""
+        self.jobs: dict[int, JobData] = {}  # By id. Only the thread of the actions changes it.
+        self.forwards: Forwards | None = None  # ComfyUI's execution thread sets it.
+        self.budget = memory.Budget()
+        self.children = Children(post, self.jobs, self.budget, checks)
+        self.preparer = Preparer(checks)
+        self._post = post
+        self._find_catalog = find_catalog
+        self._queue = queue
+        self._checks = checks
+        self._actions = TaskThread("distorch-lookahead-actions")
+        self._requests = TaskThread("distorch-lookahead-requests")
+
+    def start(self) -> None:
+        self._actions.start()
+        self._requests.start()
+
+    def submit(self, action: actions.Action) -> None:
+        """Does no I/O, so that the caller can keep the actions in order by holding its lock."""
+        if isinstance(action, actions.Bind):
+            replicas.bind(action.gpu, parts=bool(action.gpu))
+        elif isinstance(action, actions.ExpectQueue):
+            demand = action.demand
+            wanted = replicas.Demand(demand.prompts, demand.forwards, not demand.has_one_class) if demand else None
+            replicas.expect_queue(wanted, has_queue=action.has_queue)
+        else:
+            self._actions.submit(functools.partial(self._carry_out, action))
+
+    def _carry_out(self, action: actions.Action) -> None:
+        if isinstance(action, actions.Log):
+            log.log(logging.WARNING if action.is_warning else logging.INFO, "distorch: %s", action.text)
+        elif isinstance(action, actions.StartChild):
+            log.debug("distorch: child %d starts, because %s", action.child, action.reason)
+            self.children.start(action, self._find_catalog())
+        elif isinstance(action, actions.StopChild):
+            log.debug("distorch: child %d ends: %s", action.child, action.reason)
+            self.children.stop(action.child)
+        elif isinstance(action, actions.PrepareJob):
+            self._prepare(action)
+        elif isinstance(action, actions.SendJob):
+            self._send(action)
+        elif isinstance(action, actions.CancelJob):
+            if child := self.children.find(action.child):
+                child.cancel(action.job.id)
+        elif isinstance(action, actions.DiscardJob):
+            if data := self.jobs.pop(action.job.id, None):
+                log.debug("distorch: job %d is discarded: %s", action.job.id, action.reason)
+                data.answers.close()
+        elif isinstance(action, actions.FailForwards):
+            if (forwards := self.forwards) is not None and forwards.gpu == action.gpu:
+                forwards.fail(action.reason)
+        elif isinstance(action, actions.ReserveMemory):
+            self.budget.reserve(action.starting_children, action.children, action.job_bytes)
+        elif isinstance(action, actions.EvictWeights):
+            memory.ask_for_space(self._queue)
+        else:  # The next job's preparation must come after these.
+            self._requests.submit(functools.partial(self._request, action))
+
+    def _request(self, action: actions.Action) -> None:
+        if isinstance(action, actions.FailCheck):
+            self._checks.note_failure(action.subject, action.note)
+        elif isinstance(action, actions.ReleaseDemoModel):
+            self._release_demo_model(action.gpu)
+        else:
+            raise TypeError(f"the driver cannot carry out {action!r}")
+
+    def _prepare(self, action: actions.PrepareJob) -> None:
+        job = action.job
+        log.debug("distorch: job %d (%s) starts on %s, because %s", job.id, job.purpose.name, job.gpu, job.reason)
+        data = JobData(job)
+        self.jobs[job.id] = data
+
+        def prepare() -> None:
+            if not job.is_done:
+                self._post(self.preparer.prepare(action, data))
+
+        self._requests.submit(prepare)
+
+    def _send(self, action: actions.SendJob) -> None:
+        child = self.children.find(action.child)
+        data = self.jobs[action.job.id]
+        if child is not None and data.request is not None:
+            child.send_job({**data.request, "gpu_bytes": action.gpu_bytes}, data.payloads)
+        data.request = None
+        data.payloads = {}
+
+    def _release_demo_model(self, gpu: str) -> None:
+        try:
+            demo_model.release(endpoint_state.cluster.client(), gpu)
+        except ClusterError as error:
+            log.debug("distorch: the demo model stays on %s until the cluster answers: %s", gpu, error)
+            self._post(events.DemoModelNotReleased(gpu))

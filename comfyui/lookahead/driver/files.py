@@ -1,0 +1,129 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the files that a node names: in ComfyUI's model folders, and on the cluster."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import stat
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+import folder_paths
+
+from ... import nodes
+from ...endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ...node_classes import loaders
+from ...prompts import graph, moves, plan
+
+MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
+EMBEDDING = re.compile(r"embedding:([^\s,:()]+)")
+LORA_TAG = re.compile(r"<lora:([^:>\n]+)")  # Several packs load the LoRAs that a text names this way.
+EMBEDDING_FOLDER = "embeddings"
+LORA_FOLDER = "loras"
+# Of nested lists and dictionaries. It reaches a stack of LoRAs, but not the nodes of a hidden input with the prompt.
+MAX_INPUT_DEPTH = 3
+
+Stamps = dict[str, tuple[int, ...]]  # the size, times and inode of files, by path
+
+
+class Reference(NamedTuple):
+    """A file as an input names it."""
+
+    folder: str  # the kind of folder for a name that may lack its extension, or "" for a file of any model folder
+    name: str
+
+
+def measure_models(node: graph.Node) -> int:
+    """Returns the bytes of the local model files that a node names. LoRAs do not count, because they stay in RAM."""
+    names = [name for name in _find_texts(node["inputs"].values()) if MODEL_FILE.fullmatch(name)]
+    names = [name for name in names if not any(_find_files(name, [LORA_FOLDER]))]
+    return sum(max((status.st_size for _, status in _find_files(name)), default=0) for name in names)
+
+
+def list_references(values: Iterable[Any]) -> set[Reference]:
+    """Returns the model files, embeddings and LoRA tags in the values of inputs."""
+    references = set()
+    for text in _find_texts(values):
+        if MODEL_FILE.fullmatch(text):
+            references.add(Reference("", text))
+        references.update(Reference(EMBEDDING_FOLDER, name) for name in EMBEDDING.findall(text))
+        references.update(Reference(LORA_FOLDER, name) for name in LORA_TAG.findall(text))
+    return references
+
+
+def stamp_reference(reference: Reference) -> Stamps:
+    """Returns the stamp of each local file that a reference may mean."""
+    statuses: list[tuple[str, os.stat_result]] = []
+    stem = os.path.basename(reference.name)
+    if reference.folder == EMBEDDING_FOLDER:
+        for folder in folder_paths.get_folder_paths(EMBEDDING_FOLDER):
+            pattern = os.path.join(glob.escape(folder), "**", glob.escape(stem) + "*")
+            statuses += _read_status(glob.glob(pattern, recursive=True))
+    elif reference.folder == LORA_FOLDER:
+        for name in folder_paths.get_filename_list(LORA_FOLDER):
+            if stem in (os.path.basename(name), os.path.splitext(os.path.basename(name))[0]):
+                statuses += _find_files(name, [LORA_FOLDER])
+    else:
+        statuses += _find_files(reference.name)
+    return {path: (s.st_size, s.st_mtime_ns, s.st_ctime_ns, s.st_ino) for path, s in statuses if stat.S_ISREG(s.st_mode)}
+
+
+def stamp(node: graph.Node) -> Stamps:
+    """Returns the stamp of each local file that a node may read."""
+    references = list_references(node["inputs"].values())
+    return {path: value for reference in references for path, value in stamp_reference(reference).items()}
+
+
+def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
+    """Asks the cluster for the state of the files of each of the pack's loaders. It raises ClusterError.
+
+    The digest of a request has only a sample of each file, so a job's answers are valid only while these stay equal.
+    """
+
+    def read(node: graph.Node) -> str:
+        inputs = {name: value for name, value in node["inputs"].items() if not graph.is_link(value)}
+        if node["class_type"] == moves.MODEL_LOADER:
+            return str(nodes.revision(nodes.find_reference(inputs.get("model", ""), inputs.get("instead_of", ""))))
+        return loaders.NODES[node["class_type"]][0].read_revision(inputs)
+
+    return {node: read(value) for node, value in plan.find_cluster_loaders(prompt).items()}
+
+
+def check_copies(prompt: graph.Prompt) -> None:
+    """Raises ClusterError if read_revisions has found that the PCs have different files of a name.
+
+    Another PC would use its own file, and a comparison with ComfyUI's file only samples it.
+    """
+    for value in plan.find_cluster_loaders(prompt).values():
+        for name in _find_texts(value["inputs"].values()):
+            if warning := endpoint_state.cluster.find_warning(name):
+                raise ClusterError(warning, "conflict")
+
+
+def _find_texts(values: Iterable[Any], depth: int = MAX_INPUT_DEPTH) -> Iterator[str]:
+    for value in values:
+        if isinstance(value, str):
+            yield value
+        elif depth and isinstance(value, (dict, list, tuple)):  # as in the loaders and stacks of several LoRAs
+            yield from _find_texts(value.values() if isinstance(value, dict) else value, depth - 1)
+
+
+def _find_files(name: str, kinds: Iterable[str] | None = None) -> Iterator[tuple[str, os.stat_result]]:
+    listed = dict(folder_paths.folder_names_and_paths)
+    folders = {folder for kind in kinds or listed if kind in listed for folder in listed[kind][0]}
+    # Joining drops a drive or a network path, so a prompt cannot make this process contact another host.
+    relative = os.path.splitdrive(name)[1].lstrip("/\\")
+    return _read_status(os.path.join(folder, relative) for folder in folders)
+
+
+def _read_status(paths: Iterable[str]) -> Iterator[tuple[str, os.stat_result]]:
+    for path in paths:
+        try:
+            yield path, os.stat(path)
+        except (OSError, ValueError):
+            continue

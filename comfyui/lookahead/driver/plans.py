@@ -1,0 +1,74 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Makes and keeps the plans of queued prompts. Planning reads the model folders, so it happens outside the core."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from ...prompts import planner
+from ...prompts.graph import Prompt
+from ...prompts.plan import Mode, Plan
+from ..core import queued
+from ..core.options import Imports, Permissions, PlanRules
+from ..core.queued import Queued
+from ..core.state import WINDOW
+from .catalog import Catalog
+
+MAX_ITEMS = 2 * WINDOW
+
+
+class Entry(NamedTuple):
+    """The first fields of an entry of ComfyUI's queue."""
+
+    number: float
+    id: str
+    prompt: Prompt
+    extra_data: dict[str, Any]
+    outputs: Sequence[str]
+
+
+class Plans:
+    """Any thread may use it. Its lock is not held while a plan is made."""
+
+    def __init__(self, is_shared: Callable[[Plan], bool]) -> None:
+        self._is_shared = is_shared
+        self._lock = threading.Lock()
+        self._catalog = Catalog(Permissions(), Imports())
+        self._items: dict[tuple[int, int], Queued] = {}  # By version and prompt. The most recently used one is last.
+
+    def find_catalog(self, rules: PlanRules) -> Catalog:
+        catalog = self._catalog
+        if (catalog.permissions, catalog.imports) != (rules.permissions, rules.imports):
+            catalog = Catalog(rules.permissions, rules.imports)
+            self._catalog = catalog
+        return catalog
+
+    def find(self, entry: Entry, rules: PlanRules) -> Queued:
+        """Returns the same object for the same prompt and version. That object keeps the prompt's identity unique."""
+        key = (rules.version, id(entry.prompt))
+        item = self._items.get(key)
+        if item is None:
+            item = Queued(entry.id, entry.number, entry.prompt, self._make(entry, rules), entry.extra_data, entry.outputs)
+        with self._lock:
+            item = self._items.pop(key, item)
+            self._items[key] = item
+            if len(self._items) > MAX_ITEMS:
+                del self._items[next(iter(self._items))]
+        return item
+
+    def _make(self, entry: Entry, rules: PlanRules) -> Plan:
+        run_on = queued.find_run_on(entry.extra_data)
+        catalog = self.find_catalog(rules)
+
+        def make(mode: Mode) -> Plan:
+            return planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.refused_loaders)
+
+        try:
+            plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)
+            return make(Mode.SHARED) if plan.mode is Mode.OTHER_PCS and not run_on and self._is_shared(plan) else plan
+        except Exception as error:  # A node of another pack may declare anything.
+            return Plan(obstacle=f"its nodes cannot be analysed ({error!r})")

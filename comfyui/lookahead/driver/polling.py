@@ -1,0 +1,125 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The planning thread. It reads the settings, the queue and the cluster, and then has the core plan."""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import threading
+import time
+from typing import TYPE_CHECKING
+
+from ..core import actions, events, planning
+from ..core.failures import backoff_seconds
+from ..core.gpus import Household
+from ..core.state import WINDOW, State
+from . import memory, settings, survey
+from .early_copies import EarlyCopies
+from .plans import Entry
+
+if TYPE_CHECKING:
+    from .dispatcher import Dispatcher
+
+log = logging.getLogger("distorch")
+
+
+class Poller:
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self.survey = survey.Survey()
+        self._dispatcher = dispatcher
+        self._guess: Entry | None = None
+        self._early_copies = EarlyCopies()
+        self._wake = threading.Event()
+
+    @property
+    def copy_progress(self) -> str:
+        return self._early_copies.progress
+
+    def start(self) -> None:
+        threading.Thread(target=self._plan_forever, name="distorch-lookahead", daemon=True).start()
+
+    def wake(self) -> None:
+        """Any thread may call it. It never blocks."""
+        self._wake.set()
+
+    def expect(self, guess: Entry | None) -> None:
+        """Sets the validated prompt that Run would queue now. Any thread may call it. It never blocks."""
+        self._guess = guess
+        self.wake()
+
+    def _plan_forever(self) -> None:
+        timeout = None
+        failure_count = 0
+        while True:
+            self._wake.wait(timeout)
+            self._wake.clear()
+            try:
+                timeout = self.plan()
+                failure_count = 0
+            except Exception:  # ComfyUI computes every prompt that has no job.
+                log.exception("distorch: cannot plan the queued prompts")
+                timeout = planning.BUSY_SECONDS
+                failure_count += 1
+                time.sleep(backoff_seconds(failure_count))
+
+    def plan(self) -> float | None:
+        """Returns the seconds until the next call, or None if only an event can make one necessary."""
+        dispatcher = self._dispatcher
+        dispatcher.read_settings()
+        self._read_queue()
+        household = self._read_cluster()
+        self._read_queue()  # The cluster may have taken seconds to answer.
+        timeout = None
+        for reply in dispatcher.post(self._make_tick(household)):
+            if isinstance(reply, actions.FollowCopies):
+                self._early_copies.follow(dispatcher.clock(), reply.wanted, reply.loading)
+            elif isinstance(reply, actions.TickAfter):
+                timeout = reply.seconds
+        if not dispatcher.query(lambda state: state.held):
+            dispatcher.effects.preparer.forget_payloads()
+        return timeout
+
+    def _read_queue(self) -> None:
+        dispatcher = self._dispatcher
+        revision, rules, outdated = dispatcher.query(lambda state: (state.revision, state.plan_rules, _find_outdated(state)))
+        with dispatcher.queue.mutex:
+            first_entries = heapq.nsmallest(WINDOW, dispatcher.queue.queue, key=lambda entry: entry[:2])
+            length = len(dispatcher.queue.queue)
+            is_executing = bool(dispatcher.queue.currently_running)
+        samples_ahead = dispatcher.query(lambda state: state.settings.samples_ahead)
+        prompts = [dispatcher.plans.find(Entry(*entry[:5]), rules) for entry in first_entries if samples_ahead]
+        guess, latest = (dispatcher.plans.find(entry, rules) if entry else None for entry in (self._guess, outdated))
+        dispatcher.post(events.QueueRead(revision, prompts, length, is_executing, guess, latest))
+
+    def _read_cluster(self) -> Household:
+        dispatcher = self._dispatcher
+        demands = dispatcher.query(State.describe_demands)
+        candidates = {}
+        if dispatcher.query(lambda state: state.needs_cluster):
+            self.survey.read_gpus(dispatcher.clock(), dispatcher.query(lambda state: dict(state.settings.gpu_choices)))
+            candidates = self.survey.read_replicas(dispatcher.clock(), demands)
+        household = Household(self.survey.gpus, dispatcher.checks.list_excluded(self.survey.gpus))
+        dispatcher.post(events.ClusterRead(household, candidates, demands, survey.list_blocked(demands)))
+        return household
+
+    def _make_tick(self, household: Household) -> events.Tick:
+        dispatcher = self._dispatcher
+        may_need_child = dispatcher.query(lambda state: state.may_need_child)
+        files = dispatcher.query(lambda state: state.latest.plan.files if state.latest else frozenset())
+        return events.Tick(
+            children=dispatcher.effects.children.read_statuses(),
+            checks=dispatcher.checks.list_due(household, files),
+            ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
+            is_gpu_full=may_need_child and memory.is_gpu_full(),
+            has_cache=settings.has_cache(),
+        )
+
+
+def _find_outdated(state: State) -> Entry | None:
+    """Returns the latest prompt if it needs a new plan."""
+    item = state.latest
+    if item is None or not state.is_latest_outdated:
+        return None
+    return Entry(item.number, item.id, item.prompt, item.extra_data, item.outputs)

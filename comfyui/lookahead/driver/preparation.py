@@ -1,0 +1,94 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Prepares jobs. That asks the cluster and encodes tensors, so it has a thread of its own."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import folder_paths
+
+from ...endpoint import demo_model
+from ...endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ...prompts.plan import Mode
+from ..core import events
+from ..core.actions import PrepareJob
+from ..core.job import Job, Purpose
+from ..protocol import payload
+from ..protocol.messages import JobRequest
+from . import files, job_errors, readiness_job, requests
+from .answers import Answers, RecentParts
+from .checks import Checks
+
+
+@dataclasses.dataclass
+class JobData:
+    """The parts of a job that the core does not know."""
+
+    job: Job
+    answers: Answers = dataclasses.field(default_factory=Answers)
+    revisions: dict[str, str] = dataclasses.field(default_factory=dict)  # Of the cluster's files, before its start.
+    request: JobRequest | None = None  # It is set from the job's preparation until it is sent.
+    payloads: requests.Payloads = dataclasses.field(default_factory=dict)
+
+
+class Preparer:
+    """One thread calls prepare."""
+
+    def __init__(self, checks: Checks) -> None:
+        self._checks = checks
+        self._epoch = 0
+        self._parts = RecentParts()
+        self._payloads = payload.Cache()
+
+    def forget_payloads(self) -> None:
+        """Frees the outputs that the latest job was sent."""
+        self._payloads = payload.Cache()
+
+    def prepare(self, action: PrepareJob, data: JobData) -> events.Event:
+        """Fills in a job's data, and returns the outcome."""
+        job = action.job
+        if action.epoch != self._epoch:  # Both caches may hold outdated or wrong data.
+            self._epoch = action.epoch
+            self._parts = RecentParts()
+            self.forget_payloads()
+        try:
+            if job.purpose is Purpose.READINESS:
+                return self._prepare_readiness(job, data)
+            if job.purpose is Purpose.LOADERS:
+                data.request = requests.make_bare_request(job, job.cut.prompt, job.cut.targets)
+                data.request["epoch"] = str(action.epoch)
+                return events.JobPrepared(job.id)
+            return self._prepare_workflow(action, data)
+        except Exception as error:  # A check reads the code of other packs, and the job's child must not stay reserved.
+            is_passing = job.purpose is Purpose.READINESS and isinstance(error, ClusterError)
+            failure = None if is_passing else job_errors.describe_refusal(error, job.item.prompt)
+            return events.JobNotPrepared(job.id, str(error) or type(error).__name__, failure)
+
+    def _prepare_readiness(self, job: Job, data: JobData) -> events.Event:
+        if not demo_model.has_free_memory(endpoint_state.cluster.client(), job.gpu):
+            return events.JobNotPrepared(job.id, "", is_gpu_full=True)
+        prompt = readiness_job.make_prompt(job.excludes)
+        data.request = requests.make_bare_request(job, prompt, [readiness_job.TARGET])
+        data.request["epoch"] = f"readiness {job.id}"  # The child's cache would otherwise answer without the GPU.
+        return events.JobPrepared(job.id)
+
+    def _prepare_workflow(self, action: PrepareJob, data: JobData) -> events.Event:
+        job = action.job
+        data.revisions = files.read_revisions(job.cut.prompt)
+        if job.plan.moves:
+            files.check_copies(job.cut.prompt)
+        if job.purpose is not Purpose.CHECK:
+            request, data.payloads = requests.make_request(job, action.sent, self._payloads)
+            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, data.revisions)
+        elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
+            request, data.payloads = completed
+        else:
+            return events.JobNotPrepared(job.id, "")
+        # RecentParts has an earlier job's encodings only for the same files, so the child must not keep them for others.
+        revisions = sorted(set(data.revisions.values())) if job.plan.mode is Mode.OTHER_PCS else []
+        request["epoch"] = " ".join([str(action.epoch), *revisions])
+        data.request = request
+        return events.JobPrepared(job.id)

@@ -1,0 +1,46 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The routes by which the page reports the prompt that Run would queue now, and asks for new attempts."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Any
+
+import execution
+from aiohttp import web
+
+from ..core import events
+from . import requests, settings
+from .dispatcher import Dispatcher
+from .plans import Entry
+
+
+def serve(server: Any, dispatcher: Dispatcher) -> None:
+    async def expect(request: web.Request) -> web.Response:
+        """Takes the body of POST /prompt, and queues nothing. An invalid prompt only cancels the previous one."""
+        try:
+            body = await request.json()
+            prompt = body.get("prompt")
+            extra_data = body.get("extra_data") or {}
+            extra_data = {key: extra_data[key] for key in requests.SHARED_KEYS if key in extra_data}
+            outputs = await _validate(prompt) if prompt and settings.read().prepares_next else []
+        except (AttributeError, LookupError, TypeError, ValueError) as e:
+            return web.Response(status=400, text=f"the request has no prompt in ComfyUI's API format ({e!r})")
+        dispatcher.poller.expect(Entry(math.inf, "", prompt, extra_data, outputs) if outputs else None)
+        return web.json_response({"accepted": bool(outputs)})
+
+    async def retry(_: web.Request) -> web.Response:
+        await asyncio.to_thread(dispatcher.post, events.RetryRequested())
+        return web.json_response({})
+
+    server.routes.post("/distorch/next")(expect)
+    server.routes.post("/distorch/retry")(retry)
+
+
+async def _validate(prompt: dict[str, Any]) -> list[str]:
+    """Returns the output nodes. Validation also converts the values of inputs, as it does for a queued prompt."""
+    is_valid, _, outputs, _ = await execution.validate_prompt("", prompt, None)
+    return list(outputs) if is_valid else []

@@ -1,0 +1,94 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Reads the user's settings, and the parts of ComfyUI's configuration that a child must share."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import sys
+from typing import Any
+
+import folder_paths
+
+from ... import connection
+from ...host import user_settings
+from ...setup import data_dirs
+from ..core.options import Permissions, Settings
+from ..protocol import messages
+from . import catalog
+from .catalog import Catalog
+
+LIST_FILE = "distorch-lookahead.txt"  # in ComfyUI's user directory: one node class or pack on each line
+FOLDERS = ("input", "output", "user")
+DEFAULTS = Settings()
+
+
+def read(previous: Settings = DEFAULTS) -> Settings:
+    if (stored := user_settings.read()) is None:
+        return dataclasses.replace(previous, permissions=dataclasses.replace(previous.permissions, listed=_read_list()))
+    allowed = stored.get("distorch.allowedPacks")
+    return Settings(
+        samples_ahead=stored.get("distorch.sampleAhead") is not False,
+        uses_other_gpus=stored.get("distorch.useOtherPCs") is True,
+        shares_images=stored.get("distorch.shareSingleImages") is True,
+        prepares_next=stored.get("distorch.prepareNext") is True,
+        permissions=Permissions(_read_list(), _split_names(allowed.replace(",", "\n") if isinstance(allowed, str) else "")),
+        gpu_choices=_parse_gpu_choices(stored.get("distorch.gpus")),
+    )
+
+
+def _parse_gpu_choices(stored: Any) -> tuple[tuple[str, bool], ...]:
+    entries = stored.items() if isinstance(stored, dict) else ()
+    return tuple(sorted((key, is_on) for key, is_on in entries if isinstance(is_on, bool)))
+
+
+def has_cache() -> bool:
+    """Returns False if ComfyUI runs with --cache-none, where nothing is sampled ahead."""
+    return not sys.modules["comfy.cli_args"].args.cache_none
+
+
+def _read_list() -> frozenset[str]:
+    try:
+        with open(os.path.join(folder_paths.get_user_directory(), LIST_FILE), "rb") as file:
+            raw = file.read(1 << 20)
+    except OSError:
+        return frozenset()
+    return _split_names(raw.decode("utf-16" if raw.startswith(b"\xff\xfe") else "utf-8-sig", errors="replace"))
+
+
+def _split_names(text: str) -> frozenset[str]:
+    return frozenset(filter(None, (line.partition("#")[0].strip().lower() for line in text.splitlines())))
+
+
+def _list_flags() -> dict[str, Any]:
+    """Returns the plain values of ComfyUI's parsed flags, because its start-up and its packs change some of them."""
+    flags = vars(sys.modules["comfy.cli_args"].args)
+    return {name: value for name, value in flags.items() if type(value) in (bool, int, float, str)}
+
+
+def describe_comfyui(known: Catalog, certificate: str, lowers_integrity: bool = True) -> messages.Setup:
+    """Returns the first message to a child. The flags matter because the noise of some samplers depends on the device."""
+    listed = folder_paths.folder_names_and_paths.items()
+    trusted = known.list_trusted_packs()
+    packs = {catalog.name_pack(path): path for path in catalog.list_packs()}
+    # ComfyUI's folder comes first. Other packs put their folders in front of it, and many have a nodes.py.
+    root = os.path.dirname(os.path.abspath(folder_paths.__file__))
+    folders = {name: getattr(folder_paths, f"get_{name}_directory")() for name in FOLDERS}
+    needed = [root, *sys.path, *folders.values(), folder_paths.get_temp_directory(), *(path for _, (paths, _) in listed for path in paths)]
+    return {
+        "argv": sys.argv,
+        "flags": _list_flags(),
+        "path": [root, *(str(path) for path in sys.path)],
+        "model_folders": {name: [[str(path) for path in paths], sorted(kinds)] for name, (paths, kinds) in listed},
+        "folders": folders,
+        "packs": {name: path for name, path in packs.items() if name not in known.imports.failed},
+        "trusted": [name for name in packs if name.lower() in trusted],
+        "secret_files": [*connection.list_secret_files(), *data_dirs.list_hidden_paths(needed)],
+        "own_pack": catalog.name_pack(catalog.find_pack(__file__)),
+        "lowers_integrity": lowers_integrity,
+        "certificate": certificate,
+        "package": __name__.rsplit(".", 2)[0],
+        "scratch": "",  # process.Child creates it.
+    }

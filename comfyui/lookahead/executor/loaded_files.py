@@ -1,0 +1,78 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Notices a file that was replaced after ComfyUI had loaded it. Only the execution thread uses it.
+
+ComfyUI's cache keeps the old weights, and another PC would load the new ones. So before a prompt that another PC may
+compute, ComfyUI's cache is emptied, and both PCs load the new file. Keeping the old weights instead is not always
+possible, because ComfyUI may have loaded a file only for prompts that another PC has computed.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, NamedTuple
+
+from ... import same
+from ...prompts import graph
+from ..driver import files
+from ..driver.files import Reference, Stamps
+
+
+class Changes(NamedTuple):
+    """The names of the replaced files of one prompt."""
+
+    replaced: list[str]
+    unreadable: list[str]  # They are missing or still being written, so only ComfyUI's cache can run the prompt.
+
+    def describe(self) -> str:
+        """Returns a sentence for the sidebar, or "" if nothing has changed."""
+        if self.unreadable:
+            return (
+                f"ComfyUI computes this prompt itself with the {_join(self.unreadable)} that it loaded earlier, "
+                "because that file is now missing or incomplete"
+            )
+        if self.replaced:
+            return f"all PCs load this workflow's models again, because {_join(self.replaced)} changed on the disk"
+        return ""
+
+
+class LoadedFiles:
+    """The stamps of the files that nodes have named since ComfyUI's cache was last emptied."""
+
+    def __init__(self) -> None:
+        self._stamps: dict[Reference, Stamps] = {}
+        self._computed: set[Reference] = set()  # Their names were outputs of nodes, so any prompt may use them.
+
+    def record(self, node: graph.Node | None, inputs: dict[str, Any]) -> None:
+        """Records the files in the inputs of a node that is about to run. node is None if it is not in the prompt.
+
+        The first stamp stays, because a node such as ComfyUI's LoRA loader keeps a file's tensors on its instance.
+        """
+        constants = files.list_references(node["inputs"].values()) if node else set()
+        for reference in files.list_references(inputs.values()):
+            if reference not in self._stamps:
+                self._stamps[reference] = files.stamp_reference(reference)
+            if reference not in constants:
+                self._computed.add(reference)
+
+    def find_changes(self, prompt: graph.Prompt) -> Changes:
+        named = files.list_references(value for node in prompt.values() for value in node["inputs"].values())
+        changes = Changes([], [])
+        for reference in sorted((named | self._computed) & self._stamps.keys()):
+            before = self._stamps[reference]
+            stamps = files.stamp_reference(reference)
+            if stamps == before:
+                continue
+            is_missing = not stamps and not reference.folder  # ComfyUI only warns about a missing embedding.
+            written = [path for path in stamps if stamps[path] != before.get(path)]
+            models = [path for path in written if files.MODEL_FILE.fullmatch(os.path.basename(path))]
+            if not is_missing and all(map(same.is_complete, models)):
+                changes.replaced.append(reference.name)
+            elif reference in named or not is_missing:
+                changes.unreadable.append(reference.name)
+        return changes
+
+
+def _join(names: list[str]) -> str:
+    return " and ".join(names)

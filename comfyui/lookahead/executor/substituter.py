@@ -1,0 +1,49 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Keeps the models of both forms of a workflow in ComfyUI's cache. Only the execution thread uses it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...prompts.graph import Prompt, Rewritten
+from ...prompts.plan import Plan
+from ..core.queued import Queued
+from . import substitution
+from .served import Served
+from .substitution import Placement, Substitution
+
+
+class Substituter:
+    def __init__(self) -> None:
+        self.served = Served()
+        self._generation = 0  # rises when outputs of ComfyUI's own models were cached under the keys of the cluster's
+        self._cached: set[str] = set()  # the digests of the nodes whose outputs with ComfyUI's loaders are cached
+        self._files: frozenset[str] = frozenset()  # Plan.files of the latest prompt with a sampler
+        self._keys: dict[str, list[Any]] = {}  # by GPU: the keys of the models and texts of its latest prompt with these files
+
+    def substitute(self, item: Queued, placement: Placement) -> Substitution:
+        return substitution.substitute(item.prompt, item.plan, placement, self._cached, self._generation)
+
+    def make_prompt(self, item: Queued, found: Substitution | None) -> Prompt:
+        """Returns the prompt that ComfyUI runs. It is the user's own object if nothing is replaced or kept."""
+        self.served.begin(item.prompt, item.outputs)
+        if item.plan.files != self._files or not item.plan.moves:
+            self._files, self._keys = item.plan.files, {}
+        used = found.placement.gpu if found else None
+        keys = {f"{i}.on.{gpu}": key for gpu, known in self._keys.items() if gpu != used for i, key in enumerate(known)}
+        if found is None and not keys:
+            return item.prompt
+        nodes = {**(found.nodes if found else item.prompt), **dict.fromkeys(keys, substitution.STUB)}
+        return Rewritten(nodes, item.prompt, found.keyed_as if found else {}, keys)
+
+    def record(self, plan: Plan, found: Substitution | None, has_fallen_back: bool, cache: Any) -> None:
+        """Notes what the prompt that has ended left in ComfyUI's cache."""
+        names = {node: found.copies.get(node) if found and node in found.separate else node for node in plan.digests}
+        self._cached = {plan.digests[node] for node, name in names.items() if name and cache.get_local(name) is not None}
+        self.served.record(plan, found.moved - found.separate if found else (), lambda node: cache.cache_key_set.get_data_key(node))
+        if has_fallen_back:
+            self._generation, self._keys = self._generation + 1, {}
+        elif found is not None and found.placement.gpu:
+            self._keys[found.placement.gpu] = [cache.cache_key_set.get_data_key(node) for node in found.separate - plan.sampled]

@@ -1,0 +1,269 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What ComfyUI's execution thread does for one prompt: it replays the prompt's job, and prepares later jobs."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import functools
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
+
+import comfy.model_management
+import execution
+from comfy_execution import progress
+
+from ...forwards import replicas
+from ...prompts import graph
+from ...prompts.plan import INPUT_NODE, Mode
+from ...recording.deployment import RecordedTarget
+from ..core import actions, events
+from ..core.gpus import Household
+from ..core.job import Job
+from ..core.queued import Held, Inputs, Outputs, Queued
+from ..driver import files, survey
+from ..driver.dispatcher import Dispatcher
+from ..driver.preparation import JobData
+from . import local
+from .fallback import Call, Fallback
+from .local import Evaluator, Unavailable
+from .replay import INTERRUPT_SECONDS, Replay
+from .running import RunningPrompt
+from .substituter import Substituter
+from .substitution import Placement, Substitution
+
+log = logging.getLogger("distorch")
+
+ASK_SECONDS = 3.0  # for the cluster to answer before a prompt begins without it
+
+T = TypeVar("T")
+
+
+class Turn(progress.ProgressHandler):
+    """Follows the running prompt through ComfyUI's progress registry."""
+
+    def __init__(self, dispatcher: Dispatcher, substituter: Substituter, running: RunningPrompt, cache: Any) -> None:
+        super().__init__("distorch-lookahead")
+        self.is_evaluating = False  # the nodes that run belong to a queued prompt
+        self._dispatcher = dispatcher
+        self._substituter = substituter
+        self._cache = cache
+        self._running = running
+        self._item = running.item
+        self._plan = running.item.plan
+        self._substitution: Substitution | None = None
+        self._fallback: Fallback | None = None
+        self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
+
+    @property
+    def running(self) -> RunningPrompt:
+        return self._running
+
+    @property
+    def _held(self) -> Mapping[str, Held]:
+        return self._dispatcher.query(lambda state: state.held)
+
+    def prepare(self, must_stay: bool = False) -> graph.Prompt:
+        """Takes the prompt's job, and returns the prompt that ComfyUI runs. must_stay keeps ComfyUI's loaders."""
+        data = self._take_job()
+        if self._item.run_on and not self._plan.targets and self._plan.obstacle:
+            self._report_local(self._plan.obstacle)
+        can_move = self._plan.moves and self._plan.targets and not must_stay
+        placement = self._choose_placement(data.job if data else None) if can_move else None
+        if placement is not None:
+            self._substitution = self._substituter.substitute(self._item, placement)
+            self._fallback = Fallback(self._item, self._substitution, self._cache)
+        elif self._plan.moves:
+            data = None
+        prompt = self._substituter.make_prompt(self._item, self._substitution)
+        self._running.times.is_substituted = placement is not None
+        self._running.times.first_step_ahead = data.job.pace.first_step if data and data.job.pace.done else None
+        gpu = placement.gpu if placement else ""
+        if data is not None or gpu:
+            self._running.replay = Replay(self._dispatcher, data, gpu, self._describe_difference())
+            self._running.replay.install()
+        else:
+            self._dispatcher.post(events.TurnPlaced())
+        return prompt
+
+    def finish(self) -> None:
+        """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
+
+    def drop_substitution(self, reason: str) -> None:
+        """Is called if ComfyUI runs the user's prompt after all, although prepare has rewritten it."""
+        if self._substitution is not None:
+            self._running.fallback_reason = reason
+            self._running.times.is_substituted = False
+            self._substitution = None
+            self._fallback = None
+            self._report_local(reason)
+
+    def _report_local(self, cause: str) -> None:
+        self._dispatcher.post(events.Noted(f"ComfyUI computes this prompt itself, because {cause}"))
+
+    def _describe_difference(self) -> str:
+        """Continues a line that ends with the name of the GPU that computed in ComfyUI's place."""
+        if (found := self._substitution) is None:
+            return ""
+        text = ", which rounds differently" + (f" and does not apply {', '.join(found.dropped)}" if found.dropped else "")
+        if not self._plan.loaders.keys() <= found.placement.on_cluster:  # Run on would compute all samplers there
+            return f"{text}; another sampler of this prompt ran elsewhere"
+        return f'{text}; to repeat it, open its workflow and press "Run on {found.placement.gpu}" in the distorch tab'
+
+    def _take_job(self) -> JobData | None:
+        job = self._dispatcher.decide(events.TurnReached(), INTERRUPT_SECONDS).job
+        data = self._dispatcher.effects.jobs.get(job.id) if job and not self._item.run_on else None
+        if job is None or data is None:
+            return None
+        revisions = _ask(lambda: files.read_revisions(job.cut.prompt))
+        if revisions is None:
+            self._report_local(f"the cluster has not confirmed that {job.gpu} used the current model files")
+        elif revisions != data.revisions:
+            self._report_local("a model of this prompt was replaced after it was sampled ahead")
+        return data if revisions == data.revisions else None
+
+    def _choose_placement(self, job: Job | None) -> Placement | None:
+        name = self._item.run_on
+        nodes = self._plan.child_prompt
+        if self._plan.mode is not Mode.SHARED and not name:
+            return Placement(job.gpu, job.excludes, _leave_out_inputs(job.list_nodes(), nodes)) if job else None
+        household = _ask(self._dispatcher.read_household) or Household()
+        if chosen := household.resolve(name):
+            return Placement(chosen.name, chosen.excludes, _leave_out_inputs(nodes, nodes), is_forced=True)
+        if household.others and not name:
+            return Placement("", household.shared_excludes, _leave_out_inputs(nodes, nodes))
+        self._report_local(f"{name} is unknown, paused, excluded or unreachable" if name else "no other GPU answers")
+        return None
+
+    def begin(self) -> None:
+        """Is called when ComfyUI has made its progress registry, and has computed the keys of its cache."""
+        progress.add_progress_handler(self)
+        if note := self._substituter.served.describe_repetition(self._cache.get_local):
+            self._dispatcher.post(events.Noted(note))
+        self._offer_outputs()
+
+    def end(self) -> None:
+        if self._fallback is not None:
+            self._running.fallback_reason = self._fallback.reason
+        self._substituter.record(self._plan, self._substitution, bool(self._running.fallback_reason), self._cache)
+        self._offer_outputs()
+        if self._plan.mode is not Mode.OTHER_PCS and not self._plan.is_empty:
+            self._dispatcher.post(events.PartsFound(survey.find_parts(self._plan.child_prompt, self._cache)))
+
+    async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        """Returns the result of ComfyUI's get_output_data."""
+        held = self._held.get(self._plan.digests.get(node, ""))
+        outputs = held.outputs if held is not None and local.is_current(held, self._item.prompt[node], inputs) else None
+        uses_model = node in self._plan.digests and not self._plan.objects.isdisjoint(graph.links(self._item.prompt[node]).values())
+        with self._running.times.timing(node, inputs, uses_model, is_precomputed=outputs is not None):
+            return await self._compute(node, call, instance, inputs) if outputs is None else (outputs, {}, False, False)
+
+    async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        if self._fallback is None:
+            return await call(instance, inputs)
+        job = self._running.replay.job if self._running.replay else None
+        has_failed = job is not None and job.error and job.finished_nodes and self._plan.mode is Mode.OTHER_PCS
+        left_out = job.cut.prompt.keys() - job.finished_nodes if job and has_failed else ()
+        return await self._fallback.run(node, call, instance, inputs, left_out)
+
+    def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
+        if self.is_evaluating or node_id not in self._plan.loaders:
+            return
+        self.is_evaluating = True
+        try:
+            self._offer_outputs()
+            for item in self._dispatcher.ask(events.SamplingBegan(), actions.ComputeInputs).items:
+                self._compute_inputs(item, node_id)
+        except comfy.model_management.InterruptProcessingException:
+            comfy.model_management.interrupt_current_processing()  # for the sampler, which reports it
+        except Exception:  # ComfyUI would report it as an error of the running sampler
+            log.exception("distorch: cannot prepare the queued prompts; ComfyUI computes them itself")
+        finally:
+            self.is_evaluating = False
+
+    def update_handler(self, node_id: str, value: float, max_value: float, *args: Any, **kwargs: Any) -> None:
+        if not self.is_evaluating:
+            self._running.times.record_step(node_id, value, max_value)
+        if not self.is_evaluating and node_id in self._plan.loaders and self._running.replay is None:
+            targets = replicas.last_sampling_targets()
+            is_recorded = any(isinstance(target, RecordedTarget) for target in targets)
+            self._dispatcher.post(events.StepMade(node_id, value, max_value, targets, is_recorded))
+
+    def _find_local(self, node: str) -> Outputs | None:
+        """Returns the cached outputs of a running prompt's node, under the key that it has in the user's prompt."""
+        found = self._substitution
+        name = found.copies.get(node) if found is not None and node in found.separate else node
+        entry = None if name is None else self._cache.get_local(name)
+        return None if entry is None else entry.outputs
+
+    def _offer_outputs(self) -> None:
+        """Gives the dispatcher the data that has been computed so far. A queued prompt may have the same nodes."""
+        found = {}
+        for node in {*self._plan.shareable, *self._plan.list_conditionings()}:  # the cluster may yet refuse an encoder
+            digest = self._plan.digests[node]
+            entry = self._cache.get_local(node) if self._plan.mode is Mode.SHARED else None
+            outputs = self._find_local(node) if entry is None else entry.outputs
+            if outputs is not None and digest not in self._offered:
+                found[digest] = Held(outputs, local.find_data_sockets(outputs))
+        self._offered.update(found)
+        self._dispatcher.post(events.OutputsHeld(found))
+
+    def _hold(self, item: Queued, node: str, held: Held) -> None:
+        self._dispatcher.post(events.OutputsHeld({item.plan.digests[node]: held}, is_of_running=False))
+
+    def _compute_inputs(self, item: Queued, sampler: str) -> None:
+        """Runs the nodes of a queued prompt that need a local model. That model is loaded now, and no other is in use."""
+        call = functools.partial(execution.get_output_data, local.NO_PROMPT, sampler)
+        evaluator = Evaluator(item.prompt, {}, call, functools.partial(self._find_known, item), functools.partial(self._keep, item))
+        for node in self._dispatcher.query(lambda state: item.cut(state.held).missing):
+            reason = f"the output of {graph.describe_node(item.prompt, node)} is not plain data"
+            try:
+                outputs = local.run_now(evaluator.evaluate(node))
+                if item.plan.digests[node] not in self._held:
+                    self._hold(item, node, Held(outputs, local.find_data_sockets(outputs)))
+            except Unavailable as e:
+                reason = str(e)
+            except comfy.model_management.InterruptProcessingException:
+                raise
+            except Exception as e:  # ComfyUI reports the error at the prompt's turn
+                reason = f"{graph.describe_node(item.prompt, node)} failed before its turn ({e!r})"
+            self._dispatcher.post(events.InputUnavailable(item, node, reason))  # The core knows if it has arrived.
+
+    def _find_known(self, item: Queued, node: str) -> Outputs | None:
+        digest, kind = item.plan.digests[node], item.plan.classes[node]
+        twin = next((own for own, known in self._plan.digests.items() if known == digest), None)
+        if twin is not None and (outputs := self._find_local(twin)) is not None:
+            return outputs
+        if held := self._held.get(digest):
+            return held.outputs
+        if not kind.is_pure:
+            raise Unavailable(item.describe_impure(node))
+        name, sources = graph.describe_node(item.prompt, node), graph.links(item.prompt[node]).values()
+        if any(source == node for source, _ in item.plan.objects) and item.plan.objects.isdisjoint(sources):
+            raise Unavailable(f"{name} loads a model that ComfyUI has not loaded yet")
+        return None
+
+    def _keep(self, item: Queued, node: str, inputs: Inputs, outputs: Outputs) -> None:
+        """Keeps the work of a model, so that a text is not encoded again at its turn."""
+        value, kind = item.prompt[node], item.plan.classes[node]
+        if not item.plan.objects.isdisjoint(graph.links(value).values()) and not kind.may_change and not kind.is_output:
+            sockets = local.find_data_sockets(outputs) if node in item.plan.shareable else None
+            self._hold(item, node, Held(outputs, sockets, inputs, files.stamp(value)))
+
+
+def _leave_out_inputs(nodes: Iterable[str], child_prompt: graph.Prompt) -> frozenset[str]:
+    return frozenset(node for node in nodes if child_prompt[node]["class_type"] != INPUT_NODE)
+
+
+def _ask(request: Callable[[], T]) -> T | None:
+    """Returns the result of requests to the cluster, or None if they fail or take long."""
+    thread = concurrent.futures.ThreadPoolExecutor(1, "distorch-ask")
+    try:
+        return thread.submit(request).result(ASK_SECONDS)
+    except Exception as e:
+        log.debug("distorch: the cluster does not answer before a prompt: %r", e)
+        return None
+    finally:
+        thread.shutdown(wait=False)

@@ -1,0 +1,83 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Connects sampling ahead to ComfyUI, and describes it for the tab even if that is not possible."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import os
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from .. import boundary
+from ..host import versions
+from ..host.running_prompt import CHILD_VARIABLE
+
+if TYPE_CHECKING:
+    from .executor.hooks import Hooks
+
+log = logging.getLogger("distorch")
+
+OLD_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's cache is too old; update ComfyUI"
+UNKNOWN_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's executor is unknown; update the node pack"
+NO_CACHE = "ComfyUI runs with --cache-none, so it would load each model for each prompt. Start it without that flag."
+NEEDED_FEATURES = (boundary.Feature.LOOKAHEAD, boundary.Feature.MODELS, boundary.Feature.RECORDING)
+
+
+class Installation:
+    """The other modules are imported late, because they need names that an old or unknown ComfyUI lacks."""
+
+    def __init__(self) -> None:
+        self.note = ""  # Why there are no hooks.
+        self.hooks: Hooks | None = None
+
+    def install(self, server: Any, create_hooks: Callable[[Any], Hooks]) -> None:
+        """Does nothing in a script, or in a child."""
+        if getattr(server, "prompt_queue", None) is None or os.environ.get(CHILD_VARIABLE):
+            return
+        if not boundary.is_on(boundary.Feature.LOOKAHEAD):
+            return
+        # The cache got this method together with cache providers.
+        if not hasattr(getattr(sys.modules.get("comfy_execution.caching"), "BasicCache", None), "set_local"):
+            log.info("distorch: %s", OLD_COMFYUI)
+            self.note = OLD_COMFYUI
+            return
+        try:
+            from .driver import memory, routes
+
+            hooks = create_hooks(server)
+            hooks.install()
+            memory.free_on_request(server.prompt_queue)
+            routes.serve(server, hooks.dispatcher)
+        except (ImportError, AttributeError) as error:  # ComfyUI would otherwise drop all nodes of the pack.
+            log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, error)
+            self.note = UNKNOWN_COMFYUI
+            return
+        self.hooks = hooks
+
+    def describe(self) -> dict[str, Any]:
+        """Returns which GPU works on which prompt, and what prevents sampling ahead. Any thread may call it."""
+        content: dict[str, Any] = {"prompts": [], "note": self.note}
+        if self.hooks is not None:
+            content = self.hooks.dispatcher.describe()
+            if last_queue := self.hooks.queues.last:
+                content["last_queue"] = dataclasses.asdict(last_queue)
+        readiness = content.get("readiness", {})
+        if obstacle := self._find_obstacle():
+            readiness = {"state": "failed", "text": obstacle, "pcs": []}
+        version = getattr(sys.modules.get("comfyui_version"), "__version__", "")
+        return {**content, "readiness": {**readiness, "versions": versions.describe_switch_versions(version)}}
+
+    def _find_obstacle(self) -> str:
+        """Returns a sentence about why this ComfyUI cannot use other GPUs at all, or ""."""
+        for feature in NEEDED_FEATURES:
+            if notice := boundary.notices.get(feature):
+                return f"{notice[0].upper()}{notice[1:]}."
+        if self.hooks is None:
+            return f"{self.note}." if self.note else "This process has no queue."
+        from .driver import settings
+
+        return "" if settings.has_cache() else NO_CACHE

@@ -1,0 +1,173 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The JSON objects that ComfyUI and a child exchange. The field "type" tells them apart."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, TypedDict, Union
+
+from ...prompts.graph import Prompt
+
+# A child adds these headers to its requests. They stay in ComfyUI.
+KEY_HEADER = "Distorch-Answer-Key"  # The digest of a forward's request.
+BRANCH_HEADER = "Distorch-Answer-Branch"  # It is set for the forwards of a sampling.
+WITHHOLD_HEADER = "Distorch-Answer-Withheld"  # It is set if the child does not need the answer.
+
+
+# ComfyUI sends the following messages.
+
+
+class Setup(TypedDict):
+    """The first message, which alone has no type."""
+
+    argv: list[str]
+    flags: dict[str, Any]
+    path: list[str]
+    model_folders: dict[str, list[list[str]]]  # By kind: the paths, and the extensions.
+    folders: dict[str, str]  # For input, output and user files.
+    packs: dict[str, str]  # The path of each, in ComfyUI's order.
+    trusted: list[str]  # The packs that it imports even if its confinement has gaps.
+    secret_files: list[str]
+    own_pack: str
+    lowers_integrity: bool
+    certificate: str
+    package: str  # The module name of the folder lookahead.
+    scratch: str
+
+
+class Input(TypedDict):
+    """Its payload has the outputs of a node, for the next job."""
+
+    type: Literal["input"]
+    digest: str
+
+
+class JobRequest(TypedDict):
+    type: Literal["job"]
+    id: int
+    epoch: str  # The child drops its cache when this changes.
+    prompt: Prompt
+    original: Prompt  # The user's prompt, which the nodes see.
+    targets: list[str]
+    extra_data: dict[str, Any]
+    inputs: list[str]  # The digests of its Inputs, including those that the child has kept from its last job.
+    own_model_bytes: int
+    gpu_bytes: int  # Its first cap on ComfyUI's GPU.
+    replica: str  # The replica that must compute its forwards, or "" if its loaders choose the GPU.
+    sampled: list[str]  # The nodes whose outputs must not stay in the child's cache.
+    final: dict[str, str]  # The nodes whose outputs the job does not need, each with a name for its kind of work.
+    saving: list[str]  # The nodes that may save into the scratch folder.
+    unexpandable: list[str]
+
+
+class Cancel(TypedDict):
+    type: Literal["cancel"]
+    id: int
+
+
+class RequestError(TypedDict):
+    text: str
+    code: str
+    details: Any
+    is_unreachable: bool
+
+
+class Reply(TypedDict):
+    """Its payload is the cluster's answer to a Request."""
+
+    type: Literal["reply"]
+    call: int
+    error: RequestError | None
+
+
+ToChild = Union[Input, JobRequest, Cancel, Reply]
+
+
+# A child sends the following messages. The field id names a job.
+
+
+class Importing(TypedDict):
+    type: Literal["importing"]
+    pack: str  # Empty after the last pack.
+
+
+class Ready(TypedDict):
+    type: Literal["ready"]
+    ram_bytes: int
+    gaps: list[str]
+    skipped: list[str]
+    failed: dict[str, str]  # By pack: the rest of a sentence about it.
+    tracebacks: dict[str, str]  # By pack.
+
+
+class StartFailed(TypedDict):
+    type: Literal["failed"]
+    stage: str
+    error: str
+    traceback: str
+
+
+class Active(TypedDict):
+    """The child has received a job, or begins a node."""
+
+    type: Literal["active"]
+    id: int
+
+
+class Progress(TypedDict):
+    type: Literal["progress"]
+    id: int
+    node: str
+    value: float
+    total: float
+
+
+class Memory(TypedDict):
+    type: Literal["memory"]
+    id: int
+    gpu_bytes: int
+
+
+class Request(TypedDict):
+    """Its payload is the body of a request to the cluster."""
+
+    type: Literal["request"]
+    id: int
+    call: int
+    method: str
+    path: str
+    headers: dict[str, str]
+    timeout: float
+    patience: float
+
+
+class Abort(TypedDict):
+    type: Literal["abort"]
+    call: int
+
+
+class CheckResult(TypedDict):
+    type: Literal["repeated"]
+    id: int
+    relative_error: float | None  # None if the result is not finite.
+    other_cause: str
+
+
+class JobFailure(TypedDict):
+    stage: str
+    summary: str
+    error: str
+    traceback: str
+    is_private: bool  # See failures.Failure.
+
+
+class End(TypedDict):
+    type: Literal["end"]
+    id: int
+    failure: JobFailure | None
+    failed_node: str
+    finished: list[str]  # The nodes that had run when it failed.
+
+
+FromChild = Union[Importing, Ready, StartFailed, Active, Progress, Memory, Request, Abort, CheckResult, End]
