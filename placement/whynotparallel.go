@@ -68,7 +68,7 @@ func unshared(p Problem) (why string, advice []string) {
 	free := p
 	free.Constraints.Numerics, free.Constraints.SameRows = NumericsAny, false
 	if _, teams = groupCandidatesOf(free); len(teams) > 0 {
-		return "these devices give the rows that they share other bits than one of them gives", []string{"allow that (numerics any)"}
+		return "these devices would change the output by sharing tokens", []string{"allow that (numerics any)"}
 	}
 	if len(kinds) > 1 {
 		return "GPUs and CPUs share no tokens", nil

@@ -212,7 +212,7 @@ func (w *reconciler) commonProductKernels(in *inputs) kernels.Set {
 		for k := range n.Devices {
 			switch d := &n.Devices[k]; {
 			case d.class(in.dtype) == "" || in.checkForced(d) != nil || in.checkRecording(d) != nil:
-			case d.isDiscrete():
+			case d.isDiscrete(), n.hasOnlyUnifiedGPU(d):
 				gpus = append(gpus, in.kernelsOf(d))
 			default:
 				cpus = append(cpus, in.kernelsOf(d))
@@ -230,6 +230,11 @@ func (w *reconciler) commonProductKernels(in *inputs) kernels.Set {
 		}
 	}
 	return common
+}
+
+// hasOnlyUnifiedGPU reports whether a device is a GPU that computes in RAM, and the node's only one, as in a Mac.
+func (n *Node) hasOnlyUnifiedGPU(d *Device) bool {
+	return d.Unified && cmp.Or(d.Kind, cpu) != cpu && len(n.computingDevices()) == 1
 }
 
 // class returns the numerics class of a device with its kernels for the deployment.

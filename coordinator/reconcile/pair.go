@@ -5,8 +5,11 @@ package reconcile
 
 import (
 	"fmt"
+	"path"
 	"slices"
 
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -136,6 +139,16 @@ func (w *reconciler) noAlternationNotes(p *Plan) (notes []string) {
 // save little time, and take the RAM that the other model and the text encoder need.
 func (w *reconciler) isPairTooLargeToDequantise(in *inputs) bool {
 	holdsWeights := func(d *Device) bool { return !d.isDiscrete() || bytesIn(d.Allocatable) > in.table.packed.Weights() }
-	return in.spec.Pair != "" && in.table.storedIsSmaller &&
+	return in.isModelOfPair() && in.table.storedIsSmaller &&
 		!slices.ContainsFunc(w.nodes, func(n Node) bool { return slices.ContainsFunc(n.computingDevices(), holdsWeights) })
+}
+
+// isModelOfPair reports whether the deployment takes turns with a second model. With state bits, a loader deploys each
+// of them separately, and both may then be loaded again for every video.
+func (in *inputs) isModelOfPair() bool {
+	if in.spec.Pair != "" || in.spec.StateBits == 0 {
+		return in.spec.Pair != ""
+	}
+	params, _ := families.Params(in.model.Arch, in.model.Params) // nil for a file of no known family
+	return planner.UsualRequest(params, path.Base(in.model.Name)).IsPair
 }

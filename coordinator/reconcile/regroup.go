@@ -10,9 +10,6 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// minRegroupGain is the fraction by which the other layout must be faster. Forecasts vary by less.
-const minRegroupGain = 0.1
-
 // IsGrouped reports whether each run of a plan needs several devices or nodes. They may compute one stage
 // together, hold the stages of one pipeline, or compute one guidance branch each.
 func (p *Plan) IsGrouped() bool {
@@ -64,7 +61,7 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isSha
 		together = max(together, whole.Plan.Forecast.Forward)
 	}
 	repays := func(before, after, load float64) bool {
-		return after*(1+minRegroupGain) <= before && (before-after)*float64(d.Expected) >= load
+		return after*(1+workflow.MinRegroupGain) <= before && (before-after)*float64(d.Expected) >= load
 	}
 	reload := func(p *Plan) float64 {
 		if !isLoaded {

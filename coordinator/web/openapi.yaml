@@ -3074,6 +3074,7 @@ components:
         keep_in_comfyui: {type: array, items: {enum: [text_encoder, diffusion, vae]}, description: the parts that are faster inside ComfyUI}
         distorch: {$ref: "#/components/schemas/PlannerImageTimes"}
         comfyui_alone: {$ref: "#/components/schemas/PlannerImageTimes"}
+        comfyui_alone_unknown: {type: boolean, description: "comfyui_alone is absent because there is no forecast for ComfyUI's machine"}
         approximations: {type: array, items: {$ref: "#/components/schemas/PlannerApproximation"}, description: only in the stage splits}
     PlannerApproximation:
       type: object

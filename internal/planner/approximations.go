@@ -77,7 +77,7 @@ func (p *Placed) withCodedState(devices []workflow.Device, limits Limits, maxSte
 			n.HasClient = client >= 0 && n.ID == p.Problem.Nodes[client].ID
 		}
 		forms[i] = workflow.OnDevices(limits.Apply(forms[i]), devices)
-		requireOneClassPerGroup(&forms[i])
+		forms[i].Constraints = loaderConstraints(forms[i], false) // with a coded state, a loader deploys no pair
 	}
 	var best *Placed
 	for bits := minStateBits; bits <= maxStateBits; bits++ {
@@ -93,20 +93,6 @@ func (p *Placed) withCodedState(devices []workflow.Device, limits Limits, maxSte
 		best, maxStep = &coded, min(maxStep, maxHiddenDelay*coded.Plan.StepSeconds)
 	}
 	return best
-}
-
-// requireOneClassPerGroup changes a problem that allows any numerics to those of a loader, which has no such setting.
-// Devices are assumed to pass the test of batch invariance, as on a live cluster.
-func requireOneClassPerGroup(p *placement.Problem) {
-	if cmp.Or(p.Constraints.Numerics, placement.NumericsAny) != placement.NumericsAny {
-		return
-	}
-	p.Constraints.Numerics = placement.NumericsStable
-	for _, n := range p.Nodes {
-		for i := range n.Devices {
-			n.Devices[i].AnyRows = true
-		}
-	}
 }
 
 // withParallelSteps places the model on some devices for two steps at once, or returns nil. The plan has the time of the

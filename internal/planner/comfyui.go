@@ -26,7 +26,7 @@ func (q *Question) CompareWithComfyUI() (*workflow.Comparison, error) {
 }
 
 // compareWithComfyUI compares one ComfyUI that uses the cluster with ComfyUI alone. placed is the plan for the
-// verdict's request, at any precision.
+// verdict's request, at any precision and with any numerics. The comparison has those of a loader.
 func (q *Question) compareWithComfyUI(placed *Placed, r Request) *workflow.Comparison {
 	if placed.ComfyUIAlone == nil || q.ComfyUIHasNoAgent {
 		return nil
@@ -59,7 +59,7 @@ func (q *Question) compareAfter(placed *Placed, t whatif.Tables, changes []strin
 	precision := cmp.Or(kernels.Precision(t.Precision), q.loaderPrecision(placed))
 	source := q.Source
 	if offline, ok := source.(*Offline); ok {
-		source = offline.asDeployed()
+		source = offline.WithLoaderNumerics().asDeployed()
 	}
 	if source != q.Source || len(changes) > 0 || precision != cmp.Or(placed.Setup.Precision, kernels.Exact) {
 		t.Precision, r.Workload = string(precision), t.Workload
@@ -72,6 +72,7 @@ func (q *Question) compareAfter(placed *Placed, t whatif.Tables, changes []strin
 	if len(changes) > 0 && q.applyTo(&changed, changes) != nil {
 		return nil
 	}
+	changed.restrictToLoader(q.Usual.IsPair)
 	return q.comparePlaced(changed, r, q.Verdict && len(changes) == 0)
 }
 
@@ -112,7 +113,7 @@ func (q *Question) loaderPrecision(placed *Placed) kernels.Precision {
 	return cmp.Or(q.LoaderPrecision, kernels.ComfyUI)
 }
 
-// comparePlaced is compareWithComfyUI for a plan at the loader's precision.
+// comparePlaced is compareWithComfyUI for a plan with the loader's precision and numerics.
 func (q *Question) comparePlaced(placed Placed, r Request, withApproximations bool) *workflow.Comparison {
 	node, isAssumed, found := q.comfyUINode(&placed)
 	if !found || placed.Plan == nil {

@@ -200,9 +200,13 @@ func TestOnePCKeepsItsLoaders(t *testing.T) {
 
 // TestGroupBecomesReplicasForAQueue: on a fast link one image is divided by tokens, and a queue still doubles.
 func TestGroupBecomesReplicasForAQueue(t *testing.T) {
-	c := compare(t, "wan2.2-14b-lightning-fp8", household(t, "10gbps", "rtx3090", "rtx3090"))
+	pcs := household(t, "10gbps", "rtx3090", "rtx3090")
+	c := compare(t, "wan2.1-14b-lightning-fp8", pcs)
 	if c.Speedup < 1.3 || c.Speedup > 1.6 || c.QueueSpeedup < 1.9 {
 		t.Errorf("one video gains %.2f, and a queue %.2f", c.Speedup, c.QueueSpeedup)
+	}
+	if pair := compare(t, "wan2.2-14b-lightning-fp8", pcs); pair.Speedup > 1.02 || pair.QueueSpeedup < 1.9 {
+		t.Errorf("a pair shares no tokens, but one video gains %.2f, and a queue %.2f", pair.Speedup, pair.QueueSpeedup)
 	}
 }
 
@@ -240,5 +244,26 @@ func TestUNetsByName(t *testing.T) {
 	v := answer(t, question(t, "sd1.5", household(t, "1gbps", "rtx5090", "rtx5090"))).Verdict
 	if least := recording.ReplaySeconds(2 * 1150); v.StepSeconds < least || v.Kinds[4].StepSeconds < least || v.Comparison.Speedup > 1 {
 		t.Errorf("a step takes %g s, and recording %g s; %+v, %+v", v.StepSeconds, least, v.Kinds, v.Comparison)
+	}
+}
+
+func TestMissingForecastIsNoClaimThatComfyUIFails(t *testing.T) {
+	const attic = "  - {name: attic, ram: 64GB, devices: [{device: rtx4090}]}\n"
+	for den, isUnknown := range map[string]bool{
+		"ram: 64GB, devices: [{device: m4-max}]":        true,
+		"ram: 32GB, devices: [{device: i9-13900k}]":     true,
+		"ram: 2GB, devices: [{device: rtx3050-laptop}]": false,
+	} {
+		nodes := parseCluster(t, "nodes:\n  - {name: den, "+den+"}\n"+attic)
+		if !isUnknown {
+			nodes.Nodes[slices.IndexFunc(nodes.Nodes, func(n placement.Node) bool { return n.Name == "den" })].Load = 0
+		}
+		r := answer(t, question(t, "z-image-turbo", nodes))
+		checkJSON(t, r)
+		c := r.Verdict.Comparison
+		saysUnknown, saysFails := strings.Contains(c.Text, "no forecast"), strings.Contains(c.Text, "cannot")
+		if c.Alone != nil || c.IsAloneUnknown != isUnknown || saysUnknown != isUnknown || saysFails == isUnknown {
+			t.Errorf("%s: %s (unknown: %t)", den, c.Text, c.IsAloneUnknown)
+		}
 	}
 }

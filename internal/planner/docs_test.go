@@ -15,6 +15,7 @@ import (
 
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/cluster"
@@ -55,39 +56,20 @@ func checkTable(t *testing.T, file, name, want string) {
 // gainsTable compares one ComfyUI in some households with ComfyUI alone.
 func gainsTable(t *testing.T) string {
 	var b strings.Builder
-	models := [][2]string{
-		{"Z-Image-Turbo", "z-image-turbo"}, {"FLUX.2 klein 9B", "flux2-klein-9b-fp8"}, {"Qwen-Image-Edit", "qwen-image-edit-fp8"},
-		{"WAN 2.2 Lightning", "wan2.2-14b-lightning-fp8"}, {"LTX-2 distilled", "ltx-2-distilled-fp8"},
-	}
+	models := clusters.GainModels()
 	b.WriteString("| speed of one image / of a queue |")
 	for _, m := range models {
-		fmt.Fprintf(&b, " %s |", m[0])
+		fmt.Fprintf(&b, " %s |", m.Title)
 	}
 	b.WriteString(" one image with an [option that changes the output](../guides/slow-networks.md) |\n|---|" + strings.Repeat("---|", len(models)+1) + "\n")
-	for _, h := range []struct {
-		title   string
-		cluster cluster.Cluster
-	}{
-		{"2 x RTX 3060, 1 GbE", household(t, "1gbps", "rtx3060-12gb", "rtx3060-12gb")},
-		{"2 x RTX 3090, 2.5 GbE", household(t, "2.5gbps", "rtx3090", "rtx3090")},
-		{"RTX 5070 Ti + 3080, 2.5 GbE", household(t, "2.5gbps", "rtx5070ti", "rtx3080")},
-		{"RTX 4090 + 3060, 1 GbE", household(t, "1gbps", "rtx4090", "rtx3060-12gb")},
-		{"RTX 4070 + M4 Max, 1 GbE", household(t, "1gbps", "rtx4070", "m4-max")},
-		{"2 x RTX 3090 in one PC", household(t, "1gbps", "rtx3090}, {device: rtx3090")},
-		{"RTX 3090 + 3060 in one PC", household(t, "1gbps", "rtx3090}, {device: rtx3060-12gb")},
-	} {
-		fmt.Fprintf(&b, "| %s |", h.title)
+	for _, h := range clusters.Households() {
+		fmt.Fprintf(&b, "| %s |", h.Title)
 		var options []string
 		for _, m := range models {
-			q := question(t, m[1], h.cluster)
-			if len(h.cluster.Nodes) == 1 {
-				// The offline default lets the GPUs of one PC share a step in ways that a loader cannot ask for.
-				offline(q).Constraints.Numerics = placement.NumericsStable
-			}
-			c := compareQuestion(t, q)
+			c := compareWithApproximations(t, m.Name, parseCluster(t, h.ClusterFile))
 			fmt.Fprintf(&b, " %s |", gainCell(c))
 			if len(c.Approximations) > 0 {
-				options = append(options, strings.Fields(m[0])[0]+" "+approximationCell(c.Approximations[0]))
+				options = append(options, strings.Fields(m.Title)[0]+" "+approximationCell(c.Approximations[0]))
 			}
 		}
 		if options == nil {

@@ -42,6 +42,8 @@ type comparison struct {
 	forwards  float64                 // of a step
 	machines  []machine
 	canceled  func() error // may be nil
+	// isPair is set if the base plan is that of a pair of models, which is split only by layers.
+	isPair bool
 }
 
 // place is placeForms, unless the question was canceled.
@@ -54,6 +56,9 @@ func (c *comparison) place(forms []placement.Problem, edit func(*placement.Probl
 
 // restrict returns an edit that sets the objective and the split, and removes pins and manual placements.
 func (c *comparison) restrict(kind placement.ObjectiveKind, split placement.Split, maxPipelines int) func(*placement.Problem) {
+	if c.isPair && split == placement.SplitAuto {
+		split = placement.SplitLayers
+	}
 	return func(p *placement.Problem) {
 		p.Objective = placement.Objective{Kind: kind}
 		p.Constraints.Pins, p.Constraints.Allocation = nil, nil
@@ -123,6 +128,9 @@ func (c *comparison) oneHost() KindPlan {
 func (c *comparison) split(kind Kind, split placement.Split) KindPlan {
 	if len(c.machines) < 2 {
 		return KindPlan{Kind: kind, Reason: needsTwo}
+	}
+	if c.isPair && kind != KindLayers {
+		return KindPlan{Kind: kind, Reason: "a pair of models is split only by layers"}
 	}
 	plan, err := c.place(c.base.Forms, c.restrict(c.objective, split, 1))
 	if err == nil && kind == KindLayers && len(plan.Stages) == 1 {

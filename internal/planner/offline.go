@@ -30,7 +30,8 @@ type Model interface {
 	Usual() Usual
 }
 
-// Offline is the [Source] for a model on machines that a cluster file describes.
+// Offline is the [Source] for a model on machines that a cluster file describes. Unless its constraints allow any
+// numerics, its plans are those of a loader of ComfyUI.
 type Offline struct {
 	Model       Model
 	Cluster     cluster.Cluster
@@ -40,6 +41,9 @@ type Offline struct {
 	KeepStored  bool // weights are never dequantised at load
 	// NoteNumerics adds a note to plans that a deployment gets only with other numerics than its default.
 	NoteNumerics bool
+	// KnowsInvariance is set if the devices are those of a live cluster, which reports the failed tests of batch
+	// invariance. Other devices are assumed to pass.
+	KnowsInvariance bool
 }
 
 // Place implements [Source].
@@ -141,6 +145,12 @@ func (s *Offline) problem(t whatif.Tables, o placement.Objective, setup arithmet
 		return p, err
 	}
 	p.Model = setup.Table(p.Model)
+	if !allowsAnyNumerics(s.Constraints) {
+		p.Constraints = loaderConstraints(p, s.Model.Usual().IsPair)
+		if !s.KnowsInvariance {
+			assumeBatchInvariance(p.Nodes)
+		}
+	}
 	const maxMicroBatch = 32
 	for size := 1; o.Kind == placement.ObjectiveBatch && size <= min(o.Size, maxMicroBatch); size++ {
 		if o.Size%size != 0 {
@@ -162,8 +172,8 @@ func (s *Offline) notes(p placement.Problem, plan *placement.Plan) (notes []stri
 	if note := plan.UnusedStateNote(); note != "" {
 		notes = append(notes, note)
 	}
-	if how, _ := numericsCondition(plan, p.Constraints); how != "" && s.NoteNumerics {
-		notes = append(notes, "a deployment gets this plan "+how+"; --numerics stable shows what it gets otherwise")
+	if note, _ := numericsCondition(plan, p.Constraints); note != "" && s.NoteNumerics {
+		notes = append(notes, note)
 	}
 	if s.Model.Usual().IsRecorded {
 		notes = append(notes, "it runs as a recorded model, which is split by layers only and needs PyTorch on the agents; ComfyUI's recording limits its speed")
@@ -172,23 +182,6 @@ func (s *Offline) notes(p placement.Problem, plan *placement.Plan) (notes []stri
 		notes = append(notes, guidanceNote(p))
 	}
 	return notes
-}
-
-// numericsCondition returns the condition under which a deployment gets a plan whose output may differ from one
-// device's, as part of a note and as a sentence. Both are empty if a deployment always gets the plan.
-func numericsCondition(plan *placement.Plan, c placement.Constraints) (note, caveat string) {
-	has := func(is func(string) bool) bool {
-		return slices.ContainsFunc(plan.Stages, func(s placement.Stage) bool { return is(s.Class) })
-	}
-	switch {
-	case has(placement.SharedColumns) && c.Split != placement.SplitTensor && c.Split != placement.SplitSums:
-		return "with --numerics any, as it has other bits than one device",
-			"This speed needs a deployment with --numerics any, which changes the output slightly."
-	case has(placement.SharedRows):
-		return "if its devices keep their bits in a share, which they try when they load, or with --numerics any",
-			"GPUs split a step only if a test at load shows identical output, or with --numerics any."
-	}
-	return "", ""
 }
 
 // guidanceNote states the time of a step with guidance, for a problem of one forward.

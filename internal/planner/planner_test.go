@@ -47,8 +47,9 @@ func question(t *testing.T, model string, c cluster.Cluster) planner.Question {
 	if err != nil {
 		t.Fatal(err)
 	}
+	constraints := placement.Constraints{Split: placement.SplitAuto, Numerics: placement.NumericsStable}
 	return planner.Question{
-		Source: &planner.Offline{Model: m, Cluster: c, Constraints: placement.Constraints{Split: placement.SplitAuto}, NoteNumerics: true},
+		Source: &planner.Offline{Model: m, Cluster: c, Constraints: constraints, NoteNumerics: true},
 		Tables: m.Defaults(whatif.Tables{}), Usual: m.Usual(),
 		Options: planner.Options{DefaultWorkload: true, DefaultObjective: true, ReportUsual: true, Verdict: true},
 	}
@@ -82,7 +83,7 @@ func TestVerdicts(t *testing.T) {
 			"b does not speed up one video; a queue is 16 % faster than on a alone."},
 		{"equal GPUs with guidance", "wan2.2-14b", pcs(t, "1gbps", "rtx4090", "rtx4090"), nil, planner.OutcomeFaster, planner.KindReplicas,
 			"a and b together make one video 2.0 times as fast as a alone; a queue is 2.0 times as fast."},
-		{"a fast link without guidance", "wan2.2-14b-lightning", pcs(t, "10gbps", "rtx3090", "rtx3090", "rtx3050-laptop"), nil, planner.OutcomeFaster, planner.KindTokens,
+		{"a fast link without guidance", "wan2.1-14b-lightning", pcs(t, "10gbps", "rtx3090", "rtx3090", "rtx3050-laptop"), nil, planner.OutcomeFaster, planner.KindTokens,
 			"One video does not use c."},
 		{"a limit of one node", "wan2.2-14b", pcs(t, "1gbps", "rtx4090", "rtx4090"), func(q *planner.Question) { q.Limits.MaxNodes = 1 }, planner.OutcomeNoGain, planner.KindOneHost,
 			"Within the given limits: b does not speed up one video or a queue"},

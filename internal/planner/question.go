@@ -101,7 +101,8 @@ type Question struct {
 	Usual     Usual
 	Options
 
-	// VerdictSource is the cluster after its nodes have copied the model's files. Nil means Source.
+	// VerdictSource replaces Source in the verdict, unless it is nil. It may be the cluster after its nodes have copied
+	// the model's files, or have other numerics.
 	VerdictSource Source
 }
 

@@ -121,7 +121,7 @@ func TestNobodyCanShare(t *testing.T) {
 		why, advice string
 		change      func(p *placement.Problem)
 	}{
-		{"these devices give the rows that they share other bits than one of them gives", "allow that (numerics any) or let the planner choose (split auto)", func(p *placement.Problem) {
+		{"these devices would change the output by sharing tokens", "allow that (numerics any) or let the planner choose (split auto)", func(p *placement.Problem) {
 			p.Constraints.Numerics = placement.NumericsStable
 			p.Nodes[0].Devices[0].Class, p.Nodes[1].Devices[0].Class = "torch/x", "torch/y"
 		}},

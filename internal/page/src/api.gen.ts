@@ -984,8 +984,10 @@ export type PlanComfyuiAlone = {
 export type PlanComparison = {
   /** the methods that change the output and make one image faster, the fastest first; missing if none pays */
   approximations?: Array<PlanApproximation>;
-  /** absent if ComfyUI alone cannot run the workflow */
+  /** absent if ComfyUI alone cannot run the workflow, or has no forecast */
   comfyui_alone?: PlanWorkflowLayout;
+  /** comfyui_alone is absent because there is no forecast for ComfyUI's machine */
+  comfyui_alone_unknown?: boolean;
   comfyui_node: string;
   comfyui_node_assumed: boolean;
   distorch: PlanWorkflowLayout;
@@ -1631,6 +1633,8 @@ export type PlannerComparison = {
   /** only in the stage splits */
   approximations?: Array<PlannerApproximation>;
   comfyui_alone?: PlannerImageTimes;
+  /** comfyui_alone is absent because there is no forecast for ComfyUI's machine */
+  comfyui_alone_unknown?: boolean;
   comfyui_node: string;
   distorch: PlannerImageTimes;
   /** the parts that are faster inside ComfyUI */

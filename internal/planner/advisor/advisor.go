@@ -242,7 +242,7 @@ func (s *scenario) resolveRequest() error {
 
 // question returns the question that the scenario's command asks the planner.
 func (s *scenario) question() planner.Question {
-	c := placement.Constraints{Fit: placement.FitFallback, Numerics: placement.NumericsAny}
+	c := placement.Constraints{Fit: placement.FitFallback, Numerics: placement.NumericsStable}
 	c.Cut(placement.SplitAuto)
 	source := &planner.Offline{
 		Model: s.model, Cluster: s.hardware.Cluster, Constraints: c, NoteNumerics: true,
@@ -277,7 +277,7 @@ func (s *scenario) command() string {
 		return fmt.Sprintf("distorch plan --stream --cluster %s --model %s --causal%s --workload %s --steps %d",
 			clusterFileName, quoteArgument(s.modelFlag), stored, s.tables.Workload, s.q.Steps)
 	}
-	return fmt.Sprintf("distorch plan --cluster %s --model %s%s --precision %s --workload %s --steps %d --objective %s",
+	return fmt.Sprintf("distorch plan --cluster %s --model %s%s --precision %s --numerics stable --workload %s --steps %d --objective %s",
 		clusterFileName, quoteArgument(s.modelFlag), stored, s.q.Precision, s.tables.Workload, s.q.Steps, s.objective.Word())
 }
 

@@ -94,7 +94,8 @@ func TestOptionsKeepTheirForecast(t *testing.T) {
 		stage Stage
 		kinds []string
 	}{
-		"upgrades": {Question{Machines: pcs("rtx3090", "rtx3060"), Guidance: new(true)}, StageUpgrades, []string{"network", "replace_gpu"}},
+		"upgrades": {Question{Machines: pcs("rtx3090", "rtx3060"), Guidance: new(true)}, StageUpgrades, []string{"replace_gpu"}},
+		"link":     {Question{Machines: pcs("rtx3090", "rtx3090"), Model: "wan2.1-14b", Guidance: new(false)}, StageUpgrades, []string{"network"}},
 		"networks": {Question{Machines: pcs("rtx3090", "rtx3090")}, StageNetworks, []string{"network"}},
 		"fixes":    {tooLarge, StagePlan, []string{"size", "replace_gpu"}},
 	} {

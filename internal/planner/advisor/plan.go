@@ -202,6 +202,9 @@ func answerSplits(s *scenario, out *Answer) error {
 	}
 	if c := out.Comparison; c != nil {
 		alone := planner.KindPlan{Kind: kindComfyUI, Reason: c.Node + " has no GPU with enough memory"}
+		if c.IsAloneUnknown {
+			alone.Reason = "there is no forecast for ComfyUI on " + c.Node
+		}
 		if c.Alone != nil {
 			step := c.Alone.StepsSeconds / steps
 			alone = planner.KindPlan{Kind: kindComfyUI, Fits: true, Times: planner.Times{StepSeconds: step, QueueStepSeconds: step}, Nodes: []string{c.Node}}

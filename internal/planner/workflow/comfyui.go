@@ -19,6 +19,8 @@ type ComfyUI struct {
 	Node  placement.Node   // with all its memory
 	GPU   placement.Device // that ComfyUI uses
 	Parts []LocalPart      // one for each part of the workflow; nil if ComfyUI cannot run the workflow
+	// IsUnknown is set if Parts is nil because the node has no GPU with the rates that a forecast needs.
+	IsUnknown bool
 }
 
 // LocalPart is a part that ComfyUI computes itself.

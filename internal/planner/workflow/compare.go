@@ -27,6 +27,10 @@ const (
 	keepGain = 1.01
 )
 
+// MinRegroupGain is the fraction by which replicas must be faster than a group of the same devices, or the reverse,
+// before the coordinator changes between them. Forecasts vary by less.
+const MinRegroupGain = 0.1
+
 // Comparison is the forecast for one ComfyUI with the cluster against the same ComfyUI alone.
 type Comparison struct {
 	Text          string `json:"text"` // one sentence
@@ -42,6 +46,8 @@ type Comparison struct {
 	QueueDevices []Device `json:"queue_devices"` // that sample the prompts of a queue
 	Distorch     Layout   `json:"distorch"`
 	Alone        *Layout  `json:"comfyui_alone,omitempty"` // nil if ComfyUI alone cannot run the workflow
+	// IsAloneUnknown is set if Alone is nil only because there is no forecast for ComfyUI on its machine.
+	IsAloneUnknown bool `json:"comfyui_alone_unknown,omitempty"`
 
 	// The assumed sizes. They are nil if they are not known, and the layouts then have only the steps.
 	TextEncoder *Size `json:"text_encoder,omitempty"`
@@ -93,6 +99,7 @@ func Compare(p Problem, c ComfyUI, noun string) *Comparison {
 	if best.Node, best.Alone = c.Node.Label(), alone; alone != nil {
 		best.Speedup, best.QueueSpeedup = alone.ImageSeconds/best.Distorch.ImageSeconds, alone.ImageSeconds/best.Distorch.QueueImageSeconds
 	}
+	best.IsAloneUnknown = c.IsUnknown
 	best.Text = best.sentence(noun, bestMoved)
 	return best
 }
@@ -139,13 +146,24 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 			out.useQueueIfFaster(shared.forecast(shared.replicas(p)))
 		}
 	}
-	if q.first.IsGroup {
+	if q.first.IsGroup && !p.KeepsGroups {
 		q.first.IsReplicated = true
-		out.useQueueIfFaster(q.forecast(q.replicas(p)))
+		if replicas := q.replicas(p); callInterval(replicas)*(1+MinRegroupGain) <= q.first.Call {
+			out.useQueueIfFaster(q.forecast(replicas))
+		}
 	}
 	out.Distorch.LoadSeconds += q.first.Reload // a queue has replicas instead, which take turns
 	out.Distorch.ImageSeconds += q.first.Reload
 	return out
+}
+
+// callInterval returns the seconds between the results of replicas that are all busy.
+func callInterval(replicas []Option) float64 {
+	rate := 0.0
+	for _, o := range replicas {
+		rate += 1 / o.Call
+	}
+	return 1 / rate
 }
 
 // useQueueIfFaster replaces the forecast of the queue if seconds is a shorter time per prompt.
@@ -185,7 +203,7 @@ func (q queue) replicas(p Problem) []Option {
 			taken = 0
 		}
 		o, fits := p.Replica(d, taken)
-		if !fits || o.Class != class && slices.ContainsFunc(sampling, d.isOnSameNode) {
+		if !fits || o.Class != cmp.Or(class, o.Class) && (p.HasOneClass || slices.ContainsFunc(sampling, d.isOnSameNode)) {
 			continue
 		}
 		if isLoaded && !q.first.IsGroup {

@@ -69,7 +69,10 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 		const operationsPerLayer = 42 // counted on CLIP-L
 		p.Parts[0].Recording = recording.RecordSeconds(operationsPerLayer * tables[TextEncoder].Blocks())
 	}
-	if given := c.Problem.Constraints; given.MaxNodes > 0 || given.MaxPipelines > 0 {
+	given := c.Problem.Constraints
+	p.HasOneClass = given.Numerics == placement.NumericsOne
+	p.KeepsGroups = given.KV != "" || given.Split == placement.SplitTokens
+	if given.MaxNodes > 0 || given.MaxPipelines > 0 {
 		p.MaxReplicas = min(cmp.Or(given.MaxNodes, given.MaxPipelines), cmp.Or(given.MaxPipelines, given.MaxNodes))
 	}
 	return p

@@ -19,6 +19,7 @@
 //
 // # Assumptions of the comparison
 //
+//   - The numerics are a loader's: stable, or one. A pair of models is split only by layers.
 //   - One image and a queue have equal weight.
 //   - Data on ComfyUI's machine is copied over loopback at 1 GB/s.
 //   - A text encoder is recorded before each call to the cluster.
@@ -27,7 +28,7 @@
 //     LTX-2's encoder borrow memory from the agent instead.
 //   - In a queue, up to seven GPUs that one image does not use get a replica each, in the memory that the other parts
 //     leave. A second GPU of one PC needs the same numerics class. GPUs that share the tokens of one image become
-//     replicas if that is faster.
+//     replicas if their steps are then 10 % faster, as in the coordinator.
 //   - While replicas run, parts that would evict each other on one GPU share it by offloading, if the steps hide the
 //     diffusion model's transfers.
 //   - A replica loads from its own disk, and samples whole prompts. Encoding and decoding take time on their GPUs.
@@ -176,6 +177,10 @@ type Problem struct {
 	// calls it. Nil allows no copies.
 	Replica     func(d Device, taken placement.Bytes) (Option, bool)
 	MaxReplicas int // 0 means no limit
+	// HasOneClass is set if all replicas must have the numerics class of the first.
+	HasOneClass bool
+	// KeepsGroups is set if the coordinator does not turn devices that share tokens into replicas for a queue.
+	KeepsGroups bool
 }
 
 // Decision is the result of [Place].

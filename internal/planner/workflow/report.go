@@ -81,7 +81,7 @@ func (c Cluster) tables(r Request) map[Role]placement.Model {
 // comfyUI describes the parts inside a ComfyUI that has the given forecast for a step, which may be nil.
 func (c Cluster) comfyUI(tables map[Role]placement.Model, steps int, alone *report.ComfyUIAlone) (out ComfyUI) {
 	if alone == nil || !alone.Fits {
-		return out
+		return ComfyUI{IsUnknown: alone == nil}
 	}
 	var found bool
 	out.Node, out.GPU, found = find(c.Machines, Device{alone.NodeName, alone.Device})
@@ -92,7 +92,7 @@ func (c Cluster) comfyUI(tables map[Role]placement.Model, steps int, alone *repo
 			m = tiled(m, out.GPU.Allocatable-out.GPU.Reserve)
 		}
 		if !found || isPart && !out.Add(role, m, seconds[role]) {
-			return ComfyUI{}
+			return ComfyUI{IsUnknown: true}
 		}
 	}
 	return out

@@ -39,6 +39,8 @@ func CompareSpeed(speedup float64, object bool) string {
 // sentence states the comparison. moved is the best choice with the diffusion model on the cluster, and may be nil.
 func (c *Comparison) sentence(noun string, moved *Comparison) string {
 	switch {
+	case c.IsAloneUnknown:
+		return fmt.Sprintf("There is no forecast for ComfyUI alone on %s, because the planner has no GPU rates for it.", c.Node)
 	case c.Alone == nil:
 		return fmt.Sprintf("ComfyUI alone cannot make this %s on %s, but it can with distorch.", noun, c.Node)
 	case c.isAllKept() && moved != nil && c.Alone.ImageSeconds >= minQueueOnlyGain*moved.Distorch.QueueImageSeconds:

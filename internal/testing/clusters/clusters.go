@@ -5,6 +5,9 @@
 //
 // bench and the tests of placement import it. Figures of devices are round numbers near what such cards reach; they are
 // drawn to measure a search, not to forecast anything.
+//
+// It also lists the hardware and the models of the manual's table of gains, for the tests of the planner and the
+// reconciler.
 package clusters
 
 import (

@@ -111,16 +111,19 @@ func (f *planFlags) question(cmd *cobra.Command, spec *pb.DeploymentSpec, m plan
 	if err := checkExcludes(spec.GetExcludes(), nodes.Nodes); err != nil {
 		return q, cmdutil.UsageError(err)
 	}
-	defaultNumerics := spec.GetName() == "" && !cmd.Flags().Changed("numerics")
+	// Without --numerics, a forced split and the top-level fields of JSON and YAML allow any, as they always have.
+	hasNoNumerics := spec.GetName() == "" && !cmd.Flags().Changed("numerics")
+	split := cmp.Or(placement.Split(spec.GetSplit()), placement.SplitAuto)
+	isGroupForced := split != placement.SplitAuto && split != placement.SplitLayers
 	numerics := cmp.Or(placement.Numerics(spec.GetNumerics()), placement.NumericsStable)
-	if defaultNumerics {
+	if hasNoNumerics && (isGroupForced || !q.ReportUsual) {
 		numerics = placement.NumericsAny
 	}
 	c := placement.Constraints{
 		Exclude: spec.GetExcludes(), Reserve: placement.Bytes(spec.GetReserveBytes()), KV: spec.GetKv(),
 		Fit: cmp.Or(placement.Fit(strings.ToLower(spec.GetFit())), placement.FitFallback), Numerics: numerics, SameRows: numerics == placement.NumericsOne,
 	}
-	c.Cut(cmp.Or(placement.Split(spec.GetSplit()), placement.SplitAuto))
+	c.Cut(split)
 	for _, p := range spec.GetPins() {
 		c.Pins = append(c.Pins, placement.Pin{Node: p.GetNode(), Ranged: true, First: int(p.GetFirstBlock()), Count: int(p.GetBlocks())})
 	}
@@ -134,9 +137,14 @@ func (f *planFlags) question(cmd *cobra.Command, spec *pb.DeploymentSpec, m plan
 	if settings.Forced, err = kernels.ParseForced(spec.GetKernels()); err != nil {
 		return q, cmdutil.UsageError(fmt.Errorf("--kernels: %w", err))
 	}
-	q.Source = &planner.Offline{
-		Model: m, Cluster: nodes, Constraints: c, Arithmetic: settings, KeepStored: spec.GetStorage() != "", NoteNumerics: defaultNumerics,
+	source := &planner.Offline{
+		Model: m, Cluster: nodes, Constraints: c, Arithmetic: settings, KeepStored: spec.GetStorage() != "",
+		NoteNumerics: spec.GetName() == "", KnowsInvariance: f.cluster == "",
 		Manual: planner.Manual{Allocation: spec.GetAllocation(), Compat: spec.GetCompat(), VirtualVRAM: placement.Bytes(spec.GetVirtualVramBytes())},
+	}
+	q.Source = source
+	if hasNoNumerics && !isGroupForced && !q.ReportUsual {
+		q.VerdictSource = source.WithLoaderNumerics()
 	}
 	return q, nil
 }

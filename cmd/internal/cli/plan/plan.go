@@ -26,12 +26,14 @@ import (
 const planHelp = `Forecasts how a model would be split across your machines and how fast it would run.
 It changes nothing. The output begins with a verdict: how one ComfyUI with the cluster
 compares with ComfyUI alone, for a whole image and for a queue, at the loader's
-precision comfyui. The best plan of each kind and the chosen plan follow.
+precision comfyui and never with --numerics any. The best plan of each kind and the
+chosen plan follow.
 
 With --cluster, no coordinator and no network are needed. The cluster file describes
 the machines. --model is then a safetensors or GGUF file, or the name of a published
 model such as flux1-dev. LoRAs must be local files. The text, unlike -o json, then
 has the precision comfyui by default, and assumes ComfyUI on the first machine.
+A forced split, and -o json outside its verdict, have the numerics any by default.
 Without --cluster, you get the plan that a deployment would get on the live cluster.
 
 A prefix of several published names, such as wan2.2, lists those models in five

@@ -98,10 +98,11 @@ export function Figure({ value, unit, children }: { value: string; unit: string;
 /** Shows a whole image and a queue from one ComfyUI, each against ComfyUI alone. */
 function ComparedFigures({ comparison, noun }: { comparison: PlannerComparison; noun: string }) {
   const { distorch, comfyui_alone: alone, queue_speedup: gain } = comparison;
+  const absence = comparison.comfyui_alone_unknown ? "No forecast for ComfyUI alone" : "ComfyUI alone cannot run it";
   return (
     <>
       <Figure value={forecastTime(distorch.image_seconds)} unit={`per ${noun}`}>
-        {alone ? `ComfyUI alone takes ${forecastTime(alone.image_seconds)}` : "ComfyUI alone cannot run it"}
+        {alone ? `ComfyUI alone takes ${forecastTime(alone.image_seconds)}` : absence}
       </Figure>
       <Figure value={forecastTime(distorch.queue_image_seconds)} unit="in a queue">
         {alone ? `${gain.toFixed(2)} × the speed of ComfyUI alone` : `For each ${noun}, from one ComfyUI`}

@@ -1,0 +1,75 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package planner_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/distorch/distorch/placement"
+)
+
+const unequalGPUs = "rtx3090}, {device: rtx3060-12gb"
+
+func TestComparisonNeverHasAnyNumerics(t *testing.T) {
+	q := question(t, "wan2.1-14b-lightning-fp8", household(t, "1gbps", unequalGPUs))
+	q.Changes = []string{"numerics=any"}
+	stable := answer(t, q).Verdict
+	if stable.Comparison.Speedup > 1.02 || stable.Caveat != "" {
+		t.Errorf("one video gains %.2f on unequal GPUs; caveat %q", stable.Comparison.Speedup, stable.Caveat)
+	}
+	if change := stable.WhatIf[0]; change.Speedup < 1.2 || change.Comparison.Speedup > 1.02 {
+		t.Errorf("after the change, the steps gain %.2f, and ComfyUI %.2f", change.Speedup, change.Comparison.Speedup)
+	}
+	offline(q).Constraints.Numerics = placement.NumericsAny
+	loose := answer(t, q).Verdict
+	if diff := cmp.Diff(stable.Lines()[0], loose.Lines()[0]); diff != "" {
+		t.Error(diff)
+	}
+	if loose.Speedup < 1.2 || !strings.Contains(loose.Caveat, "needs a deployment with --numerics any") {
+		t.Errorf("with any numerics, the steps gain %.2f; caveat %q", loose.Speedup, loose.Caveat)
+	}
+}
+
+func TestEqualGPUsShareTokensUnlessTheirTestHasFailed(t *testing.T) {
+	q := question(t, "wan2.1-14b-lightning-fp8", household(t, "1gbps", "rtx3090, count: 2"))
+	if v := answer(t, q).Verdict; v.Comparison.Speedup < 1.5 || !strings.Contains(v.Caveat, "only if a test at load") {
+		t.Errorf("one video gains %.2f; caveat %q", v.Comparison.Speedup, v.Caveat)
+	}
+	offline(q).KnowsInvariance = true
+	if c := answer(t, q).Verdict.Comparison; c.Speedup > 1.02 {
+		t.Errorf("one video gains %.2f on GPUs that are not batch-invariant", c.Speedup)
+	}
+}
+
+func TestQueueInOneClassUsesOnlyEqualGPUs(t *testing.T) {
+	for second, want := range map[string]int{"rtx3090": 2, "rtx3080": 1} {
+		q := question(t, "z-image-turbo", household(t, "1gbps", "rtx3090", second))
+		if c := compareQuestion(t, q); len(c.QueueDevices) != 2 {
+			t.Errorf("%s: with stable numerics, a queue uses %v", second, c.QueueDevices)
+		}
+		offline(q).Constraints.Numerics = placement.NumericsOne
+		if c := compareQuestion(t, q); len(c.QueueDevices) != want {
+			t.Errorf("%s: in one class, a queue uses %v, want %d GPUs", second, c.QueueDevices, want)
+		}
+	}
+}
+
+func TestPairSharesTokensOnlyWithACodedState(t *testing.T) {
+	q := question(t, "wan2.2-14b-lightning-fp8", household(t, "1gbps", "rtx3090, count: 2"))
+	v := answer(t, q).Verdict
+	for _, k := range v.Kinds {
+		if k.Speedup > 1.02 {
+			t.Errorf("%s: one video gains %.2f", k.Kind, k.Speedup)
+		}
+	}
+	if options := v.Comparison.Approximations; v.Comparison.Speedup > 1.02 || len(options) != 1 || options[0].StateBits == 0 {
+		t.Errorf("%s The options are %+v", v.Comparison.Text, options)
+	}
+	if small := compare(t, "wan2.2-5b-lightning", offline(q).Cluster); small.Speedup < 1.3 {
+		t.Errorf("WAN 2.2 5B is one model: %s", small.Text)
+	}
+}
