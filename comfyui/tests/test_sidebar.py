@@ -15,7 +15,7 @@ from comfyui.client import Client
 from comfyui.endpoint import state as endpoint_state
 from comfyui.gain import queues
 from comfyui.lookahead import state as lookahead_state
-from comfyui.ui import sidebar
+from comfyui.ui import comparison, sidebar
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
 
@@ -85,7 +85,7 @@ class Sidebar(case.Connected):
         self.enterContext(mock.patch.object(endpoint_state.machine, "is_local", lambda machine: machine["name"] == "a"))
         for alone, obstacle, ratio, reason in ((30.0, "", ", 1.5 times as fast as ComfyUI alone", ""), (None, "it failed", "", " No comparison: it failed.")):
             summary = queues.Summary(8, 20.0, {queues.COMFYUI: 5.0, "a": 1.0, "b": 2.0}, alone, obstacle)
-            with mock.patch.object(lookahead_state.status, "read", return_value={"last_queue": dataclasses.asdict(summary)}):
+            with mock.patch.object(lookahead_state.installation, "describe", return_value={"last_queue": dataclasses.asdict(summary)}):
                 found = self.describe()["last_queue"]
             self.assertEqual((found["headline"], found["detail"]), (f"8 prompts took 20 s{ratio}", f"a sampled 6 (75 %), b sampled 2 (25 %).{reason}"))
 
@@ -105,6 +105,24 @@ class Sidebar(case.Connected):
         self.assertEqual(shown["title"], "Expected for this model, at 20 steps", "an older coordinator counts its own steps")
         self.assertEqual((shown["text"], [row["time"] for row in shown["rows"]]), ("A queue gains.", [9, 5, 10]))
         self.assertEqual(shown["options"], [{"text": "It changes the output.", "detail": "Pass --x. Look."}])
+
+    def test_one_pc_has_a_verdict_only_with_two_gpus(self):
+        self.sample_on("a")
+        self.answer_plans("a")
+        self.enterContext(mock.patch.dict(MACHINES[1], state="missing"))
+        for names, has_verdict in ((("RTX 3090", "RAM"), False), (("RTX 3090", "RTX 3060"), True)):
+            with mock.patch.dict(MACHINES[0], memories=[{"name": name} for name in names]):
+                self.assertEqual(bool(self.describe()["comparison"]), has_verdict, names)
+
+    def test_verdict_follows_the_settings_of_the_loader(self):
+        client = mock.Mock(Client)
+        with mock.patch.object(comparison, "_request") as request:
+            for placed in ({"allocation": "a/cuda:0,*"}, {"virtual_vram": 1 << 30}):
+                client.get.return_value = {"spec": placed}
+                self.assertEqual(comparison.for_deployment(client, "there", 3), {})
+            client.get.return_value = {"spec": {"numerics": "one"}}
+            comparison.for_deployment(client, "there", 3)
+        self.assertEqual([call.args[2] for call in request.call_args_list], [{"numerics": "one"}])
 
     def test_move_loaders_uses_only_a_verdict_about_this_machine(self):
         self.assertEqual(page.compare("tiny"), {"keep_in_comfyui": []})  # an older coordinator

@@ -26,6 +26,7 @@ SETTINGS = (
     "compute",
     "precision",
     "kernels",
+    "numerics",
     "objective",
     "excludes",
     "workload",
@@ -50,6 +51,8 @@ def for_deployment(client: Client, name: str, steps: int) -> dict[str, Any]:
     deployment = client.get(f"/v1/deployments/{quoted}", TIMEOUT_SECONDS)
     if deployment.get("recorded"):  # planning it needs its graphs
         return {}
+    if deployment["spec"].get("allocation") or deployment["spec"].get("virtual_vram"):
+        return {}  # A model that is placed by hand gets no replicas, so the planner's forecast is not its own.
     spec = {key: value for key, value in deployment["spec"].items() if key in SETTINGS}
     return _request(client, f"&deployment={quoted}&steps={steps}", spec)
 

@@ -126,8 +126,8 @@ def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> di
     """Returns the last finished queue with the fields of an image, and with each GPU's number of prompts."""
     local = [machine["name"] for machine in machines if machine["local"]]
     own_label = local[0] if len(local) == 1 else "This PC"
-    if any(name.startswith(f"{node}/") for name in queue.shares for node in local):  # Another GPU of this PC has helped.
-        own_label = "ComfyUI's GPU"
+    if any(name.startswith(f"{node}/") for name in queue.shares for node in local):
+        own_label = "ComfyUI's GPU"  # Another GPU of this PC has helped.
     counts: dict[str, float] = {}
     for name, count in queue.shares.items():
         label = name or own_label
@@ -146,8 +146,10 @@ def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> di
 
 def _describe_comparison(client: Client, image: outcome.Image, machines: list[dict[str, Any]]) -> dict[str, Any]:
     """Returns the forecast for a whole image and a queue of the last image's model. It is empty if there is none."""
-    ready = tuple(m["name"] for m in machines if m.get("state") == "ready" and not m.get("condition"))
-    if len(ready) < 2:
+    usable = [m for m in machines if m.get("state") == "ready" and not m.get("condition")]
+    ready = tuple(m["name"] for m in usable)
+    gpu_count = sum(memory.get("name") != "RAM" for m in usable for memory in m.get("memories") or [])
+    if len(ready) < 2 and gpu_count < 2:
         return {}
     try:
         found = _request_comparison(client, image.deployment, image.steps, (tuple(sorted(image.workload.items())), ready))

@@ -49,9 +49,16 @@ interface Setting {
   tooltip: string;
 }
 
+interface HiddenSetting {
+  id: string;
+  name: string;
+  type: "hidden";
+  defaultValue: unknown;
+}
+
 interface Extension {
   name: string;
-  settings?: Setting[];
+  settings?: (Setting | HiddenSetting)[];
   setup?(): void;
   nodeCreated?(node: GraphNode): void;
   getNodeMenuItems?(node: GraphNode): { content: string; callback(): void }[];
