@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (
@@ -30,7 +31,13 @@ const (
 // baselines are the measurements of a scene without the node pack.
 type baselines struct {
 	promptSeconds float64 // of the fastest prompt of ComfyUI alone
-	dispatched    comfyui.Dispatched
+	dispatched    dispatcherResult
+}
+
+// dispatcherResult has the measurements of the dispatcher's queue.
+type dispatcherResult struct {
+	comfyui.Dispatched
+	otherCores float64 // the CPU load of programs outside the benchmark
 }
 
 // aloneKey has the properties of a scene on which ComfyUI alone depends.
@@ -55,11 +62,11 @@ func (s dispatchScene) dispatcherKey() dispatcherKey {
 // baselineCache keeps the baselines of one run, so that later scenes do not repeat them.
 type baselineCache struct {
 	alone      map[aloneKey]float64
-	dispatched map[dispatcherKey]comfyui.Dispatched
+	dispatched map[dispatcherKey]dispatcherResult
 }
 
 func newBaselineCache() *baselineCache {
-	return &baselineCache{alone: map[aloneKey]float64{}, dispatched: map[dispatcherKey]comfyui.Dispatched{}}
+	return &baselineCache{alone: map[aloneKey]float64{}, dispatched: map[dispatcherKey]dispatcherResult{}}
 }
 
 // find returns a scene's baselines, and whether both have been measured.
@@ -93,11 +100,17 @@ func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispa
 		return fmt.Errorf("warm up the dispatcher: %w", err)
 	}
 	backoff.Sleep(ctx, time.Second) // ComfyUI collects garbage after a prompt.
+	var processes []*cluster.Process
+	for _, server := range servers {
+		processes = append(processes, server.Process)
+	}
+	otherSeconds := readOtherCPUSeconds(processes)
 	dispatched, err := comfyui.Dispatch(ctx, servers, s.workload.buildQueue(1, s.prompts))
 	if err != nil {
 		return fmt.Errorf("the dispatcher's queue: %w", err)
 	}
-	c.dispatched[s.dispatcherKey()] = dispatched
+	otherCores := max(0, readOtherCPUSeconds(processes)-otherSeconds) / dispatched.Seconds
+	c.dispatched[s.dispatcherKey()] = dispatcherResult{dispatched, otherCores}
 	if _, ok := c.alone[s.aloneKey()]; ok {
 		return nil
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/distorch/distorch/bench/internal/comfyui"
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 const (
@@ -163,7 +164,8 @@ func (h *eveningHome) runQueue(ctx context.Context, prompts []comfyui.Graph) (qu
 	logLength := len(h.readLog())
 	standInLogLength := len(readStandInLog(base))
 	agentSeconds := h.readAgentSeconds()
-	otherSeconds := h.readOtherCPUSeconds()
+	processes := append(h.Cluster.Processes(), h.Comfy.Process)
+	otherSeconds := readOtherCPUSeconds(processes)
 	var result queueResult
 	if err := h.Comfy.Follow(ctx, &result.Timeline, prompts); err != nil {
 		return result, err
@@ -176,14 +178,14 @@ func (h *eveningHome) runQueue(ctx context.Context, prompts []comfyui.Graph) (qu
 	result.localSeconds = local.localSeconds
 	result.traces = local.traces
 	result.agentSeconds = h.readAgentSeconds() - agentSeconds
-	result.otherCores = max(0, h.readOtherCPUSeconds()-otherSeconds) / result.Seconds()
+	result.otherCores = max(0, readOtherCPUSeconds(processes)-otherSeconds) / result.Seconds()
 	return result, nil
 }
 
-// readOtherCPUSeconds returns the CPU time of all programs outside the household.
-func (h *eveningHome) readOtherCPUSeconds() float64 {
+// readOtherCPUSeconds returns the CPU time of all programs except these processes and their descendants.
+func readOtherCPUSeconds(processes []*cluster.Process) float64 {
 	seconds := readMachineCPUSeconds()
-	for _, process := range append(h.Cluster.Processes(), h.Comfy.Process) {
+	for _, process := range processes {
 		own, descendants := splitCPUSeconds(process)
 		seconds -= own + descendants
 	}

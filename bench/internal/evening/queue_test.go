@@ -60,7 +60,7 @@ func TestOnlyEqualBaselinesAreReused(t *testing.T) {
 	cache := newBaselineCache()
 	measured := findScene(t, "klein")
 	cache.alone[measured.aloneKey()] = 7
-	cache.dispatched[measured.dispatcherKey()] = comfyui.Dispatched{Seconds: 30}
+	cache.dispatched[measured.dispatcherKey()] = dispatcherResult{}
 	var complete, withAlone []string
 	for _, s := range dispatchScenes() {
 		reference, isComplete := cache.find(s)
@@ -80,7 +80,8 @@ func TestQueueFigures(t *testing.T) {
 	result := queueResult{served: countServed(line + "\n" + line + ", 2 misses\nPrompt executed\n"), traces: 1}
 	result.Begin = time.Unix(0, 0)
 	result.End = time.Unix(40, 0)
-	reference := baselines{promptSeconds: 8, dispatched: comfyui.Dispatched{Seconds: 32, Prompts: []int{4, 4}}}
+	reference := baselines{promptSeconds: 8}
+	reference.dispatched.Dispatched = comfyui.Dispatched{Seconds: 32, Prompts: []int{4, 4}}
 	r := harness.NewReport(io.Discard)
 	for _, name := range []string{"one-pc", "unequal-first-pc", "unequal-second-pc", "six-models", "klein-32"} {
 		findScene(t, name).report(r, reference, result)

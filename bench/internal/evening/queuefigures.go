@@ -34,8 +34,9 @@ func (s dispatchScene) report(r *harness.Report, reference baselines, result que
 	reportRatio(": gain", alone/result.Seconds(), s.minGain,
 		fmt.Sprintf("alone %.1f s, dispatcher %.1f s, distorch %.1f s", alone, dispatcher, result.Seconds()))
 	reportRatio(": speed ÷ the dispatcher's", dispatcher/result.Seconds(), s.minShare,
-		fmt.Sprintf("the dispatcher gains %.3f, with %v prompts per GPU; other programs used %.2f cores%s",
-			alone/dispatcher, reference.dispatched.Prompts, result.otherCores, describeTraces(result.traces)))
+		fmt.Sprintf("the dispatcher gains %.3f, with %v prompts per GPU; other programs used %.2f and %.2f cores%s",
+			alone/dispatcher, reference.dispatched.Prompts,
+			reference.dispatched.otherCores, result.otherCores, describeTraces(result.traces)))
 
 	served := 0
 	var workers []string
