@@ -13,6 +13,7 @@ import nodes as comfy_nodes
 from . import connection, discovery
 from .endpoint import state as endpoint_state
 from .endpoint import unload
+from .lookahead import state as lookahead_state
 from .node_classes import quality_prompt
 from .ui import comparison, sidebar
 from .checking import report
@@ -66,6 +67,12 @@ def rewrite_for_quality(request: dict) -> dict:
     return quality_prompt.rewrite(request["prompt"], comfy_nodes.NODE_CLASS_MAPPINGS, method, f"compare-{uuid.uuid4().hex[:12]}")
 
 
+def free(flags: dict[str, bool]) -> None:
+    """Passes ComfyUI's request to free memory on to the cluster, unless queued prompts need its models."""
+    if not lookahead_state.installation.defers_free(flags):
+        endpoint_state.cluster.free(flags)
+
+
 def serve(server):
     """Adds the routes to ComfyUI's server; without one, as in scripts, nobody asks."""
     if server is None:
@@ -74,7 +81,7 @@ def serve(server):
 
     report.serve(server)
     routes = server.routes
-    unload.follow_queue(getattr(server, "prompt_queue", None), lambda flags: endpoint_state.cluster.free(flags))
+    unload.follow_queue(getattr(server, "prompt_queue", None), free)
 
     @routes.get("/distorch/clusters")
     async def _clusters(request):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from .. import boundary
 from ..host import versions
 from ..host.running_prompt import CHILD_VARIABLE
+from .core import events
 
 if TYPE_CHECKING:
     from .executor.hooks import Hooks
@@ -57,6 +58,10 @@ class Installation:
             self.note = UNKNOWN_COMFYUI
             return
         self.hooks = hooks
+
+    def defers_free(self, flags: dict[str, bool]) -> bool:
+        """Returns whether queued prompts need the cluster's models. If so, they are unloaded at the queue's end."""
+        return self.hooks is not None and bool(self.hooks.dispatcher.post(events.FreeRequested(flags)))
 
     def describe(self) -> dict[str, Any]:
         """Returns which GPU works on which prompt, and what prevents sampling ahead. Any thread may call it."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import re
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -80,19 +81,19 @@ class Plan:
     def is_empty(self) -> bool:
         return not self.digests
 
-    @property
+    @functools.cached_property
     def models(self) -> frozenset[str]:
         """Identifies a workflow: the prompts that use the same deployments of diffusion models."""
         return self.files and self.files | {self.mode.name}
 
-    @property
+    @functools.cached_property
     def kind(self) -> str:
         """Is equal for prompts that take equally long."""
         return f"{self.mode.name} {self.shape}"
 
-    @property
-    def sampler_digests(self) -> set[str]:
-        return {self.digests[node] for node in self.loaders}
+    @functools.cached_property
+    def sampler_digests(self) -> frozenset[str]:
+        return frozenset(self.digests[node] for node in self.loaders)
 
     def list_conditionings(self) -> list[str]:
         """Returns the nodes before the samplers that encode or change a text."""

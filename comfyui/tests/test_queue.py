@@ -139,6 +139,18 @@ class Cache(Scene):
         self.assert_served(served)
         self.assertIn("loader", [event.get("node") for event in self.comfyui.read_child_events()[before:]])
 
+    def test_freeing_memory_during_a_queue_keeps_its_jobs(self):
+        prompts = make_prompts(3)
+        first, gate = self.rig.hold(prompts[0])
+        ids = [first, *self.rig.queue_ahead(prompts[1:])]
+        self.comfyui.request("/free", {"unload_models": True, "free_memory": True})
+        self.comfyui.open_gate(gate)
+        results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
+        for result in results[1:]:
+            self.assert_served(result)
+        self.assert_like_alone(prompts, results)
+        self.comfyui.wait_until("the cluster is freed after the queue", lambda: "distorch: unloaded" in self.read_log())
+
 
 class Nodes(Scene):
     def read_diary(self):

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from ...prompts.plan import Plan
     from .job import Job
     from .queued import Outputs, Queued
+    from .times import StoredTimes
     from .workflows import Demand
 
 
@@ -43,6 +44,13 @@ class ComputeInputs(Reply):
     """Has ComfyUI compute the data of queued prompts before its sampler, so that a GPU can start them meanwhile."""
 
     items: Sequence[Queued]
+
+
+@dataclass(frozen=True)
+class KeepModels(Reply):
+    """The core frees the cluster's memory later, with FreeCluster."""
+
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -159,6 +167,17 @@ class ReserveMemory(Action):
 @dataclass(frozen=True)
 class EvictWeights(Action):
     """Has an idle ComfyUI free enough of its GPU for a child."""
+
+
+@dataclass(frozen=True)
+class FreeCluster(Action):
+    flags: Mapping[str, bool]  # Those of ComfyUI's POST /free.
+    reason: str
+
+
+@dataclass(frozen=True)
+class SaveTimes(Action):
+    times: StoredTimes
 
 
 class Outbox:

@@ -8,7 +8,7 @@ The cluster would otherwise send them to any replica that is between two steps.
 
 from __future__ import annotations
 
-from . import choices
+from . import outlook
 from .actions import Bind
 from .state import State
 
@@ -30,4 +30,4 @@ def bind(state: State, gpu: str) -> None:
 def _has_work(state: State) -> bool:
     if state.list_active_jobs():
         return True
-    return state.pool.ready_count > 0 and bool(choices.make_schedule(state, needs_inputs=False).assignments)
+    return state.pool.ready_count > 0 and bool(outlook.make_schedule(state, needs_inputs=False).assignments)

@@ -12,7 +12,7 @@ from . import events, idle_jobs, jobs
 from .actions import DiscardJob
 from .job import Job, Phase, Purpose
 from .options import Imports
-from .pace import Pace
+from .pace import Loaded
 from .pool import Loss
 from .state import State
 
@@ -65,7 +65,7 @@ def send_job(state: State, event: events.JobPrepared) -> None:
         return
     job = child.job
     job.phase = Phase.STARTING
-    job.pace = Pace(state.now)
+    job.pace.last_report = state.now
     state.pool.send(state.now, child, job, state.caps.find(job.plan.kind, job.plan.own_model_bytes))
 
 
@@ -102,11 +102,14 @@ def note_step(state: State, event: events.JobStepped) -> None:
     if job is None or not job.purpose.is_for_prompt or event.node not in job.plan.loaders:
         return
     job.pace.record_step(state.now, event.node, event.value, event.total, job.plan.steps_at_once)
-    if job.pace.done:
-        job.phase = Phase.SAMPLING
     state.forecast.record_pace(job.plan, job.gpu, job.pace)
-    state.switch.record(job)
-    state.outbox.tick_soon()
+    child = state.pool.find_holder(job.id)
+    if child is not None and job.pace.done and job.phase is Phase.STARTING:  # Regular ticks follow the later steps.
+        job.phase = Phase.SAMPLING
+        child.loaded = Loaded.of(job.plan)
+        child.loaded_epoch = state.epoch
+        state.switch.record(job)
+        state.outbox.tick_soon()
 
 
 def note_memory(state: State, event: events.JobMemoryRaised) -> None:

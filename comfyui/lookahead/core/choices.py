@@ -5,16 +5,19 @@
 
 from __future__ import annotations
 
+import collections
+from collections.abc import Collection
 from typing import NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import failures, jobs, schedule
+from . import failures, jobs, outlook, schedule
 from .forecast import HERE
 from .job import Purpose
 from .queued import Queued
+from .schedule import Schedule
 from .state import State
 
-MIN_TRIAL_PROMPTS = 3  # So many must wait, because a slower GPU is normally idle during the last ones.
+REVIEW_SECONDS = 2.0  # Between two searches for late jobs while all GPUs are busy.
 MAX_ANSWER_BYTES = 4 << 30  # No job starts while all jobs together have as much.
 
 
@@ -25,58 +28,97 @@ class Start(NamedTuple):
     reason: str
 
 
-def choose_starts(state: State) -> list[Start]:
-    """Cancels the jobs that ComfyUI will not wait for, and returns those to start now, the most urgent first."""
+def start_jobs(state: State) -> None:
+    """Gives each idle GPU its best work, and cancels the jobs that are in the way of that."""
     if state.workflows.latest.is_blocked or sum(job.answer_bytes for job in state.jobs.values()) >= MAX_ANSWER_BYTES:
-        return []
-    planned = make_schedule(state, needs_inputs=True) if state.list_spare() else schedule.Schedule([], [])
-    assigned = {assignment.gpu for assignment in planned.assignments}
-    for job in [state.jobs[state.window[index].plan.key] for index in planned.too_late]:
-        if job.purpose is not Purpose.TRIAL or job.gpu in assigned:
-            jobs.drop(state, job, "it is forecast to end after its prompt's turn")
-    due = {each.gpu: state.window[each.index] for each in reversed(planned.assignments) if not each.start_in}
+        return
+    with_child = outlook.list_with_child(state)
+    if _needs_schedule(state, with_child):
+        state.next_review = state.now + REVIEW_SECONDS
+        planned = outlook.make_schedule(state, needs_inputs=True)
+        due = {each.gpu: state.window[each.position] for each in reversed(planned.assignments) if not each.start_in}
+        _make_way(state, planned, due)
+        assigned = [state.window[each.position] for each in planned.assignments]
+        for gpu in state.list_idle():
+            child = state.pool.choose_child(gpu, with_child) if gpu in with_child else None
+            if child is None:
+                continue
+            if gpu in due:
+                start: Start | None = Start(due[gpu], gpu, Purpose.QUEUED, "it is forecast to shorten the queue")
+            else:
+                start = choose_other_work(state, gpu, assigned, due.values())
+            if start is not None and not state.has_job(start.item):
+                jobs.start(state, start.item, gpu, child, start.purpose, start.reason)
+    _repeat_latest(state)
+
+
+def _needs_schedule(state: State, gpus: Collection[str]) -> bool:
+    """A schedule takes about a millisecond of the interpreter, which ComfyUI's sampler also needs."""
+    working = {job.gpu for job in state.list_active_jobs() if not state.is_guess(job)}
+    return bool(gpus) and (not working.issuperset(gpus) or state.now >= state.next_review)
+
+
+def _make_way(state: State, planned: Schedule, due: dict[str, Queued]) -> None:
+    """Cancels a job only if its GPU or its prompt is needed now. A late job may yet be in time, and measures its GPU."""
+    late_items = [state.window[position] for position in planned.too_late]
     for job in state.list_active_jobs():
         if job.gpu in due and state.is_guess(job):
             jobs.drop(state, job, "a queued prompt needs its GPU")
-    starts: list[Start] = []
-    for gpu in state.list_idle():
-        taken = [start.item for start in starts] + list(due.values())
-        if gpu in due:
-            starts.append(Start(due[gpu], gpu, Purpose.QUEUED, "it is forecast to end in time"))
-        elif start := _choose_other_work(state, gpu, taken, planned):
-            starts.append(start)
-    if not starts and state.latest is not None and not state.has_job(state.latest):
-        cold = [gpu for gpu in state.household.others if state.needs_idle_warm_up(gpu)]
-        starts = [Start(state.latest, gpu, Purpose.WARM_UP, "it prepares for the next queue") for gpu in cold[:1]]
-    return sorted(starts, key=lambda start: start.purpose is not Purpose.QUEUED)
+        elif job.gpu in due and any(item.plan.key == job.plan.key for item in late_items):
+            jobs.drop(state, job, "it is late, and its GPU can finish a later prompt in time")
+    for gpu, item in due.items():
+        job_elsewhere = state.jobs.get(item.plan.key)
+        if job_elsewhere is not None and gpu in state.list_idle():
+            jobs.drop(state, job_elsewhere, f"{gpu} is forecast to finish its prompt sooner")
 
 
-def _choose_other_work(state: State, gpu: str, taken: list[Queued], planned: schedule.Schedule) -> Start | None:
-    """A GPU that may lack the files, or seems too slow, gets the prompt with the latest turn, or else the next image."""
-    sampled = state.latest.plan.sampler_digests if state.latest else set()
+def choose_other_work(
+    state: State, gpu: str, assigned: Collection[Queued], due: Collection[Queued], needs_inputs: bool = True
+) -> Start | None:
+    """Returns work for a GPU that the schedule leaves idle. assigned and due are the prompts of the other GPUs.
+
+    Such work costs ComfyUI nothing, because ComfyUI waits only for a job that is known to be sooner. It is for the
+    latest possible prompt, which leaves the most time.
+    """
+    sampled = state.latest.plan.sampler_digests if state.latest else frozenset()
 
     def is_free(item: Queued) -> bool:
-        if item in taken or state.has_job(item) or item.plan.sampler_digests <= sampled:
+        if item in due or state.has_job(item) or not state.is_eligible(item) or item.plan.sampler_digests <= sampled:
             return False
         is_candidate = gpu in state.find_candidates(item.plan).all_seconds and state.may_try(item.plan, gpu)
-        return is_candidate and state.is_eligible(item) and state.has_inputs(item)
+        return is_candidate and not state.has_slow_replay(item.plan) and (not needs_inputs or state.has_inputs(item))
 
-    def needs_warm_up(item: Queued) -> bool:
-        if state.shortage and any(state.switch.is_warm(item.plan, other) for other in state.household.others):
-            return False  # It would take the child of a GPU that can sample now.
-        is_latest = state.latest is not None and item.plan.models == state.latest.plan.models
-        return is_latest and not state.switch.is_warm(item.plan, gpu)
-
-    for item in reversed(state.list_waiting()):
-        if needs_warm_up(item) and is_free(item):
-            return Start(item, gpu, Purpose.WARM_UP, "it has yet to load the models")
-    if (trial := find_trial(state, gpu, planned)) and is_free(trial):
-        return Start(trial, gpu, Purpose.TRIAL, "its speed is measured again")
+    waiting = state.list_waiting()
+    cold = [item for item in reversed(waiting) if not state.switch.is_warm(item.plan, gpu) and is_free(item)]
+    if cold:
+        demand = collections.Counter(item.plan.files for item in cold)
+        item = max(cold, key=lambda each: demand[each.plan.files])
+        return Start(item, gpu, Purpose.WARM_UP, "it has yet to load the models of a queued prompt")
+    for item in reversed(waiting):
+        if item not in assigned and _needs_trial(state, item.plan, gpu) and is_free(item):
+            return Start(item, gpu, Purpose.TRIAL, "it seems too slow, but that is not certain")
     guess = state.guess
-    if guess is None or not is_free(guess) or _could_share_running(state) or state.has_slow_replay(guess.plan):
+    if guess is None or not is_free(guess) or _could_share_running(state):
         return None
     purpose = Purpose.GUESS if state.switch.is_warm(guess.plan, gpu) else Purpose.WARM_UP
     return Start(guess, gpu, purpose, "it prepares the next image")
+
+
+def _needs_trial(state: State, plan: Plan, gpu: str) -> bool:
+    """Only a job measures a GPU, so one slow job, as during a copy or a game, would otherwise be its last."""
+    if plan.mode is not Mode.OTHER_PCS and (not state.forecast.is_measured(plan, gpu) or _could_share_running(state)):
+        return False  # The cluster's forecast applies.
+    return not state.forecast.is_certain(state.now, plan, gpu)
+
+
+def _repeat_latest(state: State) -> None:
+    """Has one GPU after another repeat the last prompt while ComfyUI is idle."""
+    if state.latest is None or state.has_job(state.latest):
+        return
+    for gpu in filter(state.needs_idle_warm_up, state.household.others):
+        if child := state.pool.choose_child(gpu):
+            jobs.start(state, state.latest, gpu, child, Purpose.WARM_UP, "it prepares for the next queue")
+            return
 
 
 def list_early_copies(state: State) -> list[tuple[Plan, str]]:
@@ -90,65 +132,6 @@ def list_early_copies(state: State) -> list[tuple[Plan, str]]:
     is_queued = any(item.plan.models == plan.models and state.is_eligible(item) for item in state.list_waiting())
     cold = (gpu for gpu in state.list_idle_others() if not state.switch.is_warm(plan, gpu) and state.may_try(plan, gpu))
     return [(plan, gpu) for gpu in cold if is_queued or state.needs_idle_warm_up(gpu)]
-
-
-def find_trial(state: State, gpu: str, planned: schedule.Schedule) -> Queued | None:
-    """Returns the last prompt that no other GPU will take, if an idle GPU should be measured again."""
-    waiting = state.list_waiting()
-    assigned = [state.window[assignment.index] for assignment in planned.assignments]
-    free = (item for item in reversed(waiting) if item not in assigned and not state.has_job(item))
-    item = next(filter(state.is_eligible, free), None)
-    if item is None or len(waiting) < MIN_TRIAL_PROMPTS or item.plan.mode is not Mode.OTHER_PCS or state.shortage:
-        return None
-    plan = item.plan
-    forecast = state.forecast
-    if state.has_slow_replay(plan) or forecast.has_recent_trial(plan, gpu) or not state.switch.is_warm(plan, gpu):
-        return None
-    return item if forecast.seconds(plan, gpu) > schedule.SLOW * forecast.seconds(plan, HERE) else None
-
-
-def make_schedule(state: State, needs_inputs: bool) -> schedule.Schedule:
-    """A job for the prompt that Run would queue counts as free time, because real work goes first."""
-    forecast = state.forecast
-    waiting = state.list_waiting()
-    free_in = {gpu: state.setbacks.wait_seconds(state.now, gpu) for gpu in state.list_spare()}
-    for job in state.list_active_jobs():
-        if job.is_loading:
-            free_in.pop(job.gpu, None)
-        elif job.gpu in free_in and not state.is_guess(job):
-            free_in[job.gpu] = state.ready_in(job)
-    sampled = state.latest.plan.sampler_digests if state.latest else set()
-    entries = []
-    for item in state.window:
-        plan = item.plan
-        replay_seconds = forecast.seconds_after(plan)
-        if plan.sampler_digests <= sampled:  # ComfyUI's cache will have them.
-            entries.append(schedule.Entry(replay_seconds, replay_seconds, {}))
-            continue
-        own_job = state.jobs.get(plan.key)
-        shares_pending_sampler = needs_inputs and bool(plan.sampler_digests & sampled - state.held.keys())
-        is_free = own_job is None and not shares_pending_sampler and item in waiting and state.is_eligible(item)
-        is_free = is_free and (not needs_inputs or state.has_inputs(item))
-        candidates = state.find_candidates(plan)
-        usable = (gpu for gpu in candidates.all_seconds if is_free and gpu in free_in and state.switch.is_warm(plan, gpu))
-        ready_in = state.ready_in(own_job) if own_job and not own_job.is_loading else None
-        seconds_on = {gpu: forecast.seconds(plan, gpu) for gpu in usable if state.may_try(plan, gpu)}
-        entries.append(schedule.Entry(forecast.seconds(plan, HERE), replay_seconds, seconds_on, ready_in, candidates.home))
-        sampled |= plan.sampler_digests
-    return schedule.assign(forecast_first_turn(state), entries, free_in)
-
-
-def forecast_first_turn(state: State) -> float:
-    """Returns the time until the running prompt ends."""
-    running = state.running
-    if running is None:
-        return 0.0
-    plan = running.item.plan
-    if plan.is_empty and state.latest is not None:  # Its duration is unknown.
-        return state.forecast.seconds(state.latest.plan, HERE)
-    if running.job is not None:
-        return max(state.ready_in(running.job), state.forecast.seconds_after(plan) - (state.now - running.pace.start))
-    return state.forecast.remaining(state.now, plan, HERE, running.pace)
 
 
 def reserve_home(state: State) -> None:

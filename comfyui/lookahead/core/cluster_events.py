@@ -42,9 +42,9 @@ def _set_candidates(state: State, event: events.ClusterRead) -> None:
         if current.home or not current.spare_count:
             for lost in before.seconds.keys() - current.seconds.keys():  # It gets a job as soon as it returns.
                 state.setbacks.forget_gpu(lost)
-                state.forecast.forget_speed(models, lost)
+                state.forecast.forget_replica(models, lost)
         forward_seconds[models] = {HERE: current.home_seconds, **current.all_seconds}
-    state.forecast.set_forward_seconds(state.now, forward_seconds)
+    state.forecast.set_cluster_seconds(forward_seconds)
 
 
 def _set_household(state: State, household: Household) -> None:
@@ -93,3 +93,4 @@ def _forget_outdated_failures(state: State) -> None:
         elif was_full:
             state.least_free_bytes[gpu.name] = least_bytes
         state.identities[gpu.name] = gpu.identity
+        state.forecast.times.set_device(gpu.name, gpu.identity.device)

@@ -14,6 +14,7 @@ from .gpus import Candidates, Household
 from .job import ClusterFault, Job
 from .options import Imports, Settings
 from .queued import Held, Queued
+from .times import StoredTimes
 from .workflows import Demand, Models
 
 
@@ -27,6 +28,12 @@ class Event:
 @dataclass(frozen=True)
 class SettingsRead(Event):
     settings: Settings
+
+
+@dataclass(frozen=True)
+class TimesRead(Event):
+    times: StoredTimes
+    own_device: str  # Identifies ComfyUI's GPU, version and flags.
 
 
 class Revision(NamedTuple):
@@ -90,6 +97,13 @@ class Tick(Event):
 @dataclass(frozen=True)
 class RetryRequested(Event):
     pass
+
+
+@dataclass(frozen=True)
+class FreeRequested(Event):
+    """ComfyUI has taken the flags of Unload Models or POST /free. The sender passes them on unless it gets a reply."""
+
+    flags: Mapping[str, bool]
 
 
 # A child has reported about itself.
@@ -189,7 +203,7 @@ class DemoModelNotReleased(Event):
 
 @dataclass(frozen=True)
 class CacheEmptied(Event):
-    pass
+    has_replaced_files: bool = False  # If so, all jobs are outdated.
 
 
 @dataclass(frozen=True)

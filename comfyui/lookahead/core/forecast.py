@@ -1,192 +1,280 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Forecasts how long a prompt takes on each GPU, from the progress of earlier ones. The caller supplies the clock.
+"""Forecasts how long a prompt takes on each GPU, from the progress of earlier ones.
 
-A prompt has three phases: the head before its first step (loading and encoding), the steps, and the tail after them
-(decoding and saving). The speed of a GPU is taken from the steps alone, because the other phases may include loading.
-A step means one of the first sampler. Those of later samplers are multiples of it, because they often have more pixels.
+A prompt has three parts: the head before its first step (loading and encoding), the steps, and the tail after them
+(decoding and saving). A step means one of the first sampler. Those of later samplers are multiples of it, because they
+often have more pixels. Each GPU has its own seconds for each model and size. Until it has run such a prompt, they are
+derived from another GPU's, and from its speed relative to ComfyUI with other prompts.
 """
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ...prompts.plan import Plan
-from .pace import Pace, _Sampler
+from ...prompts.plan import Mode, Plan
+from .pace import Change, Pace, SamplerTime
+from .times import Key, Series, StoredTimes, Times
 
-HERE = ""  # in place of a GPU's name: ComfyUI itself, with its own model or the first replica
+HERE = ""  # It stands for ComfyUI itself, with its own model or the first replica, in place of a GPU's name.
 MAX_KINDS = 64
-SAMPLES = 3  # of a phase; the shortest counts
-TIMED_STEPS = 9  # the latest ones of a sampler; their median counts
-SLOWDOWN_SECONDS = 600.0  # how long a GPU's measured speed is trusted, so that a GPU that was busy gets work again
-GRACE_SECONDS = 0.5  # added to twice the expected time between two reports before a child counts as hung
+SPEED_SAMPLES = 2  # So a GPU counts as slower after two slow prompts in a row, and as faster at once.
+PHASE_SAMPLES = 3
+TRUST_SECONDS = 300.0  # After this time, a GPU that seems too slow is measured again.
+GRACE_SECONDS = 0.5  # It is added to twice the expected time between two reports before a job counts as stalled.
+
+# These quantities are kept for a model with a size.
+STEP = "step"
+HEAD = "head"
+PAUSE = "pause"  # Between two samplers.
+TAIL = "tail"
+REPLAY = "replay"  # ComfyUI's time for a prompt with a finished job.
+# These are kept for a model, and the first one also for ANY_WORK.
+SLOWDOWN = "slowdown"  # A GPU's step divided by ComfyUI's.
+FORWARD = "forward"  # ComfyUI's time for a forward of the latest size.
+LOADING_HEADS = {Change.WEIGHTS: "head with other weights", Change.FILES: "head with other files"}
+ANY_WORK = ""
+
+
+class Cost(NamedTuple):
+    """The duration of a prompt on one GPU. Its index is a Change."""
+
+    loaded: float
+    with_other_weights: float
+    with_other_files: float
 
 
 @dataclasses.dataclass
 class _Kind:
-    """The measurements of prompts that take equally long."""
+    """The structure of the prompts that take equally long."""
 
-    step_seconds: float | None = None  # in ComfyUI
     steps: int | None = None
-    phases: dict[str, collections.deque[float]] = dataclasses.field(default_factory=dict)
-    samplers: dict[str, dict[str, _Sampler]] = dataclasses.field(default_factory=dict)  # by GPU: of its latest prompt with several
+    first_gpu: str | None = None  # The first one that has timed a step.
+    samplers: dict[str, dict[str, SamplerTime]] = dataclasses.field(default_factory=dict)  # By GPU, if several.
 
-    def weigh_samplers(self, gpu: str) -> dict[str, tuple[float, int]]:
-        """Returns each sampler's step as a multiple of the first one's, and its number of steps."""
+    def weigh_samplers(self, gpu: str) -> dict[str, SamplerTime]:
+        """Returns each sampler's step as a multiple of the first one's."""
         known = self.samplers.get(gpu) or self.samplers.get(HERE, {})
-        first = next((found.seconds for found in known.values()), 0.0)
-        return {name: (found.seconds / first, found.steps) for name, found in known.items()}
+        first = next((timed.step_seconds for timed in known.values()), 0.0)
+        return {name: SamplerTime(timed.step_seconds / first, timed.steps) for name, timed in known.items()}
 
     def measure_step(self, gpu: str, pace: Pace) -> float | None:
         """Returns the time of a step, even if the first sampler was cached in this prompt."""
         weights = self.weigh_samplers(gpu)
-        return next((found.seconds / weights.get(name, (1.0, 0))[0] for name, found in pace.time_samplers().items()), None)
+        for name, timed in pace.time_samplers().items():
+            return timed.step_seconds / (weights[name].step_seconds if name in weights else 1.0)
+        return None
 
     def weigh_remaining_steps(self, gpu: str, pace: Pace) -> tuple[float, float]:
-        """Returns the weight of the next step, and by how much the weights of the steps after it exceed their number."""
-        left: list[tuple[float, int]] = []
+        """Returns the weight of the next step, and by how much the weights of the later steps exceed their number."""
+        remaining: list[tuple[float, int]] = []
         for name, (weight, steps) in self.weigh_samplers(gpu).items():
             if done := pace.count_done(name):
-                left = []  # the earlier samplers have ended, or were cached
+                remaining = []  # The earlier samplers have ended, or were cached.
             if done < steps:
-                left.append((weight, steps - done))
-        upcoming = left[0][0] if left else 1.0
-        return upcoming, sum((weight - 1) * steps for weight, steps in left) - (upcoming - 1)
-
-    def add(self, phase: str, seconds: float) -> None:
-        self.phases.setdefault(phase, collections.deque(maxlen=SAMPLES)).append(max(0.0, seconds))
-
-    def get(self, phase: str, min_samples: int = 1) -> float | None:
-        samples = self.phases.get(phase, ())
-        return min(samples) if len(samples) >= min_samples else None
+                remaining.append((weight, steps - done))
+        upcoming = remaining[0][0] if remaining else 1.0
+        return upcoming, sum((weight - 1) * steps for weight, steps in remaining) - (upcoming - 1)
 
 
-class _Measurement(NamedTuple):
-    """A step on another GPU. Its ratio to ComfyUI's follows the later measurements of that kind in ComfyUI."""
-
-    step_seconds: float
-    kind: _Kind
-    time: float
+def _name_models(models: frozenset[str]) -> str:
+    return " ".join(sorted(models))
 
 
 class Forecast:
     def __init__(self) -> None:
-        self._kinds: dict[str, _Kind] = {}  # the most recently used last
-        self._latest_forwards: dict[frozenset[str], float] = {}  # seconds in ComfyUI, by Plan.models: the estimate for a new kind
-        self._forward_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
-        self._slowdowns: dict[tuple[frozenset[str], str], _Measurement] = {}  # by Plan.models and GPU
-        self._trials: dict[tuple[frozenset[str], str], float] = {}  # the start of the latest one, with the same keys
+        self.times = Times()
+        self._kinds: dict[str, _Kind] = {}  # The most recently measured one is last.
+        self._cluster_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
+        self._latest_local_seconds = 0.0  # Of all steps of ComfyUI's latest prompt.
 
-    def set_forward_seconds(self, now: float, forward_seconds: Mapping[frozenset[str], Mapping[str, float]]) -> None:
-        """Sets the cluster's forecast of a forward for HERE and for each GPU, by Plan.models."""
-        self._forward_seconds = forward_seconds
-        self._latest_forwards = dict(list(self._latest_forwards.items())[-MAX_KINDS:])
-        self._slowdowns = {key: seen for key, seen in self._slowdowns.items() if now - seen.time < SLOWDOWN_SECONDS}
-        self._trials = {key: start for key, start in self._trials.items() if now - start < SLOWDOWN_SECONDS}
+    # The following methods learn.
 
-    def forget_speed(self, models: frozenset[str], gpu: str) -> None:
-        self._slowdowns.pop((models, gpu), None)
+    def restore(self, stored: StoredTimes, own_device: str) -> None:
+        self.times.restore(stored)
+        if self.times.set_device(HERE, own_device):
+            self.times.forget(lambda key: key.quantity == SLOWDOWN)
 
-    def record_trial(self, now: float, plan: Plan, gpu: str) -> None:
-        self._trials[plan.models, gpu] = now
+    def set_cluster_seconds(self, forward_seconds: Mapping[frozenset[str], Mapping[str, float]]) -> None:
+        """Sets the cluster's forecast of a forward for HERE and for each replica, by Plan.models."""
+        self._cluster_seconds = forward_seconds
 
-    def has_recent_trial(self, plan: Plan, gpu: str) -> bool:
-        return (plan.models, gpu) in self._trials
+    def forget_replica(self, models: frozenset[str], gpu: str) -> None:
+        """Forgets the speed of a lost replica, because it may return on other terms."""
+        works = (Mode.EXPLICIT.name, Mode.SHARED.name, _name_models(models))
+        self.times.forget(lambda key: key.gpu == gpu and key.work.startswith(works))
 
     def record_pace(self, plan: Plan, gpu: str, pace: Pace) -> None:
         """Learns from the steps that a prompt has made so far."""
-        kind, timed = self._kind(plan), pace.time_samplers()
-        if len(timed) >= max(2, len(kind.samplers.get(gpu, ()))) and all(found.seconds for found in timed.values()):
+        kind = self._use_kind(plan)
+        timed = pace.time_samplers()
+        is_complete = len(timed) >= max(2, len(kind.samplers.get(gpu, ())))
+        if is_complete and all(sampler.step_seconds for sampler in timed.values()):
             kind.samplers[gpu] = timed
-        if (seconds := kind.measure_step(gpu, pace)) is None:
-            return
-        if gpu == HERE:
-            kind.step_seconds, self._latest_forwards[plan.models] = seconds, seconds / max(1, plan.forwards_per_step)
-        elif kind.step_seconds:
-            self._slowdowns[plan.models, gpu] = _Measurement(seconds, kind, pace.last_step)
-        else:
-            kind.step_seconds = seconds / self._slowdown(plan, gpu)
+        if seconds := kind.measure_step(gpu, pace):
+            self._record_step(plan, gpu, pace, seconds)
 
     def record_end(self, now: float, plan: Plan, gpu: str, pace: Pace) -> None:
         """Learns from a prompt that was computed to its end."""
-        if pace.done:
-            kind = self._kind(plan)
-            kind.steps = pace.done
-            kind.add(f"head {gpu}", pace.first_step - pace.start - self._step(plan, gpu, pace))
-            kind.add(f"tail {gpu}", now - pace.last_step)
-            kind.add(f"pause {gpu}", pace.longest_pause)
+        if not pace.done:
+            return
+        self._use_kind(plan).steps = pace.done
+        if pace.step_seconds is None and pace.change is Change.NONE and pace.last_step > pace.start:
+            self._record_step(plan, gpu, pace, (pace.last_step - pace.start) / pace.done)  # It had too few steps.
+        head = pace.first_step - pace.start - self._step(plan, gpu, pace)
+        if pace.change is Change.NONE:
+            self._add(plan, Key(gpu, plan.kind, HEAD), head, pace)
+        else:
+            self._add(plan, Key(gpu, _name_models(plan.models), LOADING_HEADS[pace.change]), head, pace)
+        self._add(plan, Key(gpu, plan.kind, TAIL), now - pace.last_step, pace)
+        self._add(plan, Key(gpu, plan.kind, PAUSE), pace.longest_pause, pace)
 
-    def record_after(self, plan: Plan, seconds: float) -> None:
-        """Learns how long ComfyUI needed to replay a prompt, without its waits for answers."""
-        self._kind(plan).add("after", seconds)
+    def record_replay(self, now: float, plan: Plan, seconds: float) -> None:
+        """Learns how long ComfyUI needed to replay a prompt, without its waits for answers.
 
-    def seconds_after(self, plan: Plan) -> float:
-        return self._kind(plan).get("after", min_samples=2) or 0.0  # the first replay also builds the cluster's models
+        It is not stored, because a workflow with slow replays gets no further ones that could correct it.
+        """
+        measured = Series((max(0.0, seconds),), now, object(), is_lasting=False)
+        self.times.add(Key(HERE, plan.kind, REPLAY), measured, PHASE_SAMPLES)
+
+    def _record_step(self, plan: Plan, gpu: str, pace: Pace, seconds: float) -> None:
+        kind = self._use_kind(plan)
+        kind.first_gpu = gpu if kind.first_gpu is None else kind.first_gpu
+        models = _name_models(plan.models)
+        self._add(plan, Key(gpu, plan.kind, STEP), seconds, pace, SPEED_SAMPLES)
+        if gpu == HERE:
+            self._add(plan, Key(HERE, models, FORWARD), seconds / max(1, plan.forwards_per_step), pace, 1)
+            self._latest_local_seconds = seconds * plan.steps
+        elif local_seconds := self.step_seconds(plan):
+            for work in (models, ANY_WORK) if plan.mode is Mode.OTHER_PCS else (models,):
+                self._add(plan, Key(gpu, work, SLOWDOWN), seconds / local_seconds, pace, SPEED_SAMPLES)
+
+    def _add(self, plan: Plan, key: Key, value: float, pace: Pace, max_values: int = PHASE_SAMPLES) -> None:
+        """The times of replicas do not last, because the coordinator may place them differently next time."""
+        self.times.add(key, Series((max(0.0, value),), pace.last_step, pace, plan.mode is Mode.OTHER_PCS), max_values)
+
+    def _use_kind(self, plan: Plan) -> _Kind:
+        kind = self._kinds.pop(plan.kind, _Kind())
+        self._kinds[plan.kind] = kind
+        if len(self._kinds) > MAX_KINDS:
+            del self._kinds[next(iter(self._kinds))]
+        return kind
+
+    # The following methods say what is known.
+
+    def replay_seconds(self, plan: Plan) -> float:
+        """The first replay also builds the cluster's models, so it does not count alone."""
+        return self._find(HERE, plan.kind, REPLAY, min_values=2) or 0.0
 
     def step_seconds(self, plan: Plan) -> float | None:
         """Returns the measured time of a step in ComfyUI."""
-        return self._kind(plan).step_seconds
+        return self._find(HERE, plan.kind, STEP)
 
     def find_slowdown(self, plan: Plan, gpu: str) -> float | None:
-        """Returns a GPU's measured step time divided by ComfyUI's."""
-        seen = self._slowdowns.get((plan.models, gpu))
-        return seen.step_seconds / seen.kind.step_seconds if seen and seen.kind.step_seconds else None
+        """Returns a GPU's measured step with these models, divided by ComfyUI's."""
+        own_seconds = self._find(gpu, plan.kind, STEP)
+        local_seconds = self.step_seconds(plan)
+        if own_seconds and local_seconds:
+            return own_seconds / local_seconds
+        return self._find(gpu, _name_models(plan.models), SLOWDOWN)
 
-    def seconds(self, plan: Plan, gpu: str) -> float:
+    def is_measured(self, plan: Plan, gpu: str) -> bool:
+        """Returns whether this process has timed a GPU with these models. Stored times may be outdated."""
+        known = self.times.find(gpu, plan.kind, STEP) or self.times.find(gpu, _name_models(plan.models), SLOWDOWN)
+        return known is not None and not known.is_stored
+
+    def is_certain(self, now: float, plan: Plan, gpu: str) -> bool:
+        """Returns whether a GPU's speed rests on several recent prompts."""
+        known = self.times.find(gpu, plan.kind, STEP)
+        return known is not None and len(known.values) >= SPEED_SAMPLES and now - known.time < TRUST_SECONDS
+
+    # The following methods forecast.
+
+    def seconds(self, plan: Plan, gpu: str, change: Change = Change.NONE) -> float:
         """Returns the duration of a prompt that has not started."""
-        return self.remaining(0.0, plan, gpu, Pace(0.0))
+        return self.remaining(0.0, plan, gpu, Pace(0.0, change))
+
+    def cost(self, plan: Plan, gpu: str) -> Cost:
+        without_head = self.seconds(plan, gpu) - self._head(plan, gpu, Change.NONE)
+        return Cost(*(without_head + self._head(plan, gpu, change) for change in Change))
 
     def remaining(self, now: float, plan: Plan, gpu: str, pace: Pace) -> float:
-        steps = pace.count_steps(plan, self._kind(plan).steps)
-        until_report = max(0.0, self._gap(plan, gpu, pace) - (now - (pace.last_step if pace.done else pace.start)))
+        kind = self._find_kind(plan)
+        steps = pace.count_steps(plan, kind.steps)
+        elapsed = now - (pace.last_step if pace.done else pace.start)
+        until_report = max(0.0, self._gap(plan, gpu, pace) - elapsed)
         if pace.done >= steps:
             return until_report
-        later_steps = max(0.0, steps - pace.done - 1 + self._kind(plan).weigh_remaining_steps(gpu, pace)[1])
-        return until_report + later_steps * self._step(plan, gpu, pace) + self._phase(plan, gpu, "tail")
+        later_steps = max(0.0, steps - pace.done - 1 + kind.weigh_remaining_steps(gpu, pace)[1])
+        return until_report + later_steps * self._step(plan, gpu, pace) + self._phase(plan, gpu, TAIL)
 
     def is_stalled(self, now: float, plan: Plan, gpu: str, pace: Pace) -> bool:
         """Returns whether the next report of a prompt is overdue."""
         gap = max(self._gap(plan, gpu, pace), plan.steps_at_once * self._next_step(plan, gpu, pace))
+        if pace.done and not self.is_measured(plan, gpu):
+            gap = max(gap, pace.max_step_seconds)
         return now - pace.last_report > 2 * gap + GRACE_SECONDS
 
     def _gap(self, plan: Plan, gpu: str, pace: Pace) -> float:
         """Returns the time from the latest step to the next one, or to the end."""
         if not pace.done:
-            return self._phase(plan, gpu, "head") + self._step(plan, gpu, pace)
-        if pace.done >= pace.count_steps(plan, self._kind(plan).steps):
-            return self._phase(plan, gpu, "tail")
-        pause = self._phase(plan, gpu, "pause") if pace.is_between_samplers else 0.0
+            return self._head(plan, gpu, pace.change) + self._step(plan, gpu, pace)
+        if pace.done >= pace.count_steps(plan, self._find_kind(plan).steps):
+            return self._phase(plan, gpu, TAIL)
+        # A single pause may include loading. Every later job would then seem late, so that none corrects it.
+        pause = self._phase(plan, gpu, PAUSE, min_values=2) if pace.is_between_samplers else 0.0
         return max(pause, self._next_step(plan, gpu, pace))
 
     def _next_step(self, plan: Plan, gpu: str, pace: Pace) -> float:
-        return self._kind(plan).weigh_remaining_steps(gpu, pace)[0] * self._step(plan, gpu, pace)
+        return self._find_kind(plan).weigh_remaining_steps(gpu, pace)[0] * self._step(plan, gpu, pace)
 
-    def _phase(self, plan: Plan, gpu: str, name: str) -> float:
-        kind, min_samples = self._kind(plan), 2 if name == "head" else 1  # the first head includes loading the model
-        # A pause with loading would make every later job seem late, so that none ends and corrects it.
-        own = kind.get(f"{name} {gpu}", 2 if name == "pause" else min_samples)
-        return (kind.get(f"{name} {HERE}", min_samples) or 0.0) if own is None else own
+    def _head(self, plan: Plan, gpu: str, change: Change) -> float:
+        loaded_seconds = self._phase(plan, gpu, HEAD, min_values=2)
+        if change is Change.NONE:
+            return loaded_seconds
+        models = _name_models(plan.models)
+        known = (self._find(source, models, LOADING_HEADS[change]) for source in (gpu, HERE))
+        return max(loaded_seconds, next((seconds for seconds in known if seconds is not None), 0.0))
+
+    def _phase(self, plan: Plan, gpu: str, quantity: str, min_values: int = 1) -> float:
+        """Returns a GPU's own time if it has enough measurements, and otherwise ComfyUI's."""
+        own_seconds = self._find(gpu, plan.kind, quantity, min_values)
+        return (self._find(HERE, plan.kind, quantity) or 0.0) if own_seconds is None else own_seconds
 
     def _step(self, plan: Plan, gpu: str, pace: Pace) -> float:
-        forward = self._latest_forwards.get(plan.models) or self._forward(plan, HERE)
-        here = self._kind(plan).step_seconds or plan.forwards_per_step * forward
-        return self._kind(plan).measure_step(gpu, pace) or here * self._slowdown(plan, gpu)
+        own_seconds = self._find_kind(plan).measure_step(gpu, pace) if pace.is_timed else None
+        return own_seconds or self._find(gpu, plan.kind, STEP) or self._local_step(plan) * self._slowdown(plan, gpu)
 
-    def _forward(self, plan: Plan, gpu: str) -> float:
-        return self._forward_seconds.get(plan.models, {}).get(gpu, 0.0)
+    def _local_step(self, plan: Plan) -> float:
+        """Returns ComfyUI's step from the closest evidence, or 0 if there is none."""
+        if measured := self.step_seconds(plan):
+            return measured
+        gpu = self._find_kind(plan).first_gpu
+        if gpu and (other_seconds := self._find(gpu, plan.kind, STEP)):
+            return other_seconds / self._slowdown(plan, gpu)
+        forward_seconds = self._find(HERE, _name_models(plan.models), FORWARD) or self._cluster_forward(plan, HERE)
+        return plan.forwards_per_step * forward_seconds or self._latest_local_seconds / max(1, plan.steps)
 
     def _slowdown(self, plan: Plan, gpu: str) -> float:
-        if seen := self.find_slowdown(plan, gpu):
-            return seen
-        here, there = self._forward(plan, HERE), self._forward(plan, gpu)
-        return there / here if here and there else 1.0
+        if gpu == HERE:
+            return 1.0
+        if measured := self.find_slowdown(plan, gpu):
+            return measured
+        if plan.mode is Mode.OTHER_PCS:
+            return self._find(gpu, ANY_WORK, SLOWDOWN) or 1.0
+        local_seconds = self._cluster_forward(plan, HERE)
+        own_seconds = self._cluster_forward(plan, gpu)
+        return own_seconds / local_seconds if local_seconds and own_seconds else 1.0
 
-    def _kind(self, plan: Plan) -> _Kind:
-        kind = self._kinds[plan.kind] = self._kinds.pop(plan.kind, _Kind())
-        if len(self._kinds) > MAX_KINDS:
-            del self._kinds[next(iter(self._kinds))]
-        return kind
+    def _cluster_forward(self, plan: Plan, gpu: str) -> float:
+        return self._cluster_seconds.get(plan.models, {}).get(gpu, 0.0)
+
+    def _find(self, gpu: str, work: str, quantity: str, min_values: int = 1) -> float | None:
+        known = self.times.find(gpu, work, quantity)
+        return known.best if known is not None and len(known.values) >= min_values else None
+
+    def _find_kind(self, plan: Plan) -> _Kind:
+        return self._kinds.get(plan.kind) or _Kind()

@@ -78,7 +78,7 @@ def start_due(state: State, checks: Sequence[events.Check]) -> None:
 
 
 def _start(state: State, item: Queued, gpu: str, purpose: Purpose, subject: object, reason: str) -> None:
-    for child in state.pool.list_idle()[:1]:
+    if child := state.pool.choose_child(gpu):
         # The nodes of a check's workflow do not run. They keep its models in the child's cache.
         job = jobs.create(state, item, Cut(item.plan.child_prompt, [], [], []), gpu, purpose, reason)
         job.subject = subject

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from . import choices, schedule
+from . import choices, outlook, schedule
 from .queued import Queued
 from .state import State
 
@@ -14,16 +14,17 @@ def list_needed_soon(state: State) -> list[Queued]:
     """Returns the prompts that a GPU could start during the running one, if ComfyUI computed their inputs now."""
     if not any(item.plan.inputs for item in state.window) or not state.pool.ready_count:
         return []
-    deadline = (1 - schedule.TOLERANCE) * choices.forecast_first_turn(state)
-    planned = choices.make_schedule(state, needs_inputs=False)
+    deadline = (1 - schedule.TOLERANCE) * outlook.forecast_first_turn(state)
+    planned = outlook.make_schedule(state, needs_inputs=False)
+    assigned = [state.window[each.position] for each in planned.assignments]
+    items = [state.window[each.position] for each in planned.assignments if each.start_in < deadline]
     idle = state.list_idle()
-    unassigned = [gpu for gpu in idle if all(assignment.gpu != gpu for assignment in planned.assignments)]
-    items = [state.window[assignment.index] for assignment in planned.assignments if assignment.start_in < deadline]
-    items += filter(None, (choices.find_trial(state, gpu, planned) for gpu in unassigned))
+    for gpu in idle:
+        if all(each.gpu != gpu for each in planned.assignments):
+            start = choices.choose_other_work(state, gpu, assigned, items, needs_inputs=False)
+            items += [start.item] if start and start.item is not state.guess else []
     if not deadline:  # Nothing is measured yet.
         items += list(filter(state.is_eligible, state.window))[: len(idle)]
-    if any(not state.switch.is_warm(state.window[-1].plan, gpu) for gpu in idle):
-        items.append(state.window[-1])
     computed = set(state.latest.plan.digests.values() if state.latest else ())  # A later prompt may add to these.
     lacking = (item for item in items if item.cut(state.held).missing)
     return [item for item in lacking if not item.list_impossible_inputs(state.held, computed)]

@@ -11,14 +11,15 @@ from ...prompts.plan import Cut, Mode
 from . import failures
 from .actions import DiscardJob, PrepareJob
 from .job import ClusterFault, Job, Purpose
-from .pace import Pace
+from .pace import Loaded, Pace
 from .pool import Child
 from .queued import Held, Queued
 from .state import State
 
 
 def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, reason: str) -> Job:
-    job = Job(next(state.job_ids), item, cut, gpu, purpose, reason, Pace(state.now))
+    change = state.pool.find_loaded(gpu, state.epoch).compare(Loaded.of(item.plan))
+    job = Job(next(state.job_ids), item, cut, gpu, purpose, reason, Pace(state.now, change, is_job=True))
     chosen = state.household.find(gpu)
     if chosen is not None and (item.plan.mode is Mode.OTHER_PCS or purpose is Purpose.READINESS):
         job.excludes = chosen.excludes
@@ -48,8 +49,6 @@ def start(state: State, item: Queued, gpu: str, child: Child, purpose: Purpose, 
         return
     job = create(state, item, cut, gpu, purpose, reason)
     state.jobs[plan.key] = job
-    if purpose is Purpose.TRIAL:
-        state.forecast.record_trial(state.now, plan, gpu)
     prepare(state, job, child, held)
 
 
@@ -74,12 +73,12 @@ def give_up(state: State, job: Job, reason: str) -> None:
 
 
 def fail(state: State, job: Job, outcome: str, keeps_answers: bool = False) -> None:
-    """Leaves a job's prompt to ComfyUI. outcome completes the sentence "its job on attic ..."."""
+    """Leaves a job's prompt to ComfyUI, unless its GPU has left. outcome completes "its job on attic ..."."""
     reason = f"its job on {job.gpu} {outcome}"
     state.setbacks.count_failure(state.now, job.gpu, reason)
     for item in state.items:
         if item.plan.key == job.plan.key:
-            item.is_refused = True
+            item.is_refused = job.plan.mode is not Mode.OTHER_PCS or job.gpu in state.household.others
             state.records.note_reason(item.id, reason)
     is_replayed = state.running is not None and state.running.job is job
     if is_replayed or keeps_answers and job.answer_bytes:

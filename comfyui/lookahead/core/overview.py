@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import choices, failures, health, reasons
+from . import failures, health, outlook, reasons
 from .forecast import HERE
 from .gpus import GPU
 from .queued import Queued
@@ -79,7 +79,7 @@ def _explain(state: State, texts: Texts) -> str:
     if state.latest is None or state.running is not None and state.running.item.plan.is_empty:
         has_tried = state.settings.uses_other_gpus and state.running is not None
         return f"Nothing is sampled ahead: {reasons.NO_LOADER}." if has_tried else ""
-    if state.pool.list_idle() and state.list_spare() and choices.make_schedule(state, needs_inputs=True).assignments:
+    if state.pool.list_idle() and state.list_spare() and outlook.make_schedule(state, needs_inputs=True).assignments:
         return ""  # A job is about to start.
     return f"Nothing is sampled ahead: {find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)}."
 

@@ -1,66 +1,121 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The progress of one prompt."""
+"""The progress of one prompt on one GPU, and what that GPU had to load for it."""
 
 from __future__ import annotations
 
 import collections
+import enum
 import statistics
 from typing import NamedTuple
 
 from ...prompts.plan import Plan
 
-TIMED_STEPS = 9
+TIMED_STEPS = 9  # The median of so many of a sampler's latest steps counts.
+MIN_TIMED_STEPS = 2  # From so many on, one slow step cannot decide the median.
 
 
-class _Sampler(NamedTuple):
-    seconds: float  # of a step
+class Change(enum.IntEnum):
+    """What a GPU must load before a prompt's first step."""
+
+    NONE = 0
+    WEIGHTS = 1  # Other LoRAs, merges or ControlNets.
+    FILES = 2
+
+
+class Loaded(NamedTuple):
+    """The models that a GPU has used last."""
+
+    files: frozenset[str] = frozenset()
+    weights: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, plan: Plan) -> Loaded:
+        return cls(plan.files, plan.weights)
+
+    def compare(self, wanted: Loaded) -> Change:
+        if self.files != wanted.files:
+            return Change.FILES
+        return Change.NONE if self.weights == wanted.weights else Change.WEIGHTS
+
+
+class SamplerTime(NamedTuple):
+    step_seconds: float
     steps: int
 
 
-class Pace:
-    """The progress of one prompt in one process."""
+class _Progress(NamedTuple):
+    done: float
+    total: float
 
-    def __init__(self, now: float) -> None:
-        self.start = self.last_report = self.first_step = self.last_step = now
-        self._progress: dict[str, tuple[float, float]] = {}  # steps done and in all, by sampler
-        self._gaps: dict[str, collections.deque[float]] = {}  # between steps, by sampler
-        self.longest_pause = 0.0  # between the last step of one sampler and the first of the next
+
+class Pace:
+    def __init__(self, now: float, change: Change = Change.NONE, is_job: bool = False) -> None:
+        """The first gap between a job's steps is not timed, because its child may capture the model's modules then."""
+        self.start = now
+        self.change = change
+        self.last_report = now
+        self.first_step = now
+        self.last_step = now
+        self.longest_pause = 0.0  # Between the last step of one sampler and the first of the next.
+        self._is_job = is_job
+        self._progress: dict[str, _Progress] = {}  # By sampler, as are the next two.
+        self._gaps: dict[str, collections.deque[float]] = {}
+        self._has_had_gap: set[str] = set()
 
     @property
     def is_between_samplers(self) -> bool:
-        return all(value >= total for value, total in self._progress.values())
+        return all(progress.done >= progress.total for progress in self._progress.values())
 
     @property
     def done(self) -> int:
-        return int(sum(value for value, _ in self._progress.values()))
+        return int(sum(progress.done for progress in self._progress.values()))
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether its own steps tell its speed."""
+        return sum(map(len, self._gaps.values())) >= (MIN_TIMED_STEPS if self._is_job else 1)
 
     @property
     def step_seconds(self) -> float | None:
         """The time of a step of the first sampler that has been timed."""
-        return next((found.seconds for found in self.time_samplers().values()), None)
+        return next((timed.step_seconds for timed in self.time_samplers().values()), None)
 
-    def time_samplers(self) -> dict[str, _Sampler]:
-        return {name: _Sampler(statistics.median_low(gaps), int(self._progress[name][1])) for name, gaps in self._gaps.items()}
+    @property
+    def max_step_seconds(self) -> float:
+        """An upper bound of a step's time from the untimed start, or 0 before the first step."""
+        if self.done > 1:
+            return (self.last_step - self.first_step) / (self.done - 1)
+        return self.last_step - self.start
+
+    def time_samplers(self) -> dict[str, SamplerTime]:
+        medians = ((name, statistics.median_low(gaps)) for name, gaps in self._gaps.items())
+        return {name: SamplerTime(seconds, int(self._progress[name].total)) for name, seconds in medians}
 
     def count_done(self, sampler: str) -> int:
-        return int(self._progress.get(sampler, (0, 0))[0])
+        return int(self._progress[sampler].done) if sampler in self._progress else 0
 
     def count_steps(self, plan: Plan, expected: int | None = None) -> int:
         """Returns the steps of all samplers. It is exact once each of them has reported."""
-        reported = int(sum(total for _, total in self._progress.values()))
+        reported = int(sum(progress.total for progress in self._progress.values()))
         return reported if len(self._progress) >= max(1, len(plan.loaders)) else max(reported, expected or plan.steps)
 
     def record_step(self, now: float, sampler: str, value: float, total: float, steps_at_once: int = 1) -> None:
         previous = self._progress.get(sampler)
-        if steps_at_once > 1 and previous is not None and previous[0] < value < min(previous[0] + steps_at_once, total):
-            return  # parallel steps finish together, so they are timed together
+        if previous is not None and previous.done < value < min(previous.done + steps_at_once, total):
+            return  # Parallel steps finish together, so they are timed together.
         if not self._progress:
             self.first_step = now
-        elif previous is None or value < previous[0]:  # a detailer samples once for each face
+        elif previous is None or value < previous.done:  # A detailer samples once for each face.
             self.longest_pause = max(self.longest_pause, now - self.last_step)
-        if previous is not None and value > previous[0]:
-            self._gaps.setdefault(sampler, collections.deque(maxlen=TIMED_STEPS)).append((now - self.last_step) / (value - previous[0]))
-        self._progress[sampler] = value, total
-        self.last_report = self.last_step = now
+        if previous is not None and value > previous.done:
+            self._record_gap(sampler, (now - self.last_step) / (value - previous.done))
+        self._progress[sampler] = _Progress(value, total)
+        self.last_report = now
+        self.last_step = now
+
+    def _record_gap(self, sampler: str, seconds: float) -> None:
+        if sampler in self._has_had_gap or not self._is_job:
+            self._gaps.setdefault(sampler, collections.deque(maxlen=TIMED_STEPS)).append(seconds)
+        self._has_had_gap.add(sampler)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from ...prompts import plan as plans
 from ...prompts.plan import Cut, Mode
 from . import binding, caps, child_events, choices, events, failures, idle_jobs, inputs, jobs
-from .actions import EvictWeights, FollowCopies, ReserveMemory, TickAfter
+from .actions import EvictWeights, FollowCopies, FreeCluster, ReserveMemory, SaveTimes, TickAfter
 from .job import Purpose
 from .state import State
 
@@ -33,14 +33,25 @@ def plan(state: State, tick: events.Tick) -> None:
     choices.yield_to_running(state)
     _resize_pool(state, tick)
     binding.update(state)
-    starts = choices.choose_starts(state)
     early_copies = choices.list_early_copies(state)
-    for start, child in zip(starts, state.pool.list_idle()):
-        jobs.start(state, start.item, start.gpu, child, start.purpose, start.reason)
+    choices.start_jobs(state)
     idle_jobs.start_due(state, tick.checks)
     _run_loaders(state)
+    _tidy_after_queue(state)
     state.outbox.add(FollowCopies(early_copies, [job.gpu for job in state.jobs.values() if job.is_loading]))
     state.outbox.add(TickAfter(_choose_interval(state)))
+
+
+def _tidy_after_queue(state: State) -> None:
+    """Frees the memory that was kept for queued prompts, and stores what has been learned."""
+    if not state.is_comfyui_idle:
+        return
+    if state.deferred_free is not None:
+        state.outbox.add(FreeCluster(state.deferred_free, "no queued prompt needs the models any more"))
+        state.deferred_free = None
+        state.epoch += 1
+    if state.forecast.times.has_changed and not state.list_active_jobs():
+        state.outbox.add(SaveTimes(state.forecast.times.export()))
 
 
 def _choose_interval(state: State) -> float | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from . import failures
@@ -15,21 +15,37 @@ from .actions import CancelJob, Outbox, SendJob, StartChild, StopChild
 from .events import ChildStatus
 from .failures import Failure, backoff_seconds
 from .job import Job, Phase, Purpose
+from .pace import Loaded
 
 START_SECONDS = 300.0  # For a child to start ComfyUI, or to make progress with a job without the cluster.
 ACCEPT_SECONDS = 30.0  # For a child to confirm that it has received a job.
 IMPORT_SECONDS = 120.0  # For one pack.
 CANCEL_SECONDS = 10.0  # For a child to end a cancelled job.
 IDLE_SECONDS = 600.0  # After this time without a job, a child ends.
+# A child that has used this share of a CPU since its last message is slowed by other programs, and gets more time.
+# A waiting child uses less, and one in an endless loop more.
+MIN_STARVED_SHARE = 0.02
+MAX_STARVED_SHARE = 0.5
+MAX_EXTENSIONS = 3
 CHILD = "the process that samples ahead"
 START_SUMMARIES = {failures.START: f"{CHILD} cannot start", failures.GPU: f"{CHILD} cannot open this PC's GPU"}
+
+
+class Deadline(NamedTuple):
+    start: float
+    seconds: float
+    cpu_seconds: float  # The child's, at that start.
+    extensions: int = 0
 
 
 @dataclasses.dataclass(eq=False)
 class Child:
     id: int
     idle_since: float  # Or its start, until it is ready.
-    deadline: float | None  # At this time, it is killed.
+    deadline: Deadline | None = None  # For its next message.
+    gpu: str = ""  # It keeps that GPU's models in its cache, so it stays with it.
+    loaded: Loaded = Loaded()
+    loaded_epoch: int = 0
     is_ready: bool = False
     importing: str = ""  # The name of a pack.
     job: Job | None = None  # It keeps a cancelled job until it has reported that job's end.
@@ -44,6 +60,18 @@ class Child:
     @property
     def is_working(self) -> bool:
         return self.job is not None and self.job.is_sent
+
+    def expect_message(self, now: float, seconds: float) -> None:
+        self.deadline = Deadline(now, seconds, self.status.cpu_seconds)
+
+    def check_deadline(self, now: float) -> bool:
+        """Returns False if it hangs."""
+        deadline = self.deadline
+        if deadline is None or now <= deadline.start + deadline.seconds:
+            return True
+        cpu_share = (self.status.cpu_seconds - deadline.cpu_seconds) / (now - deadline.start)
+        self.deadline = Deadline(now, deadline.seconds, self.status.cpu_seconds, deadline.extensions + 1)
+        return MIN_STARVED_SHARE <= cpu_share <= MAX_STARVED_SHARE and deadline.extensions < MAX_EXTENSIONS
 
 
 class Loss(NamedTuple):
@@ -80,6 +108,29 @@ class Pool:
     def is_busy(self) -> bool:
         return not all(child.is_idle for child in self.children.values())
 
+    @property
+    def is_growing(self) -> bool:
+        return self.ready_count < len(self)
+
+    def find_own(self, gpu: str) -> Child | None:
+        return next((child for child in self.children.values() if child.gpu == gpu), None)
+
+    def find_loaded(self, gpu: str, epoch: int) -> Loaded:
+        """Returns the models with which a GPU can start a job at once."""
+        child = self.find_own(gpu)
+        return child.loaded if child is not None and child.loaded_epoch == epoch else Loaded()
+
+    def forget_loaded(self) -> None:
+        for child in self.children.values():
+            child.loaded = Loaded()
+
+    def choose_child(self, gpu: str, gpus_in_use: Collection[str] = ()) -> Child | None:
+        """Returns the idle child for a GPU's next job. It takes another GPU's child only if no new one is coming."""
+        if (own := self.find_own(gpu)) is not None:
+            return own if own.is_idle else None
+        idle = sorted(self.list_idle(), key=lambda child: (bool(child.gpu), child.idle_since))
+        return next((child for child in idle if not child.gpu or not self.is_growing and child.gpu not in gpus_in_use), None)
+
     def find_holder(self, job_id: int) -> Child | None:
         return next((child for child in self.children.values() if child.job and child.job.id == job_id), None)
 
@@ -94,8 +145,8 @@ class Pool:
         for child in list(self.children.values()):
             child.status = statuses.get(child.id, ChildStatus())
             if child.is_working and child.status.awaits_cluster:
-                child.deadline = now + START_SECONDS
-            if child.deadline is not None and now > child.deadline:
+                child.expect_message(now, START_SECONDS)
+            if not child.check_deadline(now):
                 losses.append(self._lose(now, child, "hangs", "it does not answer", ()))
         return losses
 
@@ -109,7 +160,8 @@ class Pool:
 
     def grow(self, now: float, min_children: int, reason: str) -> None:
         while len(self) < min_children and now >= self._next_start and not self._history.is_stopped(failures.CHILD):
-            child = Child(next(self._ids), now, now + START_SECONDS)
+            child = Child(next(self._ids), now)
+            child.expect_message(now, START_SECONDS)
             self.children[child.id] = child
             self.has_started = True
             self._outbox.add(StartChild(child.id, not self._has_native_start_failure, reason))
@@ -120,7 +172,7 @@ class Pool:
 
     def note_import(self, now: float, child: Child, pack: str) -> None:
         child.importing = pack
-        child.deadline = now + IMPORT_SECONDS
+        child.expect_message(now, IMPORT_SECONDS)
 
     def note_ready(self, now: float, child: Child) -> None:
         child.is_ready = True
@@ -144,16 +196,19 @@ class Pool:
 
     def reserve(self, child: Child, job: Job) -> None:
         child.job = job
+        if job.gpu and (job.gpu != child.gpu or job.purpose is Purpose.READINESS):
+            child.gpu = job.gpu
+            child.loaded = Loaded()
 
     def send(self, now: float, child: Child, job: Job, gpu_bytes: int) -> None:
-        child.deadline = now + ACCEPT_SECONDS
+        child.expect_message(now, ACCEPT_SECONDS)
         child.has_had_job = True
         child.has_seen_prompt |= job.purpose is not Purpose.READINESS
         self._outbox.add(SendJob(job, child.id, gpu_bytes))
 
     def note_progress(self, now: float, child: Child) -> None:
         if child.is_working:
-            child.deadline = now + START_SECONDS
+            child.expect_message(now, START_SECONDS)
 
     def cancel(self, now: float, job: Job, reason: str) -> None:
         """Ends an unfinished job. Its child stays busy until it has confirmed that."""
@@ -163,7 +218,7 @@ class Pool:
         if child is not None and job.phase is Phase.PREPARING:
             child.job = None
         elif child is not None:
-            child.deadline = now + CANCEL_SECONDS
+            child.expect_message(now, CANCEL_SECONDS)
             self._outbox.add(CancelJob(job, child.id, reason))
         job.phase = Phase.CANCELLED
         job.error = job.error or "it was cancelled"

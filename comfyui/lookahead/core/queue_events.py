@@ -9,6 +9,7 @@ import dataclasses
 
 from ...prompts.plan import Mode, Plan
 from . import child_events, events, jobs
+from .actions import KeepModels
 from .job import Job, Purpose
 from .state import WINDOW, State
 
@@ -39,6 +40,21 @@ def retry(state: State, event: events.RetryRequested) -> None:
     state.setbacks.begin_workflow()  # The note is about the forgotten failures.
     state.proofs.reset()
     state.outbox.tick_soon()
+
+
+def restore_times(state: State, event: events.TimesRead) -> None:
+    state.forecast.restore(event.times, event.own_device)
+
+
+def free(state: State, event: events.FreeRequested) -> None:
+    """Some clients free memory after each prompt. That is meant for ComfyUI's GPU, and would stop all others."""
+    plans = [item.plan for item in state.window if state.is_eligible(item)] if state.queue_length else []
+    if state.household.others and any(plan.mode is Mode.OTHER_PCS for plan in plans):
+        state.deferred_free = {**(state.deferred_free or {}), **event.flags}
+        state.outbox.add(KeepModels("queued prompts need the models of the other GPUs"))
+    else:
+        state.deferred_free = None
+        state.pool.forget_loaded()
 
 
 def _forget_failures(state: State) -> None:
@@ -110,6 +126,9 @@ def _may_continue_alone(state: State, job: Job) -> bool:
     """A warm-up without a prompt ends with its first step if other work waits, and otherwise runs to its end."""
     if job.purpose is not Purpose.WARM_UP or job.is_done or state.now - job.pace.start > MAX_WARM_UP_SECONDS:
         return False
-    if not state.settings.samples_ahead or state.latest is None or state.latest.plan.models != job.plan.models:
+    if not state.settings.samples_ahead or state.latest is None:
+        return False
+    waiting_models = {item.plan.models for item in state.window if state.is_eligible(item)}
+    if job.plan.models not in (waiting_models or {state.latest.plan.models}):
         return False
     return job.is_loading or not state.window and state.guess is None

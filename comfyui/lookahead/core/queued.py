@@ -108,6 +108,8 @@ class Running:
     job: Job | None = None  # The job that answers its forwards, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its replaced loaders may use.
+    is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
+    is_placed: bool = False  # It has chosen between its job and ComfyUI.
     is_delegated: bool = False  # A job or a chosen GPU computes its forwards.
     has_declined_job: bool = False
     waited_seconds: float = 0.0  # For answers that had not arrived.

@@ -17,6 +17,8 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.SettingsRead: queue_events.configure,
     events.QueueRead: queue_events.read_queue,
     events.RetryRequested: queue_events.retry,
+    events.FreeRequested: queue_events.free,
+    events.TimesRead: queue_events.restore_times,
     events.ClusterRead: cluster_events.read_cluster,
     events.ExclusionsRead: cluster_events.read_exclusions,
     events.Tick: planning.plan,

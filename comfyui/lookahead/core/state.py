@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Mapping
 
 from ...prompts.plan import Mode, Plan
 from . import failures, schedule
@@ -16,6 +17,7 @@ from .forecast import HERE, Forecast
 from .gpus import Candidates, Household, Identity
 from .job import Job, Purpose
 from .options import Imports, PlanRules, Settings
+from .pace import Loaded
 from .pool import Pool
 from .proofs import Proofs
 from .queued import Held, Queued, Running
@@ -49,6 +51,8 @@ class State:
         self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
         self.guess: Queued | None = None  # The prompt that Run would queue now, if it could be sampled ahead.
         self.has_same_weights = True  # See reasons.Conditions.
+        self.own_models = Loaded()  # Those of the latest prompt that ComfyUI has computed itself.
+        self.deferred_free: Mapping[str, bool] | None = None  # The flags of a POST /free that waits for the queue.
         self.held: dict[str, Held] = {}  # By the digest of the node. It is replaced, and never changed.
 
         # These describe the GPUs.
@@ -65,6 +69,7 @@ class State:
         self.jobs: dict[str, Job] = {}  # Those for prompts, by Plan.key.
         self.tests: list[Job] = []  # The running readiness jobs and checks.
         self.epoch = 0  # A child drops its cache when this changes.
+        self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.
         self.has_asked_for_space = False  # Since ComfyUI's GPU became too full for a child.
         self.reserve = ReserveMemory(0, 0, 0)
@@ -117,7 +122,7 @@ class State:
         return bool(item.plan.targets) and not item.run_on and not stays_local
 
     def has_slow_replay(self, plan: Plan) -> bool:
-        replay_seconds = self.forecast.seconds_after(plan)
+        replay_seconds = self.forecast.replay_seconds(plan)
         return bool(replay_seconds) and self.forecast.seconds(plan, HERE) - replay_seconds < schedule.MIN_SAVED_SECONDS
 
     def has_inputs(self, item: Queued) -> bool:

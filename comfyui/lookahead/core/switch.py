@@ -16,7 +16,7 @@ from ...prompts.plan import Mode, Plan
 from . import schedule
 from .actions import Outbox
 from .forecast import Forecast
-from .job import ClusterFault, Job, Purpose
+from .job import ClusterFault, Job
 
 MAX_WORKFLOWS = 32
 MIN_SHARED_SPEEDUP = 1.3  # of a step, by the forecast
@@ -111,11 +111,9 @@ class Switch:
         self.refused_loaders = {loader: gpu for loader, gpu in before.items() if gpu in present}
         return self.refused_loaders != before
 
-    def record_late(self, job: Job) -> None:
-        """Lets a job that has made no step by its turn continue as a warm-up, because its GPU probably loads a model."""
-        if job.plan.mode is Mode.OTHER_PCS and not job.is_done and not job.pace.done and job.purpose is Purpose.QUEUED:
-            job.purpose = Purpose.WARM_UP
-            self._find(job.plan).warm.discard(job.gpu)
+    def forget_warmth(self, plan: Plan, gpu: str) -> None:
+        """Notes that a GPU may have lost a workflow's files."""
+        self._find(plan).warm.discard(gpu)
 
     def is_shared(self, plan: Plan) -> bool:
         """Returns whether a prompt runs on the whole cluster."""

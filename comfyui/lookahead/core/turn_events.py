@@ -9,18 +9,21 @@ from ...prompts.plan import Mode
 from . import binding, choices, events, idle_jobs, inputs, jobs, placements, waiting
 from .actions import Choice, ComputeInputs, ExpectQueue
 from .forecast import HERE
-from .job import Phase
-from .pace import Pace
+from .job import Job, Phase, Purpose
+from .pace import Change, Loaded, Pace
 from .queued import EVERY_GPU, Queued, Running
 from .records import Record
 from .state import State
 
 
 def empty_cache(state: State, event: events.CacheEmptied) -> None:
-    """Forgets the data that ComfyUI has dropped with its cache, and has the children do the same."""
+    """Forgets the data that ComfyUI has dropped with its cache. The children do the same, unless prompts need them."""
     state.held = {}
-    state.epoch += 1
+    state.own_models = Loaded()
     state.workflows.reset()
+    if state.deferred_free is not None and not event.has_replaced_files:
+        return
+    state.epoch += 1
     for job in list(state.jobs.values()):
         jobs.drop(state, job, "ComfyUI has emptied its cache")
 
@@ -32,6 +35,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.is_executing = True
     state.setbacks.begin_prompt()
     state.running = Running(item, Pace(state.now), state.now, placements.explain_missing_job(state, item))
+    state.running.is_repetition = state.latest is not None and item.plan.sampler_digests <= state.latest.plan.sampler_digests
     if not item.plan.is_empty:
         _set_latest(state, item)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
@@ -58,6 +62,7 @@ def _set_latest(state: State, item: Queued) -> None:
 
 
 def decide_turn(state: State, running: Running, event: events.TurnReached) -> None:
+    waiting.start_missing_job(state, running)
     decision = waiting.decide_turn(state, running)
     if decision.choice is Choice.COMPUTE:
         running.local_reason = decision.reason
@@ -69,17 +74,31 @@ def place(state: State, running: Running, event: events.TurnPlaced) -> None:
     running.taken_job = event.job
     running.gpu = event.gpu
     running.is_delegated = event.is_delegated
-    running.pace = Pace(state.now)
+    running.is_placed = True
+    wanted = Loaded.of(running.item.plan)
+    running.pace = Pace(state.now, Change.NONE if event.is_delegated else state.own_models.compare(wanted))
+    if not event.is_delegated and not running.item.plan.is_empty:
+        state.own_models = wanted
     job = state.jobs.get(running.item.plan.key)
     if job is not None and job is not running.job:
         running.has_declined_job = True
-        if job.phase is Phase.STARTING:
-            state.switch.record_late(job)
+        _continue_if_loading(state, job)
         if not job.is_loading:
             jobs.give_up(state, job, running.local_reason)
     if running.job is None:
         choices.reserve_home(state)
     state.outbox.tick_soon()
+
+
+def _continue_if_loading(state: State, job: Job) -> None:
+    """Lets a job that has made no step by its turn continue as a warm-up, if its GPU probably loads a model."""
+    if job.phase is not Phase.STARTING or job.plan.mode is not Mode.OTHER_PCS or job.purpose is Purpose.GUESS:
+        return
+    is_overdue = state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace)
+    if is_overdue or job.pace.change is Change.FILES:
+        job.purpose = Purpose.WARM_UP
+    if is_overdue:
+        state.switch.forget_warmth(job.plan, job.gpu)
 
 
 def hold_outputs(state: State, running: Running, event: events.OutputsHeld) -> None:
@@ -109,7 +128,7 @@ def note_step(state: State, running: Running, event: events.StepMade) -> None:
         state.workflows.latest.set_sampler(plan.loaders[event.sampler], event.targets, event.is_recorded)
     running.pace.record_step(state.now, event.sampler, event.value, event.total, plan.steps_at_once)
     state.forecast.record_pace(plan, HERE, running.pace)
-    if state.window or running.pace.done <= 1:
+    if running.pace.done <= (2 if state.window else 1):  # The second step gives a speed. Regular ticks follow.
         state.outbox.tick_soon()
 
 
@@ -179,7 +198,7 @@ def _learn_times(state: State, running: Running, event: events.PromptEnded) -> N
     if not running.is_delegated:
         state.forecast.record_end(state.now, plan, HERE, running.pace)
     elif running.job is not None and event.has_hits:
-        state.forecast.record_after(plan, state.now - running.pace.start - event.waited_seconds)
+        state.forecast.record_replay(state.now, plan, state.now - running.pace.start - event.waited_seconds)
         state.setbacks.count_hit(running.job)
 
 

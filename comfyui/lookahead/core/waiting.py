@@ -6,12 +6,33 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode
-from . import schedule
+from . import jobs, outlook, schedule
 from .actions import Choice, Decision
 from .forecast import HERE
 from .job import Job, Phase, Purpose
+from .pace import Change, Loaded
 from .queued import Running
 from .state import State
+
+
+def start_missing_job(state: State, running: Running) -> None:
+    """Starts a job at its turn if the schedule gives it to a GPU that has become idle since the last tick.
+
+    That is usual if that GPU is much faster, above all with clients such as SwarmUI, which keep one prompt waiting.
+    """
+    item = running.item
+    plan = item.plan
+    is_unserved = plan.mode is Mode.OTHER_PCS and not state.has_job(item) and not running.is_repetition
+    if not is_unserved or not state.records.has_waited(item.id):
+        return
+    if not state.settings.samples_ahead or not state.is_eligible(item) or state.has_slow_replay(plan):
+        return
+    gpu = outlook.choose_gpu_at_turn(state, item)
+    child = state.pool.find_own(gpu) if gpu else None
+    if gpu is None or child is None or not child.is_idle or not state.forecast.is_measured(plan, gpu):
+        return
+    if state.pool.find_loaded(gpu, state.epoch) == Loaded.of(plan):
+        jobs.start(state, item, gpu, child, Purpose.QUEUED, "it is forecast to end sooner there than in ComfyUI")
 
 
 def decide_turn(state: State, running: Running) -> Decision:
@@ -27,12 +48,16 @@ def decide_turn(state: State, running: Running) -> Decision:
         return Decision(Choice.USE_JOB, "any replica can continue where its job has got to", job)
     if job.error:
         return Decision(Choice.COMPUTE, f"its job on {job.gpu} ended: {job.error}")
-    if job.phase is Phase.PREPARING or job.phase is Phase.STARTING and replaces_loaders:
+    is_predictable = job.pace.change is Change.NONE and state.forecast.is_measured(job.plan, job.gpu)
+    if job.phase is not Phase.SAMPLING and replaces_loaders and not is_predictable:
         return Decision(Choice.COMPUTE, f"{job.gpu} had not made its first step by this prompt's turn")
     max_wait = schedule.GUESS_WAIT if job.purpose is Purpose.GUESS else schedule.MAX_WAIT
     if obstacle := _find_wait_obstacle(state, running, job, max_wait):
         return Decision(Choice.COMPUTE, obstacle)
-    return Decision(Choice.USE_JOB, f"{job.gpu} is expected to finish it sooner than ComfyUI", job)
+    # Loaders are replaced only after a confined child has run the nodes before the sampler.
+    can_begin = job.phase is Phase.SAMPLING or job.phase is Phase.STARTING and not replaces_loaders
+    reason = f"{job.gpu} is expected to finish it sooner than ComfyUI"
+    return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, reason, job)
 
 
 def decide_wait(state: State, running: Running) -> Decision:
@@ -49,10 +74,27 @@ def _find_wait_obstacle(state: State, running: Running, job: Job, max_wait: floa
     """Returns why the running prompt would not end sooner by waiting for its job, or ""."""
     if state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace):
         return f"{job.gpu} had stopped making progress"
-    entry = schedule.Entry(state.forecast.seconds(job.plan, HERE), state.forecast.seconds_after(job.plan), {})
-    if not schedule.is_worth_waiting(entry, state.ready_in(job), max_wait):
+    saved_seconds = _count_saved_seconds(state, running)
+    if not schedule.is_worth_waiting(saved_seconds, _forecast_wait(state, job), max_wait):
         return f"ComfyUI was expected to finish it sooner than {job.gpu}"
-    return f"{job.gpu} took much longer than forecast" if running.waited_seconds > 2 * entry.seconds_here else ""
+    waited_seconds = running.waited_seconds if running.is_placed else state.now - running.began
+    local_seconds = state.forecast.seconds(job.plan, HERE)
+    return f"{job.gpu} took much longer than forecast" if waited_seconds > 2 * local_seconds else ""
+
+
+def _count_saved_seconds(state: State, running: Running) -> float:
+    plan = running.item.plan
+    local_seconds = state.forecast.seconds(plan, HERE, state.own_models.compare(Loaded.of(plan)))
+    return local_seconds - state.forecast.replay_seconds(plan)
+
+
+def _forecast_wait(state: State, job: Job) -> float:
+    """Until a GPU is measured, its job is assumed to continue as slowly as it has begun."""
+    pace = job.pace
+    if job.plan.mode is not Mode.OTHER_PCS or not pace.done or state.forecast.is_measured(job.plan, job.gpu):
+        return state.ready_in(job)
+    remaining_steps = pace.count_steps(job.plan) - pace.done
+    return max(state.ready_in(job), remaining_steps * pace.max_step_seconds)
 
 
 def decide_after_miss(state: State, running: Running) -> Decision:

@@ -53,7 +53,10 @@ class Children:
 
     def read_statuses(self) -> dict[int, events.ChildStatus]:
         running = dict(self._running).items()
-        return {child_id: events.ChildStatus(child.awaits_cluster, tuple(child.output)) for child_id, child in running}
+        return {
+            child_id: events.ChildStatus(child.awaits_cluster, tuple(child.output), child.read_cpu_seconds())
+            for child_id, child in running
+        }
 
     def start(self, action: StartChild, known: catalog.Catalog) -> None:
         if not action.lowers_integrity and sys.platform == "win32":

@@ -15,7 +15,7 @@ from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...forwards import replicas
 from ..core import actions, events
-from . import memory
+from . import memory, stored_times
 from .catalog import Catalog
 from .checks import Checks
 from .children import Children
@@ -100,6 +100,10 @@ class Effects:
             self._checks.note_failure(action.subject, action.note)
         elif isinstance(action, actions.ReleaseDemoModel):
             self._release_demo_model(action.gpu)
+        elif isinstance(action, actions.SaveTimes):
+            stored_times.write(action.times)
+        elif isinstance(action, actions.FreeCluster):
+            self._free_cluster(action)
         else:
             raise TypeError(f"the driver cannot carry out {action!r}")
 
@@ -122,6 +126,12 @@ class Effects:
             child.send_job({**data.request, "gpu_bytes": action.gpu_bytes}, data.payloads)
         data.request = None
         data.payloads = {}
+
+    def _free_cluster(self, action: actions.FreeCluster) -> None:
+        try:
+            endpoint_state.cluster.free(dict(action.flags))
+        except ClusterError as error:
+            log.warning("distorch: the cluster's models were not unloaded: %s", error)
 
     def _release_demo_model(self, gpu: str) -> None:
         try:

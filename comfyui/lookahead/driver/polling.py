@@ -11,11 +11,13 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
+from ...gain import baselines
+from ...prompts import graph
 from ..core import actions, events, planning
 from ..core.failures import backoff_seconds
 from ..core.gpus import Household
 from ..core.state import WINDOW, State
-from . import memory, settings, survey
+from . import memory, settings, stored_times, survey
 from .early_copies import EarlyCopies
 from .plans import Entry
 
@@ -32,6 +34,7 @@ class Poller:
         self._guess: Entry | None = None
         self._early_copies = EarlyCopies()
         self._wake = threading.Event()
+        self._has_read_times = False
 
     @property
     def copy_progress(self) -> str:
@@ -67,6 +70,9 @@ class Poller:
     def plan(self) -> float | None:
         """Returns the seconds until the next call, or None if only an event can make one necessary."""
         dispatcher = self._dispatcher
+        if not self._has_read_times:
+            self._has_read_times = True
+            dispatcher.post(events.TimesRead(stored_times.read(), graph.digest(baselines.describe_setup())))
         dispatcher.read_settings()
         self._read_queue()
         household = self._read_cluster()

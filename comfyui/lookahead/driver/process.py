@@ -20,6 +20,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import IO, Any
 
+import psutil
+
 from ... import connection
 from ...client import Client
 from ...endpoint import machine
@@ -95,6 +97,13 @@ class Child:
     @property
     def awaits_cluster(self) -> bool:
         return bool(self._open_requests) or time.monotonic() - self._last_reply < POLL_SECONDS
+
+    def read_cpu_seconds(self) -> float:
+        try:
+            times = psutil.Process(self.pid).cpu_times()
+        except psutil.Error:  # It has ended.
+            return 0.0
+        return float(times.user + times.system)
 
     def send(self, message: messages.ToChild, payload: bytes = b"") -> None:
         self._outbox.put((message, payload))

@@ -139,14 +139,14 @@ class Hooks:
         """Returns a node of the running prompt as the user has made it."""
         return None if self._turn is None else self._turn.running.item.prompt.get(self._find_source(node))
 
-    def _follow_cache(self, executor: Any) -> None:
+    def _follow_cache(self, executor: Any, has_replaced_files: bool = False) -> None:
         """Forgets all that is known about ComfyUI's cache, if that has been emptied."""
         if executor.caches.outputs is not self._cache():
             self._cache = weakref.ref(executor.caches.outputs)
             self._substituter = Substituter()
             self._loaded = LoadedFiles()
             self.dispatcher.checks.reset()
-            self.dispatcher.post(events.CacheEmptied())
+            self.dispatcher.post(events.CacheEmptied(has_replaced_files))
 
     def _reload_replaced_files(self, executor: Any, item: Queued) -> bool:
         """Empties ComfyUI's cache if it may hold other weights than another PC would load.
@@ -158,7 +158,7 @@ class Hooks:
         changes = self._loaded.find_changes({node: item.prompt[node] for node in item.plan.digests})
         if changes.replaced and not changes.unreadable:
             executor.reset()
-            self._follow_cache(executor)
+            self._follow_cache(executor, has_replaced_files=True)
         if note := changes.describe():
             self.dispatcher.post(events.Noted(note))
         return not changes.unreadable

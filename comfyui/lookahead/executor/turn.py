@@ -55,6 +55,7 @@ class Turn(progress.ProgressHandler):
         self._plan = running.item.plan
         self._substitution: Substitution | None = None
         self._fallback: Fallback | None = None
+        self._is_cancelled = False  # before ComfyUI has begun it
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
 
     @property
@@ -112,8 +113,19 @@ class Turn(progress.ProgressHandler):
             return f"{text}; another sampler of this prompt ran elsewhere"
         return f'{text}; to repeat it, open its workflow and press "Run on {found.placement.gpu}" in the distorch tab'
 
+    def _await_decision(self) -> Job | None:
+        """Returns the job to replay. It may first wait for that job's first step, until the user cancels the prompt."""
+        comfy.model_management.interrupt_current_processing(False)  # ComfyUI too forgets an earlier Cancel.
+        while (decision := self._dispatcher.decide(events.TurnReached(), INTERRUPT_SECONDS)).choice is actions.Choice.WAIT:
+            try:
+                comfy.model_management.throw_exception_if_processing_interrupted()
+            except comfy.model_management.InterruptProcessingException:
+                self._is_cancelled = True
+                return None
+        return decision.job
+
     def _take_job(self) -> JobData | None:
-        job = self._dispatcher.decide(events.TurnReached(), INTERRUPT_SECONDS).job
+        job = self._await_decision()
         data = self._dispatcher.effects.jobs.get(job.id) if job and not self._item.run_on else None
         if job is None or data is None:
             return None
@@ -139,6 +151,8 @@ class Turn(progress.ProgressHandler):
 
     def begin(self) -> None:
         """Is called when ComfyUI has made its progress registry, and has computed the keys of its cache."""
+        if self._is_cancelled:  # ComfyUI has cleared the interrupt at its start.
+            comfy.model_management.interrupt_current_processing()
         progress.add_progress_handler(self)
         if note := self._substituter.served.describe_repetition(self._cache.get_local):
             self._dispatcher.post(events.Noted(note))
