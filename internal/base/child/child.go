@@ -131,16 +131,17 @@ const (
 )
 
 // AwaitFile waits until the process has written the file, and returns its content.
+// An empty file counts as unwritten, because os.WriteFile creates a file before it writes it.
 // It fails if the process ends first.
 func (p *Process) AwaitFile(ctx context.Context, path string) ([]byte, error) {
 	tick := time.NewTicker(pollEvery)
 	defer tick.Stop()
 	for {
 		raw, err := wholefile.Read(path)
-		if err == nil {
+		if err == nil && len(raw) > 0 {
 			return raw, nil
 		}
-		if !errors.Is(err, fs.ErrNotExist) {
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
 		}
 		select {

@@ -75,6 +75,16 @@ func TestStopKillsInTheEnd(t *testing.T) {
 	}
 }
 
+func TestEmptyFileIsNotWrittenYet(t *testing.T) {
+	p, ready := start(t, "fails")
+	if err := os.WriteFile(ready, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if raw, err := p.AwaitFile(t.Context(), ready); err == nil {
+		t.Errorf("a process that has written nothing counts as ready with %q", raw)
+	}
+}
+
 func TestFailureIsSeen(t *testing.T) {
 	p, ready := start(t, "fails")
 	_, err := p.AwaitFile(t.Context(), ready)
