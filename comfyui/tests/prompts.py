@@ -92,6 +92,19 @@ def unchanged(**changes):
     return prompt(**{**loaders, **changes})
 
 
+def make_node_classes(*prompts):
+    """Returns ComfyUI's NODE_CLASS_MAPPINGS for prompts. A lazy node asks only for the input that "choice" names."""
+    values = [value for nodes in prompts for value in nodes.values()]
+    classes = {}
+    for name, kind in CLASSES.items():
+        inputs = [key for value in values if value["class_type"] == name for key in value["inputs"]]
+        declared = {"required": {key: ("*", {"lazy": key != "choice"}) for key in inputs}}
+        classes[name] = type(name, (), {"INPUT_TYPES": staticmethod(declared.copy)})
+        if kind.is_lazy:
+            classes[name].check_lazy_status = lambda self, choice, **others: [choice]
+    return classes
+
+
 def plan_of(nodes, mode=Mode.OTHER_PCS):
     return planner.make_plan(nodes, {"save", "show"} & set(nodes), CATALOG, mode)
 

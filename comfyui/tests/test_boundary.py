@@ -28,7 +28,7 @@ from comfy import LocalOnly, context_windows
 from test_loaders import FakeCluster
 
 import comfyui
-from comfyui import boundary, lookahead
+from comfyui import boundary
 from comfyui.boundary import Feature
 from comfyui.boundary.entry import Use, declare
 from comfyui.deferred import loops, windows
@@ -37,6 +37,7 @@ from comfyui.errors import NeedsLocalModel
 from comfyui.host import input_copies, interrupt, literals
 from comfyui.host import state as host_state
 from comfyui.lookahead.child import launch
+from comfyui.lookahead.installation import Installation
 from comfyui.node_classes import run_on_cluster
 from comfyui.recording import dirty_flags, loading, overrides, recorder, reuse
 from comfyui.ui import sidebar
@@ -276,7 +277,7 @@ class TurnedOff(case.Connected):
         server = mock.MagicMock()
         with self.assertNoLogs("distorch"):
             with turned_off(Feature.LOOKAHEAD), turned_off(Feature.INPUT_COPIES):
-                lookahead.install(server, lookahead.Status())
+                Installation().install(server, server.create_hooks)
                 input_copies.install(server)
         self.assertEqual(server.mock_calls, [])
 

@@ -23,10 +23,14 @@ from comfyui.forwards import replicas
 from comfyui.forwards import state as forwards_state
 from comfyui.handwritten import causal
 from comfyui.lookahead.child import pipe_client
-from comfyui.lookahead.core import pool
-from comfyui.lookahead.core.forecast import Pace
+from comfyui.lookahead.core import events
+from comfyui.lookahead.core.actions import Choice, Decision
+from comfyui.lookahead.core.job import Job, Phase, Purpose
+from comfyui.lookahead.core.pace import Pace
+from comfyui.lookahead.core.queued import Queued
 from comfyui.lookahead.driver import answers, relay
 from comfyui.lookahead.driver.answers import Answers, RecentParts
+from comfyui.lookahead.driver.preparation import JobData
 from comfyui.lookahead.executor import replay
 from comfyui.recording import blobs, deployment
 from comfyui.recording.graph import Graph, Input
@@ -161,17 +165,35 @@ class Relays(unittest.TestCase):
         parent.start(request, b"", mock.Mock())
         case.join_threads("distorch-relay")
         self.assertEqual([reply["call"] for reply in replies], [7])
-        text, code, _ = replies[0]["error"]
-        self.assertEqual(code, "internal")
-        self.assertIn("KeyError('replica')", text)
+        self.assertEqual(replies[0]["error"]["code"], "internal")
+        self.assertIn("KeyError('replica')", replies[0]["error"]["text"])
+
+
+class FixedDecisions:
+    """Takes the dispatcher's place for a Replay. It never waits for an answer."""
+
+    def __init__(self):
+        self.after_miss = Decision(Choice.USE_JOB, "attic is not much slower")
+        self.posted = []
+
+    def clock(self):
+        return 0.0
+
+    def post(self, event):
+        self.posted.append(event)
+
+    def decide(self, event, max_wait_seconds):
+        return self.after_miss if isinstance(event, events.ForwardDiffered) else Decision(Choice.COMPUTE, "it is late")
 
 
 class Replays(case.Connected):
     def setUp(self):
         super().setUp()
         self.addCleanup(setattr, forwards_state.forward_cache, "handler", None)
-        self.job = pool.Job(plan(), plan().cut(lambda _: False), "attic", Pace(0.0), is_done=True)
-        self.owner = mock.Mock(**{"await_answer.return_value": False, "is_sooner_here.return_value": False})
+        item = Queued("1", 1, {}, plan(), {})
+        self.job = Job(1, item, item.cut({}), "attic", Purpose.QUEUED, "", Pace(0.0), Phase.FINISHED)
+        self.answers = Answers()
+        self.dispatcher = FixedDecisions()
         self.usual = self.enterContext(mock.patch.object(replicas, "list_replicas", return_value=[replicas.Replica(("den",), "", 1, True)]))
 
     @contextlib.contextmanager
@@ -180,7 +202,7 @@ class Replays(case.Connected):
 
         def send(message, data):
             routes.append(message.get("path"))
-            parent.start(message, bytes(data), lambda key, answer, *rest: self.job.answers.add(key, answer, *rest))
+            parent.start(message, bytes(data), lambda key, answer, *rest: self.answers.add(key, answer, *rest))
 
         client = self.cluster.fixed_client = pipe_client.PipeClient(real.connection.ca, send)
         parent, forwards_state.forward_cache.handler = relay.Relay(lambda: real, client.receive), pipe_client.Naming()
@@ -197,10 +219,10 @@ class Replays(case.Connected):
         self.server.forwards.clear()
         return result
 
-    def replay(self, machine="", wanted=(), **options):
+    def replay(self, gpu="", wanted=(), **options):
         model = self.load()
         model.remote.target.wanted.update(wanted)
-        forwards_state.forward_cache.handler = replay.Replay(self.owner, self.job, machine)
+        forwards_state.forward_cache.handler = replay.Replay(self.dispatcher, JobData(self.job, self.answers), gpu)
         try:
             return self.sample(model, 3.0, **options)
         finally:
@@ -210,22 +232,22 @@ class Replays(case.Connected):
         expected = self.fill()
         with self.assertLogs("distorch", "INFO") as logs:
             self.assertTrue(torch.equal(self.replay(), expected))
-        self.assertEqual((len(self.job.answers), self.server.forwards, self.owner.abandon.called), (6, [], False))
+        self.assertEqual((len(self.answers), self.server.forwards, self.dispatcher.posted), (6, [], []))
         self.assertEqual(sum("this prompt was sampled ahead on attic" in line for line in logs.output), 1)
 
     def test_wrong_guess_is_computed_again(self):
         self.fill(positive=server.condition(seed=5))
         self.assertTrue(torch.equal(self.replay(), self.sample(self.load(), 3.0)))
-        self.owner.abandon.assert_called_once_with(self.job, True)
+        self.assertEqual(self.dispatcher.posted, [events.JobAbandoned(is_wrong=True)])
 
     def test_miss_after_hits_stays_in_their_class(self):
         self.fill()
-        later = [key for key, answer in self.job.answers._answers.items() if answer.number >= 4]
+        later = [key for key, answer in self.answers._answers.items() if answer.number >= 4]
         for usual, node in (("", ""), ("another class", "attic")):
             self.usual.return_value = [replicas.Replica(("den",), usual, 1, True)]
-            with mock.patch.dict(self.job.answers._answers), mock.patch.object(replicas.Routing, "route", autospec=True, return_value={}) as route:
+            with mock.patch.dict(self.answers._answers), mock.patch.object(replicas.Routing, "route", autospec=True, return_value={}) as route:
                 for key in later:
-                    del self.job.answers._answers[key]
+                    del self.answers._answers[key]
                 self.replay()
             self.assertEqual([call.args[0].node for call in route.call_args_list], [node] * 2)
 
@@ -241,15 +263,15 @@ class Replays(case.Connected):
             self.assertEqual(len(self.server.forwards), 6)
 
     def test_late_pc_sends_a_substituted_prompt_back(self):
-        self.job.is_done = False
+        self.job.phase = Phase.SAMPLING
         with self.refused("attic did not answer in time"):
             self.replay("attic")
         self.assertEqual(self.server.forwards, [])
 
     def test_slow_pc_sends_a_prompt_back_after_a_miss(self):
         self.fill(positive=server.condition(seed=5))
-        self.owner.is_sooner_here.return_value = True
-        with self.refused("attic is slower than this PC"):
+        self.dispatcher.after_miss = Decision(Choice.COMPUTE, "attic is slower")
+        with self.refused("attic is slower"):
             self.replay("attic")
         self.assertEqual(self.server.forwards, [])
 

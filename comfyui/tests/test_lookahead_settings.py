@@ -13,8 +13,8 @@ from unittest import mock
 
 import sources
 
+from comfyui.lookahead.core.options import Permissions, Settings
 from comfyui.lookahead.driver import settings
-from comfyui.lookahead.driver.catalog import Permissions
 
 
 class Files(unittest.TestCase):
@@ -28,7 +28,7 @@ class Files(unittest.TestCase):
         defaults = settings.read()
         for name, value, change in (
             ("distorch.sampleAhead", False, {"samples_ahead": False}),
-            ("distorch.useOtherPCs", True, {"uses_other_pcs": True}),
+            ("distorch.useOtherPCs", True, {"uses_other_gpus": True}),
             ("distorch.shareSingleImages", True, {"shares_images": True}),
             ("distorch.prepareNext", True, {"prepares_next": True}),
             ("distorch.allowedPacks", "One, two", {"permissions": Permissions(allowed=frozenset({"one", "two"}))}),
@@ -38,6 +38,12 @@ class Files(unittest.TestCase):
                 (self.folder / "default" / "comfy.settings.json").write_text(json.dumps({name: value}), "utf-8")
                 self.assertEqual(settings.read(), dataclasses.replace(defaults, **change))
                 self.assertNotEqual(settings.read(), defaults)
+
+    def test_half_written_settings_change_nothing(self):
+        previous = Settings(uses_other_gpus=True)
+        self.assertEqual(settings.read(previous), Settings())
+        (self.folder / "default" / "comfy.settings.json").touch()
+        self.assertEqual(settings.read(previous), previous)
 
     def test_the_list_of_nodes_is_read_as_editors_write_it(self):
         for encoding in ("utf-8", "utf-8-sig", "utf-16"):

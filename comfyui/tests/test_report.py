@@ -18,6 +18,7 @@ from comfyui.checking.report_redaction import redact
 from comfyui.checking.workflow_results import Result, Row
 from comfyui.errors import Unreachable
 from comfyui.host import user_settings
+from comfyui.lookahead.core.gpus import Identity
 
 PROMPT = {"1": {"inputs": {"text": "My aunt on a\nlighthouse, 灯台の猫", "more": {"list": ["zebra"]}, "unet_name": "flux.safetensors", "clip": ["2", 0]}}}
 
@@ -54,7 +55,7 @@ class Report(case.Connected):
 
     def test_content(self):
         self.warn(f"cannot encode my aunt with {self.token}")
-        pc = store.PC("attic", "RTX 3060 GPU-12345678-aaaa-bbbb-cccc-1234567890ab", "580.1", "0.2")
+        pc = Identity("attic", "RTX 3060 GPU-12345678-aaaa-bbbb-cccc-1234567890ab", "580.1", "0.2")
         self.enterContext(mock.patch.object(store.Store, "list_outcomes", return_value=[store.Outcome(pc, "flux", "r", "automatic", True, 0.01, 0)]))
         self.enterContext(mock.patch.object(user_settings, "read", return_value={"other.key": "hunter2", "distorch.useOtherPCs": True}))
         found = self.reporter.describe()

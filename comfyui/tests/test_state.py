@@ -8,7 +8,7 @@ from __future__ import annotations
 import ast
 import re
 import unittest
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from unittest import mock
 
 import sources
@@ -39,13 +39,13 @@ EXCEPTIONS = {
         "__init__.py:NODE_DISPLAY_NAME_MAPPINGS",
     ),
     "the recorder uses only its order or identity": ("recording/recorder.py:_positions", "recording/recorder.py:OUTSIDE"),
-    "a child sets it once, at its start": ("lookahead/worker.py:sharing.Sharing.is_enabled",),
+    "a child sets it once, at its start": ("lookahead/child/worker.py:sharing.Sharing.is_enabled",),
 }
 # The calls that may make a constant. The result of any other call counts as state.
 CONSTANT_CALLS = re.compile(
     r"bytes|frozenset|getattr|object|property|staticmethod|tuple|(typing\.)?TypeVar|(dataclasses\.)?field|enum\.auto"
     r"|c_void_p|logging\.getLogger|operator\.attrgetter|os\.path\.\w+|re\.compile|struct\.Struct|torch\.device"
-    r"|AnyType|Machines|Permissions|Plan|Work|Host"
+    r"|AnyType|Candidates|ChildStatus|Imports|Loaded|Permissions|Plan|Settings|Work|Host"
 )
 MUTATORS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove", "setdefault", "update"}
 
@@ -78,8 +78,11 @@ def list_changed(function: ast.AST) -> Iterator[str]:
             yield ast.unparse(node)
 
 
-def find_state(source: str) -> set[str]:
-    """Returns the variables of modules and classes in which a source file keeps state."""
+def find_state(source: str, modules: Container[str] = ()) -> set[str]:
+    """Returns the variables of modules and classes in which a source file keeps state.
+
+    modules are the names of the modules in its folder. Their functions may have the names of a container's methods.
+    """
     tree = ast.parse(source)
     nodes = list(ast.walk(tree))
     found = {name for name, value in list_assignments(tree) if is_stateful(value)}
@@ -94,7 +97,8 @@ def find_state(source: str) -> set[str]:
         for changed in list_changed(function):
             owner, *path = changed.split(".")
             is_declared = owner in found or owner.endswith("_state") and len(path) > 1
-            if owner in shared and not is_declared:
+            is_function = owner in modules and ".".join(path) in MUTATORS
+            if owner in shared and not is_declared and not is_function:
                 found.add(changed)
     return found
 
@@ -109,7 +113,10 @@ class State(unittest.TestCase):
     maxDiff = None
 
     def test_only_the_start_creates_state(self) -> None:
-        found = {f"{file}:{name}" for file, source in sources.read_files().items() for name in find_state(source)}
+        found = set()
+        for file, source in sources.read_files().items():
+            modules = {path.stem for path in (sources.PACK / file).parent.glob("*.py")}
+            found |= {f"{file}:{name}" for name in find_state(source, modules)}
         allowed = {name for names in EXCEPTIONS.values() for name in names}
         allowed |= {f"startup.py:{alias}.{name}" for alias, name in list_declared()}
         self.assertEqual(found, allowed, "keep state in an object, and pass that or declare it in its layer's state.py")

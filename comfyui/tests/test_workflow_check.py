@@ -3,7 +3,6 @@
 
 """The choice of nodes, the times and the verdicts of Check with my workflow. real/workflow_check.py runs whole checks."""
 
-import importlib
 import pathlib
 import re
 import sys
@@ -11,12 +10,11 @@ import types
 import unittest
 from unittest import mock
 
-import test_lookahead_turn
 import torch
-from prompts import CATALOG, CLASSES, node, prompt, sampler, unchanged
+from prompts import CATALOG, CLASSES, make_node_classes, node, prompt, sampler, unchanged
 
-from comfyui import checking
 from comfyui.checking import workflow_measures as measures
+from comfyui.checking import workflow_rendering
 from comfyui.checking.workflow_measures import Step, Times
 from comfyui.checking.workflow_plan import choose_repetition
 from comfyui.errors import ClusterError
@@ -96,14 +94,14 @@ class Measures(unittest.TestCase):
             self.assertEqual(re.findall(rf"(?i)\t{name.replace('_', '')} += (\d+)", source), [str(getattr(measures, name))])
 
 
-class Renderings(test_lookahead_turn.Case):
+class Renderings(unittest.TestCase):
     def render(self, pcs):
         """A node's first run loads for 10 s. Each of four steps takes 2 s, and decoding 1 s."""
-        self.patch(mock.patch.dict(vars(checking)))
-        module, found, elapsed = importlib.import_module("comfyui.checking.workflow_rendering"), choose(), []
-        self.patch(mock.patch.object(module, "time", types.SimpleNamespace(perf_counter=lambda: sum(elapsed))))
-        self.patch(mock.patch.object(sys.modules["nodes"], "NODE_CLASS_MAPPINGS", dict.fromkeys(CLASSES, object), create=True))
-        rendering = module.Rendering(found, types.SimpleNamespace(machine="attic", pcs=pcs))
+        found = choose()
+        elapsed = []
+        self.enterContext(mock.patch.object(workflow_rendering, "time", types.SimpleNamespace(perf_counter=lambda: sum(elapsed))))
+        self.enterContext(mock.patch.object(sys.modules["nodes"], "NODE_CLASS_MAPPINGS", make_node_classes(found.prompt)))
+        rendering = workflow_rendering.Rendering(found, types.SimpleNamespace(gpu="attic", pcs=pcs))
 
         def make_call(name):
             async def call(*_, **__):

@@ -37,7 +37,8 @@ def import_planner(checkout):
     asyncio.run(nodes.init_extra_nodes(init_custom_nodes=False, init_api_nodes=False))
     sys.modules["pack"] = types.ModuleType("pack")
     sys.modules["pack"].__path__ = [str(HERE.parents[1])]
-    return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in ("lookahead.driver.catalog", "lookahead.driver.files", "prompts.graph", "prompts.plan"))
+    names = ("lookahead.driver.catalog", "lookahead.driver.files", "prompts.graph", "prompts.planner")
+    return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in names)
 
 
 def make_class(name, described):
@@ -62,7 +63,7 @@ def find_obstacle(workflow):
     prompt = copy.deepcopy(found.prompt)
     for node, name in found.seed_inputs:
         prompt[node]["inputs"][name] += 1
-    first, second = (plan.make_plan(p, found.outputs, known, plan.Mode.OTHER_PCS) for p in (found.prompt, prompt))
+    first, second = (planner.make_plan(p, found.outputs, known, planner.Mode.OTHER_PCS) for p in (found.prompt, prompt))
     if not second.targets:
         return second.obstacle or "no sampler has a diffusion model that can move"
     cached = set(first.digests.values())
@@ -86,7 +87,7 @@ def list_workflows(folder):
 if __name__ == "__main__":
     checkout, object_info, folder = sys.argv[1:]
     OBJECT_INFO = json.loads(pathlib.Path(object_info).read_text(encoding="utf-8"))
-    CLASSES, catalog, files, graph, plan = import_planner(checkout)
+    CLASSES, catalog, files, graph, planner = import_planner(checkout)
     OWN_CLASSES = set(CLASSES)
     results = [(name, weight, find_obstacle(workflow)) for name, weight, workflow in list_workflows(pathlib.Path(folder))]
     for name, weight, obstacle in results:
