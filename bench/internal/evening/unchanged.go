@@ -207,7 +207,7 @@ func (b *eveningBench) runAlone(ctx context.Context, name string, scenes []uncha
 	return results, nil
 }
 
-// runWithOtherPC runs the scenes with "Use my other PCs". After an error, the result has the scenes that ended.
+// runWithOtherPC runs the scenes with "Use my other GPUs". After an error, the result has the scenes that ended.
 func (b *eveningBench) runWithOtherPC(ctx context.Context, name string, scenes []unchangedScene, alone unchangedResults) (results unchangedResults, err error) {
 	begin := time.Now()
 	h, err := startHome(ctx, b.Options, name, b.Binary, b.files)

@@ -77,7 +77,7 @@ func (h *eveningHome) startAlone(ctx context.Context, m eveningModel) error {
 	return h.launchComfyUI(ctx)
 }
 
-// startWithOtherPC starts both agents and ComfyUI, and turns on "Use my other PCs".
+// startWithOtherPC starts both agents and ComfyUI, and turns on "Use my other GPUs".
 func (h *eveningHome) startWithOtherPC(ctx context.Context, m eveningModel) error {
 	if err := errors.Join(h.addCustomNodes(), h.linkFiles(calibrationFile)); err != nil {
 		return err
