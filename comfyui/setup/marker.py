@@ -15,7 +15,7 @@ from .. import connection
 from ..host import private_file
 
 FILE = "distorch-setup.json"
-RESULT_FILES = ("distorch-checks.json", "distorch-times.json")  # of the packages checking and gain
+RESULT_FILES = ("distorch-checks.json", "distorch-times.json", "distorch-gpu-times.json")  # of higher layers
 
 
 @dataclasses.dataclass(frozen=True)

@@ -122,6 +122,7 @@ class Turn(progress.ProgressHandler):
             except comfy.model_management.InterruptProcessingException:
                 self._is_cancelled = True
                 return None
+        log.debug("distorch: the prompt's turn is decided (%s): %s", decision.choice.name, decision.reason)
         return decision.job
 
     def _take_job(self) -> JobData | None:
