@@ -332,6 +332,7 @@ _SERVER = [
     *declare(Feature.NODE_TEXTS, Use.READ, "it names the node of a prompt without a client", "comfy_execution.progress",
         "global_progress_registry optional"),
     *declare(Feature.UNLOAD, Use.OVERRIDDEN, "the flags carry the user's request", "execution:PromptQueue", "get_flags(reset=)"),
+    *declare(Feature.UNLOAD, Use.READ, "a late request is dropped", "execution:PromptQueue", ".task_counter optional"),
     *declare(Feature.INPUT_COPIES, Use.READ, "each prompt marks its copies as used", "server:PromptServer",
         "add_on_prompt_handler(handler)"),
     *declare(Feature.INPUT_COPIES, Use.READ, "they hold the copies", "folder_paths",

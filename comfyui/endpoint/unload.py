@@ -11,36 +11,64 @@ such as an out-of-memory error, and those must not cost the cluster its loaded m
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable
 from typing import Any
 
 from .. import boundary, connection
 from ..errors import ClusterError
+from . import state as endpoint_state
 
 log = logging.getLogger("distorch")
 
 FLAGS = ("unload_models", "free_memory")
+WAIT_SECONDS = 1.0  # The next prompt waits at most so long for the cluster's memory.
+PROBE_SECONDS = 10.0
+NOT_UNLOADED = "distorch: the cluster's models were not unloaded"
+TOO_LATE = 'the coordinator answered only after the next prompt had begun. Press "Unload Models" again'
 
 
-def follow_queue(queue: Any, free: Callable[[dict[str, bool]], None]) -> None:
-    """Calls free with the user's flags whenever ComfyUI takes them from its prompt queue.
+def _probe_coordinator() -> None:
+    endpoint_state.cluster.client().get("/v1/nodes", PROBE_SECONDS)
 
-    The call is made on the execution thread, so the next prompt starts after the memory is free.
+
+def follow_queue(
+    queue: Any, free: Callable[[dict[str, bool]], object], probe: Callable[[], object] = _probe_coordinator
+) -> None:
+    """Calls free with the user's flags, on another thread, whenever ComfyUI takes them from its prompt queue.
+
+    A request that a hanging coordinator reads late would evict the next prompt's model. So free is called only once
+    the coordinator has answered probe, and only if no prompt has begun by then. The coordinator chooses the models at
+    once, and then only waits for the agents.
     """
     get_flags = getattr(queue, "get_flags", None)
     if get_flags is None or not boundary.is_on(boundary.Feature.UNLOAD):
         return
 
+    def free_unless_late(asked: dict[str, bool], prompt_count: int) -> None:
+        try:
+            probe()
+            if _count_prompts(queue) != prompt_count:
+                raise ClusterError(TOO_LATE)
+            free(asked)
+        except ClusterError as error:
+            log.warning("%s: %s", NOT_UNLOADED, error)
+        except Exception:
+            log.exception(NOT_UNLOADED)
+
     def get_flags_and_free(reset: bool = True) -> dict[str, Any]:
         flags: dict[str, Any] = get_flags(reset)
         asked = {name: True for name in FLAGS if flags.get(name)}
         if reset and asked and connection.given():
-            try:
-                free(asked)
-            except ClusterError as e:
-                log.warning("distorch: the cluster's models were not unloaded: %s", e)
-            except Exception:  # it would end ComfyUI's execution thread
-                log.exception("distorch: the cluster's models were not unloaded")
+            arguments = (asked, _count_prompts(queue))
+            thread = threading.Thread(target=free_unless_late, args=arguments, name="distorch-unload", daemon=True)
+            thread.start()
+            thread.join(WAIT_SECONDS)
         return flags
 
     queue.get_flags = get_flags_and_free
+
+
+def _count_prompts(queue: Any) -> int:
+    """Returns how many prompts ComfyUI has begun."""
+    return int(getattr(queue, "task_counter", 0))

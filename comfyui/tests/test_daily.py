@@ -254,7 +254,8 @@ class Daily(unittest.TestCase):
         want = image(model)
         pending: dict[str, bool] = {}
         queue = types.SimpleNamespace(get_flags=lambda reset=True: dict(pending))
-        unload.follow_queue(queue, self.studio.free)
+        unload.follow_queue(queue, self.studio.free, self.studio.client)
+        self.enterContext(unittest.mock.patch.object(unload, "WAIT_SECONDS", None))
         with unittest.mock.patch.object(connection, "given", lambda: True):
             queue.get_flags()  # after every prompt
             self.assertEqual(self.deployment()["location"], "gpu")
