@@ -116,6 +116,7 @@ class Cluster:
         self._checked = {}  # the coordinator's last answer about a file, by folder and menu entry
         self.last = {}  # deployment to a sentence on its last run
         self.last_image = None  # outcome.Image of the last sampling that finished
+        self.gpu_names: frozenset[str] = frozenset()  # Of the GPUs other than ComfyUI's own, once they are known.
 
     def client(self) -> Client:
         if self.fixed_client is not None:

@@ -69,6 +69,7 @@ class Check:
     """The subject of a check's job."""
 
     gpu: Identity
+    gpu_name: str
     reference: Reference
     other_cause: str = ""
     has_result: bool = False
@@ -138,11 +139,12 @@ class Checker:
     def list_due(self, household: Household, files: frozenset[str]) -> list[events.Check]:
         """A GPU that has left gets new attempts. Another workflow's model would evict the latest one from a GPU."""
         self._household = household
-        self._forget_attempts(lambda attempt: attempt.gpu.name not in household.others)
+        usable = {gpu.identity for gpu in household.usable}
+        self._forget_attempts(lambda attempt: attempt.gpu not in usable)
         kept = self._kept
         references = kept.references.values() if files == kept.workflow else ()
-        checks = (Check(gpu.identity, reference) for gpu in household.usable for reference in references)
-        return [events.Check(each.gpu.name, each.reference.item, each) for each in checks if self._is_due(each.attempt)]
+        checks = (Check(gpu.identity, gpu.name, reference) for gpu in household.usable for reference in references)
+        return [events.Check(each.gpu_name, each.reference.item, each) for each in checks if self._is_due(each.attempt)]
 
     def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
         check = _find_check(job.subject)
@@ -178,9 +180,9 @@ class Checker:
         outcome = Outcome(check.gpu, file.name, file.revision, "automatic", judgement is Verdict.PASSED, error, time.time())
         open_store().record(outcome)
         if outcome.has_passed:
-            log.info("distorch: %s passed the automatic check: %s", check.gpu.name, status.describe_outcome(outcome))
+            log.info("distorch: %s passed the automatic check: %s", check.gpu_name, status.describe_outcome(outcome))
         else:
-            log.warning("distorch: %s is excluded (see the distorch tab): %s", check.gpu.name, status.describe_outcome(outcome))
+            log.warning("distorch: %s is excluded (see the distorch tab): %s", check.gpu_name, status.describe_outcome(outcome))
 
     def note_failure(self, subject: object, note: str) -> None:
         check = _find_check(subject)
@@ -198,7 +200,7 @@ class Checker:
         gpu = self._household.find(name)
         if gpu is None or all(offered["id"] != action for offered in self._describe_gpu(gpu)["actions"]):
             return False
-        for identity in filter(None, (gpu.identity, gpu.former_identity)):
+        for identity in {outcome.pc for outcome in open_store().list_for_gpu(gpu)}:
             if action == status.AGAIN:
                 open_store().forget_failures(identity)
             else:
@@ -227,7 +229,7 @@ class Checker:
     def _note_attempt(self, check: Check, note: str) -> None:
         with self._attempts_lock:
             self._attempts = dict([*self._attempts.items(), (check.attempt, note)][-MAX_ATTEMPTS:])
-        log.info("distorch: %s stays unchecked for %s. %s", check.gpu.name, check.reference.file.name, note)
+        log.info("distorch: %s stays unchecked for %s. %s", check.gpu_name, check.reference.file.name, note)
 
     def _forget_attempts(self, is_outdated: Callable[[Attempt], bool]) -> None:
         with self._attempts_lock:

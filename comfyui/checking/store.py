@@ -63,9 +63,13 @@ class Store:
             return [outcome for outcome in self._outcomes if pc in (None, outcome.pc)]
 
     def list_for_gpu(self, gpu: GPU) -> list[Outcome]:
-        """Also returns the failures of its whole PC, because earlier releases did not check single GPUs."""
-        former = self.list_outcomes(gpu.former_identity) if gpu.former_identity else []
-        return [*self.list_outcomes(gpu.identity), *(outcome for outcome in former if not outcome.has_passed)]
+        """Also returns the failures of its whole PC, because earlier releases did not check single GPUs.
+
+        The GPUs of a PC count as one with an older coordinator. That PC then also has the failures of each GPU.
+        """
+        own = gpu.identity
+        failures = (outcome for outcome in self.list_outcomes() if not outcome.has_passed)
+        return [*self.list_outcomes(own), *(each for each in failures if each.pc.includes(own) or own.includes(each.pc))]
 
     def is_excluded(self, gpu: GPU) -> bool:
         """Returns whether a GPU has a failure that the user has not overridden."""

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs a prompt in ComfyUI alone, and then repeats its sampling and decoding on each other PC."""
+"""Runs a prompt in ComfyUI alone, and then repeats its sampling and decoding on each other GPU."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import execution
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from ..lookahead.core import queued, schedule, switch
-from ..lookahead.core.gpus import Household, Identity
+from ..lookahead.core.gpus import GPU, Household
 from ..lookahead.core.options import Imports
 from ..lookahead.core.queued import Inputs, Outputs
 from ..lookahead.driver import catalog, files, settings
@@ -139,7 +139,6 @@ class CheckTurn(Turn):
     def _compare_all(self, own: Rendering) -> None:
         found = own.repetition
         household = read_other_gpus(self._dispatcher)
-        pcs = {gpu.node: gpu for gpu in household.usable}
         sampled = found.nodes & found.plan.sampled
         if not sampled.isdisjoint(self._cached):  # a cached sampler has no time, and another PC may have computed it
             own.outputs = {node: outputs for node, outputs in own.outputs.items() if node not in sampled}
@@ -150,7 +149,7 @@ class CheckTurn(Turn):
         rows.append(Row(LOCAL, times, frames=quality_report.save_frames(frames)))
         for gpu in household.usable:
             self._announce(f"Repeating it on {gpu.name}, which may first copy the models…")
-            rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, gpu.excludes), gpu.identity))
+            rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, gpu.excludes), gpu))
         slowdowns = [row.times.sampling / times.sampling for row in rows[1:] if row.times]
         if len(slowdowns) == len(household.usable) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= switch.MIN_SHARED_SPEEDUP:
             self._announce("Repeating it on the whole cluster…")
@@ -159,14 +158,16 @@ class CheckTurn(Turn):
             finally:
                 with contextlib.suppress(ClusterError):  # an agent would otherwise keep a second copy on ComfyUI's GPU
                     endpoint_state.cluster.free({"unload_models": True})
-            if shared.pcs and pcs.keys().isdisjoint(shared.pcs):
-                shared.notes.append("No other PC took part.")
-            self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, pcs)
+            helpers = household.helper_names
+            # An answer names only the first GPU of a PC's group, so a second GPU of this PC may have helped unnamed.
+            if shared.pcs and helpers.isdisjoint(shared.pcs) and not any(gpu.is_local for gpu in household.usable):
+                shared.notes.append("No other GPU took part.")
+            self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, helpers)
 
-    def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, pc: Identity | None) -> Row:
-        """Renders on one PC, or on all if pc is None."""
-        found, name = own.repetition, pc.name if pc else SHARED
-        forwards = Forwards(self._dispatcher, pc.name if pc else "")
+    def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, gpu: GPU | None) -> Row:
+        """Renders on one GPU, or on all if gpu is None."""
+        found, name = own.repetition, gpu.name if gpu else SHARED
+        forwards = Forwards(self._dispatcher, gpu.name if gpu else "")
         rendering = self._active = Rendering(found, forwards)
         self._running.replay = forwards
         forwards.install()
@@ -176,7 +177,7 @@ class CheckTurn(Turn):
             models = {found.plan.moves[node].name: revisions[node] for node in found.list_model_loaders()}
             images, times = rendering.complete(prompt, self._make_call, functools.partial(self._find_input, own, found.nodes))
             if not _is_finite(images):
-                _store_outcome(pc, models, None)
+                _store_outcome(gpu, models, None)
                 raise ClusterError("its image has NaN or infinite values; save a report, and file a bug")
             frames = quality_report.to_frames(images)
             if [frame.shape for frame in frames] != [frame.shape for frame in reference]:
@@ -187,7 +188,7 @@ class CheckTurn(Turn):
             return Row(name, problem=_log_failure(name, e))
         difference = measures.measure_difference(reference, frames)
         if difference.visibility != measures.CLEARLY_VISIBLE:  # rounding alone can change an image clearly, so that proves nothing
-            _store_outcome(pc, models, difference.error)
+            _store_outcome(gpu, models, difference.error)
         return Row(
             name,
             times,
@@ -210,11 +211,11 @@ def _list_notes(rendering: Rendering) -> list[str]:
     return notes + [f"The loader's {setting} is not applied." for node, move in found.plan.moves.items() if node in found.nodes for setting in move.dropped]
 
 
-def _store_outcome(pc: Identity | None, models: dict[str, str], error: float | None) -> None:
-    """models has the revision of each file. An error of None means a non-finite image, which excludes the PC."""
-    if pc is not None:
+def _store_outcome(gpu: GPU | None, models: dict[str, str], error: float | None) -> None:
+    """models has the revision of each file. An error of None means a non-finite image, which excludes the GPU."""
+    if gpu is not None:
         for model, revision in models.items():
-            store.open_store().record(store.Outcome(pc, model, revision, "workflow", error is not None, error, time.time()))
+            store.open_store().record(store.Outcome(gpu.identity, model, revision, "workflow", error is not None, error, time.time()))
 
 
 def _log_failure(name: str, error: Exception) -> str:

@@ -31,6 +31,13 @@ def _parse(metadata: dict[str, str], key: str, kind: type) -> Any:
     return value if isinstance(value, kind) else kind()
 
 
+def _list_gpus(stages: list[Any], node: str) -> set[str]:
+    """Returns the GPUs of a node that an answer's stages name. ComfyUI's own, or a PC's only one, has the PC's name."""
+    devices = {stage.get("device") for stage in stages if isinstance(stage, dict) and stage.get("node_name") == node}
+    names = (f"{node}/{device}" for device in devices - {"cpu"})
+    return {name if name in endpoint_state.cluster.gpu_names else node for name in names} or {node}
+
+
 @dataclasses.dataclass(frozen=True)
 class Image:
     """A finished sampling, for the sidebar tab."""
@@ -55,7 +62,8 @@ class Outcome:
         self._answers = self._answers_ahead = 0
         self.has_parallel_steps = False  # set before the first step
         self._lock = threading.Lock()
-        self._shares: dict[str, float] = collections.defaultdict(float)  # summed over forwards, by node name
+        self._shares: dict[str, float] = collections.defaultdict(float)  # summed over forwards, by PC or GPU
+        self._gpus: set[str] = set()  # They include those that share a PC's part of a forward.
         self._classes: dict[str, dict[str, None]] = collections.defaultdict(dict)  # node names, by numerics class
         self._epochs: set[str] = set()
         self._pipelines: set[str] = set()
@@ -75,13 +83,14 @@ class Outcome:
             self._answers_ahead += 1
 
     def list_pcs(self) -> list[str]:
-        """Returns the PCs that the answers have named."""
+        """Returns the GPUs that the answers have named. A PC's name stands for a GPU that has no other name."""
         with self._lock:
-            return list(self._shares)
+            return sorted(self._gpus)
 
     def record(self, metadata: dict[str, str], seconds: float = 0.0) -> None:
         """Adds one answer and the time that it took. An older coordinator reports the stages' nodes but no shares."""
-        nodes = _parse(metadata, "shares", list) or _parse(metadata, "timing", dict).get("stages") or []
+        stages = _parse(metadata, "timing", dict).get("stages") or []
+        nodes = _parse(metadata, "shares", list) or stages
         numerics = metadata.get("replica_class") or metadata.get("class", "")
         with self._lock:
             self._last, self._end = metadata, self._clock()
@@ -89,8 +98,11 @@ class Outcome:
             self._start = min(self._start, self._end - seconds)
             for node in nodes:
                 if isinstance(node, dict) and node.get("node_name"):
-                    self._shares[str(node["node_name"])] += node.get("share") or 0.0
-                    self._classes[numerics][str(node["node_name"])] = None
+                    gpus = _list_gpus(stages, str(node["node_name"]))
+                    name = min(gpus) if len(gpus) == 1 else str(node["node_name"])
+                    self._gpus |= gpus
+                    self._shares[name] += node.get("share") or 0.0
+                    self._classes[numerics][name] = None
             self._epochs.add(metadata.get("epoch", ""))
             self._pipelines.add(metadata.get("pipeline", "0"))
 
@@ -146,7 +158,7 @@ class Outcome:
             return "the plan changed during the run"
         if len(self._classes) > 1 or self._pipelines != {"0"}:
             return self._describe_replicas()
-        if set(self._shares) <= set(endpoint_state.machine.nodes):
+        if {name.partition("/")[0] for name in self._shares} <= set(endpoint_state.machine.nodes):
             return "this machine computed everything"
         forwards = _parse(self._last, "comfyui", dict)
         if known := [forwards[name] for name in endpoint_state.machine.nodes if name in forwards]:

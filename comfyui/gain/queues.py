@@ -14,7 +14,7 @@ from . import keys
 from .baselines import Baselines
 from .timing import PromptTime
 
-COMFYUI = ""  # in place of a PC's name: ComfyUI's own model
+COMFYUI = ""  # in place of a GPU's name: ComfyUI's own model
 UNMEASURED = "ComfyUI alone has not been timed with this model, size and number of steps"
 
 
@@ -22,7 +22,7 @@ UNMEASURED = "ComfyUI alone has not been timed with this model, size and number 
 class Summary:
     prompts: int
     seconds: float  # from the start of the first prompt to the end of the last one
-    shares: dict[str, float]  # sampled prompts by PC; a shared prompt counts in fractions
+    shares: dict[str, float]  # sampled prompts by GPU; a shared prompt counts in fractions
     alone_seconds: float | None  # None if there is an obstacle
     obstacle: str  # why there is no ratio
 
@@ -94,7 +94,7 @@ class Queues:
         alone = sum(queue.runs[key] * min(seconds, queue.max_seconds.get(key, seconds)) for key, seconds in known.items())
         obstacle = queue.obstacle
         if not queue.cluster_samplers:
-            obstacle = obstacle or "ComfyUI computed every prompt itself. Another PC can help once distorch has started on both, and the model is copied"
+            obstacle = obstacle or "ComfyUI computed every prompt itself. Another GPU can help once distorch has started, and that GPU has the model"
         elif not queue.cluster_samplers <= known.keys():
             obstacle = obstacle or UNMEASURED
         return Summary(queue.prompts, self._clock() - queue.start, dict(queue.shares), None if obstacle else alone, obstacle)

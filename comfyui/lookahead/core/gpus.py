@@ -13,10 +13,20 @@ from typing import NamedTuple
 class Identity(NamedTuple):
     """A GPU with its current software. Checks, proofs and failures apply only while all fields stay equal."""
 
-    name: str
-    device: str
+    name: str  # That of its PC. The GPU's own name changes when it is renumbered, or when the PC gains a GPU.
+    device: str  # Its model and UUID. For a whole PC, it lists those of all GPUs.
     driver: str  # Empty if the agent reports none.
     version: str  # That of distorch, followed by the numerics classes, which include PyTorch's version.
+
+    def includes(self, gpu: Identity) -> bool:
+        """Returns whether this is the identity of a whole PC with several GPUs, of which gpu is one."""
+        return (
+            self.name == gpu.name
+            and self.device != gpu.device
+            and set(gpu.device.split(", ")) <= set(self.device.split(", "))
+            and set(gpu.driver.split(", ")) <= {"", *self.driver.split(", ")}
+            and set(gpu.version.split()) <= set(self.version.split())
+        )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,7 +43,14 @@ class GPU:
     memory_bytes: int = 0
     free_bytes: int = 0
     lost_cause: str = ""  # Why its agent cannot open it.
-    former_identity: Identity | None = None  # That of its whole PC, under which earlier releases stored checks.
+    is_claimed: bool = False  # ComfyUI's workflows use it, although it is not ComfyUI's default GPU.
+    is_duplicate: bool = False  # Another agent of its PC lists it too.
+    is_excludable: bool = True  # An older coordinator accepts only nodes in excludes.
+
+    @property
+    def is_withheld(self) -> bool:
+        """Whether even the work that the coordinator places must stay off it."""
+        return not self.is_on or self.is_claimed or self.is_duplicate
 
     @property
     def node(self) -> str:
@@ -54,11 +71,12 @@ class Candidates:
     other_classes: dict[str, str] = dataclasses.field(default_factory=dict)  # The numerics classes that differ.
     replica_count: int = 0  # Of the other GPUs, including those that still load.
     spare_count: int = 0  # Of the usable GPUs but one. Those that share each step now may get replicas later.
+    planned_count: int = 0  # Of the GPUs in the first replicas. It is read only if home hides some in one PC.
     is_loaded: bool = False  # All models and parts are. It is known only while the queue has several workflows.
 
     @property
     def has_idle(self) -> bool:
-        return 0 < len(self.home) <= self.spare_count
+        return 0 < max(len(self.home), self.planned_count) <= self.spare_count
 
     @property
     def all_seconds(self) -> dict[str, float]:
@@ -91,7 +109,13 @@ class Household:
     @property
     def shared_excludes(self) -> tuple[str, ...]:
         """The GPUs that take no part in a shared image."""
-        return tuple(gpu.name for gpu in self.gpus if gpu.name in self.excluded or not gpu.is_on)
+        unwanted = (gpu for gpu in self.gpus if gpu.name in self.excluded or gpu.is_withheld)
+        return tuple(gpu.name for gpu in unwanted if gpu.is_excludable)
+
+    @property
+    def helper_names(self) -> set[str]:
+        """The names in an answer that mean a usable GPU. That of ComfyUI's PC means ComfyUI's own GPU."""
+        return {*self.others, *(gpu.node for gpu in self.usable if not gpu.is_local)}
 
     def find(self, name: str) -> GPU | None:
         return next((gpu for gpu in self.gpus if gpu.name == name), None)
@@ -100,6 +124,13 @@ class Household:
         """Returns the usable GPU that a user's name means. The name of a PC means its GPU with the most memory."""
         matching = [gpu for gpu in self.usable if name in (gpu.node, f"{gpu.node}/{gpu.device}")]
         return max(matching, key=lambda gpu: gpu.memory_bytes, default=None)
+
+    def withholds_replica(self, name: str) -> bool:
+        """Returns whether a replica may be on a GPU that must get no job. A first replica has only its PC's name."""
+        return any(
+            gpu.is_withheld and name in (gpu.name, f"{gpu.node}/{gpu.device}") or gpu.is_claimed and name == gpu.node
+            for gpu in self.gpus
+        )
 
     def has_excluded_on_pc(self, name: str) -> bool:
         """Returns whether a GPU of the same PC is excluded. A replica's name does not always tell its device."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from ...forwards import replicas
@@ -29,7 +29,7 @@ from ..core.queued import Queued
 from ..core.records import Record
 from ..core.scheduler import Scheduler
 from ..core.state import State
-from . import gpus, settings
+from . import claims, settings
 from .catalog import Catalog
 from .checks import Checks
 from .effects import Effects
@@ -46,6 +46,7 @@ class Dispatcher:
         self.queue = queue
         self.checks = checks
         self.clock = clock
+        self.claims = claims.Claims(queue)
         self.plans = Plans(self._is_shared)
         self.effects = Effects(self.post, self.find_catalog, queue, checks)
         self.poller = Poller(self)
@@ -104,8 +105,22 @@ class Dispatcher:
 
     def read_household(self) -> Household:
         """Asks the cluster for its GPUs now. It raises ClusterError."""
-        listed = gpus.list_gpus(gpus.read_nodes(), dict(settings.read().gpu_choices))
+        listed = self.poller.survey.read_gpus_now(dict(settings.read().gpu_choices), self.claims.read_usage())
         return Household(listed, self.checks.list_excluded(listed))
+
+    def vacate_claimed_gpus(self, item: Queued) -> None:
+        """Waits briefly until the cluster has left the further GPUs of this PC that a beginning prompt uses."""
+        if self.claims.begin_prompt(item.prompt, item.outputs):
+            self.poller.wake()
+            claims.vacate(lambda: self.read_household().gpus, self._may_have_job)
+
+    def _may_have_job(self, names: Collection[str]) -> bool:
+        """Returns True until the core knows that these GPUs are left out, and their cancelled jobs have ended."""
+
+        def list_in_use(state: State) -> set[str]:
+            return {*state.household.others, *(child.job.gpu for child in state.pool.children.values() if child.job)}
+
+        return not self.query(list_in_use).isdisjoint(names)
 
     def apply_exclusions(self) -> Household:
         """Has the core discard the work of the GPUs that have failed a check. Returns the known GPUs."""

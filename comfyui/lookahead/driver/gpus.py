@@ -5,138 +5,241 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
-import comfy.model_management
-
-from ... import nodes, sharing
+from ... import nodes
 from ...endpoint import state as endpoint_state
 from ..core.gpus import GPU, Identity
+from .comfyui_gpus import Traits, list_matches, normalise_uuid
 
 TIMEOUT_SECONDS = 3.0
-OLD_COORDINATOR = "the coordinator is too old to use single GPUs of a PC. Update distorch"
+STABLE_FIELDS = ("uuid", "kind", "model", "class", "driver", "integrated")  # A lost device is listed without them.
 
-Node = dict[str, Any]  # An entry of /v1/nodes.
+# These are the reasons for which a GPU is left out.
+SWITCHED_OFF = "it is switched off"
+INTEGRATED = "it is an integrated GPU"
+NO_GPU = "it has no GPU"
+MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that tells them apart. Update PyTorch"
+OLD_COORDINATOR = "the coordinator is too old to use single GPUs of a PC. Update distorch"
+OTHER_PROGRAMS = {"comfyui": "another ComfyUI"}  # By the code in other_use.
+CONDITIONS = {
+    "paused": "its PC is paused",
+    "unreachable": "the coordinator cannot reach its PC",
+    "gpu_unused": "its PC cannot use its GPU",
+}
+
+Answer = Mapping[str, Any]  # Of /v1/nodes.
+Node = dict[str, Any]
 Device = dict[str, Any]
 
 
-def read_nodes() -> dict[str, Any]:
-    """Returns the answer of /v1/nodes. It raises ClusterError."""
+class Usage(NamedTuple):
+    """The GPUs that ComfyUI uses itself."""
+
+    own: Traits | None = None  # None if it computes on the CPU.
+    claims: tuple[tuple[Traits, str], ...] = ()  # The further ones, each with a clause on the reason.
+
+
+class _LocalGPU(NamedTuple):
+    node: Node
+    device: Device
+    traits: Traits
+
+    @property
+    def name(self) -> str:
+        return f"{self.node['name']}/{self.device['name']}"
+
+
+def read_nodes(previous: Answer) -> Answer:
+    """Returns the answer of /v1/nodes, or raises ClusterError. Lost devices are completed from a previous answer."""
     answer = endpoint_state.cluster.client().get("/v1/nodes", TIMEOUT_SECONDS)
-    return {**answer, "nodes": nodes.listed(answer, "nodes")}
-
-
-def list_gpus(answer: Mapping[str, Any], choices: Mapping[str, bool]) -> tuple[GPU, ...]:
-    """Returns all GPUs except ComfyUI's own. choices are the user's, by GPU.key."""
-    listed: Sequence[Node] = sorted(answer["nodes"], key=lambda node: node["name"])
-    has_gpu = any(map(_list_accelerators, listed))
-    gpus = []
+    known = {(node["name"], d["name"]): d for node in previous.get("nodes", ()) for d in node.get("devices") or []}
+    listed = nodes.listed(answer, "nodes")
     for node in listed:
-        other_nodes = tuple(other["name"] for other in listed if other is not node)
-        if endpoint_state.machine.is_local(node):
-            gpus += _list_local(node, other_nodes, choices, answer.get("excludes_devices", False))
-        elif len(_list_accelerators(node)) > 1 and answer.get("excludes_devices"):
-            gpus += [_describe_device(node, device, other_nodes, choices, False) for device in _list_accelerators(node)]
-        elif node.get("devices"):
-            gpus.append(_describe_pc(node, other_nodes, choices, has_gpu))
-    return tuple(gpus)
+        for device in node.get("devices") or []:
+            before = known.get((node["name"], device["name"]), {})
+            if device.get("lost") and device.get("uuid") in (None, before.get("uuid")):
+                device.update({field: before[field] for field in STABLE_FIELDS if field in before})
+    return {**answer, "nodes": listed}
+
+
+def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tuple[GPU, ...]:
+    """Returns all GPUs except ComfyUI's own. choices are the user's, by GPU.key."""
+    has_gpu = any(map(list_accelerators, answer["nodes"]))
+    gpus = _list_local(answer, choices, usage)
+    for node in answer["nodes"]:
+        accelerators = list_accelerators(node)
+        if endpoint_state.machine.is_local(node) or not node.get("devices"):
+            continue
+        if len(accelerators) == 1:
+            gpus.append(dataclasses.replace(_describe_gpu(answer, node, accelerators[0], choices), name=node["name"]))
+        elif accelerators and answer.get("excludes_devices"):
+            gpus += [_describe_gpu(answer, node, device, choices) for device in accelerators]
+        else:
+            gpus.append(_describe_pc(answer, node, choices, has_gpu))
+    return tuple(sorted(gpus, key=lambda gpu: (gpu.node, gpu.device)))
+
+
+def list_accelerators(node: Node) -> list[Device]:
+    """An older coordinator lists a lost device without its kind."""
+    devices = node.get("devices") or []
+    return [device for device in devices if (device.get("kind") or device["name"].partition(":")[0]) != "cpu"]
 
 
 def identify_pc(node: Node) -> Identity:
     devices = [device for device in node.get("devices") or [] if not device.get("lost")]
-    return _identify(node["name"], node, [device for device in devices if device.get("kind") != "cpu"] or devices)
+    return _identify(node, [device for device in devices if device.get("kind") != "cpu"] or devices)
 
 
-def _identify(name: str, node: Node, devices: Sequence[Device]) -> Identity:
+def _identify(node: Node, devices: Sequence[Device]) -> Identity:
+    """Stored checks have this form, so it must not change."""
     models = sorted(f"{device.get('model', '')} {device.get('uuid', '')}".strip() for device in devices)
     drivers = sorted({device["driver"] for device in devices if device.get("driver")})
     classes = sorted({numerics for device in devices for numerics in device.get("class") or []})
-    return Identity(name, ", ".join(models), ", ".join(drivers), " ".join([node.get("version", ""), *classes]).strip())
+    version = " ".join([node.get("version", ""), *classes]).strip()
+    return Identity(node["name"], ", ".join(models), ", ".join(drivers), version)
 
 
-def _list_accelerators(node: Node) -> list[Device]:
-    return [device for device in node.get("devices") or [] if device.get("kind") != "cpu"]
+def _identify_gpu(node: Node, device: Device) -> Identity:
+    identity = _identify(node, [device])
+    is_unique = all(_identify(node, [other]).device != identity.device for other in _list_neighbours(node, device))
+    return identity if is_unique else identity._replace(device=f"{identity.device} {device['name']}")
 
 
-def _list_local(node: Node, other_nodes: tuple[str, ...], choices: Mapping[str, bool], can_exclude: bool) -> list[GPU]:
-    devices = _list_accelerators(node)
-    own_device = comfy.model_management.get_torch_device() if devices else None
-    own = sharing.same_gpu(own_device, devices) if own_device else None
-    others = (device for device in devices if own is None or device["name"] != own["name"])
-    obstacle = "" if can_exclude else OLD_COORDINATOR
-    return [_describe_device(node, device, other_nodes, choices, True, obstacle) for device in others]
+def _list_neighbours(node: Node, device: Device) -> list[Device]:
+    return [other for other in list_accelerators(node) if other is not device]
 
 
-def _describe_device(
-    node: Node,
-    device: Device,
-    other_nodes: tuple[str, ...],
-    choices: Mapping[str, bool],
-    is_local: bool,
-    obstacle: str = "",
-) -> GPU:
-    name = f"{node['name']}/{device['name']}"
-    neighbours = (f"{node['name']}/{other['name']}" for other in _list_accelerators(node) if other is not device)
-    key = _choose_key(node, device)
-    default_absence = _find_default_absence(device)
+def _read_traits(node: Node, device: Device) -> Traits:
+    """A device without a UUID reports its name in that place."""
+    uuid = device.get("uuid")
+    is_unique = uuid != device["name"] and all(other.get("uuid") != uuid for other in _list_neighbours(node, device))
+    plain = normalise_uuid(uuid) if is_unique else ""
+    return Traits(device.get("kind", ""), device.get("model", ""), plain, bool(device.get("integrated")))
+
+
+def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> list[GPU]:
+    local_nodes = sorted(filter(endpoint_state.machine.is_local, answer["nodes"]), key=lambda node: node["name"])
+    local = [_LocalGPU(node, d, _read_traits(node, d)) for node in local_nodes for d in list_accelerators(node)]
+    traits = [each.traits for each in local]
+    own = usage.own
+    if own is None:
+        may_be_own = [0] if len(local) == 1 else []  # The user has kept ComfyUI off the PC's only GPU.
+    else:
+        may_be_own = list_matches(own, traits)
+    with_own_uuid = [index for index in may_be_own if own and own.uuid and traits[index].uuid == own.uuid]
+    surely_own = may_be_own if len(may_be_own) == 1 else with_own_uuid
+    claims = {index: reason for claimed, reason in usage.claims for index in list_matches(claimed, traits)}
+    gpus = []
+    for index, each in enumerate(local):
+        if index in surely_own:
+            continue
+        gpu = _describe_gpu(answer, each.node, each.device, choices)
+        is_excludable = bool(answer.get("excludes_devices"))
+        gpu = dataclasses.replace(gpu, is_local=True, is_excludable=is_excludable)
+        uuid = each.traits.uuid
+        original = next((other for other in local[:index] if uuid and other.traits.uuid == uuid), None)
+        if index in claims:  # The agent takes ComfyUI's work for that of another program.
+            is_on = _find_choice(each.node, each.device, choices)
+            is_on = not each.traits.is_integrated if is_on is None else is_on
+            gpu = dataclasses.replace(gpu, absence=claims[index], is_claimed=True, is_on=is_on)
+        if index in may_be_own:
+            gpu = dataclasses.replace(gpu, absence=MAY_BE_OWN, is_claimed=False)
+        elif original is not None:
+            gpu = dataclasses.replace(gpu, absence=f"it is the same GPU as {original.name}", is_duplicate=True)
+        elif not is_excludable and _list_neighbours(each.node, each.device):
+            gpu = dataclasses.replace(gpu, absence=OLD_COORDINATOR)
+        gpus.append(gpu)
+    return gpus
+
+
+def _list_other_nodes(answer: Answer, node: Node) -> list[str]:
+    """Absent nodes count too. A deployment is named after its excludes, so it would load again when a PC leaves."""
+    return sorted({other["name"] for other in (*answer["nodes"], *(answer.get("absent") or ()))} - {node["name"]})
+
+
+def _describe_gpu(answer: Answer, node: Node, device: Device, choices: Mapping[str, bool]) -> GPU:
+    neighbours = sorted(f"{node['name']}/{other['name']}" for other in _list_neighbours(node, device))
+    choice = _find_choice(node, device, choices)
+    default_absence = _find_default_absence(node, device)
+    absence = _find_obstacle(node, device) or ("" if choice else default_absence)
     return GPU(
-        name=name,
-        identity=_identify(name, node, [device]),
-        excludes=(*other_nodes, *neighbours),
-        absence=obstacle or _find_absence(node, device, choices.get(key), default_absence),
-        key=key,
+        name=f"{node['name']}/{device['name']}",
+        identity=_identify_gpu(node, device),
+        excludes=(*_list_other_nodes(answer, node), *neighbours),
+        absence=SWITCHED_OFF if choice is False else absence,
+        key=_choose_key(node, device),
         device=device["name"],
         model=device.get("model", ""),
-        is_local=is_local,
-        is_on=choices.get(key, not default_absence),
+        is_on=not default_absence if choice is None else choice,
         memory_bytes=int(device.get("memory") or 0),
         free_bytes=int(device.get("free") or 0),
-        lost_cause=device.get("lost", ""),
-        former_identity=None if is_local else identify_pc(node),
+        lost_cause=_find_lost_cause(device),
     )
 
 
-def _describe_pc(node: Node, other_nodes: tuple[str, ...], choices: Mapping[str, bool], cluster_has_gpu: bool) -> GPU:
-    """Describes a PC with one GPU. With an older coordinator, all GPUs of a PC count as one."""
-    accelerators = _list_accelerators(node)
-    device = max(accelerators or node["devices"], key=lambda each: each.get("free") or 0)
-    key = _choose_key(node, device) if len(accelerators) == 1 else node["name"]
-    default_absence = _find_default_absence(device)
-    obstacle = "it has no GPU" if cluster_has_gpu and not accelerators else ""
+def _describe_pc(answer: Answer, node: Node, choices: Mapping[str, bool], cluster_has_gpu: bool) -> GPU:
+    """Describes a PC without a GPU, or one whose GPUs an older coordinator cannot tell apart."""
+    accelerators = list_accelerators(node)
+    device = max(accelerators or node["devices"], key=lambda each: (not each.get("lost"), each.get("memory") or 0))
+    is_on = choices.get(node["name"], True)
+    absence = _find_obstacle(node, device) or (NO_GPU if cluster_has_gpu and not accelerators else "")
     return GPU(
         name=node["name"],
         identity=identify_pc(node),
-        excludes=other_nodes,
-        absence=obstacle or _find_absence(node, device if len(accelerators) == 1 else {}, choices.get(key), default_absence),
-        key=key,
-        device=device.get("name", ""),
-        model=device.get("model", ""),
-        is_on=choices.get(key, not default_absence),
+        excludes=tuple(_list_other_nodes(answer, node)),
+        absence=absence if is_on else SWITCHED_OFF,
+        key=node["name"],
+        device=device["name"],
+        model=", ".join(filter(None, (each.get("model") for each in accelerators or [device]))),
+        is_on=is_on,
         memory_bytes=int(device.get("memory") or 0),
-        free_bytes=int(device.get("free") or 0) if accelerators else 0,
-        lost_cause=next((each["lost"] for each in node["devices"] if each.get("lost")), ""),
+        free_bytes=max((int(each.get("free") or 0) for each in accelerators), default=0),
+        lost_cause=_find_lost_cause(device),
     )
 
 
 def _choose_key(node: Node, device: Device) -> str:
-    """A device without a UUID of its own reports its name in that place."""
-    uuid = device.get("uuid", "")
-    return f"{node['name']}/{uuid or device['name']}"
+    """A GPU's number is used only if neither its UUID nor its model identifies it."""
+    traits = _read_traits(node, device)
+    has_unique_model = all(other.get("model") != traits.model for other in _list_neighbours(node, device))
+    label = device["uuid"] if traits.uuid else traits.model if traits.model and has_unique_model else device["name"]
+    return f"{node['name']}/{label}"
 
 
-def _find_default_absence(device: Device) -> str:
-    """Returns why a GPU is not taken unless the user has switched it on, or ""."""
+def _find_choice(node: Node, device: Device, choices: Mapping[str, bool]) -> bool | None:
+    """A GPU stays switched off when its key changes with an update of PyTorch or of the coordinator."""
+    former_keys = (f"{node['name']}/{device.get('model')}", node["name"])
+    was_off = any(choices.get(key) is False for key in former_keys)
+    return choices.get(_choose_key(node, device), False if was_off else None)
+
+
+def _name_other_program(device: Device) -> str:
+    return OTHER_PROGRAMS.get(device["other_use"], "a game or another program")
+
+
+def _find_default_absence(node: Node, device: Device) -> str:
+    """Returns why a GPU is not taken unless the user has switched it on, or "". That does not end a pause."""
     if device.get("integrated"):
-        return "it is an integrated GPU"
-    return "a game or another ComfyUI is using it" if device.get("other_use") else ""
+        return INTEGRATED
+    if device.get("other_use") and not _find_obstacle(node, device):
+        return f"{_name_other_program(device)} has used it in the last minutes"
+    return ""
 
 
-def _find_absence(node: Node, device: Device, choice: bool | None, default_absence: str) -> str:
-    if choice is False:
-        return "it is switched off"
+def _find_lost_cause(device: Device) -> str:
+    """A paused GPU is listed as lost too, but has no fault."""
+    return "" if device.get("other_use") else str(device.get("lost", ""))
+
+
+def _find_obstacle(node: Node, device: Device) -> str:
+    """Returns why the cluster cannot use a device now, or ""."""
+    if cause := _find_lost_cause(device):
+        return f"it cannot be opened ({cause})"
     if device.get("lost"):
-        return f"it cannot be opened ({device['lost']})"
-    if node.get("condition"):
-        return "its PC is paused or cannot help now"
-    return "" if choice else default_absence
+        return f"it is paused while {_name_other_program(device)} uses it"
+    if condition := node.get("condition"):
+        return CONDITIONS.get(condition, f"its PC cannot help now ({condition})")
+    return ""

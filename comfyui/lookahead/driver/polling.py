@@ -104,11 +104,17 @@ class Poller:
         demands = dispatcher.query(State.describe_demands)
         candidates = {}
         if dispatcher.query(lambda state: state.needs_cluster):
-            self.survey.read_gpus(dispatcher.clock(), dispatcher.query(lambda state: dict(state.settings.gpu_choices)))
+            self.survey.read_nodes(dispatcher.clock())
+            self._update_gpus()
             candidates = self.survey.read_replicas(dispatcher.clock(), demands)
+        self._update_gpus()  # A prompt may have claimed a GPU during the requests.
         household = Household(self.survey.gpus, dispatcher.checks.list_excluded(self.survey.gpus))
         dispatcher.post(events.ClusterRead(household, candidates, demands, survey.list_blocked(demands)))
         return household
+
+    def _update_gpus(self) -> None:
+        choices = self._dispatcher.query(lambda state: dict(state.settings.gpu_choices))
+        self.survey.update_gpus(choices, self._dispatcher.claims.read_usage())
 
     def _make_tick(self, household: Household) -> events.Tick:
         dispatcher = self._dispatcher

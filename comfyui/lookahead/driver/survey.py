@@ -7,58 +7,67 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import urllib.parse
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...forwards import replicas
 from ...models import parts
 from ...prompts import graph, plan
-from ..core.gpus import GPU, Candidates
+from ..core.gpus import GPU, Candidates, Household, find_node
 from ..core.workflows import Demand, Models
 from . import gpus
 
-NODES_SECONDS = 5.0  # between two readings of the cluster's PCs
+NODES_SECONDS = 5.0  # between two readings of the cluster's nodes
 REPLICAS_SECONDS = 1.0  # between two attempts to list replicas
 DEMAND_SECONDS = 4.0  # between two repetitions of a demand that the cluster has met; it expires after 10 s
 
 
 def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Candidates:
-    """Returns the PCs that have a replica of every model. listed has each model's replicas, the first one first."""
+    """Returns the GPUs that have a replica of every model. listed has each model's replicas, the first one first.
+
+    A first replica has its PC's name. A further one has its GPU's name if that PC has several, such as "den/cuda:1".
+    """
     if not listed or not all(listed):
         return Candidates(spare_count=max(0, len(usable) - 1))
-    home = tuple(dict.fromkeys(name for found in listed for name in found[0].nodes))
-    others = [{r.node: r for r in found[1:] if r.node not in home} for found in listed]
+    home = tuple(dict.fromkeys(name for first, *_ in listed for name in first.nodes))
+    others = [{replica.node: replica for replica in further if replica.node not in home} for _, *further in listed]
     names = set(others[0]).intersection(*others)
-    ready = [name for name in sorted(names) if all(found[name].is_ready for found in others)]
+    ready = [name for name in sorted(names) if all(by_name[name].is_ready for by_name in others)]
     return Candidates(
         home=home,
-        home_seconds=max(found[0].seconds for found in listed),
-        seconds={name: max(found[name].seconds for found in others) for name in ready},
+        home_seconds=max(first.seconds for first, *_ in listed),
+        seconds={name: max(by_name[name].seconds for by_name in others) for name in ready},
         other_classes={
-            name: found[name].numerics
-            for first, found in zip(listed, others)
+            name: by_name[name].numerics
+            for (first, *_), by_name in zip(listed, others)
             for name in ready
-            if found[name].numerics != first[0].numerics
+            if by_name[name].numerics != first.numerics
         },
         replica_count=len(names),
         spare_count=max(len(names), len(usable) - 1),
     )
 
 
-def find_usable(listed: Sequence[dict[str, Any]]) -> set[str]:
-    """Returns the PCs of /v1/nodes that have a GPU, or all PCs with a device if none has a GPU.
+def find_usable(listed: Sequence[gpus.Node]) -> set[str]:
+    """Returns the GPUs of /v1/nodes that can get a replica, including ComfyUI's own, each as NODE/DEVICE.
 
-    A further GPU of a PC counts as a PC, with the name of its replica, such as "den/cuda:1". A PC that is paused or
-    cannot help is left out.
+    If the cluster has no GPU, it returns the PCs.
     """
-    usable: set[str] = set()
-    for node in listed:
-        gpus = [device["name"] for device in node.get("devices") or [] if device.get("kind") != "cpu"]
-        usable.update(f"{node['name']}/{gpu}" if i else node["name"] for i, gpu in enumerate(gpus))
-    usable = usable or {node["name"] for node in listed if node.get("devices")}
-    unable = {node["name"] for node in listed if node.get("condition")}
-    return {name for name in usable if name.partition("/")[0] not in unable}
+    working = [node for node in listed if not node.get("condition")]
+    if not any(map(gpus.list_accelerators, listed)):
+        return {node["name"] for node in working if node.get("devices")}
+    devices = ((node, device) for node in working for device in gpus.list_accelerators(node))
+    return {f"{node['name']}/{d['name']}" for node, d in devices if not d.get("lost") and not d.get("integrated")}
+
+
+def count_planned_gpus(deployment: Mapping[str, Any]) -> int:
+    """Returns on how many GPUs a deployment of /v1/deployments computes."""
+    members = (member for stage in deployment.get("plan") or [] for member in stage.get("members") or [stage])
+    devices = {(each.get("node"), rank.get("device")) for each in members for rank in each.get("ranks") or [each]}
+    return sum(device != "cpu" for _, device in devices)
 
 
 def find_parts(prompt: graph.Prompt, cache: Any) -> list[Any]:
@@ -69,34 +78,48 @@ def find_parts(prompt: graph.Prompt, cache: Any) -> list[Any]:
 
 
 class Survey:
-    """One thread uses it."""
+    """One thread uses it, but any thread may call read_gpus_now."""
 
     def __init__(self) -> None:
-        self.gpus: tuple[GPU, ...] = ()  # It is empty once two requests in a row have failed.
+        self.gpus: tuple[GPU, ...] = ()
+        self._answer: gpus.Answer = {"nodes": []}  # It is empty once two requests in a row have failed.
         self._has_failed = False
-        self._choices: Mapping[str, bool] = {}
+        self._inputs: object = None  # Those from which gpus was made.
         self._usable: set[str] = set()
+        self._planned_counts: dict[str, int] = {}  # By deployment, since the latest reading of the nodes.
         self._loaded: set[Models] = set()
         self._nodes_due = -math.inf
         self._replicas_due = -math.inf
         self._demand_due = -math.inf
         self._loaded_due = -math.inf
 
-    def read_gpus(self, now: float, choices: Mapping[str, bool]) -> None:
-        if now < self._nodes_due and choices == self._choices:
+    def read_nodes(self, now: float) -> None:
+        if now < self._nodes_due:
             return
         self._nodes_due = now + NODES_SECONDS
-        self._choices = choices
+        self._planned_counts = {}
         try:
-            answer = gpus.read_nodes()
+            self._answer = gpus.read_nodes(self._answer)
         except ClusterError:  # A prompt that needs the cluster reports the reason.
             if self._has_failed:
-                self.gpus = ()
+                self._answer = {"nodes": []}
             self._has_failed = True
             return
-        self.gpus = gpus.list_gpus(answer, choices)
-        self._usable = find_usable(answer["nodes"])
         self._has_failed = False
+
+    def update_gpus(self, choices: Mapping[str, bool], usage: gpus.Usage) -> None:
+        """Applies the user's choices and ComfyUI's claims at once, without a request."""
+        inputs = (self._answer, choices, usage)
+        if inputs == self._inputs:
+            return
+        self.gpus = _list_and_announce(self._answer, choices, usage)
+        withheld = {f"{gpu.node}/{gpu.device}" for gpu in self.gpus if gpu.is_withheld}
+        self._usable = find_usable(self._answer["nodes"]) - withheld
+        self._inputs = inputs
+
+    def read_gpus_now(self, choices: Mapping[str, bool], usage: gpus.Usage) -> tuple[GPU, ...]:
+        """It raises ClusterError."""
+        return _list_and_announce(gpus.read_nodes(self._answer), choices, usage)
 
     def read_replicas(self, now: float, demands: Mapping[Models, Demand]) -> dict[Models, Candidates]:
         if len(self._usable) < 2:
@@ -106,15 +129,16 @@ class Survey:
             self._loaded_due = -math.inf
         elif now >= self._loaded_due:  # all at once, because one workflow may evict another
             self._loaded_due = now + REPLICAS_SECONDS
-            self._loaded = {models for models, demand in demands.items() if _is_loaded(demand)} - find_conflicting(demands)
-        found = {models: self._list_candidates(now, demand) for models, demand in demands.items()}
+            loaded = {models for models, demand in demands.items() if _is_loaded(demand)}
+            self._loaded = loaded - find_conflicting(demands)
+        listed = {models: self._list_candidates(now, demand) for models, demand in demands.items()}
         is_due = now >= self._demand_due
-        for demand, candidates in zip(demands.values(), found.values()):
+        for demand, candidates in zip(demands.values(), listed.values()):
             is_satisfied = len(candidates.seconds) >= min(candidates.spare_count, demand.prompts - 1)
             if demand.prompts > 1 and (is_due or not is_satisfied):
                 self._demand_due = now + DEMAND_SECONDS if is_due else self._demand_due
                 _ask_for_replicas(demand, len(candidates.seconds))
-        return {models: dataclasses.replace(candidates, is_loaded=models in self._loaded) for models, candidates in found.items()}
+        return {models: dataclasses.replace(each, is_loaded=models in self._loaded) for models, each in listed.items()}
 
     def _list_candidates(self, now: float, demand: Demand) -> Candidates:
         known = [replicas.list_replicas(target) for target in demand.models]
@@ -122,11 +146,35 @@ class Survey:
         if (is_outdated or not all(known)) and now >= self._replicas_due:
             self._replicas_due = now + REPLICAS_SECONDS
             known = [replicas.list_replicas(target, refresh=True) for target in demand.models]
-        return combine(known, self._usable)
+        household = Household(self.gpus)
+        allowed = [[*each[:1], *(r for r in each[1:] if not household.withholds_replica(r.node))] for each in known]
+        candidates = combine(allowed, self._usable)
+        may_hide_gpus = sum(find_node(gpu) in candidates.home for gpu in self._usable) > len(candidates.home)
+        if demand.prompts > 1 and may_hide_gpus and all(len(each) == 1 for each in known):
+            return dataclasses.replace(candidates, planned_count=max(map(self._count_planned, demand.models)))
+        return candidates
+
+    def _count_planned(self, target: Any) -> int:
+        """The list of replicas names only PCs, so it does not show that two GPUs of one PC share each step."""
+        if target.part not in self._planned_counts:
+            route = "/v1/deployments/" + urllib.parse.quote(target.part, safe="")
+            try:
+                deployment = target.cluster.client().get(route, gpus.TIMEOUT_SECONDS)
+            except ClusterError:  # Only a sentence of the tab depends on it.
+                deployment = {}
+            self._planned_counts[target.part] = count_planned_gpus(deployment)
+        return self._planned_counts[target.part]
+
+
+def _list_and_announce(answer: gpus.Answer, choices: Mapping[str, bool], usage: gpus.Usage) -> tuple[GPU, ...]:
+    """Also gives the names to forwards/outcome.py, so that the line below a sampler and the shares use them."""
+    listed = gpus.list_gpus(answer, choices, usage)
+    endpoint_state.cluster.gpu_names = frozenset(gpu.name for gpu in listed)
+    return listed
 
 
 def find_conflicting(demands: Mapping[Models, Demand]) -> set[Models]:
-    """Returns the workflows that replace each other's deployment, because they load one file with different settings."""
+    """Returns the workflows that replace each other's deployment, by loading one file with different settings."""
     targets = [(models, target) for models, demand in demands.items() for target in (*demand.models, *demand.parts)]
     return {models for models, a in targets for _, b in targets if a.part == b.part and a.wanted != b.wanted}
 
@@ -139,7 +187,7 @@ def list_blocked(demands: Mapping[Models, Demand]) -> list[Models]:
 def _is_loaded(demand: Demand) -> bool:
     """Asks the cluster whether a workflow's prompts would load nothing, and so evict nothing."""
     listed = (replicas.list_replicas(target, refresh=True) for target in (*demand.models, *demand.parts))
-    return bool(demand.models) and all(found and found[0].is_ready for found in listed)
+    return bool(demand.models) and all(each and each[0].is_ready for each in listed)
 
 
 def _ask_for_replicas(demand: Demand, ready_count: int) -> None:

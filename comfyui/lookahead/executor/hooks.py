@@ -230,6 +230,7 @@ class Hooks:
                 self._evict_excluded(executor)
                 self._follow_cache(executor)
                 running = self._begin(prompt, *args, **kwargs)
+                self.dispatcher.vacate_claimed_gpus(running.item)
                 has_current_files = self._reload_replaced_files(executor, running.item)
                 make_turn = self._make_check_turn if queued.is_check(running.item.extra_data) else Turn
                 turn = make_turn(self.dispatcher, self._substituter, running, executor.caches.outputs)
