@@ -59,7 +59,7 @@ def _needs_schedule(state: State, gpus: Collection[str]) -> bool:
 
 
 def _make_way(state: State, planned: Schedule, due: dict[str, Queued]) -> None:
-    """Cancels a job only if its GPU or its prompt is needed now. A late job may yet be in time, and measures its GPU."""
+    """Cancels a job only if its GPU or its prompt is needed now, because even a late job measures its GPU."""
     late_items = [state.window[position] for position in planned.too_late]
     for job in state.list_active_jobs():
         if job.gpu in due and state.is_guess(job):

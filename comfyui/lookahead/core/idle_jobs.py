@@ -133,8 +133,8 @@ def cancel_unwanted(state: State) -> None:
     if state.failures.find(failures.CHILD) is not None:
         state.proofs.revoke_all()
     for job in list(state.tests):
-        reason = _find_readiness_obstacle(state, job) if job.purpose is Purpose.READINESS else _find_check_obstacle(state, job)
-        if reason:
+        find_obstacle = _find_readiness_obstacle if job.purpose is Purpose.READINESS else _find_check_obstacle
+        if reason := find_obstacle(state, job):
             _remove(state, job, reason)
 
 

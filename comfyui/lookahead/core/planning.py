@@ -135,12 +135,13 @@ def _reserve_memory(state: State, children: int) -> None:
 
 
 def _run_loaders(state: State) -> None:
-    """Has each new, idle child run the loaders of a workflow with distorch's loaders, so that its first job need not."""
+    """Has each new, idle child run a workflow's distorch loaders, so that its first job need not."""
     latest = state.latest
     if latest is None or not latest.plan.targets or latest.plan.mode is not Mode.EXPLICIT:
         return
     for child in state.pool.list_idle():
         if not child.has_had_job and not state.failures.is_stopped(failures.LOADERS):
             loaders = plans.find_plain_cluster_loaders(latest.plan.child_prompt)
-            job = jobs.create(state, latest, Cut(loaders, list(loaders), [], []), "", Purpose.LOADERS, "its child is new")
+            cut = Cut(loaders, list(loaders), [], [])
+            job = jobs.create(state, latest, cut, "", Purpose.LOADERS, "its child is new")
             jobs.prepare(state, job, child, {})

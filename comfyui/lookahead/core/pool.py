@@ -129,7 +129,9 @@ class Pool:
         if (own := self.find_own(gpu)) is not None:
             return own if own.is_idle else None
         idle = sorted(self.list_idle(), key=lambda child: (bool(child.gpu), child.idle_since))
-        return next((child for child in idle if not child.gpu or not self.is_growing and child.gpu not in gpus_in_use), None)
+        if self.is_growing:
+            return next((child for child in idle if not child.gpu), None)
+        return next((child for child in idle if child.gpu not in gpus_in_use), None)
 
     def find_holder(self, job_id: int) -> Child | None:
         return next((child for child in self.children.values() if child.job and child.job.id == job_id), None)

@@ -101,8 +101,9 @@ def read_queue(state: State, event: events.QueueRead) -> None:
             jobs.drop(state, job, "no queued prompt needs it")
 
     latest = [state.latest] if state.latest and (state.running or _may_repeat_latest(state)) else []
-    needed = {digest for item in latest + planned + guesses for digest in item.plan.digests.values()} if state.held else set()
-    state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
+    if state.held:
+        needed = {digest for item in latest + planned + guesses for digest in item.plan.digests.values()}
+        state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
     if not state.window and not state.running:
         state.setbacks.end_queue()
 

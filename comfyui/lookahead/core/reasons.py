@@ -12,6 +12,9 @@ from .gpus import Candidates
 from .options import Imports
 
 NO_LOADER = "no sampler of this workflow uses a diffusion model whose loader distorch can replace"
+OTHER_WEIGHTS = "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"
+OTHER_MODELS = "the next prompt must load another diffusion model. Queue the prompts of one model together"
+SOONER_HERE = "ComfyUI is expected to finish the queued prompts sooner itself"
 GAPS = {"write": "write files", "connection": "open connections", "program": "start programs"}
 
 
@@ -41,8 +44,8 @@ def explain(facts: Conditions, candidates: Candidates) -> str:
         (facts.has_returned, "the other GPUs made this workflow slower"),
         (bool(facts.failure), facts.failure),
         (facts.is_paused, "earlier jobs of this workflow differed from their prompts"),
-        (not facts.has_same_weights, "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"),
-        (not facts.has_same_models, "the next prompt must load another diffusion model. Queue the prompts of one model together"),
+        (not facts.has_same_weights, OTHER_WEIGHTS),
+        (not facts.has_same_models, OTHER_MODELS),
         (not facts.has_new_samplers, "the queued prompts repeat the running sampler"),
         (not candidates.spare_count and bool(facts.absence), facts.absence),
         (not candidates.spare_count, "the cluster has no second GPU that can run the model"),
@@ -57,13 +60,14 @@ def explain(facts: Conditions, candidates: Candidates) -> str:
         (not facts.has_forecast, "the first steps of this workflow are being timed"),
         (facts.has_slow_replay, "ComfyUI needs as long to run this workflow with finished steps as to compute them"),
     )
-    return next((text for applies, text in reasons if applies), "ComfyUI is expected to finish the queued prompts sooner itself")
+    return next((text for applies, text in reasons if applies), SOONER_HERE)
 
 
 def describe_packs(imports: Imports) -> dict[str, Any]:
     """Returns the packs that the children lack, and what allowing the skipped ones means."""
+    side_effects = " or ".join(GAPS[gap] for gap in imports.gaps)
     risk = (
-        f"On this system, distorch cannot stop native code that tries to {' or '.join(GAPS[gap] for gap in imports.gaps)}. "
+        f"On this system, distorch cannot stop native code that tries to {side_effects}. "
         "A node that does so could do it twice, or for a prompt that you delete. Python code is always stopped."
     )
     failed = [f"{pack} {reason}, so its nodes run only in ComfyUI." for pack, reason in imports.failed.items()]

@@ -90,9 +90,13 @@ class State:
 
     @property
     def plan_rules(self) -> PlanRules:
-        settings = self.settings
-        refused_loaders = frozenset(self.switch.refused_loaders)
-        return PlanRules(self.plan_version, settings.uses_other_gpus, settings.permissions, self.imports, refused_loaders)
+        return PlanRules(
+            version=self.plan_version,
+            uses_other_gpus=self.settings.uses_other_gpus,
+            permissions=self.settings.permissions,
+            imports=self.imports,
+            refused_loaders=frozenset(self.switch.refused_loaders),
+        )
 
     def outdate_plans(self, includes_latest: bool = False) -> None:
         """Has the driver plan the queued prompts again. The running prompt keeps its plan."""
@@ -182,7 +186,8 @@ class State:
     def list_spare(self) -> set[str]:
         """Returns the GPUs that can sample a waiting prompt, and that the running prompt does not use itself."""
         plans = {item.plan.models: item.plan for item in (*self.window, *filter(None, [self.guess]))}.values()
-        spare = {gpu for plan in plans for gpu in self.find_candidates(plan).all_seconds if not self.is_excluded(plan, gpu)}
+        pairs = ((plan, gpu) for plan in plans for gpu in self.find_candidates(plan).all_seconds)
+        spare = {gpu for plan, gpu in pairs if not self.is_excluded(plan, gpu)}
         running_gpu = self.running.gpu if self.running and self.running.job is None else ""
         return spare - {*self.workflows.own.candidates.home, running_gpu}
 

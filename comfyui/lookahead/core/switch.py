@@ -23,7 +23,8 @@ MIN_SHARED_SPEEDUP = 1.3  # of a step, by the forecast
 MAX_SLOW_IMAGES = 3  # in a row, after which a shared workflow returns to ComfyUI
 MAX_SLOW_QUEUES = 3  # the same for any workflow; a single prompt counts as a queue
 # A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
-SLOW_RATIO, MIN_LOSS_SECONDS = 1.1, 1.0
+SLOW_RATIO = 1.1
+MIN_LOSS_SECONDS = 1.0
 
 
 @dataclasses.dataclass
@@ -40,7 +41,7 @@ class _Sharing:
 class _Workflow:
     warm: set[str] = dataclasses.field(default_factory=set)  # GPUs that have made a step
     complete: set[str] = dataclasses.field(default_factory=set)  # GPUs that have run a job with all of its models
-    tried: set[str] = dataclasses.field(default_factory=set)  # GPUs that have been given a warm-up while ComfyUI was idle
+    tried: set[str] = dataclasses.field(default_factory=set)  # GPUs that have had a warm-up while ComfyUI was idle
     sharing: dict[int, _Sharing] = dataclasses.field(default_factory=dict)  # by Plan.forwards_per_step
     slow_queues: dict[str, int] = dataclasses.field(default_factory=dict)  # in a row, by Plan.kind
     notices: dict[str, str] = dataclasses.field(default_factory=dict)  # by the Plan.kind that has returned to ComfyUI
@@ -52,9 +53,13 @@ class Switch:
         self._workflows: collections.OrderedDict[frozenset[str], _Workflow] = collections.OrderedDict()
         self._clean_classes: set[str] = set()  # that a confined child has run to their end
         self._times: dict[str, tuple[Plan, float, float]] = {}  # the running queue's sums of record_times, by Plan.kind
-        self.refused_loaders: dict[str, str] = {}  # the GPU that refused each; see plan.make_plan
+        self.refused_loaders: dict[str, str] = {}  # the GPU that refused each; see planner.make_plan
 
     def _find(self, plan: Plan) -> _Workflow:
+        return self._workflows.get(plan.files) or _Workflow()
+
+    def _use(self, plan: Plan) -> _Workflow:
+        """Returns an entry that may be changed, and evicts the least recently changed one."""
         workflow = self._workflows.setdefault(plan.files, _Workflow())
         self._workflows.move_to_end(plan.files)
         if len(self._workflows) > MAX_WORKFLOWS:
@@ -73,7 +78,7 @@ class Switch:
 
     def note_idle_warm_up(self, plan: Plan, gpu: str) -> None:
         """An idle ComfyUI tries each GPU once, so that a GPU that cannot run a workflow is not kept busy."""
-        self._find(plan).tried.add(gpu)
+        self._use(plan).tried.add(gpu)
 
     def forget_idle_warm_up(self, plan: Plan, gpu: str) -> None:
         self._find(plan).tried.discard(gpu)
@@ -86,7 +91,7 @@ class Switch:
         """Learns from a job's progress or end."""
         if job.plan.mode is not Mode.OTHER_PCS:
             return
-        workflow = self._find(job.plan)
+        workflow = self._use(job.plan)
         if job.pace.done:
             workflow.warm.add(job.gpu)
         if job.has_sampled:
@@ -94,19 +99,22 @@ class Switch:
             self._clean_classes.update(job.cut.prompt[node]["class_type"] for node in job.list_nodes())
 
     def keep_refused_encoders(self, job: Job) -> bool:
-        """Leaves a text encoder in ComfyUI if a GPU's first job has failed to encode a text. Returns whether there is one."""
+        """Leaves a text encoder in ComfyUI if a GPU's first job has failed to encode. Returns whether it has."""
         plan = job.plan
-        if job.cluster_fault is ClusterFault.OUTAGE or job.failed_node not in plan.list_conditionings() or job.gpu in self._find(plan).complete:
+        is_first_job = job.gpu not in self._find(plan).complete
+        has_outage = job.cluster_fault is ClusterFault.OUTAGE
+        if has_outage or not is_first_job or job.failed_node not in plan.list_conditionings():
             return False
         before = graph.ancestors(plan.child_prompt, [job.failed_node])
-        loaders = [plan.moves[node].node for node in before if node in plan.moves and set(plan.classes[node].outputs) == {"CLIP"}]
+        encoders = (node for node in before if node in plan.moves and set(plan.classes[node].outputs) == {"CLIP"})
+        loaders = [plan.moves[node].node for node in encoders]
         self.refused_loaders.update(dict.fromkeys(map(graph.digest, loaders), job.gpu))
         if loaders:
             self.forget_idle_warm_up(plan, job.gpu)
         return bool(loaders)
 
     def forget_refusals(self, present: Container[str]) -> bool:
-        """Forgets those of absent GPUs, and returns whether there were any. A model also fits nowhere if its GPU has just left."""
+        """Forgets those of absent GPUs, whose leaving may have caused them. Returns whether there were any."""
         before = self.refused_loaders
         self.refused_loaders = {loader: gpu for loader, gpu in before.items() if gpu in present}
         return self.refused_loaders != before
@@ -121,23 +129,27 @@ class Switch:
         return sharing is not None and not sharing.notice and self._can_share(plan)
 
     def _can_share(self, plan: Plan) -> bool:
-        """A node that uses a prompt's models must be free of side effects, because it starts again if the cluster is lost."""
+        """A node that uses a prompt's models must have no side effects, because a lost cluster restarts it."""
         if plan.obstacle or self.has_returned(plan):
             return False
         unknown = (node for node in plan.child_prompt if not plan.classes[node].is_pure and node not in plan.moves)
-        return all(node in plan.inputs or plan.child_prompt[node]["class_type"] in self._clean_classes for node in unknown)
+        classes = {plan.child_prompt[node]["class_type"] for node in unknown if node not in plan.inputs}
+        return classes <= self._clean_classes
 
     def consider_sharing(self, plan: Plan, forecast: Forecast) -> bool:
-        """Moves a workflow to the cluster if the GPUs that have its files make one image clearly faster. Returns whether it did."""
-        workflow, seconds = self._find(plan), forecast.step_seconds(plan)
-        if plan.mode is not Mode.OTHER_PCS or plan.forwards_per_step in workflow.sharing or not seconds or not self._can_share(plan):
+        """Moves a workflow to the cluster if that makes one image clearly faster. Returns whether it did."""
+        workflow = self._use(plan)
+        seconds = forecast.step_seconds(plan)
+        is_undecided = plan.mode is Mode.OTHER_PCS and plan.forwards_per_step not in workflow.sharing
+        if not is_undecided or not seconds or not self._can_share(plan):
             return False
         slowdowns = list(filter(None, (forecast.find_slowdown(plan, gpu) for gpu in workflow.complete)))
         speedup = schedule.forecast_shared_speedup(plan.forwards_per_step, slowdowns)
         if speedup < MIN_SHARED_SPEEDUP:
             return False
         workflow.sharing[plan.forwards_per_step] = _Sharing(plan.shape, seconds)
-        self._outbox.log(f"the GPUs share this workflow's images from now on, which is expected to be {speedup:.1f} times as fast")
+        gain = f"which is expected to be {speedup:.1f} times as fast"
+        self._outbox.log(f"the GPUs share this workflow's images from now on, {gain}")
         return True
 
     def record_shared_image(self, plan: Plan, step_seconds: float | None, has_failed: bool) -> bool:
@@ -148,7 +160,8 @@ class Switch:
         if step_seconds and plan.shape == sharing.shape:
             sharing.slow_images = sharing.slow_images + 1 if step_seconds >= sharing.local_step_seconds else 0
         if has_failed or sharing.slow_images >= MAX_SLOW_IMAGES:
-            sharing.notice = self._announce_return(plan, "failed" if has_failed else f"was no faster {MAX_SLOW_IMAGES} times in a row")
+            cause = "failed" if has_failed else f"was no faster {MAX_SLOW_IMAGES} times in a row"
+            sharing.notice = self._announce_return(plan, cause)
         return bool(sharing.notice)
 
     def record_times(self, plan: Plan, seconds: float, alone_seconds: float) -> None:
@@ -158,9 +171,11 @@ class Switch:
 
     def end_queue(self) -> bool:
         """Counts the slow workflows of a finished queue. Returns whether one of them now returns to ComfyUI."""
-        times, self._times, has_return = self._times, {}, False
+        times = self._times
+        self._times = {}
+        has_return = False
         for kind, (plan, seconds, alone) in times.items():
-            workflow = self._find(plan)
+            workflow = self._use(plan)
             count = workflow.slow_queues.pop(kind, 0) + 1
             if seconds <= max(SLOW_RATIO * alone, alone + MIN_LOSS_SECONDS):
                 continue
@@ -180,16 +195,18 @@ class Switch:
         return plan.files in self._workflows and plan.kind in self._workflows[plan.files].notices
 
     def list_returns(self) -> list[str]:
-        """Returns the sidebar's notice for each workflow that has returned to ComfyUI."""
+        """Returns the tab's notice for each workflow that has returned to ComfyUI."""
         workflows = self._workflows.values()
         shared = (sharing.notice for workflow in workflows for sharing in workflow.sharing.values() if sharing.notice)
         return sorted({*shared, *(notice for workflow in workflows for notice in workflow.notices.values())})
 
     def forget_returns(self) -> None:
         for workflow in self._workflows.values():
-            workflow.slow_queues, workflow.notices = {}, {}
+            workflow.slow_queues = {}
+            workflow.notices = {}
             for sharing in workflow.sharing.values():
-                sharing.slow_images, sharing.notice = 0, ""
+                sharing.slow_images = 0
+                sharing.notice = ""
 
     def forget_sharing(self) -> None:
         for workflow in self._workflows.values():

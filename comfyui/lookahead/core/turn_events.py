@@ -35,7 +35,8 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.is_executing = True
     state.setbacks.begin_prompt()
     state.running = Running(item, Pace(state.now), state.now, placements.explain_missing_job(state, item))
-    state.running.is_repetition = state.latest is not None and item.plan.sampler_digests <= state.latest.plan.sampler_digests
+    if state.latest is not None:
+        state.running.is_repetition = item.plan.sampler_digests <= state.latest.plan.sampler_digests
     if not item.plan.is_empty:
         _set_latest(state, item)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
@@ -206,7 +207,8 @@ def _judge_switch(state: State, running: Running, event: events.PromptEnded) -> 
     """Returns a workflow to ComfyUI if the other GPUs have made it slower."""
     item = running.item
     has_failed = bool(event.fallback_reason)
-    if item.plan.mode is Mode.SHARED and state.switch.record_shared_image(item.plan, running.pace.step_seconds, has_failed):
+    is_shared = item.plan.mode is Mode.SHARED
+    if is_shared and state.switch.record_shared_image(item.plan, running.pace.step_seconds, has_failed):
         state.outdate_plans()
     if item.run_on == EVERY_GPU:  # Check with my workflow repeats the prompt on every GPU.
         return
