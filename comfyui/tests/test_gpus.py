@@ -33,6 +33,7 @@ from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.workflows import Demand
 from comfyui.lookahead.driver import claims, comfyui_gpus, dispatcher, gpus, survey, workflow_devices
 from comfyui.lookahead.driver.comfyui_gpus import Traits
+from comfyui.prompts.plan import Plan
 from comfyui.ui import sidebar
 
 CAPTURED = json.loads((pathlib.Path(__file__).parent / "testdata" / "nodes.json").read_text(encoding="utf-8"))
@@ -444,6 +445,13 @@ class Replicas(Case):
         for options in ({"usage": claimed}, {"choices": {f"den/GPU-{make_uuid(2)}": False}}):
             candidates = self.read_candidates(listed, **options)
             self.assertEqual((candidates.seconds, candidates.spare_count), ({}, 0))
+
+    def test_a_job_may_not_stay_on_a_replica_that_may_be_on_a_claimed_gpu(self):
+        scheduler = Scheduler()
+        claimed = gpus.Usage(FIRST, ((make_traits(2), "a workflow uses it"),))
+        scheduler.step(0.0, events.ClusterRead(Household(gpus.list_gpus(self.answer, {}, claimed))))
+        verdicts = [scheduler.state.is_excluded(Plan(), name) for name in ("den/cuda:1", "den", "den/cuda:0", "attic")]
+        self.assertEqual(verdicts, [True, True, False, False])
 
     def test_two_gpus_of_one_pc_that_share_each_step_are_not_idle(self):
         first = {"node": "den", "device": "cuda:0"}

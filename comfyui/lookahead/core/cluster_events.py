@@ -56,14 +56,16 @@ def _set_household(state: State, household: Household) -> None:
         state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} has failed a check"))
     for job in list(state.jobs.values()):
         if state.is_excluded(job.plan, job.gpu):
-            jobs.drop(state, job, "its GPU has failed a check")
+            jobs.drop(state, job, "its GPU has failed a check, or is left out")
 
 
 def _leave_lost_gpus(state: State) -> None:
     """A deployment that only one GPU may run would wait for that GPU."""
     others = state.household.others
     if state.running is not None and state.running.gpu and state.running.gpu not in others:
-        state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} does not answer, or is paused"))
+        gpu = state.household.find(state.running.gpu)
+        cause = f"is left out, because {gpu.absence}" if gpu and gpu.absence else "does not answer, or is paused"
+        state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} {cause}"))
     for job in state.list_active_jobs():
         if job.plan.mode is not Mode.OTHER_PCS or job.gpu in others:
             continue

@@ -181,7 +181,7 @@ class State:
     def is_excluded(self, plan: Plan, gpu: str) -> bool:
         if plan.mode is Mode.OTHER_PCS:
             return gpu in self.household.excluded
-        return self.household.has_excluded_on_pc(gpu)
+        return self.household.has_excluded_on_pc(gpu) or self.household.withholds_replica(gpu)
 
     def list_spare(self) -> set[str]:
         """Returns the GPUs that can sample a waiting prompt, and that the running prompt does not use itself."""
