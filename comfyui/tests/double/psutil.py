@@ -10,6 +10,16 @@ def virtual_memory():
     return types.SimpleNamespace(total=64 << 30, available=48 << 30)
 
 
+class Error(Exception):
+    pass
+
+
 class Process:
+    def __init__(self, pid=None):
+        self.pid = pid
+
+    def cpu_times(self):
+        return types.SimpleNamespace(user=0.0, system=0.0)
+
     def memory_info(self):
         return types.SimpleNamespace(rss=256 << 20)
