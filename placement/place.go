@@ -57,6 +57,9 @@ func newSolver(p Problem) *solver {
 
 func newWhole(p Problem) *solver {
 	nodes := sortedNodes(p.Nodes)
+	for i := range nodes {
+		nodes[i] = nodes[i].WithoutExcluded(p.Constraints.Exclude)
+	}
 	s := &solver{problem: p, nodes: nodes, batches: map[int]*searchSpace{}}
 	s.space = newPricedSearchSpace(p, nodes, p.Model.folded(true))
 	s.batches[1] = s.space

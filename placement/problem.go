@@ -8,6 +8,7 @@ import (
 	"math"
 	"strings"
 
+	"github.com/distorch/distorch/internal/base/devicename"
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
@@ -70,7 +71,7 @@ const (
 // Constraints narrow what a plan may do.
 type Constraints struct {
 	Pins     []Pin    // force the whole cut; see [ParsePins]
-	Exclude  []string // ids or names of nodes that must not be used
+	Exclude  []string // ids or names of nodes, or NODE/DEVICE, that must not be used
 	MaxNodes int      // 0 means no limit
 	Slots    int      // staging buffers that a stage may have, 1 or 2; 0 means 2
 	InFlight int      // forwards held in memory at once; 0 means 1
@@ -310,7 +311,8 @@ func (p Problem) eligible(nodes []Node, m Model) []Reason {
 func (p Problem) strayExcludes(nodes []Node) []string {
 	var out []string
 	for _, ref := range p.Constraints.Exclude {
-		if _, ok := find(nodes, ref); !ok {
+		node, _ := devicename.Split(ref)
+		if _, ok := find(nodes, node); !ok {
 			out = append(out, fmt.Sprintf("exclude %q matches no node", ref))
 		}
 	}

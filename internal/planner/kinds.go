@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/base/devicename"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -169,7 +170,8 @@ func (c *comparison) forceLayers(whole placement.Stage) (*placement.Plan, error)
 					// Every search also plans each node alone, so leave out the nodes that cannot take part.
 					p.Nodes = slices.DeleteFunc(slices.Clone(p.Nodes), func(n placement.Node) bool { return n.ID != m.node && n.ID != whole.Node && n.Lend == 0 })
 					p.Constraints.Exclude = slices.DeleteFunc(slices.Clone(p.Constraints.Exclude), func(ref string) bool {
-						return !slices.ContainsFunc(p.Nodes, func(n placement.Node) bool { return ref == string(n.ID) || ref == n.Label() })
+						node, _ := devicename.Split(ref)
+						return !slices.ContainsFunc(p.Nodes, func(n placement.Node) bool { return node == string(n.ID) || node == n.Label() })
 					})
 				})
 				if err == nil && (best == nil || plan.StepSeconds < best.StepSeconds) {

@@ -23,7 +23,11 @@ type machine struct {
 
 // usableNodes returns the nodes that a plan may compute on.
 func usableNodes(p placement.Problem) []placement.Node {
-	return slices.DeleteFunc(slices.Clone(p.Nodes), func(n placement.Node) bool {
+	var nodes []placement.Node
+	for _, n := range p.Nodes {
+		nodes = append(nodes, n.WithoutExcluded(p.Constraints.Exclude))
+	}
+	return slices.DeleteFunc(nodes, func(n placement.Node) bool {
 		excluded := slices.Contains(p.Constraints.Exclude, string(n.ID)) || slices.Contains(p.Constraints.Exclude, n.Label())
 		return excluded || n.Rejected.Kind != "" || !n.HasModel || len(n.Devices) == 0
 	})

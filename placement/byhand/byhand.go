@@ -87,7 +87,7 @@ func Virtual(off placement.Bytes, p *placement.Problem) ([]*placement.Allocation
 		if n.Rejected.Kind != "" || !n.HasModel || slices.Contains(p.Constraints.Exclude, n.Label()) || slices.Contains(p.Constraints.Exclude, string(n.ID)) {
 			continue
 		}
-		for _, d := range n.Devices {
+		for _, d := range n.WithoutExcluded(p.Constraints.Exclude).Devices {
 			if d.Kind != placement.KindGPU {
 				continue
 			}

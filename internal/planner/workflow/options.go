@@ -36,6 +36,7 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 	seconds := map[Device]float64{}
 	for _, n := range c.Problem.Nodes {
 		exclude := c.Problem.Constraints.Exclude
+		n = n.WithoutExcluded(exclude)
 		if n.Rejected.Kind != "" || slices.Contains(exclude, string(n.ID)) || slices.Contains(exclude, n.Label()) {
 			continue
 		}

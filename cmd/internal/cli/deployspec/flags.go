@@ -77,7 +77,7 @@ func (f *Flags) Add(cmd *cobra.Command) {
 	flags.StringVar(&f.workload, "workload", "1024x1024", WorkloadHelp)
 	flags.StringVar(&f.DType, "dtype", "", "data `type` to compute in: f32, bf16 or f16 (default: the model's own)")
 	flags.StringSliceVar(&f.pins, "pin", nil, "place blocks on a node by hand, as `node=blocks`: a count (den=21) or a range (den=0-20); the pins together must name every block, in order")
-	flags.StringSliceVar(&f.excludes, "exclude", nil, "do not use this `node`")
+	flags.StringSliceVar(&f.excludes, "exclude", nil, "do not use this `node`, or this device, such as den/cuda:0")
 	flags.StringArrayVar(&f.loras, "lora", nil, "apply a LoRA, as `file[:strength]`, by name, id or path; with --with, the suffix @high, @low or @both chooses the model; repeatable")
 	flags.StringVar(&f.loraMode, "lora-mode", string(lora.Add), "`mode` of applying LoRAs: add lets strengths change with every run and step; merge writes them into the weights at load time, as ComfyUI does")
 	flags.StringVar(&f.allocation, "allocation", "", "place blocks by hand with an allocation `string`; devices are cuda:0 or NODE/cuda:0, and NODE/cpu may be another node's RAM")

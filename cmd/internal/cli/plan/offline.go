@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/internal/base/devicename"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
@@ -171,13 +172,19 @@ func (f *planFlags) tables(cmd *cobra.Command, spec *pb.DeploymentSpec, m planne
 	return t, nil
 }
 
-// checkExcludes fails for an exclude that names no node.
+// checkExcludes fails for an exclude that names no node or device.
 func checkExcludes(refs []string, nodes []placement.Node) error {
 	var names []string
 	for _, n := range nodes {
 		names = append(names, string(n.ID), n.Label())
+		for _, d := range n.Devices {
+			names = append(names, devicename.Join(string(n.ID), d.ID), devicename.Join(n.Label(), d.ID))
+		}
 	}
 	for _, ref := range refs {
+		if strings.Contains(ref, "/") && !slices.Contains(names, ref) {
+			return fmt.Errorf("--exclude %q: the cluster has no such device%s", ref, output.DidYouMean(ref, names))
+		}
 		if !slices.Contains(names, ref) {
 			return fmt.Errorf("--exclude %q: the cluster has no such node%s", ref, output.DidYouMean(ref, names))
 		}
