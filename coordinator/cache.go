@@ -6,6 +6,7 @@ package coordinator
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 )
@@ -32,6 +33,22 @@ func (c *Coordinator) Free(ctx context.Context, req FreeRequest) (FreeResult, er
 		c.cache.EndRun(client, "")
 	}
 	result, err := c.cache.Free(ctx, req.FreeMemory)
+	return FreeResult(result), toStatus(err)
+}
+
+// FreeDevices is like Free, but evicts only the idle cache entries that use one of the devices. Each is NODE/DEVICE,
+// or a node for all its devices.
+func (c *Coordinator) FreeDevices(ctx context.Context, req FreeRequest, devices []string) (FreeResult, error) {
+	st, err := c.reader.read(ctx)
+	if err != nil {
+		return FreeResult{}, err
+	}
+	for _, name := range devices {
+		if err := checkDeviceName(st, name); err != nil {
+			return FreeResult{}, toStatus(fmt.Errorf("devices: %w", err))
+		}
+	}
+	result, err := c.cache.FreeDevices(ctx, clientOf(ctx), devices, req.FreeMemory)
 	return FreeResult(result), toStatus(err)
 }
 

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/base/devicename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -23,8 +24,8 @@ type clientMachines struct {
 	localNode string // id of the node whose agent starts in this process, or empty
 }
 
-// set implements [Coordinator.SetClientMachine].
-func (c *clientMachines) set(ctx context.Context, nodes []string) error {
+// set implements [Coordinator.SetClientDevices].
+func (c *clientMachines) set(ctx context.Context, nodes, devices []string) error {
 	client, isClient := Client(ctx)
 	if !isClient {
 		return toStatus(invalid("only a client can report its machine; use a token from `distorch token create --client NAME`"))
@@ -41,7 +42,17 @@ func (c *clientMachines) set(ctx context.Context, nodes []string) error {
 		}
 		m.Nodes, m.HasCoordinator = append(m.Nodes, node.GetName()), m.HasCoordinator || c.isOnThisMachine(node)
 	}
-	if before := st.ClientMachines[client].Value; before != nil && proto.Equal(before, m) {
+	before := st.ClientMachines[client].Value
+	for _, name := range devices {
+		if err := checkDeviceName(st, name); err != nil {
+			return toStatus(err)
+		}
+	}
+	m.Devices = slices.Compact(slices.Sorted(slices.Values(devices)))
+	if devices == nil && slices.Equal(m.Nodes, before.GetNodes()) {
+		m.Devices = before.GetDevices()
+	}
+	if before != nil && proto.Equal(before, m) {
 		return nil
 	}
 	_, err = store.Put(ctx, c.store, store.ClientMachineKey(client), m)
@@ -72,5 +83,21 @@ func clientMachine(st *store.State, client string) *reconcile.ClientMachine {
 	if found.Value == nil {
 		return nil
 	}
-	return &reconcile.ClientMachine{Nodes: found.Value.GetNodes(), HasCoordinator: found.Value.GetHasCoordinator()}
+	return &reconcile.ClientMachine{Nodes: found.Value.GetNodes(), HasCoordinator: found.Value.GetHasCoordinator(), Devices: found.Value.GetDevices()}
+}
+
+// withoutOwnUse returns a node's record without the mark of another program on the GPUs of the calling client. The
+// agent takes that client's work for a game.
+func withoutOwnUse(ctx context.Context, st *store.State, n *pb.NodeRecord) *pb.NodeRecord {
+	own := devicename.List(st.ClientMachines[clientOf(ctx)].Value.GetDevices())
+	if !own.HasGPUOf(n.GetId(), n.GetName()) {
+		return n
+	}
+	n = proto.CloneOf(n)
+	for _, d := range n.Devices {
+		if own.HasDevice(n.Id, n.Name, d.Name) {
+			d.OtherUse = ""
+		}
+	}
+	return n
 }

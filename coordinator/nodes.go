@@ -27,6 +27,8 @@ type nodeService struct {
 	agents  callbacks
 	monitor *monitor.Monitor
 	events  event.Sink
+
+	coordinators func() []*pb.CoordinatorRecord // nil if this one is alone
 }
 
 // listNodes implements [Coordinator.ListNodes].
@@ -42,10 +44,11 @@ func (s *nodeService) listNodes(ctx context.Context, req *pb.ListNodesRequest) (
 		}
 	}
 	out, comfyUI := &pb.ListNodesResponse{Absent: clusterstate.Absent(st)}, clientMachine(st, "")
+	out.ExcludesDevices = allCoordinators(s.coordinators, (*pb.CoordinatorRecord).GetExcludesDevices)
 	for id, e := range st.Nodes {
 		slices.Sort(models[id])
 		out.Nodes = append(out.Nodes, &pb.NodeStatus{
-			Record: e.Value, Link: st.Links[id].Value, Models: models[id], Cordoned: st.Cordons[id].Value != nil, Draining: clusterstate.IsDraining(st, id),
+			Record: withoutOwnUse(ctx, st, e.Value), Link: st.Links[id].Value, Models: models[id], Cordoned: st.Cordons[id].Value != nil, Draining: clusterstate.IsDraining(st, id),
 			RunsComfyui: comfyUI.Has(e.Value.GetName()), Problems: machines.Problems(machines.Input{State: st, Now: time.Now()}, e.Value),
 		})
 	}

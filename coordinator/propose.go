@@ -130,10 +130,8 @@ func (pr *proposer) propose(st *store.State, in *pb.DeploymentSpec, beside ...pl
 			return nil, nil, err
 		}
 	}
-	for _, node := range spec.Excludes {
-		if err := knownNode(st, node); err != nil && absentError(st, node) == nil { // an absent node stays excluded when it returns
-			return nil, nil, fmt.Errorf("exclude: %w", err)
-		}
+	if err := pr.checkExcludes(st, spec.Excludes); err != nil {
+		return nil, nil, err
 	}
 	s := pr.snapshots.snapshot(st)
 	for _, b := range beside {

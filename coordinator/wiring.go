@@ -57,7 +57,7 @@ func newCoordinator(cfg Config, state *clusterstate.Follower, cache *modelcache.
 	c.streamHosts = &streamhost.Pool{Store: cfg.Store, State: c.state, Cache: c.cache, Snapshot: c.snapshots.snapshot, Log: cfg.Log}
 	c.cordons = &cordonService{reader: c.reader, snapshots: c.snapshots, stats: stats, store: cfg.Store, events: cfg.Events}
 	kubernetes := &kubernetesCordons{store: cfg.Store, state: c.state, outOfService: cfg.OutOfService, events: cfg.Events, log: cfg.Log}
-	c.nodes = &nodeService{reader: c.reader, store: cfg.Store, agents: c.agents, monitor: c.monitor, events: cfg.Events}
+	c.nodes = &nodeService{reader: c.reader, store: cfg.Store, agents: c.agents, monitor: c.monitor, events: cfg.Events, coordinators: c.snapshots.coordinators}
 	c.machines = &clientMachines{reader: c.reader, store: cfg.Store, addresses: cfg.Addresses, localNode: cfg.Beside}
 	c.tokens = &tokenService{
 		store: cfg.Store, credentials: cfg.Credentials, addresses: cfg.Addresses, caution: cfg.Caution, events: cfg.Events,

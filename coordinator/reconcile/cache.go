@@ -21,6 +21,7 @@ type CacheUse struct {
 	// Free asks for its eviction from the GPUs as soon as it is idle, Unload also from RAM.
 	Free, Unload bool
 	IsExpired    bool   // Free is set because it has been idle for too long
+	IsRecent     bool   // it is claimed, or has been idle no longer than between two prompts of a queue
 	Demand       Demand // zero while it is idle
 }
 
@@ -116,7 +117,7 @@ func (w *reconciler) entryOf(spec *Spec) *entry {
 	return e
 }
 
-// loadedEntries returns the cache entries that hold memory, except that of spec, which may be
+// loadedEntries returns the cache entries that hold memory, except that of spec and its neighbours. spec may be
 // nil. Claimed entries come first, then the most recently used.
 func (w *reconciler) loadedEntries(spec *Spec) (out []*entry) {
 	seen := map[string]bool{}
@@ -129,7 +130,9 @@ func (w *reconciler) loadedEntries(spec *Spec) (out []*entry) {
 			continue
 		}
 		seen[s.entryKey()] = true
-		out = append(out, w.entryOf(s))
+		if e := w.entryOf(s); spec == nil || !w.isNeighbour(spec, e) {
+			out = append(out, e)
+		}
 	}
 	slices.SortStableFunc(out, func(a, b *entry) int {
 		x, y := a.use(), b.use()
@@ -289,6 +292,14 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 		w.discard(e, cause{class: event.CauseChanged, text: "deployment " + other + " loads the same weights"})
 		return true
 	}
+	if why := w.otherUseCause(e); why != (cause{}) {
+		w.discard(e, why)
+		return true
+	}
+	if w.mustReturnRAM(e) {
+		w.unload(e, "other programs need its RAM")
+		return true
+	}
 	reason := e.use().freeReason()
 	if !e.use().Free {
 		reason = "the other model of its pair was evicted"
@@ -355,12 +366,15 @@ func (w *reconciler) resume(e *entry) (handled, changed bool) {
 		w.restoreEntry(o)
 	}
 	if !fits {
-		w.unload(e, "an operator's deployment has taken its memory")
+		w.unload(e, "another deployment or program has taken its memory")
 		return false, true
 	}
 	wait := w.evictForPlan(e, false)
 	if wait == nil {
 		w.growRAMCopies(e, (*Stage).wholeCopy)
+		if w.exceedsRAMShare(first, w.plan(first.Name)) {
+			w.dropRAMCopies(e)
+		}
 		return true, true
 	}
 	if w.unload(e, "other GPUs are free"); w.isPlaceable(first) {

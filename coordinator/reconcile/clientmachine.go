@@ -19,6 +19,7 @@ const maxComparedNodes = 8
 type ClientMachine struct {
 	Nodes          []string // names of the agents on it
 	HasCoordinator bool     // the client's coordinator runs there too
+	Devices        []string // NODE/DEVICE of the GPUs that ComfyUI itself uses; empty: not known
 }
 
 // Has reports whether the named node runs on the machine.
@@ -69,7 +70,7 @@ func (w *reconciler) clientDevices(in *inputs) (devices []workflow.Device) {
 	for i := range w.nodes {
 		n := &w.nodes[i]
 		for _, d := range n.computingDevices() {
-			if in.spec.ComfyUI.isLocal(n) && in.part.allows(n, d.Name) {
+			if in.spec.ComfyUI.isLocal(n) && in.part.allows(n, d.Name) && !in.spec.excludesDevice(n, d.Name) {
 				devices = append(devices, workflow.Device{Node: n.label(), ID: d.Name})
 			}
 		}

@@ -30,11 +30,12 @@ func (w *reconciler) withoutEntries(entries []*entry) *reconciler {
 	return &out
 }
 
-// releaseCache unloads all cache entries, except a resident other model of the spec's pair. A dry run counts
-// their memory as free.
+// releaseCache unloads all cache entries, except the spec's neighbours and a resident other model of its pair. A dry
+// run counts their memory as free.
 func (w *reconciler) releaseCache(spec *Spec) {
 	for _, e := range w.loadedEntries(nil) {
-		if e.specs[0].entryKey() != spec.entryKey() || !e.isResident() {
+		isOwn := e.specs[0].entryKey() == spec.entryKey()
+		if isOwn && !e.isResident() || !isOwn && !w.isNeighbour(spec, e) {
 			w.unload(e, "")
 		}
 	}
@@ -139,6 +140,9 @@ func (w *reconciler) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 	}
 	if now != nil && now.Eviction != nil && now.isForSpec(spec) {
 		w.why[spec.Name] = cause{class: event.CauseRequested, text: "a request needs it"}
+	}
+	if refusal := w.refuseForSharedRAM(spec, now); refusal != nil {
+		return refusal
 	}
 	others := w.loadedEntries(spec)
 	if len(others) == 0 && len(w.awaited) == 0 {
@@ -332,7 +336,7 @@ func (w *reconciler) addRAMCopy(own *entry, spec *Spec, p *Plan) {
 			p.Stages[i].RAMCopy = to
 		}
 	}
-	if set(true); w.overcommits(own, own) {
+	if set(true); w.overcommits(own, own) || w.exceedsRAMShare(spec, p) {
 		set(false)
 	}
 }

@@ -206,11 +206,9 @@ func (w *reconciler) commonProductKernels(in *inputs) kernels.Set {
 	var gpus, cpus []kernels.Set
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		if slices.Contains(in.spec.Excludes, n.ID) || slices.Contains(in.spec.Excludes, n.Name) {
-			continue
-		}
 		for k := range n.Devices {
 			switch d := &n.Devices[k]; {
+			case in.spec.excludesDevice(n, d.Name):
 			case d.class(in.dtype) == "" || in.checkForced(d) != nil || in.checkRecording(d) != nil:
 			case d.isDiscrete(), n.hasOnlyUnifiedGPU(d):
 				gpus = append(gpus, in.kernelsOf(d))

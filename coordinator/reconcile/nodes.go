@@ -242,7 +242,7 @@ func (w *reconciler) placementNodes(in *inputs, form int, slack placement.Bytes)
 				n.Rejected = placement.Reason{Kind: ReasonFailed, Detail: b.Message}
 			}
 		}
-		out = append(out, n)
+		out = append(out, n.WithoutExcluded(in.spec.Excludes))
 	}
 	return out
 }

@@ -17,9 +17,9 @@ import (
 
 // partPlacement restricts a cache entry to the devices that suit its workflow. Nil restricts nothing.
 //
-// The workflow of an entry consists of it and the most recently used entry of each other role. The restriction applies
-// when the entry is placed or returns from RAM. A resident part is never moved for it, so each part moves at most once,
-// after an eviction that its old place has caused.
+// The workflow of an entry consists of it and the most recently used entry of each other role whose excludes leave them
+// a common device. The restriction applies when the entry is placed or returns from RAM. A resident part is never moved
+// for it, so each part moves at most once, after an eviction that its old place has caused.
 type partPlacement struct {
 	only      []workflow.Device // nil: all devices
 	excluded  []workflow.Device
@@ -155,7 +155,7 @@ func (w *reconciler) workflowOf(spec *Spec) (specs []*Spec) {
 	latest := map[workflow.Role]*Spec{}
 	for i := range w.specs {
 		s, p := &w.specs[i], w.stored[w.specs[i].Name]
-		if s.Cache == nil || s.Name == s.Pair || p != nil && p.Infeasible != "" {
+		if s.Cache == nil || s.Name == s.Pair || p != nil && p.Infeasible != "" || !w.mayShareDevice(s, spec) {
 			continue
 		}
 		if other := latest[s.role()]; other == nil || s.Cache.LastUsed > other.Cache.LastUsed {
@@ -185,7 +185,7 @@ func (w *reconciler) withoutWorkflow(specs []*Spec) *reconciler {
 		}
 	}
 	for _, e := range out.loadedEntries(nil) {
-		if !e.isBusy() || slices.ContainsFunc(specs, func(s *Spec) bool { return s.entryKey() == e.specs[0].entryKey() || e.isOtherFormOf(s) }) {
+		if !e.isBusy() || slices.ContainsFunc(specs, func(s *Spec) bool { return s.entryKey() == e.specs[0].entryKey() || w.isOtherFormOf(e, s) }) {
 			out.unload(e, "")
 		}
 	}

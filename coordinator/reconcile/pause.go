@@ -47,7 +47,7 @@ func (w *reconciler) pauseCause(ids ...string) cause {
 
 // explainPause replaces the reason for a refusal if the deployment would fit without the pauses. p may be nil.
 func (w *reconciler) explainPause(spec *Spec, p *Proposal) {
-	if p == nil || p.Err == nil || p.Plan.isWaiting() {
+	if p == nil || p.Err == nil || p.Plan.isWaiting() || w.explainPausedGPU(spec, p) {
 		return
 	}
 	resumed := *w.snapshot

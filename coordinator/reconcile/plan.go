@@ -68,7 +68,7 @@ type Stage struct {
 	HeadGroups      int    // number of groups into which the heads are divided, for an exchange by heads
 	KV              string // "int8": members exchange K and V in 8 bits
 	Ranks           []Rank // tensor-parallel devices within its node, its own first; empty for one device or an island
-	// ReportedAs is the Observed.Deployment of an on-demand replica that shares its node with other stages of the plan.
+	// ReportedAs is the Observed.Deployment of an on-demand replica on a node with several GPUs.
 	ReportedAs string
 	Sums       bool // the ranks reduce partial sums
 
@@ -121,8 +121,9 @@ type Plan struct {
 	Numerics                 string
 	InputDigest              string
 	Infeasible               string
-	Paused                   bool // it is infeasible only because nodes are paused
-	PlannerFailed            bool // Infeasible describes a panic, not a lack of memory
+	Paused                   bool   // it is infeasible only because nodes are paused
+	LacksRAM                 string // NODE/DEVICE, if it is infeasible only because the node's other GPUs use the RAM
+	PlannerFailed            bool   // Infeasible describes a panic, not a lack of memory
 	Barred                   []Barred
 	LoRAs                    []LoRA
 	Fit                      string   // strict: agents move no block to a slower tier

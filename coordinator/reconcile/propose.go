@@ -58,7 +58,8 @@ func (p *Proposal) Explain() (err error) {
 // It may fit after nodes join or change.
 func Infeasible(err error) bool {
 	var short *allocation.FitError
-	return placement.Infeasible(err) || errors.As(err, &short) || errors.Is(err, byhand.ErrNoGPU) || isPartedError(err) || errors.Is(err, errPaused)
+	return placement.Infeasible(err) || errors.As(err, &short) || errors.Is(err, byhand.ErrNoGPU) || isPartedError(err) || errors.Is(err, errPaused) ||
+		errors.Is(err, errSharedRAM)
 }
 
 // Propose places one deployment as Step would if nothing ran under its name, whether or not the snapshot has
@@ -70,7 +71,10 @@ func Propose(s Snapshot, spec Spec) Proposal { return proposeWithin(s, spec, pla
 func proposeWithin(s Snapshot, spec Spec, limits planner.Limits) Proposal {
 	w := newReconciler(s)
 	w.releaseCache(&spec)
-	p := w.explainMemoryUse(&spec, w.proposeWithin(&spec, nil, limits))
+	p := w.refuseForSharedRAM(&spec, nil)
+	if p == nil {
+		p = w.explainMemoryUse(&spec, w.proposeWithin(&spec, nil, limits))
+	}
 	w.explainPause(&spec, p)
 	p.snapshot, p.spec = s, spec
 	return *p

@@ -139,16 +139,17 @@ func isOtherForm(a, b *Spec) bool {
 	return a.Model == b.Model && a.Recorded != nil && b.Recorded == nil && a.Recorded.Part == PartDiffusion
 }
 
-// isOtherFormOf reports whether an entry loads the weights of a deployment in the other form.
-func (e *entry) isOtherFormOf(spec *Spec) bool {
-	return slices.ContainsFunc(e.specs, func(s *Spec) bool { return isOtherForm(s, spec) })
+// isOtherFormOf reports whether an entry loads the weights of a deployment in the other form, and may do so on the
+// same device.
+func (w *reconciler) isOtherFormOf(e *entry, spec *Spec) bool {
+	return slices.ContainsFunc(e.specs, func(s *Spec) bool { return isOtherForm(s, spec) && w.mayShareDevice(s, spec) })
 }
 
 // otherFormClaimed returns the name of a claimed cache entry that has an entry's weights in the
 // other form, or "".
 func (w *reconciler) otherFormClaimed(e *entry) string {
 	for i := range w.specs {
-		if s := &w.specs[i]; s.Cache != nil && s.Cache.ClaimedAt != 0 && e.isOtherFormOf(s) {
+		if s := &w.specs[i]; s.Cache != nil && s.Cache.ClaimedAt != 0 && w.isOtherFormOf(e, s) {
 			return s.Name
 		}
 	}
@@ -158,7 +159,7 @@ func (w *reconciler) otherFormClaimed(e *entry) string {
 // otherFormWait returns why a cache entry must wait for runs on its other form to end, or nil.
 func (w *reconciler) otherFormWait(spec *Spec) *Eviction {
 	for _, e := range w.loadedEntries(spec) {
-		if spec.Cache != nil && e.isBusy() && e.isOtherFormOf(spec) {
+		if spec.Cache != nil && e.isBusy() && w.isOtherFormOf(e, spec) {
 			reason := fmt.Sprintf("deployment %s has the same weights and is in use by %s", e.name(), describeClients(e.use().Clients))
 			return &Eviction{Waiting: true, Reason: reason, BlockedBy: []string{e.name()}}
 		}

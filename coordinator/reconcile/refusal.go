@@ -11,7 +11,7 @@ import (
 // explainRefusal names the failures behind a refusal. Placement sees a failed donor as a node
 // without free memory, and does not see a failed device at all, so its own reason would be false.
 func (w *reconciler) explainRefusal(spec *Spec, p *Proposal) {
-	if p == nil || p.Err == nil || p.Plan.isWaiting() {
+	if p == nil || p.Err == nil || p.Plan.isWaiting() || p.Plan.LacksRAM != "" {
 		return
 	}
 	var reasons []string
@@ -25,7 +25,8 @@ func (w *reconciler) explainRefusal(spec *Spec, p *Proposal) {
 	}
 	for i := range w.nodes {
 		for _, l := range w.nodes[i].Lost {
-			if spec.Allocation == "" || strings.Contains(spec.Allocation, l.Name) {
+			isNamed := spec.Allocation == "" || strings.Contains(spec.Allocation, l.Name)
+			if isNamed && !spec.excludesDevice(&w.nodes[i], l.Name) {
 				reasons = append(reasons, fmt.Sprintf("node %s lost device %s: %s", w.nodes[i].Name, l.Name, l.Reason))
 			}
 		}

@@ -205,6 +205,9 @@ func (w *reconciler) spareDevices(in *inputs, used []Stage) (out []Stage) {
 		best := ""
 		for k := range n.Devices {
 			d := &n.Devices[k]
+			if in.spec.isLimitedOn(n) && in.spec.excludesDevice(n, d.Name) {
+				continue
+			}
 			free := saturatingSub(n.memory(d), use.devices[d.Name])
 			if !d.isDiscrete() {
 				free = min(free, saturatingSub(n.hostMemory(), use.host))

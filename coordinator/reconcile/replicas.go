@@ -130,13 +130,14 @@ func (p *Plan) usesDevice(node, device string) bool {
 
 // tryAdd adds a placed replica to a deployment if it still fits, and reports whether it did.
 //
-// Clients bind forwards by the name of a node. A replica that shares its node with other stages is
-// therefore added only in the plan's numerics class, where it needs no binding.
+// On a node with several GPUs, a replica is reported under a name of its own. Clients then bind forwards to it by
+// NODE/DEVICE, so it may have another numerics class than the node's other stages.
 func (s *replicaSet) tryAdd(spec *Spec, r Replica) bool {
-	if s.plan(spec.Name).usesNode(r[0].Node) {
-		if len(r) > 1 || !hasClassOf(r, s.base.plan(spec.Name)) {
-			return false
-		}
+	sharesNode := s.plan(spec.Name).usesNode(r[0].Node)
+	if sharesNode && len(r) > 1 {
+		return false
+	}
+	if sharesNode || len(r) == 1 && len(s.node[r[0].Node].computingDevices()) > 1 {
 		r[0].ReportedAs = spec.Name + "~" + r[0].Device
 	}
 	fits := s.hasMemoryFor(spec, r)
@@ -262,6 +263,8 @@ func (s *replicaSet) yieldReason(spec *Spec, p *Plan, r Replica) string {
 		return ""
 	case s.leaveReason(n) != "":
 		return s.leaveReason(n)
+	case n.Pause == nil && spec.Cache.ClaimedAt == 0 && spec.isUsedByOthers(n, r[0].Device):
+		return "another program uses its GPU"
 	case s.subjectQuarantine(n, spec.ID) != nil:
 		return "node " + n.Name + " failed: " + s.subjectQuarantine(n, spec.ID).Why
 	case !s.hasMemoryFor(spec, r):
@@ -334,9 +337,7 @@ func (s *replicaSet) grow(spec *Spec) {
 	if d.Ready <= len(serving) {
 		return
 	}
-	candidates := slices.DeleteFunc(s.candidates(spec, p), func(c *Plan) bool {
-		return !isUsable(c.Stages) || s.plan(spec.Name).usesNode(c.Stages[0].Node) && !hasClassOf(c.Stages, p)
-	})
+	candidates := slices.DeleteFunc(s.candidates(spec, p), func(c *Plan) bool { return !isUsable(c.Stages) })
 	if len(candidates) == 0 {
 		return
 	}
@@ -355,11 +356,11 @@ func (s *replicaSet) candidates(spec *Spec, p *Plan) (plans []*Plan) {
 	trials, excluded := 0, s.excludedNodes(spec, p)
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		if s.nodeProblem(spec, n, excluded) != "" {
-			continue
-		}
 		for _, d := range n.computingDevices() {
-			if s.plan(spec.Name).usesDevice(n.ID, d.Name) {
+			if d.IsIntegrated || spec.excludesDevice(n, d.Name) || spec.isUsedByOthers(n, d.Name) {
+				continue
+			}
+			if s.plan(spec.Name).usesDevice(n.ID, d.Name) || s.nodeProblem(spec, n, excluded, d.Name) != "" {
 				continue
 			}
 			if trials++; trials > maxReplicaTrials {

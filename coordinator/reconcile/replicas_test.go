@@ -74,6 +74,13 @@ func TestReplicasAreAdded(t *testing.T) {
 			c.find("a").Devices = append(c.find("a").Devices, gpu)
 		}
 	}
+	queue := Demand{Ready: 6, Expected: 600, AnyClass: true}
+	withSecondGPU := func(change func(*Spec, *Device)) func(*cluster) {
+		return func(c *cluster) {
+			secondGPU("torch/2/x/bf16")(c)
+			change(&c.snapshot.Specs[0], &c.find("a").Devices[1])
+		}
+	}
 	slowDisk := func(c *cluster) { c.find("b").Load = 2e7 }
 	more := func(names ...string) func(*cluster) { return func(c *cluster) { c.addPCs(names...) } }
 	spec := func(change func(*Spec)) func(*cluster) { return func(c *cluster) { change(&c.snapshot.Specs[0]) } }
@@ -100,7 +107,15 @@ func TestReplicasAreAdded(t *testing.T) {
 		{"three PCs take two rounds for four forwards, as two do", batch, more("c"), "b"},
 		{"four PCs take one round", batch, more("c", "d", "e"), "b c d"},
 		{"a second GPU in the first PC", Demand{Ready: 6, Expected: 600}, secondGPU("torch/2/x/bf16"), "a b"},
-		{"a second GPU of another class", Demand{Ready: 6, Expected: 600, AnyClass: true}, secondGPU("torch/2/y/bf16"), "b"},
+		{"a second GPU of another class", queue, secondGPU("torch/2/y/bf16"), "a b"},
+		{"that GPU for parts of an image", Demand{Ready: 6, Expected: 600}, secondGPU("torch/2/y/bf16"), "b"},
+		{"an excluded second GPU", queue, withSecondGPU(func(s *Spec, _ *Device) { s.Excludes = []string{"a/cuda:1"} }), "b"},
+		{"an integrated second GPU", queue, withSecondGPU(func(_ *Spec, d *Device) { d.IsIntegrated = true }), "b"},
+		{"a game on the second GPU", queue, withSecondGPU(func(_ *Spec, d *Device) { d.OtherUse = "gpu_busy" }), "b"},
+		{"the client's own work on the second GPU", queue, withSecondGPU(func(s *Spec, d *Device) {
+			d.OtherUse = "gpu_busy"
+			s.ComfyUI = &ClientMachine{Nodes: []string{"a"}, Devices: []string{"a/cuda:1"}}
+		}), "a b"},
 		{"half the speed", batch, slowedBy(2), "b"},
 		{"too slow for one of four forwards", batch, slowedBy(5), ""},
 		{"the same PC for a long queue", Demand{Ready: 12, Expected: 4000}, slowedBy(5), "b"},

@@ -101,6 +101,9 @@ type Device struct {
 	Overlaps                   bool    // it dequantises weights concurrently with computing
 
 	Slowdown float64 // factor by which other programs slow it down now; 0: they do not
+	OtherUse string  // the code of another program's use of this GPU; empty: there is none
+	// IsIntegrated marks a GPU in the processor of a node that also has a discrete GPU.
+	IsIntegrated bool
 
 	Trials map[string]kernels.Trials // of fused kernels, by compute dtype
 
@@ -179,7 +182,8 @@ type Node struct {
 	Stopping    bool   // it is cordoned because it was asked to shut down
 	Kubernetes  bool   // it is cordoned because its Kubernetes node is unschedulable
 
-	Pause *Pause // nil: it is not paused
+	Pause      *Pause   // nil: it is not paused
+	PausedGPUs []string // the devices in Lost that work, and are left to another program
 
 	EvictsPartly bool // it obeys Stage.Retained and Stage.Uncopied
 
@@ -254,7 +258,7 @@ type Spec struct {
 	DType      string // empty: the model's default
 	Objective  placement.Objective
 	Pins       []Pin
-	Excludes   []string
+	Excludes   []string // NODE or NODE/DEVICE
 	LoRAs      []LoRA
 
 	Allocation  string // a manual allocation string; empty: none

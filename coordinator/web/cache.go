@@ -21,6 +21,13 @@ type modelCache interface {
 
 var _ modelCache = (*coordinator.Coordinator)(nil)
 
+// deviceFreer is the optional part of Control that evicts the deployments of some devices.
+type deviceFreer interface {
+	FreeDevices(ctx context.Context, req coordinator.FreeRequest, devices []string) (coordinator.FreeResult, error)
+}
+
+var _ deviceFreer = (*coordinator.Coordinator)(nil)
+
 func cacheOf(c Control) modelCache {
 	if cache, ok := c.(modelCache); ok {
 		return cache
@@ -39,10 +46,11 @@ func (noCache) Free(context.Context, coordinator.FreeRequest) (coordinator.FreeR
 	return coordinator.FreeResult{}, nil
 }
 
-// freeBody is the body of ComfyUI's POST /free.
+// freeBody is the body of ComfyUI's POST /free, and the devices to free.
 type freeBody struct {
-	UnloadModels bool `json:"unload_models"`
-	FreeMemory   bool `json:"free_memory"`
+	UnloadModels bool     `json:"unload_models"`
+	FreeMemory   bool     `json:"free_memory"`
+	Devices      []string `json:"devices"` // nil means all, and an empty list none
 }
 
 // free evicts the cache entries. Without a body it takes them off the GPUs.
@@ -53,11 +61,22 @@ func (s *Server) free(w http.ResponseWriter, r *http.Request, c Client) error {
 			return err
 		}
 	}
-	res, err := s.cache.Free(r.Context(), coordinator.FreeRequest(b))
+	res, err := s.freeEntries(r.Context(), b)
 	if err != nil {
 		return err
 	}
 	s.log.Info("a client freed memory", "client", c.Name, "freed", res.Freed, "deferred", res.Deferred)
 	writeJSON(w, http.StatusOK, map[string][]string{"freed": append([]string{}, res.Freed...), "deferred": append([]string{}, res.Deferred...)})
 	return nil
+}
+
+func (s *Server) freeEntries(ctx context.Context, b freeBody) (coordinator.FreeResult, error) {
+	req := coordinator.FreeRequest{UnloadModels: b.UnloadModels, FreeMemory: b.FreeMemory}
+	if b.Devices == nil {
+		return s.cache.Free(ctx, req)
+	}
+	if freer, ok := s.cfg.Control.(deviceFreer); ok {
+		return freer.FreeDevices(ctx, req, b.Devices)
+	}
+	return coordinator.FreeResult{}, nil
 }

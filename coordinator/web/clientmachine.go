@@ -12,7 +12,7 @@ import (
 
 // machineRegistry is the optional part of Control that records where clients run.
 type machineRegistry interface {
-	SetClientMachine(ctx context.Context, nodes []string) error
+	SetClientDevices(ctx context.Context, nodes, devices []string) error
 }
 
 var _ machineRegistry = (*coordinator.Coordinator)(nil)
@@ -25,12 +25,13 @@ func (s *Server) setClientMachine(w http.ResponseWriter, r *http.Request, _ Clie
 		return noRoute(r)
 	}
 	var b struct {
-		Nodes []string `json:"nodes"`
+		Nodes   []string `json:"nodes"`
+		Devices []string `json:"devices"`
 	}
 	if err := s.readJSON(w, r, "the client's machine", &b); err != nil {
 		return err
 	}
-	if err := registry.SetClientMachine(r.Context(), b.Nodes); err != nil {
+	if err := registry.SetClientDevices(r.Context(), b.Nodes, b.Devices); err != nil {
 		return err
 	}
 	writeJSON(w, http.StatusOK, map[string][]string{"nodes": append([]string{}, b.Nodes...)})

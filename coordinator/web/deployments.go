@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/coordinator/internal/deployments"
+	"github.com/distorch/distorch/coordinator/internal/faults"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/base/nodename"
@@ -345,7 +346,8 @@ func (s *Server) deploy(w http.ResponseWriter, r *http.Request, c Client) error 
 		return err
 	}
 	if why := cmp.Or(p.Plan.GetInfeasible(), p.Second.GetPlan().GetInfeasible()); why != "" {
-		return &Error{CodeConflict, "deployment " + name + " fits nowhere: " + why, map[string]any{"feasible": false}}
+		refusal := &Error{CodeConflict, "deployment " + name + " fits nowhere: " + why, map[string]any{"feasible": false}}
+		return withFault(refusal, cmp.Or(faults.OfSharedRAM(p.Plan), faults.OfSharedRAM(p.Second.GetPlan())))
 	}
 	if _, err := s.cfg.Control.Deploy(r.Context(), &pb.DeployRequest{Spec: spec, IfChanged: true}); err != nil {
 		return err

@@ -19,6 +19,7 @@ type faultView struct {
 	nodename.On
 	Cause   string `json:"cause"`
 	IsFinal bool   `json:"final"`
+	Device  string `json:"device,omitempty"`
 }
 
 // newFaultView returns nil for nil.
@@ -26,7 +27,7 @@ func newFaultView(f *pb.NodeFault) *faultView {
 	if f == nil {
 		return nil
 	}
-	return &faultView{Stage: f.GetStage(), On: nodename.Of(f.GetNode(), ""), Cause: f.GetCause(), IsFinal: f.GetFinal()}
+	return &faultView{Stage: f.GetStage(), On: nodename.Of(f.GetNode(), ""), Cause: f.GetCause(), IsFinal: f.GetFinal(), Device: f.GetDevice()}
 }
 
 // withFault returns the error with details.fault, unless f is nil.

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/problems"
@@ -63,6 +64,9 @@ type deviceView struct {
 
 	EmulatedDTypes []string `json:"emulated_dtypes,omitempty"` // that it multiplies slowly or wrongly
 	Driver         string   `json:"driver,omitempty"`          // the version of its driver
+
+	IsIntegrated bool   `json:"integrated,omitempty"` // a GPU in the processor, beside a discrete one
+	OtherUse     string `json:"other_use,omitempty"`  // gpu_busy or comfyui while another program uses it
 }
 
 func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
@@ -90,13 +94,14 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
 			v.Devices = append(v.Devices, deviceView{
 				Name: d.Name, UUID: d.Uuid, Kind: cmp.Or(d.Kind, "cpu"), Model: d.Model, Memory: most, Driver: findDriverVersion(n.Record, d.Name),
 				Free: most - min(most, taken[d.Name]), Class: append([]string{}, d.NumericsClasses...), EmulatedDTypes: d.EmulatedDtypes,
+				IsIntegrated: convert.IsIntegratedGPU(n.Record, d), OtherUse: d.OtherUse,
 			})
 		}
 		if n.Record.Id == local {
 			v.CoordinatorHost, _ = os.Hostname() // clients also compare addresses
 		}
 		for _, d := range n.Record.Lost {
-			lost := deviceView{Name: d.Name, Class: []string{}, Lost: d.Reason}
+			lost := deviceView{Name: d.Name, Kind: d.Kind, Model: d.Model, Class: []string{}, Lost: d.Reason, OtherUse: d.OtherUse}
 			for _, seen := range n.Record.SeenDevices {
 				if seen.UsedAs == d.Name {
 					lost.UUID = seen.Uuid
@@ -106,7 +111,9 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
 		}
 		views = append(views, v)
 	}
-	writeJSON(w, http.StatusOK, map[string]any{"nodes": views, "absent": describeAbsent(all.Absent, time.Now())})
+	writeJSON(w, http.StatusOK, map[string]any{
+		"nodes": views, "absent": describeAbsent(all.Absent, time.Now()), "excludes_devices": all.ExcludesDevices,
+	})
 	return nil
 }
 

@@ -22,11 +22,11 @@ func (versionedControl) ListNodes(context.Context, *pb.ListNodesRequest) (*pb.Li
 
 func TestNodesHaveAgentAndDriverVersions(t *testing.T) {
 	r := newRig(t, func(c *Config) { c.Control = versionedControl{c.Control} })
-	var list map[string][]nodeView
+	var list struct{ Nodes []nodeView }
 	if err := json.Unmarshal(r.do("all", "GET", "/v1/nodes", nil).body, &list); err != nil {
 		t.Fatal(err)
 	}
-	if n := list["nodes"][0]; n.Version != "0.2.0" || n.Devices[0].Driver != "" || n.Devices[1].Driver != "580.65" {
+	if n := list.Nodes[0]; n.Version != "0.2.0" || n.Devices[0].Driver != "" || n.Devices[1].Driver != "580.65" {
 		t.Errorf("the node is %+v", n)
 	}
 }

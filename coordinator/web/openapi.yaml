@@ -320,6 +320,7 @@ paths:
                 additionalProperties: false
                 properties:
                   nodes: {type: array, items: {$ref: "#/components/schemas/Node"}}
+                  excludes_devices: {type: boolean, description: "a spec's excludes accept NODE/DEVICE"}
                   absent:
                     description: The nodes that have joined and are not registered.
                     type: array
@@ -648,7 +649,7 @@ paths:
         required: true
         content:
           application/json:
-            schema: {type: object, additionalProperties: false, properties: {nodes: {type: array, items: {type: string}, description: "names; empty if the machine has no agent"}}}
+            schema: {type: object, additionalProperties: false, properties: {nodes: {type: array, items: {type: string}, description: "names; empty if the machine has no agent"}, devices: {type: array, items: {type: string}, description: "NODE/DEVICE of the GPUs that the client itself uses; without it, the last list stays"}}}
       responses:
         "200":
           description: The report is stored.
@@ -1089,6 +1090,7 @@ paths:
               properties:
                 unload_models: {type: boolean, description: evict from the GPUs}
                 free_memory: {type: boolean, description: evict from the GPUs and from RAM}
+                devices: {type: array, items: {type: string}, description: "NODE/DEVICE or NODE; evict only the idle deployments that use them; implies unload_models"}
       responses:
         "200":
           description: The idle deployments have released their GPU memory, or 30 s have passed.
@@ -1104,6 +1106,7 @@ paths:
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
         "408": {$ref: "#/components/responses/Timeout"}
         "413": {$ref: "#/components/responses/TooLarge"}
   /v1/lend:
@@ -2411,7 +2414,8 @@ components:
       required: [stage, node, cause, final]
       additionalProperties: false
       properties:
-        stage: {enum: [copy, load, compute, memory, device, plan]}
+        stage: {enum: [copy, load, compute, memory, device, ram, plan]}
+        device: {type: string, description: "the node's GPU that lacks RAM, with the stage ram"}
         node: {type: string, description: "its name; empty if no single node is at fault"}
         node_name: {type: string, description: "the same as node, as all answers call it"}
         node_id: {type: string, description: empty if it is not known}
@@ -2506,6 +2510,8 @@ components:
               emulated_dtypes: {type: array, items: {type: string}, description: 16-bit dtypes that the device multiplies slowly or wrongly}
               driver: {type: string, description: "the version of its driver, if the agent reports one"}
               lost: {type: string, description: why the device is no longer used}
+              integrated: {type: boolean, description: a GPU in the processor of a node that also has a discrete GPU}
+              other_use: {type: string, description: "gpu_busy or comfyui while a game or another ComfyUI uses the GPU"}
     Model:
       type: object
       required: [id, name, architecture, variant, bytes, blocks, dtype, problem, holders]
@@ -2598,7 +2604,7 @@ components:
         kv: {enum: ["", int8], description: "int8: sequence-parallel nodes exchange K and V in 8 bits, which halves the traffic and changes the output. Empty: unquantised."}
         objective: {type: string, pattern: "^(|latency|pair|throughput|batch=[0-9]+)$", description: "What to optimise: one forward (latency), the two forwards of a step with guidance (pair), a queue (throughput), or N images at once (batch=N). Empty: one step of the model as it is commonly used."}
         reserve: {type: integer, minimum: 0, description: bytes kept free on every device}
-        excludes: {type: array, items: {type: string}}
+        excludes: {type: array, items: {type: string}, description: NODE or NODE/DEVICE}
         loras:
           type: array
           description: LoRA files on the nodes; a client's own LoRAs are named in its forwards

@@ -180,11 +180,15 @@ func (c *cluster) Undeploy(_ context.Context, r *pb.UndeployRequest) (*pb.Undepl
 	return &pb.UndeployResponse{}, nil
 }
 
-func (c *cluster) SetClientMachine(_ context.Context, nodes []string) error {
+func (c *cluster) SetClientDevices(_ context.Context, nodes, _ []string) error {
 	if len(nodes) > 0 && nodes[0] == "x" {
 		return status.Error(codes.NotFound, "there is no node x")
 	}
 	return nil
+}
+
+func (c *cluster) FreeDevices(_ context.Context, _ coordinator.FreeRequest, devices []string) (coordinator.FreeResult, error) {
+	return coordinator.FreeResult{}, status.Errorf(codes.NotFound, "there is no node of %s", devices)
 }
 
 func (c *cluster) Lend(_ context.Context, r *pb.LendRequest) (*pb.LendResponse, error) {

@@ -159,6 +159,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 		{"POST", "/v1/lend", large, 413},
 		{"POST", "/v1/free", []byte(`{"unload_models":true,"free_memory":true}`), 200},
 		{"POST", "/v1/free", []byte(`{"free_memory":1}`), 400},
+		{"POST", "/v1/free", []byte(`{"devices":["x/cuda:0"]}`), 404},
 		{"POST", "/v1/free", large, 413},
 		{"PUT", "/v1/client/machine", []byte(`{"nodes":["a"]}`), 200},
 		{"PUT", "/v1/client/machine", []byte(`{"nodes":"a"}`), 400},

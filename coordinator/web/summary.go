@@ -6,6 +6,7 @@ package web
 import (
 	"cmp"
 	"net/http"
+	"slices"
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/deployments"
@@ -54,6 +55,15 @@ func (s *Server) summary(w http.ResponseWriter, r *http.Request, _ Client) error
 	return nil
 }
 
+// nameDevice returns a device's model, followed by its name if the machine has several of that model.
+func nameDevice(d machines.Device, all []machines.Device) string {
+	isEqual := func(o machines.Device) bool { return o.Model == d.Model && o.Name != d.Name }
+	if d.Model != "" && slices.ContainsFunc(all, isEqual) {
+		return d.Model + " (" + d.Name + ")"
+	}
+	return cmp.Or(d.Model, d.Name)
+}
+
 // summariseMachines lists the memory of each GPU, and the RAM if it computes or holds a model.
 func summariseMachines(all []machines.Machine, models []deployments.Model) []machineSummary {
 	titles := map[string]string{}
@@ -65,7 +75,7 @@ func summariseMachines(all []machines.Machine, models []deployments.Model) []mac
 		v := machineSummary{m.Name, m.State, m.Address, []memorySummary{}, m.Condition, m.Problems}
 		for _, d := range m.Devices {
 			if d.Memory != nil {
-				v.Memories = append(v.Memories, summariseMemory(cmp.Or(d.Model, d.Name), d.Memory, titles))
+				v.Memories = append(v.Memories, summariseMemory(nameDevice(d, m.Devices), d.Memory, titles))
 			}
 		}
 		if m.RAM != nil && (len(v.Memories) == 0 || holdsModel(m.RAM)) {

@@ -138,6 +138,9 @@ func describeGPUs(r *pb.NodeRecord) (all []*pb.Finding) {
 		return all
 	}
 	for _, d := range r.GetLost() {
+		if d.GetOtherUse() != "" { // It returns when the other program has ended.
+			continue
+		}
 		all = append(all, &pb.Finding{
 			Severity: pb.Finding_BROKEN, Check: CheckGPU, Unused: true, Text: fmt.Sprintf("%s cannot use %s: %s", r.GetName(), d.GetName(), d.GetReason()),
 			Mend: "check the driver and the programs on that GPU. The agent retries it",

@@ -512,5 +512,6 @@ func (c Coordinator) record(n *node.Node, own identity.Cluster) *pb.CoordinatorR
 	return &pb.CoordinatorRecord{
 		Id: n.ID(), Name: c.name(n), Addresses: own.Coordinators, Etcd: own.Etcd,
 		Version: c.Version, Pipelines: true, Islands: true, ModelCache: true, Recorded: true, Replicas: true, CodedState: true, Causal: true,
+		ExcludesDevices: true,
 	}
 }

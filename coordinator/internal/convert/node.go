@@ -5,6 +5,7 @@ package convert
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
@@ -38,6 +39,9 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 	n.Rack, n.Island, n.Islands = rackOf(r.GetLabels()), r.GetLabels()[IslandLabel], r.GetIslands()
 	for _, d := range r.GetLost() {
 		n.Lost = append(n.Lost, reconcile.Lost{Name: d.GetName(), Reason: clusterstate.Truncate(d.GetReason(), clusterstate.MaxMessage)})
+		if d.GetOtherUse() != "" {
+			n.PausedGPUs = append(n.PausedGPUs, d.GetName())
+		}
 	}
 	for _, d := range r.GetDevices() {
 		device := reconcile.Device{
@@ -48,6 +52,8 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 		}
 		device.Members, device.Trials, device.RecordingVersion = d.GetMemberClasses(), trialsFromProto(d.GetKernels()), d.GetRecordingVersion()
 		device.RecordedSuffix, device.Slowdown = d.GetRecordedClassSuffix(), d.GetSlowdown()
+		device.OtherUse = d.GetOtherUse()
+		device.IsIntegrated = IsIntegratedGPU(r, d)
 		for _, u := range d.GetUnlikeRows() {
 			device.Unlike = append(device.Unlike, reconcile.Unlike{Model: u.GetModel(), Class: u.GetNumericsClass(), Reason: clusterstate.Truncate(u.GetReason(), clusterstate.MaxMessage), Exchange: u.GetExchange(), Untried: u.GetUntried()})
 		}
@@ -72,6 +78,16 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 		n.Devices = append(n.Devices, device)
 	}
 	return n
+}
+
+// IsIntegratedGPU reports whether a device is a GPU in the processor of a node that also has a discrete GPU. The only
+// GPU of a machine with unified memory does not count. Older agents report only whether a GPU computes in RAM.
+func IsIntegratedGPU(n *pb.NodeRecord, d *pb.Device) bool {
+	isGPU := func(d *pb.Device) bool { return cmp.Or(d.GetKind(), "cpu") != "cpu" }
+	isDiscrete := func(d *pb.Device) bool { return isGPU(d) && !d.GetIntegrated() && !d.GetUnified() }
+	isLostGPU := func(l *pb.LostDevice) bool { return l.GetName() != "cpu" }
+	hasOther := slices.ContainsFunc(n.GetDevices(), isDiscrete) || slices.ContainsFunc(n.GetLost(), isLostGPU)
+	return isGPU(d) && !isDiscrete(d) && hasOther
 }
 
 // trialsFromProto returns a device's kernel trials by compute dtype, or nil if it has none.

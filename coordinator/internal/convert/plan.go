@@ -24,7 +24,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 	out := &pb.Plan{
 		Deployment: p.Deployment, DeploymentId: p.DeploymentID, Epoch: p.Epoch, Generation: p.Generation,
 		Model: p.Model, ModelName: p.ModelName, Dtype: p.DType, Workload: workloadToProto(p.Workload),
-		Numerics: p.Numerics, InputDigest: p.InputDigest, Infeasible: p.Infeasible, PlannerFailed: p.PlannerFailed, Paused: p.Paused,
+		Numerics: p.Numerics, InputDigest: p.InputDigest, Infeasible: p.Infeasible, PlannerFailed: p.PlannerFailed, Paused: p.Paused, LacksRam: p.LacksRAM,
 		Loras: lorasToProto(p.LoRAs),
 		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: clusterstate.Truncate(p.Cause, clusterstate.MaxMessage),
 		Objective: p.Objective, Kv: p.KV, StateBits: uint32(p.StateBits), Causal: p.Causal, Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels, AwaitsTrials: p.AwaitsTrials,
@@ -148,7 +148,7 @@ func PlanFromProto(name string, p *pb.Plan) reconcile.Plan {
 		Model: p.GetModel(), ModelName: p.GetModelName(), DType: p.GetDtype(), Workload: workloadFromProto(p.GetWorkload()),
 		Forecast:    view.Forecast(p.GetForecast()),
 		Certificate: reconcile.Certificate{Optimal: c.GetOptimal(), LowerBound: c.GetLowerBoundSeconds(), Gap: c.GetGap()},
-		Numerics:    p.GetNumerics(), InputDigest: p.GetInputDigest(), Infeasible: p.GetInfeasible(), PlannerFailed: p.GetPlannerFailed(), Paused: p.GetPaused(),
+		Numerics:    p.GetNumerics(), InputDigest: p.GetInputDigest(), Infeasible: p.GetInfeasible(), PlannerFailed: p.GetPlannerFailed(), Paused: p.GetPaused(), LacksRAM: p.GetLacksRam(),
 		LoRAs: LoRAsFromProto(p.GetLoras()),
 		Fit:   p.GetFit(), Notes: p.GetNotes(), Content: p.GetContent(), Graph: p.GetGraph(),
 		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), Causal: p.GetCausal(), StateBits: int(p.GetStateBits()), Shared: p.GetShared(),

@@ -10,6 +10,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/copyplan"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
+	"github.com/distorch/distorch/internal/base/devicename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -52,8 +53,7 @@ func (c *Copier) models(st *store.State) (out []copyplan.Model) {
 		}
 		for id, e := range st.Nodes {
 			n := e.Value
-			isExcluded := slices.Contains(spec.GetExcludes(), id) || slices.Contains(spec.GetExcludes(), n.GetName())
-			if speed := speedOf(n, spec); speed > 0 && !isExcluded && isAvailable(st, n) {
+			if speed := speedOf(n, spec); speed > 0 && isAvailable(st, n) {
 				m.Nodes = append(m.Nodes, copyplan.Node{ID: id, Speed: speed, CanCopy: n.GetBackgroundCopies()})
 			}
 		}
@@ -80,7 +80,8 @@ func operatorFiles(st *store.State) (ids []string) {
 // speedOf returns the FLOPs per second of a node's fastest device for a deployment, or 0 if it has none.
 func speedOf(n *pb.NodeRecord, spec *pb.DeploymentSpec) (speed float64) {
 	for _, d := range n.GetDevices() {
-		if spec.GetRecorded() != nil && d.GetRecordingVersion() == 0 {
+		isExcluded := devicename.List(spec.GetExcludes()).Excludes(n.GetId(), n.GetName(), d.GetName())
+		if isExcluded || spec.GetRecorded() != nil && d.GetRecordingVersion() == 0 {
 			continue
 		}
 		for _, r := range d.GetRates() {

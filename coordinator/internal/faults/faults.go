@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
+	"github.com/distorch/distorch/internal/base/devicename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -28,6 +29,7 @@ const (
 	Compute = "compute" // a forward raised an error
 	Memory  = "memory"  // a forward ran out of memory
 	Device  = "device"  // a GPU cannot be opened or is lost, or its worker process has ended
+	RAM     = "ram"     // deployments on the other GPUs of the node use the RAM that it needs
 	Plan    = "plan"    // no node has failed, and the model does not fit
 )
 
@@ -78,13 +80,16 @@ func OfRefusal(st *store.State, spec *pb.DeploymentSpec, p *pb.Plan) *pb.NodeFau
 	if p.GetInfeasible() == "" || p.GetEviction() != nil || p.GetPaused() || p.GetPlannerFailed() {
 		return nil
 	}
+	if f := OfSharedRAM(p); f != nil {
+		return f
+	}
 	nodes := listCandidates(st, spec)
 	if len(nodes) == 0 || hasLostNode(st, p, nodes) {
 		return nil
 	}
 	files := convert.SpecFiles(st, spec)
 	for _, n := range nodes {
-		if f := cmp.Or(findFailedCopy(st, n, files), findLostDevice(n), findFailedLoad(p, n)); f != nil {
+		if f := cmp.Or(findFailedCopy(st, n, files), findLostDevice(n, spec), findFailedLoad(p, n)); f != nil {
 			return f
 		}
 	}
@@ -96,6 +101,17 @@ func OfRefusal(st *store.State, spec *pb.DeploymentSpec, p *pb.Plan) *pb.NodeFau
 		return New(Copy, name, p.GetInfeasible())
 	}
 	return New(Plan, name, p.GetInfeasible())
+}
+
+// OfSharedRAM returns the fault of a plan that was refused because a node's other GPUs use its RAM, or nil.
+func OfSharedRAM(p *pb.Plan) *pb.NodeFault {
+	if p.GetLacksRam() == "" {
+		return nil
+	}
+	node, device := devicename.Split(p.GetLacksRam())
+	f := New(RAM, node, p.GetInfeasible())
+	f.Device = device
+	return f
 }
 
 // listCandidates returns the nodes that a deployment may use, by id.
@@ -129,10 +145,14 @@ func findFailedCopy(st *store.State, n *pb.NodeRecord, files []string) *pb.NodeF
 	return nil
 }
 
-// findLostDevice also finds a GPU that the agent could never open, if the node has no other.
-func findLostDevice(n *pb.NodeRecord) *pb.NodeFault {
-	if lost := n.GetLost(); len(lost) > 0 {
-		return New(Device, n.GetName(), lost[0].GetReason())
+// findLostDevice also finds a GPU that the agent could never open, if the node has no other. It ignores
+// the GPUs that the deployment excludes, such as one that ComfyUI has filled.
+func findLostDevice(n *pb.NodeRecord, spec *pb.DeploymentSpec) *pb.NodeFault {
+	for _, lost := range n.GetLost() {
+		isExcluded := devicename.List(spec.GetExcludes()).Covers(n.GetId(), n.GetName(), lost.GetName())
+		if !isExcluded && lost.GetOtherUse() == "" {
+			return New(Device, n.GetName(), lost.GetReason())
+		}
 	}
 	gpus := n.GetSeenDevices()
 	usesGPU := slices.ContainsFunc(gpus, func(g *pb.SeenDevice) bool { return g.GetUsedAs() != "" })

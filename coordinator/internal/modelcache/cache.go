@@ -61,6 +61,7 @@ func (cl *Cache) Use(st *store.State, spec *pb.DeploymentSpec) *reconcile.CacheU
 	entry := EntryName(spec)
 	use := &reconcile.CacheUse{LastUsed: cl.lastUsed(st, entry)}
 	use.Clients, use.ClaimedAt = cl.claimants(st, entry)
+	use.IsRecent = use.ClaimedAt != 0 || time.Now().Before(cl.recentUntil(entry))
 	if use.ClaimedAt != 0 {
 		use.Demand = claimedDemand(st, entry)
 	}
@@ -167,24 +168,18 @@ func isFreed(st *store.State, entry string, unload bool) bool {
 // freeProgress sorts entries into freed and deferred ones. pending reports that an idle entry
 // still holds memory. It is listed as deferred until then.
 func (cl *Cache) freeProgress(st *store.State, entries []string, unload bool) (result FreeResult, pending bool) {
-	cl.mu.Lock()
-	held := cl.holds.Claims()
-	cl.mu.Unlock()
 	for _, entry := range entries {
-		reported, used := false, held[entry] != nil
+		reported := false
 		for of := range st.Observed {
 			deployment, _, _ := strings.Cut(of.Of, "~") // a node reports a further replica as DEPLOYMENT~DEVICE
 			reported = reported || slices.Contains(namesOf(st, entry), deployment)
-		}
-		for of := range st.Claims { // the own record lags behind the holds
-			used = used || of.Of == entry && of.Node != cl.Self
 		}
 		if isFreed(st, entry, unload) && !reported {
 			result.Freed = append(result.Freed, entry)
 			continue
 		}
 		result.Deferred = append(result.Deferred, entry)
-		pending = pending || !used && st.Frees[entry].Value != nil || isFreed(st, entry, unload)
+		pending = pending || !cl.isInUse(st, entry) && st.Frees[entry].Value != nil || isFreed(st, entry, unload)
 	}
 	return result, pending
 }
@@ -237,7 +232,12 @@ func (cl *Cache) Free(ctx context.Context, unload bool) (FreeResult, error) {
 	if err != nil {
 		return FreeResult{}, err
 	}
-	entries := slices.DeleteFunc(cl.entries(st), func(entry string) bool { return isFreed(st, entry, unload) })
+	return cl.freeEntries(ctx, st, cl.entries(st), unload)
+}
+
+// freeEntries is Free for some entries of a state.
+func (cl *Cache) freeEntries(ctx context.Context, st *store.State, entries []string, unload bool) (_ FreeResult, err error) {
+	entries = slices.DeleteFunc(entries, func(entry string) bool { return isFreed(st, entry, unload) })
 	written := int64(0)
 	for _, entry := range entries {
 		r := &pb.FreeRecord{DeploymentId: st.Specs[entry].Value.GetId(), Unload: unload || st.Frees[entry].Value.GetUnload()}

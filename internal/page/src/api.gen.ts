@@ -430,6 +430,8 @@ export type ExpectedEnd = {
 export type Fault = {
   /** the node's own error */
   cause: string;
+  /** the node's GPU that lacks RAM, with the stage ram */
+  device?: string;
   /** the coordinator has retried it, and the same request would fail again */
   final: boolean;
   /** its name; empty if no single node is at fault */
@@ -438,7 +440,7 @@ export type Fault = {
   node_id?: string;
   /** the same as node, as all answers call it */
   node_name?: string;
-  stage: "copy" | "load" | "compute" | "memory" | "device" | "plan";
+  stage: "copy" | "load" | "compute" | "memory" | "device" | "ram" | "plan";
 };
 
 export type Finding = {
@@ -843,6 +845,8 @@ export type Node = {
     emulated_dtypes?: Array<string>;
     /** bytes of that memory that no plan uses */
     free: number;
+    /** a GPU in the processor of a node that also has a discrete GPU */
+    integrated?: boolean;
     kind: string;
     /** why the device is no longer used */
     lost?: string;
@@ -850,6 +854,8 @@ export type Node = {
     memory: number;
     model: string;
     name: string;
+    /** gpu_busy or comfyui while a game or another ComfyUI uses the GPU */
+    other_use?: string;
     /** the GPU's identity in every program; its number may differ */
     uuid?: string;
   }>;
@@ -2062,6 +2068,7 @@ export type Spec = {
   compat?: "" | "distorch2";
   compute?: "" | "int8";
   dtype?: "" | "f32" | "bf16" | "f16";
+  /** NODE or NODE/DEVICE */
   excludes?: Array<string>;
   fit?: "" | "fallback" | "strict";
   /** Kernels that override the precision, such as attention=int8,norm=reference. The value reference turns a role's kernel off. The value fastest uses it on the devices where it passed the trial. */

@@ -185,8 +185,7 @@ type queue struct {
 	encodesAhead bool
 }
 
-// replicas returns the placements that sample prompts: the loaded ones, and one on each other device. A further device
-// of a node must have the numerics class of the first replica.
+// replicas returns the placements that sample prompts: the loaded ones, and one on each other device.
 func (q queue) replicas(p Problem) []Option {
 	var added []Option
 	var sampling []Device
@@ -203,7 +202,7 @@ func (q queue) replicas(p Problem) []Option {
 			taken = 0
 		}
 		o, fits := p.Replica(d, taken)
-		if !fits || o.Class != cmp.Or(class, o.Class) && (p.HasOneClass || slices.ContainsFunc(sampling, d.isOnSameNode)) {
+		if !fits || p.HasOneClass && o.Class != cmp.Or(class, o.Class) {
 			continue
 		}
 		if isLoaded && !q.first.IsGroup {

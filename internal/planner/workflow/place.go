@@ -27,8 +27,8 @@
 //     evict each other there, it is loaded again for every prompt. A text encoder streams its other weights. A VAE and
 //     LTX-2's encoder borrow memory from the agent instead.
 //   - In a queue, up to seven GPUs that one image does not use get a replica each, in the memory that the other parts
-//     leave. A second GPU of one PC needs the same numerics class. GPUs that share the tokens of one image become
-//     replicas if their steps are then 10 % faster, as in the coordinator.
+//     leave. GPUs that share the tokens of one image become replicas if their steps are then 10 % faster, as in
+//     the coordinator.
 //   - While replicas run, parts that would evict each other on one GPU share it by offloading, if the steps hide the
 //     diffusion model's transfers.
 //   - A replica loads from its own disk, and samples whole prompts. Encoding and decoding take time on their GPUs.

@@ -175,10 +175,11 @@ func (x *ErrorCause) GetFault() *NodeFault {
 // NodeFault says why a model does not run on a node that is reachable.
 type NodeFault struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Stage         string                 `protobuf:"bytes,1,opt,name=stage,proto3" json:"stage,omitempty"`  // the step that failed: copy, load, compute, memory, device or plan
-	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`    // name; empty if no single node is at fault
-	Cause         string                 `protobuf:"bytes,3,opt,name=cause,proto3" json:"cause,omitempty"`  // the node's own error, for people
-	Final         bool                   `protobuf:"varint,4,opt,name=final,proto3" json:"final,omitempty"` // the coordinator has retried it, and the same request would fail again
+	Stage         string                 `protobuf:"bytes,1,opt,name=stage,proto3" json:"stage,omitempty"`   // the step that failed: copy, load, compute, memory, device, ram or plan
+	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`     // name; empty if no single node is at fault
+	Cause         string                 `protobuf:"bytes,3,opt,name=cause,proto3" json:"cause,omitempty"`   // the node's own error, for people
+	Final         bool                   `protobuf:"varint,4,opt,name=final,proto3" json:"final,omitempty"`  // the coordinator has retried it, and the same request would fail again
+	Device        string                 `protobuf:"bytes,5,opt,name=device,proto3" json:"device,omitempty"` // of the node, with the stage ram
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -241,6 +242,13 @@ func (x *NodeFault) GetFinal() bool {
 	return false
 }
 
+func (x *NodeFault) GetDevice() string {
+	if x != nil {
+		return x.Device
+	}
+	return ""
+}
+
 var File_distorch_v1_cause_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_cause_proto_rawDesc = "" +
@@ -265,12 +273,13 @@ const file_distorch_v1_cause_proto_rawDesc = "" +
 	"\tNOT_READY\x10\t\x12\x11\n" +
 	"\rMISSING_STATE\x10\n" +
 	"\x12\x0f\n" +
-	"\vDEVICE_LOST\x10\v\"a\n" +
+	"\vDEVICE_LOST\x10\v\"y\n" +
 	"\tNodeFault\x12\x14\n" +
 	"\x05stage\x18\x01 \x01(\tR\x05stage\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x14\n" +
 	"\x05cause\x18\x03 \x01(\tR\x05cause\x12\x14\n" +
-	"\x05final\x18\x04 \x01(\bR\x05finalB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
+	"\x05final\x18\x04 \x01(\bR\x05final\x12\x16\n" +
+	"\x06device\x18\x05 \x01(\tR\x06deviceB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
 var (
 	file_distorch_v1_cause_proto_rawDescOnce sync.Once

@@ -29,6 +29,7 @@ type ClientMachine struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Nodes          []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`                                          // names of the agents on that machine; empty: it has none
 	HasCoordinator bool                   `protobuf:"varint,2,opt,name=has_coordinator,json=hasCoordinator,proto3" json:"has_coordinator,omitempty"` // the coordinator that the client uses runs there too
+	Devices        []string               `protobuf:"bytes,3,rep,name=devices,proto3" json:"devices,omitempty"`                                      // NODE/DEVICE of the GPUs that the client itself uses; empty: not known
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -77,14 +78,22 @@ func (x *ClientMachine) GetHasCoordinator() bool {
 	return false
 }
 
+func (x *ClientMachine) GetDevices() []string {
+	if x != nil {
+		return x.Devices
+	}
+	return nil
+}
+
 var File_distorch_v1_clients_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_clients_proto_rawDesc = "" +
 	"\n" +
-	"\x19distorch/v1/clients.proto\x12\vdistorch.v1\"N\n" +
+	"\x19distorch/v1/clients.proto\x12\vdistorch.v1\"h\n" +
 	"\rClientMachine\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x12'\n" +
-	"\x0fhas_coordinator\x18\x02 \x01(\bR\x0ehasCoordinatorB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
+	"\x0fhas_coordinator\x18\x02 \x01(\bR\x0ehasCoordinator\x12\x18\n" +
+	"\adevices\x18\x03 \x03(\tR\adevicesB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
 var (
 	file_distorch_v1_clients_proto_rawDescOnce sync.Once

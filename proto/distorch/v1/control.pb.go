@@ -578,6 +578,8 @@ type Device struct {
 	RecordedClassSuffix string   `protobuf:"bytes,540,opt,name=recorded_class_suffix,json=recordedClassSuffix,proto3" json:"recorded_class_suffix,omitempty"`
 	EmulatedDtypes      []string `protobuf:"bytes,541,rep,name=emulated_dtypes,json=emulatedDtypes,proto3" json:"emulated_dtypes,omitempty"` // bf16, f16: it multiplies them slowly or wrongly
 	Slowdown            float64  `protobuf:"fixed64,940,opt,name=slowdown,proto3" json:"slowdown,omitempty"`                                 // factor by which other programs slow its forwards down now; 0: they do not
+	Integrated          bool     `protobuf:"varint,950,opt,name=integrated,proto3" json:"integrated,omitempty"`                              // a GPU that is a part of the processor
+	OtherUse            string   `protobuf:"bytes,951,opt,name=other_use,json=otherUse,proto3" json:"other_use,omitempty"`                   // gpu_busy or comfyui while another program uses it, as NodePause.cause
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -827,6 +829,20 @@ func (x *Device) GetSlowdown() float64 {
 		return x.Slowdown
 	}
 	return 0
+}
+
+func (x *Device) GetIntegrated() bool {
+	if x != nil {
+		return x.Integrated
+	}
+	return false
+}
+
+func (x *Device) GetOtherUse() string {
+	if x != nil {
+		return x.OtherUse
+	}
+	return ""
 }
 
 // KernelTrial is the result of trying one fused kernel on a device, in one compute dtype.
@@ -1556,6 +1572,9 @@ type LostDevice struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	OtherUse      string                 `protobuf:"bytes,950,opt,name=other_use,json=otherUse,proto3" json:"other_use,omitempty"` // as in Device, if the GPU works and is only left to another program
+	Model         string                 `protobuf:"bytes,951,opt,name=model,proto3" json:"model,omitempty"`                       // as in Device
+	Kind          string                 `protobuf:"bytes,952,opt,name=kind,proto3" json:"kind,omitempty"`                         // as in Device
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1600,6 +1619,27 @@ func (x *LostDevice) GetName() string {
 func (x *LostDevice) GetReason() string {
 	if x != nil {
 		return x.Reason
+	}
+	return ""
+}
+
+func (x *LostDevice) GetOtherUse() string {
+	if x != nil {
+		return x.OtherUse
+	}
+	return ""
+}
+
+func (x *LostDevice) GetModel() string {
+	if x != nil {
+		return x.Model
+	}
+	return ""
+}
+
+func (x *LostDevice) GetKind() string {
+	if x != nil {
+		return x.Kind
 	}
 	return ""
 }
@@ -3262,7 +3302,7 @@ type DeploymentSpec struct {
 	Dtype            string                 `protobuf:"bytes,6,opt,name=dtype,proto3" json:"dtype,omitempty"`         // f32, bf16; empty: the model's default
 	Objective        string                 `protobuf:"bytes,7,opt,name=objective,proto3" json:"objective,omitempty"` // what is made fast: latency, pair, throughput, batch=N; asked for empty: latency, or pair where guidance makes two forwards of a step
 	Pins             []*Pin                 `protobuf:"bytes,8,rep,name=pins,proto3" json:"pins,omitempty"`
-	Excludes         []string               `protobuf:"bytes,9,rep,name=excludes,proto3" json:"excludes,omitempty"`
+	Excludes         []string               `protobuf:"bytes,9,rep,name=excludes,proto3" json:"excludes,omitempty"`                                             // NODE or NODE/DEVICE, by the node's name or id
 	Id               string                 `protobuf:"bytes,10,opt,name=id,proto3" json:"id,omitempty"`                                                        // random per deploy, so that a name used again is another deployment
 	Allocation       string                 `protobuf:"bytes,11,opt,name=allocation,proto3" json:"allocation,omitempty"`                                        // as written by hand: its tiers, or none
 	Compat           string                 `protobuf:"bytes,12,opt,name=compat,proto3" json:"compat,omitempty"`                                                // rules of the allocation: empty, distorch2
@@ -4981,12 +5021,14 @@ type Plan struct {
 	Precision             string             `protobuf:"bytes,511,opt,name=precision,proto3" json:"precision,omitempty"` // as the deployment has it
 	// The deployment's kernels, by the numerics class of a device without them. An entry never
 	// changes while the deployment exists, so that equal GPUs keep one class.
-	Kernels       map[string]string `protobuf:"bytes,512,rep,name=kernels,proto3" json:"kernels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	AwaitsTrials  bool              `protobuf:"varint,560,opt,name=awaits_trials,json=awaitsTrials,proto3" json:"awaits_trials,omitempty"` // a kernel trial that was pending could have changed its kernels
-	Recorded      *RecordedModel    `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"`                              // as the deployment has it
-	Eviction      *Eviction         `protobuf:"bytes,400,opt,name=eviction,proto3" json:"eviction,omitempty"`                              // set if the model cache is the reason that stages are empty
-	Resumes       uint64            `protobuf:"varint,401,opt,name=resumes,proto3" json:"resumes,omitempty"`                               // epoch of the plan evicted to RAM that has the same stages; 0: none
-	Paused        bool              `protobuf:"varint,940,opt,name=paused,proto3" json:"paused,omitempty"`                                 // it is infeasible only because nodes are paused
+	Kernels      map[string]string `protobuf:"bytes,512,rep,name=kernels,proto3" json:"kernels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	AwaitsTrials bool              `protobuf:"varint,560,opt,name=awaits_trials,json=awaitsTrials,proto3" json:"awaits_trials,omitempty"` // a kernel trial that was pending could have changed its kernels
+	Recorded     *RecordedModel    `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"`                              // as the deployment has it
+	Eviction     *Eviction         `protobuf:"bytes,400,opt,name=eviction,proto3" json:"eviction,omitempty"`                              // set if the model cache is the reason that stages are empty
+	Resumes      uint64            `protobuf:"varint,401,opt,name=resumes,proto3" json:"resumes,omitempty"`                               // epoch of the plan evicted to RAM that has the same stages; 0: none
+	Paused       bool              `protobuf:"varint,940,opt,name=paused,proto3" json:"paused,omitempty"`                                 // it is infeasible only because nodes are paused
+	// NODE/DEVICE, if it is infeasible only because deployments on the node's other GPUs use the RAM.
+	LacksRam      string `protobuf:"bytes,950,opt,name=lacks_ram,json=lacksRam,proto3" json:"lacks_ram,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5348,6 +5390,13 @@ func (x *Plan) GetPaused() bool {
 		return x.Paused
 	}
 	return false
+}
+
+func (x *Plan) GetLacksRam() string {
+	if x != nil {
+		return x.LacksRam
+	}
+	return ""
 }
 
 // Eviction explains a plan without stages: the deployment was evicted from the GPUs, or
@@ -6721,11 +6770,12 @@ func (x *AbsentNode) GetMeasuring() bool {
 }
 
 type ListNodesResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Nodes         []*NodeStatus          `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Absent        []*AbsentNode          `protobuf:"bytes,130,rep,name=absent,proto3" json:"absent,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Nodes           []*NodeStatus          `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Absent          []*AbsentNode          `protobuf:"bytes,130,rep,name=absent,proto3" json:"absent,omitempty"`
+	ExcludesDevices bool                   `protobuf:"varint,950,opt,name=excludes_devices,json=excludesDevices,proto3" json:"excludes_devices,omitempty"` // every coordinator has CoordinatorRecord.excludes_devices
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ListNodesResponse) Reset() {
@@ -6770,6 +6820,13 @@ func (x *ListNodesResponse) GetAbsent() []*AbsentNode {
 		return x.Absent
 	}
 	return nil
+}
+
+func (x *ListNodesResponse) GetExcludesDevices() bool {
+	if x != nil {
+		return x.ExcludesDevices
+	}
+	return false
 }
 
 // MeasureLinkRequest asks a node to measure its link to another. Control takes
@@ -10721,7 +10778,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\asamples\x18\x04 \x01(\x04R\asamples\x12\x12\n" +
 	"\x04base\x18\x05 \x01(\x01R\x04base\x12\x14\n" +
 	"\x05event\x18\x06 \x01(\tR\x05event\x12\x19\n" +
-	"\akernels\x18\x88\x04 \x01(\tR\akernels\"\x8a\n" +
+	"\akernels\x18\x88\x04 \x01(\tR\akernels\"\xc9\n" +
 	"\n" +
 	"\x06Device\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
@@ -10756,7 +10813,11 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x11recording_version\x18\x92\x04 \x01(\rR\x10recordingVersion\x123\n" +
 	"\x15recorded_class_suffix\x18\x9c\x04 \x01(\tR\x13recordedClassSuffix\x12(\n" +
 	"\x0femulated_dtypes\x18\x9d\x04 \x03(\tR\x0eemulatedDtypes\x12\x1b\n" +
-	"\bslowdown\x18\xac\a \x01(\x01R\bslowdown\"\x83\x02\n" +
+	"\bslowdown\x18\xac\a \x01(\x01R\bslowdown\x12\x1f\n" +
+	"\n" +
+	"integrated\x18\xb6\a \x01(\bR\n" +
+	"integrated\x12\x1c\n" +
+	"\tother_use\x18\xb7\a \x01(\tR\botherUse\"\x83\x02\n" +
 	"\vKernelTrial\x12\x12\n" +
 	"\x04role\x18\x01 \x01(\tR\x04role\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -10837,11 +10898,14 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x1d\n" +
 	"\n" +
 	"since_unix\x18\x03 \x01(\x03R\tsinceUnix\x12\x1c\n" +
-	"\tfinishing\x18\x04 \x01(\bR\tfinishing\"8\n" +
+	"\tfinishing\x18\x04 \x01(\bR\tfinishing\"\x82\x01\n" +
 	"\n" +
 	"LostDevice\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x95\x03\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x1c\n" +
+	"\tother_use\x18\xb6\a \x01(\tR\botherUse\x12\x15\n" +
+	"\x05model\x18\xb7\a \x01(\tR\x05model\x12\x13\n" +
+	"\x04kind\x18\xb8\a \x01(\tR\x04kind\"\x95\x03\n" +
 	"\n" +
 	"SeenDevice\x12\x16\n" +
 	"\x06vendor\x18\x01 \x01(\tR\x06vendor\x12\x14\n" +
@@ -11194,7 +11258,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xc0\x0e\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xde\x0e\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -11251,7 +11315,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\x122\n" +
 	"\beviction\x18\x90\x03 \x01(\v2\x15.distorch.v1.EvictionR\beviction\x12\x19\n" +
 	"\aresumes\x18\x91\x03 \x01(\x04R\aresumes\x12\x17\n" +
-	"\x06paused\x18\xac\a \x01(\bR\x06paused\x1aH\n" +
+	"\x06paused\x18\xac\a \x01(\bR\x06paused\x12\x1c\n" +
+	"\tlacks_ram\x18\xb6\a \x01(\tR\blacksRam\x1aH\n" +
 	"\x1aComfyuiForwardSecondsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\x1a:\n" +
@@ -11382,10 +11447,11 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x1d\n" +
 	"\n" +
 	"since_unix\x18\x04 \x01(\x03R\tsinceUnix\x12\x1c\n" +
-	"\tmeasuring\x18\x05 \x01(\bR\tmeasuring\"t\n" +
+	"\tmeasuring\x18\x05 \x01(\bR\tmeasuring\"\xa0\x01\n" +
 	"\x11ListNodesResponse\x12-\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x17.distorch.v1.NodeStatusR\x05nodes\x120\n" +
-	"\x06absent\x18\x82\x01 \x03(\v2\x17.distorch.v1.AbsentNodeR\x06absent\"<\n" +
+	"\x06absent\x18\x82\x01 \x03(\v2\x17.distorch.v1.AbsentNodeR\x06absent\x12*\n" +
+	"\x10excludes_devices\x18\xb6\a \x01(\bR\x0fexcludesDevices\"<\n" +
 	"\x12MeasureLinkRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04peer\x18\x02 \x01(\tR\x04peer\";\n" +

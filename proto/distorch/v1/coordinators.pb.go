@@ -29,23 +29,24 @@ const (
 
 // CoordinatorRecord is /coordinators/<id>, written by that coordinator.
 type CoordinatorRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`               // of its certificate's key
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`           // of its machine
-	Addresses     []string               `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"` // host:port, the likeliest first
-	Etcd          []string               `protobuf:"bytes,4,rep,name=etcd,proto3" json:"etcd,omitempty"`           // URLs of the etcd inside; none while that has no vote
-	Member        uint64                 `protobuf:"varint,5,opt,name=member,proto3" json:"member,omitempty"`      // id of the etcd inside; 0: the state is elsewhere
-	Version       string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`     // of distorch
-	JoinedUnix    int64                  `protobuf:"varint,7,opt,name=joined_unix,json=joinedUnix,proto3" json:"joined_unix,omitempty"`
-	Pipelines     bool                   `protobuf:"varint,180,opt,name=pipelines,proto3" json:"pipelines,omitempty"`                     // it runs plans with several pipelines
-	Islands       bool                   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                         // it runs plans whose members share weights
-	ModelCache    bool                   `protobuf:"varint,400,opt,name=model_cache,json=modelCache,proto3" json:"model_cache,omitempty"` // it claims the cache entries that its clients use
-	Recorded      bool                   `protobuf:"varint,530,opt,name=recorded,proto3" json:"recorded,omitempty"`                       // it places and serves recorded models
-	Replicas      bool                   `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                       // it places and serves on-demand replicas
-	CodedState    bool                   `protobuf:"varint,800,opt,name=coded_state,json=codedState,proto3" json:"coded_state,omitempty"` // it obeys DeploymentSpec.state_bits
-	Causal        bool                   `protobuf:"varint,840,opt,name=causal,proto3" json:"causal,omitempty"`                           // it obeys DeploymentSpec.causal
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Id              string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`               // of its certificate's key
+	Name            string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`           // of its machine
+	Addresses       []string               `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"` // host:port, the likeliest first
+	Etcd            []string               `protobuf:"bytes,4,rep,name=etcd,proto3" json:"etcd,omitempty"`           // URLs of the etcd inside; none while that has no vote
+	Member          uint64                 `protobuf:"varint,5,opt,name=member,proto3" json:"member,omitempty"`      // id of the etcd inside; 0: the state is elsewhere
+	Version         string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`     // of distorch
+	JoinedUnix      int64                  `protobuf:"varint,7,opt,name=joined_unix,json=joinedUnix,proto3" json:"joined_unix,omitempty"`
+	Pipelines       bool                   `protobuf:"varint,180,opt,name=pipelines,proto3" json:"pipelines,omitempty"`                                    // it runs plans with several pipelines
+	Islands         bool                   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                        // it runs plans whose members share weights
+	ModelCache      bool                   `protobuf:"varint,400,opt,name=model_cache,json=modelCache,proto3" json:"model_cache,omitempty"`                // it claims the cache entries that its clients use
+	Recorded        bool                   `protobuf:"varint,530,opt,name=recorded,proto3" json:"recorded,omitempty"`                                      // it places and serves recorded models
+	Replicas        bool                   `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                                      // it places and serves on-demand replicas
+	CodedState      bool                   `protobuf:"varint,800,opt,name=coded_state,json=codedState,proto3" json:"coded_state,omitempty"`                // it obeys DeploymentSpec.state_bits
+	Causal          bool                   `protobuf:"varint,840,opt,name=causal,proto3" json:"causal,omitempty"`                                          // it obeys DeploymentSpec.causal
+	ExcludesDevices bool                   `protobuf:"varint,950,opt,name=excludes_devices,json=excludesDevices,proto3" json:"excludes_devices,omitempty"` // it obeys NODE/DEVICE in DeploymentSpec.excludes
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CoordinatorRecord) Reset() {
@@ -172,6 +173,13 @@ func (x *CoordinatorRecord) GetCodedState() bool {
 func (x *CoordinatorRecord) GetCausal() bool {
 	if x != nil {
 		return x.Causal
+	}
+	return false
+}
+
+func (x *CoordinatorRecord) GetExcludesDevices() bool {
+	if x != nil {
+		return x.ExcludesDevices
 	}
 	return false
 }
@@ -589,7 +597,7 @@ var File_distorch_v1_coordinators_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\n" +
-	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\x8d\x03\n" +
+	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\xb9\x03\n" +
 	"\x11CoordinatorRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -607,7 +615,8 @@ const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\breplicas\x18\xda\x05 \x01(\bR\breplicas\x12 \n" +
 	"\vcoded_state\x18\xa0\x06 \x01(\bR\n" +
 	"codedState\x12\x17\n" +
-	"\x06causal\x18\xc8\x06 \x01(\bR\x06causal\"4\n" +
+	"\x06causal\x18\xc8\x06 \x01(\bR\x06causal\x12*\n" +
+	"\x10excludes_devices\x18\xb6\a \x01(\bR\x0fexcludesDevices\"4\n" +
 	"\fAdmitRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\"\\\n" +
