@@ -33,6 +33,8 @@ type invitation struct {
 	announce    func(ctx context.Context)
 	log         *slog.Logger
 
+	removePrevious func(ctx context.Context, name, host string) error // may be nil
+
 	isBusy atomic.Bool // set from a commitment to the end of its attempt
 }
 
@@ -64,6 +66,7 @@ func (inv *invitation) run(ctx context.Context, ln net.Listener) (string, error)
 		attemptsLeft--
 		err := inv.compareDigits(ctx, c)
 		if err == nil {
+			inv.freeName(ctx, c)
 			name, err := inv.admit(ctx, c.peer)
 			c.close(err)
 			return name, err
@@ -133,6 +136,19 @@ func (inv *invitation) compareDigits(ctx context.Context, c candidate) error {
 		return err
 	}
 	return awaitConfirmation(ctx, c.peer, inv.confirm, attempt, true)
+}
+
+// freeName removes a confirmed candidate's previous node. After a failure, the candidate joins under another name.
+func (inv *invitation) freeName(ctx context.Context, c candidate) {
+	host, _, err := net.SplitHostPort(c.conn.RemoteAddr().String())
+	if err != nil || inv.removePrevious == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, messageTimeout)
+	defer cancel()
+	if err := inv.removePrevious(ctx, c.commit.Name, host); err != nil {
+		inv.log.Warn("cannot remove the previous node of a reinstalled PC", "name", c.commit.Name, "error", err)
+	}
 }
 
 // admit sends a join token to a confirmed peer, and returns the name under which it joined.

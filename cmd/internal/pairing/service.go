@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Service is a coordinator's Pairing service. All exported fields are required.
+// Service is a coordinator's Pairing service. All exported fields except RemovePrevious are required.
 type Service struct {
 	pb.UnimplementedPairingServer
 
@@ -29,7 +29,10 @@ type Service struct {
 	Announce func(ctx context.Context)
 	// CreateToken is called with the context of the operator's stream.
 	CreateToken func(context.Context, *pb.CreateTokenRequest) (*pb.CreateTokenResponse, error)
-	Log         *slog.Logger
+	// RemovePrevious removes the node that a confirmed PC was before its reinstallation, so that the PC gets its name
+	// back. It is called with the context of the operator's stream, and the PC's name and IP address.
+	RemovePrevious func(ctx context.Context, name, host string) error
+	Log            *slog.Logger
 
 	endLatest atomic.Pointer[func()] // ends the latest invitation and waits for it
 }
@@ -59,6 +62,7 @@ func (s *Service) Invite(stream pb.Pairing_InviteServer) error {
 	go op.readAnswers(ctx) // gRPC ends its Recv when this handler returns
 	op.send(&pb.InviteResponse{Event: &pb.InviteResponse_Opened{Opened: &pb.PairingOpened{Addresses: s.Addresses()}}})
 	inv := invitation{name: s.Name, confirm: op.confirm, failed: op.reportFailure, createToken: s.createAgentToken, announce: s.Announce, log: s.Log}
+	inv.removePrevious = s.RemovePrevious
 	if name, err := inv.run(ctx, ln); err != nil {
 		op.reportFailure(err, 0)
 	} else {
