@@ -119,7 +119,10 @@ def replica_inputs() -> dict:
         "stable lets whole images run on GPUs that round differently. "
         "one keeps every image identical to that of a single device, and may leave PCs idle."
     )
-    run_on = "The name of the only PC that computes the model, to repeat an image that ran there. If empty, distorch decides."
+    run_on = (
+        "The only PC or GPU that computes the model, such as attic or den/cuda:1, to repeat an image that ran there. "
+        "If empty, distorch decides."
+    )
     return {
         "record_apart": ("BOOLEAN", {"default": True, "advanced": True, "tooltip": record_apart}),
         "numerics": ([STABLE, ONE], {"default": STABLE, "advanced": True, "tooltip": numerics}),
@@ -133,14 +136,7 @@ def replica_spec(numerics: str, run_on: str) -> dict:
         raise ClusterError(f"numerics {numerics!r} is unknown; use stable or one", "bad_request")
     spec = {"numerics": ONE} if numerics == ONE else {}
     if name := run_on.strip():
-        names = sorted(node["name"] for node in endpoint_state.cluster.client().get("/v1/nodes")["nodes"])
-        if name not in names:
-            raise ClusterError(
-                f"run_on: the cluster has no running PC {name} ({', '.join(names) or 'it has none'}); start its agent, or clear run_on",
-                "bad_request",
-                {"missing_node": name},
-            )
-        if others := [other for other in names if other != name]:
+        if others := exclusion.exclude_all_but(name, endpoint_state.cluster.client().get("/v1/nodes")):
             spec["excludes"] = others
     return spec
 

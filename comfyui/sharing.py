@@ -19,6 +19,7 @@ import torch
 
 import comfy.model_management
 
+from .endpoint import exclusion
 from .endpoint import state as endpoint_state
 from .host import state as host_state
 from .host import borrowing
@@ -46,10 +47,13 @@ class Sharing:
             used = self._used()
         except ClusterError:
             return []
-        allowed = [n for n in nodes.get("nodes") or [] if n["name"] not in self.target.wanted.get("excludes", ())]
-        found = [(n["name"], same_gpu(self.device, n.get("devices") or [])) for n in allowed if endpoint_state.machine.is_local(n)]
+        local = [n for n in nodes.get("nodes") or [] if endpoint_state.machine.is_local(n)]
+        own = [(n["name"], d) for n in local if (d := same_gpu(self.device, n.get("devices") or []))]
+        endpoint_state.machine.gpus = tuple(f"{node}/{d['name']}" for node, d in own)
+        excludes = self.target.wanted.get("excludes", ())
+        allowed = [(node, d) for node, d in own if not exclusion.is_excluded(excludes, node, d["name"])]
         # A GPU that ComfyUI has filled is listed as lost, and is in no plan until it is freed.
-        shared = [(node, d) for node, d in found if d and (used is None or d.get("lost") or (node, d["name"]) in used)]
+        shared = [(node, d) for node, d in allowed if used is None or d.get("lost") or (node, d["name"]) in used]
         if used is not None and len(shared) == 1:
             self.spare_bytes = shared[0][1].get("free") or 0
         return [(node, d["name"]) for node, d in shared]

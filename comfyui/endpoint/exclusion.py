@@ -1,14 +1,17 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The loaders' hidden input that keeps a model off some PCs. Use my other GPUs sets it, to choose one PC."""
+"""The loaders' hidden input that keeps a model off some PCs or GPUs. Use my other GPUs sets it, to choose one GPU."""
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Collection
 from typing import Any
 
-INPUTS: dict[str, Any] = {"excludes": ("STRING", {})}  # one name of a PC on each line
+from ..errors import ClusterError
+
+INPUTS: dict[str, Any] = {"excludes": ("STRING", {})}  # NODE or NODE/DEVICE on each line
 MAX_NAME_CHARACTERS = 52  # before the suffix; a deployment's name has at most 63, and the second of a pair adds 4
 
 
@@ -16,8 +19,38 @@ def spec_of(excludes: str) -> dict[str, Any]:
     return {"excludes": excludes.splitlines()} if excludes else {}
 
 
+def is_excluded(excludes: Collection[str], node: str, device: str = "") -> bool:
+    """Returns whether a spec's excludes name a node, or that device of it."""
+    return node in excludes or f"{node}/{device}" in excludes
+
+
+def exclude_all_but(name: str, listed: dict[str, Any]) -> list[str]:
+    """Returns the excludes that leave only a PC, or a GPU such as den/cuda:1. listed is the answer of GET /v1/nodes.
+
+    It raises ClusterError if the cluster lacks that PC or GPU, or is too old to exclude the PC's other GPUs.
+    """
+    node, slash, device = name.partition("/")
+    nodes = {pc["name"]: pc for pc in listed["nodes"]}
+    if node not in nodes:
+        known = ", ".join(sorted(nodes)) or "it has none"
+        message = f"run_on: the cluster has no running PC {node} ({known}); start its agent, or clear run_on"
+        raise ClusterError(message, "bad_request", {"missing_node": node})
+    excludes = sorted(nodes.keys() - {node})
+    if not slash:
+        return excludes
+    gpus = sorted(f"{node}/{d['name']}" for d in nodes[node].get("devices") or [] if d["name"] != "cpu")
+    if name not in gpus:
+        known = ", ".join(gpus) or "it has none"
+        raise ClusterError(f"run_on: {node} has no GPU {device!r} ({known}); name one, or clear run_on", "bad_request")
+    gpus.remove(name)
+    if gpus and not listed.get("excludes_devices"):
+        message = f"run_on: the coordinator is too old to choose the GPU {name}; update it, or set run_on to {node}"
+        raise ClusterError(message, "bad_request")
+    return excludes + gpus
+
+
 def extend_name(name: str, spec: dict[str, Any]) -> str:
-    """Returns a deployment's name for a choice of PCs, so that the copies of a model on two PCs do not replace each other."""
+    """Returns a deployment's name for a choice of GPUs, so that the copies of a model on two GPUs do not replace each other."""
     if not spec.get("excludes"):
         return name
     return f"{name[:MAX_NAME_CHARACTERS].rstrip('-')}-{hashlib.sha256(repr(spec['excludes']).encode()).hexdigest()[:6]}"

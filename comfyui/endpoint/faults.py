@@ -15,6 +15,7 @@ from . import released
 CONNECTION = "connection"
 PAUSED = "paused"
 PLAN = "plan"
+RAM = "ram"  # the other GPUs of a PC use the RAM that this one needs
 REQUEST = "request"
 SUMMARIES = {
     "copy": "{node} could not copy the model",
@@ -22,6 +23,7 @@ SUMMARIES = {
     "compute": "{node} failed while computing",
     "memory": "{node} ran out of memory while computing",
     "device": "{node} cannot use its GPU",
+    RAM: "{node} has too little RAM to run the model on {device} too",
     PLAN: "the model does not fit on {node}",
     CONNECTION: "a PC or the coordinator became unavailable",
     PAUSED: "a PC is paused",
@@ -51,7 +53,8 @@ def describe_fault(error: ClusterError) -> Fault:
     implied = PLAN if error.details.get("feasible") is False else STAGES_BY_CODE.get(error.code, REQUEST)
     stage = str(reported.get("stage") or implied)
     node = str(reported.get("node") or "")
-    summary = SUMMARIES.get(stage, "{node} failed").format(node=node or "the cluster")
+    device = str(reported.get("device") or "a further GPU")
+    summary = SUMMARIES.get(stage, "{node} failed").format(node=node or "the cluster", device=device)
     detail = PREFIXES.sub("", str(reported.get("cause") or error))
     return Fault(stage, node, summary, detail, error.code)
 

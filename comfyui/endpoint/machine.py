@@ -50,12 +50,14 @@ class Machine:
         self.nodes: tuple[str, ...] = ()  # names of the local nodes, as of the last report
         # The node of `distorch up`, if that runs here. Without a network its address belongs to no machine.
         self.beside_coordinator: tuple[str, ...] = ()
+        self.gpus: tuple[str, ...] = ()  # NODE/DEVICE of ComfyUI's own GPU, once it is known; the next report has it
         self._clock = clock
         self._lock = threading.Lock()
         self._client: Client | None = None
         self._connected_at = 0.0
         self._due = 0.0
         self._reported: tuple[str, ...] | None = None
+        self._reported_gpus: tuple[str, ...] = ()
         # Keeps the first answer for a node's address. After a DHCP change, another PC may still be listed with this one's.
         self._was_own_address = functools.lru_cache(1024)(lambda name, host: own_address(host))
 
@@ -96,6 +98,7 @@ class Machine:
             if client is not self._client:
                 self._client, self._reported, self.nodes, self.beside_coordinator = client, None, (), ()
                 self._connected_at = self._clock()
+                self._reported_gpus = ()
             elif self._clock() < self._due:
                 return
             self._due = self._clock() + RETRY_SECONDS
@@ -120,7 +123,11 @@ class Machine:
         is_unknown = self._reported is None and not self.nodes and bool(absent)
         if is_restarting or is_unknown and self._clock() < self._connected_at + AGENT_START_SECONDS:
             return False
-        if self.nodes != self._reported:
-            client.send("PUT", "/v1/client/machine", {"nodes": self.nodes}, TIMEOUT_SECONDS)
+        takes_gpus = answer.get("excludes_devices")  # An older coordinator refuses the field.
+        gpus = tuple(gpu for gpu in self.gpus if takes_gpus and gpu.partition("/")[0] in self.nodes)
+        if self.nodes != self._reported or gpus != self._reported_gpus:
+            body = {"nodes": self.nodes, "devices": gpus} if gpus else {"nodes": self.nodes}
+            client.send("PUT", "/v1/client/machine", body, TIMEOUT_SECONDS)
             self._reported = self.nodes
+            self._reported_gpus = gpus
         return True

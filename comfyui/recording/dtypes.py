@@ -14,6 +14,8 @@ from typing import Any
 
 import torch
 
+from ..endpoint import exclusion
+
 HALVES = {"f16": torch.float16, "bf16": torch.bfloat16}
 
 Gpu = frozenset[torch.dtype]  # the 16-bit dtypes that a GPU computes natively
@@ -21,11 +23,12 @@ Gpu = frozenset[torch.dtype]  # the 16-bit dtypes that a GPU computes natively
 
 def find_gpus(nodes: Sequence[dict[str, Any]], wanted: dict[str, Any]) -> list[Gpu]:
     """Returns the GPUs that may compute a deployment. nodes are those of GET /v1/nodes, and wanted is its spec."""
+    excludes = wanted.get("excludes", ())
     devices = [
         (node.get("name", ""), device)
         for node in nodes
         for device in node.get("devices") or []
-        if not device.get("lost") and node.get("name") not in wanted.get("excludes", ())
+        if not device.get("lost") and not exclusion.is_excluded(excludes, node.get("name", ""), device.get("name", ""))
     ]
     names = _find_computing_devices(wanted.get("allocation", ""))
     named = [d for node, d in devices if names & {d.get("name"), f"{node.lower()}/{d.get('name')}"}]

@@ -32,6 +32,15 @@ class Report(unittest.TestCase):
         self.assertEqual(self.report(ATTIC, DEN), [(), ("den",)])
         self.assertEqual(self.report(DEN), [(), ("den",)])
 
+    def test_the_own_gpu_is_reported_to_a_coordinator_that_takes_it(self) -> None:
+        self.machine.gpus = ("den/cuda:0",)
+        self.report(DEN)
+        self.client.get.return_value["excludes_devices"] = True
+        self.now += machine.REFRESH_SECONDS
+        self.machine.report(self.client)
+        bodies = [call.args[2] for call in self.client.send.call_args_list]
+        self.assertEqual(bodies, [{"nodes": ("den",)}, {"nodes": ("den",), "devices": ("den/cuda:0",)}])
+
     def test_an_older_coordinator_does_not_stop_a_run(self) -> None:
         self.client.send.side_effect = ClusterError("there is no route PUT /v1/client/machine", "not_found")
         self.report(DEN)

@@ -200,6 +200,19 @@ class Sampling(case.Connected):
         self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
         self.assertEqual(replicas.count_ready(self.model.remote.target), 1)
 
+    def test_run_on_names_a_gpu(self) -> None:
+        devices = [{"name": "cpu"}, {"name": "cuda:0", "lost": "the GPU is full"}, {"name": "cuda:1"}]
+        pcs = {"nodes": [{"name": "den", "devices": devices}, {"name": "attic", "devices": devices[2:]}]}
+        with mock.patch.object(self.cluster.client(), "get", return_value=pcs):
+            self.assertEqual(nodes.replica_spec("stable", "attic/cuda:1"), {"excludes": ["den"]})
+            with self.assertRaisesRegex(nodes.ClusterError, "too old to choose the GPU den/cuda:1"):
+                nodes.replica_spec("stable", "den/cuda:1")
+            pcs["excludes_devices"] = True
+            self.assertEqual(nodes.replica_spec("stable", "den/cuda:1"), {"excludes": ["attic", "den/cuda:0"]})
+            for name in ("den/", "den/cpu", "den/cuda:2"):
+                with self.assertRaisesRegex(nodes.ClusterError, r"den has no GPU .* \(den/cuda:0, den/cuda:1\)"):
+                    nodes.replica_spec("stable", name)
+
     def test_the_loader_passes_on_numerics_and_run_on(self) -> None:
         pcs = {"nodes": [{"name": name} for name in "abc"]}
         with mock.patch.object(self.cluster.client(), "get", return_value=pcs):
