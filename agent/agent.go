@@ -66,6 +66,10 @@ type Config struct {
 	Devices     map[engine.DeviceID]Limit // limits for devices that may only be used in part
 	Host        *engine.Account           // the RAM account that the engine's sessions share; may be nil
 
+	// ReadRAM returns the state of the machine's RAM. If it is set, the limit of a node with GPUs follows the available
+	// RAM, and Memory is only its first value.
+	ReadRAM func() (device.Memory, error)
+
 	// BesideComfyUI says that a ComfyUI on this machine uses the same GPUs, now or later.
 	BesideComfyUI bool
 	// Sharing says when the node leaves the PC to its owner.
@@ -362,6 +366,7 @@ func (a *Agent) Run(ctx context.Context) (err error) {
 		g.Go(func() error { return a.files.HashFiles(ctx) })
 		g.Go(func() error { return a.watchWorkers(ctx) })
 		g.Go(func() error { a.releaseUnusedGPUs(ctx); return nil })
+		g.Go(func() error { a.followAvailableRAM(ctx); return nil })
 		if a.cfg.Sharing.KeepAwake {
 			g.Go(func() error { a.keepAwake(ctx); return nil })
 		}

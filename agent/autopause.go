@@ -24,8 +24,12 @@ import (
 // upgradeCheckInterval is how often an agent checks whether an old coordinator has been upgraded.
 const upgradeCheckInterval = time.Minute
 
-// followClientMachines watches for the owner's programs while no client of the cluster runs on this PC. A client's
-// ComfyUI uses the GPU for the same prompts as the agent, so it would wait for itself.
+// comfyDeviceInterval is how long ComfyUI's answer about its GPU is reused.
+const comfyDeviceInterval = time.Minute
+
+// followClientMachines watches for the owner's programs, and allows pauses while no client of the cluster runs on this
+// PC. A client's ComfyUI uses the GPU for the same prompts as the agent, so it would wait for itself. Beside a client,
+// only a PC with several GPUs is watched, to mark the GPUs that are in use.
 func (p *pauser) followClientMachines(ctx context.Context, g *errgroup.Group) {
 	a, watch := p.agent, task{run: p.watchOwner}
 	setOld := func(isOld bool) {
@@ -34,8 +38,10 @@ func (p *pauser) followClientMachines(ctx context.Context, g *errgroup.Group) {
 		}
 	}
 	allow := func(isAllowed bool) {
-		p.mayPause.Store(isAllowed)
-		watch.setRunning(ctx, g, isAllowed)
+		shouldWatch := isAllowed && (!a.isBesideClient() || len(p.gpus) > 1)
+		p.mayPause.Store(isAllowed && !a.isBesideClient())
+		p.isWatching.Store(shouldWatch)
+		watch.setRunning(ctx, g, shouldWatch)
 	}
 	// Two ComfyUIs with one token overwrite each other's record, so a client stays here until it is revoked.
 	local := map[string]bool{}
@@ -49,7 +55,7 @@ func (p *pauser) followClientMachines(ctx context.Context, g *errgroup.Group) {
 			}
 			setOld(false)
 			a.hasLocalClient.Store(len(local) > 0)
-			allow(a.cfg.Sharing.AutoPause && !a.isBesideClient())
+			allow(a.cfg.Sharing.AutoPause)
 			return nil
 		})
 		if errors.Is(err, store.ErrDenied) { // One release added both pauses and this permission.
@@ -65,19 +71,17 @@ func (p *pauser) followClientMachines(ctx context.Context, g *errgroup.Group) {
 // watchOwner reports the owner's uses of the GPUs until ctx ends.
 func (p *pauser) watchOwner(ctx context.Context) error {
 	a := p.agent
-	if !slices.ContainsFunc(a.devices, func(u *localDevice) bool { return !u.info.Unified }) {
+	if len(p.gpus) == 0 {
 		return nil
 	}
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	for _, port := range a.cfg.Sharing.ComfyPorts {
-		wg.Go(func() {
-			sharing.WatchComfyUI(ctx, port, func() { p.reportUse(pausefile.CauseComfyUI, "its own ComfyUI is in use") })
-		})
+		wg.Go(func() { p.watchComfyUI(ctx, port) })
 	}
 	watch, samples := a.cfg.Sharing.WatchGPUs, map[string]chan sharing.Sample{}
 	for _, u := range a.devices {
-		if u.info.Kind == "cuda" || u.info.Simulated && watch != nil {
+		if a.isSampled(u) {
 			own := make(chan sharing.Sample)
 			samples[u.info.UUID] = own
 			wg.Go(func() { p.detectUse(ctx, u, own) })
@@ -101,6 +105,22 @@ func (p *pauser) watchOwner(ctx context.Context) error {
 	return nil
 }
 
+// watchComfyUI reports the prompts of the owner's ComfyUI on a port as uses of its GPU, until ctx ends.
+func (p *pauser) watchComfyUI(ctx context.Context, port int) {
+	var device string
+	var readAt time.Time
+	sharing.WatchComfyUI(ctx, port, func() {
+		if !p.mayPause.Load() { // It is a client of the cluster.
+			return
+		}
+		if len(p.gpus) > 1 && time.Since(readAt) >= comfyDeviceInterval {
+			device = sharing.ReadComfyDevice(ctx, port)
+			readAt = time.Now()
+		}
+		p.reportUse(pausefile.CauseComfyUI, "its own ComfyUI is in use", sharing.FindComfyGPUs(p.gpus, device)...)
+	})
+}
+
 // detectUse adds the agent's own work to the samples of a GPU, and reports other programs' work until ctx ends.
 func (p *pauser) detectUse(ctx context.Context, u *localDevice, samples <-chan sharing.Sample) {
 	a, name := p.agent, string(u.info.ID)
@@ -120,7 +140,8 @@ func (p *pauser) detectUse(ctx context.Context, u *localDevice, samples <-chan s
 			allocated, _, _ = session.Account() // It changes when weights move between RAM and the GPU.
 		}
 		isComputing, _ := a.serve.Working()
-		s.HasOwnWork = hasRun() || isComputing || isLent || allocated != before
+		isWorking := hasRun() || isComputing // on any GPU
+		s.HasOwnWork = isWorking && (allocated > 0 || u.loads.Load() > 0) || isLent || allocated != before
 		s.IsMeasuring, s.IsSlowed = a.rates.IsMeasuring() || a.isTryingKernels.Load(), u.tracker().IsFull()
 		if detector.Observe(s, func() tensor.Bytes {
 			if lost == nil {
@@ -128,15 +149,15 @@ func (p *pauser) detectUse(ctx context.Context, u *localDevice, samples <-chan s
 			}
 			return u.tracker().Others(isLent)
 		}) {
-			p.reportUse(pausefile.CauseGPUBusy, "another program uses its GPU "+name)
+			p.reportUse(pausefile.CauseGPUBusy, "another program uses its GPU "+name, name)
 		}
 	}
 }
 
 // reportUse passes a use to the policy. It does not block, because a lasting use is reported again.
-func (p *pauser) reportUse(cause, detail string) {
+func (p *pauser) reportUse(cause, detail string, gpus ...string) {
 	select {
-	case p.uses <- pausefile.Status{Cause: cause, Detail: detail}:
+	case p.uses <- gpuUse{Status: pausefile.Status{Cause: cause, Detail: detail}, gpus: gpus}:
 	default:
 	}
 }

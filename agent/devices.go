@@ -41,6 +41,8 @@ type localDevice struct {
 	opening longlock.RWMutex // held while a released device is opened
 	// unmetPlan is the planned bytes of the last load that lacked memory because of other programs, or 0.
 	unmetPlan atomic.Int64
+	loads     atomic.Int32 // in progress on it
+	wasUsed   atomic.Bool  // by a stage or a load, since releaseUnusedGPUs last looked
 
 	mu           sync.Mutex
 	session      engine.Session     // nil for a GPU that has been full since the start
@@ -50,6 +52,7 @@ type localDevice struct {
 	lost         error              // why the session is unusable; nil while it works
 	isReleased   bool               // the session is closed until acquireDevice, and only reports memory
 	notInvariant []*pb.UnlikeRows   // models that failed the batch-invariance check here
+	otherUse     otherUse
 }
 
 // open returns the session, or the error with which it was lost.

@@ -33,11 +33,16 @@ func (a *Agent) releaseUnusedGPUs(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if hasRun() || !a.isBesideClient() || !a.acquired.TryLock() {
+		isWorking := hasRun()
+		if !a.isBesideClient() || !a.acquired.TryLock() {
 			continue
 		}
 		for _, u := range a.devices {
-			a.releaseDevice(u)
+			// Work on one GPU must not keep the others open.
+			s, _ := u.open()
+			if wasUsed := u.wasUsed.Swap(s != nil && a.serve.Uses(s)); !wasUsed || !isWorking {
+				a.releaseDevice(u)
+			}
 		}
 		a.acquired.Unlock()
 		if stopper, ok := a.cfg.Engine.(engine.WorkerStopper); ok {
@@ -93,21 +98,31 @@ func (a *Agent) openReleasedDevice(ctx context.Context, u *localDevice) error {
 // acquireForLoad acquires the devices that compute a plan's stages or hold their blocks. A GPU that cannot be opened
 // is lost, so that plans avoid it until recoverDevices has opened it.
 func (a *Agent) acquireForLoad(ctx context.Context, seats []store.Seat) (release func(), err error) {
+	var loading []*localDevice
+	release = func() {
+		for _, u := range loading {
+			u.wasUsed.Store(true)
+			u.loads.Add(-1)
+		}
+		a.acquired.RUnlock()
+	}
 	a.acquired.RLock()
 	for _, name := range listUsedDevices(seats) {
 		u, unknown := a.findDevice(name)
 		if unknown != nil {
 			continue // The load of its stage reports that.
 		}
+		loading = append(loading, u)
+		u.loads.Add(1)
 		if err := a.openReleasedDevice(ctx, u); err != nil {
-			a.acquired.RUnlock()
+			release()
 			if ctx.Err() == nil {
 				a.markLost(u, err)
 			}
 			return nil, u.fault(err)
 		}
 	}
-	return a.acquired.RUnlock, nil
+	return release, nil
 }
 
 // listUsedDevices returns the devices that compute the stages or hold their offloaded blocks. A name may repeat.

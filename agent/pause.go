@@ -45,16 +45,19 @@ var errPaused = errors.New("the node is paused; run `distorch resume` on it")
 
 // pauser runs the loader while the node is not paused. It never waits long for the coordinator.
 type pauser struct {
-	agent    *Agent
-	dir      pausefile.Dir
-	uses     chan pausefile.Status // the owner's uses of the GPU
-	mayPause atomic.Bool           // automatically
-	latest   atomic.Pointer[sharing.Pause]
+	agent      *Agent
+	dir        pausefile.Dir
+	gpus       []sharing.GPU
+	uses       chan gpuUse // the owner's uses of the GPUs
+	mayPause   atomic.Bool // automatically
+	isWatching atomic.Bool // for the owner's programs
+	latest     atomic.Pointer[sharing.Pause]
 }
 
 // serveUnlessPaused follows the plans, except during a pause. When ctx ends it frees all stages.
 func (a *Agent) serveUnlessPaused(ctx context.Context) error {
-	p := &pauser{agent: a, dir: pausefile.Dir(a.cfg.Sharing.DataDir), uses: make(chan pausefile.Status, 1)}
+	p := &pauser{agent: a, dir: pausefile.Dir(a.cfg.Sharing.DataDir), gpus: a.listGPUs()}
+	p.uses = make(chan gpuUse, len(p.gpus)+1)
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { p.followClientMachines(ctx, g); return nil })
 	g.Go(func() error { p.run(ctx, g); return nil })
@@ -77,13 +80,17 @@ func pauseToProto(p sharing.Pause) *pb.NodePause {
 func (p *pauser) run(ctx context.Context, g *errgroup.Group) {
 	a, tick := p.agent, time.NewTicker(pausePollInterval)
 	defer tick.Stop()
-	var policy sharing.Policy
-	var use pausefile.Status
+	policy := sharing.NewPCPolicy(p.gpus)
+	var use gpuUse
 	plans := task{run: a.followPlans}
 	for ctx.Err() == nil {
 		_, runsChanged := a.serve.Idle()
 		open, ended := a.serve.CountRuns()
-		pause := policy.Step(sharing.Input{Now: time.Now(), IsRequested: p.dir.IsRequested(), IsExempt: !p.mayPause.Load(), Use: use, OpenRuns: open, EndedRuns: ended})
+		in := sharing.Input{Now: time.Now(), IsRequested: p.dir.IsRequested(), IsExempt: !p.mayPause.Load(), Use: use.Status, OpenRuns: open, EndedRuns: ended}
+		pause, gpuPauses := policy.Step(sharing.PCInput{
+			Input: in, UsedGPUs: use.gpus, LoadedGPUs: a.listLoadedGPUs(), IsUnwatched: !p.isWatching.Load(),
+		})
+		hasGPUChanged := a.setOtherUses(gpuPauses, !in.IsExempt && pause.Cause == "")
 		if before := p.latest.Swap(&pause); before == nil || *before != pause {
 			if pause.Cause != "" {
 				a.log.Info("node paused", "reason", pause.Detail, "finishing", pause.IsFinishing)
@@ -99,8 +106,10 @@ func (p *pauser) run(ctx context.Context, g *errgroup.Group) {
 			if err := p.dir.WriteStatus(pause.Status); err != nil {
 				a.log.Warn("cannot record the pause status, so `distorch pause` gets no confirmation", "error", err)
 			}
+		} else if hasGPUChanged {
+			p.announce(ctx, g)
 		}
-		if use = (pausefile.Status{}); !pause.IsFinishing {
+		if use = (gpuUse{}); !pause.IsFinishing {
 			runsChanged = nil
 		}
 		select {

@@ -61,7 +61,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 	}
 	for _, u := range a.devices {
 		if _, err := u.open(); err != nil {
-			r.Lost = append(r.Lost, &pb.LostDevice{Name: string(u.info.ID), Reason: errors.Unwrap(err).Error()})
+			r.Lost = append(r.Lost, u.describeLoss(errors.Unwrap(err).Error()))
 			continue
 		}
 		r.Devices = append(r.Devices, a.describeDevice(u))
@@ -74,7 +74,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 func (a *Agent) describeDevice(u *localDevice) *pb.Device {
 	d := &pb.Device{
 		Name: string(u.info.ID), Uuid: u.info.UUID, Model: u.info.Model, Kind: u.info.Kind,
-		Unified: u.info.InRAM(), Apart: u.info.Shared, Simulated: u.info.Simulated,
+		Unified: u.info.InRAM(), Apart: u.info.Shared, Simulated: u.info.Simulated, Integrated: u.info.Integrated,
 		Overlaps: !u.info.Unified && u.info.Kind != "mps", // where one thread does all
 		Threads:  uint32(u.info.Threads), Isa: u.info.ISA,
 		MemberClasses: memberClasses(u.info), RecordingVersion: uint32(u.info.RecordingVersion),
@@ -99,6 +99,11 @@ func (a *Agent) describeDevice(u *localDevice) *pb.Device {
 	a.rates.Describe(d)
 	a.kernels.Describe(d)
 	return d
+}
+
+// describeLoss builds the record of a device that plans must not use.
+func (u *localDevice) describeLoss(reason string) *pb.LostDevice {
+	return &pb.LostDevice{Name: string(u.info.ID), Reason: reason, Model: u.info.Model, Kind: u.info.Kind}
 }
 
 // publish changes the node's record and reports whether etcd accepted it. After a failure the

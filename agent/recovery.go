@@ -222,7 +222,8 @@ func (a *Agent) reopenDevice(ctx context.Context, u *localDevice) error {
 	return nil
 }
 
-// publishLost updates the available and the lost devices in the node's record.
+// publishLost updates the available and the lost devices in the node's record. A paused GPU is listed as lost, so that
+// coordinators of every version move their plans off it.
 func (a *Agent) publishLost(ctx context.Context) {
 	a.publish(ctx, func(r *pb.NodeRecord) {
 		r.Lost = nil
@@ -236,14 +237,23 @@ func (a *Agent) publishLost(ctx context.Context) {
 			if err == nil && r.Pause != nil && a.hasOldCoordinator.Load() {
 				err = u.fault(errPaused)
 			}
-			switch {
-			case err == nil && at < 0:
-				r.Devices = append(r.Devices, a.describeDevice(u))
-			case err != nil:
-				r.Lost = append(r.Lost, &pb.LostDevice{Name: name, Reason: errors.Unwrap(err).Error()})
-				if at >= 0 {
-					r.Devices = slices.Delete(r.Devices, at, at+1)
+			use := u.readOtherUse()
+			if err == nil && !use.isPaused {
+				if at < 0 {
+					at = len(r.Devices)
+					r.Devices = append(r.Devices, a.describeDevice(u))
 				}
+				r.Devices[at].OtherUse = use.Cause
+				continue
+			}
+			lost := u.describeLoss("the GPU is paused while " + use.Detail)
+			lost.OtherUse = use.Cause
+			if err != nil {
+				lost = u.describeLoss(errors.Unwrap(err).Error())
+			}
+			r.Lost = append(r.Lost, lost)
+			if at >= 0 {
+				r.Devices = slices.Delete(r.Devices, at, at+1)
 			}
 		}
 		slices.SortStableFunc(r.Devices, func(x, y *pb.Device) int { return a.deviceIndex(x.Name) - a.deviceIndex(y.Name) })

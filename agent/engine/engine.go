@@ -45,6 +45,8 @@ type Device struct {
 	// Shared says that the device's memory is a part of the host's RAM, though the
 	// host does not see its buffers: what its account counts, the host's does too.
 	Shared bool
+	// Integrated reports that a GPU is a part of the processor. The firmware may still give it memory of its own.
+	Integrated bool
 	// Pages reports that the driver pages GPU memory to RAM instead of refusing an allocation, as on
 	// Windows and WSL. Steps on an overfull GPU then take many times as long.
 	Pages bool

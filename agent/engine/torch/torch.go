@@ -240,7 +240,7 @@ func (e *Engine) Lost() <-chan struct{} {
 func (e *Engine) device(w *worker, d helloDevice) engine.Device {
 	out := engine.Device{
 		ID: engine.DeviceID(d.ID), UUID: d.UUID, Model: d.Name, Memory: tensor.Bytes(d.Memory), ISA: d.Arch, Kind: d.Kind,
-		Unified: d.Kind == "cpu", Shared: d.Shared, RecordingVersion: w.hello.Recording,
+		Unified: d.Kind == "cpu", Shared: d.Shared, Integrated: d.Shared || d.Integrated, RecordingVersion: w.hello.Recording,
 		RecordedClassSuffix: d.RecordedSuffix, EmulatedDTypes: d.Emulated,
 	}
 	out.Pages = !out.InRAM() && (w.hello.System == systemWindows || w.hello.System == systemWSL)

@@ -165,6 +165,7 @@ type helloDevice struct {
 	Shared bool              `json:"shared"` // its memory is the host's RAM
 	DTypes map[string]string `json:"dtypes"` // compute dtype to attention kernels
 
+	Integrated     bool     `json:"integrated"`      // it is a part of the processor
 	Emulated       []string `json:"emulated"`        // as engine.Device.EmulatedDTypes
 	RecordedSuffix string   `json:"recorded_suffix"` // as engine.Device.RecordedClassSuffix
 }

@@ -70,6 +70,33 @@ func UnloadComfyUI(ctx context.Context, port int) bool {
 	return res.StatusCode == http.StatusOK
 }
 
+// ReadComfyDevice returns how the ComfyUI on a loopback port describes its GPU, such as
+// "cuda:0 NVIDIA GeForce RTX 3090 : native". It returns "" after any failure.
+func ReadComfyDevice(ctx context.Context, port int) string {
+	transport := newTransport()
+	defer transport.CloseIdleConnections()
+	ctx, cancel := context.WithTimeout(ctx, comfyInterval)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/system_stats", port), nil)
+	if err != nil {
+		return ""
+	}
+	res, err := transport.RoundTrip(req)
+	if err != nil {
+		return ""
+	}
+	defer res.Body.Close()
+	var body struct {
+		Devices []struct {
+			Name string `json:"name"`
+		} `json:"devices"`
+	}
+	if json.NewDecoder(io.LimitReader(res.Body, 64<<10)).Decode(&body) != nil || len(body.Devices) == 0 {
+		return ""
+	}
+	return body.Devices[0].Name
+}
+
 // newTransport returns a transport without a proxy. Its RoundTrip follows no redirect.
 func newTransport() *http.Transport {
 	return &http.Transport{DialContext: network.Dialer{}.DialContext}

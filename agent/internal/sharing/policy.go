@@ -1,8 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package sharing decides when an agent leaves its PC to the owner. Policy and GPUDetector are pure. WatchGPUs and
-// WatchComfyUI collect their input. UnloadComfyUI gets the GPU's memory back from the owner's idle ComfyUI.
+// Package sharing decides when an agent leaves its PC to the owner. Policy, PCPolicy and GPUDetector are pure.
+// WatchGPUs and WatchComfyUI collect their input. UnloadComfyUI gets the GPU's memory back from the owner's idle
+// ComfyUI.
 //
 // Only package agent imports it.
 package sharing

@@ -88,6 +88,8 @@ type Agent struct {
 	alwaysMeasures bool
 	// watchGPUs replaces nvidia-smi; for tests. It may be nil.
 	watchGPUs func(context.Context, func(string, int, tensor.Bytes)) error
+	// readRAM replaces the system's count of RAM; for tests. It may be nil.
+	readRAM func() (device.Memory, error)
 }
 
 // Calibrations returns the folder of a data directory that holds the calibration.
@@ -283,7 +285,7 @@ func Check(cfg *config.Config) error {
 	if err := Folders(cfg).Check(); err != nil {
 		return err
 	}
-	if _, err := stageMemory(tensor.Bytes(cfg.Agent.Memory), tensor.Bytes(cfg.Agent.Reserve)); err != nil {
+	if _, err := stageMemory(tensor.Bytes(cfg.Agent.Memory), tensor.Bytes(cfg.Agent.Reserve), device.RAM); err != nil {
 		return err
 	}
 	if _, err := isa.Parse(cfg.Agent.CPUISA); err != nil {
@@ -319,7 +321,14 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	cfg.Follow = func(ctx context.Context, moved func(string) bool) error {
 		return a.Reach.Follow(ctx, a.LookEvery, func() bool { return !isTracked || moved(a.Reach.Hosts()[0]) })
 	}
-	if cfg.Memory, err = stageMemory(tensor.Bytes(c.Memory), cfg.Reserve); err != nil {
+	readRAM := a.readRAM
+	if readRAM == nil {
+		readRAM = device.RAM
+	}
+	if c.Memory == 0 {
+		cfg.ReadRAM = readRAM
+	}
+	if cfg.Memory, err = stageMemory(tensor.Bytes(c.Memory), cfg.Reserve, readRAM); err != nil {
 		return cfg, err
 	}
 	give, err := c.Donation(config.Bytes(cfg.Memory))
@@ -370,8 +379,8 @@ func (a Agent) configureSharing() agent.Sharing {
 
 // stageMemory returns the RAM that stages may use: the configured amount, or else 90 % of the free
 // RAM, minus the reserve.
-func stageMemory(asked, reserve tensor.Bytes) (tensor.Bytes, error) {
-	ram, err := device.RAM()
+func stageMemory(asked, reserve tensor.Bytes, readRAM func() (device.Memory, error)) (tensor.Bytes, error) {
+	ram, err := readRAM()
 	if asked == 0 {
 		if err != nil {
 			return 0, err

@@ -116,7 +116,7 @@ func (m engineFactory) torch(ctx context.Context) (*torch.Engine, error) {
 	}
 	t, found, err := torch.First(ctx, TorchSearch(m.config), torch.Config{
 		Threads: m.threads, Host: m.host, Limits: limits, Attention: m.config.Agent.Torch.Attention, Log: m.log,
-		Pinned: pinned, Workers: m.config.Agent.Torch.Workers,
+		Pinned: pinned, Workers: chooseWorkers(&m.config.Agent),
 	})
 	for _, d := range found.Devices {
 		if d.Missing != nil {
@@ -124,6 +124,15 @@ func (m engineFactory) torch(ctx context.Context) (*torch.Engine, error) {
 		}
 	}
 	return t, err
+}
+
+// chooseWorkers returns torch.Config.Workers. Beside a client, each GPU gets its own process. Only the end of a process
+// frees a CUDA context, so a common worker would keep memory of ComfyUI's GPU while it computes on another.
+func chooseWorkers(c *config.Agent) string {
+	if c.BesideClient && cmp.Or(c.Torch.Workers, "auto") == "auto" {
+		return "per-gpu"
+	}
+	return c.Torch.Workers
 }
 
 func (m engineFactory) native() (engine.Engine, error) {

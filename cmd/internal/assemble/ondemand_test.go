@@ -43,12 +43,18 @@ func readOnlyNode(t *testing.T, conn *grpc.ClientConn) *pb.NodeStatus {
 // hasContext reports whether a worker has a context on the stand-in's GPU.
 func hasContext(t *testing.T, pc *torchtest.PC) bool {
 	t.Helper()
+	return strings.Contains(listContexts(t, pc), "python")
+}
+
+// listContexts returns a line with the GPU's UUID and the program for each context on the stand-in.
+func listContexts(t *testing.T, pc *torchtest.PC) string {
+	t.Helper()
 	program := filepath.Join(filepath.Dir(pc.Python), "nvidia-smi")
-	out, err := exec.CommandContext(t.Context(), program, "--query-compute-apps=process_name").Output()
+	out, err := exec.CommandContext(t.Context(), program, "--query-compute-apps=gpu_uuid,process_name").Output()
 	if err != nil {
 		t.Fatal(err)
 	}
-	return strings.Contains(string(out), "python")
+	return string(out)
 }
 
 // The agent beside a client has a context only to measure or compute, also while ComfyUI fills the GPU.

@@ -199,7 +199,7 @@ type Agent struct {
 	// File with a join token.
 	JoinFile string `mapstructure:"join_file"`
 	// RAM for the agent: 96 MB for the process and the rest for models. With 0 it uses 90
-	// % of the free RAM.
+	// % of the free RAM, and a node with a GPU follows that amount while it runs.
 	Memory Bytes `mapstructure:"memory"`
 	// Part of `agent.memory` to keep free.
 	Reserve Bytes `mapstructure:"reserve"`
@@ -262,7 +262,7 @@ type Torch struct {
 	// of the RAM on Windows, 25 % under WSL, and no limit elsewhere.
 	PinnedMemory string `mapstructure:"pinned_memory"`
 	// Worker processes: `single`, `per-gpu` (one for each NVIDIA GPU), or `auto` (`per-gpu`
-	// on Windows).
+	// on Windows and with `agent.beside_client`).
 	Workers string `mapstructure:"workers"`
 }
 

@@ -123,6 +123,7 @@ class Device:
             uuid = str(getattr(p, "uuid", ""))
             d["uuid"] = "GPU-" + uuid if self.kind == "cuda" and uuid else uuid or self.id
             d["shared"] = in_ram(self.kind, p)
+            d["integrated"] = bool(getattr(p, "is_integrated", 0))
             if self.kind == "rocm" and getattr(p, "is_integrated", 0) and not d["shared"]:
                 d["memory"] = min(d["memory"], set_aside())
             if self.kind == "cuda":
