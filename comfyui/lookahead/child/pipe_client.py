@@ -115,7 +115,8 @@ class Naming:
         """
         graphs: list[str] = []
         name += repr(_describe_sizes(inputs))  # a longer list or batch has more forwards
-        self._expected, self._graphs = self._single_graphs.pop(name, ""), graphs
+        self._expected = self._single_graphs.pop(name, "")
+        self._graphs = graphs
         try:
             with contextlib.suppress(Withheld):
                 yield

@@ -47,7 +47,8 @@ def take_pipes() -> tuple[IO[bytes], IO[bytes]]:
 
     A node may print. On Windows, loading a DLL can also block while another thread reads the standard input.
     """
-    incoming, outgoing = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    incoming = os.fdopen(os.dup(0), "rb")
+    outgoing = os.fdopen(os.dup(1), "wb")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     return incoming, outgoing

@@ -19,7 +19,9 @@ def make_input_node(find_outputs: Callable[[str], list[Any]]) -> type:
     class Input:
         """Returns the outputs that the parent computed for a node, or fails if it sent none."""
 
-        RETURN_TYPES, OUTPUT_IS_LIST, FUNCTION = ("*",) * MAX_OUTPUTS, (True,) * MAX_OUTPUTS, "get"
+        RETURN_TYPES = ("*",) * MAX_OUTPUTS
+        OUTPUT_IS_LIST = (True,) * MAX_OUTPUTS
+        FUNCTION = "get"
 
         @classmethod
         def INPUT_TYPES(cls) -> dict[str, Any]:
@@ -52,7 +54,8 @@ class CheckFinite:
 class AbsentEncoderLoader:
     """Replaces the loader of a text encoder that stays in ComfyUI."""
 
-    RETURN_TYPES, FUNCTION = ("CLIP",), "load"
+    RETURN_TYPES = ("CLIP",)
+    FUNCTION = "load"
 
     @classmethod
     def INPUT_TYPES(cls) -> dict[str, Any]:
@@ -66,7 +69,9 @@ class AbsentEncoder:
     """A CLIP without layers. It accepts LoRAs, so that any loader of LoRAs can build its MODEL."""
 
     def __init__(self, loader: str) -> None:
-        self.cond_stage_model, self.patcher, self._loader = torch.nn.Identity(), self, loader
+        self.cond_stage_model = torch.nn.Identity()
+        self.patcher = self
+        self._loader = loader
 
     def clone(self, *args: Any, **kwargs: Any) -> AbsentEncoder:
         return self

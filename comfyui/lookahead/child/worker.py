@@ -176,7 +176,8 @@ class Worker:
             nodes.interrupt_processing()
 
     def _run(self, job: messages.JobRequest, inputs: dict[str, bytes]) -> None:
-        prompt, name = graph.Rewritten(job["prompt"], job["original"], {}, {}), f"ahead-{job['id']}"
+        prompt = graph.Rewritten(job["prompt"], job["original"], {}, {})
+        name = f"ahead-{job['id']}"
         known = {digest: outputs for digest, outputs in self._inputs.items() if digest in job["inputs"]}
         self._inputs = {**known, **{digest: payload.decode(data) for digest, data in inputs.items()}}
         if missing := [node for node, value in prompt.items() if value["class_type"] not in nodes.NODE_CLASS_MAPPINGS]:

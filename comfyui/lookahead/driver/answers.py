@@ -86,8 +86,10 @@ class Answers:
     def __init__(self, folder: str | None = None, recent: RecentParts | None = None, revisions: dict[str, str] | None = None) -> None:
         """folder is for the file, which the system deletes when it is closed. revisions are those of the job's files."""
         self.size = 0
-        self._recent, self._revisions = recent or RecentParts(), sorted(set((revisions or {}).values()))
-        self._folder, self._lock = folder, threading.Lock()
+        self._recent = recent or RecentParts()
+        self._revisions = sorted(set((revisions or {}).values()))
+        self._folder = folder
+        self._lock = threading.Lock()
         self._answers: dict[str, Answer] = {}
         self._file: IO[bytes] | None = None
         self._latest_used = -1
@@ -147,6 +149,8 @@ class Answers:
 
     def close(self) -> None:
         with self._lock:
-            self._answers, self.size, self._is_closed = {}, 0, True
+            self._answers = {}
+            self.size = 0
+            self._is_closed = True
             if self._file is not None:
                 self._file.close()

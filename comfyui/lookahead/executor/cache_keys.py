@@ -39,7 +39,8 @@ class _OriginalChanges:
     """The values of IS_CHANGED in the user's prompt. No node is asked twice, because its answer may be a counter."""
 
     def __init__(self, prompt: Rewritten, rewritten: Any) -> None:
-        self._prompt, self._rewritten = prompt, rewritten
+        self._prompt = prompt
+        self._rewritten = rewritten
 
     async def get(self, node: str) -> Any:
         original = self._prompt.original

@@ -37,10 +37,13 @@ Call = Callable[..., Awaitable[Any]]  # ComfyUI's get_output_data for the runnin
 class Fallback:
     def __init__(self, item: Queued, substitution: Substitution, cache: Any) -> None:
         self.reason = ""  # why the prompt has left the cluster
-        self._item, self._substitution, self._cache = item, substitution, cache
+        self._item = item
+        self._substitution = substitution
+        self._cache = cache
         self._local: dict[str, Outputs] = {}  # by node: its outputs with ComfyUI's models
         self._data: dict[str, Outputs] = {}  # the outputs that the builders of models need; ComfyUI's cache may evict them
-        objects, moved = item.plan.objects, substitution.moved
+        objects = item.plan.objects
+        moved = substitution.moved
         builders = {source for source, _ in objects if source in moved}
         self._wanted = {source for node in builders for source, _ in graph.links(item.prompt[node]).values()} - builders
         self._builders = builders

@@ -76,8 +76,11 @@ class Hooks:
         self._cache: Any = lambda: None  # a weak reference; ComfyUI replaces it when the user frees memory
 
     def install(self) -> None:
-        executor, queue_updated = execution.PromptExecutor, self._server.queue_updated
-        execute, add_message, get_output_data = executor.execute, executor.add_message, execution.get_output_data
+        executor = execution.PromptExecutor
+        queue_updated = self._server.queue_updated
+        execute = executor.execute
+        add_message = executor.add_message
+        get_output_data = execution.get_output_data
 
         @functools.wraps(execute)
         def execute_with_turn(executor: Any, prompt: graph.Prompt, *args: Any, **kwargs: Any) -> Any:
@@ -126,8 +129,10 @@ class Hooks:
             self._server.app.on_startup.append(start_planning)
         user_prompt.install()
         cache_keys.install(lambda *args: self._substituter.served.choose_key(*args))
-        executor.execute, executor.add_message = execute_with_turn, add_message_and_begin  # type: ignore[method-assign, assignment]
-        execution.get_output_data, self._server.queue_updated = get_output_data_in_turn, queue_updated_and_wake
+        executor.execute = execute_with_turn  # type: ignore[method-assign, assignment]
+        executor.add_message = add_message_and_begin  # type: ignore[method-assign, assignment]
+        execution.get_output_data = get_output_data_in_turn
+        self._server.queue_updated = queue_updated_and_wake
 
     def _find_source(self, node: str) -> str:
         """Returns a node's id in the user's prompt. It differs for a copy with ComfyUI's loaders."""

@@ -87,8 +87,10 @@ class Evaluator:
 
     async def _run(self, node: str) -> Outputs:
         value = self.prompt[node]
-        cls, sources = nodes.NODE_CLASS_MAPPINGS[value["class_type"]], graph.links(value)
-        instance, is_lazy = cls(), catalog.overrides(cls, "check_lazy_status")
+        cls = nodes.NODE_CLASS_MAPPINGS[value["class_type"]]
+        sources = graph.links(value)
+        instance = cls()
+        is_lazy = catalog.overrides(cls, "check_lazy_status")
         wanted = [name for name in sources if not is_lazy or not (get_input_info(cls, name)[2] or {}).get("lazy")]
         while True:
             for name in wanted:

@@ -30,7 +30,8 @@ class Substituter:
         """Returns the prompt that ComfyUI runs. It is the user's own object if nothing is replaced or kept."""
         self.served.begin(item.prompt, item.outputs)
         if item.plan.files != self._files or not item.plan.moves:
-            self._files, self._keys = item.plan.files, {}
+            self._files = item.plan.files
+            self._keys = {}
         used = found.placement.gpu if found else None
         keys = {f"{i}.on.{gpu}": key for gpu, known in self._keys.items() if gpu != used for i, key in enumerate(known)}
         if found is None and not keys:
@@ -44,6 +45,7 @@ class Substituter:
         self._cached = {plan.digests[node] for node, name in names.items() if name and cache.get_local(name) is not None}
         self.served.record(plan, found.moved - found.separate if found else (), lambda node: cache.cache_key_set.get_data_key(node))
         if has_fallen_back:
-            self._generation, self._keys = self._generation + 1, {}
+            self._generation += 1
+            self._keys = {}
         elif found is not None and found.placement.gpu:
             self._keys[found.placement.gpu] = [cache.cache_key_set.get_data_key(node) for node in found.separate - plan.sampled]

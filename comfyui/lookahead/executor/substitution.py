@@ -47,7 +47,8 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
 
     A node that is not on the cluster gets its inputs from copies of the nodes with ComfyUI's loaders.
     """
-    nodes, holders = dict(prompt), {source for source, _ in plan.objects}
+    nodes = dict(prompt)
+    holders = {source for source, _ in plan.objects}
     copied: Prompt = {}
     moved: set[str] = set()
     derived: set[str] = set()
