@@ -100,6 +100,11 @@ class Dispatcher:
     def read_settings(self) -> None:
         self.post(events.SettingsRead(settings.read(self.query(lambda state: state.settings))))
 
+    def read_queue(self) -> None:
+        """Gives the core the present queue, for a question that cannot wait for the planning thread."""
+        self.poller.read_queue()
+        self.poller.wake()
+
     def find_item(self, entry: Entry) -> Queued:
         return self.plans.find(entry, self.query(lambda state: state.plan_rules))
 

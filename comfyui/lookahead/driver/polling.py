@@ -74,9 +74,9 @@ class Poller:
             self._has_read_times = True
             dispatcher.post(events.TimesRead(stored_times.read(), graph.digest(baselines.describe_setup())))
         dispatcher.read_settings()
-        self._read_queue()
+        self.read_queue()
         household = self._read_cluster()
-        self._read_queue()  # The cluster may have taken seconds to answer.
+        self.read_queue()  # The cluster may have taken seconds to answer.
         timeout = None
         for reply in dispatcher.post(self._make_tick(household)):
             if isinstance(reply, actions.FollowCopies):
@@ -87,7 +87,8 @@ class Poller:
             dispatcher.effects.preparer.forget_payloads()
         return timeout
 
-    def _read_queue(self) -> None:
+    def read_queue(self) -> None:
+        """Any thread may call it. Another one must then call wake, because its reading may overtake a newer one."""
         dispatcher = self._dispatcher
         revision, rules, outdated = dispatcher.query(lambda state: (state.revision, state.plan_rules, _find_outdated(state)))
         with dispatcher.queue.mutex:

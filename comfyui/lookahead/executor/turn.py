@@ -189,6 +189,7 @@ class Turn(progress.ProgressHandler):
         self.is_evaluating = True
         try:
             self._offer_outputs()
+            self._dispatcher.read_queue()  # The planning thread may be waiting for the cluster.
             for item in self._dispatcher.ask(events.SamplingBegan(), actions.ComputeInputs).items:
                 self._compute_inputs(item, node_id)
         except comfy.model_management.InterruptProcessingException:
@@ -247,7 +248,8 @@ class Turn(progress.ProgressHandler):
             self._dispatcher.post(events.InputUnavailable(item, node, reason))  # The core knows if it has arrived.
 
     def _find_known(self, item: Queued, node: str) -> Outputs | None:
-        digest, kind = item.plan.digests[node], item.plan.classes[node]
+        digest = item.plan.digests[node]
+        kind = item.plan.classes[node]
         twin = next((own for own, known in self._plan.digests.items() if known == digest), None)
         if twin is not None and (outputs := self._find_local(twin)) is not None:
             return outputs
@@ -255,14 +257,16 @@ class Turn(progress.ProgressHandler):
             return held.outputs
         if not kind.is_pure:
             raise Unavailable(item.describe_impure(node))
-        name, sources = graph.describe_node(item.prompt, node), graph.links(item.prompt[node]).values()
+        name = graph.describe_node(item.prompt, node)
+        sources = graph.links(item.prompt[node]).values()
         if any(source == node for source, _ in item.plan.objects) and item.plan.objects.isdisjoint(sources):
             raise Unavailable(f"{name} loads a model that ComfyUI has not loaded yet")
         return None
 
     def _keep(self, item: Queued, node: str, inputs: Inputs, outputs: Outputs) -> None:
         """Keeps the work of a model, so that a text is not encoded again at its turn."""
-        value, kind = item.prompt[node], item.plan.classes[node]
+        value = item.prompt[node]
+        kind = item.plan.classes[node]
         if not item.plan.objects.isdisjoint(graph.links(value).values()) and not kind.may_change and not kind.is_output:
             sockets = local.find_data_sockets(outputs) if node in item.plan.shareable else None
             self._hold(item, node, Held(outputs, sockets, inputs, files.stamp(value)))
