@@ -21,7 +21,7 @@ HANG_SECONDS = "30"  # Many faults make a test wait for something that never hap
 SERVED = "test_queue.Queue.test_the_other_pc_samples_the_waiting_prompts"
 WRONG_JOBS = "test_queue_faults.WrongJobs"
 LOST_JOBS = "test_queue_faults.LostJobs"
-FAILURES = "test_readiness.Failures"
+FAILURES = "test_job_failures.Jobs"
 
 
 class Fault(NamedTuple):
@@ -37,82 +37,94 @@ class Fault(NamedTuple):
 
 
 FAULTS = {
-    "misspelt-setting": Fault("settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
-    "crashing-child": Fault("worker.py", 'self._job: Message = {"id": 0}', "self._job: Message = {}", SERVED),
-    "unprepared-turn": Fault("hooks.py", "turn.prepare(must_stay=not has_current_files)", "prompt", SERVED),
-    "no-replay": Fault("turn.py", "forward_cache.handler = replay", "forward_cache.handler = None", SERVED),
+    "misspelt-setting": Fault("driver/settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
+    "crashing-child": Fault("child/worker.py", "self._job = job", "self._job = {}", SERVED),
+    "unprepared-turn": Fault("executor/hooks.py", "turn.prepare(must_stay=not has_current_files)", "prompt", SERVED),
+    "no-replay": Fault("executor/replay.py", "forward_cache.handler = self", "forward_cache.handler = None", SERVED),
     "replaced-model": Fault(
-        "turn.py",
-        "return job if revisions == job.revisions else None",
-        "return job",
+        "executor/turn.py",
+        "return data if revisions == data.revisions else None",
+        "return data",
         f"{WRONG_JOBS}.test_the_answers_of_a_replaced_model_are_not_used",
     ),
     "no-fallback": Fault(
-        "turn.py", "if self._fallback is None:", "if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
+        "executor/turn.py", "if self._fallback is None:", "if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
     ),
     "cached-exclusion": Fault(
-        "hooks.py",
+        "executor/hooks.py",
         "self._evict_excluded(executor)",
         "pass",
         f"{WRONG_JOBS}.test_an_excluded_pcs_results_leave_the_cache",
     ),
-    "rewritten-prompt": Fault("user_prompt.py", "yield prompt.original", "yield prompt", SERVED),
+    "rewritten-prompt": Fault("executor/user_prompt.py", "yield prompt.original", "yield prompt", SERVED),
     "excluded-texts": Fault(
-        "dispatcher.py",
-        "if set(household.excluded) - set(self._excluded):",
+        "core/cluster_events.py",
+        "if set(household.excluded) - set(state.household.excluded):",
         "if False:",
-        "test_automatic_check.Scheduling.test_exclusion_discards_finished_answers_and_encoded_texts",
+        "test_job_data.Prepared.test_exclusion_discards_finished_answers_and_encoded_texts",
     ),
     "counted-outage": Fault(
-        "old_state.py",
-        "if job.has_outage or job.failure.stage in failures.OUTAGE_STAGES:",
-        "if False:",
+        "core/jobs.py",
+        "if is_outage or has_lost_replica:",
+        "if has_lost_replica:",
         f"{FAILURES}.test_outage_is_always_retried",
     ),
     "endless-retries": Fault(
-        "choices.py",
-        "for pc in usable if state.may_try(found, pc)}",
-        "for pc in usable}",
-        f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_pc_gets_three_more_jobs",
+        "core/outlook.py",
+        "for gpu in warm if state.may_try(plan, gpu)}",
+        "for gpu in warm}",
+        f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_three_more_jobs",
     ),
     "cached-fallback": Fault(
-        "substituter.py",
-        "self._generation + 1, {}",
-        "self._generation, {}",
+        "executor/substituter.py",
+        "self._generation += 1",
+        "pass",
         f"{LOST_JOBS}.test_a_model_that_was_built_after_a_fallback_is_not_taken_for_the_clusters",
     ),
     "ignored-gap": Fault(
-        "child.py",
+        "child/program.py",
         ' if not gaps or name in setup["trusted"]}',
         "}",
         "test_queue_faults.ConfinementGap.test_a_child_imports_an_unknown_pack_only_after_the_user_has_allowed_it",
     ),
     "cached-sampler": Fault(
-        "worker.py",
+        "child/worker.py",
         "cache.set_local(node, None)",
         "pass",
         f"{LOST_JOBS}.test_a_deleted_prompt_is_sampled_again_if_it_returns",
     ),
     "mixed-classes": Fault(
-        "replay.py",
-        "request.of.node = job.machine",
+        "executor/replay.py",
+        "request.of.node = job.gpu",
         "pass",
         "test_forward_cache.Replays.test_miss_after_hits_stays_in_their_class",
     ),
     "false-ready": Fault(
-        "readiness.py",
+        "core/idle_jobs.py",
         "if job.has_sampled and job.plan.mode",
         "if job.is_done and job.plan.mode",
         "test_readiness.Readiness.test_prompts_failed_job_is_no_proof",
     ),
     "leaked-prompt": Fault(
-        "pool.py",
-        "slot.has_seen_prompt |= not job.plan.is_empty",
+        "core/pool.py",
+        "child.has_seen_prompt |= job.purpose is not Purpose.READINESS",
         "pass",
-        f"{FAILURES}.test_report_has_no_text_of_a_prompt",
+        "test_report_history.History.test_it_has_no_text_of_a_prompt",
+    ),
+    "stale-output": Fault(
+        "driver/process.py",
+        "self._output.clear()",
+        "pass",
+        "test_child_process.Pipes.test_crash_does_not_get_the_output_of_an_earlier_job",
+    ),
+    "stale-queue": Fault(
+        "executor/turn.py",
+        "self._dispatcher.read_queue()",
+        "pass",
+        "test_job_data.Demands.test_sampler_does_not_depend_on_an_earlier_tick",
     ),
     "missing-reply": Fault(
-        "relay.py",
+        "driver/relay.py",
         "except Exception as e:",
         "except OSError as e:",
         "test_forward_cache.Relays.test_unexpected_error_gets_a_reply",

@@ -1,0 +1,280 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Plays scripts of events against the core of sampling ahead, in virtual time and without threads.
+
+A test sets the facts that the driver would read, and calls the methods that stand for ComfyUI and for the children.
+Nothing happens by itself, except that each job is prepared at once.
+"""
+
+import dataclasses
+import math
+import unittest
+
+from prompts import CATALOG, prompt, sampler, unchanged
+
+from comfyui.lookahead.core import actions, events, overview
+from comfyui.lookahead.core.failures import Failure
+from comfyui.lookahead.core.gpus import GPU, Candidates, Household, Identity
+from comfyui.lookahead.core.job import Purpose
+from comfyui.lookahead.core.options import Settings
+from comfyui.lookahead.core.queued import Held
+from comfyui.lookahead.core.scheduler import Scheduler
+from comfyui.lookahead.core.state import WINDOW
+from comfyui.lookahead.driver.plans import Entry, Plans
+
+SWITCH_ON = Settings(uses_other_gpus=True)
+STEPS = (1, 2, 3, 4)
+KERNEL_ERROR = Failure("compute", "attic failed while computing", "NotImplementedError: 'sdpa'")
+NO_RAM = "this PC has too little free RAM"
+
+
+def make_gpu(name="attic", driver="580.1", version="0.2", **fields):
+    return GPU(name, Identity(name, "RTX 3060", driver, version), excludes=("den",), **fields)
+
+
+def make_household(*names):
+    return Household(tuple(map(make_gpu, names)))
+
+
+def node_error(summary):
+    return Failure("node", summary, "")
+
+
+class KnownPlans(Plans):
+    def find_catalog(self, rules):
+        return CATALOG
+
+
+class Script(unittest.TestCase):
+    """ComfyUI runs on den, and attic has one GPU. With distorch's loaders, each has a replica with forwards of 1 s."""
+
+    SETTINGS = Settings()
+    PASSES_READINESS = True  # Each readiness job succeeds at once.
+
+    def setUp(self):
+        self.now = 0.0
+        self.settings = self.SETTINGS
+        self.household = make_household("attic")
+        self.candidates = Candidates(("den",), 1.0, {"attic": 1.0}, {}, 1, 1)
+        self.candidates_by_models = {}
+        self.queue = []
+        self.guess = None
+        self.facts = {}  # The fields of each Tick.
+        self.child_status = events.ChildStatus()
+        self.refusals = []  # The fields of the JobNotPrepared of each of the next jobs.
+        self.actions = []  # All that the core has returned.
+        self.scheduler = Scheduler()
+        self.state = self.scheduler.state
+        self.plans = KnownPlans(self.state.switch.is_shared)
+
+    # The following methods stand for the driver.
+
+    def post(self, event):
+        returned = self.scheduler.step(self.now, event)
+        self.actions += returned
+        for action in returned:
+            self.carry_out(action)
+        return returned
+
+    def ask(self, event, kind):
+        (reply,) = (action for action in self.post(event) if isinstance(action, kind))
+        return reply
+
+    def query(self, read):
+        self.state.now = self.now
+        return read(self.state)
+
+    def carry_out(self, action):
+        if isinstance(action, actions.PrepareJob):
+            self.post(self.prepare(action))
+        elif isinstance(action, actions.SendJob) and action.job.purpose is Purpose.READINESS and self.PASSES_READINESS:
+            self.post(events.JobEnded(action.job.id))
+
+    def prepare(self, action):
+        if self.refusals:
+            return events.JobNotPrepared(action.job.id, **self.refusals.pop(0))
+        return events.JobPrepared(action.job.id)
+
+    def find_item(self, entry):
+        return self.plans.find(entry, self.state.plan_rules)
+
+    def read_queue(self):
+        state = self.state
+        prompts = [self.find_item(entry) for entry in self.queue[:WINDOW]]
+        guess = self.guess and self.find_item(self.guess)
+        latest = None
+        if state.is_latest_outdated and (item := state.latest):
+            latest = self.find_item(Entry(item.number, item.id, item.prompt, item.extra_data, item.outputs))
+        self.post(events.QueueRead(state.revision, prompts, len(self.queue), state.running is not None, guess, latest))
+
+    def read_cluster(self):
+        demands = self.state.describe_demands()
+        candidates = {models: self.candidates_by_models.get(models, self.candidates) for models in demands}
+        self.post(events.ClusterRead(self.household, candidates, demands))
+
+    def tick(self):
+        """Plans as often as the core asks for that. Returns the seconds until its next regular tick."""
+        for _ in range(10):
+            first = len(self.actions)
+            self.post(events.SettingsRead(self.settings))
+            self.read_queue()
+            self.read_cluster()
+            self.read_queue()
+            statuses = dict.fromkeys(self.state.pool.children, self.child_status)
+            seconds = self.ask(events.Tick(statuses, **self.facts), actions.TickAfter).seconds
+            if actions.TickSoon() not in self.actions[first:]:
+                return seconds
+        self.fail("the core asks for ticks without end")
+
+    def wait(self, seconds):
+        self.now += seconds
+        return self.tick()
+
+    # The following methods stand for the user and for ComfyUI.
+
+    def configure(self, **changes):
+        self.settings = dataclasses.replace(self.SETTINGS, **changes)
+
+    def prompt(self, seed, **changes):
+        """Returns a prompt with ComfyUI's loaders if the switch is on, and otherwise with distorch's."""
+        make = unchanged if self.SETTINGS.uses_other_gpus else prompt
+        return make(**{"sampler": sampler(seed=seed), **changes})
+
+    def prompts(self, count, first_seed=1):
+        return [self.prompt(first_seed + index) for index in range(count)]
+
+    def enqueue(self, prompts):
+        """Replaces the queue. The ids are "1", "2" and so on."""
+        self.queue = [Entry(number, str(number), nodes, {}, ["save"]) for number, nodes in enumerate(prompts, 1)]
+
+    def expect(self, seed):
+        """Sets the prompt that Run would queue."""
+        self.guess = Entry(math.inf, "", self.prompt(seed), {}, ["save"])
+        self.tick()
+
+    def take_prompt(self, nodes, prompt_id="0", extra_data=()):
+        self.post(events.SettingsRead(self.settings))
+        item = self.find_item(Entry(0, prompt_id, nodes, dict(extra_data), ["save"]))
+        self.post(events.PromptBegan(item, len(self.queue)))
+        return item
+
+    def begin(self, nodes, prompt_id="0", pending=()):
+        """Runs a prompt until its sampler, except for the pending nodes. Returns the job that it replays, or None."""
+        plan = self.take_prompt(nodes, prompt_id).plan
+        while (decision := self.ask(events.TurnReached(), actions.Decision)).choice is actions.Choice.WAIT:
+            self.now += 0.25
+        job = decision.job
+        self.post(events.TurnPlaced(job, job.gpu if job and plan.moves else "", is_delegated=job is not None))
+        computed = plan.shareable.keys() - plan.sampled - set(pending)
+        self.post(events.OutputsHeld({plan.digests[node]: Held([], None) for node in computed}))
+        return job
+
+    def begin_next(self, **end_fields):
+        """Ends the running prompt, and begins the first queued one. Returns the job that it replays, or None."""
+        self.end(**end_fields)
+        entry = self.queue.pop(0)
+        job = self.begin(entry.prompt, entry.id)
+        self.tick()
+        return job
+
+    def end(self, **fields):
+        self.post(events.PromptEnded(waiting_ids={entry.id for entry in self.queue}, **fields))
+
+    def step(self, steps=STEPS, seconds=1.0, here=True, there=False):
+        """Makes steps of the running prompt here, and of the running job there."""
+        for value in steps:
+            self.now += seconds
+            if here:
+                self.post(events.StepMade("sampler", value, len(STEPS)))
+            if there:
+                self.post(events.JobStepped(self.job.id, "sampler", value, len(STEPS)))
+            self.tick()
+
+    # The following methods stand for the children.
+
+    @property
+    def child(self):
+        """The id of the newest child."""
+        return self.list_actions(actions.StartChild)[-1].child
+
+    @property
+    def job(self):
+        """The job of the oldest child that has one, or None."""
+        return next((child.job for child in self.state.pool.children.values() if child.job), None)
+
+    def report(self, event):
+        self.post(event)
+        self.tick()
+
+    def make_ready(self):
+        for child in [child for child in self.state.pool.children.values() if not child.is_ready]:
+            self.post(events.ChildReady(child.id))
+        self.tick()
+
+    def end_job(self, failure=None, failed_node="sampler"):
+        self.report(events.JobEnded(self.job.id, failure, failed_node))
+
+    # The following methods are scenes with which many scripts begin.
+
+    def start(self, prompts):
+        """Begins a prompt with others queued behind it. The children become ready."""
+        self.enqueue(prompts)
+        self.begin(self.prompt(0))
+        self.tick()
+        self.make_ready()
+
+    def run_alone(self, seed=99, **changes):
+        """Runs one prompt in ComfyUI. attic begins to repeat it, if it has not yet."""
+        self.begin(self.prompt(seed, **changes), str(seed))
+        self.step()
+        self.end()
+        self.tick()
+        self.make_ready()
+
+    def warm_up(self, seconds=1.0, **changes):
+        """Runs one prompt in ComfyUI, and lets attic repeat it with steps of these seconds."""
+        self.run_alone(**changes)
+        self.step(seconds=seconds, here=False, there=True)
+        self.end_job()
+
+    def fail_queues(self, failure, count):
+        """Runs queues of two prompts, and fails each job that starts during a queue's first prompt."""
+        for _ in range(count):
+            self.wait(301)
+            sent_before = len(self.list_sent())
+            self.enqueue([self.prompt(self.now + 1)])
+            self.begin(self.prompt(self.now))
+            self.tick()
+            self.make_ready()
+            if len(self.list_sent()) > sent_before:
+                self.end_job(failure)
+            self.begin_next()
+            self.end()
+
+    # The following methods read the outcome.
+
+    def list_actions(self, kind):
+        return [action for action in self.actions if isinstance(action, kind)]
+
+    def list_sent(self, purpose=None):
+        """Returns the jobs that children have got for a purpose, or for any prompt."""
+        sent = (action.job for action in self.list_actions(actions.SendJob))
+        return [job for job in sent if (job.purpose is purpose if purpose else job.purpose.is_for_prompt)]
+
+    def list_cancelled(self):
+        return [action.job for action in self.list_actions(actions.CancelJob)]
+
+    def list_logged(self):
+        return [action.text for action in self.list_actions(actions.Log)]
+
+    def read_tab(self, **texts):
+        return self.query(lambda state: overview.describe(state, overview.Texts(**texts)))
+
+    def list_started(self):
+        """Returns the ids of the waiting prompts that the tab shows on a GPU."""
+        return [each["id"] for each in self.read_tab()["prompts"] if each["machine"] and each["state"] != "running"]
+
+    def read_readiness(self):
+        readiness = self.read_tab()["readiness"]
+        return f"{readiness['state']}: {readiness['text']}"

@@ -1,0 +1,49 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The record of where each prompt ran, and why."""
+
+from scripted import SWITCH_ON, Script
+
+from comfyui.lookahead.core import events
+
+
+class Records(Script):
+    SETTINGS = SWITCH_ON
+
+    def list_records(self):
+        return [f"{record['machine']}: {record['reason']}" for record in self.read_tab()["records"]]
+
+    def test_each_prompt_of_a_queue(self):
+        self.warm_up()
+        self.start(self.prompts(4))
+        self.step(there=True)
+        self.end_job()
+        self.begin_next()
+        self.begin_next(has_hits=True)
+        self.step()
+        self.begin_next()
+        self.post(events.Noted("its model was replaced"))
+        self.begin_next()
+        expected = [
+            ": ComfyUI was idle when it was queued",
+            ": ComfyUI was idle when it was queued",
+            "attic: it was sampled ahead",
+            ": the other GPUs had other prompts to sample",
+            ": its model was replaced",
+        ]
+        self.assertEqual(self.list_records(), expected)
+
+    def test_last_prompt_has_the_reason_that_the_tab_gave(self):
+        self.enqueue(self.prompts(1))
+        self.begin(self.prompt(0))
+        self.tick()
+        self.begin_next()
+        self.end()
+        self.assertIn("distorch is still starting", self.list_records()[-1])
+
+    def test_prompt_with_the_switch_off(self):
+        self.configure(uses_other_gpus=False)
+        self.begin(self.prompt(0))
+        self.end(is_success=False)
+        self.assertEqual(self.list_records(), [": the switch Use my other GPUs is off"])
