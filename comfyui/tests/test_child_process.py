@@ -69,7 +69,8 @@ def is_running(pid):
         return bool(handle) and (kernel.WaitForSingleObject(handle, 0), kernel.CloseHandle(handle))[0] != 0
     state = ""
     if sys.platform != "linux":
-        state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True, check=False).stdout
+        command = ["ps", "-o", "stat=", "-p", str(pid)]
+        state = subprocess.run(command, capture_output=True, text=True, check=False).stdout
     with contextlib.suppress(OSError):
         state = state or pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
     return state.strip()[:1] not in ("", "Z")

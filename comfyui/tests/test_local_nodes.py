@@ -90,7 +90,8 @@ class Fallbacks(Nodes):
 
     def test_running_node_continues_on_the_cached_local_model(self):
         result, reason = self.run_substituted("KSampler", cached=["lora", "vae"])
-        self.assertRegex(result, r"^VAEDecode\(KSampler\(cached lora, CLIPTextEncode\(DistorchLoadCLIP.*, cached vae\)$")
+        expected = r"^VAEDecode\(KSampler\(cached lora, CLIPTextEncode\(DistorchLoadCLIP.*, cached vae\)$"
+        self.assertRegex(result, expected)
         self.assertEqual({name for name in self.ran if self.ran.count(name) > 1}, {"KSampler"})
         self.assertEqual(reason, "attic does not answer")
 

@@ -28,7 +28,8 @@ class ServedOutputs(unittest.TestCase):
         return [name for name in nodes if self.served.choose_key(name, name) != name]
 
     def test_sampler_runs_again_once_its_model_is_needed(self):
-        self.assertEqual(self.list_repeated(added=node("KSampler", model=["model", 0], latent_image=["sampler", 0])), [])
+        with_own_model = node("KSampler", model=["model", 0], latent_image=["sampler", 0])
+        self.assertEqual(self.list_repeated(added=with_own_model), [])
         self.assertEqual(self.list_repeated(["save"], added=node("KSampler", model=["sampler", 1])), [])
         self.assertEqual(self.list_repeated(added=node("KSampler", model=["sampler", 1])), ["sampler"])
         self.assertIn("(SharkSampler) runs again", self.served.describe_repetition(lambda _: False))

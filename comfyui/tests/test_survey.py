@@ -28,7 +28,8 @@ class Replicas(unittest.TestCase):
     def test_gpu_needs_a_ready_replica_of_every_model(self):
         names = ("den", "attic", "shed", "loft")
         candidates = survey.combine([make_replicas(*names), make_replicas(*names[:3], loading="shed")], set(names))
-        self.assertEqual((list(candidates.seconds), candidates.replica_count, candidates.spare_count), (["attic"], 2, 3))
+        self.assertEqual(list(candidates.seconds), ["attic"])
+        self.assertEqual((candidates.replica_count, candidates.spare_count), (2, 3))
         self.assertTrue(candidates.has_idle)
         shared = survey.combine([make_replicas("den+attic")], {"den", "attic"})
         self.assertEqual((shared.has_idle, shared.spare_count), (False, 1))
@@ -52,7 +53,8 @@ class Replicas(unittest.TestCase):
         self.enterContext(mock.patch.object(replicas, "list_replicas", list_replicas))
         self.enterContext(mock.patch.object(gpus, "read_nodes", return_value=make_nodes(den="cuda", attic="cuda")))
         reader = survey.Survey()
-        reader.read_gpus(0.0, {})
+        reader.read_nodes(0.0)
+        reader.update_gpus({}, gpus.Usage())
         return [candidates.is_loaded for candidates in reader.read_replicas(0.0, demands).values()]
 
     def test_workflow_with_an_evicted_part_is_not_loaded(self):
@@ -74,16 +76,17 @@ class Nodes(unittest.TestCase):
         counts = []
         with mock.patch.object(gpus, "read_nodes", side_effect=[answer, error, answer, error, error]):
             for reading in range(5):
-                reader.read_gpus(reading * survey.NODES_SECONDS, {})
+                reader.read_nodes(reading * survey.NODES_SECONDS)
+                reader.update_gpus({}, gpus.Usage())
                 counts.append(len(reader.gpus))
         self.assertEqual(counts, [1, 1, 1, 1, 0])
 
     def test_other_pcs_are_neither_this_one_nor_without_a_gpu(self):
-        household = Household(gpus.list_gpus(make_nodes(den="cuda", attic="cuda", nas="cpu"), {}))
+        household = Household(gpus.list_gpus(make_nodes(den="cuda", attic="cuda", nas="cpu"), {}, gpus.Usage()))
         self.assertEqual((household.others, household.find("attic").excludes), (("attic",), ("den", "nas")))
 
     def test_pc_without_gpu_is_not_usable_beside_a_gpu(self):
         cpu, *accelerators = ({"name": name, "kind": name[:4]} for name in ("cpu", "cuda:0", "cuda:1"))
         listed = [{"name": "den", "devices": [*accelerators, cpu]}, {"name": "nas", "devices": [cpu]}]
-        self.assertEqual(survey.find_usable(listed), {"den", "den/cuda:1"})
+        self.assertEqual(survey.find_usable(listed), {"den/cuda:0", "den/cuda:1"})
         self.assertEqual(survey.find_usable([{**listed[0], "condition": "paused"}, *listed[1:]]), set())

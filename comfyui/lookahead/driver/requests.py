@@ -46,17 +46,17 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
     }
 
 
-def make_request(job: Job, sent: Mapping[str, Outputs], cache: payload.Cache) -> tuple[JobRequest, Payloads]:
+def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) -> tuple[JobRequest, Payloads]:
     """Returns the request for a prompt, and the outputs of its sent nodes."""
     planned = job.plan
     prompt = dict(job.cut.prompt)
     payloads = {}
     for node, outputs in sent.items():
         used = [values if socket in planned.shareable[node] else [] for socket, values in enumerate(outputs)]
-        digest, data = cache.encode(used, f"the output of {graph.describe_node(job.item.prompt, node)}")
+        digest, data = encoder.encode(used, f"the output of {graph.describe_node(job.item.prompt, node)}")
         prompt[node] = graph.with_inputs(prompt[node], {"digest": digest})
         payloads[digest] = data
-    cache.keep_only(payloads)
+    encoder.keep_only(payloads)
     for node in planned.moves.keys() & plan.find_cluster_loaders(prompt).keys():
         prompt[node] = moves.place_loader(prompt[node], job.excludes, is_shared=planned.mode is Mode.SHARED)
     links = {node: list(graph.links(value).values()) for node, value in prompt.items()}
