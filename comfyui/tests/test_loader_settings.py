@@ -67,7 +67,7 @@ class Settings(unittest.TestCase):
             plain = move(name).node["inputs"]
             self.assertEqual(dict(changed["inputs"].items() - plain.items()), expected)
             cls = loaders.NODES.get(changed["class_type"], [nodes.LoadDiffusionModel])[0]
-            with mock.patch("comfyui.endpoint_state.cluster"):
+            with mock.patch("comfyui.endpoint.state.cluster"):
                 declared = {name for group in cls.INPUT_TYPES().values() for name in group}
             self.assertLessEqual(set(expected), declared, "ComfyUI passes only declared inputs")
 
