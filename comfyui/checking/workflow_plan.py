@@ -65,7 +65,7 @@ def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) 
         raise ClusterError('this workflow has distorch\'s loaders, so ComfyUI cannot run it alone; use "Move loaders back" first')
     found = make_plan(prompt, outputs, catalog, Mode.OTHER_PCS)
     if not found.targets:
-        raise ClusterError(f"{found.obstacle or 'no sampler uses a model that another PC can load'}; check with another workflow")
+        raise ClusterError(f"{found.obstacle or 'no sampler uses a model that another GPU can load'}; check with another workflow")
     sources = sorted({link for value in used.values() for link in links(value).values()})
     images = [(node, socket) for node, socket in sources if found.classes[node].outputs[socket : socket + 1] == ("IMAGE",)]
     candidates = [Repetition(used, found, image, _find_repeated(used, found, image[0])) for image in images]

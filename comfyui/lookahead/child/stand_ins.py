@@ -47,7 +47,7 @@ class CheckFinite:
 
     def check(self, latent: dict[str, Any]) -> tuple[()]:
         if not torch.isfinite(latent["samples"]).all():
-            raise ArithmeticError("the other PC's result is not finite; update its GPU driver and PyTorch")
+            raise ArithmeticError("the other GPU's result is not finite; update its driver and PyTorch")
         return ()
 
 

@@ -28,6 +28,7 @@ FIXES = {
     failures.PROCESS: f"Check that this PC has free RAM. {REPORT}",
     failures.CHILD_MEMORY: "Close other programs that use this PC's GPU, or choose a smaller size.",
     failures.NODE: "Change or remove that node to let other GPUs help with this workflow.",
+    "ram": "The GPUs of one PC share its RAM. Close other programs there, or switch that GPU off.",
     "copy": "Check the free disk space on that PC, and the network.",
     "plan": "Close other programs that use that GPU, or choose a smaller model or size.",
     "memory": "Close other programs that use that GPU, or choose a smaller model or size.",
