@@ -30,6 +30,7 @@ from ..host import user_settings
 from ..host.running_prompt import CHILD_VARIABLE
 from ..lookahead import state as lookahead_state
 from ..lookahead.core import failures
+from ..lookahead.core.actions import Topic
 from . import report_history, store
 from . import state as checking_state
 from .report_redaction import redact
@@ -52,17 +53,18 @@ class Reporter(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """It avoids the queue's lock, because the caller may hold other locks. Failed jobs are logged as information."""
-        if record.levelno < logging.WARNING and record.module != "setbacks":
+        topic = getattr(record, "distorch_topic", Topic.OTHER)
+        if record.levelno < logging.WARNING and topic is not Topic.SETBACK:
             return
         try:
             error = f" ({record.exc_info[0].__name__})" if record.exc_info and record.exc_info[0] else ""
             waiting = heapq.nsmallest(MAX_PROMPTS, list(self._queue.queue), key=lambda entry: entry[0])
             latest = [entry["prompt"] for entry in list(self._queue.history.values())[-1:]]  # an idle PC repeats it
             entries = [*list(self._queue.currently_running.values()), *waiting, *latest]
-            if record.module == "pool":  # a child's start or crash quotes no prompt, and gaps would disclose its words
+            if topic is Topic.CHILD:  # It quotes no prompt, and gaps would disclose a prompt's words.
                 entries = []
             text = record.getMessage()
-            if record.module == "setbacks":  # a node's error may quote a prompt that was never queued
+            if topic is Topic.SETBACK:  # a node's error may quote a prompt that was never queued
                 text = report_history.cut_node_error(text)
             self._warnings.append((record.created, text + error, [entry[2] for entry in entries]))
         except Exception:

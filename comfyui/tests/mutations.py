@@ -111,6 +111,12 @@ FAULTS = {
         "pass",
         "test_report_history.History.test_it_has_no_text_of_a_prompt",
     ),
+    "redacted-warning": Fault(
+        "core/pool.py",
+        ", Topic.CHILD)",
+        ")",
+        "test_report_history.History.test_warning_about_a_child_is_not_redacted_word_by_word",
+    ),
     "stale-output": Fault(
         "driver/process.py",
         "self._output.clear()",

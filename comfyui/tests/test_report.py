@@ -72,10 +72,6 @@ class Report(case.Connected):
         self.queue.currently_running, self.queue.history = {}, {}
         self.assertEqual([warning["text"] for warning in self.reporter.describe()["warnings"]], ["bad […]"] * report.MAX_ERRORS)
 
-    def test_error_text_of_a_job_is_left_out(self):
-        self.reporter.handle(logging.makeLogRecord({"levelno": logging.INFO, "module": "setbacks", "msg": "node 3 (Styler) failed: walrus"}))
-        self.assertEqual(self.reporter.describe()["warnings"][0]["text"], "node 3 (Styler) failed")
-
     def test_installed_packs(self):
         classes = {name: types.SimpleNamespace(RELATIVE_PYTHON_MODULE=name) for name in ("custom_nodes.GGUF", "comfy_extras.flux")}
         with mock.patch.dict("sys.modules", nodes=types.SimpleNamespace(NODE_CLASS_MAPPINGS=classes)):

@@ -4,16 +4,19 @@
 """The failures and records in Save a report keep their causes, and quote no prompt and no private path."""
 
 import json
+import logging
 import types
+from unittest import mock
 
 from prompts import node
-from scripted import SWITCH_ON, Script
+from scripted import SWITCH_ON, Script, node_error
 
-from comfyui.checking import report_history
+from comfyui.checking import report, report_history
 from comfyui.checking.automatic import Checker
 from comfyui.checking.report_redaction import redact
-from comfyui.lookahead.core import events, failures
+from comfyui.lookahead.core import actions, events, failures
 from comfyui.lookahead.driver.children import Children
+from comfyui.lookahead.driver.effects import Effects
 from comfyui.lookahead.driver.memory import Budget
 
 TRACEBACK = """
@@ -62,6 +65,30 @@ class History(Script):
         self.begin(self.prompt(0))
         self.end()
         self.assertIn("ComfyUI was idle when it was queued", self.read_report())
+
+    def list_warnings(self, prompt_text):
+        """Has the driver log the core's lines during a prompt. Returns them as the report has them."""
+        entry = (0, "id", {"1": node("CLIPTextEncode", text=prompt_text)})
+        reporter = report.Reporter(types.SimpleNamespace(queue=[], currently_running={0: entry}, history={}), [])
+        with self.assertLogs("distorch", logging.INFO) as logs:
+            for action in self.list_actions(actions.Log):
+                Effects(self.post, None, None, Checker())._carry_out(action)
+        for record in logs.records:
+            reporter.handle(record)
+        with mock.patch.object(report, "_describe_cluster"):
+            return [warning["text"] for warning in reporter.describe()["warnings"]]
+
+    def test_warning_about_a_child_is_not_redacted_word_by_word(self):
+        """Its text is fixed, so its gaps would disclose the prompt's words."""
+        self.report(events.ChildExited(self.child, 1))
+        (warning,) = self.list_warnings("a process of samples, which crashes")
+        self.assertIn("the process that samples ahead crashes at its start: exit code 1", warning)
+
+    def test_failed_job_is_listed_without_the_error_of_its_node(self):
+        self.start(self.prompts(1))
+        self.end_job(node_error("node 3 (Styler) failed: walrus"))
+        (warning,) = self.list_warnings("zebra")
+        self.assertRegex(warning, r"its job on attic ended: node 3 \(Styler\) failed$")
 
     def test_frames_have_no_folders_and_are_bounded(self):
         self.assertEqual(failures.list_frames(TRACEBACK), FRAMES)

@@ -69,10 +69,19 @@ class TickSoon(Action):
     pass
 
 
+class Topic(enum.Enum):
+    """The subject of a logged line. It decides how Save a report treats that line."""
+
+    OTHER = enum.auto()
+    SETBACK = enum.auto()  # A prompt has got no job, or has lost it. The line may quote a node's error.
+    CHILD = enum.auto()  # A child cannot start, crashes or hangs. The line quotes no prompt.
+
+
 @dataclass(frozen=True)
 class Log(Action):
     text: str
     is_warning: bool = False
+    topic: Topic = Topic.OTHER
 
 
 @dataclass(frozen=True)
@@ -189,11 +198,11 @@ class Outbox:
     def add(self, action: Action) -> None:
         self._actions.append(action)
 
-    def log(self, text: str) -> None:
-        self.add(Log(text))
+    def log(self, text: str, topic: Topic = Topic.OTHER) -> None:
+        self.add(Log(text, topic=topic))
 
-    def warn(self, text: str) -> None:
-        self.add(Log(text, is_warning=True))
+    def warn(self, text: str, topic: Topic = Topic.OTHER) -> None:
+        self.add(Log(text, is_warning=True, topic=topic))
 
     def tick_soon(self) -> None:
         self.add(TickSoon())

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from . import failures
-from .actions import CancelJob, Outbox, SendJob, StartChild, StopChild
+from .actions import CancelJob, Outbox, SendJob, StartChild, StopChild, Topic
 from .events import ChildStatus
 from .failures import Failure, backoff_seconds
 from .job import Job, Phase, Purpose
@@ -272,7 +272,7 @@ class Pool:
         else:
             self._history.count(now, work, failure)
         place = "".join(f"\n  {frame}" for frame in failure.frames)
-        self._outbox.warn(f"ComfyUI computes its prompts itself, because {failure.text}{place}")
+        self._outbox.warn(f"ComfyUI computes its prompts itself, because {failure.text}{place}", Topic.CHILD)
 
 
 def _identify_work(job: Job | None) -> failures.Work | None:

@@ -9,7 +9,7 @@ import dataclasses
 
 from ...prompts import graph
 from ...prompts.plan import Plan
-from .actions import Outbox
+from .actions import Outbox, Topic
 from .failures import backoff_seconds
 from .job import Job
 
@@ -43,7 +43,7 @@ class Setbacks:
         self.note = note[0].upper() + note[1:]
         if note not in self._logged:
             self._logged.add(note)
-            self._outbox.log(note)
+            self._outbox.log(note, Topic.SETBACK)
 
     def begin_prompt(self) -> None:
         if not self._logged:  # The note is about an earlier queue.

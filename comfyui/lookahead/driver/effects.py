@@ -67,7 +67,8 @@ class Effects:
 
     def _carry_out(self, action: actions.Action) -> None:
         if isinstance(action, actions.Log):
-            log.log(logging.WARNING if action.is_warning else logging.INFO, "distorch: %s", action.text)
+            level = logging.WARNING if action.is_warning else logging.INFO
+            log.log(level, "distorch: %s", action.text, extra={"distorch_topic": action.topic})
         elif isinstance(action, actions.StartChild):
             log.debug("distorch: child %d starts, because %s", action.child, action.reason)
             self.children.start(action, self._find_catalog())
