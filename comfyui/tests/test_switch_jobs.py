@@ -8,6 +8,7 @@ from scripted import NO_RAM, SWITCH_ON, Script, make_household, node_error
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.job import ClusterFault, Purpose
+from comfyui.lookahead.core.options import Imports
 from comfyui.lookahead.core.queued import Held
 
 
@@ -85,6 +86,17 @@ class Jobs(Script):
         self.tick()
         self.assertTrue(job.is_done)
         self.assertIn(actions.FailForwards("attic", "attic does not answer, or is paused"), self.actions)
+
+    def test_no_job_starts_with_an_outdated_plan(self):
+        """A child can report the packs that it lacks between the driver's reading of the queue and its tick."""
+        self.enqueue(self.prompts(2))
+        self.begin(self.prompt(0))
+        self.tick()
+        self.post(events.ChildReady(self.child, Imports(skipped=("pack",))))
+        self.post(events.Tick())
+        self.assertEqual(self.list_sent(), [])
+        self.tick()
+        self.assertEqual(len(self.list_sent()), 1)
 
     def test_number_that_changes_with_each_prompt_prevents_no_job(self):
         def changes(line):

@@ -21,7 +21,7 @@ FULL_GPU = "this PC's GPU is too full to start the process that samples ahead"
 
 
 def plan(state: State, tick: events.Tick) -> None:
-    if state.is_between_turns:
+    if state.is_between_turns or state.has_outdated_plans:  # The next reading of the queue decides.
         state.outbox.add(TickAfter(BUSY_SECONDS))
         return
     for loss in state.pool.kill_overdue(state.now, tick.children):

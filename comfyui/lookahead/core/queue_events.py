@@ -79,6 +79,7 @@ def read_queue(state: State, event: events.QueueRead) -> None:
     state.is_executing = event.is_executing
     if state.is_between_turns:
         return
+    state.has_outdated_plans = False
     if event.latest is not None:
         state.latest = event.latest
         state.is_latest_outdated = False

@@ -38,6 +38,7 @@ class State:
         self.settings = Settings()
         self.imports = Imports()
         self.plan_version = 0
+        self.has_outdated_plans = False  # The queue has not been read since plan_version rose.
         self.is_latest_outdated = False  # The latest prompt needs a new plan too.
 
         # These describe ComfyUI's queue.
@@ -101,6 +102,7 @@ class State:
     def outdate_plans(self, includes_latest: bool = False) -> None:
         """Has the driver plan the queued prompts again. The running prompt keeps its plan."""
         self.plan_version += 1
+        self.has_outdated_plans = True
         self.is_latest_outdated |= includes_latest
 
     @property
