@@ -107,7 +107,7 @@ class Recorded:
     def load_full(self, request):
         """Loads the header of the sparse file and records three forwards. Returns the peak growth of memory."""
         os.environ["DISTORCH_CONNECTION"] = request["connection"]
-        recording, cluster, bf16 = self.pack.recording, self.pack.endpoint_state.cluster, self.torch.bfloat16
+        recording, cluster, bf16 = self.pack.recording, self.pack.endpoint.state.cluster, self.torch.bfloat16
         before = memory("VmRSS:")
         with recording.loading.loading(cluster, bf16):
             path = recording.loading.path(cluster, "diffusion_models", os.path.basename(request["file"]))
@@ -143,7 +143,7 @@ class Recorded:
     def load_narrow(self, request):
         """Loads the narrow SDXL on the cluster. ComfyUI's loader would not recognise it."""
         os.environ["DISTORCH_CONNECTION"] = request["connection"]
-        loading, cluster, f32 = self.pack.recording.loading, self.pack.endpoint_state.cluster, self.torch.float32
+        loading, cluster, f32 = self.pack.recording.loading, self.pack.endpoint.state.cluster, self.torch.float32
         model, few = self._unet(NARROW_SDXL, f32, "meta"), self._unet_arguments(NARROW_SDXL, 4, 1, f32)
         file = loading.path(cluster, "diffusion_models", os.path.basename(request["file"]))
         model.load_state_dict(loading.Reader(cluster, f32).read(file)[0], assign=True)
@@ -157,7 +157,7 @@ class Recorded:
         with self.deployment.running(run), mock.patch.object(run, "take", wraps=run.take) as take:
             for _ in range(STEPS):
                 self.sides[request["side"]]()
-        self.pack.remote.end(self.pack.endpoint_state.cluster, run)
+        self.pack.remote.end(self.pack.endpoint.state.cluster, run)
         (stage,) = json.loads(take.call_args.args[0]["timing"])["stages"]
         return {"seconds": stage["compute_seconds"]}
 
@@ -175,7 +175,7 @@ class Recorded:
         for name in ("local", "cluster"):  # with a patch, even a known family is recorded
             self.sides[name].set_model_post_input_patch(lambda inputs: inputs)
         self._sample("cluster", 1)
-        (deployment,) = self.pack.endpoint_state.cluster.client().get("/v1/deployments")["deployments"]
+        (deployment,) = self.pack.endpoint.state.cluster.client().get("/v1/deployments")["deployments"]
         if not deployment["spec"].get("recorded"):
             raise RuntimeError("the model was not recorded")
         return {"forecast": deployment["forecast"]["step_s"]}

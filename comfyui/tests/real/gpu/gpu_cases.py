@@ -58,7 +58,7 @@ class DTypes(harness.Case):
         pass
 
     def load(self, side):
-        return side.pack.recording.loading.loading(side.pack.endpoint_state.cluster) if side.is_remote else contextlib.nullcontext()
+        return side.pack.recording.loading.loading(side.pack.endpoint.state.cluster) if side.is_remote else contextlib.nullcontext()
 
     def run(self, loading, during):
         lists = [[*halves, torch.float32] for n in range(3) for halves in itertools.permutations(DTYPES[:2], n)]
