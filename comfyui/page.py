@@ -67,12 +67,6 @@ def rewrite_for_quality(request: dict) -> dict:
     return quality_prompt.rewrite(request["prompt"], comfy_nodes.NODE_CLASS_MAPPINGS, method, f"compare-{uuid.uuid4().hex[:12]}")
 
 
-def free(flags: dict[str, bool]) -> None:
-    """Passes ComfyUI's request to free memory on to the cluster, unless queued prompts need its models."""
-    if not lookahead_state.installation.defers_free(flags):
-        endpoint_state.cluster.free(flags)
-
-
 def serve(server):
     """Adds the routes to ComfyUI's server; without one, as in scripts, nobody asks."""
     if server is None:
@@ -81,7 +75,8 @@ def serve(server):
 
     report.serve(server)
     routes = server.routes
-    unload.follow_queue(getattr(server, "prompt_queue", None), free)
+    queue = getattr(server, "prompt_queue", None)
+    unload.follow_queue(queue, lambda flags: endpoint_state.cluster.free(flags), defers=lookahead_state.installation.defers_free)
 
     @routes.get("/distorch/clusters")
     async def _clusters(request):

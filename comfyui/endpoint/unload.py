@@ -32,38 +32,52 @@ def _probe_coordinator() -> None:
     endpoint_state.cluster.client().get("/v1/nodes", PROBE_SECONDS)
 
 
-def follow_queue(
-    queue: Any, free: Callable[[dict[str, bool]], object], probe: Callable[[], object] = _probe_coordinator
-) -> None:
-    """Calls free with the user's flags, on another thread, whenever ComfyUI takes them from its prompt queue.
+def start_freeing(
+    queue: Any,
+    free: Callable[[dict[str, bool]], object],
+    flags: dict[str, bool],
+    probe: Callable[[], object] = _probe_coordinator,
+) -> threading.Thread:
+    """Calls free with the user's flags on a new thread, which it returns.
 
     A request that a hanging coordinator reads late would evict the next prompt's model. So free is called only once
     the coordinator has answered probe, and only if no prompt has begun by then. The coordinator chooses the models at
     once, and then only waits for the agents.
     """
-    get_flags = getattr(queue, "get_flags", None)
-    if get_flags is None or not boundary.is_on(boundary.Feature.UNLOAD):
-        return
+    prompt_count = _count_prompts(queue)
 
-    def free_unless_late(asked: dict[str, bool], prompt_count: int) -> None:
+    def free_unless_late() -> None:
         try:
             probe()
             if _count_prompts(queue) != prompt_count:
                 raise ClusterError(TOO_LATE)
-            free(asked)
+            free(flags)
         except ClusterError as error:
             log.warning("%s: %s", NOT_UNLOADED, error)
         except Exception:
             log.exception(NOT_UNLOADED)
 
+    thread = threading.Thread(target=free_unless_late, name="distorch-unload", daemon=True)
+    thread.start()
+    return thread
+
+
+def follow_queue(
+    queue: Any,
+    free: Callable[[dict[str, bool]], object],
+    probe: Callable[[], object] = _probe_coordinator,
+    defers: Callable[[dict[str, bool]], bool] = lambda flags: False,
+) -> None:
+    """Starts freeing whenever ComfyUI takes the user's flags from its prompt queue, unless defers keeps them."""
+    get_flags = getattr(queue, "get_flags", None)
+    if get_flags is None or not boundary.is_on(boundary.Feature.UNLOAD):
+        return
+
     def get_flags_and_free(reset: bool = True) -> dict[str, Any]:
         flags: dict[str, Any] = get_flags(reset)
         asked = {name: True for name in FLAGS if flags.get(name)}
-        if reset and asked and connection.given():
-            arguments = (asked, _count_prompts(queue))
-            thread = threading.Thread(target=free_unless_late, args=arguments, name="distorch-unload", daemon=True)
-            thread.start()
-            thread.join(WAIT_SECONDS)
+        if reset and asked and connection.given() and not defers(asked):
+            start_freeing(queue, free, asked, probe).join(WAIT_SECONDS)
         return flags
 
     queue.get_flags = get_flags_and_free

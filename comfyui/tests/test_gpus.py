@@ -386,6 +386,12 @@ class Claims(Case):
         request = ("POST", "/v1/free", {"devices": ["den/cuda:0"], "free_memory": True})
         self.assertEqual(steps, [["den/cuda:0"]] * 3 + [request] * 2)
 
+    def test_a_gpu_is_emptied_again_after_its_claim_has_lapsed(self):
+        claimed = self.dispatcher.claims
+        self.assertEqual([claimed.begin_prompt(self.prompt, self.entry[4]) for _ in range(2)], [True, False])
+        self.assertEqual(claimed.read_usage().claims, ())
+        self.assertTrue(claimed.begin_prompt(self.prompt, self.entry[4]))
+
     def test_the_prompt_waits_until_the_core_knows_of_the_claim(self):
         self.dispatcher.poller.survey.read_nodes(0.0)
         self.dispatcher.poller._read_cluster()

@@ -47,10 +47,10 @@ def count_calls(function, *args):
 
 class Households(unittest.TestCase):
     def test_queues_are_as_fast_as_with_a_dispatcher_and_never_slower_than_alone(self):
-        ratios = figures.compare(range(1, 21))
+        ratios = figures.compare(range(1, 31))
         to_dispatcher = [each.to_dispatcher for each in ratios]
-        self.assertLessEqual(figures.find_percentile(to_dispatcher, 50), 1.001)
-        self.assertLessEqual(figures.find_percentile(to_dispatcher, 90), 1.1)
+        self.assertLessEqual(figures.find_percentile(to_dispatcher, 50), 1.0)
+        self.assertLessEqual(figures.find_percentile(to_dispatcher, 95), 1.1)
         self.assertLessEqual(max(each.to_alone for each in ratios), 1.03)
 
     def test_noise_copies_pauses_and_losses_lose_no_prompt_and_leave_no_job(self):

@@ -185,6 +185,12 @@ class FreeCluster(Action):
 
 
 @dataclass(frozen=True)
+class FreeGPU(Action):
+    gpu: str  # In the form node/device.
+    reason: str
+
+
+@dataclass(frozen=True)
 class SaveTimes(Action):
     times: StoredTimes
 

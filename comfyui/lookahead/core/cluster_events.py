@@ -51,6 +51,9 @@ def _set_household(state: State, household: Household) -> None:
     """Discards all answers of the GPUs that have failed a check, including those of finished jobs."""
     if set(household.excluded) - set(state.household.excluded):
         state.epoch += 1  # The children's caches hold texts that such a GPU has encoded.
+    were_on = {gpu.name for gpu in state.household.gpus if gpu.is_on}
+    switched_off = {gpu.name for gpu in household.gpus if not gpu.is_on and gpu.is_excludable}
+    state.gpus_to_free = (state.gpus_to_free | were_on) & switched_off
     state.household = household
     if state.running is not None and state.running.gpu in household.excluded:
         state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} has failed a check"))
@@ -83,6 +86,8 @@ def _leave_lost_gpus(state: State) -> None:
 
 def _forget_outdated_failures(state: State) -> None:
     """A GPU gets new attempts with another driver or version, and with clearly more memory if it was full."""
+    if not state.is_comfyui_idle:  # Until the next queue, the tab shows the cause.
+        state.failures.forget_expired(state.now)
     for gpu in state.household.gpus:
         if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
             continue

@@ -36,6 +36,8 @@ WORKFLOW_STAGES = (PREPARE, NODE)
 OUTAGE_STAGES = ("connection", "paused")
 # These may pass when a PC has more free memory.
 FULL_GPU_STAGES = ("plan", "memory")
+RAM = "ram"  # The GPUs of one PC lack RAM. Nothing reports the end of that, so such failures expire.
+RAM_RETRY_SECONDS = 60.0
 
 _FRAME = re.compile(r'File "([^"\n]+)", line (\d+),? in (\S+)')
 _BELOW_PACKAGES = re.compile(r".*/(?:site-packages|dist-packages|custom_nodes)/(.+)")
@@ -115,6 +117,7 @@ class Series(NamedTuple):
     latest: Failure
     identical: int  # the latest one, and the equal ones directly before it
     total: int
+    time: float = 0.0  # of the latest one
 
     @property
     def is_stopped(self) -> bool:
@@ -140,7 +143,7 @@ class Failures:
         self.keep(now, work.gpu, failure)
         earlier = self._series.pop(work, Series(failure, 0, 0))
         repeats = earlier.identical if earlier.latest.is_identical(failure) else 0
-        self._series[work] = Series(failure, repeats + 1, earlier.total + 1)
+        self._series[work] = Series(failure, repeats + 1, earlier.total + 1, now)
         if len(self._series) > MAX_KEPT:
             del self._series[next(iter(self._series))]
 
@@ -158,6 +161,12 @@ class Failures:
 
     def forget_gpu(self, gpu: str) -> None:
         self._series = {work: series for work, series in self._series.items() if work.gpu != gpu}
+
+    def forget_expired(self, now: float) -> None:
+        lacking_ram = {work: series for work, series in self._series.items() if series.latest.stage == RAM}
+        for work, series in lacking_ram.items():
+            if now - series.time > RAM_RETRY_SECONDS:
+                del self._series[work]
 
     def forget_all(self) -> None:
         self._series = {}

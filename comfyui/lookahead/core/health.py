@@ -28,7 +28,7 @@ FIXES = {
     failures.PROCESS: f"Check that this PC has free RAM. {REPORT}",
     failures.CHILD_MEMORY: "Close other programs that use this PC's GPU, or choose a smaller size.",
     failures.NODE: "Change or remove that node to let other GPUs help with this workflow.",
-    "ram": "The GPUs of one PC share its RAM. Close other programs there, or switch that GPU off.",
+    failures.RAM: "The GPUs of one PC share its RAM. Close other programs there, or switch that GPU off.",
     "copy": "Check the free disk space on that PC, and the network.",
     "plan": "Close other programs that use that GPU, or choose a smaller model or size.",
     "memory": "Close other programs that use that GPU, or choose a smaller model or size.",
@@ -54,12 +54,17 @@ def describe_failures(state: State) -> list[dict[str, Any]]:
             "stage": series.latest.stage,
             "what": write_sentence(series.latest.summary, state),
             "error": series.latest.error,
-            "fix": " ".join([STOPPED] * series.is_stopped + [FIXES.get(series.latest.stage, DEFAULT_FIX)]),
+            "fix": _describe_fix(series),
             "frames": list(series.latest.frames),
             "is_stopped": series.is_stopped,
         }
         for series in list_current_failures(state)
     ]
+
+
+def _describe_fix(series: Series) -> str:
+    fix = FIXES.get(series.latest.stage, DEFAULT_FIX)
+    return f"{STOPPED} {fix}" if series.is_stopped and series.latest.stage != failures.RAM else fix
 
 
 def write_sentence(clause: str, state: State) -> str:

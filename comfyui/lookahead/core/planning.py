@@ -8,8 +8,9 @@ from __future__ import annotations
 from ...prompts import plan as plans
 from ...prompts.plan import Cut, Mode
 from . import binding, caps, child_events, choices, events, failures, idle_jobs, inputs, jobs
-from .actions import EvictWeights, FollowCopies, FreeCluster, ReserveMemory, SaveTimes, TickAfter
+from .actions import EvictWeights, FollowCopies, FreeCluster, FreeGPU, ReserveMemory, SaveTimes, TickAfter
 from .job import Purpose
+from .pace import Loaded
 from .state import State
 
 MAX_CHILDREN = 7
@@ -37,9 +38,21 @@ def plan(state: State, tick: events.Tick) -> None:
     choices.start_jobs(state)
     idle_jobs.start_due(state, tick.checks)
     _run_loaders(state)
+    _free_unused_gpus(state)
     _tidy_after_queue(state)
     state.outbox.add(FollowCopies(early_copies, [job.gpu for job in state.jobs.values() if job.is_loading]))
     state.outbox.add(TickAfter(_choose_interval(state)))
+
+
+def _free_unused_gpus(state: State) -> None:
+    """The cluster unloads only idle models, so a GPU's cancelled job must have ended."""
+    in_use = {child.job.gpu for child in state.pool.children.values() if child.job is not None}
+    for gpu in sorted(state.gpus_to_free - in_use):
+        state.gpus_to_free.remove(gpu)
+        if (listed := state.household.find(gpu)) is not None:
+            state.outbox.add(FreeGPU(f"{listed.node}/{listed.device}", "it is switched off"))
+        if child := state.pool.find_own(gpu):
+            child.loaded = Loaded()
 
 
 def _tidy_after_queue(state: State) -> None:

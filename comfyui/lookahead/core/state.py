@@ -61,6 +61,7 @@ class State:
         self.workflows = Workflows()
         self.identities: dict[str, Identity] = {}  # By GPU, as of the latest reading that had it.
         self.least_free_bytes: dict[str, int] = {}  # By GPU, since its latest failure for lack of memory.
+        self.gpus_to_free: set[str] = set()  # They have been switched off, and may still hold models.
         self.bound_gpu = ""  # See actions.Bind.
 
         # These describe the children and their jobs.

@@ -124,6 +124,8 @@ class Answers:
     def find(self, key: str, read: Reader[T]) -> tuple[Answer, T] | None:
         """Returns an answer and what read makes of its body. One that has changed on the disk counts as missing."""
         with self._lock:
+            if self._is_closed:
+                return None
             answer = self._answers.get(key)
             if answer is None:
                 earlier = self._recent.find((*self._revisions, key))
@@ -147,10 +149,15 @@ class Answers:
             later = [a.branch for a in self._answers.values() if a.number > self._latest_used and a.branch is not None]
         return bool(later) if branch is None else later.count(branch) > 1
 
+    def discard(self) -> None:
+        """Makes the answers unusable at once. It does not wait for a large one that is being written."""
+        self._is_closed = True
+        self._answers = {}
+        self.size = 0
+
     def close(self) -> None:
+        """Also deletes the file."""
         with self._lock:
-            self._answers = {}
-            self.size = 0
-            self._is_closed = True
+            self.discard()
             if self._file is not None:
                 self._file.close()

@@ -48,6 +48,8 @@ class Claims:
             reasons[default] = IS_DEFAULT
         for index, node in self._read_queue().items() if others else ():
             reasons[index] = f"{node} of a running or queued prompt uses it"
+        # A GPU without a claim may get a model, so the next claim must empty it again.
+        self._vacated = {claim for claim in self._vacated if claim[0] in reasons}
         return Usage(self._gpus.own, tuple((others[index], reason) for index, reason in sorted(reasons.items())))
 
     def begin_prompt(self, prompt: graph.Prompt, outputs: Iterable[str]) -> bool:

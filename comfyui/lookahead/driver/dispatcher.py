@@ -9,6 +9,7 @@ One lock guards the core. It is held only during a step or a query, which do no 
     the planning thread          reads the settings, the queue and the cluster, and ticks (polling.py)
     the thread of the actions    starts and stops children, and sends them jobs (effects.py)
     the thread of the requests   prepares jobs, and makes the other slow requests to the cluster (effects.py)
+    the thread of the cleanup    deletes answers, stores the times and frees GPUs (effects.py)
     each child's threads         report its messages, and the answers to its forwards (children.py)
     ComfyUI's web server         reads the tab, from a worker thread
 """

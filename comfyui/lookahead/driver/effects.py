@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from ...endpoint import demo_model
+from ...endpoint import demo_model, unload
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...forwards import replicas
@@ -23,6 +23,8 @@ from .preparation import JobData, Preparer
 from .task_thread import TaskThread
 
 log = logging.getLogger("distorch")
+
+FREE_SECONDS = 10.0
 
 
 class Forwards(Protocol):
@@ -49,10 +51,12 @@ class Effects:
         self._checks = checks
         self._actions = TaskThread("distorch-lookahead-actions")
         self._requests = TaskThread("distorch-lookahead-requests")
+        self._cleanup = TaskThread("distorch-lookahead-cleanup")
 
     def start(self) -> None:
         self._actions.start()
         self._requests.start()
+        self._cleanup.start()
 
     def submit(self, action: actions.Action) -> None:
         """Does no I/O, so that the caller can keep the actions in order by holding its lock."""
@@ -85,7 +89,8 @@ class Effects:
         elif isinstance(action, actions.DiscardJob):
             if data := self.jobs.pop(action.job.id, None):
                 log.debug("distorch: job %d is discarded: %s", action.job.id, action.reason)
-                data.answers.close()
+                data.answers.discard()
+                self._cleanup.submit(data.answers.close)
         elif isinstance(action, actions.FailForwards):
             if (forwards := self.forwards) is not None and forwards.gpu == action.gpu:
                 forwards.fail(action.reason)
@@ -93,6 +98,12 @@ class Effects:
             self.budget.reserve(action.starting_children, action.children, action.job_bytes)
         elif isinstance(action, actions.EvictWeights):
             memory.ask_for_space(self._queue)
+        elif isinstance(action, actions.FreeCluster):
+            unload.start_freeing(self._queue, endpoint_state.cluster.free, dict(action.flags))
+        elif isinstance(action, actions.FreeGPU):
+            self._cleanup.submit(functools.partial(_free_gpu, action.gpu))
+        elif isinstance(action, actions.SaveTimes):
+            self._cleanup.submit(functools.partial(stored_times.write, action.times))
         else:  # The next job's preparation must come after these.
             self._requests.submit(functools.partial(self._request, action))
 
@@ -101,10 +112,6 @@ class Effects:
             self._checks.note_failure(action.subject, action.note)
         elif isinstance(action, actions.ReleaseDemoModel):
             self._release_demo_model(action.gpu)
-        elif isinstance(action, actions.SaveTimes):
-            stored_times.write(action.times)
-        elif isinstance(action, actions.FreeCluster):
-            self._free_cluster(action)
         else:
             raise TypeError(f"the driver cannot carry out {action!r}")
 
@@ -128,15 +135,16 @@ class Effects:
         data.request = None
         data.payloads = {}
 
-    def _free_cluster(self, action: actions.FreeCluster) -> None:
-        try:
-            endpoint_state.cluster.free(dict(action.flags))
-        except ClusterError as error:
-            log.warning("distorch: the cluster's models were not unloaded: %s", error)
-
     def _release_demo_model(self, gpu: str) -> None:
         try:
             demo_model.release(endpoint_state.cluster.client(), gpu)
         except ClusterError as error:
             log.debug("distorch: the demo model stays on %s until the cluster answers: %s", gpu, error)
             self._post(events.DemoModelNotReleased(gpu))
+
+
+def _free_gpu(gpu: str) -> None:
+    try:
+        endpoint_state.cluster.client().send("POST", "/v1/free", {"devices": [gpu], "free_memory": True}, FREE_SECONDS)
+    except ClusterError as error:
+        log.warning("distorch: the cluster's models stay on %s until they have been idle for long: %s", gpu, error)

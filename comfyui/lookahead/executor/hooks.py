@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
+import comfy.model_management
 import execution
 
 from ...forwards import state as forwards_state
@@ -232,6 +233,7 @@ class Hooks:
         running = None
         with _logging_errors():
             if executor.cache_type != execution.CacheType.NONE:
+                comfy.model_management.interrupt_current_processing(False)  # ComfyUI too forgets an earlier Cancel.
                 self._evict_excluded(executor)
                 self._follow_cache(executor)
                 running = self._begin(prompt, *args, **kwargs)

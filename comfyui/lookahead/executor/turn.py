@@ -115,15 +115,16 @@ class Turn(progress.ProgressHandler):
 
     def _await_decision(self) -> Job | None:
         """Returns the job to replay. It may first wait for that job's first step, until the user cancels the prompt."""
-        comfy.model_management.interrupt_current_processing(False)  # ComfyUI too forgets an earlier Cancel.
-        while (decision := self._dispatcher.decide(events.TurnReached(), INTERRUPT_SECONDS)).choice is actions.Choice.WAIT:
+        while True:
             try:
                 comfy.model_management.throw_exception_if_processing_interrupted()
             except comfy.model_management.InterruptProcessingException:
                 self._is_cancelled = True
                 return None
-        log.debug("distorch: the prompt's turn is decided (%s): %s", decision.choice.name, decision.reason)
-        return decision.job
+            decision = self._dispatcher.decide(events.TurnReached(), INTERRUPT_SECONDS)
+            if decision.choice is not actions.Choice.WAIT:
+                log.debug("distorch: the prompt's turn is decided (%s): %s", decision.choice.name, decision.reason)
+                return decision.job
 
     def _take_job(self) -> JobData | None:
         job = self._await_decision()
