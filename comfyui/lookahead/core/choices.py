@@ -95,7 +95,8 @@ def choose_other_work(
         item = max(cold, key=lambda each: demand[each.plan.files])
         return Start(item, gpu, Purpose.WARM_UP, "it has yet to load the models of a queued prompt")
     for item in reversed(waiting):
-        if item not in assigned and _needs_trial(state, item.plan, gpu) and is_free(item):
+        repeats_sampler = any(digest not in state.held for digest in item.plan.sampler_digests & sampled)
+        if item not in assigned and not repeats_sampler and _needs_trial(state, item.plan, gpu) and is_free(item):
             return Start(item, gpu, Purpose.TRIAL, "it seems too slow, but that is not certain")
     guess = state.guess
     if guess is None or not is_free(guess) or _could_share_running(state):
