@@ -124,6 +124,14 @@ class NoIdleGPU(unittest.TestCase):
         world.wait(300)
         self.assertGreaterEqual(run(world, "next", [MODEL] * 4)[1].count("a"), 1)
 
+    def test_emptied_gpu_loads_its_model_although_that_exceeds_the_queue(self):
+        world = make_world(1.0)
+        model = Model("model", load_seconds=50.0)
+        run(world, "first", [model] * 8)
+        world.scheduler.state.pool.forget_loaded()
+        run(world, "short", [model] * 4)
+        self.assertEqual(run(world, "next", [model] * 4)[1].count("a"), 2)
+
     def test_useless_gpu_costs_no_time(self):
         world = make_world(20.0, queues=[make_queue(name, [MODEL] * 6) for name in "ab"])
         for seconds, alone in zip(world.run(), baselines.run_alone(world.household)):

@@ -109,6 +109,8 @@ def _needs_trial(state: State, plan: Plan, gpu: str) -> bool:
     """Only a job measures a GPU, so one slow job, as during a copy or a game, would otherwise be its last."""
     if plan.mode is not Mode.OTHER_PCS and (not state.forecast.is_measured(plan, gpu) or _could_share_running(state)):
         return False  # The cluster's forecast applies.
+    if plan.mode is Mode.OTHER_PCS and not state.pool.find_loaded(gpu, state.epoch).files:
+        return True  # Its loading may exceed every short queue, so it must begin in one of them.
     return not state.forecast.is_certain(state.now, plan, gpu)
 
 
