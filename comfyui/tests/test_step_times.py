@@ -47,7 +47,7 @@ class OneSampler(Case):
     def test_old_measurement_is_no_longer_certain(self):
         for _ in range(forecast.SPEED_SAMPLES):
             self.sample("attic", 3.0)
-        self.assertEqual([self.forecast.is_certain(now, self.plan, "attic") for now in (20, 1000)], [True, False])
+        self.assertEqual([self.forecast.is_certain(moment, self.plan, "attic") for moment in (20, 1000)], [True, False])
 
     def test_gpu_is_not_slow_if_comfyui_has_become_as_slow(self):
         for gpu, seconds in ((HERE, 0.1), ("attic", 3.0), *[(HERE, 3.0)] * forecast.SPEED_SAMPLES):
@@ -66,7 +66,7 @@ class OneSampler(Case):
     def test_remaining_time_and_stall(self):
         pace = self.sample("attic", 1.0, steps=2)
         self.assertEqual(self.forecast.remaining(2.25, self.plan, "attic", pace), 1.75)
-        self.assertEqual([self.forecast.is_stalled(now, self.plan, "attic", pace) for now in (4, 5)], [False, True])
+        self.assertEqual([self.forecast.is_stalled(moment, self.plan, "attic", pace) for moment in (4, 5)], [False, True])
 
     def test_first_replay_does_not_count(self):
         self.forecast.record_replay(30.0, self.plan, 30.0)
@@ -109,7 +109,7 @@ class TwoSamplers(Case):
         for steps, now in ((2, 2), (4, 4), (5, 9)):
             pace = self.record("attic", self.TWO_SIZES[:steps])
             self.assertEqual(self.forecast.remaining(now, self.plan, "attic", pace), 14 - now)
-        self.assertEqual([self.forecast.is_stalled(now, self.plan, "attic", pace) for now in (14, 20)], [False, True])
+        self.assertEqual([self.forecast.is_stalled(moment, self.plan, "attic", pace) for moment in (14, 20)], [False, True])
 
     def test_gpu_that_runs_only_the_second_stage_is_not_slow(self):
         self.record(HERE, self.TWO_SIZES)
