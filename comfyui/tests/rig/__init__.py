@@ -143,7 +143,13 @@ class Rig:
     def restart_other_pc(self):
         self.cluster.restart_agent(OTHER_PC)
         self.comfyui.wait_until("the coordinator lists the PC", lambda: OTHER_PC in self.cluster.list_ready())
-        self.find_pcs()
+
+        def is_usable():
+            """The virtual clock stands still, so the dispatcher would never replace a reading that came too early."""
+            self.find_pcs()
+            return self.read_status()["other_pcs"] == [OTHER_PC]
+
+        self.comfyui.wait_until("the dispatcher can use the PC", is_usable)
 
     def warm_up(self, prompt):
         """Runs a prompt in ComfyUI, and waits until the other PC has repeated it and is checked. Returns its result."""

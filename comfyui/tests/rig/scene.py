@@ -54,7 +54,8 @@ class Scene(unittest.TestCase):
 
     def assert_counts(self, result, local_steps, cluster_steps):
         self.assertIn("execution_success", result.messages, self.read_log())
-        self.assertEqual((result.local_steps, result.cluster_steps), (local_steps, cluster_steps), self.read_log())
+        details = f"{self.read_log()}\n{self.rig.read_status()['records'][-3:]}"
+        self.assertEqual((result.local_steps, result.cluster_steps), (local_steps, cluster_steps), details)
 
     def assert_local(self, result, steps=STEPS):
         self.assert_counts(result, steps, 0)
