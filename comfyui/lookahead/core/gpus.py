@@ -132,6 +132,13 @@ class Household:
             for gpu in self.gpus
         )
 
+    def explain_absence(self, name: str) -> str:
+        """Returns a clause on why resolve finds no GPU for a name."""
+        gpu = self.find(name)
+        if gpu is None:
+            return f"{name} is unknown, paused, excluded or unreachable"
+        return f"{name} is left out, because {gpu.absence or 'it has failed a check'}"
+
     def has_excluded_on_pc(self, name: str) -> bool:
         """Returns whether a GPU of the same PC is excluded. A replica's name does not always tell its device."""
         return any(find_node(excluded) == find_node(name) for excluded in self.excluded)

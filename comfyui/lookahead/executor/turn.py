@@ -148,7 +148,7 @@ class Turn(progress.ProgressHandler):
             return Placement(chosen.name, chosen.excludes, _leave_out_inputs(nodes, nodes), is_forced=True)
         if household.others and not name:
             return Placement("", household.shared_excludes, _leave_out_inputs(nodes, nodes))
-        self._report_local(f"{name} is unknown, paused, excluded or unreachable" if name else "no other GPU answers")
+        self._report_local(household.explain_absence(name) if name else "no other GPU answers")
         return None
 
     def begin(self) -> None:

@@ -1,0 +1,45 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What happens between the start of a prompt's turn and its first node."""
+
+import types
+import unittest
+import unittest.mock
+
+import comfy.model_management
+from scripted import make_gpu
+
+from comfyui.lookahead.core.actions import Choice, Decision
+from comfyui.lookahead.core.gpus import Household
+from comfyui.lookahead.executor.turn import Turn
+from comfyui.prompts.plan import Plan
+
+
+class Waiting(unittest.TestCase):
+    def test_cancel_ends_the_wait_for_a_job_and_outlasts_comfyuis_start(self):
+        decisions = [Decision(Choice.WAIT, "its job is about to make a step")]
+
+        def cancel_while_waiting(event, max_wait_seconds):
+            comfy.model_management.interrupt_current_processing()
+            return decisions.pop()
+
+        self.addCleanup(comfy.model_management.interrupt_current_processing, False)
+        dispatcher = types.SimpleNamespace(decide=cancel_while_waiting, post=lambda event: [])
+        substituter = types.SimpleNamespace(served=types.SimpleNamespace(describe_repetition=lambda find: ""))
+        running = types.SimpleNamespace(item=types.SimpleNamespace(plan=Plan()))
+        turn = Turn(dispatcher, substituter, running, types.SimpleNamespace(get_local=None))
+        self.assertIsNone(turn._await_decision())
+        comfy.model_management.interrupt_current_processing(False)  # ComfyUI does this when it begins the prompt.
+        with unittest.mock.patch("comfy_execution.progress.add_progress_handler"):
+            turn.begin()
+        with self.assertRaises(comfy.model_management.InterruptProcessingException):
+            comfy.model_management.throw_exception_if_processing_interrupted()
+
+
+class RunOn(unittest.TestCase):
+    def test_a_known_gpu_is_refused_with_its_reason(self):
+        household = Household((make_gpu("attic", absence="it is switched off"), make_gpu("loft")), excluded=("loft",))
+        self.assertEqual(household.explain_absence("attic"), "attic is left out, because it is switched off")
+        self.assertEqual(household.explain_absence("loft"), "loft is left out, because it has failed a check")
+        self.assertIn("cellar is unknown", household.explain_absence("cellar"))
