@@ -72,7 +72,7 @@ class Candidates:
     replica_count: int = 0  # Of the other GPUs, including those that still load.
     spare_count: int = 0  # Of the usable GPUs but one. Those that share each step now may get replicas later.
     planned_count: int = 0  # Of the GPUs in the first replicas. It is read only if home hides some in one PC.
-    is_loaded: bool = False  # All models and parts are. It is known only while the queue has several workflows.
+    is_loaded: bool = False  # Its models and parts are loaded. It is known only with several queued workflows.
 
     @property
     def has_idle(self) -> bool:

@@ -86,7 +86,7 @@ class Pool:
     def __init__(self, outbox: Outbox, history: failures.Failures) -> None:
         """history gets the failures of the children themselves."""
         self.children: dict[int, Child] = {}
-        self.has_started = False  # A child has, unless the latest one ended before it was ready.
+        self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
         self._history = history
         self._ids = itertools.count(1)

@@ -47,7 +47,7 @@ class State:
         self.is_executing = False
         self.running: Running | None = None
         self.latest: Queued | None = None  # The running prompt, or the last one, of those with a plan.
-        self.has_succeeded = False  # The last prompt has.
+        self.has_succeeded = False  # The last prompt has succeeded.
         self.items: list[Queued] = []  # The prompts of the latest reading, with the running one and the guess.
         self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
         self.guess: Queued | None = None  # The prompt that Run would queue now, if it could be sampled ahead.

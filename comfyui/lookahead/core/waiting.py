@@ -45,7 +45,7 @@ def decide_turn(state: State, running: Running) -> Decision:
         return Decision(Choice.USE_JOB, f"{job.gpu} has sampled it", job)
     replaces_loaders = job.plan.mode is Mode.OTHER_PCS
     if job.answer_bytes and not replaces_loaders and not job.has_other_class:
-        return Decision(Choice.USE_JOB, "any replica can continue where its job has got to", job)
+        return Decision(Choice.USE_JOB, "any replica can compute the steps that its job lacks", job)
     if job.error:
         return Decision(Choice.COMPUTE, f"its job on {job.gpu} ended: {job.error}")
     is_predictable = job.pace.change is Change.NONE and state.forecast.is_measured(job.plan, job.gpu)

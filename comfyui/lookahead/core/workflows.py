@@ -34,11 +34,11 @@ class Workflow:
     """The deployments of the prompts that have the same diffusion models."""
 
     samplers: dict[frozenset[str], Sequence[Any]] = dataclasses.field(default_factory=dict)  # Targets, by loaders.
-    sampler_count: int = 0  # So many entries has samplers after a whole prompt.
+    sampler_count: int = 0  # The number of entries in samplers after a whole prompt.
     parts: list[Any] = dataclasses.field(default_factory=list)  # The Targets of text encoders and VAEs.
     candidates: Candidates = Candidates()
     weights: frozenset[str] = frozenset()  # Plan.weights of its latest prompt.
-    is_recorded: bool = False  # One of its diffusion models is.
+    is_recorded: bool = False  # One of its diffusion models is recorded.
     is_blocked: bool = False  # One of its models waits for another run to end.
 
     def set_sampler(self, loaders: frozenset[str], targets: Sequence[Any], is_recorded: bool) -> None:
