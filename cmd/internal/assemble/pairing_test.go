@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"time"
 
 	"github.com/distorch/distorch/cmd/internal/pairing"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -39,6 +40,8 @@ func TestReinstalledPCKeepsItsName(t *testing.T) {
 		if err := pair(); !errors.As(err, new(*identity.NameTakenError)) {
 			t.Fatalf("pairing with the name of a running node: %v", err)
 		}
+		// A new watch catches up in one batch after some virtual time. It would miss a node that has come and gone.
+		time.Sleep(time.Second)
 		attic.stop()
 		eventually(t, "attic's last address", func() bool { return len(listAbsent()) == 1 && listAbsent()[0].Address != "" })
 		previous := listAbsent()[0].Id
