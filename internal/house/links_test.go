@@ -4,6 +4,7 @@
 package house
 
 import (
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -22,13 +23,11 @@ var (
 // TestLinks: what the documents link to is there, headings included.
 func TestLinks(t *testing.T) {
 	var pages []string
-	for _, pattern := range []string{"*.md", "*/*.md", "*/*/*.md", "*/*/*/*.md"} {
-		found, err := filepath.Glob(filepath.Join(root, pattern))
-		if err != nil {
-			t.Fatal(err)
+	sources(t, func(name string, _ fs.FileInfo) {
+		if strings.HasSuffix(name, ".md") {
+			pages = append(pages, filepath.Join(root, name))
 		}
-		pages = append(pages, found...)
-	}
+	})
 	read := func(page string) string {
 		b, err := os.ReadFile(page)
 		if err != nil {
