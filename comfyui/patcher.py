@@ -342,6 +342,9 @@ def sample_recorded(guider, sample, reasons: list[str], headers: dict):
     finally:
         state.reasons, state.recorded_run = [], None
         patcher.unpatch_model(unpatch_weights=False)
+        if "latent_format" in patcher.object_patches:  # a sampler's node reads it afterwards, for denoised_output
+            patcher.object_patches_backup["latent_format"] = patcher.model.latent_format
+            patcher.model.latent_format = patcher.object_patches["latent_format"]
         if not is_changed:
             state.watch.accept_changes()  # the model's own code may have stored caches in its modules
 
